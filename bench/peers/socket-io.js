@@ -7,9 +7,15 @@ import { Server } from "socket.io";
 
 const [port, certificate, key] = process.argv.slice(2);
 const listener = certificate
-  ? https.createServer({ cert: readFileSync(certificate), key: readFileSync(key) })
+  ? https.createServer({
+      cert: readFileSync(certificate),
+      key: readFileSync(key),
+    })
   : http.createServer();
-const io = new Server(listener, { transports: ["websocket"], connectionStateRecovery: {} });
+const io = new Server(listener, {
+  transports: ["websocket"],
+  connectionStateRecovery: {},
+});
 
 // Socket.IO's performance guide advises to discard the first request, and to install bufferutil.
 io.engine.on("connection", (connection) => {

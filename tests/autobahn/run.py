@@ -32,12 +32,24 @@ GROUP = "echo"
 PATIENCE_SECONDS = 900.0
 
 COMPRESSION = ["12.*", "13.*"]
-LARGER_THAN_1_MIB = ["9.1.4", "9.1.5", "9.1.6", "9.2.4", "9.2.5", "9.2.6", "9.3.*", "9.4.*"]
+LARGER_THAN_1_MIB = [
+    "9.1.4",
+    "9.1.5",
+    "9.1.6",
+    "9.2.4",
+    "9.2.5",
+    "9.2.6",
+    "9.3.*",
+    "9.4.*",
+]
 
 MIB = 1024 * 1024
 RUNS = {
     # The largest message of the suite has 16 MiB, and the client's own copy of it waits in its outbox.
-    "raised-limit": (f"message_bytes_max = {16 * MIB}\noutbox_bytes_max = {64 * MIB}\n", COMPRESSION),
+    "raised-limit": (
+        f"message_bytes_max = {16 * MIB}\noutbox_bytes_max = {64 * MIB}\n",
+        COMPRESSION,
+    ),
     "default-limit": ("", COMPRESSION + LARGER_THAN_1_MIB),
 }
 
@@ -46,10 +58,17 @@ def interpreter() -> str | None:
     """CPython 2.7 with pip: the one that PYTHON27 names, the one on the path, or one of pyenv's."""
     pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
     candidates = [os.environ.get("PYTHON27"), shutil.which("python2.7")]
-    candidates += [str(path) for path in sorted(pyenv.glob("versions/2.7*/bin/python2.7"))]
+    candidates += [
+        str(path) for path in sorted(pyenv.glob("versions/2.7*/bin/python2.7"))
+    ]
     check = "import sys, pip, zlib; sys.exit(sys.version_info[:2] != (2, 7) or not hasattr(sys, 'subversion'))"
     for candidate in filter(None, candidates):
-        if subprocess.run([candidate, "-c", check], capture_output=True, check=False).returncode == 0:
+        if (
+            subprocess.run(
+                [candidate, "-c", check], capture_output=True, check=False
+            ).returncode
+            == 0
+        ):
             return candidate
     return None
 
@@ -60,7 +79,15 @@ def install(python: str) -> None:
     if stamp.exists() and stamp.read_bytes() == REQUIREMENTS.read_bytes():
         return
     shutil.rmtree(SUITE, ignore_errors=True)
-    command = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-warn-script-location"]
+    command = [
+        python,
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--disable-pip-version-check",
+        "--no-warn-script-location",
+    ]
     command += ["--no-deps", "--target", str(SUITE), "--requirement", str(REQUIREMENTS)]
     # Silences deprecation warnings about Python 2.7.
     subprocess.run(command, check=True, env={**os.environ, "PYTHONWARNINGS": "ignore"})
@@ -73,7 +100,10 @@ class Gateway:
     def __init__(self, folder: Path, toml: str):
         config = folder / "oncewire.toml"
         config.write_text(toml)
-        binary = Path(os.environ.get("ONCEWIRE_BIN_DIR", HERE.parents[1] / "target/debug")) / "oncewire"
+        binary = (
+            Path(os.environ.get("ONCEWIRE_BIN_DIR", HERE.parents[1] / "target/debug"))
+            / "oncewire"
+        )
         self._environment = {
             **os.environ,
             "ONCEWIRE_ACCESS_KEY": ACCESS_KEY,
@@ -82,7 +112,16 @@ class Gateway:
         self._binary = str(binary)
         self._log = (folder / "log").open("w+")
         self._process = subprocess.Popen(
-            [self._binary, "serve", "--listen", "127.0.0.1:0", "--store", "memory", "--config", str(config)],
+            [
+                self._binary,
+                "serve",
+                "--listen",
+                "127.0.0.1:0",
+                "--store",
+                "memory",
+                "--config",
+                str(config),
+            ],
             env=self._environment,
             stdout=subprocess.PIPE,
             stderr=self._log,
@@ -100,7 +139,9 @@ class Gateway:
         """The URL of a client that echoes itself."""
         command = [self._binary, "token", "--hub", "chat", "--endpoint", self.endpoint]
         command += ["--role", f"webpubsub.sendToGroup.{GROUP}", "--group", GROUP]
-        done = subprocess.run(command, env=self._environment, capture_output=True, check=True, text=True)
+        done = subprocess.run(
+            command, env=self._environment, capture_output=True, check=True, text=True
+        )
         return f"{done.stdout.strip()}&webpubsub_mode=sendToGroup&group={GROUP}"
 
     def log(self) -> str:
@@ -125,10 +166,14 @@ def measure(python: str, toml: str, exclude: list[str]) -> dict[str, dict]:
     with tempfile.TemporaryDirectory(prefix="oncewire-autobahn-") as folder:
         gateway = Gateway(Path(folder), toml)
         try:
-            arguments = json.dumps({"url": gateway.url(), "cases": ["*"], "exclude": exclude})
+            arguments = json.dumps(
+                {"url": gateway.url(), "cases": ["*"], "exclude": exclude}
+            )
             with (Path(folder) / "suite").open("w+") as said:
                 command = [python, str(HERE / "client.py"), str(SUITE), arguments]
-                client = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=said, text=True)
+                client = subprocess.Popen(
+                    command, stdout=subprocess.PIPE, stderr=said, text=True
+                )
                 net = threading.Timer(PATIENCE_SECONDS, client.kill)
                 net.start()
                 results = [json.loads(line) for line in client.stdout]
@@ -136,7 +181,9 @@ def measure(python: str, toml: str, exclude: list[str]) -> dict[str, dict]:
                 if client.wait() != 0:
                     said.seek(0)
                     last = "".join(said.readlines()[-10:])
-                    sys.exit(f"the suite ended with {client.returncode} after {len(results)} cases\n{last}")
+                    sys.exit(
+                        f"the suite ended with {client.returncode} after {len(results)} cases\n{last}"
+                    )
         finally:
             gateway.stop()
     return {result["id"]: result for result in results}
@@ -149,8 +196,15 @@ def summary(result: dict) -> str:
 
 def expectations(file: Path) -> dict[str, list[str]]:
     """The summaries that are expected of each case. There are two where an echo may still come before a close."""
-    lines = [line for line in file.read_text().splitlines() if line and not line.startswith("#")]
-    return {case: summaries.split(" | ") for case, _, summaries in (line.partition(" ") for line in lines)}
+    lines = [
+        line
+        for line in file.read_text().splitlines()
+        if line and not line.startswith("#")
+    ]
+    return {
+        case: summaries.split(" | ")
+        for case, _, summaries in (line.partition(" ") for line in lines)
+    }
 
 
 def compare(file: Path, results: dict[str, dict]) -> list[str]:
@@ -162,8 +216,12 @@ def compare(file: Path, results: dict[str, dict]) -> list[str]:
         got = summary(result) if result else "no result"
         wanted = expected.get(case, ["no result"])
         if got not in wanted:
-            explanation = f" ({result['result']} {result['resultClose']})" if result else ""
-            differences.append(f"{case}: {got}, expected {' or '.join(wanted)}{explanation}")
+            explanation = (
+                f" ({result['result']} {result['resultClose']})" if result else ""
+            )
+            differences.append(
+                f"{case}: {got}, expected {' or '.join(wanted)}{explanation}"
+            )
     return differences
 
 
@@ -179,16 +237,25 @@ def update(file: Path, results: dict[str, dict]) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="The Autobahn suite against the gateway")
-    parser.add_argument("--update", action="store_true", help="take the results as the expected ones")
+    parser = argparse.ArgumentParser(
+        description="The Autobahn suite against the gateway"
+    )
+    parser.add_argument(
+        "--update", action="store_true", help="take the results as the expected ones"
+    )
     arguments = parser.parse_args()
     python = interpreter()
     if python is None:
-        print("SKIPPED Autobahn: CPython 2.7 with pip is not installed (PYTHON27 may name it)")
+        print(
+            "SKIPPED Autobahn: CPython 2.7 with pip is not installed (PYTHON27 may name it)"
+        )
         return
     install(python)
     with ThreadPoolExecutor() as pool:
-        running = {name: pool.submit(measure, python, *settings) for name, settings in RUNS.items()}
+        running = {
+            name: pool.submit(measure, python, *settings)
+            for name, settings in RUNS.items()
+        }
     failed = False
     for name, future in running.items():
         file, results = HERE / f"{name}.txt", future.result()
@@ -196,7 +263,9 @@ def main() -> None:
             update(file, results)
         differences = compare(file, results)
         failed |= bool(differences)
-        print(f"autobahn: {name}: {len(results)} cases, {len(differences)} not as expected")
+        print(
+            f"autobahn: {name}: {len(results)} cases, {len(differences)} not as expected"
+        )
         for difference in differences:
             print(f"  {difference}")
     sys.exit(failed)

@@ -4,7 +4,16 @@
  */
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { cp, mkdir, mkdtemp, readdir, readFile, rm, symlink, writeFile } from "node:fs/promises";
+import {
+  cp,
+  mkdir,
+  mkdtemp,
+  readdir,
+  readFile,
+  rm,
+  symlink,
+  writeFile,
+} from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 import { after, before, describe, test } from "node:test";
@@ -13,7 +22,10 @@ import { promisify } from "node:util";
 import { page } from "../sdk/js/support/pages.js";
 import { binary, repositoryFile } from "../sdk/js/support/processes.js";
 
-const [INSTALL, GUIDE] = ["docs/tutorials/install.md", "docs/tutorials/testing.md"].map(page);
+const [INSTALL, GUIDE] = [
+  "docs/tutorials/install.md",
+  "docs/tutorials/testing.md",
+].map(page);
 const VERSION_LINE = /^oncewire \d+\.\d+\.\d+/m;
 const here = (name) => path.join(import.meta.dirname, name);
 
@@ -32,7 +44,8 @@ const env = {
 /** Runs shell commands, and returns their output. A failure includes it. */
 async function shell(commands, options) {
   try {
-    return (await promisify(execFile)("/bin/sh", ["-euc", commands], options)).stdout;
+    return (await promisify(execFile)("/bin/sh", ["-euc", commands], options))
+      .stdout;
   } catch ({ code, stdout, stderr }) {
     throw new Error(`exit code ${code} of\n${commands}\n${stdout}${stderr}`);
   }
@@ -52,15 +65,27 @@ function folder(name) {
 describe("the packages", { concurrency: true }, () => {
   before(async () => {
     const command = INSTALL.block("sh", "scripts/package").trim();
-    const [built, packages] = [process.env.ONCEWIRE_PACKAGES_DIR, `${home}/oncewire/target/packages`];
+    const [built, packages] = [
+      process.env.ONCEWIRE_PACKAGES_DIR,
+      `${home}/oncewire/target/packages`,
+    ];
     if (built) await cp(built, packages, { recursive: true });
-    else await shell(`${command} --binary "${binary("oncewire")}" --out "${packages}"`, { cwd: repositoryFile(".") });
+    else
+      await shell(
+        `${command} --binary "${binary("oncewire")}" --out "${packages}"`,
+        { cwd: repositoryFile(".") },
+      );
     await mkdir(env.PATH);
     const python = `"\${PYTHON:-python3}" -c 'import sys; print(sys.executable)'`;
-    await shell(`ln -s "$(${python})" python3; for name in sh node npm npx; do ln -s "$(command -v $name)" .; done`, { cwd: env.PATH });
+    await shell(
+      `ln -s "$(${python})" python3; for name in sh node npm npx; do ln -s "$(command -v $name)" .; done`,
+      { cwd: env.PATH },
+    );
     // The other test runners are found from the parent folder, where tests/run has installed them once.
     await symlink(here("node_modules"), path.join(home, "node_modules"));
-    await assert.rejects(shell("command -v cargo || command -v rustc", { env }));
+    await assert.rejects(
+      shell("command -v cargo || command -v rustc", { env }),
+    );
   });
   after(() => rm(home, { recursive: true, force: true }));
 
@@ -72,24 +97,57 @@ describe("the packages", { concurrency: true }, () => {
 
     await t.test("a first test passes", async () => {
       assert.match(await run(INSTALL.block("sh", "npm install")), VERSION_LINE);
-      assert.deepEqual((await readdir(`${cwd}/node_modules`)).filter((name) => !name.startsWith(".")), ["oncewire"]);
+      assert.deepEqual(
+        (await readdir(`${cwd}/node_modules`)).filter(
+          (name) => !name.startsWith("."),
+        ),
+        ["oncewire"],
+      );
       await paste("chat.test.mjs", sample);
-      const version = JSON.parse(await readFile(here("package.json"))).dependencies["@azure/web-pubsub-client"];
-      assert.match(await run(commands.replace("web-pubsub-client", `$&@${version}`)), /pass 1$/m);
+      const version = JSON.parse(await readFile(here("package.json")))
+        .dependencies["@azure/web-pubsub-client"];
+      assert.match(
+        await run(commands.replace("web-pubsub-client", `$&@${version}`)),
+        /pass 1$/m,
+      );
     });
     await t.test("it fails without the retry guard", async () => {
-      await paste("chat.test.mjs", sample.replace("{ retry_guard_seconds: 30 }", ""));
-      await assert.rejects(run(commands.split("\n")[1]), /'first',\n.*'first',/);
+      await paste(
+        "chat.test.mjs",
+        sample.replace("{ retry_guard_seconds: 30 }", ""),
+      );
+      await assert.rejects(
+        run(commands.split("\n")[1]),
+        /'first',\n.*'first',/,
+      );
     });
     await t.test("it has the licences", async () => {
-      assert.match(await read("node_modules/oncewire/LICENSE"), /Apache License/);
-      assert.match(await read("node_modules/oncewire/THIRD-PARTY-LICENSES"), /^==== tokio v.*\n\n.*MIT License/m);
+      assert.match(
+        await read("node_modules/oncewire/LICENSE"),
+        /Apache License/,
+      );
+      assert.match(
+        await read("node_modules/oncewire/THIRD-PARTY-LICENSES"),
+        /^==== tokio v.*\n\n.*MIT License/m,
+      );
     });
     await cp(here("javascript"), cwd, { recursive: true });
-    await t.test("node:test", () => run("node --test --test-force-exit faults.node.mjs lifecycle.node.mjs"));
-    await t.test("Jest", () => run("node ../node_modules/jest/bin/jest.js --no-cache --testMatch '**/*.jest.cjs'"));
-    await t.test("Vitest", () => run("node ../node_modules/vitest/vitest.mjs run --no-cache vitest.spec"));
-    await t.test("types", () => run("node ../node_modules/typescript/bin/tsc --noEmit --strict --module nodenext --target es2022 types.mts types.cts"));
+    await t.test("node:test", () =>
+      run("node --test --test-force-exit faults.node.mjs lifecycle.node.mjs"),
+    );
+    await t.test("Jest", () =>
+      run(
+        "node ../node_modules/jest/bin/jest.js --no-cache --testMatch '**/*.jest.cjs'",
+      ),
+    );
+    await t.test("Vitest", () =>
+      run("node ../node_modules/vitest/vitest.mjs run --no-cache vitest.spec"),
+    );
+    await t.test("types", () =>
+      run(
+        "node ../node_modules/typescript/bin/tsc --noEmit --strict --module nodenext --target es2022 types.mts types.cts",
+      ),
+    );
   });
 
   test("wheel", async (t) => {
@@ -102,13 +160,24 @@ describe("the packages", { concurrency: true }, () => {
       assert.match(await run(GUIDE.block("sh", "test_chat.py")), /1 passed/);
     });
     await t.test("python -m oncewire is the command", async () => {
-      assert.match(await run(".venv/bin/python -m oncewire --version"), VERSION_LINE);
-      await assert.rejects(run(".venv/bin/python -m oncewire nonsense"), /exit code 2/);
+      assert.match(
+        await run(".venv/bin/python -m oncewire --version"),
+        VERSION_LINE,
+      );
+      await assert.rejects(
+        run(".venv/bin/python -m oncewire nonsense"),
+        /exit code 2/,
+      );
     });
     await t.test("pytest-xdist", async () => {
       await cp(here("python"), cwd, { recursive: true });
-      await paste("test_settings.py", GUIDE.block("python", "oncewire_settings"));
-      await run(`.venv/bin/pip install --no-compile --requirement "${here("requirements.txt")}"`);
+      await paste(
+        "test_settings.py",
+        GUIDE.block("python", "oncewire_settings"),
+      );
+      await run(
+        `.venv/bin/pip install --no-compile --requirement "${here("requirements.txt")}"`,
+      );
       await run(".venv/bin/pytest --numprocesses 2 --ignore test_chat.py");
     });
   });

@@ -17,9 +17,12 @@ async function measure(name, call) {
 
 for (let round = 0; round < ROUNDS; round++) {
   const gateway = await measure("startGateway", startGateway);
-  for (const name of ["clientUrl", "restart", "stop"]) await measure(name, () => gateway[name]());
+  for (const name of ["clientUrl", "restart", "stop"])
+    await measure(name, () => gateway[name]());
 }
 for (const [name, values] of Object.entries(times)) {
   values.sort((a, b) => a - b);
-  console.log(`${name.padEnd(12)}  median ${values[ROUNDS / 2].toFixed(1)} ms  max ${values.at(-1).toFixed(1)} ms`);
+  console.log(
+    `${name.padEnd(12)}  median ${values[ROUNDS / 2].toFixed(1)} ms  max ${values.at(-1).toFixed(1)} ms`,
+  );
 }

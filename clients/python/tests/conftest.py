@@ -6,12 +6,20 @@ import os
 
 import pytest
 from oncewire import start_gateway
+from oncewire_client import AsyncHub, Hub
 from support import BINARY, Program, Proxy
 
-from oncewire_client import AsyncHub, Hub
-
 # `room.*` and `answers` keep their history.
-SETTINGS = {"hubs": {"chat": {"history": [{"groups": groups, "messages_max": 5000} for groups in ("room.*", "answers")]}}}
+SETTINGS = {
+    "hubs": {
+        "chat": {
+            "history": [
+                {"groups": groups, "messages_max": 5000}
+                for groups in ("room.*", "answers")
+            ]
+        }
+    }
+}
 
 
 class Awaited:

@@ -11,7 +11,9 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parents[1]
 REPOSITORY = PACKAGE.parents[1]
-BINARY = Path(os.environ.get("ONCEWIRE_BIN_DIR", REPOSITORY / "target/debug"), "oncewire").resolve()
+BINARY = Path(
+    os.environ.get("ONCEWIRE_BIN_DIR", REPOSITORY / "target/debug"), "oncewire"
+).resolve()
 # Only a hang reaches this.
 PATIENCE_SECONDS = 60
 
@@ -36,7 +38,11 @@ def attempts_in(hub, group):
         stream = message["stream"]
         if stream["streamSequenceId"] == 1:
             streams.append(("", None))
-        end = stream.get("error", {"name": "complete"})["name"] if stream.get("endOfStream") else None
+        end = (
+            stream.get("error", {"name": "complete"})["name"]
+            if stream.get("endOfStream")
+            else None
+        )
         streams[-1] = (streams[-1][0] + message["data"], end)
     return streams
 
@@ -61,7 +67,11 @@ class Program:
 
     def printed(self, text):
         """Waits for a line with this text."""
-        until(lambda: not self._reader.is_alive() or any(text in line for line in self.lines))
+        until(
+            lambda: (
+                not self._reader.is_alive() or any(text in line for line in self.lines)
+            )
+        )
         assert any(text in line for line in self.lines), self.lines
 
     def signal(self, number):
@@ -98,7 +108,9 @@ class Proxy:
         self._gateway_port = int(gateway.endpoint.rpartition(":")[2])
         self._listener = socket.create_server(("127.0.0.1", 0))
         endpoint = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
-        self.connection_string = gateway.connection_string.replace(gateway.endpoint, endpoint)
+        self.connection_string = gateway.connection_string.replace(
+            gateway.endpoint, endpoint
+        )
         threading.Thread(target=self._accept, daemon=True).start()
 
     def lose_every_other_response(self, *operations):
@@ -138,7 +150,10 @@ class Proxy:
                     server.sendall(data)
             _hang_up(server)
 
-        with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self._gateway_port)) as server:
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection(("127.0.0.1", self._gateway_port)) as server,
+        ):
             for end in (client, server):
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             threading.Thread(target=pass_requests, daemon=True).start()

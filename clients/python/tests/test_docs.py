@@ -7,16 +7,19 @@ import sys
 import tomllib
 
 import pytest
-from support import BINARY, PACKAGE, REPOSITORY, attempts_in, data_in, until
-
 from oncewire_client import Hub
+from support import BINARY, PACKAGE, REPOSITORY, attempts_in, data_in, until
 
 
 class Reader:
     """Follows a page. `oncewire` is the built program on a free port, and the package is already installed."""
 
     def __init__(self, page, run, folder):
-        self.untested = re.findall(r"^```(\w+)\n(.*?)^```$", (REPOSITORY / page).read_text(), re.MULTILINE | re.DOTALL)
+        self.untested = re.findall(
+            r"^```(\w+)\n(.*?)^```$",
+            (REPOSITORY / page).read_text(),
+            re.MULTILINE | re.DOTALL,
+        )
         self.run = run
         self.folder = folder
         with socket.create_server(("127.0.0.1", 0)) as free:
@@ -24,14 +27,23 @@ class Reader:
         self.connection_string = ""
 
     def block(self, language, word):
-        [block] = [block for block in self.untested if block[0] == language and word in block[1]]
+        [block] = [
+            block
+            for block in self.untested
+            if block[0] == language and word in block[1]
+        ]
         self.untested.remove(block)
         return block[1].replace("127.0.0.1:7080", self.address)
 
     def set_up(self):
         install = self.block("sh", "pip install")
         [path] = re.findall(r"pip install \.\./oncewire/(\S+)", install)
-        assert tomllib.loads((REPOSITORY / path / "pyproject.toml").read_text())["project"]["name"] == "oncewire-client"
+        assert (
+            tomllib.loads((REPOSITORY / path / "pyproject.toml").read_text())[
+                "project"
+            ]["name"]
+            == "oncewire-client"
+        )
         assert REPOSITORY / path == PACKAGE
         export = install if "export" in install else self.block("sh", "export")
         [self.connection_string] = re.findall(r"export ONCEWIRE_CONNECT='(.*)'", export)
@@ -42,7 +54,12 @@ class Reader:
     def start(self, command):
         program, *arguments = shlex.split(command)
         program = {"oncewire": BINARY, ".venv/bin/python": sys.executable}[program]
-        return self.run(program, *arguments, ONCEWIRE_LISTEN=self.address, ONCEWIRE_CONNECT=self.connection_string)
+        return self.run(
+            program,
+            *arguments,
+            ONCEWIRE_LISTEN=self.address,
+            ONCEWIRE_CONNECT=self.connection_string,
+        )
 
     def output(self, command):
         program = self.start(command)
@@ -79,7 +96,10 @@ def test_the_job_queue_tutorial(reader):
     reader.start(reader.block("sh", "oncewire dev")).printed("client URL")
     reader.paste("submit.py", "put_subscription")
     reader.paste("worker.py", "write_report")
-    assert reader.output(reader.block("sh", "january")) == reader.block("text", "queued").splitlines()
+    assert (
+        reader.output(reader.block("sh", "january"))
+        == reader.block("text", "queued").splitlines()
+    )
     listener = reader.start(reader.block("sh", "oncewire listen"))
     listener.printed("listening")
     work = reader.block("sh", "worker.py")
@@ -95,7 +115,9 @@ def test_the_job_queue_tutorial(reader):
     worker.printed("march, attempt 2")
     listener.printed("the report for march")
     with Hub("chat", reader.connection_string) as hub:
-        assert sorted(data_in(hub, "reports.done")) == [f"the report for {month}" for month in ("february", "january", "march")]
+        assert sorted(data_in(hub, "reports.done")) == [
+            f"the report for {month}" for month in ("february", "january", "march")
+        ]
         until(lambda: hub.get_subscription("reports")["dead"] == 1)
     assert "no such month" in reader.output(reader.block("sh", "--state dead"))[-1]
     assert reader.output(reader.block("sh", "replay")) == ["replayed dead letters: 1"]

@@ -11,9 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from support import data_in
-from websockets.sync.client import connect as open_socket
-
 from oncewire_client import (
     AsyncHub,
     AsyncJob,
@@ -28,38 +25,68 @@ from oncewire_client import (
     Unauthorized,
     Unavailable,
 )
+from support import data_in
+from websockets.sync.client import connect as open_socket
 
 
 def test_a_client_url_has_its_user_roles_and_groups(hub):
     group = "a/b ü?#%+"
-    url = hub.client_url(user="zoë", roles=["webpubsub.sendToGroup.mine"], groups=[group])
+    url = hub.client_url(
+        user="zoë", roles=["webpubsub.sendToGroup.mine"], groups=[group]
+    )
     with open_socket(url, subprotocols=["json.webpubsub.azure.v1"]) as client:
         assert json.loads(client.recv())["userId"] == "zoë"
         for target, is_allowed in [("mine", True), ("yours", False)]:
-            client.send(json.dumps({"type": "sendToGroup", "group": target, "data": 1, "ackId": len(target)}))
+            client.send(
+                json.dumps(
+                    {
+                        "type": "sendToGroup",
+                        "group": target,
+                        "data": 1,
+                        "ackId": len(target),
+                    }
+                )
+            )
             assert json.loads(client.recv())["success"] is is_allowed
-        for data, expected in [("é", ("text", "é")), (b"\xff", ("binary", "/w==")), ({"a": [1]}, ("json", {"a": [1]}))]:
+        for data, expected in [
+            ("é", ("text", "é")),
+            (b"\xff", ("binary", "/w==")),
+            ({"a": [1]}, ("json", {"a": [1]})),
+        ]:
             hub.publish(group, data)
             message = json.loads(client.recv())
-            assert (message["group"], message["dataType"], message["data"]) == (group, *expected)
+            assert (message["group"], message["dataType"], message["data"]) == (
+                group,
+                *expected,
+            )
         assert hub.stream(group, ["part"], stream_id="x/y z")
         assert json.loads(client.recv())["stream"]["streamId"] == "x/y z"
-    assert hub.client_url(endpoint="https://example.com/ws/").startswith("wss://example.com/ws/client/hubs/chat?access_token=")
+    assert hub.client_url(endpoint="https://example.com/ws/").startswith(
+        "wss://example.com/ws/client/hubs/chat?access_token="
+    )
 
 
 def test_a_message_id_is_published_once(hub):
-    options = {"message_id": "order, 1", "metadata": {"note": "a b"}, "ttl_seconds": 300}
+    options = {
+        "message_id": "order, 1",
+        "metadata": {"note": "a b"},
+        "ttl_seconds": 300,
+    }
     assert hub.publish("room.1", "first", **options) is True
     assert hub.publish("room.1", "first", **options) is False
     with pytest.raises(PayloadMismatch) as refused:
-        hub.transaction([Message("room.1", "second"), Message("room.1", "other", **options)])
+        hub.transaction(
+            [Message("room.1", "second"), Message("room.1", "other", **options)]
+        )
     assert pickle.loads(pickle.dumps(refused.value)).status == 409
     hub.transaction([Message("room.1", "first", **options), Message("room.1", "third")])
     assert data_in(hub, "room.1") == ["first", "third"]
     assert hub.history("room.1")["value"][0]["metadata"]["note"] == "a b"
 
 
-def test_lost_responses_and_a_killed_gateway_neither_repeat_nor_reorder(connect, gateway, proxy, admin):
+def test_lost_responses_and_a_killed_gateway_neither_repeat_nor_reorder(
+    connect, gateway, proxy, admin
+):
     def loses(_):
         if proxy.lost == 5 and len(proxy.requests) % 2 == 1:
             gateway.restart()
@@ -74,7 +101,9 @@ def test_lost_responses_and_a_killed_gateway_neither_repeat_nor_reorder(connect,
     assert data_in(admin, "room.1") == list(range(20))
 
 
-def test_an_error_tells_whether_the_request_may_have_run(connect, gateway, proxy, admin):
+def test_an_error_tells_whether_the_request_may_have_run(
+    connect, gateway, proxy, admin
+):
     proxy.loses = lambda _: True
     with pytest.raises(OutcomeUnknown):
         connect(proxy.connection_string, retry_seconds=0.3).publish("room.1", "once")
@@ -91,7 +120,11 @@ def test_a_retry_that_the_gateway_may_have_forgotten_is_not_executed(hub):
     for _ in range(2):
         hub.transaction([Message("room.1", "recent")], request_id="a", first_sent=now)
     with pytest.raises(OutcomeUnknown):
-        hub.transaction([Message("room.1", "old")], request_id="b", first_sent=now - timedelta(minutes=6))
+        hub.transaction(
+            [Message("room.1", "old")],
+            request_id="b",
+            first_sent=now - timedelta(minutes=6),
+        )
     assert data_in(hub, "room.1") == ["recent"]
 
 
@@ -112,7 +145,9 @@ def test_a_full_backlog_makes_a_publish_wait(connect, proxy, admin):
 
 def test_history_scrolls_back_across_the_gateways_pages(hub):
     for start in range(0, 1200, 100):
-        hub.transaction(Message("room.1", number) for number in range(start, start + 100))
+        hub.transaction(
+            Message("room.1", number) for number in range(start, start + 100)
+        )
     newest = json.loads(json.dumps(hub.history("room.1", last=1100)))
     assert sorted(newest) == ["before", "end", "first", "value"]
     assert [message["data"] for message in newest["value"]] == list(range(100, 1200))
@@ -120,7 +155,9 @@ def test_history_scrolls_back_across_the_gateways_pages(hub):
     assert [message["data"] for message in older["value"]] == list(range(100))
     assert "before" not in older
     hub.publish("room.1", "later")
-    assert [message["data"] for message in hub.history_after("room.1", newest["end"])] == ["later"]
+    assert [
+        message["data"] for message in hub.history_after("room.1", newest["end"])
+    ] == ["later"]
     assert len(data_in(hub, "room.1")) == 1201
     with pytest.raises(Compacted) as gone:
         list(hub.history_after("room.1", "0123456789abcdef.1"))
@@ -132,15 +169,21 @@ def test_history_scrolls_back_across_the_gateways_pages(hub):
 def test_subscriptions_are_managed_although_responses_are_lost(connect, proxy):
     proxy.lose_every_other_response("PUT", "PATCH", "DELETE", "GET")
     hub = connect(proxy.connection_string)
-    created = hub.put_subscription("jobs", ["jobs.*"], start="new", ack_wait_seconds=7, backoff_seconds=(1, 2))
+    created = hub.put_subscription(
+        "jobs", ["jobs.*"], start="new", ack_wait_seconds=7, backoff_seconds=(1, 2)
+    )
     assert (created["ackWaitSeconds"], created["backoffSeconds"]) == (7, [1, 2])
     changed = hub.update_subscription("jobs", deliveries_max=3)
     assert (changed["ackWaitSeconds"], changed["deliveriesMax"]) == (7, 3)
     hub.transaction(Message("jobs.a", number) for number in range(100))
     hub.publish("jobs.b", 100)
-    assert [message["data"] for message in hub.subscription_messages("jobs", "waiting")] == list(range(101))
+    assert [
+        message["data"] for message in hub.subscription_messages("jobs", "waiting")
+    ] == list(range(101))
     assert hub.purge("jobs", "waiting") == 101
-    assert [subscription["name"] for subscription in hub.list_subscriptions()] == ["jobs"]
+    assert [subscription["name"] for subscription in hub.list_subscriptions()] == [
+        "jobs"
+    ]
     assert hub.request("GET", "audit")["published"] == 101
     hub.delete_subscription("jobs")
     with pytest.raises(NotFound):
@@ -189,7 +232,9 @@ def test_a_global_hub_serves_several_event_loops_and_threads(gateway, admin):
     for number in range(2):
         asyncio.run(hub.publish("room.1", number))
     with ThreadPoolExecutor(8) as threads:
-        assert all(threads.map(lambda number: admin.publish("room.1", number), range(2, 40)))
+        assert all(
+            threads.map(lambda number: admin.publish("room.1", number), range(2, 40))
+        )
     assert sorted(data_in(admin, "room.1")) == list(range(40))
 
 
@@ -204,7 +249,12 @@ if os.fork():
 else:
     hub.publish("room.1", "child")
 """
-    assert run(sys.executable, "-c", script, ONCEWIRE_CONNECT=gateway.connection_string).wait() == 0
+    assert (
+        run(
+            sys.executable, "-c", script, ONCEWIRE_CONNECT=gateway.connection_string
+        ).wait()
+        == 0
+    )
     assert data_in(admin, "room.1") == ["before", "child", "parent"]
 
 
@@ -212,6 +262,9 @@ else:
 def test_both_forms_have_the_same_methods(blocking, awaited):
     def methods(kind):
         public = [name for name in dir(kind) if not name.startswith("_")]
-        return {name: list(inspect.signature(getattr(kind, name)).parameters) for name in public}
+        return {
+            name: list(inspect.signature(getattr(kind, name)).parameters)
+            for name in public
+        }
 
     assert methods(blocking) == methods(awaited)

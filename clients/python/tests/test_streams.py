@@ -6,10 +6,9 @@ import sqlite3
 import threading
 
 import pytest
-from support import PATIENCE_SECONDS, attempts_in, until
-
 from oncewire_client import AsyncHub, Refused, StreamEnded, stream_texts
 from oncewire_client._stream import BUFFER_BYTES_MAX
+from support import PATIENCE_SECONDS, attempts_in, until
 
 
 @pytest.fixture(params=["iterator", "async iterator"])
@@ -26,7 +25,9 @@ def source(request):
     return as_async if request.param == "async iterator" else lambda chunks: chunks
 
 
-def test_a_stream_is_batched_and_exact_although_responses_are_lost(connect, gateway, proxy, admin, source):
+def test_a_stream_is_batched_and_exact_although_responses_are_lost(
+    connect, gateway, proxy, admin, source
+):
     words = [f"wörd{number} " for number in range(3000)]
 
     def chunks():
@@ -34,13 +35,20 @@ def test_a_stream_is_batched_and_exact_although_responses_are_lost(connect, gate
             yield from (None, word, "")
 
     proxy.lose_every_other_response(":append")
-    assert connect(proxy.connection_string).stream("answers", source(chunks()), stream_id="a", metadata={"by": "me"}) is True
+    assert (
+        connect(proxy.connection_string).stream(
+            "answers", source(chunks()), stream_id="a", metadata={"by": "me"}
+        )
+        is True
+    )
     assert attempts_in(admin, "answers") == [("".join(words), "complete")]
     assert admin.history("answers")["value"][0]["metadata"] == {"by": "me"}
     assert 2 <= proxy.lost and len(proxy.requests) < len(words) / 2
 
 
-def test_an_endless_iterator_waits_for_the_gateway_and_is_closed_by_stop(connect, proxy, admin, source):
+def test_an_endless_iterator_waits_for_the_gateway_and_is_closed_by_stop(
+    connect, proxy, admin, source
+):
     chunk_bytes = 1000
     yielded = []
     closed = threading.Event()
@@ -64,7 +72,12 @@ def test_an_endless_iterator_waits_for_the_gateway_and_is_closed_by_stop(connect
 
     proxy.loses = stall
     generator = chunks()
-    assert connect(proxy.connection_string).stream("answers", source(generator), stream_id="a") is False
+    assert (
+        connect(proxy.connection_string).stream(
+            "answers", source(generator), stream_id="a"
+        )
+        is False
+    )
     assert closed.wait(PATIENCE_SECONDS)
     # One batch is under way, and the next one waits.
     assert len(yielded) <= 2 * BUFFER_BYTES_MAX / chunk_bytes + 2
@@ -93,7 +106,9 @@ def test_halves_of_a_character_are_joined_in_text_and_kept_in_json(hub):
 
 
 @pytest.mark.parametrize("failure", [SystemExit, BaseException])
-def test_an_async_iterator_that_raises_no_ordinary_exception_hangs_nothing(admin, failure):
+def test_an_async_iterator_that_raises_no_ordinary_exception_hangs_nothing(
+    admin, failure
+):
     async def chunks():
         yield "half"
         raise failure
@@ -117,7 +132,10 @@ def test_a_stream_is_open_when_its_iterator_begins(connect, proxy, admin):
 
     blocked = iter([True, True])
     proxy.blocks = lambda _: next(blocked, False)
-    assert connect(proxy.connection_string).stream("answers", chunks(), stream_id="a") is False
+    assert (
+        connect(proxy.connection_string).stream("answers", chunks(), stream_id="a")
+        is False
+    )
     assert attempts_in(admin, "answers") == [("", "Cancelled")]
 
 
@@ -139,7 +157,11 @@ def test_the_iterator_of_a_refused_stream_is_closed_unread(hub, is_async):
                 yield chunk
 
     with pytest.raises(Refused):
-        hub.stream("answers", AsyncResponse() if is_async else Response(), stream_id="too long" * 100)
+        hub.stream(
+            "answers",
+            AsyncResponse() if is_async else Response(),
+            stream_id="too long" * 100,
+        )
     assert until(lambda: calls) == ["close"]
 
 
@@ -149,7 +171,9 @@ def test_a_blocking_iterator_runs_in_the_callers_thread(admin):
     assert attempts_in(admin, "answers") == [("ab", "complete")]
 
 
-def test_cancelling_the_task_aborts_the_stream_and_closes_an_sdks_response(gateway, admin):
+def test_cancelling_the_task_aborts_the_stream_and_closes_an_sdks_response(
+    gateway, admin
+):
     class Response:
         is_closed = False
 
@@ -180,10 +204,20 @@ def test_stream_texts_leaves_out_failed_and_headless_streams(admin):
         interrupt()
         yield " more"
 
-    admin.stream("answers", interrupted("whole", lambda: admin.publish("answers", "between")), stream_id="whole")
-    admin.stream("answers", interrupted("stopped", lambda: admin.cancel_stream("answers", "stopped")), stream_id="stopped")
+    admin.stream(
+        "answers",
+        interrupted("whole", lambda: admin.publish("answers", "between")),
+        stream_id="whole",
+    )
+    admin.stream(
+        "answers",
+        interrupted("stopped", lambda: admin.cancel_stream("answers", "stopped")),
+        stream_id="stopped",
+    )
     with pytest.raises(ZeroDivisionError):
-        admin.stream("answers", interrupted("failed", lambda: 1 / 0), stream_id="failed")
+        admin.stream(
+            "answers", interrupted("failed", lambda: 1 / 0), stream_id="failed"
+        )
     entries = admin.history("answers")["value"]
     assert stream_texts(entries) == {"whole": "half more", "stopped": "half"}
     assert stream_texts(entries[1:]) == {"stopped": "half"}
@@ -191,6 +225,18 @@ def test_stream_texts_leaves_out_failed_and_headless_streams(admin):
 
 def test_stream_texts_never_adds_one_users_parts_to_anothers_text():
     def part(user, number, text):
-        return {"fromUserId": user, "dataType": "text", "data": text, "stream": {"streamId": "a", "streamSequenceId": number}}
+        return {
+            "fromUserId": user,
+            "dataType": "text",
+            "data": text,
+            "stream": {"streamId": "a", "streamSequenceId": number},
+        }
 
-    assert stream_texts([part("eve", 1, "x"), part("ada", 1, "a"), part("eve", 2, "y"), part("ada", 2, "b")]) == {"a": "ab"}
+    assert stream_texts(
+        [
+            part("eve", 1, "x"),
+            part("ada", 1, "a"),
+            part("eve", 2, "y"),
+            part("ada", 2, "b"),
+        ]
+    ) == {"a": "ab"}

@@ -9,9 +9,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import worker as script
-from support import PATIENCE_SECONDS, attempts_in, data_in, until
-
 from oncewire_client import AsyncHub, Hub, Message, stream_texts
+from support import PATIENCE_SECONDS, attempts_in, data_in, until
 
 HALF = "".join(script.WORDS[:1000])
 WHOLE = "".join(script.WORDS)
@@ -21,13 +20,21 @@ SHORT_LEASE_SECONDS = 3
 
 @pytest.fixture(autouse=True)
 def subscription(admin):
-    admin.put_subscription("jobs", ["jobs"], ack_wait_seconds=3600, backoff_seconds=[0], deliveries_max=3)
+    admin.put_subscription(
+        "jobs", ["jobs"], ack_wait_seconds=3600, backoff_seconds=[0], deliveries_max=3
+    )
 
 
 @pytest.fixture
 def start(form, gateway, run):
     def start(via=gateway, concurrency=1):
-        return run(sys.executable, script.__file__, form, str(concurrency), ONCEWIRE_CONNECT=via.connection_string)
+        return run(
+            sys.executable,
+            script.__file__,
+            form,
+            str(concurrency),
+            ONCEWIRE_CONNECT=via.connection_string,
+        )
 
     return start
 
@@ -43,12 +50,21 @@ def wait_for_half(admin):
 
 def test_each_outcome_is_settled_once_although_responses_are_lost(admin, proxy, start):
     proxy.lose_every_other_response(":settle", ":transaction")
-    admin.transaction(Message("jobs", name, message_id=name) for name in ["return", "fail", "reject", "later", "output"])
-    keys = {message["data"]: message["key"] for message in admin.subscription_messages("jobs", "waiting")}
+    admin.transaction(
+        Message("jobs", name, message_id=name)
+        for name in ["return", "fail", "reject", "later", "output"]
+    )
+    keys = {
+        message["data"]: message["key"]
+        for message in admin.subscription_messages("jobs", "waiting")
+    }
     worker = start(proxy)
     count_reaches(admin, "dead", 2)
     count_reaches(admin, "completed", 3)
-    dead = {message["data"]: (message["attempts"], message["reason"]) for message in admin.subscription_messages("jobs", "dead")}
+    dead = {
+        message["data"]: (message["attempts"], message["reason"])
+        for message in admin.subscription_messages("jobs", "dead")
+    }
     assert dead == {"fail": (3, "é" * 512), "reject": (1, "never")}
     assert data_in(admin, "room.out") == [[keys["output"], "jobs", "output"]]
     assert admin.replay("jobs", [keys["reject"]]) == 1
@@ -57,7 +73,9 @@ def test_each_outcome_is_settled_once_although_responses_are_lost(admin, proxy, 
     assert not [line for line in worker.lines if "lease" in line or "settled" in line]
 
 
-def test_a_worker_takes_no_more_than_its_concurrency_and_renews(admin, proxy, start, tmp_path):
+def test_a_worker_takes_no_more_than_its_concurrency_and_renews(
+    admin, proxy, start, tmp_path
+):
     admin.update_subscription("jobs", ack_wait_seconds=SHORT_LEASE_SECONDS)
     admin.transaction([Message("jobs", "hold")] * 5)
     worker = start(proxy, concurrency=3)
@@ -106,7 +124,9 @@ def test_a_handler_that_returns_because_it_is_stopped_completes_nothing(admin, s
     assert (status["leased"], status["completed"]) == (0, 0)
 
 
-def test_a_number_that_python_refuses_to_parse_stops_no_worker_and_no_listing(admin, start):
+def test_a_number_that_python_refuses_to_parse_stops_no_worker_and_no_listing(
+    admin, start
+):
     admin.request("POST", "groups/jobs/:send", b"9" * 5000)
     admin.request("POST", "groups/room.1/:send", b"9" * 5000)
     start().printed("inf 1: returned")
@@ -120,7 +140,9 @@ def test_a_handler_can_exit_the_program(admin, start):
     assert (status["leased"], status["completed"]) == (0, 0)
 
 
-def test_an_answer_outlasts_a_killed_gateway_and_lost_responses(admin, gateway, proxy, start, tmp_path):
+def test_an_answer_outlasts_a_killed_gateway_and_lost_responses(
+    admin, gateway, proxy, start, tmp_path
+):
     proxy.lose_every_other_response(":append")
     admin.publish("jobs", "answer")
     worker = start(proxy, concurrency=2)
@@ -136,7 +158,9 @@ def test_an_answer_outlasts_a_killed_gateway_and_lost_responses(admin, gateway, 
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_a_killed_or_frozen_worker_leaves_one_complete_answer(admin, start, tmp_path, number):
+def test_a_killed_or_frozen_worker_leaves_one_complete_answer(
+    admin, start, tmp_path, number
+):
     admin.update_subscription("jobs", ack_wait_seconds=SHORT_LEASE_SECONDS)
     admin.publish("jobs", "answer")
     first = start()
@@ -152,7 +176,9 @@ def test_a_killed_or_frozen_worker_leaves_one_complete_answer(admin, start, tmp_
     assert stream_texts(admin.history("answers")["value"]) == {"a": WHOLE}
 
 
-def test_stop_reaches_a_silent_model_and_the_handler_goes_on(admin, proxy, start, tmp_path):
+def test_stop_reaches_a_silent_model_and_the_handler_goes_on(
+    admin, proxy, start, tmp_path
+):
     admin.update_subscription("jobs", ack_wait_seconds=SHORT_LEASE_SECONDS)
     admin.transaction([Message("jobs", "answer"), Message("jobs", "hold")])
     worker = start(proxy, concurrency=2)
@@ -176,7 +202,11 @@ def test_an_iterators_exception_abandons_the_job_once(admin, proxy, start):
     worker.printed("broken 2: returned")
     assert attempts_in(admin, "answers") == [(HALF, "UserError"), (WHOLE, "complete")]
     assert "ValueError: the model failed" in worker.lines
-    assert not [request for request in proxy.requests if ":settle" in request or ":transaction" in request]
+    assert not [
+        request
+        for request in proxy.requests
+        if ":settle" in request or ":transaction" in request
+    ]
 
 
 def test_closing_a_hub_stops_its_worker(admin, gateway):
@@ -201,7 +231,9 @@ def log_until_cancelled(job):
     job.cancelled.wait()
 
 
-def test_an_iterator_that_returns_because_its_worker_stops_completes_nothing(admin, proxy):
+def test_an_iterator_that_returns_because_its_worker_stops_completes_nothing(
+    admin, proxy
+):
     has_ended = threading.Event()
 
     def handle(job):
@@ -211,7 +243,9 @@ def test_an_iterator_that_returns_because_its_worker_stops_completes_nothing(adm
             has_ended.set()
 
     # The end of the stream would reach the gateway before the job is abandoned.
-    proxy.blocks = lambda request_line: ":settle" in request_line and not has_ended.is_set()
+    proxy.blocks = lambda request_line: (
+        ":settle" in request_line and not has_ended.is_set()
+    )
     admin.publish("jobs", 1)
     with ThreadPoolExecutor() as threads, Hub("chat", proxy.connection_string) as hub:
         threads.submit(hub.work, "jobs", handle)
@@ -234,7 +268,9 @@ def test_stop_wakes_a_blocking_iterator_that_waits_for_cancelled(admin, gateway)
         assert until(lambda: results) == [False]
 
 
-def test_an_exception_after_the_stream_is_not_logged_as_a_failed_attempt(admin, gateway, caplog):
+def test_an_exception_after_the_stream_is_not_logged_as_a_failed_attempt(
+    admin, gateway, caplog
+):
     def handle(job):
         job.stream("answers", ["log"])
         job.complete(Message("room.out", "result"))

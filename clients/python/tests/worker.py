@@ -43,7 +43,9 @@ def handle(job):
     say(job, "started")
     match job.data:
         case "answer" | "broken":
-            say(job, f"stream returned {job.stream('answers', chunks(), stream_id='a')}")
+            say(
+                job, f"stream returned {job.stream('answers', chunks(), stream_id='a')}"
+            )
             # Stop has set `cancelled`, and the handler may still go on.
             while is_held(job):
                 time.sleep(0.02)
@@ -87,7 +89,10 @@ async def handle_async(job):
     try:
         match job.data:
             case "answer" | "broken":
-                say(job, f"stream returned {await job.stream('answers', chunks(), stream_id='a')}")
+                say(
+                    job,
+                    f"stream returned {await job.stream('answers', chunks(), stream_id='a')}",
+                )
                 await hold()
             case "fail":
                 raise ValueError("é" * 1000)
@@ -96,7 +101,9 @@ async def handle_async(job):
             case "later" if job.attempt == 1:
                 await job.abandon(delay_seconds=0)
             case "output":
-                await job.complete(Message("room.out", [job.key, job.group, job.message_id]))
+                await job.complete(
+                    Message("room.out", [job.key, job.group, job.message_id])
+                )
             case "exit":
                 sys.exit(3)
             case "hold":
@@ -116,4 +123,8 @@ if __name__ == "__main__":
     if form == "blocking":
         Hub("chat", retry_seconds=0).work("jobs", handle, concurrency=concurrency)
     else:
-        asyncio.run(AsyncHub("chat", retry_seconds=0).work("jobs", handle_async, concurrency=concurrency))
+        asyncio.run(
+            AsyncHub("chat", retry_seconds=0).work(
+                "jobs", handle_async, concurrency=concurrency
+            )
+        )

@@ -12,7 +12,8 @@ import { numbers, run, temporaryDirectory, until } from "./support/scene.js";
 async function use(directory, ...writes) {
   const store = fileStore(directory);
   const entries = Object.fromEntries(await store.open());
-  for (const changes of writes) await store.write(new Map(Object.entries(changes)));
+  for (const changes of writes)
+    await store.write(new Map(Object.entries(changes)));
   await store.close();
   return entries;
 }
@@ -37,7 +38,11 @@ test("at most one of many contenders gets a dead owner's lock", async (t) => {
   const stores = numbers(8).map(() => fileStore(directory));
   const results = await Promise.allSettled(stores.map((store) => store.open()));
   assert.ok(results.filter(({ status }) => status === "fulfilled").length <= 1);
-  for (const { reason } of results) assert.ok(reason === undefined || reason instanceof StoreLockedError, reason);
+  for (const { reason } of results)
+    assert.ok(
+      reason === undefined || reason instanceof StoreLockedError,
+      reason,
+    );
   await Promise.all(stores.map((store) => store.close()));
   await until("a free lock", () => use(directory));
 });
@@ -47,19 +52,29 @@ test("a write that is torn at any byte is undone as a whole, and earlier damage 
   const file = path.join(directory, "session.log");
   await use(directory, { a: "1", b: "ä" }, { a: undefined, b: "ö" });
   const bytes = await readFile(file);
-  for (let length = bytes.lastIndexOf("\n", -2) + 1; length < bytes.length - 1; length++) {
+  for (
+    let length = bytes.lastIndexOf("\n", -2) + 1;
+    length < bytes.length - 1;
+    length++
+  ) {
     await writeFile(file, bytes.subarray(0, length));
     assert.deepEqual(await use(directory), { a: "1", b: "ä" });
   }
   await writeFile(file, bytes);
   assert.deepEqual(await use(directory), { b: "ö" });
   await writeFile(file, bytes.toString().replace('"1"', '"2"'));
-  await assert.rejects(use(directory), { name: "StoreError", message: /line 2 .* is damaged/ });
+  await assert.rejects(use(directory), {
+    name: "StoreError",
+    message: /line 2 .* is damaged/,
+  });
 });
 
 test("the file stays small and private", async (t) => {
   const directory = await temporaryDirectory(t);
-  await use(directory, ...numbers(30).map((number) => ({ large: String(number).repeat(100_000) })));
+  await use(
+    directory,
+    ...numbers(30).map((number) => ({ large: String(number).repeat(100_000) })),
+  );
   const { size, mode } = await stat(path.join(directory, "session.log"));
   assert.ok(size < 1_300_000, `${size} bytes`);
   assert.equal(mode & 0o777, 0o600);

@@ -3,7 +3,11 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
 
-import { memoryStore, OncewireClient, OutstandingLimitError } from "oncewire-client";
+import {
+  memoryStore,
+  OncewireClient,
+  OutstandingLimitError,
+} from "oncewire-client";
 import { WebSocketServer } from "ws";
 
 import { clientOf, collect, next, numbers, until } from "./support/scene.js";
@@ -12,23 +16,46 @@ import { clientOf, collect, next, numbers, until } from "./support/scene.js";
 async function setUp(t, options) {
   const server = new WebSocketServer({ host: "127.0.0.1", port: 0 });
   await once(server, "listening");
-  const peer = { frames: [], urls: [], say: (frame) => peer.socket.send(JSON.stringify(frame)) };
-  peer.ack = (ackId, name) => peer.say({ type: "ack", ackId, success: !name, error: name && { name } });
-  peer.deliver = (sequenceId, data = "") => peer.say({ type: "message", sequenceId, group: "g", dataType: "text", data });
+  const peer = {
+    frames: [],
+    urls: [],
+    say: (frame) => peer.socket.send(JSON.stringify(frame)),
+  };
+  peer.ack = (ackId, name) =>
+    peer.say({ type: "ack", ackId, success: !name, error: name && { name } });
+  peer.deliver = (sequenceId, data = "") =>
+    peer.say({
+      type: "message",
+      sequenceId,
+      group: "g",
+      dataType: "text",
+      data,
+    });
   peer.ackIds = () => peer.frames.flatMap(({ ackId }) => ackId ?? []);
   server.on("connection", (socket, { url }) => {
     peer.socket = socket.on("error", () => {});
     if (peer.refuses?.()) return socket.terminate();
     peer.urls.push(new URL(url, "ws://peer").searchParams);
-    if (!url.includes("awps_")) peer.say({ type: "system", event: "connected", connectionId: `c${peer.urls.length}`, reconnectionToken: "secret" });
+    if (!url.includes("awps_"))
+      peer.say({
+        type: "system",
+        event: "connected",
+        connectionId: `c${peer.urls.length}`,
+        reconnectionToken: "secret",
+      });
     socket.on("message", (text) => {
       const frame = JSON.parse(text);
       peer.frames.push(frame);
       if (frame.type === "ping") socket.send('{"type":"pong"}');
     });
   });
-  const getUrl = () => `ws://127.0.0.1:${server.address().port}/client/hubs/chat?access_token=secret&route=7`;
-  const client = clientOf(t, undefined, { getUrl, responseTimeoutMs: 600_000, ...options });
+  const getUrl = () =>
+    `ws://127.0.0.1:${server.address().port}/client/hubs/chat?access_token=secret&route=7`;
+  const client = clientOf(t, undefined, {
+    getUrl,
+    responseTimeoutMs: 600_000,
+    ...options,
+  });
   t.after(() => server.close());
   await client.start();
   const publish = (text = "") => client.publish("g", { text }).catch(() => {});
@@ -38,7 +65,11 @@ async function setUp(t, options) {
 /** A store whose writes fail while `isFull` is set. */
 function failingStore() {
   const inner = memoryStore();
-  const store = { ...inner, write: (changes) => (store.isFull ? Promise.reject(new Error("full")) : inner.write(changes)) };
+  const store = {
+    ...inner,
+    write: (changes) =>
+      store.isFull ? Promise.reject(new Error("full")) : inner.write(changes),
+  };
   return store;
 }
 
@@ -46,7 +77,10 @@ test("at maxOutstanding, publish waits and tryPublish fails", async (t) => {
   const { client, peer, publish } = await setUp(t, { maxOutstanding: 512 });
   numbers(511).forEach(() => publish());
   client.tryPublish("g", { text: "the last place" }).catch(() => {});
-  await assert.rejects(client.tryPublish("g", { text: "" }), OutstandingLimitError);
+  await assert.rejects(
+    client.tryPublish("g", { text: "" }),
+    OutstandingLimitError,
+  );
   void publish("waits");
   let hasCapacity = false;
   void client.capacity().then(() => (hasCapacity = true));
@@ -56,15 +90,29 @@ test("at maxOutstanding, publish waits and tryPublish fails", async (t) => {
   assert.deepEqual([client.outstanding, hasCapacity], [512, false]);
   peer.ack(2);
   await until("capacity", () => hasCapacity);
-  for (const maxOutstanding of [0, 513, 1.5]) assert.throws(() => new OncewireClient({ getUrl() {}, maxOutstanding }), TypeError);
+  for (const maxOutstanding of [0, 513, 1.5])
+    assert.throws(
+      () => new OncewireClient({ getUrl() {}, maxOutstanding }),
+      TypeError,
+    );
 });
 
 test("outstanding requests may have 2 MiB", async (t) => {
   const { client, publish } = await setUp(t);
-  const overhead = JSON.stringify({ type: "sendToGroup", group: "g", dataType: "text", data: "", ackId: Number.MAX_SAFE_INTEGER }).length;
+  const overhead = JSON.stringify({
+    type: "sendToGroup",
+    group: "g",
+    dataType: "text",
+    data: "",
+    ackId: Number.MAX_SAFE_INTEGER,
+  }).length;
   const text = (bytes) => "x".repeat(bytes - overhead);
-  for (const bytes of [1024 * 1024, 1024 * 1024 - 500]) void publish(text(bytes));
-  await assert.rejects(client.tryPublish("g", { text: text(501) }), OutstandingLimitError);
+  for (const bytes of [1024 * 1024, 1024 * 1024 - 500])
+    void publish(text(bytes));
+  await assert.rejects(
+    client.tryPublish("g", { text: text(501) }),
+    OutstandingLimitError,
+  );
   void publish(text(500));
   assert.equal(client.outstanding, 3);
 });
@@ -87,7 +135,10 @@ test("a new publish waits behind a refused one, however late the retry is", asyn
   const { client, peer, publish } = await setUp(t);
   void publish();
   await until("the publish", () => peer.frames.length === 1);
-  client.on("frame", ({ frame }) => frame.type === "ack" && queueMicrotask(publish));
+  client.on(
+    "frame",
+    ({ frame }) => frame.type === "ack" && queueMicrotask(publish),
+  );
   peer.ack(1, "TooManyRequests");
   await until("both", () => peer.frames.length === 3);
   assert.deepEqual(peer.ackIds(), [1, 1, 2]);
@@ -100,12 +151,28 @@ test("nothing is sent or acknowledged before it is stored", async (t) => {
   store.isFull = true;
   peer.deliver(1);
   void publish();
-  await until("failed writes", () => messages.length === 1 && client.events.error.length >= 3);
+  await until(
+    "failed writes",
+    () => messages.length === 1 && client.events.error.length >= 3,
+  );
   peer.socket.terminate();
   await until("the resume", () => client.events.connected.length === 2);
-  assert.deepEqual([peer.frames, client.events.error[0].name], [[{ type: "ping" }], "StoreError"]);
-  const resume = { route: "7", oncewire_order: "strict", awps_connection_id: "c1", awps_reconnection_token: "secret", oncewire_guard: "off" };
-  assert.deepEqual(Object.fromEntries(peer.urls[1]), { ...resume, oncewire_sequence: "0", oncewire_received: "1" });
+  assert.deepEqual(
+    [peer.frames, client.events.error[0].name],
+    [[{ type: "ping" }], "StoreError"],
+  );
+  const resume = {
+    route: "7",
+    oncewire_order: "strict",
+    awps_connection_id: "c1",
+    awps_reconnection_token: "secret",
+    oncewire_guard: "off",
+  };
+  assert.deepEqual(Object.fromEntries(peer.urls[1]), {
+    ...resume,
+    oncewire_sequence: "0",
+    oncewire_received: "1",
+  });
   store.isFull = false;
   await until("the publish and the ack", () => peer.frames.length === 3);
   assert.doesNotMatch(JSON.stringify(client.events), /secret/);
@@ -113,10 +180,16 @@ test("nothing is sent or acknowledged before it is stored", async (t) => {
 
 test("a gateway that answers pings but no publish is left, unless it waits for an event handler", async (t) => {
   const { client, peer, publish } = await setUp(t, { responseTimeoutMs: 200 });
-  const hasLeft = () => client.events.disconnected.some(({ reason }) => /did not acknowledge/.test(reason));
+  const hasLeft = () =>
+    client.events.disconnected.some(({ reason }) =>
+      /did not acknowledge/.test(reason),
+    );
   client.sendEvent("slow", { text: "" }).catch(() => {});
   void publish();
-  await until("more pings than fit into the time for an ack", () => peer.frames.filter(({ type }) => type === "ping").length > 8);
+  await until(
+    "more pings than fit into the time for an ack",
+    () => peer.frames.filter(({ type }) => type === "ping").length > 8,
+  );
   assert.ok(!hasLeft());
   await until("the event's ack", () => {
     peer.ack(1);
@@ -129,11 +202,20 @@ test("backlog is reported at half an outbox, and a lost session's messages are d
   const { client, peer } = await setUp(t);
   const loseSession = async (sessions) => {
     peer.socket.close(1008);
-    await until("the next session", () => client.events.connected.length === sessions);
+    await until(
+      "the next session",
+      () => client.events.connected.length === sessions,
+    );
   };
   for (const id of numbers(29_999)) peer.deliver(id);
   await loseSession(2);
-  assert.deepEqual([client.events.backlog.map(({ messages }) => messages), client.events.sessionLost[0].dropped], [[15_000], 0]);
+  assert.deepEqual(
+    [
+      client.events.backlog.map(({ messages }) => messages),
+      client.events.sessionLost[0].dropped,
+    ],
+    [[15_000], 0],
+  );
   peer.deliver(1);
   await loseSession(3);
   assert.equal(client.events.sessionLost[1].dropped, 30_000);
@@ -150,7 +232,9 @@ test("a malformed frame, a failing listener and a failing getUrl cost no message
   peer.deliver(1, "arrives");
   assert.equal((await next(client.messages())).data.text, "arrives");
 
-  const other = clientOf(t, undefined, { getUrl: () => Promise.reject(new Error("the application's server is down")) });
+  const other = clientOf(t, undefined, {
+    getUrl: () => Promise.reject(new Error("the application's server is down")),
+  });
   const started = assert.rejects(other.start(), { name: "ClosedError" });
   await until("a second attempt", () => other.events.error.length > 1);
   await Promise.all([other.close(), started]);
@@ -160,9 +244,15 @@ test("a getUrl that hangs is an error, with and without a stored session", async
   const store = memoryStore();
   await (await setUp(t, { store })).client.suspend();
   for (const options of [{}, { store }]) {
-    const client = clientOf(t, undefined, { getUrl: () => new Promise(() => {}), responseTimeoutMs: 20, ...options });
+    const client = clientOf(t, undefined, {
+      getUrl: () => new Promise(() => {}),
+      responseTimeoutMs: 20,
+      ...options,
+    });
     client.start().catch(() => {});
-    await until("the error", () => client.events.error[0]?.message.startsWith("getUrl did not answer"));
+    await until("the error", () =>
+      client.events.error[0]?.message.startsWith("getUrl did not answer"),
+    );
   }
 });
 
@@ -174,7 +264,10 @@ test("a resume goes on without a getUrl that hangs", async (t) => {
     failures ??= client.events.disconnected.length;
     return new Promise(() => {});
   }
-  const client = clientOf(t, undefined, { getUrl: hangsOnResume, responseTimeoutMs: 1_000 });
+  const client = clientOf(t, undefined, {
+    getUrl: hangsOnResume,
+    responseTimeoutMs: 1_000,
+  });
   await client.start();
   peer.refuses = () => failures === undefined;
   peer.socket.terminate();
@@ -185,27 +278,50 @@ test("a resume goes on without a getUrl that hangs", async (t) => {
 test("getUrl can return a response, with text or a JSON string, and an error status is retried", async (t) => {
   const url = (await setUp(t)).getUrl();
   for (const good of [new Response(`${url}\n`), Response.json(url)]) {
-    const responses = [new Response("<h1>Bad Gateway</h1>", { status: 502 }), good];
-    const client = clientOf(t, undefined, { getUrl: async () => responses.shift() });
+    const responses = [
+      new Response("<h1>Bad Gateway</h1>", { status: 502 }),
+      good,
+    ];
+    const client = clientOf(t, undefined, {
+      getUrl: async () => responses.shift(),
+    });
     await client.start();
     assert.match(client.events.error[0].message, /^getUrl.*502$/);
   }
 });
 
 test("mistakes that no retry can cure are reported at once", async (t) => {
-  for (const url of [undefined, "Endpoint=http://gateway;AccessKey=secret", "ws://[?access_token=secret"]) {
-    await assert.rejects(clientOf(t, undefined, { getUrl: () => url }).start(), { name: "TypeError", message: /^getUrl must(?!.*secret)/ });
+  for (const url of [
+    undefined,
+    "Endpoint=http://gateway;AccessKey=secret",
+    "ws://[?access_token=secret",
+  ]) {
+    await assert.rejects(
+      clientOf(t, undefined, { getUrl: () => url }).start(),
+      { name: "TypeError", message: /^getUrl must(?!.*secret)/ },
+    );
   }
   for (const sequenceId of [7, "7"]) {
-    await assert.rejects(setUp(t, { acknowledge: "processed", watermark: () => sequenceId }), { name: "TypeError", message: /^watermark must/ });
+    await assert.rejects(
+      setUp(t, { acknowledge: "processed", watermark: () => sequenceId }),
+      { name: "TypeError", message: /^watermark must/ },
+    );
   }
-  assert.throws(() => clientOf(t).on("group-message", () => {}), { name: "TypeError", message: /messages\(\)/ });
+  assert.throws(() => clientOf(t).on("group-message", () => {}), {
+    name: "TypeError",
+    message: /messages\(\)/,
+  });
 });
 
 test("a start that can't connect says so once", async (t) => {
   const warn = t.mock.method(console, "warn", () => {});
   let attempts = 0;
-  const client = new OncewireClient({ getUrl: () => (attempts++, "ws://127.0.0.1:1/client/hubs/chat?access_token=secret") });
+  const client = new OncewireClient({
+    getUrl: () => (
+      attempts++,
+      "ws://127.0.0.1:1/client/hubs/chat?access_token=secret"
+    ),
+  });
   t.after(() => client.close());
   client.start().catch(() => {});
   await until("a third attempt", () => attempts >= 3);
@@ -215,44 +331,85 @@ test("a start that can't connect says so once", async (t) => {
 
 test("an iteration that is ended while it waits takes no message and no job", async (t) => {
   const { client, peer } = await setUp(t);
-  const [messages, jobs] = [client.messages(), client.subscribe("tasks")[Symbol.asyncIterator]()];
+  const [messages, jobs] = [
+    client.messages(),
+    client.subscribe("tasks")[Symbol.asyncIterator](),
+  ];
   const waiting = [messages.next(), jobs.next()];
   const ended = [messages.return(), jobs.return()];
   peer.deliver(1, "first");
   peer.deliver(2, "second");
   assert.equal((await next(client.messages())).data.text, "first");
-  await until("the unsubscribe", () => peer.frames.some(({ type }) => type === "unsubscribe"));
+  await until("the unsubscribe", () =>
+    peer.frames.some(({ type }) => type === "unsubscribe"),
+  );
   for (const ackId of peer.ackIds()) peer.ack(ackId);
-  assert.deepEqual(await Promise.all([...waiting, ...ended]), Array(4).fill({ value: undefined, done: true }));
+  assert.deepEqual(
+    await Promise.all([...waiting, ...ended]),
+    Array(4).fill({ value: undefined, done: true }),
+  );
 });
 
 /** Acknowledges the next join, and returns it. */
 async function acceptJoin(peer, fields) {
-  const unanswered = () => peer.frames.find(({ type, isAnswered }) => type === "joinGroup" && !isAnswered);
+  const unanswered = () =>
+    peer.frames.find(
+      ({ type, isAnswered }) => type === "joinGroup" && !isAnswered,
+    );
   await until("the join", unanswered);
   const join = Object.assign(unanswered(), { isAnswered: true });
-  peer.say({ type: "ack", ackId: join.ackId, success: true, position: "e.5", rewound: 0, rewoundAfter: 0, complete: true, ...fields });
+  peer.say({
+    type: "ack",
+    ackId: join.ackId,
+    success: true,
+    position: "e.5",
+    rewound: 0,
+    rewoundAfter: 0,
+    complete: true,
+    ...fields,
+  });
   return join;
 }
 
 test("a rejoin keeps the metadata, and a joined message loses the parts that have arrived", async (t) => {
   const { client, peer } = await setUp(t);
   const deliver = (sequenceId, revision, streamSequenceId, data) =>
-    peer.say({ type: "message", sequenceId, group: "g", dataType: "text", data, revision, stream: { streamId: "s", streamSequenceId, parts: data.length } });
-  await Promise.all([client.join("g", { metadata: { name: "Ann" } }), acceptJoin(peer)]);
+    peer.say({
+      type: "message",
+      sequenceId,
+      group: "g",
+      dataType: "text",
+      data,
+      revision,
+      stream: { streamId: "s", streamSequenceId, parts: data.length },
+    });
+  await Promise.all([
+    client.join("g", { metadata: { name: "Ann" } }),
+    acceptJoin(peer),
+  ]);
   const messages = collect(client);
   deliver(1, 6, 1, "a");
   deliver(2, 7, 2, "é");
-  for (const [revision, text] of [[9, "écd"], [9, "écd"], [10, "écde"]]) {
+  for (const [revision, text] of [
+    [9, "écd"],
+    [9, "écd"],
+    [10, "écde"],
+  ]) {
     peer.socket.close(1008);
-    const { rewind, metadata } = await acceptJoin(peer, { position: "e.11", rewound: 2 });
+    const { rewind, metadata } = await acceptJoin(peer, {
+      position: "e.11",
+      rewound: 2,
+    });
     assert.deepEqual([rewind, metadata], ["e.6.4294967295", { name: "Ann" }]);
     deliver(1, revision, 2, text);
   }
   // Another attempt under the same id.
   deliver(3, 12, 1, "aécde");
   await until("the last message", () => messages.at(-1)?.revision === 12);
-  const parts = messages.map(({ stream, data }) => `${stream.streamSequenceId}+${stream.parts} ${data.text}`);
+  const parts = messages.map(
+    ({ stream, data }) =>
+      `${stream.streamSequenceId}+${stream.parts} ${data.text}`,
+  );
   assert.deepEqual(parts, ["1+1 a", "2+1 é", "3+2 cd", "5+1 e", "1+5 aécde"]);
 });
 
@@ -266,11 +423,26 @@ test("a member gets each message once and in order, wherever the rejoin's ack ar
     peer.socket.close(1008);
     await until("the rejoin", () => peer.ackIds().length === 2);
     for (const [index, revision] of revisions.entries()) {
-      if (index === ackIndex) await acceptJoin(peer, { position: "e.9", rewound: 3, rewoundAfter: 2 });
-      peer.say({ type: "message", sequenceId: index + 1, group: "g", dataType: "text", data: "", revision });
+      if (index === ackIndex)
+        await acceptJoin(peer, {
+          position: "e.9",
+          rewound: 3,
+          rewoundAfter: 2,
+        });
+      peer.say({
+        type: "message",
+        sequenceId: index + 1,
+        group: "g",
+        dataType: "text",
+        data: "",
+        revision,
+      });
     }
     await until("the last message", () => messages.at(-1)?.revision === 10);
-    assert.deepEqual(messages.map(({ revision }) => revision), [7, 8, 9, 10]);
+    assert.deepEqual(
+      messages.map(({ revision }) => revision),
+      [7, 8, 9, 10],
+    );
     assert.deepEqual(client.events.rejoined, [{ group: "g", complete: true }]);
     await client.close();
   }
@@ -279,7 +451,9 @@ test("a member gets each message once and in order, wherever the rejoin's ack ar
 test("presence follows a member's metadata, and whether it is away", async (t) => {
   const { client, peer } = await setUp(t);
   const states = [];
-  const watching = client.watch("g", ({ members: [{ metadata, away }] }) => states.push([metadata.name, away]));
+  const watching = client.watch("g", ({ members: [{ metadata, away }] }) =>
+    states.push([metadata.name, away]),
+  );
   await acceptJoin(peer);
   peer.ack(peer.ackIds()[0]);
   await watching;
@@ -290,20 +464,50 @@ test("presence follows a member's metadata, and whether it is away", async (t) =
     { event: "away", ...member, away: true },
     { event: "back", ...member },
   ];
-  changes.forEach((change, at) => peer.say({ type: "message", sequenceId: at + 1, group: "g!presence", dataType: "json", data: { ...change, at } }));
+  changes.forEach((change, at) =>
+    peer.say({
+      type: "message",
+      sequenceId: at + 1,
+      group: "g!presence",
+      dataType: "json",
+      data: { ...change, at },
+    }),
+  );
   await until("the changes", () => states.length === 4);
-  assert.deepEqual(states, [[undefined, false], ["Ann", false], ["Ann", true], ["Ann", false]]);
+  assert.deepEqual(states, [
+    [undefined, false],
+    ["Ann", false],
+    ["Ann", true],
+    ["Ann", false],
+  ]);
 });
 
 test("a restart between a rejoin and its rewind drops exactly the repeats", async (t) => {
   const store = memoryStore();
   const { client, peer, getUrl } = await setUp(t, { store });
-  const deliver = (to, sequenceId, data) => to.say({ type: "message", sequenceId, group: "g", dataType: "text", data, revision: 2 });
+  const deliver = (to, sequenceId, data) =>
+    to.say({
+      type: "message",
+      sequenceId,
+      group: "g",
+      dataType: "text",
+      data,
+      revision: 2,
+    });
   const acceptJoin = async (count, fields) => {
     await until("the join", () => peer.ackIds().length === count);
-    peer.say({ type: "ack", ackId: peer.ackIds().at(-1), success: true, complete: true, ...fields });
+    peer.say({
+      type: "ack",
+      ackId: peer.ackIds().at(-1),
+      success: true,
+      complete: true,
+      ...fields,
+    });
   };
-  await Promise.all([client.join("g"), acceptJoin(1, { position: "e.1", rewound: 0 })]);
+  await Promise.all([
+    client.join("g"),
+    acceptJoin(1, { position: "e.1", rewound: 0 }),
+  ]);
   const before = collect(client);
   deliver(peer, 1, "expires");
   deliver(peer, 2, "a");
@@ -318,7 +522,10 @@ test("a restart between a rejoin and its rewind drops exactly the repeats", asyn
   const messages = collect(restarted);
   ["a", "a", "b"].forEach((text, index) => deliver(peer, index + 1, text));
   await until("the last message", () => messages.at(-1)?.data.text === "b");
-  assert.deepEqual(messages.map(({ sequenceId }) => sequenceId), [2, 3]);
+  assert.deepEqual(
+    messages.map(({ sequenceId }) => sequenceId),
+    [2, 3],
+  );
 });
 
 test("an unread handle holds 30,000 messages, and never holds up the session", async (t) => {
@@ -327,11 +534,16 @@ test("an unread handle holds 30,000 messages, and never holds up the session", a
   await acceptJoin(peer);
   const deliver = async (ids) => {
     for (const id of ids) peer.deliver(id);
-    await until("the sequence ack", () => peer.frames.at(-1).sequenceId === ids.at(-1));
+    await until(
+      "the sequence ack",
+      () => peer.frames.at(-1).sequenceId === ids.at(-1),
+    );
   };
   await deliver(numbers(30_000));
   assert.ok(handle.complete);
   await deliver([30_001]);
   assert.ok(!handle.complete);
-  await assert.rejects(next(handle[Symbol.asyncIterator]()), { name: "MessagesDroppedError" });
+  await assert.rejects(next(handle[Symbol.asyncIterator]()), {
+    name: "MessagesDroppedError",
+  });
 });

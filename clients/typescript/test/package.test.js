@@ -14,7 +14,13 @@ const root = fileURLToPath(new URL("..", import.meta.url));
 
 test("each build has at most 45 KB gzipped", async () => {
   for (const names of [["browser.js"], ["node.js", "ws.js"]]) {
-    const { length } = gzipSync(Buffer.concat(await Promise.all(names.map((name) => readFile(path.join(root, "dist", name))))));
+    const { length } = gzipSync(
+      Buffer.concat(
+        await Promise.all(
+          names.map((name) => readFile(path.join(root, "dist", name))),
+        ),
+      ),
+    );
     assert.ok(length <= 45_000, `${names} have ${length} bytes`);
   }
 });
@@ -22,9 +28,15 @@ test("each build has at most 45 KB gzipped", async () => {
 test("it installs by path from a fresh clone, with types", async (t) => {
   const directory = await temporaryDirectory(t);
   const application = path.join(directory, "application");
-  await cp(root, path.join(directory, "clients/typescript"), { recursive: true, filter: (file) => !["node_modules", "dist"].includes(path.basename(file)) });
+  await cp(root, path.join(directory, "clients/typescript"), {
+    recursive: true,
+    filter: (file) => !["node_modules", "dist"].includes(path.basename(file)),
+  });
   await mkdir(application);
-  await writeFile(path.join(application, "package.json"), '{ "type": "module" }');
+  await writeFile(
+    path.join(application, "package.json"),
+    '{ "type": "module" }',
+  );
   await writeFile(
     path.join(application, "main.ts"),
     `import { fileStore, type Message, OncewireClient } from "oncewire-client";
@@ -35,15 +47,40 @@ test("it installs by path from a fresh clone, with types", async (t) => {
      console.log(client.outstanding);`,
   );
   const run = (command, ...args) =>
-    promisify(execFile)(command, args, { cwd: application }).catch((error) => assert.fail(`${error.message}${error.stdout}`));
-  await run("npm", "ci", "--prefer-offline", "--prefix", "../clients/typescript");
-  await run("npm", "install", "--offline", "--no-audit", "../clients/typescript");
-  await run(process.execPath, path.join(root, "node_modules/typescript/bin/tsc"), "--strict", "--module", "nodenext", "main.ts");
+    promisify(execFile)(command, args, { cwd: application }).catch((error) =>
+      assert.fail(`${error.message}${error.stdout}`),
+    );
+  await run(
+    "npm",
+    "ci",
+    "--prefer-offline",
+    "--prefix",
+    "../clients/typescript",
+  );
+  await run(
+    "npm",
+    "install",
+    "--offline",
+    "--no-audit",
+    "../clients/typescript",
+  );
+  await run(
+    process.execPath,
+    path.join(root, "node_modules/typescript/bin/tsc"),
+    "--strict",
+    "--module",
+    "nodenext",
+    "main.ts",
+  );
   assert.equal((await run(process.execPath, "main.js")).stdout, "0\n");
 });
 
 test("the README's samples are those of the guide, which run as tests", async () => {
-  const [readme, guide] = await Promise.all(["README.md", "../../docs/clients/oncewire-typescript.md"].map((file) => readFile(path.join(root, file), "utf8")));
+  const [readme, guide] = await Promise.all(
+    ["README.md", "../../docs/clients/oncewire-typescript.md"].map((file) =>
+      readFile(path.join(root, file), "utf8"),
+    ),
+  );
   const blocks = readme.match(/^```(js|sh)\n.*?^```$/gms);
   assert.ok(blocks.length > 0);
   for (const block of blocks) assert.ok(guide.includes(block), block);

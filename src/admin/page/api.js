@@ -2,7 +2,11 @@
 
 const STORAGE_KEY = "oncewire/admin-key";
 const RESPONSE_TIMEOUT_MS = 15_000;
-const DENIED_CODES = ["Error.Unauthorized", "Error.Admin.Disabled", "Error.Forbidden"];
+const DENIED_CODES = [
+  "Error.Unauthorized",
+  "Error.Admin.Disabled",
+  "Error.Forbidden",
+];
 /** The codes of errors that the same request would get again. */
 const PERMANENT_CODES = [
   "Error.BadRequest",
@@ -13,7 +17,8 @@ const PERMANENT_CODES = [
 ];
 /** The page's own messages for errors whose advice is meant for callers of the REST API. */
 const MESSAGES = {
-  "Error.Subscription.MessagesLost": "Some of these messages are lost. Restore a backup, or give the lost messages up.",
+  "Error.Subscription.MessagesLost":
+    "Some of these messages are lost. Restore a backup, or give the lost messages up.",
 };
 
 /**
@@ -42,7 +47,8 @@ export function setKey(key) {
 /** Sends a request, with `body` as JSON, and returns the response's JSON body. Throws an error with the API's `code` and message. */
 export async function request(path, { method = "GET", body, signal } = {}) {
   const headers = body ? { "content-type": "application/json" } : {};
-  if (hasKey()) headers.authorization = `Bearer ${sessionStorage.getItem(STORAGE_KEY)}`;
+  if (hasKey())
+    headers.authorization = `Bearer ${sessionStorage.getItem(STORAGE_KEY)}`;
   // A replay or a purge takes as long as the backlog needs, and stops halfway if its request is aborted.
   const timeout = method !== "POST" && AbortSignal.timeout(RESPONSE_TIMEOUT_MS);
   let response, text;
@@ -57,9 +63,15 @@ export async function request(path, { method = "GET", body, signal } = {}) {
   } catch {
     throw new Error("The gateway is not responding.");
   }
-  const json = response.headers.get("content-type") === "application/json" ? JSON.parse(text) : {};
+  const json =
+    response.headers.get("content-type") === "application/json"
+      ? JSON.parse(text)
+      : {};
   if (response.ok) return json;
-  const message = MESSAGES[json.code] ?? json.message ?? `The gateway responded with status ${response.status}.`;
+  const message =
+    MESSAGES[json.code] ??
+    json.message ??
+    `The gateway responded with status ${response.status}.`;
   throw Object.assign(new Error(message), { code: json.code });
 }
 
@@ -67,16 +79,24 @@ export async function request(path, { method = "GET", body, signal } = {}) {
  * Requests `path` repeatedly and passes each body to `onResponse`, until `signal` aborts. After the first response, it sends no
  * requests while the page is paused or hidden. If the request can never succeed, it calls `onPermanentError` and stops.
  */
-export async function poll(path, onResponse, { signal, intervalMs = 2000, onPermanentError }) {
+export async function poll(
+  path,
+  onResponse,
+  { signal, intervalMs = 2000, onPermanentError },
+) {
   const id = Symbol(path);
   signal.addEventListener("abort", () => setPollError(id));
   let isFirst = true;
   while (!signal.aborted) {
     if (isFirst || !(isPaused || document.hidden)) {
-      const { body, error } = await request(path, { signal }).then((body) => ({ body }), (error) => ({ error }));
+      const { body, error } = await request(path, { signal }).then(
+        (body) => ({ body }),
+        (error) => ({ error }),
+      );
       if (signal.aborted) return;
       if (DENIED_CODES.includes(error?.code)) return dispatch("denied", error);
-      const isPermanent = onPermanentError && PERMANENT_CODES.includes(error?.code);
+      const isPermanent =
+        onPermanentError && PERMANENT_CODES.includes(error?.code);
       setPollError(id, isPermanent ? undefined : error?.message);
       if (isPermanent) return onPermanentError(error);
       if (body) onResponse(body);

@@ -3,10 +3,13 @@
 /** Creates an element. A function attribute becomes an event listener. `false`, `null` and `undefined` values are skipped. */
 export function h(tag, attributes = {}, ...children) {
   const isSvg = tag === "svg" || tag === "path";
-  const element = isSvg ? document.createElementNS("http://www.w3.org/2000/svg", tag) : document.createElement(tag);
+  const element = isSvg
+    ? document.createElementNS("http://www.w3.org/2000/svg", tag)
+    : document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
     if (typeof value === "function") element.addEventListener(name, value);
-    else if (isPresent(value)) element.setAttribute(name, value === true ? "" : value);
+    else if (isPresent(value))
+      element.setAttribute(name, value === true ? "" : value);
   }
   element.append(...children.flat().filter(isPresent));
   return element;
@@ -16,7 +19,9 @@ export function h(tag, attributes = {}, ...children) {
 export function setChildren(element, ...children) {
   const newNodes = [...h("div", {}, ...children).childNodes];
   const oldNodes = element.childNodes;
-  const isUnchanged = newNodes.length === oldNodes.length && newNodes.every((node, index) => node.isEqualNode(oldNodes[index]));
+  const isUnchanged =
+    newNodes.length === oldNodes.length &&
+    newNodes.every((node, index) => node.isEqualNode(oldNodes[index]));
   if (!isUnchanged) element.replaceChildren(...newNodes);
 }
 

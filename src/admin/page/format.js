@@ -19,7 +19,10 @@ export const REASONS = {
 
 /** Renders an untrusted name, with invisible characters shown as escapes. */
 export function name(text) {
-  const visible = text.replace(INVISIBLE, (character) => `\\u{${character.codePointAt(0).toString(16)}}`);
+  const visible = text.replace(
+    INVISIBLE,
+    (character) => `\\u{${character.codePointAt(0).toString(16)}}`,
+  );
   return h("bdi", { title: visible }, visible);
 }
 
@@ -42,7 +45,11 @@ export function bytes(number) {
 }
 
 export function duration(seconds) {
-  const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
+  const [size, unit] = [
+    [86400, "d"],
+    [3600, "h"],
+    [60, "min"],
+  ].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
   return `${Math.floor(seconds / size)} ${unit}`;
 }
 
@@ -51,23 +58,42 @@ export function badge(text, tone = "plain") {
 }
 
 export function health(status) {
-  return badge(status, { ready: "good", starting: "warn", stopping: "warn", stopped: "plain" }[status] ?? "bad");
+  return badge(
+    status,
+    { ready: "good", starting: "warn", stopping: "warn", stopped: "plain" }[
+      status
+    ] ?? "bad",
+  );
 }
 
 export function state(connection) {
   if (connection.state === "remote") return badge(`on ${connection.node}`);
-  return badge(connection.state, { connected: "good", disconnected: "warn" }[connection.state]);
+  return badge(
+    connection.state,
+    { connected: "good", disconnected: "warn" }[connection.state],
+  );
 }
 
 /** Renders a bar that shows the used percentage of a limit. */
 export function usageBar(percent) {
-  const bar = h("span", { class: percent >= 80 ? "bad" : percent >= 50 ? "warn" : "good" });
+  const bar = h("span", {
+    class: percent >= 80 ? "bad" : percent >= 50 ? "warn" : "good",
+  });
   bar.style.width = `${Math.min(Math.ceil(percent), 100)}%`;
   const text = percent > 0 && percent < 1 ? "<1" : Math.floor(percent);
-  return h("span", { class: "usage-bar" }, h("span", { class: "track" }, bar), h("span", {}, `${text}%`));
+  return h(
+    "span",
+    { class: "usage-bar" },
+    h("span", { class: "track" }, bar),
+    h("span", {}, `${text}%`),
+  );
 }
 
 /** Renders a link to a view with the given filters. */
 export function link(view, filters, ...children) {
-  return h("a", { href: `#/${view}?${new URLSearchParams(filters)}` }, ...children);
+  return h(
+    "a",
+    { href: `#/${view}?${new URLSearchParams(filters)}` },
+    ...children,
+  );
 }

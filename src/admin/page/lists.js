@@ -1,6 +1,22 @@
 /** The views that consist of one filterable list. The filters are stored in the URL, so a view can be bookmarked. */
 import { poll } from "./api.js";
-import { CONNECTION, ENDED_AGO, GROUP, GROUPS, GROUP_HUB, HUB, ID, MEMBERS, OUTBOX, PENDING, REASON, SIZE, STATE, SUBSCRIPTIONS, USER } from "./columns.js";
+import {
+  CONNECTION,
+  ENDED_AGO,
+  GROUP,
+  GROUPS,
+  GROUP_HUB,
+  HUB,
+  ID,
+  MEMBERS,
+  OUTBOX,
+  PENDING,
+  REASON,
+  SIZE,
+  STATE,
+  SUBSCRIPTIONS,
+  USER,
+} from "./columns.js";
 import { h, setChildren } from "./dom.js";
 import { REASONS, count, link, name, plural } from "./format.js";
 import { Table } from "./table.js";
@@ -14,7 +30,14 @@ export const connections = listView({
   title: "Connections",
   description: "Select one to see its groups, or to close it.",
   placeholder: "User or connection id",
-  dropdown: { key: "order", label: "Order", options: [["", "By user"], ["outbox", "Fullest outbox first"]] },
+  dropdown: {
+    key: "order",
+    label: "Order",
+    options: [
+      ["", "By user"],
+      ["outbox", "Fullest outbox first"],
+    ],
+  },
   columns: [CONNECTION, ID, HUB, STATE, GROUPS, PENDING, SIZE, OUTBOX],
   emptyText: "No clients are connected.",
 });
@@ -33,44 +56,85 @@ export const subscriptions = listView({
   view: "subscriptions",
   noun: "subscription",
   title: "Subscriptions",
-  description: "Fullest backlog first. At 100%, publishes to its groups are refused. Select one to see its messages.",
+  description:
+    "Fullest backlog first. At 100%, publishes to its groups are refused. Select one to see its messages.",
   placeholder: "Subscription name",
   columns: SUBSCRIPTIONS,
-  emptyText: "No hub has a subscription. Create one with oncewire subscription create.",
+  emptyText:
+    "No hub has a subscription. Create one with oncewire subscription create.",
 });
 
 export const endedSessions = listView({
   view: "ended-sessions",
   noun: "ended session",
   title: "Recently ended sessions",
-  description: "Sessions that ended on this gateway: the last 100 for each reason.",
+  description:
+    "Sessions that ended on this gateway: the last 100 for each reason.",
   placeholder: "User or connection id",
-  dropdown: { key: "reason", label: "Reason", options: [["", "All reasons"], ...Object.entries(REASONS).map(([key, [text]]) => [key, text])] },
+  dropdown: {
+    key: "reason",
+    label: "Reason",
+    options: [
+      ["", "All reasons"],
+      ...Object.entries(REASONS).map(([key, [text]]) => [key, text]),
+    ],
+  },
   columns: [USER, ID, HUB, REASON, ENDED_AGO],
   emptyText: "No session has ended on this gateway since it started.",
 });
 
 /** Creates a view of the list whose name in the URL and in the API is `view`. */
-function listView({ view, noun, title, description, placeholder, dropdown, columns, emptyText }) {
+function listView({
+  view,
+  noun,
+  title,
+  description,
+  placeholder,
+  dropdown,
+  columns,
+  emptyText,
+}) {
   return (filters, signal) => {
-    const [table, total, chips] = [new Table(title, columns), h("p", { class: "total" }), h("div", { class: "chips" })];
+    const [table, total, chips] = [
+      new Table(title, columns),
+      h("p", { class: "total" }),
+      h("div", { class: "chips" }),
+    ];
     let polling, debounceTimer;
 
     function restartPolling() {
       polling?.abort();
       polling = new AbortController();
-      setChildren(chips, ["hub", "group"].filter((key) => filters.has(key)).map(chip));
+      setChildren(
+        chips,
+        ["hub", "group"].filter((key) => filters.has(key)).map(chip),
+      );
       const onPermanentError = (error) => {
         table.show([], error.message);
         setChildren(total);
       };
-      poll(`${view}?${filters}&limit=${ROWS_MAX}`, show, { signal: AbortSignal.any([signal, polling.signal]), onPermanentError });
+      poll(`${view}?${filters}&limit=${ROWS_MAX}`, show, {
+        signal: AbortSignal.any([signal, polling.signal]),
+        onPermanentError,
+      });
     }
 
     function show(list) {
-      table.show(list.rows, [...filters.keys()].some((key) => key !== "order") ? `No ${noun} matches.` : emptyText);
-      const prefix = list.total > list.rows.length && `The first ${count(list.rows.length)} of `;
-      setChildren(total, prefix, plural(list.total, noun), !list.isComplete && ". The list timed out and is incomplete.");
+      table.show(
+        list.rows,
+        [...filters.keys()].some((key) => key !== "order")
+          ? `No ${noun} matches.`
+          : emptyText,
+      );
+      const prefix =
+        list.total > list.rows.length &&
+        `The first ${count(list.rows.length)} of `;
+      setChildren(
+        total,
+        prefix,
+        plural(list.total, noun),
+        !list.isComplete && ". The list timed out and is incomplete.",
+      );
     }
 
     function setFilter(key, value) {
@@ -82,22 +146,62 @@ function listView({ view, noun, title, description, placeholder, dropdown, colum
     }
 
     function chip(key) {
-      const removeIcon = h("span", { role: "img", "aria-label": "remove this filter" }, "×");
-      return link(view, [...filters].filter(([other]) => other !== key), `${key}: `, name(filters.get(key)), removeIcon);
+      const removeIcon = h(
+        "span",
+        { role: "img", "aria-label": "remove this filter" },
+        "×",
+      );
+      return link(
+        view,
+        [...filters].filter(([other]) => other !== key),
+        `${key}: `,
+        name(filters.get(key)),
+        removeIcon,
+      );
     }
 
     function input({ target }) {
       clearTimeout(debounceTimer);
-      debounceTimer = setTimeout(() => setFilter("search", target.value.trim()), SEARCH_DEBOUNCE_MS);
+      debounceTimer = setTimeout(
+        () => setFilter("search", target.value.trim()),
+        SEARCH_DEBOUNCE_MS,
+      );
     }
 
-    const search = h("input", { type: "search", "aria-label": "Search", "aria-keyshortcuts": "/", placeholder, value: filters.get("search"), input });
-    const options = dropdown?.options.map(([value, text]) => h("option", { value, selected: filters.get(dropdown.key) === value }, text));
-    const select = dropdown && h("select", { "aria-label": dropdown.label, change: ({ target }) => setFilter(dropdown.key, target.value) }, options);
+    const search = h("input", {
+      type: "search",
+      "aria-label": "Search",
+      "aria-keyshortcuts": "/",
+      placeholder,
+      value: filters.get("search"),
+      input,
+    });
+    const options = dropdown?.options.map(([value, text]) =>
+      h(
+        "option",
+        { value, selected: filters.get(dropdown.key) === value },
+        text,
+      ),
+    );
+    const select =
+      dropdown &&
+      h(
+        "select",
+        {
+          "aria-label": dropdown.label,
+          change: ({ target }) => setFilter(dropdown.key, target.value),
+        },
+        options,
+      );
     restartPolling();
     return [
       h("div", { class: "lead" }, h("h1", {}, title), h("p", {}, description)),
-      h("section", { class: "panel" }, h("div", { class: "filters" }, search, select, chips, total), table.element),
+      h(
+        "section",
+        { class: "panel" },
+        h("div", { class: "filters" }, search, select, chips, total),
+        table.element,
+      ),
     ];
   };
 }

@@ -5,13 +5,24 @@ import { connections, endedSessions, groups, subscriptions } from "./lists.js";
 import { overview } from "./overview.js";
 
 /** Each view is a function of the URL's filters and an abort signal, and returns the view's elements. */
-const VIEWS = { overview, connections, groups, subscriptions, "ended-sessions": endedSessions };
+const VIEWS = {
+  overview,
+  connections,
+  groups,
+  subscriptions,
+  "ended-sessions": endedSessions,
+};
 const THEMES = ["auto", "light", "dark"];
 const THEME_KEY = "oncewire/theme";
 
-const [main, nav, pause, theme, signOut, errorBanner] = ["main", "nav", "#pause", "#theme", "#sign-out", "#connection-error"].map((selector) =>
-  document.querySelector(selector),
-);
+const [main, nav, pause, theme, signOut, errorBanner] = [
+  "main",
+  "nav",
+  "#pause",
+  "#theme",
+  "#sign-out",
+  "#connection-error",
+].map((selector) => document.querySelector(selector));
 let viewController = new AbortController();
 
 /** Aborts the current view, and returns the abort signal for the next one. */
@@ -32,8 +43,11 @@ function checkAccess() {
 function route() {
   const [, requested, query] = /^[#/]*([^?]*)(.*)/.exec(location.hash);
   const view = Object.hasOwn(VIEWS, requested) ? requested : "overview";
-  main.replaceChildren(...VIEWS[view](new URLSearchParams(query), resetView({ isSignedIn: true })));
-  for (const link of nav.children) link.ariaCurrent = link.hash === `#/${view}` ? "page" : null;
+  main.replaceChildren(
+    ...VIEWS[view](new URLSearchParams(query), resetView({ isSignedIn: true })),
+  );
+  for (const link of nav.children)
+    link.ariaCurrent = link.hash === `#/${view}` ? "page" : null;
   document.title = `${nav.querySelector("[aria-current]").textContent} · Oncewire admin`;
 }
 
@@ -41,14 +55,23 @@ function showAccessDenied(error) {
   const wasKeyRefused = hasKey();
   setKey(null);
   resetView({ isSignedIn: false });
-  const content = error.code === "Error.Unauthorized" ? signInForm(wasKeyRefused) : [h("h1", {}, "No access"), h("p", {}, error.message)];
+  const content =
+    error.code === "Error.Unauthorized"
+      ? signInForm(wasKeyRefused)
+      : [h("h1", {}, "No access"), h("p", {}, error.message)];
   main.replaceChildren(h("div", { class: "panel sign-in" }, content));
   main.querySelector("input")?.focus();
 }
 
 function signInForm(wasKeyRefused) {
   // The input has no name, so a browser can never submit it in a URL. The pattern allows only characters valid in a header.
-  const key = h("input", { type: "password", id: "key", autocomplete: "current-password", required: true, pattern: "[ -~]+" });
+  const key = h("input", {
+    type: "password",
+    id: "key",
+    autocomplete: "current-password",
+    required: true,
+    pattern: "[ -~]+",
+  });
   function submit(event) {
     event.preventDefault();
     setKey(key.value.trim());
@@ -56,13 +79,24 @@ function signInForm(wasKeyRefused) {
   }
   return [
     h("h1", {}, "Sign in"),
-    h("p", {}, "Enter this gateway's ", h("code", {}, "admin_key"), ". It is stored only in this tab."),
+    h(
+      "p",
+      {},
+      "Enter this gateway's ",
+      h("code", {}, "admin_key"),
+      ". It is stored only in this tab.",
+    ),
     h(
       "form",
       { submit },
       h("label", { for: "key" }, "Admin key"),
       key,
-      wasKeyRefused && h("p", { class: "bad", role: "alert" }, "This key is wrong, or it has been replaced."),
+      wasKeyRefused &&
+        h(
+          "p",
+          { class: "bad", role: "alert" },
+          "This key is wrong, or it has been replaced.",
+        ),
       h("button", { class: "solid" }, "Sign in"),
     ),
   ];
@@ -75,8 +109,20 @@ function setTheme(themeName) {
 }
 
 apiEvents.addEventListener("denied", ({ detail }) => showAccessDenied(detail));
-apiEvents.addEventListener("pollerror", ({ detail }) => setChildren(errorBanner, detail ? `${detail} The data shown may be out of date. Retrying…` : null));
-theme.addEventListener("click", () => setTheme(THEMES[(THEMES.indexOf(document.documentElement.dataset.theme) + 1) % THEMES.length]));
+apiEvents.addEventListener("pollerror", ({ detail }) =>
+  setChildren(
+    errorBanner,
+    detail ? `${detail} The data shown may be out of date. Retrying…` : null,
+  ),
+);
+theme.addEventListener("click", () =>
+  setTheme(
+    THEMES[
+      (THEMES.indexOf(document.documentElement.dataset.theme) + 1) %
+        THEMES.length
+    ],
+  ),
+);
 pause.addEventListener("click", () => {
   pause.ariaPressed = pause.ariaPressed === "false";
   setPaused(pause.ariaPressed === "true");

@@ -9,11 +9,24 @@ const STATES = ["waiting", "leased", "delayed", "dead"];
 const FIELDS = {
   Hub: (subscription) => subscription.hub,
   Groups: ({ groups }) => groups.map((group) => h("div", {}, name(group))),
-  Backlog: ({ backlogBytes, backlogBytesMax }) => `${bytes(backlogBytes)}. At ${bytes(backlogBytesMax)}, publishes to its groups are refused.`,
-  Messages: (subscription) => [...STATES, "completed", "replayed", "skipped"].map((field) => `${count(subscription[field])} ${field}`).join(", "),
-  "Oldest waiting": ({ waiting, oldestWaitingSeconds }) => waiting > 0 && duration(oldestWaitingSeconds),
-  Lost: ({ lost }) => lost > 0 && [badge(count(lost), "bad"), " The store no longer has them. Restore a backup, or give them up."],
-  Stalled: ({ stalled }) => stalled && [badge("stalled", "bad"), " Too many messages are delayed or dead, so no further one is started."],
+  Backlog: ({ backlogBytes, backlogBytesMax }) =>
+    `${bytes(backlogBytes)}. At ${bytes(backlogBytesMax)}, publishes to its groups are refused.`,
+  Messages: (subscription) =>
+    [...STATES, "completed", "replayed", "skipped"]
+      .map((field) => `${count(subscription[field])} ${field}`)
+      .join(", "),
+  "Oldest waiting": ({ waiting, oldestWaitingSeconds }) =>
+    waiting > 0 && duration(oldestWaitingSeconds),
+  Lost: ({ lost }) =>
+    lost > 0 && [
+      badge(count(lost), "bad"),
+      " The store no longer has them. Restore a backup, or give them up.",
+    ],
+  Stalled: ({ stalled }) =>
+    stalled && [
+      badge("stalled", "bad"),
+      " Too many messages are delayed or dead, so no further one is started.",
+    ],
 };
 
 const MESSAGE_FIELDS = {
@@ -33,10 +46,16 @@ const NUMBER = { pattern: "\\d+", required: true, parse: Number };
 const SETTINGS = {
   ackWaitSeconds: NUMBER,
   deliveriesMax: NUMBER,
-  backoffSeconds: { pattern: "\\d+(, *\\d+)*", parse: (text) => (text ? text.split(",").map(Number) : []) },
+  backoffSeconds: {
+    pattern: "\\d+(, *\\d+)*",
+    parse: (text) => (text ? text.split(",").map(Number) : []),
+  },
   outstandingMax: NUMBER,
   retentionSeconds: NUMBER,
-  backlogMax: { pattern: "\\d+", parse: (text) => (text ? Number(text) : null) },
+  backlogMax: {
+    pattern: "\\d+",
+    parse: (text) => (text ? Number(text) : null),
+  },
   backlogBytesMax: NUMBER,
 };
 
@@ -54,25 +73,73 @@ export function openSubscription(subscription) {
   /** Holds one thing at a time: a message's details, a question, or the settings. */
   const drawer = h("div", { class: "drawer" });
   const table = new Table("Messages", [
-    ["Data", (message) => h("button", { class: "link", click: () => showMessage(message.key) }, message.data ? name(message.data) : h("i", {}, "empty")), "first"],
+    [
+      "Data",
+      (message) =>
+        h(
+          "button",
+          { class: "link", click: () => showMessage(message.key) },
+          message.data ? name(message.data) : h("i", {}, "empty"),
+        ),
+      "first",
+    ],
     // A key starts with the log's epoch, which is the same in all rows.
-    ["Key", ({ key }) => h("code", { title: key }, key.replace(/^\w+/, "…")), "wide muted"],
+    [
+      "Key",
+      ({ key }) => h("code", { title: key }, key.replace(/^\w+/, "…")),
+      "wide muted",
+    ],
     ["Age", ({ ageSeconds }) => duration(ageSeconds), "wide number"],
     ["Attempts", ({ attempts }) => count(attempts), "number"],
     ["Reason", ({ reason, cause }) => (reason ? name(reason) : cause), "wide"],
-    ["Worker", ({ worker, connectionId }) => (worker ? name(worker) : connectionId), "wide muted"],
+    [
+      "Worker",
+      ({ worker, connectionId }) => (worker ? name(worker) : connectionId),
+      "wide muted",
+    ],
   ]);
   let messages = [];
-  const options = STATES.map((value) => h("option", { value, selected: value === state }, value));
-  const select = h("select", { "aria-label": "State", change: () => list(select.value, [{}]) }, options);
-  const previous = h("button", { click: () => list(state, pages.slice(0, -1)) }, "Previous");
-  const next = h("button", { click: () => list(state, [...pages, nextPage]) }, "Next");
+  const options = STATES.map((value) =>
+    h("option", { value, selected: value === state }, value),
+  );
+  const select = h(
+    "select",
+    { "aria-label": "State", change: () => list(select.value, [{}]) },
+    options,
+  );
+  const previous = h(
+    "button",
+    { click: () => list(state, pages.slice(0, -1)) },
+    "Previous",
+  );
+  const next = h(
+    "button",
+    { click: () => list(state, [...pages, nextPage]) },
+    "Next",
+  );
   const replayAll = h("button", { click: askToReplay }, "Replay all…");
-  const giveUp = h("button", { class: "danger", click: () => askToPurge("lost") }, "Give up lost messages…");
+  const giveUp = h(
+    "button",
+    { class: "danger", click: () => askToPurge("lost") },
+    "Give up lost messages…",
+  );
   const controls = h(
     "div",
     {},
-    h("div", { class: "filters" }, select, previous, next, replayAll, h("button", { class: "danger", click: () => askToPurge(state) }, "Purge…"), giveUp),
+    h(
+      "div",
+      { class: "filters" },
+      select,
+      previous,
+      next,
+      replayAll,
+      h(
+        "button",
+        { class: "danger", click: () => askToPurge(state) },
+        "Purge…",
+      ),
+      giveUp,
+    ),
     table.element,
     drawer,
   );
@@ -81,7 +148,11 @@ export function openSubscription(subscription) {
   const dialog = h(
     "dialog",
     { class: "panel large", "aria-labelledby": "dialog-title", close: dispose },
-    h("h2", { id: "dialog-title", tabindex: -1, autofocus: true }, name(subscription.name)),
+    h(
+      "h2",
+      { id: "dialog-title", tabindex: -1, autofocus: true },
+      name(subscription.name),
+    ),
     fields,
     controls,
     note,
@@ -105,51 +176,117 @@ export function openSubscription(subscription) {
     showPage({ value: [] }, "Loading…");
     const query = new URLSearchParams({ state, ...pages.at(-1) });
     const signal = AbortSignal.any([polling.signal, listing.signal]);
-    poll(`${path}/messages?${query}`, showPage, { signal, onPermanentError: (error) => showPage({ value: [] }, error.message) });
+    poll(`${path}/messages?${query}`, showPage, {
+      signal,
+      onPermanentError: (error) => showPage({ value: [] }, error.message),
+    });
   }
 
   function showPage(page, emptyText = `No message is ${state}.`) {
     messages = page.value;
     // The link itself is not followed, because a proxy may serve the page at another address.
-    nextPage = page.nextLink && Object.fromEntries(new URL(page.nextLink).searchParams);
+    nextPage =
+      page.nextLink && Object.fromEntries(new URL(page.nextLink).searchParams);
     table.show(messages, emptyText);
     previous.disabled = pages.length === 1;
     next.disabled = !nextPage;
   }
 
   function showMessage(key) {
-    const details = h("dl", {}, describe(MESSAGE_FIELDS, messages.find((message) => message.key === key)));
-    openDrawer(details, state === "dead" && h("button", { click: () => replay({ keys: [key] }) }, "Replay this message"));
+    const details = h(
+      "dl",
+      {},
+      describe(
+        MESSAGE_FIELDS,
+        messages.find((message) => message.key === key),
+      ),
+    );
+    openDrawer(
+      details,
+      state === "dead" &&
+        h(
+          "button",
+          { click: () => replay({ keys: [key] }) },
+          "Replay this message",
+        ),
+    );
   }
 
   function askToReplay() {
-    const question = h("p", {}, "This puts all dead letters at the end of the queue, with new attempts and new keys.");
-    openDrawer(question, h("button", { class: "solid", click: () => replay({}) }, "Yes, replay them"));
+    const question = h(
+      "p",
+      {},
+      "This puts all dead letters at the end of the queue, with new attempts and new keys.",
+    );
+    openDrawer(
+      question,
+      h(
+        "button",
+        { class: "solid", click: () => replay({}) },
+        "Yes, replay them",
+      ),
+    );
   }
 
   function replay(body) {
-    change(`${path}/:replay`, "POST", body, ({ replayed }) => `Replayed ${plural(replayed, "message")}.`);
+    change(
+      `${path}/:replay`,
+      "POST",
+      body,
+      ({ replayed }) => `Replayed ${plural(replayed, "message")}.`,
+    );
   }
 
   function askToPurge(state) {
-    const click = () => change(`${path}/:purge?state=${state}`, "POST", {}, ({ purged }) => `Purged ${plural(purged, "message")}.`);
-    const question = h("p", {}, `This drops all ${state} messages permanently.`);
-    openDrawer(question, h("button", { class: "danger solid", click }, "Yes, drop them"));
+    const click = () =>
+      change(
+        `${path}/:purge?state=${state}`,
+        "POST",
+        {},
+        ({ purged }) => `Purged ${plural(purged, "message")}.`,
+      );
+    const question = h(
+      "p",
+      {},
+      `This drops all ${state} messages permanently.`,
+    );
+    openDrawer(
+      question,
+      h("button", { class: "danger solid", click }, "Yes, drop them"),
+    );
   }
 
   function showSettings() {
-    const inputs = Object.entries(SETTINGS).map(([id, { pattern, required }]) => h("input", { id, pattern, required, value: String(subscription[id] ?? "") }));
+    const inputs = Object.entries(SETTINGS).map(([id, { pattern, required }]) =>
+      h("input", {
+        id,
+        pattern,
+        required,
+        value: String(subscription[id] ?? ""),
+      }),
+    );
     function submit(event) {
       event.preventDefault();
       // Send only what was edited, so that another operator's change of the rest is kept.
-      const edited = inputs.filter((input) => input.value !== input.defaultValue);
-      const body = Object.fromEntries(edited.map(({ id, value }) => [id, SETTINGS[id].parse(value)]));
+      const edited = inputs.filter(
+        (input) => input.value !== input.defaultValue,
+      );
+      const body = Object.fromEntries(
+        edited.map(({ id, value }) => [id, SETTINGS[id].parse(value)]),
+      );
       change(path, "PATCH", body, (current) => {
         show(current);
         return "The settings are saved.";
       });
     }
-    const form = h("form", { id: "settings", submit }, inputs.flatMap((input) => [h("label", { for: input.id }, input.id), input]));
+    const form = h(
+      "form",
+      { id: "settings", submit },
+      inputs.flatMap((input) => [
+        h("label", { for: input.id }, input.id),
+        input,
+      ]),
+    );
     openDrawer(form, h("button", { class: "solid", form: "settings" }, "Save"));
     inputs[0].focus();
   }
@@ -157,7 +294,10 @@ export function openSubscription(subscription) {
   /** The focus goes to "Close", so that a second key press confirms nothing. */
   function openDrawer(content, action) {
     const close = h("button", { click: closeDrawer }, "Close");
-    drawer.replaceChildren(content, h("div", { class: "actions" }, close, action));
+    drawer.replaceChildren(
+      content,
+      h("div", { class: "actions" }, close, action),
+    );
     setChildren(note);
     close.focus();
   }
@@ -171,7 +311,10 @@ export function openSubscription(subscription) {
   async function change(target, method, body, onResponse) {
     controls.inert = true;
     setChildren(note, "Working…");
-    const { response, error } = await request(target, { method, body }).then((response) => ({ response }), (error) => ({ error }));
+    const { response, error } = await request(target, { method, body }).then(
+      (response) => ({ response }),
+      (error) => ({ error }),
+    );
     controls.inert = false;
     select.focus();
     if (error) return setChildren(note, error.message);
@@ -195,7 +338,11 @@ export function openSubscription(subscription) {
   document.body.append(dialog);
   dialog.showModal();
   list(state, pages);
-  poll(path, show, { signal: polling.signal, intervalMs: 1000, onPermanentError: showDeleted });
+  poll(path, show, {
+    signal: polling.signal,
+    intervalMs: 1000,
+    onPermanentError: showDeleted,
+  });
 }
 
 /** Returns the time until a message's lease or delay ends. It does not depend on the browser's clock. */
@@ -206,6 +353,11 @@ function secondsLeft({ time, ageSeconds, until }) {
 
 /** Returns the terms and descriptions of the fields that have a value. */
 function describe(fields, item) {
-  const entries = Object.entries(fields).map(([title, value]) => [title, value(item)]);
-  return entries.filter(([, value]) => value).flatMap(([title, value]) => [h("dt", {}, title), h("dd", {}, value)]);
+  const entries = Object.entries(fields).map(([title, value]) => [
+    title,
+    value(item),
+  ]);
+  return entries
+    .filter(([, value]) => value)
+    .flatMap(([title, value]) => [h("dt", {}, title), h("dd", {}, value)]);
 }

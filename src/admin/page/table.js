@@ -11,8 +11,19 @@ export class Table {
   /** Each column is `[title, cell(row), classes]`. A column of the class `wide` is hidden on narrow screens. */
   constructor(label, columns) {
     this.#columns = columns;
-    const head = h("tr", {}, columns.map(([title, , classes]) => h("th", { scope: "col", class: classes }, title)));
-    this.#table = h("table", { "aria-label": label, hidden: true }, h("thead", {}, head), this.#body);
+    const head = h(
+      "tr",
+      {},
+      columns.map(([title, , classes]) =>
+        h("th", { scope: "col", class: classes }, title),
+      ),
+    );
+    this.#table = h(
+      "table",
+      { "aria-label": label, hidden: true },
+      h("thead", {}, head),
+      this.#body,
+    );
     this.element = h("div", {}, this.#table, this.#emptyMessage);
   }
 
@@ -20,11 +31,14 @@ export class Table {
   show(rows, emptyText) {
     const focused = document.activeElement;
     const newRows = new Map(rows.map((row) => this.#update(row)));
-    for (const [key, element] of this.#rows) if (!newRows.has(key)) element.remove();
+    for (const [key, element] of this.#rows)
+      if (!newRows.has(key)) element.remove();
     [...newRows.values()].forEach((element, index) => {
-      if (this.#body.children[index] !== element) this.#body.insertBefore(element, this.#body.children[index] ?? null);
+      if (this.#body.children[index] !== element)
+        this.#body.insertBefore(element, this.#body.children[index] ?? null);
     });
-    if (focused !== document.activeElement) focused.focus({ preventScroll: true });
+    if (focused !== document.activeElement)
+      focused.focus({ preventScroll: true });
     this.#rows = newRows;
     this.#table.hidden = rows.length === 0;
     this.#emptyMessage.hidden = rows.length > 0;
@@ -34,8 +48,16 @@ export class Table {
   /** Creates or updates a row's element. Returns `[key, element]`. */
   #update(row) {
     const key = `${row.hub}/${row.id ?? row.key ?? row.name}`;
-    const element = this.#rows.get(key) ?? h("tr", {}, this.#columns.map(([, , classes]) => h("td", { class: classes })));
-    this.#columns.forEach(([, cell], index) => setChildren(element.cells[index], cell(row)));
+    const element =
+      this.#rows.get(key) ??
+      h(
+        "tr",
+        {},
+        this.#columns.map(([, , classes]) => h("td", { class: classes })),
+      );
+    this.#columns.forEach(([, cell], index) =>
+      setChildren(element.cells[index], cell(row)),
+    );
     return [key, element];
   }
 }

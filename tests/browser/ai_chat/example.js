@@ -29,14 +29,32 @@ export class Example {
     const port = await freePort();
     this.origin = `http://127.0.0.1:${port}`;
     this.folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-ai-chat-"));
-    const env = { ...process.env, ONCEWIRE_BIN_DIR: path.dirname(binary("oncewire")), PORT: port, TMPDIR: this.folder, OPENAI_MODEL: "" };
-    this.child = spawn("bash", ["-c", command], { cwd: repositoryFile("."), env, detached: true });
+    const env = {
+      ...process.env,
+      ONCEWIRE_BIN_DIR: path.dirname(binary("oncewire")),
+      PORT: port,
+      TMPDIR: this.folder,
+      OPENAI_MODEL: "",
+    };
+    this.child = spawn("bash", ["-c", command], {
+      cwd: repositoryFile("."),
+      env,
+      detached: true,
+    });
     // All its processes share its output, so this waits until none is left.
     this.ended = once(this.child, "close");
-    for (const stream of [this.child.stdout, this.child.stderr]) stream.on("data", (text) => (this.output += text));
-    await until("the example's address", () => this.output.includes(`Open ${this.origin}`) || !this.#isRunning, 4 * PATIENCE_MS);
+    for (const stream of [this.child.stdout, this.child.stderr])
+      stream.on("data", (text) => (this.output += text));
+    await until(
+      "the example's address",
+      () => this.output.includes(`Open ${this.origin}`) || !this.#isRunning,
+      4 * PATIENCE_MS,
+    );
     assert.ok(this.#isRunning, this.output);
-    this.browser = await chromium.launch({ executablePath: chromiumPath(), args: FLAGS });
+    this.browser = await chromium.launch({
+      executablePath: chromiumPath(),
+      args: FLAGS,
+    });
   }
 
   get #isRunning() {
@@ -45,7 +63,9 @@ export class Example {
 
   /** The ids of the processes that were started under this name, oldest first. */
   processes(name) {
-    return [...this.output.matchAll(new RegExp(`^${name}: process (\\d+)`, "gm"))].map(([, id]) => Number(id));
+    return [
+      ...this.output.matchAll(new RegExp(`^${name}: process (\\d+)`, "gm")),
+    ].map(([, id]) => Number(id));
   }
 
   /** The process id of the worker that began the latest attempt. */
@@ -55,12 +75,19 @@ export class Example {
 
   /** Signs in, with cookies of its own. */
   async join(name, contextOptions) {
-    const context = await this.browser.newContext({ baseURL: this.origin, ...contextOptions });
+    const context = await this.browser.newContext({
+      baseURL: this.origin,
+      ...contextOptions,
+    });
     context.setDefaultTimeout(PATIENCE_MS);
     const page = await context.newPage();
     page.on("pageerror", (error) => this.pageErrors.push(error.stack));
     page.on("console", (message) => {
-      if (message.type() === "error" && !message.text().startsWith("WebSocket connection to")) this.pageErrors.push(message.text());
+      if (
+        message.type() === "error" &&
+        !message.text().startsWith("WebSocket connection to")
+      )
+        this.pageErrors.push(message.text());
     });
     await page.goto("/");
     await page.getByLabel("Your name").fill(name);
@@ -73,8 +100,16 @@ export class Example {
   async interrupt() {
     await this.browser?.close();
     if (this.#isRunning) process.kill(-this.child.pid, "SIGINT");
-    const [status] = await within("the end of the example's processes", this.ended);
-    return { status, left: (await readdir(this.folder)).filter((name) => name.startsWith("oncewire-")) };
+    const [status] = await within(
+      "the end of the example's processes",
+      this.ended,
+    );
+    return {
+      status,
+      left: (await readdir(this.folder)).filter((name) =>
+        name.startsWith("oncewire-"),
+      ),
+    };
   }
 
   async #cleanUp() {
@@ -103,16 +138,23 @@ class User {
 
   /** The room as shown: `["Ada", text]` for a question, and `[status, text]` for an answer. */
   messages() {
-    const read = (article) => [article.dataset.status ?? article.querySelector("b").textContent, article.querySelector(".text").textContent];
+    const read = (article) => [
+      article.dataset.status ?? article.querySelector("b").textContent,
+      article.querySelector(".text").textContent,
+    ];
     return this.#readAll("article", read);
   }
 
   /** The list of people as shown, such as `["Ada you", "Bob typing…"]`. */
   people() {
-    return this.#readAll("aside li", (item) => `${item.querySelector("b").textContent} ${item.querySelector("small").textContent}`.trim());
+    return this.#readAll("aside li", (item) =>
+      `${item.querySelector("b").textContent} ${item.querySelector("small").textContent}`.trim(),
+    );
   }
 
   #readAll(selector, read) {
-    return this.page.evaluate(`[...document.querySelectorAll("${selector}")].map(${read})`);
+    return this.page.evaluate(
+      `[...document.querySelectorAll("${selector}")].map(${read})`,
+    );
   }
 }

@@ -8,7 +8,10 @@ const VIEW = { viewport: { width: 1000, height: 620 }, deviceScaleFactor: 2 };
 
 let cleanUp;
 try {
-  const example = await Example.start({ after: (action) => (cleanUp = action) }, "examples/ai-chat/run");
+  const example = await Example.start(
+    { after: (action) => (cleanUp = action) },
+    "examples/ai-chat/run",
+  );
   const ada = await example.join("Ada", VIEW);
   const grace = await example.join("Grace");
   const linus = await example.join("Linus");
@@ -16,7 +19,9 @@ try {
   await ada.page.waitForSelector('.answer[data-status="complete"]');
   await linus.type("And");
   await ada.ask("And what if the worker crashes?");
-  await ada.page.waitForFunction(() => document.body.textContent.includes("So everybody in the room sees one"));
+  await ada.page.waitForFunction(() =>
+    document.body.textContent.includes("So everybody in the room sees one"),
+  );
   // The answer must stand still for both pictures.
   process.kill(example.processes("scripted model")[0], "SIGSTOP");
   await ada.page.mouse.move(0, 0);
@@ -24,9 +29,21 @@ try {
   const session = await ada.page.context().newCDPSession(ada.page);
   for (const colorScheme of ["light", "dark"]) {
     await ada.page.emulateMedia({ colorScheme });
-    const clip = { x: 0, y: 0, ...VIEW.viewport, scale: VIEW.deviceScaleFactor };
-    const { data } = await session.send("Page.captureScreenshot", { format: "webp", quality: 90, clip });
-    await writeFile(repositoryFile(`docs/tutorials/ai-chat-${colorScheme}.webp`), Buffer.from(data, "base64"));
+    const clip = {
+      x: 0,
+      y: 0,
+      ...VIEW.viewport,
+      scale: VIEW.deviceScaleFactor,
+    };
+    const { data } = await session.send("Page.captureScreenshot", {
+      format: "webp",
+      quality: 90,
+      clip,
+    });
+    await writeFile(
+      repositoryFile(`docs/tutorials/ai-chat-${colorScheme}.webp`),
+      Buffer.from(data, "base64"),
+    );
   }
 } finally {
   await cleanUp();

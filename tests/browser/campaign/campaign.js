@@ -11,7 +11,14 @@ import { startCommand } from "../../sdk/js/support/processes.js";
 import { sleep, until } from "../../sdk/js/support/waiting.js";
 import { groupOf, GROUPS } from "./answers.js";
 import { call, SUBSCRIPTION } from "./connections.js";
-import { eventSourceReader, KEPT, liveReader, readLate, REWIND, sdkReader } from "./readers.js";
+import {
+  eventSourceReader,
+  KEPT,
+  liveReader,
+  readLate,
+  REWIND,
+  sdkReader,
+} from "./readers.js";
 
 const WORKER = fileURLToPath(new URL("worker_process.js", import.meta.url));
 const TRANSPORTS = ["rest", "websocket"];
@@ -43,10 +50,16 @@ export async function runCampaign(t, { gateways, jobs, partsMax }) {
   const { scope } = deployment;
   const endpoints = deployment.gateways.map((gateway) => gateway.endpoint);
   // Without a backoff, a frozen WebSocket worker would get its job back each time: it is the only one with free credit.
-  const settings = { groups: ["questions"], ackWaitSeconds: 3, deliveriesMax: 100, backoffSeconds: [1] };
+  const settings = {
+    groups: ["questions"],
+    ackWaitSeconds: 3,
+    deliveriesMax: 100,
+    backoffSeconds: [1],
+  };
   await call(endpoints, "PUT", `subscriptions/${SUBSCRIPTION}`, settings);
   // These clients know one address only.
-  const balanced = async () => (gateways > 1 ? (await deployment.route()).endpoint : endpoints[0]);
+  const balanced = async () =>
+    gateways > 1 ? (await deployment.route()).endpoint : endpoints[0];
   const readers = [
     await liveReader(scope, endpoints, partsMax),
     await liveReader(scope, endpoints, partsMax),
@@ -60,14 +73,20 @@ export async function runCampaign(t, { gateways, jobs, partsMax }) {
   let isOver = false;
 
   const publish = async () => {
-    const behind = () => published - Math.min(...readers.map((reader) => reader.completed()));
-    const progress = () => `more answers to ${published} jobs; the readers have ${readers.map((reader) => reader.completed())}`;
+    const behind = () =>
+      published - Math.min(...readers.map((reader) => reader.completed()));
+    const progress = () =>
+      `more answers to ${published} jobs; the readers have ${readers.map((reader) => reader.completed())}`;
     for (; published < jobs || fleet.due.length > 0; published++) {
       if (published < jobs) fleet.plan(published);
-      assert.ok(published < jobs + EXTRA_JOBS_MAX, `no answer to hit for: ${fleet.due.map(({ kind }) => kind)}`);
+      assert.ok(
+        published < jobs + EXTRA_JOBS_MAX,
+        `no answer to hit for: ${fleet.due.map(({ kind }) => kind)}`,
+      );
       await until(progress(), () => behind() < WINDOW);
       await call(endpoints, "POST", "groups/questions/:send", published);
-      if (published % 100 === 99) console.log(`published ${published + 1} jobs`);
+      if (published % 100 === 99)
+        console.log(`published ${published + 1} jobs`);
     }
     await until(progress(), () => behind() === 0);
     isOver = true;
@@ -78,60 +97,114 @@ export async function runCampaign(t, { gateways, jobs, partsMax }) {
       if (open.length === 0) continue;
       const group = groupOf(open[randomInt(open.length)]);
       const begun = linesOf(transcript.streams, group).length;
-      rewinds.push({ group, begun, ...(await readLate(scope, endpoints, partsMax, group, isByUrl)) });
+      rewinds.push({
+        group,
+        begun,
+        ...(await readLate(scope, endpoints, partsMax, group, isByUrl)),
+      });
     }
   };
   await Promise.all([publish(), comeLate(true), comeLate(false)]);
   await fleet.restart;
 
   // No job is left that could be answered again, so the readers have everything once they have a later message.
-  const { waiting, leased, delayed, dead } = await call(endpoints, "GET", `subscriptions/${SUBSCRIPTION}`);
-  assert.deepEqual({ waiting, leased, delayed, dead }, { waiting: 0, leased: 0, delayed: 0, dead: 0 });
-  for (const group of GROUPS) await call(endpoints, "POST", `groups/${group}/:send`, "finished");
+  const { waiting, leased, delayed, dead } = await call(
+    endpoints,
+    "GET",
+    `subscriptions/${SUBSCRIPTION}`,
+  );
+  assert.deepEqual(
+    { waiting, leased, delayed, dead },
+    { waiting: 0, leased: 0, delayed: 0, dead: 0 },
+  );
+  for (const group of GROUPS)
+    await call(endpoints, "POST", `groups/${group}/:send`, "finished");
   for (const reader of readers) {
-    const streams = await until(`the last messages of ${reader.name}`, reader.streams);
+    const streams = await until(
+      `the last messages of ${reader.name}`,
+      reader.streams,
+    );
     // The SDK's streams are read concurrently, so their order is not the gateway's.
-    assert.deepEqual(streams.map(lineOf).sort(), transcript.streams.map(lineOf).sort(), `the streams of ${reader.name}`);
+    assert.deepEqual(
+      streams.map(lineOf).sort(),
+      transcript.streams.map(lineOf).sort(),
+      `the streams of ${reader.name}`,
+    );
   }
-  for (let job = 0; job < published; job++) assert.ok(transcript.complete.has(job), `job ${job} has a complete stream`);
-  for (const rewind of rewinds) checkRewind(rewind, linesOf(transcript.streams, rewind.group));
-  await until("each worker to learn that its answer is complete", () => fleet.completions.length >= published);
-  assert.deepEqual(fleet.completions.map(nameOf).sort(), [...transcript.complete.values()].map(nameOf).sort());
+  for (let job = 0; job < published; job++)
+    assert.ok(transcript.complete.has(job), `job ${job} has a complete stream`);
+  for (const rewind of rewinds)
+    checkRewind(rewind, linesOf(transcript.streams, rewind.group));
+  await until(
+    "each worker to learn that its answer is complete",
+    () => fleet.completions.length >= published,
+  );
+  assert.deepEqual(
+    fleet.completions.map(nameOf).sort(),
+    [...transcript.complete.values()].map(nameOf).sort(),
+  );
   return summarise(transcript, fleet, rewinds);
 }
 
 const nameOf = ({ job, attempt }) => `job ${job}, attempt ${attempt}`;
-const lineOf = (stream) => `${nameOf(stream)}: ${stream.parts} parts, ${stream.end}`;
-const linesOf = (streams, group) => streams.filter(({ job }) => groupOf(job) === group).map(lineOf);
+const lineOf = (stream) =>
+  `${nameOf(stream)}: ${stream.parts} parts, ${stream.end}`;
+const linesOf = (streams, group) =>
+  streams.filter(({ job }) => groupOf(job) === group).map(lineOf);
 
 /** A rewind has enough consecutive streams of its group, up to one that was the newest during the join. */
 function checkRewind({ streams, begun }, all) {
   const lines = streams.map(lineOf);
-  assert.ok(lines.length >= Math.min(REWIND, begun), `a rewind is too short: ${lines}`);
+  assert.ok(
+    lines.length >= Math.min(REWIND, begun),
+    `a rewind is too short: ${lines}`,
+  );
   for (let end = begun; end <= all.length; end++) {
-    if (`${all.slice(Math.max(end - lines.length, 0), end)}` === `${lines}`) return;
+    if (`${all.slice(Math.max(end - lines.length, 0), end)}` === `${lines}`)
+      return;
   }
-  assert.fail(`a late reader has got\n${lines.join("\n")}\nbut the newest streams were\n${all.slice(0, begun).slice(-2 * REWIND).join("\n")}`);
+  assert.fail(
+    `a late reader has got\n${lines.join("\n")}\nbut the newest streams were\n${all
+      .slice(0, begun)
+      .slice(-2 * REWIND)
+      .join("\n")}`,
+  );
 }
 
 /** Also fails if the faults or the late readers have missed the running answers. */
 function summarise({ streams, complete }, { faults, completions }, rewinds) {
-  const stale = new Set(streams.filter(({ end }) => end === "Stale").map(nameOf));
+  const stale = new Set(
+    streams.filter(({ end }) => end === "Stale").map(nameOf),
+  );
   const counts = {};
   for (const fault of faults) {
     counts[fault.kind] = (counts[fault.kind] ?? 0) + 1;
-    if (fault.signal) assert.ok(stale.has(nameOf(fault)), `${fault.kind}, but ${nameOf(fault)} did not end Stale`);
+    if (fault.signal)
+      assert.ok(
+        stale.has(nameOf(fault)),
+        `${fault.kind}, but ${nameOf(fault)} did not end Stale`,
+      );
   }
-  assert.equal(Object.keys(counts).length, 2 * TRANSPORTS.length + 1, "each kind of fault has hit a running answer");
+  assert.equal(
+    Object.keys(counts).length,
+    2 * TRANSPORTS.length + 1,
+    "each kind of fault has hit a running answer",
+  );
   const midAnswer = rewinds.filter(({ isMidAnswer }) => isMidAnswer).length;
   assert.ok(midAnswer > 0, "a late reader has come in mid-answer");
   const sizes = [...complete.values()].map(({ parts }) => parts);
-  const overRest = completions.filter(({ transport }) => transport === "rest").length;
-  const survived = faults.filter((fault) => !fault.signal && !stale.has(nameOf(fault))).length;
+  const overRest = completions.filter(
+    ({ transport }) => transport === "rest",
+  ).length;
+  const survived = faults.filter(
+    (fault) => !fault.signal && !stale.has(nameOf(fault)),
+  ).length;
   return [
     `jobs: ${complete.size}, each with one complete stream; ${overRest} over REST, ${complete.size - overRest} over WebSocket`,
     `parts: ${sizes.reduce((sum, size) => sum + size)} in complete streams, up to ${Math.max(...sizes)} in one`,
-    `faults in running answers: ${Object.entries(counts).map(([kind, count]) => `${count} ${kind}`).join(", ")}`,
+    `faults in running answers: ${Object.entries(counts)
+      .map(([kind, count]) => `${count} ${kind}`)
+      .join(", ")}`,
     `attempts that ended Stale: ${streams.length - complete.size}; answers held open over a gateway's kill that went on: ${survived}`,
     `readers with the exact text: 2 live, the official SDK, EventSource, and ${rewinds.length} late, ${midAnswer} of them in mid-answer`,
   ];
@@ -154,7 +227,8 @@ class Fleet {
   constructor(deployment, args) {
     Object.assign(this, { deployment, args });
     for (const transport of TRANSPORTS) {
-      for (let count = 0; count < WORKERS_PER_TRANSPORT; count++) this.#start(transport);
+      for (let count = 0; count < WORKERS_PER_TRANSPORT; count++)
+        this.#start(transport);
     }
     deployment.scope.after(async () => {
       for (const worker of [...this.#workers]) this.#kill(worker);
@@ -164,19 +238,41 @@ class Fleet {
 
   /** Adds the faults that are due with this job. */
   plan(job) {
-    if (job % JOBS_PER_FAULT.gateway === 10) this.due.push({ kind: "gateway killed" });
+    if (job % JOBS_PER_FAULT.gateway === 10)
+      this.due.push({ kind: "gateway killed" });
     if (job % JOBS_PER_FAULT.worker !== 0) return;
     for (const transport of TRANSPORTS) {
-      this.due.push({ kind: `${transport} worker killed`, transport, signal: "SIGKILL" });
-      this.due.push({ kind: `${transport} worker frozen`, transport, signal: "SIGSTOP" });
+      this.due.push({
+        kind: `${transport} worker killed`,
+        transport,
+        signal: "SIGKILL",
+      });
+      this.due.push({
+        kind: `${transport} worker frozen`,
+        transport,
+        signal: "SIGSTOP",
+      });
     }
   }
 
   #start(transport) {
     const errors = [];
-    const onLine = (stream, line) => (stream === "stdout" ? this.#hear(worker, JSON.parse(line)) : errors.push(line));
-    const worker = { transport, ...startCommand(process.execPath, [WORKER, transport, ...this.args], { onLine }) };
-    worker.ended.then(() => assert.ok(!this.#workers.has(worker), `a ${transport} worker has failed\n${errors.join("\n")}`));
+    const onLine = (stream, line) =>
+      stream === "stdout"
+        ? this.#hear(worker, JSON.parse(line))
+        : errors.push(line);
+    const worker = {
+      transport,
+      ...startCommand(process.execPath, [WORKER, transport, ...this.args], {
+        onLine,
+      }),
+    };
+    worker.ended.then(() =>
+      assert.ok(
+        !this.#workers.has(worker),
+        `a ${transport} worker has failed\n${errors.join("\n")}`,
+      ),
+    );
     this.#workers.add(worker);
   }
 
@@ -186,7 +282,12 @@ class Fleet {
   }
 
   #hear(worker, { event, job, attempt }) {
-    if (event === "complete") return void this.completions.push({ job, attempt, transport: worker.transport });
+    if (event === "complete")
+      return void this.completions.push({
+        job,
+        attempt,
+        transport: worker.transport,
+      });
     if (!this.#workers.has(worker)) return;
     // The worst moment to wake up is while the successor is writing.
     for (const [sleeper, held] of this.#frozen) {
@@ -195,13 +296,17 @@ class Fleet {
       sleeper.child.kill("SIGCONT");
     }
     const index = this.due.findIndex((fault) => this.#canStrike(fault, worker));
-    if (index >= 0) this.#strike({ ...this.due.splice(index, 1)[0], job, attempt }, worker);
+    if (index >= 0)
+      this.#strike({ ...this.due.splice(index, 1)[0], job, attempt }, worker);
     worker.child.stdin.write("\n");
   }
 
   #canStrike({ signal, transport }, worker) {
     if (!signal) return !this.restart;
-    return transport === worker.transport && (signal === "SIGKILL" || this.#frozen.size < FROZEN_MAX);
+    return (
+      transport === worker.transport &&
+      (signal === "SIGKILL" || this.#frozen.size < FROZEN_MAX)
+    );
   }
 
   #strike(fault, worker) {
@@ -215,7 +320,9 @@ class Fleet {
     } else {
       const { gateways } = this.deployment;
       const kills = this.faults.filter(({ signal }) => !signal).length;
-      this.restart = this.deployment.crash(gateways[kills % gateways.length]).then(() => (this.restart = undefined));
+      this.restart = this.deployment
+        .crash(gateways[kills % gateways.length])
+        .then(() => (this.restart = undefined));
     }
   }
 }

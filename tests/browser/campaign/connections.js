@@ -7,7 +7,9 @@ import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
 import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { sleep } from "../../sdk/js/support/waiting.js";
 
-const WebSocket = createRequire(repositoryFile("tests/sdk/js/package.json"))("ws");
+const WebSocket = createRequire(repositoryFile("tests/sdk/js/package.json"))(
+  "ws",
+);
 
 export const SUBSCRIPTION = "jobs";
 const RETRY_MS = 100;
@@ -15,8 +17,13 @@ const RETRY_MS = 100;
 const anyOf = (endpoints) => endpoints[randomInt(endpoints.length)];
 
 function sign(claims) {
-  const parts = [{ typ: "JWT", alg: "HS256" }, { exp: Math.floor(Date.now() / 1000) + 86_400, ...claims }];
-  const input = parts.map((part) => Buffer.from(JSON.stringify(part)).toString("base64url")).join(".");
+  const parts = [
+    { typ: "JWT", alg: "HS256" },
+    { exp: Math.floor(Date.now() / 1000) + 86_400, ...claims },
+  ];
+  const input = parts
+    .map((part) => Buffer.from(JSON.stringify(part)).toString("base64url"))
+    .join(".");
   return `${input}.${createHmac("sha256", ACCESS_KEY).update(input).digest("base64url")}`;
 }
 
@@ -36,19 +43,27 @@ export async function rest(endpoints, method, path, json) {
     headers.authorization = `Bearer ${sign({ aud: url })}`;
     let response, text;
     try {
-      response = await fetch(url, { method, headers, body: JSON.stringify(json) });
+      response = await fetch(url, {
+        method,
+        headers,
+        body: JSON.stringify(json),
+      });
       text = await response.text();
     } catch {
       continue;
     }
-    if (response.status < 500 && response.status !== 429) return { status: response.status, body: text && JSON.parse(text) };
+    if (response.status < 500 && response.status !== 429)
+      return { status: response.status, body: text && JSON.parse(text) };
   }
 }
 
 /** The body of a request that must succeed. */
 export async function call(endpoints, method, path, json) {
   const { status, body } = await rest(endpoints, method, path, json);
-  assert.ok(status < 300, `${method} ${path}: ${status} ${JSON.stringify(body)}`);
+  assert.ok(
+    status < 300,
+    `${method} ${path}: ${status} ${JSON.stringify(body)}`,
+  );
   return body;
 }
 
@@ -60,7 +75,10 @@ export class Session {
   /** `onFrame` gets each frame, but no message twice. `onSocket` runs for each socket, after open requests were resent. */
   constructor(endpoints, { claims, query = "", onFrame, onSocket }) {
     Object.assign(this, { endpoints, claims, query, onFrame, onSocket });
-    this.timer = setInterval(() => this.send({ type: "sequenceAck", sequenceId: this.#sequenceId }), 250);
+    this.timer = setInterval(
+      () => this.send({ type: "sequenceAck", sequenceId: this.#sequenceId }),
+      250,
+    );
     this.#connect();
   }
 
@@ -99,9 +117,14 @@ export class Session {
       this.onSocket?.();
     });
     this.socket.on("message", (data) => this.#receive(JSON.parse(data)));
-    this.socket.on("error", (error) => assert.doesNotMatch(error.message, /server response: 4/));
+    this.socket.on("error", (error) =>
+      assert.doesNotMatch(error.message, /server response: 4/),
+    );
     this.socket.on("close", (code, reason) => {
-      assert.ok(this.isClosed || (code !== 1007 && code !== 1008), `a session has ended: ${code} ${reason}`);
+      assert.ok(
+        this.isClosed || (code !== 1007 && code !== 1008),
+        `a session has ended: ${code} ${reason}`,
+      );
       setTimeout(() => this.#connect(), RETRY_MS);
     });
   }
@@ -116,8 +139,12 @@ export class Session {
     if (frame.type !== "ack") return this.onFrame(frame);
     const request = this.#requests.get(frame.ackId);
     if (!request) return;
-    if (frame.error?.name === "InternalServerError") return void setTimeout(() => this.send(request.frame), RETRY_MS);
+    if (frame.error?.name === "InternalServerError")
+      return void setTimeout(() => this.send(request.frame), RETRY_MS);
     this.#requests.delete(frame.ackId);
-    request.onAck({ ...frame, success: frame.success || frame.error.name === "Duplicate" });
+    request.onAck({
+      ...frame,
+      success: frame.success || frame.error.name === "Duplicate",
+    });
   }
 }

@@ -19,13 +19,22 @@ export const [KEPT, REWIND] = [50, 5];
 const MEMBER = { "webpubsub.group": GROUPS };
 
 function reader(name, transcript) {
-  const streams = () => transcript.finished.size === GROUPS.length && transcript.streams;
-  return { name, transcript, completed: () => transcript.complete.size, streams };
+  const streams = () =>
+    transcript.finished.size === GROUPS.length && transcript.streams;
+  return {
+    name,
+    transcript,
+    completed: () => transcript.complete.size,
+    streams,
+  };
 }
 
 export async function liveReader(scope, endpoints, partsMax) {
   const transcript = new Transcript(partsMax);
-  const session = new Session(endpoints, { claims: MEMBER, onFrame: (frame) => frame.type === "message" && transcript.add(frame) });
+  const session = new Session(endpoints, {
+    claims: MEMBER,
+    onFrame: (frame) => frame.type === "message" && transcript.add(frame),
+  });
   scope.after(async () => session.close());
   await until("a reader's session", () => session.connected);
   return reader("a reliable session", transcript);
@@ -33,9 +42,13 @@ export async function liveReader(scope, endpoints, partsMax) {
 
 export async function sdkReader(scope, endpoint, partsMax) {
   const transcript = new Transcript(partsMax);
-  const client = new VERSIONS["1.1.0"](clientUrl(endpoint.replace("http", "ws"), MEMBER), { autoReconnect: false });
+  const client = new VERSIONS["1.1.0"](
+    clientUrl(endpoint.replace("http", "ws"), MEMBER),
+    { autoReconnect: false },
+  );
   // The SDK swallows what a handler throws.
-  const fail = (error) => setImmediate(() => assert.fail(`the official SDK: ${error.message}`));
+  const fail = (error) =>
+    setImmediate(() => assert.fail(`the official SDK: ${error.message}`));
   /** The loops of two attempts of a job would otherwise run at once. */
   const loops = new Map();
   const read = async (stream) => {
@@ -56,7 +69,10 @@ export async function sdkReader(scope, endpoint, partsMax) {
     const earlier = loops.get(stream.streamId) ?? Promise.resolve();
     loops.set(stream.streamId, earlier.then(() => read(stream)).catch(fail));
   });
-  client.on("group-message", ({ message }) => message.stream || transcript.add(message));
+  client.on(
+    "group-message",
+    ({ message }) => message.stream || transcript.add(message),
+  );
   const onStopped = () => fail(new Error("its session has ended"));
   const connected = new Promise((resolve) => client.on("connected", resolve));
   client.on("stopped", onStopped);
@@ -71,19 +87,34 @@ export async function sdkReader(scope, endpoint, partsMax) {
 
 /** Chromium runs without Playwright, which would copy each event through the debugging protocol. */
 export async function eventSourceReader(scope, endpoint, partsMax) {
-  const urls = GROUPS.map((group) => `${clientUrl(endpoint, MEMBER, `/groups/${group}/events`)}&rewind=${KEPT}`);
+  const urls = GROUPS.map(
+    (group) =>
+      `${clientUrl(endpoint, MEMBER, `/groups/${group}/events`)}&rewind=${KEPT}`,
+  );
   const script = await readFile(new URL("answers.js", import.meta.url), "utf8");
   const page = `<meta charset="utf-8"><script type="module">${script}\n(${follow})(${JSON.stringify(urls)}, ${partsMax})</script>`;
   let report = {};
   const server = http.createServer(async (request, response) => {
-    if (request.method === "POST") report = await json(request).catch(() => report);
+    if (request.method === "POST")
+      report = await json(request).catch(() => report);
     assert.equal(report.problem, undefined, `EventSource: ${report.problem}`);
-    response.setHeader("content-type", "text/html").end(request.method === "GET" ? page : "");
+    response
+      .setHeader("content-type", "text/html")
+      .end(request.method === "GET" ? page : "");
   });
   await once(server.listen(0, "127.0.0.1"), "listening");
   const profile = await mkdtemp(path.join(os.tmpdir(), "oncewire-chromium-"));
-  const args = [...FLAGS, "--headless", "--disable-dev-shm-usage", "--disable-background-timer-throttling", "--remote-debugging-port=0"];
-  args.push(`--user-data-dir=${profile}`, `http://127.0.0.1:${server.address().port}/`);
+  const args = [
+    ...FLAGS,
+    "--headless",
+    "--disable-dev-shm-usage",
+    "--disable-background-timer-throttling",
+    "--remote-debugging-port=0",
+  ];
+  args.push(
+    `--user-data-dir=${profile}`,
+    `http://127.0.0.1:${server.address().port}/`,
+  );
   const { child, ended } = startCommand(chromiumPath(), args, { onLine() {} });
   scope.after(async () => {
     child.kill("SIGTERM");
@@ -92,7 +123,11 @@ export async function eventSourceReader(scope, endpoint, partsMax) {
     await rm(profile, { recursive: true, force: true, maxRetries: 10 });
   });
   await until("the page's event sources", () => report.isOpen);
-  return { name: "EventSource", completed: () => report.completed, streams: () => report.streams };
+  return {
+    name: "EventSource",
+    completed: () => report.completed,
+    streams: () => report.streams,
+  };
 }
 
 /** Runs in the page, and leaves reconnecting to the browser. */
@@ -106,10 +141,22 @@ async function follow(urls, partsMax) {
     source.addEventListener("gap", () => (problem ??= "a gap"));
   }
   for (;;) {
-    if (sources.some((source) => source.readyState === EventSource.CLOSED)) problem ??= "the browser has given up";
-    const isOpen = sources.every((source) => source.readyState === EventSource.OPEN);
-    const streams = transcript.finished.size === urls.length && transcript.streams;
-    await fetch("/", { method: "POST", body: JSON.stringify({ problem, isOpen, completed: transcript.complete.size, streams }) });
+    if (sources.some((source) => source.readyState === EventSource.CLOSED))
+      problem ??= "the browser has given up";
+    const isOpen = sources.every(
+      (source) => source.readyState === EventSource.OPEN,
+    );
+    const streams =
+      transcript.finished.size === urls.length && transcript.streams;
+    await fetch("/", {
+      method: "POST",
+      body: JSON.stringify({
+        problem,
+        isOpen,
+        completed: transcript.complete.size,
+        streams,
+      }),
+    });
     await new Promise((resolve) => setTimeout(resolve, 100));
   }
 }
@@ -125,10 +172,18 @@ export async function readLate(scope, endpoints, partsMax, group, isByUrl) {
   let left, rewind;
   const count = (messages) => {
     left = messages;
-    if (left === 0) rewind = { streams: [...transcript.streams], isMidAnswer: transcript.open.size > 0 };
+    if (left === 0)
+      rewind = {
+        streams: [...transcript.streams],
+        isMidAnswer: transcript.open.size > 0,
+      };
   };
   const begin = (frame) => {
-    assert.equal(frame.complete, true, `a rewind is incomplete: ${JSON.stringify(frame)}`);
+    assert.equal(
+      frame.complete,
+      true,
+      `a rewind is incomplete: ${JSON.stringify(frame)}`,
+    );
     count(frame.rewound);
   };
   const onFrame = (frame) => {
@@ -140,20 +195,30 @@ export async function readLate(scope, endpoints, partsMax, group, isByUrl) {
       return count(left - 1);
     }
     // The live messages include the rest of streams that are older than the rewind.
-    if (transcript.open.has(Number(frame.stream?.streamId))) transcript.add(frame);
+    if (transcript.open.has(Number(frame.stream?.streamId)))
+      transcript.add(frame);
   };
   const options = isByUrl
-    ? { claims: { "webpubsub.group": [group] }, query: `&oncewire_rewind=${REWIND}` }
+    ? {
+        claims: { "webpubsub.group": [group] },
+        query: `&oncewire_rewind=${REWIND}`,
+      }
     : { claims: { role: ["webpubsub.joinLeaveGroup"] } };
   const session = new Session(endpoints, { ...options, onFrame });
   scope.after(async () => session.close());
   if (!isByUrl) {
-    session.request({ type: "joinGroup", group, rewind: `${REWIND}` }, (ack) => {
-      begin(ack);
-      for (const frame of early) onFrame(frame);
-    });
+    session.request(
+      { type: "joinGroup", group, rewind: `${REWIND}` },
+      (ack) => {
+        begin(ack);
+        for (const frame of early) onFrame(frame);
+      },
+    );
   }
-  await until(`the end of the rewound answers in ${group}`, () => rewind && transcript.open.size === 0);
+  await until(
+    `the end of the rewound answers in ${group}`,
+    () => rewind && transcript.open.size === 0,
+  );
   session.close();
   return rewind;
 }

@@ -7,10 +7,23 @@ import { runCampaign } from "./campaign.js";
 
 const GATEWAYS = { disk: 1, nats: 3 };
 const option = (value) => ({ type: "string", default: value });
-const { values } = parseArgs({ options: { store: option("disk"), jobs: option("1000"), parts: option("5000") } });
-const size = { gateways: GATEWAYS[values.store], jobs: Number(values.jobs), partsMax: Number(values.parts) };
+const { values } = parseArgs({
+  options: {
+    store: option("disk"),
+    jobs: option("1000"),
+    parts: option("5000"),
+  },
+});
+const size = {
+  gateways: GATEWAYS[values.store],
+  jobs: Number(values.jobs),
+  partsMax: Number(values.parts),
+};
 assert.ok(size.gateways, "--store is disk or nats");
-assert.ok(size.jobs > 10 && size.partsMax > 0, "--jobs is above 10, and --parts above 0");
+assert.ok(
+  size.jobs > 10 && size.partsMax > 0,
+  "--jobs is above 10, and --parts above 0",
+);
 
 // After a failure, clients would go on looking for their gateways.
 let hasPassed = false;

@@ -2,7 +2,13 @@
 import { useChat } from "@ai-sdk/react";
 import { sessionStore } from "oncewire-client";
 import { OncewireChatTransport, useOncewireChat } from "oncewire-client/ai";
-import { OncewireProvider, useConnection, useMessages, usePresence, useStream } from "oncewire-client/react";
+import {
+  OncewireProvider,
+  useConnection,
+  useMessages,
+  usePresence,
+  useStream,
+} from "oncewire-client/react";
 import { StrictMode, useEffect, useMemo, useRef } from "react";
 import { flushSync } from "react-dom";
 import { createRoot } from "react-dom/client";
@@ -10,17 +16,33 @@ import { createRoot } from "react-dom/client";
 const fetchHistory = (before) => fetch(`/api/history?before=${before}`);
 const textOf = ({ parts }) => parts.map(({ text }) => text).join("");
 
-Object.assign(globalThis, { results: {}, commits: [], finished: [], textOf, flushSync });
+Object.assign(globalThis, {
+  results: {},
+  commits: [],
+  finished: [],
+  textOf,
+  flushSync,
+});
 
 const HOOKS = {
   connection: useConnection,
-  messages: (group, options) => useMessages(group, { fetchHistory, ...options }),
+  messages: (group, options) =>
+    useMessages(group, { fetchHistory, ...options }),
   stream: useStream,
   presence: usePresence,
-  chat: (id, options) => useOncewireChat({ id, ...options, onFinish: ({ message, isAbort }) => isAbort || finished.push(textOf(message)) }),
+  chat: (id, options) =>
+    useOncewireChat({
+      id,
+      ...options,
+      onFinish: ({ message, isAbort }) =>
+        isAbort || finished.push(textOf(message)),
+    }),
   plainChat(id) {
     const { client } = useConnection();
-    const transport = useMemo(() => new OncewireChatTransport({ client }), [client]);
+    const transport = useMemo(
+      () => new OncewireChatTransport({ client }),
+      [client],
+    );
     return { ...useChat({ id, transport, resume: true }), transport };
   },
   /** Asks as soon as it is mounted, like a page to which another has passed the first question. */
@@ -29,7 +51,8 @@ const HOOKS = {
     const hasAsked = useRef(false);
     useEffect(() => {
       // Version 7 of `useChat` drops a message that precedes StrictMode's trial unmount, before any transport sees it.
-      if (!hasAsked.current) queueMicrotask(() => void chat.sendMessage({ text }));
+      if (!hasAsked.current)
+        queueMicrotask(() => void chat.sendMessage({ text }));
       hasAsked.current = true;
     });
     return chat;
@@ -48,8 +71,12 @@ function Probe({ name, user, call: [hook, ...args] }) {
 
 function Probes({ user, calls }) {
   const { client } = useConnection();
-  const possible = Object.entries(calls).filter(([, call]) => client || !call.includes("plainChat"));
-  return possible.map(([name, call]) => <Probe key={name} name={name} user={user} call={call} />);
+  const possible = Object.entries(calls).filter(
+    ([, call]) => client || !call.includes("plainChat"),
+  );
+  return possible.map(([name, call]) => (
+    <Probe key={name} name={name} user={user} call={call} />
+  ));
 }
 
 const root = createRoot(document.getElementById("root"));
@@ -59,7 +86,11 @@ globalThis.show = (user, calls) => {
   const getUrl = () => fetch(`/api/url?user=${user}`);
   root.render(
     <StrictMode>
-      <OncewireProvider user={user} getUrl={getUrl} store={globalThis.isStored ? sessionStore("page") : undefined}>
+      <OncewireProvider
+        user={user}
+        getUrl={getUrl}
+        store={globalThis.isStored ? sessionStore("page") : undefined}
+      >
         <Probes user={user} calls={calls} />
       </OncewireProvider>
     </StrictMode>,

@@ -19,29 +19,49 @@ export const FLAGS = [
 ];
 
 /** Chromium's error messages for a connection that a test broke on purpose. */
-const BROKEN_CONNECTION = /^(WebSocket connection to '.*' failed|Failed to load resource: net::ERR_)/;
+const BROKEN_CONNECTION =
+  /^(WebSocket connection to '.*' failed|Failed to load resource: net::ERR_)/;
 
 /** In a cluster the page repeats a request until it reaches the gateway that has a socket. The others answer 404. */
 const OTHER_GATEWAY = /^Failed to load resource: .* status of 404/;
 
 export function chromiumPath() {
   const found = process.env.ONCEWIRE_CHROMIUM ?? "/usr/bin/chromium";
-  assert.ok(existsSync(found), `${found} is not there: install Chromium, or name it in ONCEWIRE_CHROMIUM`);
+  assert.ok(
+    existsSync(found),
+    `${found} is not there: install Chromium, or name it in ONCEWIRE_CHROMIUM`,
+  );
   return found;
 }
 
 export class Browser {
   /** A browser that trusts the key of `gateway`'s certificate, and no other; closed before the gateway is stopped. */
-  static async launch(gateway, { breaksConnections = false, refusals = [], hasBackForwardCache = false, ...contextOptions } = {}) {
+  static async launch(
+    gateway,
+    {
+      breaksConnections = false,
+      refusals = [],
+      hasBackForwardCache = false,
+      ...contextOptions
+    } = {},
+  ) {
     const browser = new Browser();
     browser.errors = [];
     browser.breaksConnections = breaksConnections;
     // HTTP statuses that the test provokes. Chromium logs each as an error.
     browser.refusals = refusals;
     browser.isCluster = gateway.isCluster;
-    const args = gateway.keyHash ? [...FLAGS, `--ignore-certificate-errors-spki-list=${gateway.keyHash}`] : FLAGS;
-    const ignoreDefaultArgs = hasBackForwardCache ? ["--disable-back-forward-cache"] : [];
-    browser.chromium = await chromium.launch({ executablePath: chromiumPath(), args, ignoreDefaultArgs });
+    const args = gateway.keyHash
+      ? [...FLAGS, `--ignore-certificate-errors-spki-list=${gateway.keyHash}`]
+      : FLAGS;
+    const ignoreDefaultArgs = hasBackForwardCache
+      ? ["--disable-back-forward-cache"]
+      : [];
+    browser.chromium = await chromium.launch({
+      executablePath: chromiumPath(),
+      args,
+      ignoreDefaultArgs,
+    });
     gateway.welcome(async () => {
       await browser.chromium.close();
       assert.deepEqual(browser.errors, [], "the pages had errors");
@@ -53,14 +73,28 @@ export class Browser {
 
   async page() {
     const page = await this.context.newPage();
-    page.on("pageerror", (error) => this.errors.push(error.stack ?? error.message));
+    page.on("pageerror", (error) =>
+      this.errors.push(error.stack ?? error.message),
+    );
     page.on("console", (message) => {
       if (!["error", "warning"].includes(message.type())) return;
       const text = message.text();
       if (this.breaksConnections && BROKEN_CONNECTION.test(text)) return;
-      if (this.refusals.some((status) => text.includes(`responded with a status of ${status}`))) return;
-      if (this.isCluster && OTHER_GATEWAY.test(text) && message.location().url.includes("/demo/")) return;
-      this.errors.push(text.replace(/(access_token|awps_reconnection_token)=[^&' ]*/g, "$1=…"));
+      if (
+        this.refusals.some((status) =>
+          text.includes(`responded with a status of ${status}`),
+        )
+      )
+        return;
+      if (
+        this.isCluster &&
+        OTHER_GATEWAY.test(text) &&
+        message.location().url.includes("/demo/")
+      )
+        return;
+      this.errors.push(
+        text.replace(/(access_token|awps_reconnection_token)=[^&' ]*/g, "$1=…"),
+      );
     });
     return page;
   }

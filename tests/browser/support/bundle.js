@@ -14,11 +14,18 @@ const vite = createRequire(path.join(webDemo, "package.json")).resolve("vite");
 export async function bundle(name) {
   const { build } = await import(pathToFileURL(vite));
   const lib = { entry: path.join(webDemo, "src", name), formats: ["es"] };
-  const [{ output }] = await build({ root: webDemo, configFile: false, logLevel: "error", build: { lib, write: false } });
+  const [{ output }] = await build({
+    root: webDemo,
+    configFile: false,
+    logLevel: "error",
+    build: { lib, write: false },
+  });
   return output[0].code;
 }
 
 /** Imports a module of the page that needs no browser to load. */
 export async function importModule(name) {
-  return import(`data:text/javascript;base64,${Buffer.from(await bundle(name)).toString("base64")}`);
+  return import(
+    `data:text/javascript;base64,${Buffer.from(await bundle(name)).toString("base64")}`
+  );
 }

@@ -23,12 +23,21 @@ export async function say(page, text) {
 
 /** Waits until the page lists exactly these members. */
 export function members(page, names) {
-  return until(`the members ${names}`, async () => `${await page.locator(".members li").allTextContents()}` === `${names}`);
+  return until(
+    `the members ${names}`,
+    async () =>
+      `${await page.locator(".members li").allTextContents()}` === `${names}`,
+  );
 }
 
 /** Waits until the answer has at least `count` words. */
 export function words(page, count) {
-  return until(`${count} words`, async () => (await page.textContent(".answer span")).trim().split(/\s+/).length >= count);
+  return until(
+    `${count} words`,
+    async () =>
+      (await page.textContent(".answer span")).trim().split(/\s+/).length >=
+      count,
+  );
 }
 
 /**
@@ -36,14 +45,22 @@ export function words(page, count) {
  * test is ready. Returns a function that advances it by some seconds.
  */
 export async function stopClock(page) {
-  await page.addInitScript(() => (Date.now = () => Number(sessionStorage.getItem("now"))));
+  await page.addInitScript(
+    () => (Date.now = () => Number(sessionStorage.getItem("now"))),
+  );
   await page.reload();
-  return (seconds) => page.evaluate((ms) => sessionStorage.setItem("now", Date.now() + ms), seconds * 1000);
+  return (seconds) =>
+    page.evaluate(
+      (ms) => sessionStorage.setItem("now", Date.now() + ms),
+      seconds * 1000,
+    );
 }
 
 /** Waits for the end of the page's only answer, and asserts that it has each word once and in order. */
 export async function assertWholeAnswer(page) {
   await page.waitForSelector('.answer:not([data-state="streaming"])');
-  assert.deepEqual(await page.locator(".answer span").allTextContents(), [ANSWER]);
+  assert.deepEqual(await page.locator(".answer span").allTextContents(), [
+    ANSWER,
+  ]);
   assert.equal(await page.getAttribute(".answer", "data-state"), "complete");
 }

@@ -5,7 +5,9 @@ import { repositoryFile } from "../../sdk/js/support/processes.js";
 export async function openClientPage(browser, origin) {
   const page = await browser.page();
   const path = repositoryFile("clients/typescript/dist/browser.js");
-  await page.route(`${origin}/client.js`, (route) => route.fulfill({ contentType: "text/javascript", path }));
+  await page.route(`${origin}/client.js`, (route) =>
+    route.fulfill({ contentType: "text/javascript", path }),
+  );
   await page.addInitScript(prepare);
   // A file of the gateway's own: Chromium would not let a made-up page reach loopback.
   await page.goto(`${origin}/licenses.txt`);
@@ -15,12 +17,22 @@ export async function openClientPage(browser, origin) {
 /** Runs in the page, also after a reload. */
 function prepare() {
   globalThis.openClient = async (name, options = {}) => {
-    const { OncewireClient, sessionStore } = await import(`${location.origin}/client.js`);
+    const { OncewireClient, sessionStore } = await import(
+      `${location.origin}/client.js`
+    );
     const getUrl = async () => {
       const headers = { "content-type": "application/json" };
-      const response = await fetch("/demo/negotiate", { method: "POST", headers, body: JSON.stringify({ user: name }) });
+      const response = await fetch("/demo/negotiate", {
+        method: "POST",
+        headers,
+        body: JSON.stringify({ user: name }),
+      });
       return (await response.json()).url;
     };
-    return new OncewireClient({ getUrl, store: sessionStore(name), ...options });
+    return new OncewireClient({
+      getUrl,
+      store: sessionStore(name),
+      ...options,
+    });
   };
 }

@@ -14,7 +14,15 @@ import { until, within } from "../../sdk/js/support/waiting.js";
 
 export class DevGateway {
   /** Starts it on free ports of loopback, to be stopped after test `t`, which fails if an error was logged. */
-  static async start(t, { store = "disk", durability = "sync", scheme = "https", args: more = [] } = {}) {
+  static async start(
+    t,
+    {
+      store = "disk",
+      durability = "sync",
+      scheme = "https",
+      args: more = [],
+    } = {},
+  ) {
     const gateway = new DevGateway();
     gateway.folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-browser-"));
     gateway.lines = [];
@@ -31,11 +39,29 @@ export class DevGateway {
     const ports = { http: await freePort(), https: await freePort() };
     gateway.scheme = scheme;
     gateway.port = ports[scheme];
-    const args = ["dev", "--tls-self-signed", "--tls-listen", `127.0.0.1:${ports.https}`, "--listen", `127.0.0.1:${ports.http}`];
+    const args = [
+      "dev",
+      "--tls-self-signed",
+      "--tls-listen",
+      `127.0.0.1:${ports.https}`,
+      "--listen",
+      `127.0.0.1:${ports.http}`,
+    ];
     args.push("--store", store, "--log-format", "json", ...more);
-    if (store === "disk") args.push("--data-dir", path.join(gateway.folder, "data"), "--durability", durability);
-    gateway.process = start("oncewire", args, { onLine: (stream, line) => gateway.#hear(stream, line) });
-    gateway.process.ended.then(() => (gateway.hasEnded = true), () => (gateway.hasEnded = true));
+    if (store === "disk")
+      args.push(
+        "--data-dir",
+        path.join(gateway.folder, "data"),
+        "--durability",
+        durability,
+      );
+    gateway.process = start("oncewire", args, {
+      onLine: (stream, line) => gateway.#hear(stream, line),
+    });
+    gateway.process.ended.then(
+      () => (gateway.hasEnded = true),
+      () => (gateway.hasEnded = true),
+    );
     await gateway.#readCertificate(ports.https);
     return gateway;
   }
@@ -57,13 +83,18 @@ export class DevGateway {
 
   /** The trace events of faults of this kind. */
   faults(kind) {
-    return this.events.map(({ fields }) => fields).filter(({ fault }) => fault === kind);
+    return this.events
+      .map(({ fields }) => fields)
+      .filter(({ fault }) => fault === kind);
   }
 
   /** Waits for the trace of a fault, on the socket of a session if one is named. */
   fault(kind, connectionId) {
-    const isIt = (fields) => connectionId === undefined || fields.connection_id === connectionId;
-    return until(`the gateway's trace of ${kind}`, () => this.faults(kind).find(isIt));
+    const isIt = (fields) =>
+      connectionId === undefined || fields.connection_id === connectionId;
+    return until(`the gateway's trace of ${kind}`, () =>
+      this.faults(kind).find(isIt),
+    );
   }
 
   /** Has the process killed, and waits until another one serves. */
@@ -71,7 +102,9 @@ export class DevGateway {
     const { boot } = JSON.parse(await this.#ask("GET", "/demo/status"));
     await this.#ask("POST", "/demo/restart", "{}");
     await until("another process", async () => {
-      const status = await this.#ask("GET", "/demo/status").catch(() => undefined);
+      const status = await this.#ask("GET", "/demo/status").catch(
+        () => undefined,
+      );
       return status !== undefined && JSON.parse(status).boot !== boot;
     });
   }
@@ -83,7 +116,9 @@ export class DevGateway {
       child.kill("SIGKILL");
       throw error;
     });
-    const broken = this.lines.filter((line) => /"level":"ERROR"|panicked at/.test(line));
+    const broken = this.lines.filter((line) =>
+      /"level":"ERROR"|panicked at/.test(line),
+    );
     assert.deepEqual(broken, [], "the gateway logged errors");
   }
 
@@ -99,14 +134,21 @@ export class DevGateway {
     const headers = { "content-type": "application/json", origin: this.origin };
     const options = { method, headers, ca: this.certificate, agent: false };
     return new Promise((resolve, reject) => {
-      const request = { http, https }[this.scheme].request(`${this.origin}${where}`, options, async (response) => {
-        try {
-          assert.ok(response.statusCode < 300, `${where} was answered with ${response.statusCode}`);
-          resolve((await response.toArray()).join(""));
-        } catch (error) {
-          reject(error);
-        }
-      });
+      const request = { http, https }[this.scheme].request(
+        `${this.origin}${where}`,
+        options,
+        async (response) => {
+          try {
+            assert.ok(
+              response.statusCode < 300,
+              `${where} was answered with ${response.statusCode}`,
+            );
+            resolve((await response.toArray()).join(""));
+          } catch (error) {
+            reject(error);
+          }
+        },
+      );
       request.on("error", reject).end(body);
     });
   }
@@ -114,7 +156,10 @@ export class DevGateway {
   /** Waits until it serves, and keeps the certificate that it shows: its file, and the hash of its key. */
   async #readCertificate(port) {
     const raw = await until("the gateway's certificate", async () => {
-      assert.ok(!this.hasEnded, `the gateway ended before it served\n${this.lines.join("\n")}`);
+      assert.ok(
+        !this.hasEnded,
+        `the gateway ended before it served\n${this.lines.join("\n")}`,
+      );
       return peerCertificate(port).catch(() => undefined);
     });
     const certificate = new X509Certificate(raw);
@@ -128,10 +173,13 @@ export class DevGateway {
 
 function peerCertificate(port) {
   return new Promise((resolve, reject) => {
-    const socket = tls.connect({ host: "127.0.0.1", port, rejectUnauthorized: false }, () => {
-      resolve(socket.getPeerCertificate().raw);
-      socket.destroy();
-    });
+    const socket = tls.connect(
+      { host: "127.0.0.1", port, rejectUnauthorized: false },
+      () => {
+        resolve(socket.getPeerCertificate().raw);
+        socket.destroy();
+      },
+    );
     socket.on("error", reject);
   });
 }

@@ -13,7 +13,10 @@ export class LabPage {
   static async open(browser, origin, group) {
     const page = await browser.page();
     // A reload keeps the tab's group.
-    await page.addInitScript((name) => sessionStorage.setItem("oncewire/lab-group", name), group);
+    await page.addInitScript(
+      (name) => sessionStorage.setItem("oncewire/lab-group", name),
+      group,
+    );
     await page.goto(origin);
     const lab = new LabPage(page);
     await lab.ready();
@@ -30,7 +33,9 @@ export class LabPage {
 
   /** A counter on the card of a participant. */
   async counter(participant, name) {
-    return this.#value(`[data-participant="${participant}"] [data-counter="${name}"]`);
+    return this.#value(
+      `[data-participant="${participant}"] [data-counter="${name}"]`,
+    );
   }
 
   /** `lost`, `duplicated`, `out-of-order` or `delivered`, of both subscribers. */
@@ -39,18 +44,26 @@ export class LabPage {
   }
 
   async connectionId(participant) {
-    return this.page.getAttribute(`[data-participant="${participant}"] [data-session]`, "data-session");
+    return this.page.getAttribute(
+      `[data-participant="${participant}"] [data-session]`,
+      "data-session",
+    );
   }
 
   /** In a cluster: waits until the card names the gateway that has a participant's socket. */
   node(participant) {
     const card = `[data-participant="${participant}"] [data-node]`;
-    return until(`the gateway of ${participant}`, () => this.page.getAttribute(card, "data-node"));
+    return until(`the gateway of ${participant}`, () =>
+      this.page.getAttribute(card, "data-node"),
+    );
   }
 
   /** The id that a publisher puts in its messages. */
   publisherId(participant) {
-    return this.page.getAttribute(`[data-participant="${participant}"]`, "data-publisher");
+    return this.page.getAttribute(
+      `[data-participant="${participant}"]`,
+      "data-publisher",
+    );
   }
 
   boot() {
@@ -59,7 +72,10 @@ export class LabPage {
 
   /** The page's full description of the latest fault. */
   async story() {
-    return (await this.page.textContent(".incidents li")).replaceAll("\u00a0", " ");
+    return (await this.page.textContent(".incidents li")).replaceAll(
+      "\u00a0",
+      " ",
+    );
   }
 
   /** Chooses whose socket the next fault hits. */
@@ -74,7 +90,10 @@ export class LabPage {
   /** Presses a step of the tour, and returns how it ended. */
   async tour(step) {
     await this.page.click(`#tour-${step}[aria-disabled="false"]`);
-    return this.page.getAttribute(`#tour-${step}:not([data-state="new"], [data-state="running"])`, "data-state");
+    return this.page.getAttribute(
+      `#tour-${step}:not([data-state="new"], [data-state="running"])`,
+      "data-state",
+    );
   }
 
   setRate(perSecond) {
@@ -83,7 +102,9 @@ export class LabPage {
 
   /** Waits until the page has evaluated its latest incident, and returns the description. */
   async judged() {
-    await this.page.waitForSelector('.story-box:is([data-state="good"], [data-state="bad"], [data-state="failed"])');
+    await this.page.waitForSelector(
+      '.story-box:is([data-state="good"], [data-state="bad"], [data-state="failed"])',
+    );
     return this.story();
   }
 
@@ -91,12 +112,20 @@ export class LabPage {
   async settle() {
     await this.setRate(0);
     // After these refreshes, all messages that were already due have been published and counted.
-    const refreshes = async () => Number(await this.page.getAttribute(".lab", "data-refreshes"));
+    const refreshes = async () =>
+      Number(await this.page.getAttribute(".lab", "data-refreshes"));
     const before = await refreshes();
-    await until("fresh counters", async () => (await refreshes()) >= before + 2);
+    await until(
+      "fresh counters",
+      async () => (await refreshes()) >= before + 2,
+    );
     await until("everything acknowledged and delivered", async () => {
-      const outboxes = await Promise.all(PUBLISHERS.map((name) => this.counter(name, "outbox")));
-      const waiting = await Promise.all(SUBSCRIBERS.map((name) => this.counter(name, "waiting")));
+      const outboxes = await Promise.all(
+        PUBLISHERS.map((name) => this.counter(name, "outbox")),
+      );
+      const waiting = await Promise.all(
+        SUBSCRIBERS.map((name) => this.counter(name, "waiting")),
+      );
       return [...outboxes, ...waiting].every((count) => count === 0);
     });
   }
@@ -106,16 +135,29 @@ export class LabPage {
     for (const name of ["lost", "duplicated", "out-of-order"]) {
       assert.equal(await this.total(name), 0, `${name}: ${await this.story()}`);
     }
-    for (const name of SUBSCRIBERS) assert.equal(await this.counter(name, "gaps"), 0, `gaps at ${name}`);
+    for (const name of SUBSCRIBERS)
+      assert.equal(await this.counter(name, "gaps"), 0, `gaps at ${name}`);
   }
 
   /** Runs the comparison of the retry guard, and asserts that only the hub without it delivers an order twice. */
   async assertGuardComparison() {
     await this.page.click('#guard-run[aria-disabled="false"]');
     await this.page.waitForSelector('#guard-run[aria-disabled="false"]');
-    const shown = (side) => this.page.locator(`#guard-${side} :is(li, b)`).allTextContents();
-    assert.deepEqual(await shown("off"), ["Order 1", "Order 2", "Order 2 again", "Order 3", "1 duplicated."]);
-    assert.deepEqual(await shown("on"), ["Order 1", "Order 2", "Order 3", "Each order arrived once."]);
+    const shown = (side) =>
+      this.page.locator(`#guard-${side} :is(li, b)`).allTextContents();
+    assert.deepEqual(await shown("off"), [
+      "Order 1",
+      "Order 2",
+      "Order 2 again",
+      "Order 3",
+      "1 duplicated.",
+    ]);
+    assert.deepEqual(await shown("on"), [
+      "Order 1",
+      "Order 2",
+      "Order 3",
+      "Each order arrived once.",
+    ]);
   }
 
   async #value(selector) {

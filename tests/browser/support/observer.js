@@ -18,15 +18,24 @@ export class Observer {
       if (stream === "stdout") observer.#hear(JSON.parse(line));
       else observer.errors.push(line);
     };
-    const script = fileURLToPath(new URL("observer_process.js", import.meta.url));
+    const script = fileURLToPath(
+      new URL("observer_process.js", import.meta.url),
+    );
     // Node trusts the gateway's certificate as it would trust an authority's.
     const env = { NODE_EXTRA_CA_CERTS: gateway.certificateFile };
-    const process_ = startCommand(process.execPath, [script, gateway.origin, group], { env, onLine });
+    const process_ = startCommand(
+      process.execPath,
+      [script, gateway.origin, group],
+      { env, onLine },
+    );
     gateway.welcome(async () => {
       process_.child.stdin.end();
       await within("the observer's end", process_.ended);
     });
-    process_.ended.then(() => (observer.hasEnded = true), () => (observer.hasEnded = true));
+    process_.ended.then(
+      () => (observer.hasEnded = true),
+      () => (observer.hasEnded = true),
+    );
     await until("the observer's join", () => {
       assert.ok(!observer.hasEnded, observer.errors.join("\n"));
       return observer.hasJoined;
@@ -37,14 +46,24 @@ export class Observer {
   /** Waits until `count` messages of a publisher have come: exactly 1 to `count`, each once and in order. */
   async assertExactly(publisher, count) {
     const came = () => this.numbers.get(publisher) ?? [];
-    await until(`${count} messages of ${publisher} at the observer`, () => came().length >= count);
-    assert.deepEqual(came(), Array.from({ length: count }, (_, index) => index + 1));
+    await until(
+      `${count} messages of ${publisher} at the observer`,
+      () => came().length >= count,
+    );
+    assert.deepEqual(
+      came(),
+      Array.from({ length: count }, (_, index) => index + 1),
+    );
     assert.equal(this.sessions, 1, "the observer kept its session");
   }
 
   #hear({ joined, session, message }) {
     if (joined) this.hasJoined = true;
     if (session) this.sessions = session;
-    if (message) this.numbers.set(message.publisher, [...(this.numbers.get(message.publisher) ?? []), message.number]);
+    if (message)
+      this.numbers.set(message.publisher, [
+        ...(this.numbers.get(message.publisher) ?? []),
+        message.number,
+      ]);
   }
 }

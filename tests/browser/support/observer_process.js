@@ -9,7 +9,11 @@ const [origin, group] = process.argv.slice(2);
 async function getClientAccessUrl() {
   const headers = { "content-type": "application/json", origin };
   const body = JSON.stringify({ user: "observer" });
-  const response = await fetch(`${origin}/demo/negotiate`, { method: "POST", headers, body });
+  const response = await fetch(`${origin}/demo/negotiate`, {
+    method: "POST",
+    headers,
+    body,
+  });
   return (await response.json()).url;
 }
 

@@ -17,7 +17,9 @@ export const ROOM = "room.1";
 export const PACKAGES = repositoryFile("tests/browser/react/node_modules");
 const CLIENT = repositoryFile("clients/typescript");
 
-const require = createRequire(repositoryFile("tests/browser/react/package.json"));
+const require = createRequire(
+  repositoryFile("tests/browser/react/package.json"),
+);
 
 const CONFIG = `
 [[hubs."chat".history]]
@@ -30,13 +32,19 @@ groups = "room.**"
 /** Copies the client into a folder's packages, as an install of its archive does. */
 export async function installClient(folder) {
   for (const name of ["package.json", "dist"]) {
-    await cp(path.join(CLIENT, name), path.join(folder, "node_modules/oncewire-client", name), { recursive: true });
+    await cp(
+      path.join(CLIENT, name),
+      path.join(folder, "node_modules/oncewire-client", name),
+      { recursive: true },
+    );
   }
 }
 
 /** A folder that has the client, and finds the other packages above it. */
 export async function applicationFolder(t) {
-  const folder = await mkdtemp(repositoryFile("tests/browser/react/application-"));
+  const folder = await mkdtemp(
+    repositoryFile("tests/browser/react/application-"),
+  );
   t.after(() => rm(folder, { recursive: true, force: true, maxRetries: 10 }));
   await installClient(folder);
   return folder;
@@ -45,10 +53,27 @@ export async function applicationFolder(t) {
 /** Bundles `react/page.jsx` with React's development build. The client's own folder has version 6 of the AI SDK. */
 async function bundlePage(t, aiVersion) {
   const folder = await applicationFolder(t);
-  await cp(repositoryFile("tests/browser/react/page.jsx"), path.join(folder, "page.jsx"));
+  await cp(
+    repositoryFile("tests/browser/react/page.jsx"),
+    path.join(folder, "page.jsx"),
+  );
   const older = (name) => [name, path.join(CLIENT, "node_modules", name)];
-  const alias = aiVersion === 6 ? Object.fromEntries([older("ai"), older("@ai-sdk/react"), ["react", path.join(PACKAGES, "react")]]) : {};
-  const options = { absWorkingDir: folder, entryPoints: ["page.jsx"], bundle: true, jsx: "automatic", alias, write: false };
+  const alias =
+    aiVersion === 6
+      ? Object.fromEntries([
+          older("ai"),
+          older("@ai-sdk/react"),
+          ["react", path.join(PACKAGES, "react")],
+        ])
+      : {};
+  const options = {
+    absWorkingDir: folder,
+    entryPoints: ["page.jsx"],
+    bundle: true,
+    jsx: "automatic",
+    alias,
+    write: false,
+  };
   return (await require("esbuild").build(options)).outputFiles[0].text;
 }
 
@@ -70,15 +95,26 @@ export class Scene {
     const scene = new Scene();
     const guests = [];
     t.after(() => Promise.all(guests.map((leave) => leave())));
-    if (!bundles.has(aiVersion)) bundles.set(aiVersion, await bundlePage(t, aiVersion));
+    if (!bundles.has(aiVersion))
+      bundles.set(aiVersion, await bundlePage(t, aiVersion));
     scene.gateway = await Gateway.start(t, { toml: CONFIG, disk: true });
-    await scene.rest("PUT", "subscriptions/answers", { groups: ["questions"], ackWaitSeconds: 600, backoffSeconds: [0] });
+    await scene.rest("PUT", "subscriptions/answers", {
+      groups: ["questions"],
+      ackWaitSeconds: 600,
+      backoffSeconds: [0],
+    });
     const server = scene.#routes(bundles.get(aiVersion)).listen(0, "127.0.0.1");
     await once(server, "listening");
     t.after(() => server.close().closeAllConnections());
     scene.origin = `http://127.0.0.1:${server.address().port}`;
-    scene.browser = await Browser.launch({ welcome: (leave) => guests.push(leave) }, { breaksConnections: true, refusals: [503] });
-    await scene.browser.context.addInitScript((isStored) => (globalThis.isStored = isStored), isStored);
+    scene.browser = await Browser.launch(
+      { welcome: (leave) => guests.push(leave) },
+      { breaksConnections: true, refusals: [503] },
+    );
+    await scene.browser.context.addInitScript(
+      (isStored) => (globalThis.isStored = isStored),
+      isStored,
+    );
     return scene;
   }
 
@@ -89,52 +125,104 @@ export class Scene {
     page.again = async () => {
       await page.goto(this.origin);
       await page.show(user, calls);
-      await page.waitForFunction((names) => names.every((name) => results[name] && !results[name].isLoading), Object.keys(calls));
+      await page.waitForFunction(
+        (names) =>
+          names.every((name) => results[name] && !results[name].isLoading),
+        Object.keys(calls),
+      );
     };
     /** Waits until a function in the page returns `expected`. */
     page.expect = async (read, expected) => {
       let actual;
-      const isThere = async () => JSON.stringify((actual = await page.evaluate(read))) === JSON.stringify(expected);
-      await until(String(read), isThere).catch(() => assert.deepEqual(actual, expected));
+      const isThere = async () =>
+        JSON.stringify((actual = await page.evaluate(read))) ===
+        JSON.stringify(expected);
+      await until(String(read), isThere).catch(() =>
+        assert.deepEqual(actual, expected),
+      );
     };
     await page.again();
     return page;
   }
 
   async rest(method, route, json, allowed = []) {
-    const { status, body } = await fetchRest(this.gateway, method, `chat/${route}`, { json });
-    assert.ok(status < 300 || allowed.includes(status), `${route}: ${status} ${JSON.stringify(body)}`);
+    const { status, body } = await fetchRest(
+      this.gateway,
+      method,
+      `chat/${route}`,
+      { json },
+    );
+    assert.ok(
+      status < 300 || allowed.includes(status),
+      `${route}: ${status} ${JSON.stringify(body)}`,
+    );
     return body;
   }
 
   /** Publishes JSON values to the room in one transaction. */
   publish(...values) {
-    return this.rest("POST", ":transaction", { messages: values.map((data) => ({ group: ROOM, dataType: "json", data })) });
+    return this.rest("POST", ":transaction", {
+      messages: values.map((data) => ({ group: ROOM, dataType: "json", data })),
+    });
   }
 
   /** Returns a function that appends texts to a stream, and returns the gateway's response. */
   writer(id, lease = {}) {
     let from = 1;
     return (texts, more = {}) => {
-      const body = { from, parts: texts.map((data) => ({ dataType: "text", data })), ...lease, ...more };
+      const body = {
+        from,
+        parts: texts.map((data) => ({ dataType: "text", data })),
+        ...lease,
+        ...more,
+      };
       from += texts.length;
-      return this.rest("POST", `groups/${ROOM}/streams/${id}/:append`, body, [409]);
+      return this.rest(
+        "POST",
+        `groups/${ROOM}/streams/${id}/:append`,
+        body,
+        [409],
+      );
     };
   }
 
   /** Takes the next job. `lose` ends its lease. */
   async job() {
-    const { data, delivery } = await until("a job", async () => (await this.rest("POST", "subscriptions/answers/:pull")).value[0]);
-    const lose = () => this.rest("POST", "subscriptions/answers/:settle", { delivery: delivery.id, outcome: "abandon" });
-    return { data, lose, write: this.writer(data.answerId, { subscription: "answers", delivery: delivery.id }) };
+    const { data, delivery } = await until(
+      "a job",
+      async () =>
+        (await this.rest("POST", "subscriptions/answers/:pull")).value[0],
+    );
+    const lose = () =>
+      this.rest("POST", "subscriptions/answers/:settle", {
+        delivery: delivery.id,
+        outcome: "abandon",
+      });
+    return {
+      data,
+      lose,
+      write: this.writer(data.answerId, {
+        subscription: "answers",
+        delivery: delivery.id,
+      }),
+    };
   }
 
   completed(count) {
-    return until(`${count} completed jobs`, async () => (await this.rest("GET", "subscriptions/answers")).completed === count);
+    return until(
+      `${count} completed jobs`,
+      async () =>
+        (await this.rest("GET", "subscriptions/answers")).completed === count,
+    );
   }
 
   hasMembers(count) {
-    return until(`${count} members`, async () => (await this.rest("GET", `groups/${ROOM}/connections`)).value.length === count);
+    return until(
+      `${count} members`,
+      async () =>
+        (await this.rest("GET", `groups/${ROOM}/connections`)).value.length ===
+        count,
+    );
   }
 
   /** Ends the pages' sessions, as a sleep past their retention does, and lets them open new ones after `meanwhile`. */
@@ -148,7 +236,10 @@ export class Scene {
 
   /** Connects a client that may publish. */
   async publisher(t, userId) {
-    const { url } = await serviceOf(this.gateway).getClientAccessToken({ userId, roles: ["webpubsub.sendToGroup"] });
+    const { url } = await serviceOf(this.gateway).getClientAccessToken({
+      userId,
+      roles: ["webpubsub.sendToGroup"],
+    });
     const client = new OncewireClient({ getUrl: () => url });
     t.after(() => client.close());
     await client.start();
@@ -156,31 +247,66 @@ export class Scene {
   }
 
   async clientUrl(userId) {
-    return (await serviceOf(this.gateway).getClientAccessToken({ userId, roles: ["webpubsub.joinLeaveGroups.room.**", "webpubsub.joinLeaveGroup.plain"] })).url;
+    return (
+      await serviceOf(this.gateway).getClientAccessToken({
+        userId,
+        roles: [
+          "webpubsub.joinLeaveGroups.room.**",
+          "webpubsub.joinLeaveGroup.plain",
+        ],
+      })
+    ).url;
   }
 
   #routes(script) {
     const express = require("express");
     const app = express().use(express.json());
-    app.use((request, response, next) => (this.broken.has(request.path) ? response.sendStatus(503) : next()));
-    app.get("/", (_, response) => response.send('<!doctype html><link rel="icon" href="data:,"><div id="root"></div><script src="page.js"></script>'));
+    app.use((request, response, next) =>
+      this.broken.has(request.path) ? response.sendStatus(503) : next(),
+    );
+    app.get("/", (_, response) =>
+      response.send(
+        '<!doctype html><link rel="icon" href="data:,"><div id="root"></div><script src="page.js"></script>',
+      ),
+    );
     app.get("/page.js", (_, response) => response.type("js").send(script));
     app.get("/api/url", async ({ query }, response) => {
       await until("the release of the URLs", () => !this.holdsUrls);
       response.send(await this.clientUrl(query.user));
     });
-    app.get("/api/history", async ({ query }, response) => response.json(await this.rest("GET", `groups/${ROOM}/messages?last=4&before=${query.before}`)));
+    app.get("/api/history", async ({ query }, response) =>
+      response.json(
+        await this.rest(
+          "GET",
+          `groups/${ROOM}/messages?last=4&before=${query.before}`,
+        ),
+      ),
+    );
     app.post("/api/chat", async ({ body }, response) => {
       await this.beforeQuestion(body);
       const { chatId, answerId, message } = body;
       const [userId] = answerId.split(":");
-      const question = { group: chatId, dataType: "json", data: { type: "question", answerId, userId, message } };
-      await this.rest("POST", ":transaction", { messages: [question, { group: "questions", dataType: "json", data: body }] });
+      const question = {
+        group: chatId,
+        dataType: "json",
+        data: { type: "question", answerId, userId, message },
+      };
+      await this.rest("POST", ":transaction", {
+        messages: [
+          question,
+          { group: "questions", dataType: "json", data: body },
+        ],
+      });
       response.sendStatus(this.losesResponses ? 503 : 200);
     });
     app.post("/api/chat/stop", async ({ body }, response) => {
       await this.publish({ type: "stop", answerId: body.answerId });
-      await this.rest("POST", `groups/${body.chatId}/streams/${body.answerId}/:cancel`, undefined, [404]);
+      await this.rest(
+        "POST",
+        `groups/${body.chatId}/streams/${body.answerId}/:cancel`,
+        undefined,
+        [404],
+      );
       this.stops.push(body);
       response.end();
     });

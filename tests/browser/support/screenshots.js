@@ -14,15 +14,27 @@ import { DevGateway } from "./gateway.js";
 import { LabPage } from "./lab_page.js";
 
 const STATES = repositoryFile("target/screenshots");
-const SIZES = { desktop: { width: 1280, height: 810 }, phone: { width: 390, height: 844 } };
+const SIZES = {
+  desktop: { width: 1280, height: 810 },
+  phone: { width: 390, height: 844 },
+};
 const SCHEMES = ["light", "dark"];
 
 /** Runs `act` with a gateway and a browser of its own. */
 async function scene(size, gatewayOptions, act) {
   const cleanups = [];
   try {
-    const gateway = await DevGateway.start({ after: (clean) => cleanups.unshift(clean) }, gatewayOptions);
-    await act(await Browser.launch(gateway, { viewport: SIZES[size], breaksConnections: true }), gateway);
+    const gateway = await DevGateway.start(
+      { after: (clean) => cleanups.unshift(clean) },
+      gatewayOptions,
+    );
+    await act(
+      await Browser.launch(gateway, {
+        viewport: SIZES[size],
+        breaksConnections: true,
+      }),
+      gateway,
+    );
   } finally {
     for (const clean of cleanups) await clean();
   }
@@ -34,14 +46,20 @@ async function picture(page, name) {
   for (const colorScheme of SCHEMES) {
     await page.emulateMedia({ colorScheme });
     await page.waitForSelector(`html[data-theme="${colorScheme}"]`);
-    const { data } = await session.send("Page.captureScreenshot", { format: "webp", quality: 90 });
+    const { data } = await session.send("Page.captureScreenshot", {
+      format: "webp",
+      quality: 90,
+    });
     await writeFile(`${name}-${colorScheme}.webp`, Buffer.from(data, "base64"));
   }
 }
 
 async function letFlow(lab, messages) {
   const goal = (await lab.counter("P1", "acked")) + messages;
-  await until("more messages", async () => (await lab.counter("P1", "acked")) >= goal);
+  await until(
+    "more messages",
+    async () => (await lab.counter("P1", "acked")) >= goal,
+  );
 }
 
 async function forReadme(browser, gateway) {
@@ -75,7 +93,10 @@ async function labStates(browser, gateway, size) {
   const take = (state) => picture(lab.page, `${STATES}/${size}-lab-${state}`);
   await letFlow(lab, 4);
   await take("1-start");
-  await Promise.all([lab.tour(1), lab.page.waitForResponse("**/stall").then(() => take("2-frozen"))]);
+  await Promise.all([
+    lab.tour(1),
+    lab.page.waitForResponse("**/stall").then(() => take("2-frozen")),
+  ]);
   await take("3-caught-up");
   await lab.tour(2);
   await take("4-cut-off");
@@ -98,12 +119,18 @@ async function chatStates(browser, gateway, size) {
   await page.click("#chat-enter");
   await page.waitForSelector('.room-state[data-open="true"]');
   await take("2-empty");
-  const [other] = await Promise.all([page.waitForEvent("popup"), page.click("#chat-invite")]);
+  const [other] = await Promise.all([
+    page.waitForEvent("popup"),
+    page.click("#chat-invite"),
+  ]);
   await other.waitForSelector('.room-state[data-open="true"]');
   await say(other, "Where are you?");
   await say(page, "On the train. Here comes a tunnel.");
   await page.waitForSelector("text=received by");
-  await Promise.all([page.waitForResponse("**/stall"), page.click("#chat-tunnel")]);
+  await Promise.all([
+    page.waitForResponse("**/stall"),
+    page.click("#chat-tunnel"),
+  ]);
   await say(page, "Can you still hear me?");
   await take("3-tunnel");
   await page.click("#chat-ask");

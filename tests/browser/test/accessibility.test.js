@@ -8,7 +8,10 @@ import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 
-const SIZES = { desktop: { width: 1280, height: 900 }, phone: { width: 360, height: 780 } };
+const SIZES = {
+  desktop: { width: 1280, height: 900 },
+  phone: { width: 360, height: 780 },
+};
 
 /** Shows a view with something in it. */
 async function show(page, gateway, view) {
@@ -21,7 +24,8 @@ async function show(page, gateway, view) {
     await page.waitForSelector(".reload:not([hidden])");
     await page.click("#guard-run");
     await page.waitForSelector('#guard-run[aria-disabled="false"]');
-    for (const summary of await page.locator("summary").all()) await summary.click();
+    for (const summary of await page.locator("summary").all())
+      await summary.click();
   } else if (view === "workers") {
     await page.click("#workers-ask");
     await page.click('#workers-kill[aria-disabled="false"]');
@@ -35,7 +39,8 @@ async function show(page, gateway, view) {
     await page.click("#chat-ask");
     await page.waitForSelector(".answer");
     await page.reload();
-    for (const part of [".history-end", ".members li", "#chat-kill"]) await page.waitForSelector(part);
+    for (const part of [".history-end", ".members li", "#chat-kill"])
+      await page.waitForSelector(part);
   }
 }
 
@@ -47,13 +52,23 @@ for (const colorScheme of ["light", "dark"]) {
       for (const view of ["lab", "chat", "workers"]) {
         const page = await browser.page();
         await show(page, gateway, view);
-        assert.equal(await page.evaluate(() => document.documentElement.dataset.theme), colorScheme);
+        assert.equal(
+          await page.evaluate(() => document.documentElement.dataset.theme),
+          colorScheme,
+        );
         await page.evaluate(axe.source);
-        const { violations, passes } = await page.evaluate(() => globalThis.axe.run());
-        const told = violations.map(({ id, nodes }) => `${view}: ${id}: ${nodes.map(({ html, any }) => `${html} ${any[0]?.message ?? ""}`).join("; ")}`);
+        const { violations, passes } = await page.evaluate(() =>
+          globalThis.axe.run(),
+        );
+        const told = violations.map(
+          ({ id, nodes }) =>
+            `${view}: ${id}: ${nodes.map(({ html, any }) => `${html} ${any[0]?.message ?? ""}`).join("; ")}`,
+        );
         assert.deepEqual(told, []);
         assert.ok(passes.length > 10, "axe looked");
-        const width = await page.evaluate(() => document.documentElement.scrollWidth);
+        const width = await page.evaluate(
+          () => document.documentElement.scrollWidth,
+        );
         assert.ok(width <= viewport.width, `${view} is ${width} pixels wide`);
       }
     });
@@ -70,10 +85,20 @@ test("the page can be operated with the keyboard alone", async (t) => {
   const focused = () =>
     page.evaluate(() => {
       const element = document.activeElement;
-      const ring = element.matches('[type="radio"]') ? element.nextElementSibling : element;
+      const ring = element.matches('[type="radio"]')
+        ? element.nextElementSibling
+        : element;
       const { outlineStyle, outlineWidth } = getComputedStyle(ring);
-      const isVisible = outlineStyle !== "none" && parseFloat(outlineWidth) >= 2;
-      return { name: element.id || element.getAttribute("href") || element.name || element.textContent.trim(), isVisible };
+      const isVisible =
+        outlineStyle !== "none" && parseFloat(outlineWidth) >= 2;
+      return {
+        name:
+          element.id ||
+          element.getAttribute("href") ||
+          element.name ||
+          element.textContent.trim(),
+        isVisible,
+      };
     });
   const tabTo = async (wanted) => {
     for (let steps = 0; steps < 60; steps++) {
@@ -88,7 +113,8 @@ test("the page can be operated with the keyboard alone", async (t) => {
   await tabTo("Skip to the content");
   await tabTo("#chat");
   await tabTo("theme");
-  const theme = () => page.evaluate(() => document.documentElement.dataset.theme);
+  const theme = () =>
+    page.evaluate(() => document.documentElement.dataset.theme);
   await page.keyboard.press("Space");
   await page.keyboard.press("Space");
   assert.equal(await theme(), "dark");
@@ -103,11 +129,15 @@ test("the page can be operated with the keyboard alone", async (t) => {
   await page.keyboard.press("Enter");
   await gateway.fault("cut");
   await page.waitForSelector('.story-box[data-state="good"]');
-  assert.match(await page.textContent('.story-box[role="status"]'), /^Publisher 2 was cut off/);
+  assert.match(
+    await page.textContent('.story-box[role="status"]'),
+    /^Publisher 2 was cut off/,
+  );
   await tabTo("fault-lose-ack");
   await page.keyboard.press("Space");
   await gateway.fault("lose-next-ack");
-  for (const id of ["rate", "fault-flood", "fault-reload", "guard-run"]) await tabTo(id);
+  for (const id of ["rate", "fault-flood", "fault-reload", "guard-run"])
+    await tabTo(id);
 
   await page.keyboard.press("Shift+Tab");
   await until("the way back to the views", async () => {

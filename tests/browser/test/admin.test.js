@@ -7,9 +7,18 @@ import { test } from "node:test";
 
 import axe from "axe-core";
 
-import { ADMIN_KEY, AdminGateway, HOSTILE, publish } from "../../operations/support/admin.js";
+import {
+  ADMIN_KEY,
+  AdminGateway,
+  HOSTILE,
+  publish,
+} from "../../operations/support/admin.js";
 import { temporaryFolder } from "../../operations/support/programs.js";
-import { Worker, createWithPages, subscriptionCommand } from "../../operations/support/subscriptions.js";
+import {
+  Worker,
+  createWithPages,
+  subscriptionCommand,
+} from "../../operations/support/subscriptions.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
@@ -22,7 +31,11 @@ async function signIn(page, key) {
 
 /** Presses Tab until the focus is on this text. */
 async function tabTo(page, text) {
-  for (let presses = 0; (await page.evaluate(() => document.activeElement.textContent)) !== text; presses++) {
+  for (
+    let presses = 0;
+    (await page.evaluate(() => document.activeElement.textContent)) !== text;
+    presses++
+  ) {
     assert.ok(presses < 40, `the keyboard does not reach ${text}`);
     await page.keyboard.press("Tab");
   }
@@ -34,8 +47,13 @@ async function choose(page, text) {
 }
 
 test("an operator signs in, finds a slow client and closes it, by keyboard alone", async (t) => {
-  const gateway = await AdminGateway.start(t, { toml: "outbox_messages_max = 10" });
-  const browser = await Browser.launch(gateway, { breaksConnections: true, refusals: [401, 404] });
+  const gateway = await AdminGateway.start(t, {
+    toml: "outbox_messages_max = 10",
+  });
+  const browser = await Browser.launch(gateway, {
+    breaksConnections: true,
+    refusals: [401, 404],
+  });
   const [page, urls] = [await browser.page(), []];
   page.on("request", (request) => urls.push(request.url()));
   await page.goto(gateway.admin);
@@ -44,17 +62,25 @@ test("an operator signs in, finds a slow client and closes it, by keyboard alone
   await signIn(page, ADMIN_KEY);
   await page.getByText("No hubs yet").waitFor();
 
-  const [ada, zoe] = [await gateway.client("ada", ["a"]), await gateway.client("zoe", ["z"])];
+  const [ada, zoe] = [
+    await gateway.client("ada", ["a"]),
+    await gateway.client("zoe", ["z"]),
+  ];
   await publish(ada, "a");
   await choose(page, "All connections");
   await page.getByText("2 connections").waitFor();
   await tabTo(page, "zoe");
   await publish(ada, "z", 9);
   await page.locator("tbody tr:first-child", { hasText: /zoe.*90%/ }).waitFor();
-  assert.equal(await page.textContent(":focus"), "zoe", "the focus moves with its row");
+  assert.equal(
+    await page.textContent(":focus"),
+    "zoe",
+    "the focus moves with its row",
+  );
   await page.keyboard.type("/zo");
   await page.getByText("1 connection").waitFor();
-  for (const text of ["zoe", "Close connection…", "Yes, close it"]) await choose(page, text);
+  for (const text of ["zoe", "Close connection…", "Yes, close it"])
+    await choose(page, text);
   assert.equal(await zoe.closed(), 1000);
   await ada.ping();
   await page.getByRole("dialog").getByText("ended", { exact: true }).waitFor();
@@ -66,7 +92,13 @@ test("an operator signs in, finds a slow client and closes it, by keyboard alone
   await page.getByText("The gateway is not responding").waitFor();
   await browser.context.setOffline(false);
   await page.locator("#connection-error").waitFor({ state: "hidden" });
-  assert.ok(!JSON.stringify([urls, page.url(), await browser.context.storageState()]).includes(ADMIN_KEY));
+  assert.ok(
+    !JSON.stringify([
+      urls,
+      page.url(),
+      await browser.context.storageState(),
+    ]).includes(ADMIN_KEY),
+  );
   await choose(page, "Sign out");
   await page.reload();
   await page.waitForSelector("#key");
@@ -75,23 +107,59 @@ test("an operator signs in, finds a slow client and closes it, by keyboard alone
 test("hostile names are rendered as text, and each view passes axe and fits the screen in every theme and size", async (t) => {
   const gateway = await AdminGateway.start(t);
   const name = `<img src=x>\u202e${"W".repeat(300)}`;
-  await publish(await gateway.client(name, [HOSTILE, "W".repeat(1000)]), HOSTILE);
+  await publish(
+    await gateway.client(name, [HOSTILE, "W".repeat(1000)]),
+    HOSTILE,
+  );
   await (await gateway.client(name)).close();
-  await subscriptionCommand(gateway, "create", "W".repeat(128), "--group", "jobs", "--group", HOSTILE.replace("\n", ""), "--ack-wait-seconds", "600");
+  await subscriptionCommand(
+    gateway,
+    "create",
+    "W".repeat(128),
+    "--group",
+    "jobs",
+    "--group",
+    HOSTILE.replace("\n", ""),
+    "--ack-wait-seconds",
+    "600",
+  );
   const ada = await gateway.client("ada");
-  ada.send({ type: "sendToGroup", group: "jobs", dataType: "text", data: name });
+  ada.send({
+    type: "sendToGroup",
+    group: "jobs",
+    dataType: "text",
+    data: name,
+  });
   await publish(ada, "other");
-  const page = await (await Browser.launch(gateway, { refusals: [401] })).page();
+  const page = await (
+    await Browser.launch(gateway, { refusals: [401] })
+  ).page();
   await page.goto(gateway.admin);
   await page.evaluate(axe.source);
   async function check(selector) {
     await page.waitForSelector(selector);
-    for (const [colorScheme, width] of [["dark", 360], ["light", 1280]]) {
+    for (const [colorScheme, width] of [
+      ["dark", 360],
+      ["light", 1280],
+    ]) {
       await page.emulateMedia({ colorScheme });
       await page.setViewportSize({ width, height: 800 });
-      const { violations } = await page.evaluate(() => globalThis.axe.run({ preload: false }));
-      assert.deepEqual(violations.map(({ id, nodes }) => `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`), [], selector);
-      assert.ok((await page.evaluate(() => document.documentElement.scrollWidth)) <= width, selector);
+      const { violations } = await page.evaluate(() =>
+        globalThis.axe.run({ preload: false }),
+      );
+      assert.deepEqual(
+        violations.map(
+          ({ id, nodes }) =>
+            `${id}: ${nodes[0].html} ${nodes[0].failureSummary}`,
+        ),
+        [],
+        selector,
+      );
+      assert.ok(
+        (await page.evaluate(() => document.documentElement.scrollWidth)) <=
+          width,
+        selector,
+      );
     }
     assert.equal(await page.locator("img").count(), 0);
     assert.doesNotMatch(await page.textContent("body"), /[\x1b\u202e]/);
@@ -100,13 +168,18 @@ test("hostile names are rendered as text, and each view passes axe and fits the 
   await signIn(page, ADMIN_KEY);
   // Pause updates while axe runs.
   await page.click("#pause");
-  await until("all lists", async () => (await page.locator("table:visible").count()) >= 4);
+  await until(
+    "all lists",
+    async () => (await page.locator("table:visible").count()) >= 4,
+  );
   await check(".tile");
   await page.getByText("All ended sessions").click();
   await check("select[aria-label=Reason]");
   await page.getByRole("link", { name: "Subscriptions" }).click();
   await check("text=1 subscription");
-  await (await Worker.connect(t, gateway, "W".repeat(128))).settleNext("deadLetter", { reason: HOSTILE });
+  await (
+    await Worker.connect(t, gateway, "W".repeat(128))
+  ).settleNext("deadLetter", { reason: HOSTILE });
   await page.getByRole("button", { name: "WWW" }).click();
   await page.getByLabel("State").selectOption("dead");
   await page.getByRole("button", { name: "<img" }).click();
@@ -123,15 +196,24 @@ test("hostile names are rendered as text, and each view passes axe and fits the 
 
 /** Waits until the table's rows match these patterns, in which `|` separates the cells. */
 async function expectRows(page, table, expected) {
-  const cellTexts = (rows) => rows.map((row) => [...row.cells].map((cell) => cell.textContent).join("|"));
-  const rows = () => page.getByRole("table", { name: table, exact: true }).locator("tbody tr").evaluateAll(cellTexts);
+  const cellTexts = (rows) =>
+    rows.map((row) => [...row.cells].map((cell) => cell.textContent).join("|"));
+  const rows = () =>
+    page
+      .getByRole("table", { name: table, exact: true })
+      .locator("tbody tr")
+      .evaluateAll(cellTexts);
   const pattern = new RegExp(`^${expected.join("\n").replaceAll("|", "\\|")}$`);
-  await until(table, async () => pattern.test((await rows()).join("\n"))).catch(async () => assert.deepEqual(await rows(), expected));
+  await until(table, async () => pattern.test((await rows()).join("\n"))).catch(
+    async () => assert.deepEqual(await rows(), expected),
+  );
 }
 
 /** Signs in, and opens the dialog of a subscription. */
 async function openSubscription(gateway, name, refusals = []) {
-  const page = await (await Browser.launch(gateway, { refusals: [401, ...refusals] })).page();
+  const page = await (
+    await Browser.launch(gateway, { refusals: [401, ...refusals] })
+  ).page();
   await page.goto(`${gateway.admin}/admin/#/subscriptions`);
   await signIn(page, ADMIN_KEY);
   await page.getByRole("button", { name }).click();
@@ -139,22 +221,32 @@ async function openSubscription(gateway, name, refusals = []) {
 }
 
 async function click(page, ...names) {
-  for (const name of names) await page.getByRole("button", { name, exact: true }).click();
+  for (const name of names)
+    await page.getByRole("button", { name, exact: true }).click();
 }
 
 /** Publishes the texts `job 1` and so on to the group `mail`. */
 async function publishJobs(gateway, count) {
   const ada = await gateway.client("ada");
-  for (let number = 1; number <= count; number++) ada.send({ type: "sendToGroup", group: "mail", dataType: "text", data: `job ${number}` });
+  for (let number = 1; number <= count; number++)
+    ada.send({
+      type: "sendToGroup",
+      group: "mail",
+      dataType: "text",
+      data: `job ${number}`,
+    });
   await publish(ada, "other");
 }
 
 /** The pattern of a row in the list of messages. */
-const job = (number, rest = "0||") => `job ${number}|…[.\\d]+|\\d+ \\w+|${rest}`;
+const job = (number, rest = "0||") =>
+  `job ${number}|…[.\\d]+|\\d+ \\w+|${rest}`;
 
 test("the page shows each subscription's backlog, and its messages by state", async (t) => {
   const gateway = await AdminGateway.start(t);
-  const page = await (await Browser.launch(gateway, { refusals: [401, 404] })).page();
+  const page = await (
+    await Browser.launch(gateway, { refusals: [401, 404] })
+  ).page();
   await page.goto(gateway.admin);
   await signIn(page, ADMIN_KEY);
   await page.getByText("No hubs yet").waitFor();
@@ -162,7 +254,12 @@ test("the page shows each subscription's backlog, and its messages by state", as
 
   const create = (...args) => subscriptionCommand(gateway, "create", ...args);
   await create("unused", "--group", "old", "--backlog-bytes-max", "1000000");
-  (await gateway.client("ada")).send({ type: "sendToGroup", group: "old", dataType: "text", data: "x".repeat(150_000) });
+  (await gateway.client("ada")).send({
+    type: "sendToGroup",
+    group: "old",
+    dataType: "text",
+    data: "x".repeat(150_000),
+  });
   await create("mailer", "--group", "mail", "--ack-wait-seconds", "600");
   await publishJobs(gateway, 26);
   const worker = await Worker.connect(t, gateway, "mailer", { name: "w1" });
@@ -170,7 +267,10 @@ test("the page shows each subscription's backlog, and its messages by state", as
   await worker.settleNext("deadLetter", { reason: "no such user" });
   await worker.settleNext("abandon", { delaySeconds: 600, reason: "busy" });
 
-  const expected = ["unused|chat|none|1|\\d+ \\w+|0|0|0|0|15%", "mailer|chat|1|22|\\d+ \\w+|1|1|1|0|<1%"];
+  const expected = [
+    "unused|chat|none|1|\\d+ \\w+|0|0|0|0|15%",
+    "mailer|chat|1|22|\\d+ \\w+|1|1|1|0|<1%",
+  ];
   await page.getByRole("link", { name: "All subscriptions" }).click();
   await expectRows(page, "Subscriptions", expected);
   await page.getByRole("searchbox").fill("MAIL");
@@ -178,7 +278,12 @@ test("the page shows each subscription's backlog, and its messages by state", as
 
   await click(page, "mailer");
   const firstPage = Array.from({ length: 10 }, (_, index) => job(5 + index));
-  for (const [state, rows] of [["dead", [job(2, "1|no such user|")]], ["delayed", [job(3, "1|busy|")]], ["leased", [job(4, "1||w1")]], ["waiting", firstPage]]) {
+  for (const [state, rows] of [
+    ["dead", [job(2, "1|no such user|")]],
+    ["delayed", [job(3, "1|busy|")]],
+    ["leased", [job(4, "1||w1")]],
+    ["waiting", firstPage],
+  ]) {
     await page.getByLabel("State").selectOption(state);
     await expectRows(page, "Messages", rows);
   }
@@ -193,11 +298,23 @@ test("the page shows each subscription's backlog, and its messages by state", as
 
 test("an operator replays one dead letter and then all, purges, and changes a setting", async (t) => {
   const gateway = await AdminGateway.start(t);
-  await subscriptionCommand(gateway, "create", "mailer", "--group", "mail", "--ack-wait-seconds", "600", "--backlog-max", "50");
+  await subscriptionCommand(
+    gateway,
+    "create",
+    "mailer",
+    "--group",
+    "mail",
+    "--ack-wait-seconds",
+    "600",
+    "--backlog-max",
+    "50",
+  );
   await publishJobs(gateway, 4);
   const worker = await Worker.connect(t, gateway, "mailer");
-  for (let settled = 0; settled < 3; settled++) await worker.settleNext("deadLetter");
-  const show = async () => JSON.parse(await subscriptionCommand(gateway, "show", "mailer", "--json"));
+  for (let settled = 0; settled < 3; settled++)
+    await worker.settleNext("deadLetter");
+  const show = async () =>
+    JSON.parse(await subscriptionCommand(gateway, "show", "mailer", "--json"));
   const page = await openSubscription(gateway, "mailer", [400]);
 
   await click(page, "job 2", "Replay this message");
@@ -209,7 +326,11 @@ test("an operator replays one dead letter and then all, purges, and changes a se
 
   await click(page, "Purge…");
   await page.keyboard.press("Enter");
-  assert.equal((await show()).waiting, 3, "a second key press confirms nothing");
+  assert.equal(
+    (await show()).waiting,
+    3,
+    "a second key press confirms nothing",
+  );
   await click(page, "Purge…", "Yes, drop them");
   await page.getByText("Purged 3 messages.").waitFor();
 
@@ -217,24 +338,41 @@ test("an operator replays one dead letter and then all, purges, and changes a se
   await page.getByLabel("deliveriesMax").fill("0");
   await click(page, "Save");
   await page.getByText("'deliveriesMax' must be between").waitFor();
-  await subscriptionCommand(gateway, "update", "mailer", "--outstanding-max", "7");
+  await subscriptionCommand(
+    gateway,
+    "update",
+    "mailer",
+    "--outstanding-max",
+    "7",
+  );
   await page.getByLabel("deliveriesMax").fill("3");
   await page.getByLabel("backlogMax").fill("");
   await click(page, "Save");
   await page.getByText("The settings are saved.").waitFor();
-  const { deliveriesMax, backlogMax, outstandingMax, ackWaitSeconds, leased } = await show();
-  assert.deepEqual([deliveriesMax, backlogMax, outstandingMax, ackWaitSeconds, leased], [3, undefined, 7, 600, 1]);
+  const { deliveriesMax, backlogMax, outstandingMax, ackWaitSeconds, leased } =
+    await show();
+  assert.deepEqual(
+    [deliveriesMax, backlogMax, outstandingMax, ackWaitSeconds, leased],
+    [3, undefined, 7, 600, 1],
+  );
 });
 
 test("the page reports lost messages, and gives them up", async (t) => {
   const data = await temporaryFolder(t);
-  const options = { args: ["--data-dir", data], toml: "hubs.chat.log_retention_seconds = 3600" };
+  const options = {
+    args: ["--data-dir", data],
+    toml: "hubs.chat.log_retention_seconds = 3600",
+  };
   const before = await AdminGateway.start(t, options);
   await publishJobs(before, 3);
   await createWithPages(before, "mailer", "mail");
   await before.daemon.stop();
   await rm(`${data}/hubs/chat/pages`, { recursive: true });
-  const page = await openSubscription(await AdminGateway.start(t, options), "mailer", [409]);
+  const page = await openSubscription(
+    await AdminGateway.start(t, options),
+    "mailer",
+    [409],
+  );
   await page.getByText("3 lost").waitFor();
   await page.getByText("Some of these messages are lost").waitFor();
   await click(page, "Give up lost messages…", "Yes, drop them");
@@ -243,11 +381,19 @@ test("the page reports lost messages, and gives them up", async (t) => {
 });
 
 test("the link that dev prints needs no key, and the page says when the API is off", async (t) => {
-  const [dev, off] = [await DevGateway.start(t, { store: "memory" }), await AdminGateway.start(t, { key: null })];
+  const [dev, off] = [
+    await DevGateway.start(t, { store: "memory" }),
+    await AdminGateway.start(t, { key: null }),
+  ];
   const page = await (await Browser.launch(dev, { refusals: [404] })).page();
-  const link = await until("the link", () => dev.lines.find((line) => line.startsWith("admin page:")));
+  const link = await until("the link", () =>
+    dev.lines.find((line) => line.startsWith("admin page:")),
+  );
   const response = await page.goto(link.split(" ").at(-1));
-  assert.match(response.headers()["content-security-policy"], /^default-src 'none'; script-src 'self';.*frame-ancestors 'none'; require-trusted-types/);
+  assert.match(
+    response.headers()["content-security-policy"],
+    /^default-src 'none'; script-src 'self';.*frame-ancestors 'none'; require-trusted-types/,
+  );
   await page.getByText("No hubs yet").waitFor();
   await page.goto(off.admin);
   await page.getByText("The admin API is disabled. Set admin_key").waitFor();

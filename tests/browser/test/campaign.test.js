@@ -4,6 +4,10 @@ import { test } from "node:test";
 import { runCampaign } from "../campaign/campaign.js";
 
 test("each job has one complete answer at every reader while workers and the gateway fail", async (t) => {
-  const summary = await runCampaign(t, { gateways: 1, jobs: 20, partsMax: 100 });
+  const summary = await runCampaign(t, {
+    gateways: 1,
+    jobs: 20,
+    partsMax: 100,
+  });
   for (const line of summary) t.diagnostic(line);
 });

@@ -6,7 +6,14 @@ import { test } from "node:test";
 
 import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
-import { assertWholeAnswer, enter, members, say, stopClock, words } from "../support/chat_page.js";
+import {
+  assertWholeAnswer,
+  enter,
+  members,
+  say,
+  stopClock,
+  words,
+} from "../support/chat_page.js";
 import { DevGateway } from "../support/gateway.js";
 
 /** The ticks beside a page's own message. */
@@ -20,37 +27,69 @@ test("a message's ticks change from acknowledged to received when another user g
   const ada = await enter(browser, gateway, "Ada", "lobby");
 
   await say(ada, "Is anybody there?");
-  await ticks(ada, "Is anybody there?").locator('xpath=self::*[@data-step="acknowledged"]').waitFor();
+  await ticks(ada, "Is anybody there?")
+    .locator('xpath=self::*[@data-step="acknowledged"]')
+    .waitFor();
 
   const grace = await enter(browser, gateway, "Grace", "lobby");
   await say(ada, "<b>And now?</b>");
-  await ticks(ada, "And now?").locator('xpath=self::*[@data-step="received"]').waitFor();
+  await ticks(ada, "And now?")
+    .locator('xpath=self::*[@data-step="received"]')
+    .waitFor();
   assert.match(await ticks(ada, "And now?").textContent(), /received by Grace/);
-  assert.deepEqual(await grace.locator(".sayings li").allTextContents(), ["AdaIs anybody there?", "You entered here", "Ada<b>And now?</b>"]);
+  assert.deepEqual(await grace.locator(".sayings li").allTextContents(), [
+    "AdaIs anybody there?",
+    "You entered here",
+    "Ada<b>And now?</b>",
+  ]);
 
   await say(grace, "I am.");
-  await ticks(grace, "I am.").locator('xpath=self::*[@data-step="received"]').waitFor();
-  assert.equal(await ada.locator(".sayings .theirs span").textContent(), "I am.");
+  await ticks(grace, "I am.")
+    .locator('xpath=self::*[@data-step="received"]')
+    .waitFor();
+  assert.equal(
+    await ada.locator(".sayings .theirs span").textContent(),
+    "I am.",
+  );
 
   // History brings the receipts too.
   await ada.reload();
   await ada.waitForSelector(".history-end");
-  assert.deepEqual(await ada.locator(".sayings li > span").allTextContents(), ["Is anybody there?", "<b>And now?</b>", "I am."]);
-  assert.match(await ticks(ada, "And now?").textContent(), /received by Grace$/);
+  assert.deepEqual(await ada.locator(".sayings li > span").allTextContents(), [
+    "Is anybody there?",
+    "<b>And now?</b>",
+    "I am.",
+  ]);
+  assert.match(
+    await ticks(ada, "And now?").textContent(),
+    /received by Grace$/,
+  );
 });
 
 test("a second tab joins under another name, and receives messages written during a stall", async (t) => {
   const gateway = await DevGateway.start(t);
   const browser = await Browser.launch(gateway);
   const zoe = await enter(browser, gateway, "Zoe", "train");
-  const [other] = await Promise.all([zoe.waitForEvent("popup"), zoe.click("#chat-invite")]);
-  assert.match(await other.textContent('.room-state[data-open="true"]'), /^You are (?!Zoe).* in train/);
-  await Promise.all([zoe.waitForResponse("**/stall"), zoe.click("#chat-tunnel")]);
+  const [other] = await Promise.all([
+    zoe.waitForEvent("popup"),
+    zoe.click("#chat-invite"),
+  ]);
+  assert.match(
+    await other.textContent('.room-state[data-open="true"]'),
+    /^You are (?!Zoe).* in train/,
+  );
+  await Promise.all([
+    zoe.waitForResponse("**/stall"),
+    zoe.click("#chat-tunnel"),
+  ]);
   await say(zoe, "It is dark here");
   // The gateway logs a stall when it is over.
   await gateway.fault("stall");
   await ticks(zoe, "It is dark here").locator("text=received by").waitFor();
-  assert.deepEqual(await other.locator(".sayings .theirs span").allTextContents(), ["It is dark here"]);
+  assert.deepEqual(
+    await other.locator(".sayings .theirs span").allTextContents(),
+    ["It is dark here"],
+  );
   await zoe.waitForSelector("#chat-tunnel:enabled");
   await zoe.click("#chat-leave");
   await zoe.waitForSelector("#chat-user:focus");
@@ -65,7 +104,9 @@ test("rooms are separate", async (t) => {
   await say(ada, "Only for the lobby");
   await grace.locator(".sayings .theirs").waitFor();
   await say(linus, "Only for the other room");
-  await ticks(linus, "Only for the other room").locator('xpath=self::*[@data-step="acknowledged"]').waitFor();
+  await ticks(linus, "Only for the other room")
+    .locator('xpath=self::*[@data-step="acknowledged"]')
+    .waitFor();
   await members(linus, ["Linus"]);
   assert.equal(await linus.locator(".sayings .theirs").count(), 0);
   assert.equal(await ada.locator(".sayings .theirs").count(), 0);
@@ -81,7 +122,8 @@ test("the members follow joins and leaves, also across a killed gateway", async 
 
   await gateway.restart();
   const ken = await enter(browser, gateway, "Ken", "lobby");
-  for (const page of [ada, grace, ken]) await members(page, ["Ada", "Grace", "Ken"]);
+  for (const page of [ada, grace, ken])
+    await members(page, ["Ada", "Grace", "Ken"]);
 
   await grace.click("#chat-leave");
   await members(ada, ["Ada", "Ken"]);
@@ -100,18 +142,27 @@ test("a streamed answer survives a cut socket, a reload and a killed gateway", a
   assert.match(await ada.textContent(".answer b"), /canned text/);
 
   await ada.click("#chat-cut");
-  await until("the cuts of reader and bot", () => gateway.faults("cut").length === 2);
+  await until(
+    "the cuts of reader and bot",
+    () => gateway.faults("cut").length === 2,
+  );
   await advance(2);
   await words(ada, 34);
 
   await Promise.all([ada.waitForEvent("load"), ada.click("#chat-reload")]);
   await words(ada, 34);
-  assert.equal(await ada.textContent(".answer small"), "streaming · 34 parts from history");
+  assert.equal(
+    await ada.textContent(".answer small"),
+    "streaming · 34 parts from history",
+  );
   await advance(2);
   await words(ada, 51);
 
   // The second tab gets a copy of the first one's storage, but must not take over its bot.
-  const [other] = await Promise.all([ada.waitForEvent("popup"), ada.click("#chat-invite")]);
+  const [other] = await Promise.all([
+    ada.waitForEvent("popup"),
+    ada.click("#chat-invite"),
+  ]);
   await words(other, 51);
   assert.ok(await other.isEnabled("#chat-ask"));
 
@@ -143,5 +194,8 @@ test("a reload keeps the user's name although its lock is still held", async (t)
   // This page stands in for a previous page that a busy machine is slow to unload.
   await enter(browser, gateway, "Ada", "kitchen");
   await ada.reload();
-  assert.equal(await ada.textContent('.room-state[data-open="true"]'), "You are Ada in lobby.");
+  assert.equal(
+    await ada.textContent('.room-state[data-open="true"]'),
+    "You are Ada in lobby.",
+  );
 });

@@ -14,7 +14,10 @@ async function scene(t) {
   const gateway = await DevGateway.start(t);
   const proxy = await ProxyProcess.start(t).open(gateway);
   const browser = await Browser.launch(gateway, { breaksConnections: true });
-  return { proxy, page: await openClientPage(browser, `https://${proxy.address}`) };
+  return {
+    proxy,
+    page: await openClientPage(browser, `https://${proxy.address}`),
+  };
 }
 
 /** Runs in the page. Publishes up to `last`, and continues where the previous page stopped. */
@@ -30,7 +33,10 @@ async function produce({ last, options }) {
 
 /** Runs in the page. Its state is all that it has received, in this page and the earlier ones. */
 async function consume(options) {
-  const consumer = await openClient("consumer", { ...options, acknowledge: "processed" });
+  const consumer = await openClient("consumer", {
+    ...options,
+    acknowledge: "processed",
+  });
   globalThis.received = (await consumer.start()).state ?? [];
   await consumer.join("numbers");
   void (async () => {
@@ -44,13 +50,16 @@ async function consume(options) {
 /** Runs in the page. The publishes are made as the page is unloaded, so that it can't get their acks. */
 function reloadWhilePublishing(first) {
   addEventListener("pagehide", () => {
-    for (let number = first; number < first + 50; number++) producer.publish("numbers", { json: number }, { state: number });
+    for (let number = first; number < first + 50; number++)
+      producer.publish("numbers", { json: number }, { state: number });
   });
   setTimeout(() => location.reload());
 }
 
 async function assertAllReceived(page) {
-  await page.waitForFunction(() => received.at(-1) === 1_000 && producer.outstanding === 0);
+  await page.waitForFunction(
+    () => received.at(-1) === 1_000 && producer.outstanding === 0,
+  );
   assert.deepEqual(await page.evaluate(() => received), NUMBERS);
 }
 
@@ -62,9 +71,15 @@ for (const protocol of ["json", "protobuf"]) {
     await page.evaluate(produce, { last: 250, options });
     for (const last of [500, 750, 1_000]) {
       await page.waitForFunction(() => producer.outstanding === 0);
-      await Promise.all([page.waitForEvent("load"), page.evaluate(reloadWhilePublishing, last - 249)]);
+      await Promise.all([
+        page.waitForEvent("load"),
+        page.evaluate(reloadWhilePublishing, last - 249),
+      ]);
       await page.evaluate(consume, options);
-      assert.deepEqual(await page.evaluate(produce, { last, options }), { resumed: true, pending: 50 });
+      assert.deepEqual(await page.evaluate(produce, { last, options }), {
+        resumed: true,
+        pending: 50,
+      });
     }
     await assertAllReceived(page);
   });
@@ -76,7 +91,11 @@ test("a socket that swallows all bytes is replaced", async (t) => {
   await page.evaluate(consume, options);
   await page.evaluate(produce, { last: 500, options });
   await proxy.strike("server_dies");
-  await page.evaluate((numbers) => numbers.forEach((json) => producer.publish("numbers", { json })), NUMBERS.slice(500));
+  await page.evaluate(
+    (numbers) =>
+      numbers.forEach((json) => producer.publish("numbers", { json })),
+    NUMBERS.slice(500),
+  );
   await assertAllReceived(page);
 });
 
@@ -93,11 +112,17 @@ test("a publish waits while the storage is full", async (t) => {
       }
     }
     let isSent = false;
-    client.on("frame", ({ frame }) => (isSent ||= frame.type === "sendToGroup"));
+    client.on(
+      "frame",
+      ({ frame }) => (isSent ||= frame.type === "sendToGroup"),
+    );
     const published = client.publish("room", { text: "waits" });
-    const { name } = await new Promise((resolve) => client.on("error", resolve));
+    const { name } = await new Promise((resolve) =>
+      client.on("error", resolve),
+    );
     const wasSent = isSent;
-    for (const key of Object.keys(sessionStorage)) if (key.startsWith("other-")) sessionStorage.removeItem(key);
+    for (const key of Object.keys(sessionStorage))
+      if (key.startsWith("other-")) sessionStorage.removeItem(key);
     return [name, wasSent, (await published).duplicate];
   });
   assert.deepEqual(outcome, ["StoreError", false, false]);
@@ -108,13 +133,21 @@ test("a store has one owner, and without Web Locks a session that may be in use 
   const outcome = await page.evaluate(async () => {
     const first = await openClient("tester");
     await first.start();
-    const refusal = await (await openClient("tester")).start().catch(({ name }) => name);
+    const refusal = await (
+      await openClient("tester")
+    )
+      .start()
+      .catch(({ name }) => name);
     await first.suspend();
     const second = await openClient("tester");
     const { resumed } = await second.start();
     await second.suspend();
     Object.defineProperty(navigator, "locks", { value: undefined });
-    return [refusal, resumed, (await (await openClient("tester")).start()).resumed];
+    return [
+      refusal,
+      resumed,
+      (await (await openClient("tester")).start()).resumed,
+    ];
   });
   assert.deepEqual(outcome, ["StoreLockedError", true, false]);
 });

@@ -7,7 +7,9 @@ import { test } from "node:test";
 import { bundle } from "../support/bundle.js";
 
 const code = await bundle("lab/delivery_checker.ts");
-const { DeliveryChecker, parseChecker } = await import(`data:text/javascript;base64,${Buffer.from(code).toString("base64")}`);
+const { DeliveryChecker, parseChecker } = await import(
+  `data:text/javascript;base64,${Buffer.from(code).toString("base64")}`
+);
 
 /** Returns a checker's counts after it has received these numbers from one publisher, which starts at 1. */
 function check(numbers, finalizedUpTo) {
@@ -28,25 +30,50 @@ test("numbers in order produce no errors", () => {
 test("a skipped number counts as a gap, and as lost after finalization", () => {
   assert.deepEqual(check([1, 4]), { ...spotless, delivered: 2, gaps: 2 });
   assert.deepEqual(check([1, 4], 4), { ...spotless, delivered: 2, lost: 2 });
-  assert.deepEqual(check([2], 2), { ...spotless, delivered: 1, lost: 1 }, "the first one counts too");
+  assert.deepEqual(
+    check([2], 2),
+    { ...spotless, delivered: 1, lost: 1 },
+    "the first one counts too",
+  );
 });
 
 test("a number that comes late is out of order, not lost", () => {
-  assert.deepEqual(check([1, 3, 2], 3), { ...spotless, delivered: 3, outOfOrder: 1 });
+  assert.deepEqual(check([1, 3, 2], 3), {
+    ...spotless,
+    delivered: 3,
+    outOfOrder: 1,
+  });
 });
 
 test("a number that comes twice is a duplicate, the latest one as well", () => {
-  assert.deepEqual(check([1, 2, 1, 2], 2), { ...spotless, delivered: 2, duplicated: 2 });
+  assert.deepEqual(check([1, 2, 1, 2], 2), {
+    ...spotless,
+    delivered: 2,
+    duplicated: 2,
+  });
 });
 
 test("publishers are checked separately, from the first number that a late subscriber sees", () => {
   const checker = new DeliveryChecker();
-  for (const [publisher, number] of [["p", 7], ["q", 1], ["p", 8], ["q", 3]]) checker.record(publisher, number);
-  assert.deepEqual([checker.delivered, checker.gaps, checker.duplicated], [4, 1, 0]);
+  for (const [publisher, number] of [
+    ["p", 7],
+    ["q", 1],
+    ["p", 8],
+    ["q", 3],
+  ])
+    checker.record(publisher, number);
+  assert.deepEqual(
+    [checker.delivered, checker.gaps, checker.duplicated],
+    [4, 1, 0],
+  );
   const next = new DeliveryChecker(JSON.parse(JSON.stringify(checker.state)));
   next.record("q", 2);
   next.record("p", 8);
-  assert.deepEqual([next.gaps, next.outOfOrder, next.duplicated], [0, 1, 1], "a stored checker goes on");
+  assert.deepEqual(
+    [next.gaps, next.outOfOrder, next.duplicated],
+    [0, 1, 1],
+    "a stored checker goes on",
+  );
 });
 
 test("an unacknowledged message never counts as lost", () => {
@@ -65,7 +92,12 @@ test("an unacknowledged message never counts as lost", () => {
 
 test("all publishers can be finalized, including those that have left", () => {
   const checker = new DeliveryChecker();
-  for (const [publisher, number] of [["gone", 1], ["gone", 4], ["p", 1]]) checker.record(publisher, number);
+  for (const [publisher, number] of [
+    ["gone", 1],
+    ["gone", 4],
+    ["p", 1],
+  ])
+    checker.record(publisher, number);
   checker.finalizeAll();
   assert.deepEqual([checker.lost, checker.gaps], [2, 0]);
 });
@@ -78,11 +110,25 @@ test("a wide gap is counted at once, and numbers too far ahead are ignored", () 
   assert.equal(checker.record("p", 2_000_002), "ignored");
   assert.equal(checker.record("p", 500_000), "late");
   assert.equal(checker.gaps, 999_998);
-  assert.equal(checker.record("__proto__", 1), "next", "any name is a publisher");
+  assert.equal(
+    checker.record("__proto__", 1),
+    "next",
+    "any name is a publisher",
+  );
   assert.ok(!checker.isTracking("constructor"));
 });
 
 test("invalid stored state is not restored as a checker", () => {
-  for (const text of ["", "null", "{}", '{"publishers":{}}', '{"publishers":[["p",{}]]}']) assert.equal(parseChecker(text), undefined);
-  assert.equal(parseChecker(JSON.stringify(new DeliveryChecker().state)).delivered, 0);
+  for (const text of [
+    "",
+    "null",
+    "{}",
+    '{"publishers":{}}',
+    '{"publishers":[["p",{}]]}',
+  ])
+    assert.equal(parseChecker(text), undefined);
+  assert.equal(
+    parseChecker(JSON.stringify(new DeliveryChecker().state)).delivered,
+    0,
+  );
 });

@@ -4,11 +4,15 @@ import { test } from "node:test";
 
 import { importModule } from "../support/bundle.js";
 
-const { MemberList } = await importModule("../../clients/typescript/src/presence.ts");
+const { MemberList } = await importModule(
+  "../../clients/typescript/src/presence.ts",
+);
 
 function permutations(items) {
   if (items.length <= 1) return [items];
-  return items.flatMap((item, at) => permutations(items.toSpliced(at, 1)).map((rest) => [item, ...rest]));
+  return items.flatMap((item, at) =>
+    permutations(items.toSpliced(at, 1)).map((rest) => [item, ...rest]),
+  );
 }
 
 test("every order of the same presence messages gives the same members", () => {
@@ -24,6 +28,10 @@ test("every order of the same presence messages gives the same members", () => {
   for (const order of permutations(messages)) {
     const members = new MemberList();
     for (const message of order) members.apply(message);
-    assert.deepEqual(members.members.map(({ userId }) => userId).sort(), ["Ada", "Grace"], JSON.stringify(order));
+    assert.deepEqual(
+      members.members.map(({ userId }) => userId).sort(),
+      ["Ada", "Grace"],
+      JSON.stringify(order),
+    );
   }
 });

@@ -21,14 +21,18 @@ test("clients resume after the network goes offline and comes back", async (t) =
   const observer = await Observer.join(gateway, GROUP);
   const lab = await LabPage.open(browser, `https://${proxy.address}`, GROUP);
   const participants = [...PUBLISHERS, ...SUBSCRIBERS];
-  const before = await Promise.all(participants.map((name) => lab.connectionId(name)));
+  const before = await Promise.all(
+    participants.map((name) => lab.connectionId(name)),
+  );
 
   await browser.context.setOffline(true);
   await proxy.refuse();
   await proxy.strike("cut_rst");
   await lab.setRate(20);
   await until("publishes that wait", async () => {
-    const depths = await Promise.all(PUBLISHERS.map((name) => lab.counter(name, "outbox")));
+    const depths = await Promise.all(
+      PUBLISHERS.map((name) => lab.counter(name, "outbox")),
+    );
     return depths.every((depth) => depth > 20);
   });
   await proxy.refuse(0);
@@ -36,9 +40,16 @@ test("clients resume after the network goes offline and comes back", async (t) =
   await lab.settle();
 
   await lab.assertSpotless();
-  assert.deepEqual(await Promise.all(participants.map((name) => lab.connectionId(name))), before);
-  for (const name of participants) assert.ok((await lab.counter(name, "resumed")) >= 1, `${name} came back`);
+  assert.deepEqual(
+    await Promise.all(participants.map((name) => lab.connectionId(name))),
+    before,
+  );
+  for (const name of participants)
+    assert.ok((await lab.counter(name, "resumed")) >= 1, `${name} came back`);
   for (const name of PUBLISHERS) {
-    await observer.assertExactly(await lab.publisherId(name), await lab.counter(name, "acked"));
+    await observer.assertExactly(
+      await lab.publisherId(name),
+      await lab.counter(name, "acked"),
+    );
   }
 });

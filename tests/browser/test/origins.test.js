@@ -15,7 +15,9 @@ test("a page of another origin gets no token and breaks nothing", async (t) => {
   const lab = await LabPage.open(browser, gateway.origin, "lab-origins");
   const connectionId = await lab.connectionId("S1");
 
-  const server = http.createServer((_, response) => response.setHeader("content-type", "text/html").end("<h1>evil</h1>"));
+  const server = http.createServer((_, response) =>
+    response.setHeader("content-type", "text/html").end("<h1>evil</h1>"),
+  );
   await new Promise((resolve) => server.listen(0, "127.0.0.1", resolve));
   t.after(() => server.close());
   // The browser's errors for this page are expected, so they are not collected.
@@ -25,7 +27,11 @@ test("a page of another origin gets no token and breaks nothing", async (t) => {
     foreign.evaluate(
       async ([url, text, more]) => {
         try {
-          const response = await fetch(url, { method: "POST", body: text, ...more });
+          const response = await fetch(url, {
+            method: "POST",
+            body: text,
+            ...more,
+          });
           return response.type === "opaque" ? "opaque" : response.status;
         } catch {
           return "refused";
@@ -46,9 +52,15 @@ test("a page of another origin gets no token and breaks nothing", async (t) => {
     assert.equal(await ask(path, body, json), "refused", path);
     assert.equal(await ask(path, body, { mode: "no-cors" }), "opaque", path);
     // Even if a browser let it through.
-    const headers = { "content-type": "application/json", origin: new URL(foreign.url()).origin };
+    const headers = {
+      "content-type": "application/json",
+      origin: new URL(foreign.url()).origin,
+    };
     const options = { headers, data: body, ignoreHTTPSErrors: true };
-    const response = await browser.context.request.post(`${gateway.origin}${path}`, options);
+    const response = await browser.context.request.post(
+      `${gateway.origin}${path}`,
+      options,
+    );
     assert.equal(response.status(), 403, path);
   }
   assert.deepEqual(gateway.events, [], "nothing happened at the gateway");

@@ -8,11 +8,16 @@ import { until } from "../../sdk/js/support/waiting.js";
 import { ROOM, Scene } from "../support/react.js";
 
 /** Runs in the page. */
-const shown = () => results.room.messages.map(({ data, stream }) => data?.json ?? stream.text);
+const shown = () =>
+  results.room.messages.map(({ data, stream }) => data?.json ?? stream.text);
 
 test("3,000 tokens are one exact entry after a reload and a killed gateway, in few renders", async (t) => {
   const scene = await Scene.start(t);
-  const page = await scene.open("ada", { room: ["messages", ROOM], answer: ["stream", ROOM, "a"], other: ["stream", ROOM, "b"] });
+  const page = await scene.open("ada", {
+    room: ["messages", ROOM],
+    answer: ["stream", ROOM, "a"],
+    other: ["stream", ROOM, "b"],
+  });
   const tokens = Array.from({ length: 3_000 }, (_, index) => `t${index} `);
   const write = scene.writer("a");
   await write(tokens.slice(0, 1_000));
@@ -29,8 +34,13 @@ test("3,000 tokens are one exact entry after a reload and a killed gateway, in f
   await write(tokens.slice(1_000), { end: true });
   await page.expect(() => results.answer.stream.status, "complete");
   assert.deepEqual(await page.evaluate(shown), [tokens.join(""), 1, 2]);
-  const commits = await page.evaluate(() => globalThis.commits.map(({ name }) => name));
-  assert.ok(commits.length < 1_000, `${commits.length} renders of two components for 2,000 parts`);
+  const commits = await page.evaluate(() =>
+    globalThis.commits.map(({ name }) => name),
+  );
+  assert.ok(
+    commits.length < 1_000,
+    `${commits.length} renders of two components for 2,000 parts`,
+  );
   assert.ok(!commits.includes("other"));
 });
 
@@ -47,25 +57,71 @@ test("scrolling back gives each message once, also from inside a transaction and
   await scene.publish(10, 11, 12, 13);
   await scene.publish(14);
 
-  const page = await scene.open("ada", { room: ["messages", ROOM, { rewind: 3 }] });
+  const page = await scene.open("ada", {
+    room: ["messages", ROOM, { rewind: 3 }],
+  });
   await page.expect(shown, [12, 13, 14]);
   scene.broken.add("/api/history");
   await page.evaluate(() => results.room.loadOlder());
   await page.expect(() => results.room.error?.name, "HistoryError");
   scene.broken.clear();
-  while (await page.evaluate(() => results.room.hasOlder)) await page.evaluate(() => Promise.all([results.room.loadOlder(), results.room.loadOlder()]));
-  await page.expect(shown, [1, 2, 3, 4, 5, 6, 7, 8, 9, "whole", "once", 10, 11, 12, 13, 14]);
+  while (await page.evaluate(() => results.room.hasOlder))
+    await page.evaluate(() =>
+      Promise.all([results.room.loadOlder(), results.room.loadOlder()]),
+    );
+  await page.expect(shown, [
+    1,
+    2,
+    3,
+    4,
+    5,
+    6,
+    7,
+    8,
+    9,
+    "whole",
+    "once",
+    10,
+    11,
+    12,
+    13,
+    14,
+  ]);
   assert.equal(await page.evaluate(() => results.room.error), undefined);
 
   await page.show("ada", { room: ["messages", ROOM] });
-  await page.expect(shown, [1, 2, 3, 4, 5, "whole", 6, 7, 8, 9, "once", 10, 11, 12, 13, 14]);
+  await page.expect(shown, [
+    1,
+    2,
+    3,
+    4,
+    5,
+    "whole",
+    6,
+    7,
+    8,
+    9,
+    "once",
+    10,
+    11,
+    12,
+    13,
+    14,
+  ]);
   await page.expect(() => results.room.hasOlder, false);
 });
 
 test("presence has each member's state, and another user starts with nothing of the previous one", async (t) => {
   const scene = await Scene.start(t);
-  const calls = (name) => ({ who: ["presence", ROOM, { metadata: { name } }], room: ["messages", ROOM], connection: ["connection"] });
-  const members = () => results.who.members.map(({ userId, metadata }) => `${userId} ${metadata.name}`).sort();
+  const calls = (name) => ({
+    who: ["presence", ROOM, { metadata: { name } }],
+    room: ["messages", ROOM],
+    connection: ["connection"],
+  });
+  const members = () =>
+    results.who.members
+      .map(({ userId, metadata }) => `${userId} ${metadata.name}`)
+      .sort();
   const watcher = await scene.open("eve", { who: ["presence", ROOM] });
   const page = await scene.open("ada", calls("Ada"));
   await watcher.expect(members, ["ada Ada"]);
@@ -77,8 +133,20 @@ test("presence has each member's state, and another user starts with nothing of 
   await scene.rest("DELETE", `groups/${ROOM}/messages`);
   await page.show("bob", calls("Bob"));
   await watcher.expect(members, ["bob Bob"]);
-  await page.expect(() => [results.connection.status, results.connection.userId], ["connected", "bob"]);
-  assert.deepEqual(await page.evaluate(() => commits.filter(({ user, result }) => user === "bob" && (result.messages?.length || result.userId === "ada"))), []);
+  await page.expect(
+    () => [results.connection.status, results.connection.userId],
+    ["connected", "bob"],
+  );
+  assert.deepEqual(
+    await page.evaluate(() =>
+      commits.filter(
+        ({ user, result }) =>
+          user === "bob" &&
+          (result.messages?.length || result.userId === "ada"),
+      ),
+    ),
+    [],
+  );
 
   await page.show(null, calls("Nobody"));
   await watcher.expect(members, []);
@@ -90,14 +158,18 @@ test("two users' streams with one id are two entries", async (t) => {
   const page = await scene.open("bob", { room: ["messages", ROOM] });
   const writers = [];
   for (const userId of ["ada", "eve"]) {
-    const { url } = await serviceOf(scene.gateway).getClientAccessToken({ userId, roles: ["webpubsub.sendToGroup"] });
+    const { url } = await serviceOf(scene.gateway).getClientAccessToken({
+      userId,
+      roles: ["webpubsub.sendToGroup"],
+    });
     const client = new OncewireClient({ getUrl: () => url });
     t.after(() => client.close());
     await client.start();
     writers.push(await client.openStream(ROOM, { id: "s" }));
   }
   for (const texts of ["ax", "by"]) {
-    for (const [index, writer] of writers.entries()) await writer.write({ text: texts[index] });
+    for (const [index, writer] of writers.entries())
+      await writer.write({ text: texts[index] });
   }
   await page.expect(shown, ["ab", "xy"]);
 });
@@ -123,8 +195,12 @@ test("loading ends if the session is lost during the rewind, and the next rewind
 
 test("StrictMode's trial unmount does not end the stored session", async (t) => {
   const scene = await Scene.start(t, { isStored: true });
-  const page = await scene.open("ada", { room: ["messages", ROOM], connection: ["connection"] });
-  const connectionId = () => page.evaluate(() => results.connection.client.connectionId);
+  const page = await scene.open("ada", {
+    room: ["messages", ROOM],
+    connection: ["connection"],
+  });
+  const connectionId = () =>
+    page.evaluate(() => results.connection.client.connectionId);
   const before = await connectionId();
   await page.again();
   assert.equal(await connectionId(), before);
@@ -138,6 +214,9 @@ test("a refusal is the hook's error", async (t) => {
     noRewind: ["messages", "plain", { rewind: 0 }],
     who: ["presence", "secret"],
   });
-  const codes = () => ["secret", "noHistory", "noRewind", "who"].map((name) => results[name].error?.code ?? "none");
+  const codes = () =>
+    ["secret", "noHistory", "noRewind", "who"].map(
+      (name) => results[name].error?.code ?? "none",
+    );
   await page.expect(codes, ["Forbidden", "BadRequest", "none", "Forbidden"]);
 });

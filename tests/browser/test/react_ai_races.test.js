@@ -9,13 +9,19 @@ const CALLS = { chat: ["chat", ROOM] };
 
 /** These run in the page. */
 const chat = () => [results.chat.status, ...results.chat.messages.map(textOf)];
-const statuses = () => results.chat.messages.flatMap(({ metadata }) => metadata.status ?? []);
+const statuses = () =>
+  results.chat.messages.flatMap(({ metadata }) => metadata.status ?? []);
 const ask = (text) => void results.chat.sendMessage({ text });
 const stop = () => results.chat.stop();
 
 const questionOf = ({ data }) => data.message.parts[0].text;
 const fill = (scene, count) => scene.publish(...Array(count).fill("filler"));
-const hasWaiting = (scene, count) => until(`${count} jobs`, async () => (await scene.rest("GET", "subscriptions/answers")).waiting === count);
+const hasWaiting = (scene, count) =>
+  until(
+    `${count} jobs`,
+    async () =>
+      (await scene.rest("GET", "subscriptions/answers")).waiting === count,
+  );
 
 async function start(t, options) {
   const scene = await Scene.start(t, options);
@@ -35,11 +41,19 @@ for (const aiVersion of [6, 7]) {
 
   test(`ai ${aiVersion}: an answer that arrives in one piece clears the error before it`, async (t) => {
     const { scene, page } = await start(t, { aiVersion });
-    const outcome = () => [results.chat.status, results.chat.error?.name ?? null, finished.at(-1)];
+    const outcome = () => [
+      results.chat.status,
+      results.chat.error?.name ?? null,
+      finished.at(-1),
+    ];
     await page.evaluate(ask, "Why?");
-    await (await scene.job()).write(["Oh"], { error: { message: "overloaded" } });
+    await (
+      await scene.job()
+    ).write(["Oh"], { error: { message: "overloaded" } });
     await page.expect(outcome, ["error", "AnswerError", "Oh"]);
-    await scene.sleep(async () => (await scene.job()).write(["Because."], { end: true }));
+    await scene.sleep(async () =>
+      (await scene.job()).write(["Because."], { end: true }),
+    );
     await page.expect(outcome, ["ready", null, "Because."]);
 
     scene.losesResponses = true;
@@ -66,15 +80,26 @@ test("a Stop right after a question stops it, and a question right after a Stop 
 test("two quick questions keep their order, however slow the first request is", async (t) => {
   const { scene, page } = await start(t);
   let isReleased = false;
-  scene.beforeQuestion = ({ message }) => until("the release", () => isReleased || message.parts[0].text === "Two?");
-  await page.evaluate(() => ["One?", "Two?"].forEach((text) => results.chat.sendMessage({ text })));
+  scene.beforeQuestion = ({ message }) =>
+    until("the release", () => isReleased || message.parts[0].text === "Two?");
+  await page.evaluate(() =>
+    ["One?", "Two?"].forEach((text) => results.chat.sendMessage({ text })),
+  );
   await page.expect(chat, ["submitted", "One?", "", "Two?", ""]);
   // This gives the second request time to overtake.
-  await scene.publish({ type: "question", answerId: "bob:1", userId: "bob", message: { id: "q", parts: [] } });
+  await scene.publish({
+    type: "question",
+    answerId: "bob:1",
+    userId: "bob",
+    message: { id: "q", parts: [] },
+  });
   await page.expect(() => results.chat.messages.length, 6);
   isReleased = true;
   await hasWaiting(scene, 2);
-  assert.deepEqual([questionOf(await scene.job()), questionOf(await scene.job())], ["One?", "Two?"]);
+  assert.deepEqual(
+    [questionOf(await scene.job()), questionOf(await scene.job())],
+    ["One?", "Two?"],
+  );
 });
 
 test("a Stop reaches a waiting job whose question was asked again", async (t) => {
@@ -159,7 +184,14 @@ test("after a sleep that history does not cover, no answer is awaited for ever, 
     for (let batch = 0; batch < 5; batch++) await fill(scene, 100);
   });
   await page.expect(statuses, ["failed", "failed", "failed"]);
-  await page.expect(() => [results.chat.status, results.chat.error?.code, results.chat.complete], ["error", "Gap", false]);
+  await page.expect(
+    () => [
+      results.chat.status,
+      results.chat.error?.code,
+      results.chat.complete,
+    ],
+    ["error", "Gap", false],
+  );
   await slow.write(["Yes."], { end: true });
   await page.expect(statuses, ["failed", "complete", "failed"]);
 });

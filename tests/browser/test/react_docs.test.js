@@ -8,7 +8,12 @@ import { page as docsPage } from "../../sdk/js/support/pages.js";
 import { freePort } from "../../sdk/js/support/ports.js";
 import { BUILD_PATIENCE_MS, Reader } from "../../sdk/js/support/reader.js";
 import { Browser } from "../support/browser.js";
-import { applicationFolder, installClient, PACKAGES, Scene } from "../support/react.js";
+import {
+  applicationFolder,
+  installClient,
+  PACKAGES,
+  Scene,
+} from "../support/react.js";
 
 /** Stands in for npm: the client is there already, and other packages must be among those of the tests. */
 const NPM = `case "$*" in
@@ -20,17 +25,34 @@ esac`;
 
 test("the chat room has messages, presence and older messages, and outlasts a killed gateway", async (t) => {
   const tutorial = docsPage("docs/tutorials/chat-room.md");
-  const browser = await Browser.launch({ welcome: (leave) => t.after(leave) }, { breaksConnections: true, refusals: [404] });
+  const browser = await Browser.launch(
+    { welcome: (leave) => t.after(leave) },
+    { breaksConnections: true, refusals: [404] },
+  );
   const reader = await Reader.start(t);
   const port = await freePort();
   await reader.command("npm", NPM);
-  await reader.command("npx", `command=$1; shift; exec "${PACKAGES}/.bin/$command" "$@"`);
+  await reader.command(
+    "npx",
+    `command=$1; shift; exec "${PACKAGES}/.bin/$command" "$@"`,
+  );
   await installClient(reader.folder);
-  const kill = await reader.run(tutorial.block("sh", "oncewire dev")).printed(/^kill -9 \d+$/);
+  const kill = await reader
+    .run(tutorial.block("sh", "oncewire dev"))
+    .printed(/^kill -9 \d+$/);
   await reader.run(tutorial.block("sh", "npm install")).done();
-  await reader.paste("server.mjs", tutorial.block("js", "express").replace(/7080|3000/g, (number) => (number === "7080" ? reader.port : port)));
+  await reader.paste(
+    "server.mjs",
+    tutorial
+      .block("js", "express")
+      .replace(/7080|3000/g, (number) =>
+        number === "7080" ? reader.port : port,
+      ),
+  );
   await reader.paste("page.jsx", tutorial.block("jsx", "createRoot"));
-  await reader.run(tutorial.block("sh", "esbuild page.jsx")).printed(/^listening$/);
+  await reader
+    .run(tutorial.block("sh", "esbuild page.jsx"))
+    .printed(/^listening$/);
 
   const [ada, bob] = [await browser.page(), await browser.page()];
   await ada.goto(`http://127.0.0.1:${port}/?user=ada`);
@@ -58,7 +80,11 @@ test("the chat room has messages, presence and older messages, and outlasts a ki
 
 test("Next.js renders the guide's provider and chat on the server, and they work in the browser", async (t) => {
   const guide = docsPage("docs/clients/oncewire-react.md");
-  assert.ok(docsPage("docs/tutorials/chat-room.md").blocks.some(({ text }) => text.includes(guide.block("sh", "npm pack"))));
+  assert.ok(
+    docsPage("docs/tutorials/chat-room.md").blocks.some(({ text }) =>
+      text.includes(guide.block("sh", "npm pack")),
+    ),
+  );
   const scene = await Scene.start(t);
   const reader = await Reader.start(t);
   const folder = await applicationFolder(t);
@@ -85,17 +111,30 @@ test("Next.js renders the guide's provider and chat on the server, and they work
       export default () => <><Others /><Chat /></>;`,
   };
   await mkdir(path.join(folder, "app"));
-  for (const [name, text] of Object.entries(files)) await writeFile(path.join(folder, name), text);
+  for (const [name, text] of Object.entries(files))
+    await writeFile(path.join(folder, name), text);
   const port = await freePort();
-  const next = (command) => reader.runPrinted(`cd "${folder}"; exec "${PACKAGES}/.bin/next" ${command}`, { env: { NEXT_TELEMETRY_DISABLED: "1" } });
+  const next = (command) =>
+    reader.runPrinted(
+      `cd "${folder}"; exec "${PACKAGES}/.bin/next" ${command}`,
+      { env: { NEXT_TELEMETRY_DISABLED: "1" } },
+    );
   await next("build").done(BUILD_PATIENCE_MS);
   await next(`start --hostname 127.0.0.1 --port ${port}`).printed(/Ready/);
 
-  await scene.publish({ type: "question", answerId: "a", userId: "bob", message: { id: "q", parts: [{ type: "text", text: "Earlier" }] } });
+  await scene.publish({
+    type: "question",
+    answerId: "a",
+    userId: "bob",
+    message: { id: "q", parts: [{ type: "text", text: "Earlier" }] },
+  });
   await scene.writer("a")(["Long ago"], { end: true });
   const page = await scene.browser.page();
   const response = await page.goto(`http://127.0.0.1:${port}`);
-  assert.match(await response.text(), /<h1>idle,0,0,none<.*<input name="text"/s);
+  assert.match(
+    await response.text(),
+    /<h1>idle,0,0,none<.*<input name="text"/s,
+  );
   await page.getByText("connected,1,2,complete").waitFor();
   await page.getByText("Earlier").waitFor();
   await page.locator("input").fill("Why?");

@@ -27,17 +27,33 @@ async function row(lab, name) {
 
 test("a reload in the middle of a burst resumes the protobuf sessions", async (t) => {
   const { observer, lab } = await scene(t);
-  const [publisher, subscriber] = [await lab.connectionId("P2"), await lab.connectionId("S2")];
-  const [official, id] = [await lab.connectionId("S1"), await lab.publisherId("P2")];
-  await until("a few messages", async () => (await lab.counter("S2", "delivered")) > 3);
+  const [publisher, subscriber] = [
+    await lab.connectionId("P2"),
+    await lab.connectionId("S2"),
+  ];
+  const [official, id] = [
+    await lab.connectionId("S1"),
+    await lab.publisherId("P2"),
+  ];
+  await until(
+    "a few messages",
+    async () => (await lab.counter("S2", "delivered")) > 3,
+  );
   await lab.press("reload");
   await lab.page.waitForSelector(".reload:not([hidden])");
 
   assert.equal(await lab.connectionId("P2"), publisher);
   assert.equal(await lab.connectionId("S2"), subscriber);
   assert.notEqual(await lab.connectionId("S1"), official);
-  const [[officialSession, session], [, missed], [, duplicated], [, unanswered]] = await Promise.all(
-    ["session", "missed", "duplicated", "unanswered"].map((name) => row(lab, name)),
+  const [
+    [officialSession, session],
+    [, missed],
+    [, duplicated],
+    [, unanswered],
+  ] = await Promise.all(
+    ["session", "missed", "duplicated", "unanswered"].map((name) =>
+      row(lab, name),
+    ),
   );
   assert.match(officialSession, /^a new one/);
   assert.match(session, /^the same/);
@@ -57,34 +73,60 @@ test("ten reloads while sending lose and duplicate nothing", async (t) => {
   for (let turn = 0; turn < 10; turn++) {
     await lab.setRate(100);
     const before = await lab.counter("P2", "acked");
-    await until("some traffic", async () => (await lab.counter("P2", "acked")) > before + 10);
+    await until(
+      "some traffic",
+      async () => (await lab.counter("P2", "acked")) > before + 10,
+    );
     await lab.page.reload();
     await lab.ready();
   }
   await lab.settle();
   await lab.assertSpotless();
-  assert.deepEqual([await lab.connectionId("P2"), await lab.connectionId("S2")], sessions);
-  await observer.assertExactly(await lab.publisherId("P2"), await lab.counter("P2", "acked"));
+  assert.deepEqual(
+    [await lab.connectionId("P2"), await lab.connectionId("S2")],
+    sessions,
+  );
+  await observer.assertExactly(
+    await lab.publisherId("P2"),
+    await lab.counter("P2", "acked"),
+  );
 });
 
 test("a duplicated tab gets a session of its own", async (t) => {
   const { gateway, browser, observer, lab } = await scene(t);
-  const stored = await lab.page.evaluate(() => JSON.stringify({ ...sessionStorage }));
+  const stored = await lab.page.evaluate(() =>
+    JSON.stringify({ ...sessionStorage }),
+  );
   const page = await browser.page();
   await page.addInitScript((items) => {
-    for (const [key, value] of Object.entries(JSON.parse(items))) sessionStorage.setItem(key, value);
+    for (const [key, value] of Object.entries(JSON.parse(items)))
+      sessionStorage.setItem(key, value);
   }, stored);
   await page.goto(gateway.origin);
   const copy = new LabPage(page);
   await copy.ready();
-  for (const name of ["P2", "S2"]) assert.notEqual(await copy.connectionId(name), await lab.connectionId(name));
+  for (const name of ["P2", "S2"])
+    assert.notEqual(
+      await copy.connectionId(name),
+      await lab.connectionId(name),
+    );
 
-  await until("messages of both", async () => (await copy.counter("P2", "acked")) > 3);
+  await until(
+    "messages of both",
+    async () => (await copy.counter("P2", "acked")) > 3,
+  );
   await copy.settle();
   await lab.settle();
   for (const tab of [lab, copy]) {
     await tab.assertSpotless();
-    assert.equal(await tab.counter("S2", "resumed"), 0, "nobody took the other's session");
-    await observer.assertExactly(await tab.publisherId("P2"), await tab.counter("P2", "acked"));
+    assert.equal(
+      await tab.counter("S2", "resumed"),
+      0,
+      "nobody took the other's session",
+    );
+    await observer.assertExactly(
+      await tab.publisherId("P2"),
+      await tab.counter("P2", "acked"),
+    );
   }
 });

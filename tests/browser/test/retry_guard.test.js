@@ -10,10 +10,17 @@ import { LabPage } from "../support/lab_page.js";
 for (const args of [[], ["--retry-guard"]]) {
   test(`a lost ack duplicates an order only without the guard, in ${["dev", ...args].join(" ")}`, async (t) => {
     const gateway = await DevGateway.start(t, { args });
-    const lab = await LabPage.open(await Browser.launch(gateway), gateway.origin, "lab-guard");
+    const lab = await LabPage.open(
+      await Browser.launch(gateway),
+      gateway.origin,
+      "lab-guard",
+    );
     for (const run of [1, 2]) {
       await lab.assertGuardComparison();
-      await until("both faults in the gateway's trace", () => gateway.faults("lose-next-ack").length === 2 * run);
+      await until(
+        "both faults in the gateway's trace",
+        () => gateway.faults("lose-next-ack").length === 2 * run,
+      );
     }
     await lab.settle();
     await lab.assertSpotless();

@@ -14,7 +14,9 @@ async function visit(browser, gateway) {
 /** Presses a button with the keyboard, once the reader has some words of this attempt. */
 async function breakAttempt(page, attempt, button) {
   await page.focus(button);
-  await page.waitForSelector(`.incidents li:nth-child(${attempt})[data-state="running"]`);
+  await page.waitForSelector(
+    `.incidents li:nth-child(${attempt})[data-state="running"]`,
+  );
   await page.waitForSelector(`${button}[aria-disabled="false"]`);
   await page.keyboard.press("Enter");
 }
@@ -22,10 +24,22 @@ async function breakAttempt(page, attempt, button) {
 /** Waits for the verdict, and checks that the answer is whole and that `failed` attempts were cut short before it. */
 async function assertOneAnswer(page, failed) {
   await page.waitForSelector('.story-box:not([data-state="running"])');
-  assert.equal(await page.textContent(".story-box b"), "Exactly one answer is complete");
-  assert.equal(await page.textContent(".reply span"), await page.getAttribute(".reply p", "data-whole"));
-  assert.deepEqual(await page.locator(".incidents b").allTextContents(), [...Array(failed).fill("Stale"), "complete"]);
-  assert.deepEqual(await page.locator(".totals dd").allTextContents(), [failed + 1, failed, 1].map(String));
+  assert.equal(
+    await page.textContent(".story-box b"),
+    "Exactly one answer is complete",
+  );
+  assert.equal(
+    await page.textContent(".reply span"),
+    await page.getAttribute(".reply p", "data-whole"),
+  );
+  assert.deepEqual(await page.locator(".incidents b").allTextContents(), [
+    ...Array(failed).fill("Stale"),
+    "complete",
+  ]);
+  assert.deepEqual(
+    await page.locator(".totals dd").allTextContents(),
+    [failed + 1, failed, 1].map(String),
+  );
 }
 
 test("one answer arrives after a kill and after a freeze, and two visitors don't disturb each other", async (t) => {
@@ -51,8 +65,14 @@ test("one answer arrives after a kill and after a freeze, and two visitors don't
 
 test("a gateway that has lost the queue is reported, and the next question is answered", async (t) => {
   // Without a data directory, the next process has another certificate.
-  const gateway = await DevGateway.start(t, { store: "memory", scheme: "http" });
-  const page = await visit(await Browser.launch(gateway, { breaksConnections: true }), gateway);
+  const gateway = await DevGateway.start(t, {
+    store: "memory",
+    scheme: "http",
+  });
+  const page = await visit(
+    await Browser.launch(gateway, { breaksConnections: true }),
+    gateway,
+  );
   await page.click("#workers-ask");
   await page.waitForSelector('.reply[data-status="open"]');
   await gateway.restart();

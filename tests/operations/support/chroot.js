@@ -27,10 +27,29 @@ export async function assertImageWorks(t, root) {
   await writeFile(`${root}/etc/hosts`, `${address} gateway\n`);
   // A static binary must not load the plugins that a machine names.
   await writeFile(`${root}/etc/nsswitch.conf`, "hosts: plugin\n");
-  const enter = (command) => ["unshare", "--mount", "sh", "-c", ENTER, root, ...command];
-  const gateway = await GatewayContainer.create(t, { address, enter, env: { ONCEWIRE_ACCESS_KEY: ACCESS_KEY } });
+  const enter = (command) => [
+    "unshare",
+    "--mount",
+    "sh",
+    "-c",
+    ENTER,
+    root,
+    ...command,
+  ];
+  const gateway = await GatewayContainer.create(t, {
+    address,
+    enter,
+    env: { ONCEWIRE_ACCESS_KEY: ACCESS_KEY },
+  });
   await gateway.start().ready();
-  assert.deepEqual(await gateway.health("gateway:7081"), { code: 0, stdout: "ready\n", stderr: "" });
-  assert.deepEqual(gateway.daemon.lines.filter((line) => /\bWARN\b/.test(line)), []);
+  assert.deepEqual(await gateway.health("gateway:7081"), {
+    code: 0,
+    stdout: "ready\n",
+    stderr: "",
+  });
+  assert.deepEqual(
+    gateway.daemon.lines.filter((line) => /\bWARN\b/.test(line)),
+    [],
+  );
   await rollingRestart(t, gateway, [gateway]);
 }

@@ -10,28 +10,64 @@ import { ownAddress, run } from "./programs.js";
 
 /** Starts `deploy/<sample>/compose.yaml`, and returns its containers by name. `gatewayEnv` is added for the gateways. */
 export async function composeUp(t, sample, gatewayEnv = {}) {
-  const args = ["-f", repositoryFile(`deploy/${sample}/compose.yaml`), "config", "--format", "json"];
-  const { services, configs } = JSON.parse((await run("docker-compose", args, { env: { ONCEWIRE_ACCESS_KEY: ACCESS_KEY } })).stdout);
+  const args = [
+    "-f",
+    repositoryFile(`deploy/${sample}/compose.yaml`),
+    "config",
+    "--format",
+    "json",
+  ];
+  const { services, configs } = JSON.parse(
+    (
+      await run("docker-compose", args, {
+        env: { ONCEWIRE_ACCESS_KEY: ACCESS_KEY },
+      })
+    ).stdout,
+  );
   const names = Object.keys(services);
   const hosts = Object.fromEntries(names.map((name) => [name, ownAddress()]));
   const started = {};
   const once = (name) => (started[name] ??= start(name, services[name]));
 
-  async function start(name, { build, image, command, environment, hostname, healthcheck, ...service }) {
+  async function start(
+    name,
+    { build, image, command, environment, hostname, healthcheck, ...service },
+  ) {
     await Promise.all(Object.keys(service.depends_on ?? {}).map(once));
-    const files = (service.configs ?? []).map(({ source }) => [`/${source}`, readFileSync(configs[source].file, "utf8")]);
+    const files = (service.configs ?? []).map(({ source }) => [
+      `/${source}`,
+      readFileSync(configs[source].file, "utf8"),
+    ]);
     const volumes = (service.volumes ?? []).map(({ target }) => target);
-    const place = { address: hosts[name], hosts, files: Object.fromEntries(files), volumes };
+    const place = {
+      address: hosts[name],
+      hosts,
+      files: Object.fromEntries(files),
+      volumes,
+    };
     const container = build
-      ? await GatewayContainer.create(t, { ...place, args: command, hostname, env: { ...environment, ...gatewayEnv } })
-      : await Container.create(t, { ...place, command: image.startsWith("nats:") ? [NATS_SERVER, ...command] : command });
+      ? await GatewayContainer.create(t, {
+          ...place,
+          args: command,
+          hostname,
+          env: { ...environment, ...gatewayEnv },
+        })
+      : await Container.create(t, {
+          ...place,
+          command: image.startsWith("nats:")
+            ? [NATS_SERVER, ...command]
+            : command,
+        });
     container.start();
     if (build) await container.ready();
     if (healthcheck) await container.answers(healthcheck.test.at(-1));
-    for (const { target } of service.ports ?? []) await container.daemon.listens(container.address, target);
+    for (const { target } of service.ports ?? [])
+      await container.daemon.listens(container.address, target);
     return container;
   }
 
   const containers = await Promise.all(names.map(once));
-  return Object.fromEntries(names.map((name, index) => [name, containers[index]]));
+  return Object.fromEntries(
+    names.map((name, index) => [name, containers[index]]),
+  );
 }

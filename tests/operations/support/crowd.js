@@ -12,7 +12,11 @@ import { defer } from "./programs.js";
 export function watchReconnects(via) {
   const times = [];
   subscribe("http.client.request.start", ({ request }) => {
-    if (request.host === via.address && request.path.includes("awps_connection_id")) times.push(performance.now());
+    if (
+      request.host === via.address &&
+      request.path.includes("awps_connection_id")
+    )
+      times.push(performance.now());
   });
   return times;
 }
@@ -30,12 +34,20 @@ function peakPerSecond(times) {
  * Connects `clients` through `via` and restarts one gateway after the other. One member of each group publishes all the time,
  * with `pauseMs` between messages. Fails unless each client keeps its session and gets each message once and in order.
  */
-export async function rollingRestart(t, via, gateways, { clients = 12, groups = 3, pauseMs = 100 } = {}) {
+export async function rollingRestart(
+  t,
+  via,
+  gateways,
+  { clients = 12, groups = 3, pauseMs = 100 } = {},
+) {
   const reconnects = watchReconnects(via);
   const all = [];
   const scope = { after: (cleanup) => defer(t, cleanup) };
   await inParallel(Array(clients).keys(), 32, async (index) => {
-    all[index] = await Client.connect(scope, via, { token: { groups: [`g${index % groups}`] }, ...NO_RETRIES });
+    all[index] = await Client.connect(scope, via, {
+      token: { groups: [`g${index % groups}`] },
+      ...NO_RETRIES,
+    });
   });
 
   let isOver = false;
@@ -52,13 +64,20 @@ export async function rollingRestart(t, via, gateways, { clients = 12, groups = 
   const restart = async () => {
     for (const gateway of gateways) await gateway.restart();
   };
-  const [, ...sent] = await Promise.all([restart().finally(() => (isOver = true)), ...all.slice(0, groups).map(publish)]);
+  const [, ...sent] = await Promise.all([
+    restart().finally(() => (isOver = true)),
+    ...all.slice(0, groups).map(publish),
+  ]);
 
   const due = all.map((_, index) => sent[index % groups]);
   // If this times out, the figures below say what is missing.
-  await until("all messages", () => all.every(({ messages }, index) => messages.length >= due[index].length)).catch(() => {});
+  await until("all messages", () =>
+    all.every(({ messages }, index) => messages.length >= due[index].length),
+  ).catch(() => {});
   const got = all.map(({ messages }) => messages.map(({ data }) => data));
-  const lost = due.flatMap((texts, index) => texts.filter((text) => !got[index].includes(text))).length;
+  const lost = due.flatMap((texts, index) =>
+    texts.filter((text) => !got[index].includes(text)),
+  ).length;
   const replaced = all.filter((client) => client.disconnections > 0).length;
   t.diagnostic(
     `${clients} clients, ${sent.flat().length} published, ${got.flat().length} delivered, ${lost} lost, ${replaced} sessions lost, ` +

@@ -22,7 +22,9 @@ const setOf = (names) => Object.fromEntries(names.map((name) => [name, {}]));
 
 const SETTINGS = {
   USER: (text) => ({ User: text }),
-  EXPOSE: (text) => ({ ExposedPorts: setOf(text.split(" ").map((port) => `${port}/tcp`)) }),
+  EXPOSE: (text) => ({
+    ExposedPorts: setOf(text.split(" ").map((port) => `${port}/tcp`)),
+  }),
   VOLUME: (text) => ({ Volumes: setOf(text.split(" ")) }),
   ENV: (text) => ({ Env: text.split(" ") }),
   ENTRYPOINT: (text) => ({ Entrypoint: JSON.parse(text) }),
@@ -37,10 +39,15 @@ const SETTINGS = {
 };
 
 /** The image's settings, as an OCI configuration has them. */
-export const IMAGE = Object.assign({}, ...STEPS.map(([instruction, text]) => SETTINGS[instruction]?.(text)));
+export const IMAGE = Object.assign(
+  {},
+  ...STEPS.map(([instruction, text]) => SETTINGS[instruction]?.(text)),
+);
 
 /** The text of the last stage, which makes the image from the stage `build`. */
-export const LAST_STAGE = STEPS.slice(STEPS.findLastIndex(([instruction]) => instruction === "FROM"))
+export const LAST_STAGE = STEPS.slice(
+  STEPS.findLastIndex(([instruction]) => instruction === "FROM"),
+)
   .map((step) => step.join(" "))
   .join("\n");
 
@@ -53,19 +60,36 @@ export async function build(t, folder) {
   for (const [instruction, text] of STEPS) {
     const began = Date.now();
     if (instruction === "FROM" || instruction === "WORKDIR") {
-      if (instruction === "FROM") root = path.join(folder, text.split(" ").at(-1));
+      if (instruction === "FROM")
+        root = path.join(folder, text.split(" ").at(-1));
       working = instruction === "FROM" ? root : path.join(root, text);
       await mkdir(working, { recursive: true });
     } else if (instruction === "RUN") {
-      await run("env", ["-C", working, "-u", "CARGO_TARGET_DIR", "sh", "-c", text.replace(OWN_FOLDERS, `${root}$&`)]);
-      t.diagnostic(`${Math.round((Date.now() - began) / 1000)} s: RUN ${text.slice(0, 50)}`);
+      await run("env", [
+        "-C",
+        working,
+        "-u",
+        "CARGO_TARGET_DIR",
+        "sh",
+        "-c",
+        text.replace(OWN_FOLDERS, `${root}$&`),
+      ]);
+      t.diagnostic(
+        `${Math.round((Date.now() - began) / 1000)} s: RUN ${text.slice(0, 50)}`,
+      );
     } else if (instruction === "COPY") {
       const [from, to] = text.split(" ").slice(-2);
       const target = path.join(path.isAbsolute(to) ? root : working, to);
       await mkdir(target, { recursive: true });
-      if (flag(text, "from")) await run("cp", ["-aT", path.join(folder, flag(text, "from"), from), target]);
+      if (flag(text, "from"))
+        await run("cp", [
+          "-aT",
+          path.join(folder, flag(text, "from"), from),
+          target,
+        ]);
       else await copyContext(from, target);
-      if (flag(text, "chown")) await run("chown", ["-R", flag(text, "chown"), target]);
+      if (flag(text, "chown"))
+        await run("chown", ["-R", flag(text, "chown"), target]);
     } else {
       assert.ok(SETTINGS[instruction], `unknown instruction ${instruction}`);
     }
@@ -75,5 +99,11 @@ export async function build(t, folder) {
 
 function copyContext(from, target) {
   const copy = 'tar -c -C "$0" --exclude-from "$1" . | tar -x -C "$2"';
-  return run("sh", ["-c", copy, repositoryFile(from), repositoryFile(".dockerignore"), target]);
+  return run("sh", [
+    "-c",
+    copy,
+    repositoryFile(from),
+    repositoryFile(".dockerignore"),
+    target,
+  ]);
 }

@@ -20,7 +20,8 @@ const secureContext = createSecureContext();
 
 /** Returns an access token with these claims. */
 export function sign(claims) {
-  const encode = (value) => Buffer.from(JSON.stringify(value)).toString("base64url");
+  const encode = (value) =>
+    Buffer.from(JSON.stringify(value)).toString("base64url");
   const unsigned = `${encode({ alg: "HS256" })}.${encode({ exp: 4_000_000_000, ...claims })}`;
   return `${unsigned}.${createHmac("sha256", ACCESS_KEY).update(unsigned).digest("base64url")}`;
 }
@@ -30,10 +31,19 @@ export class HttpClient {
   constructor(t, { endpoint, hub, version }) {
     Object.assign(this, { t, endpoint, hub, version });
     if (version !== 2) return;
-    this.session = http2.connect(endpoint, { maxSendHeaderBlockLength: 1 << 20, secureContext });
+    this.session = http2.connect(endpoint, {
+      maxSendHeaderBlockLength: 1 << 20,
+      secureContext,
+    });
     // Its requests report the error.
     this.session.on("error", () => {});
-    defer(t, () => new Promise((resolve) => (this.session.destroyed ? resolve() : this.session.close(resolve))));
+    defer(
+      t,
+      () =>
+        new Promise((resolve) =>
+          this.session.destroyed ? resolve() : this.session.close(resolve),
+        ),
+    );
   }
 
   /** Starts a request. Returns the `request` to write to, `cancel()`, and a promise of the `response`. */
@@ -41,33 +51,60 @@ export class HttpClient {
     let request;
     let response;
     if (this.session) {
-      request = this.session.request({ ":method": method, ":path": path, ...headers }, { endStream: method === "GET" });
+      request = this.session.request(
+        { ":method": method, ":path": path, ...headers },
+        { endStream: method === "GET" },
+      );
       response = new Promise((resolve, reject) => {
-        request.on("response", (head) => resolve({ status: head[":status"], headers: head, stream: request }));
-        request.on("error", reject).on("close", () => reject(new Error("closed without a response")));
+        request.on("response", (head) =>
+          resolve({ status: head[":status"], headers: head, stream: request }),
+        );
+        request
+          .on("error", reject)
+          .on("close", () => reject(new Error("closed without a response")));
       });
     } else {
       request = this.#startHttp1(method, path, headers);
-      response = once(request, "response").then(([stream]) => ({ status: stream.statusCode, headers: stream.headers, stream }));
+      response = once(request, "response").then(([stream]) => ({
+        status: stream.statusCode,
+        headers: stream.headers,
+        stream,
+      }));
     }
     request.on("error", () => {});
     // Node.js 20 can crash if a stream of HTTP/2 is destroyed together with its session.
-    const cancel = () => (this.session ? request.resume().close(http2.constants.NGHTTP2_CANCEL) : request.destroy());
+    const cancel = () =>
+      this.session
+        ? request.resume().close(http2.constants.NGHTTP2_CANCEL)
+        : request.destroy();
     defer(this.t, cancel);
-    return { request, cancel, response: within(`a response to ${method} ${path.slice(0, 100)}`, response) };
+    return {
+      request,
+      cancel,
+      response: within(
+        `a response to ${method} ${path.slice(0, 100)}`,
+        response,
+      ),
+    };
   }
 
   /** Returns the full path and the headers of a REST request. `path` follows the hub. */
   restHead(path, headers) {
     const target = `/api/hubs/${this.hub}/${path}${path.includes("?") ? "&" : "?"}api-version=2024-12-01`;
     const authorization = `Bearer ${sign({ aud: this.endpoint + target })}`;
-    return [target, { authorization, "content-type": "text/plain", ...headers }];
+    return [
+      target,
+      { authorization, "content-type": "text/plain", ...headers },
+    ];
   }
 
   /** Sends a REST request. Returns `status`, `headers`, and `body` as text. */
   async rest(method, path, { headers, body = "" } = {}) {
     const length = { "content-length": Buffer.byteLength(body) };
-    const { request, response } = this.start(method, ...this.restHead(path, { ...length, ...headers }));
+    const { request, response } = this.start(
+      method,
+      ...this.restHead(path, { ...length, ...headers }),
+    );
     request.end(body || undefined);
     const { stream, ...head } = await response;
     return { ...head, body: await text(stream) };
@@ -75,8 +112,16 @@ export class HttpClient {
 
   /** Sends text to a group, and expects 202. */
   async send(group, body, headers) {
-    const response = await this.rest("POST", `groups/${encodeURIComponent(group)}/:send`, { body, headers });
-    assert.equal(response.status, 202, `${group.slice(0, 100)}: ${response.body}`);
+    const response = await this.rest(
+      "POST",
+      `groups/${encodeURIComponent(group)}/:send`,
+      { body, headers },
+    );
+    assert.equal(
+      response.status,
+      202,
+      `${group.slice(0, 100)}: ${response.body}`,
+    );
     return response;
   }
 
@@ -89,17 +134,33 @@ export class HttpClient {
   /** Opens a WebSocket, and returns the stream of its frames. Like a browser, it uses HTTP/2 only if the server offers that. */
   async openWebSocket(claims) {
     const path = `/client/hubs/${this.hub}${this.clientQuery(claims)}`;
-    const headers = { "sec-websocket-version": 13, "sec-websocket-protocol": "json.webpubsub.azure.v1" };
+    const headers = {
+      "sec-websocket-version": 13,
+      "sec-websocket-protocol": "json.webpubsub.azure.v1",
+    };
     // The server's settings come before any response.
     await this.rest("HEAD", "groups/room");
     if (this.session?.remoteSettings.enableConnectProtocol) {
-      const { status, stream } = await this.start("CONNECT", path, { ":protocol": "websocket", ...headers }).response;
+      const { status, stream } = await this.start("CONNECT", path, {
+        ":protocol": "websocket",
+        ...headers,
+      }).response;
       assert.equal(status, 200);
       return stream;
     }
-    const upgrade = { connection: "upgrade", upgrade: "websocket", "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==" };
-    const request = this.#startHttp1("GET", path, { ...upgrade, ...headers }).end();
-    const [{ statusCode }, socket, firstBytes] = await Promise.race([once(request, "upgrade"), once(request, "response")]);
+    const upgrade = {
+      connection: "upgrade",
+      upgrade: "websocket",
+      "sec-websocket-key": "AAAAAAAAAAAAAAAAAAAAAA==",
+    };
+    const request = this.#startHttp1("GET", path, {
+      ...upgrade,
+      ...headers,
+    }).end();
+    const [{ statusCode }, socket, firstBytes] = await Promise.race([
+      once(request, "upgrade"),
+      once(request, "response"),
+    ]);
     assert.equal(statusCode, 101);
     defer(this.t, () => socket.destroy());
     socket.unshift(firstBytes);
@@ -108,7 +169,13 @@ export class HttpClient {
 
   #startHttp1(method, path, headers) {
     const { request } = this.endpoint.startsWith("https") ? https : http;
-    return request(this.endpoint, { method, path, headers, agent: false, secureContext });
+    return request(this.endpoint, {
+      method,
+      path,
+      headers,
+      agent: false,
+      secureContext,
+    });
   }
 
   /** Follows a group as Server-Sent Events. `next()` waits for the next message. */
@@ -119,10 +186,14 @@ export class HttpClient {
     const { status, stream } = await response;
     assert.equal(status, 200, group.slice(0, 100));
     const lines = [];
-    createInterface(stream).on("line", (line) => lines.push(line)).on("error", () => {});
+    createInterface(stream)
+      .on("line", (line) => lines.push(line))
+      .on("error", () => {});
     await until("the start of the events", () => lines.includes(""));
     const next = async () => {
-      const line = await until("an event", () => lines.find((line) => line.startsWith("data:")));
+      const line = await until("an event", () =>
+        lines.find((line) => line.startsWith("data:")),
+      );
       lines.splice(0, lines.indexOf(line) + 1);
       return JSON.parse(line.slice("data:".length));
     };

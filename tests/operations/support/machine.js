@@ -9,7 +9,8 @@ import { sleep } from "../../sdk/js/support/waiting.js";
 import { Daemon, defer, run, temporaryFolder } from "./programs.js";
 
 const DEBIAN = repositoryFile("target/operations/debian");
-const PACKAGES = "systemd,dbus,nginx,curl,openssl,ca-certificates,sudo,procps,man-db";
+const PACKAGES =
+  "systemd,dbus,nginx,curl,openssl,ca-certificates,sudo,procps,man-db";
 
 /**
  * This works whether or not the host runs systemd. The guest gets a control group below ours and sees no other. Its changes
@@ -22,34 +23,80 @@ const BOOT = `
   mount -t overlay none -o "lowerdir=$1,upperdir=upper,workdir=work" root
   echo $$ > /sys/fs/cgroup/$3/cgroup.procs
   exec systemd-nspawn --boot --directory root --private-network --register=no --keep-unit --link-journal=no --bind-ro "$2:/mnt"`;
-const REMOVE_GROUP = 'mount -t cgroup2 none /mnt && find "/mnt/$0" -depth -type d -delete';
+const REMOVE_GROUP =
+  'mount -t cgroup2 none /mnt && find "/mnt/$0" -depth -type d -delete';
 
 export class Machine {
   /** Boots it with the folder `shared` at /mnt. The first time, this downloads Debian. */
   static async boot(t, shared) {
     if (!existsSync(DEBIAN)) {
       await rm(`${DEBIAN}.new`, { recursive: true, force: true });
-      await run("unshare", ["--mount", "debootstrap", "--variant=minbase", `--include=${PACKAGES}`, "bookworm", `${DEBIAN}.new`]);
+      await run("unshare", [
+        "--mount",
+        "debootstrap",
+        "--variant=minbase",
+        `--include=${PACKAGES}`,
+        "bookworm",
+        `${DEBIAN}.new`,
+      ]);
       await rename(`${DEBIAN}.new`, DEBIAN);
     }
-    const [folder, group, shell] = [await temporaryFolder(t), `oncewire-${process.pid}`, ["--mount", "--cgroup", "sh", "-c"]];
+    const [folder, group, shell] = [
+      await temporaryFolder(t),
+      `oncewire-${process.pid}`,
+      ["--mount", "--cgroup", "sh", "-c"],
+    ];
     defer(t, () => run("unshare", [...shell, REMOVE_GROUP, group]));
-    const nspawn = new Daemon(t, "unshare", [...shell, BOOT, folder, DEBIAN, shared, group]);
+    const nspawn = new Daemon(t, "unshare", [
+      ...shell,
+      BOOT,
+      folder,
+      DEBIAN,
+      shared,
+      group,
+    ]);
     const machine = new Machine();
-    const init = async () => (await run("pgrep", ["--exact", "--parent", nspawn.child.pid, "systemd"], { check: false })).stdout.trim();
-    machine.pid = await nspawn.until("its systemd", () => sleep(100).then(init));
-    await nspawn.until("its boot", () => sleep(100).then(() => machine.sh("systemctl is-active multi-user.target")).catch(() => false));
+    const init = async () =>
+      (
+        await run(
+          "pgrep",
+          ["--exact", "--parent", nspawn.child.pid, "systemd"],
+          { check: false },
+        )
+      ).stdout.trim();
+    machine.pid = await nspawn.until("its systemd", () =>
+      sleep(100).then(init),
+    );
+    await nspawn.until("its boot", () =>
+      sleep(100)
+        .then(() => machine.sh("systemctl is-active multi-user.target"))
+        .catch(() => false),
+    );
     return machine;
   }
 
   /** Runs a script as root in /mnt, and returns its output. Fails at its first error. */
   async sh(script) {
-    const inside = ["--target", this.pid, "--all", "env", "-iC", "/mnt", "PATH=/usr/sbin:/usr/bin", "bash", "-eo", "pipefail", "-c"];
+    const inside = [
+      "--target",
+      this.pid,
+      "--all",
+      "env",
+      "-iC",
+      "/mnt",
+      "PATH=/usr/sbin:/usr/bin",
+      "bash",
+      "-eo",
+      "pipefail",
+      "-c",
+    ];
     return (await run("nsenter", [...inside, script])).stdout.trim();
   }
 
   /** Repeats a command until it succeeds. */
   until(command) {
-    return this.sh(`for _ in {1..600}; do { ${command}; } 2>/dev/null && exit; sleep 0.1; done; journalctl -n 50 >&2; false`);
+    return this.sh(
+      `for _ in {1..600}; do { ${command}; } 2>/dev/null && exit; sleep 0.1; done; journalctl -n 50 >&2; false`,
+    );
   }
 }

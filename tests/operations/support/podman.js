@@ -18,7 +18,9 @@ export class Podman {
   static async start(t) {
     const folder = await temporaryFolder(t);
     // These also work where the tests themselves run in a container, without systemd and with low limits.
-    await writeFile(`${folder}/containers.conf`, `
+    await writeFile(
+      `${folder}/containers.conf`,
+      `
       [containers]
       default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
       log_driver = "k8s-file"
@@ -28,25 +30,48 @@ export class Podman {
       events_logger = "file"
       tmp_dir = "${folder}/tmp"
       [network]
-      network_config_dir = "${folder}/networks"`);
-    const flags = ["--root", `${folder}/store`, "--runroot", `${folder}/run`, "--storage-driver", "vfs"];
-    const env = { CONTAINERS_CONF: `${folder}/containers.conf`, ONCEWIRE_ACCESS_KEY: ACCESS_KEY };
+      network_config_dir = "${folder}/networks"`,
+    );
+    const flags = [
+      "--root",
+      `${folder}/store`,
+      "--runroot",
+      `${folder}/run`,
+      "--storage-driver",
+      "vfs",
+    ];
+    const env = {
+      CONTAINERS_CONF: `${folder}/containers.conf`,
+      ONCEWIRE_ACCESS_KEY: ACCESS_KEY,
+    };
     const podman = Object.assign(new Podman(), { t, folder, flags, env });
     defer(t, () => podman.removeContainers());
     await writeContext(`${folder}/context`);
     // The OCI format would drop the health check.
-    await podman.run("build", "--format", "docker", "--layers=false", "--tag", IMAGE_NAME, `${folder}/context`);
+    await podman.run(
+      "build",
+      "--format",
+      "docker",
+      "--layers=false",
+      "--tag",
+      IMAGE_NAME,
+      `${folder}/context`,
+    );
     return podman;
   }
 
   /** Runs a command that must succeed, and returns its output. */
   async run(...args) {
-    return (await run("podman", [...this.flags, ...args], { env: this.env })).stdout.trim();
+    return (
+      await run("podman", [...this.flags, ...args], { env: this.env })
+    ).stdout.trim();
   }
 
   /** Returns what a container has logged. */
   async log(name) {
-    return (await run("podman", [...this.flags, "logs", name], { env: this.env })).stderr;
+    return (
+      await run("podman", [...this.flags, "logs", name], { env: this.env })
+    ).stderr;
   }
 
   removeContainers() {
@@ -56,11 +81,20 @@ export class Podman {
   /** Starts the Docker API, and returns a function that runs Compose with `deploy/<sample>/compose.yaml` against it. */
   async compose(sample) {
     const socket = `unix://${this.folder}/api.sock`;
-    const service = new Daemon(this.t, "podman", [...this.flags, "system", "service", "--time", "0", socket], { env: this.env });
+    const service = new Daemon(
+      this.t,
+      "podman",
+      [...this.flags, "system", "service", "--time", "0", socket],
+      { env: this.env },
+    );
     const file = repositoryFile(`deploy/${sample}/compose.yaml`);
     const env = { ...this.env, DOCKER_HOST: socket };
-    const compose = (args, check) => run("docker-compose", ["--file", file, ...args], { env, check });
-    await service.until("its API", async () => (await compose(["ps"], false)).code === 0);
+    const compose = (args, check) =>
+      run("docker-compose", ["--file", file, ...args], { env, check });
+    await service.until(
+      "its API",
+      async () => (await compose(["ps"], false)).code === 0,
+    );
     return (...args) => compose(args, true);
   }
 }
@@ -75,6 +109,10 @@ async function writeContext(context) {
   await mkdir(`${context}/empty`);
   await run("strip", ["-o", `${image}/usr/bin/oncewire`, binary("oncewire")]);
   const { stdout } = await run("ldd", [binary("oncewire")], { check: false });
-  for (const library of stdout.match(/\/\S+/g) ?? []) await cp(library, path.join(image, library), { dereference: true });
-  await writeFile(`${context}/Dockerfile`, `FROM scratch AS build\nCOPY . /\n${LAST_STAGE}\n`);
+  for (const library of stdout.match(/\/\S+/g) ?? [])
+    await cp(library, path.join(image, library), { dereference: true });
+  await writeFile(
+    `${context}/Dockerfile`,
+    `FROM scratch AS build\nCOPY . /\n${LAST_STAGE}\n`,
+  );
 }

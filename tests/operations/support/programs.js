@@ -8,11 +8,18 @@ import net from "node:net";
 import os from "node:os";
 import path from "node:path";
 
-import { repositoryFile, startCommand } from "../../sdk/js/support/processes.js";
+import {
+  repositoryFile,
+  startCommand,
+} from "../../sdk/js/support/processes.js";
 import { until, within } from "../../sdk/js/support/waiting.js";
 
 /** Debian puts servers into sbin, which is not on a user's path. `tests/run` fills the last folder. */
-const FOLDERS = [...process.env.PATH.split(path.delimiter), "/usr/sbin", repositoryFile("target/operations/tools/bin")];
+const FOLDERS = [
+  ...process.env.PATH.split(path.delimiter),
+  "/usr/sbin",
+  repositoryFile("target/operations/tools/bin"),
+];
 
 /** The path of a program, or undefined if it is not installed. */
 export function program(name) {
@@ -22,7 +29,9 @@ export function program(name) {
 /** Options for `test` that skip it, with the reason, unless all these programs are installed. */
 export function needs(...names) {
   const missing = names.filter((name) => !program(name));
-  return missing.length > 0 ? { skip: `not installed: ${missing.join(", ")}` } : {};
+  return missing.length > 0
+    ? { skip: `not installed: ${missing.join(", ")}` }
+    : {};
 }
 
 const cleanups = new WeakMap();
@@ -33,7 +42,10 @@ export function defer(t, cleanup) {
     cleanups.set(t, []);
     t.after(async () => {
       const errors = [];
-      for (const next of cleanups.get(t).reverse()) await Promise.resolve().then(next).catch((error) => errors.push(error));
+      for (const next of cleanups.get(t).reverse())
+        await Promise.resolve()
+          .then(next)
+          .catch((error) => errors.push(error));
       if (errors.length > 0) throw errors[0];
     });
   }
@@ -62,10 +74,18 @@ export function ownAddress() {
 export async function run(name, args, { env, input, check = true } = {}) {
   const output = { stdout: "", stderr: "" };
   const onLine = (stream, line) => (output[stream] += `${line}\n`);
-  const { child, ended } = startCommand(program(name) ?? name, args, { env, onLine });
+  const { child, ended } = startCommand(program(name) ?? name, args, {
+    env,
+    onLine,
+  });
   child.stdin.end(input);
   const { code, signal } = await ended;
-  if (check) assert.equal(code ?? signal, 0, `${name} ${args.join(" ")}\n${output.stdout}${output.stderr}`);
+  if (check)
+    assert.equal(
+      code ?? signal,
+      0,
+      `${name} ${args.join(" ")}\n${output.stdout}${output.stderr}`,
+    );
   return { code, ...output };
 }
 
@@ -74,7 +94,10 @@ export class Daemon {
   constructor(t, name, args, { env } = {}) {
     this.name = name;
     this.lines = [];
-    const { child, ended } = startCommand(program(name) ?? name, args, { env, onLine: (_, line) => this.lines.push(line) });
+    const { child, ended } = startCommand(program(name) ?? name, args, {
+      env,
+      onLine: (_, line) => this.lines.push(line),
+    });
     this.child = child;
     this.ended = ended.then((end) => (this.end = end));
     defer(t, () => this.stop());
@@ -83,27 +106,44 @@ export class Daemon {
   /** Waits for `condition`. Fails with the program's output if the program ends first, or if it takes too long. */
   async until(what, condition) {
     try {
-      return await until(what, async () => (await condition()) || assert.ok(!this.end, `it ended before: ${what}`));
+      return await until(
+        what,
+        async () =>
+          (await condition()) ||
+          assert.ok(!this.end, `it ended before: ${what}`),
+      );
     } catch (error) {
-      assert.fail(`${this.name}: ${error.message}\n${this.lines.slice(-50).join("\n")}`);
+      assert.fail(
+        `${this.name}: ${error.message}\n${this.lines.slice(-50).join("\n")}`,
+      );
     }
   }
 
   /** Waits for a line of output and returns the match. */
   says(pattern) {
-    return this.until(`a line like ${pattern}`, () => this.lines.find((line) => pattern.test(line))?.match(pattern));
+    return this.until(`a line like ${pattern}`, () =>
+      this.lines.find((line) => pattern.test(line))?.match(pattern),
+    );
   }
 
   /** Waits until it accepts connections. */
   listens(host, port) {
-    return this.until(`a listener at ${host}:${port}`, () => new Promise((resolve) => {
-      const socket = net.connect(port, host, () => resolve(socket.destroy())).on("error", () => resolve(false));
-    }));
+    return this.until(
+      `a listener at ${host}:${port}`,
+      () =>
+        new Promise((resolve) => {
+          const socket = net
+            .connect(port, host, () => resolve(socket.destroy()))
+            .on("error", () => resolve(false));
+        }),
+    );
   }
 
   /** Sends a signal, waits for the end, and returns `{ code, signal }`. */
   async stop(signal = "SIGTERM") {
     this.child.kill(signal);
-    return within(`the end of ${this.name}`, this.ended).finally(() => this.child.kill("SIGKILL"));
+    return within(`the end of ${this.name}`, this.ended).finally(() =>
+      this.child.kill("SIGKILL"),
+    );
   }
 }

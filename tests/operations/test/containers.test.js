@@ -5,30 +5,60 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
 import { composeUp } from "../support/compose.js";
-import { GatewayContainer, singleNats, statusOf } from "../support/container.js";
+import {
+  GatewayContainer,
+  singleNats,
+  statusOf,
+} from "../support/container.js";
 import { rollingRestart } from "../support/crowd.js";
 import { needs } from "../support/programs.js";
 
 describe("compose", { concurrency: true }, () => {
-  test("the single gateway keeps its sessions on its volume", needs("docker-compose"), async (t) => {
-    const { gateway } = await composeUp(t, "single");
-    await rollingRestart(t, gateway, [gateway]);
-  });
+  test(
+    "the single gateway keeps its sessions on its volume",
+    needs("docker-compose"),
+    async (t) => {
+      const { gateway } = await composeUp(t, "single");
+      await rollingRestart(t, gateway, [gateway]);
+    },
+  );
 
-  test("the cluster loses nothing in a rolling restart", needs("docker-compose", "haproxy"), async (t) => {
-    const all = await composeUp(t, "cluster", { ONCEWIRE_DRAIN_SECONDS: "0" });
-    await rollingRestart(t, all.balancer, [all["gw-1"], all["gw-2"], all["gw-3"]]);
-    await Promise.all(Object.values(all).map(({ daemon }) => daemon.stop("SIGKILL")));
-  });
+  test(
+    "the cluster loses nothing in a rolling restart",
+    needs("docker-compose", "haproxy"),
+    async (t) => {
+      const all = await composeUp(t, "cluster", {
+        ONCEWIRE_DRAIN_SECONDS: "0",
+      });
+      await rollingRestart(t, all.balancer, [
+        all["gw-1"],
+        all["gw-2"],
+        all["gw-3"],
+      ]);
+      await Promise.all(
+        Object.values(all).map(({ daemon }) => daemon.stop("SIGKILL")),
+      );
+    },
+  );
 });
 
 test("a gateway that waits for NATS is alive and not ready", async (t) => {
   const { nats, toml } = await singleNats(t);
-  const gateway = await GatewayContainer.configured(t, `${toml}drain_seconds = 0`);
-  assert.match((await gateway.health("--live")).stderr, /not alive: no response from .*admin_listen/);
+  const gateway = await GatewayContainer.configured(
+    t,
+    `${toml}drain_seconds = 0`,
+  );
+  assert.match(
+    (await gateway.health("--live")).stderr,
+    /not alive: no response from .*admin_listen/,
+  );
 
   await gateway.start().answers("http://127.0.0.1:7081/livez");
-  const [live, ready, status] = await Promise.all([gateway.health("--live"), gateway.health(), statusOf(`${gateway.endpoint}/livez`)]);
+  const [live, ready, status] = await Promise.all([
+    gateway.health("--live"),
+    gateway.health(),
+    statusOf(`${gateway.endpoint}/livez`),
+  ]);
   assert.deepEqual([live.code, ready.code, status], [0, 1, 200]);
   assert.match(ready.stderr, /not ready: 503 .*"starting"/);
 

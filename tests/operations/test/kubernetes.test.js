@@ -10,49 +10,104 @@ import { test } from "node:test";
 import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { sleep } from "../../sdk/js/support/waiting.js";
 import { GatewayContainer, singleNats } from "../support/container.js";
-import { Daemon, defer, needs, ownAddress, program, run, temporaryFolder } from "../support/programs.js";
+import {
+  Daemon,
+  defer,
+  needs,
+  ownAddress,
+  program,
+  run,
+  temporaryFolder,
+} from "../support/programs.js";
 
 // The API server makes its own certificate.
 process.env.NODE_TLS_REJECT_UNAUTHORIZED = "0";
 
 const CHART = repositoryFile("deploy/helm");
-const REQUIRED = ["--set", "image=oncewire:test,publicUrl=https://chat.example.com"];
-const manifest = (name) => readFile(repositoryFile(`deploy/kubernetes/${name}.yaml`), "utf8");
+const REQUIRED = [
+  "--set",
+  "image=oncewire:test,publicUrl=https://chat.example.com",
+];
+const manifest = (name) =>
+  readFile(repositoryFile(`deploy/kubernetes/${name}.yaml`), "utf8");
 
 /** Starts an API server. The function that it returns creates objects in a new namespace, and returns them by kind. */
 async function apiServer(t) {
-  const [folder, address, token] = [await temporaryFolder(t), ownAddress(), randomUUID()];
+  const [folder, address, token] = [
+    await temporaryFolder(t),
+    ownAddress(),
+    randomUUID(),
+  ];
   const etcd = `http://${address}:2379`;
-  await writeFile(`${folder}/key`, generateKeyPairSync("ec", { namedCurve: "P-256" }).privateKey.export({ type: "sec1", format: "pem" }));
+  await writeFile(
+    `${folder}/key`,
+    generateKeyPairSync("ec", { namedCurve: "P-256" }).privateKey.export({
+      type: "sec1",
+      format: "pem",
+    }),
+  );
   await writeFile(`${folder}/tokens`, `${token},test,test,system:masters\n`);
   await new Daemon(t, "etcd", [
-    `--data-dir=${folder}/etcd`, "--unsafe-no-fsync",
-    `--listen-client-urls=${etcd}`, `--advertise-client-urls=${etcd}`, `--listen-peer-urls=http://${address}:2380`,
+    `--data-dir=${folder}/etcd`,
+    "--unsafe-no-fsync",
+    `--listen-client-urls=${etcd}`,
+    `--advertise-client-urls=${etcd}`,
+    `--listen-peer-urls=http://${address}:2380`,
   ]).listens(address, 2379);
   const server = new Daemon(t, "kube-apiserver", [
-    `--etcd-servers=${etcd}`, `--bind-address=${address}`, `--advertise-address=${address}`, "--endpoint-reconciler-type=none",
-    `--cert-dir=${folder}`, `--token-auth-file=${folder}/tokens`, "--service-cluster-ip-range=10.0.0.0/24",
-    "--service-account-issuer=test", `--service-account-key-file=${folder}/key`, `--service-account-signing-key-file=${folder}/key`,
+    `--etcd-servers=${etcd}`,
+    `--bind-address=${address}`,
+    `--advertise-address=${address}`,
+    "--endpoint-reconciler-type=none",
+    `--cert-dir=${folder}`,
+    `--token-auth-file=${folder}/tokens`,
+    "--service-cluster-ip-range=10.0.0.0/24",
+    "--service-account-issuer=test",
+    `--service-account-key-file=${folder}/key`,
+    `--service-account-signing-key-file=${folder}/key`,
   ]);
   defer(t, () => server.stop("SIGKILL"));
-  const headers = { authorization: `Bearer ${token}`, "content-type": "application/yaml" };
-  const ask = (target, options) => fetch(`https://${address}:6443/${target}`, { headers, ...options });
-  await server.until("readiness", () => sleep(200).then(() => ask("readyz")).then(({ ok }) => ok, () => false));
+  const headers = {
+    authorization: `Bearer ${token}`,
+    "content-type": "application/yaml",
+  };
+  const ask = (target, options) =>
+    fetch(`https://${address}:6443/${target}`, { headers, ...options });
+  await server.until("readiness", () =>
+    sleep(200)
+      .then(() => ask("readyz"))
+      .then(
+        ({ ok }) => ok,
+        () => false,
+      ),
+  );
 
   const create = async (target, body) => {
-    const answer = await ask(`${target}?fieldValidation=Strict`, { method: "POST", body });
+    const answer = await ask(`${target}?fieldValidation=Strict`, {
+      method: "POST",
+      body,
+    });
     const object = await answer.json();
     assert.equal(answer.status, 201, object.message);
-    assert.doesNotMatch(answer.headers.get("warning") ?? "", /PodSecurity|deprecated/);
+    assert.doesNotMatch(
+      answer.headers.get("warning") ?? "",
+      /PodSecurity|deprecated/,
+    );
     return object;
   };
   return async (yaml) => {
     const name = randomUUID();
-    await create("api/v1/namespaces", `metadata: { name: ${name}, labels: { pod-security.kubernetes.io/warn: restricted } }`);
+    await create(
+      "api/v1/namespaces",
+      `metadata: { name: ${name}, labels: { pod-security.kubernetes.io/warn: restricted } }`,
+    );
     const objects = {};
     for (const text of yaml.split(/^---$/m).slice(1)) {
       const [, version, kind] = /^apiVersion: (.*)\nkind: (.*)/m.exec(text);
-      objects[kind] = await create(`${version === "v1" ? "api" : "apis"}/${version}/namespaces/${name}/${kind.toLowerCase()}s`, text);
+      objects[kind] = await create(
+        `${version === "v1" ? "api" : "apis"}/${version}/namespaces/${name}/${kind.toLowerCase()}s`,
+        text,
+      );
     }
     return objects;
   };
@@ -60,77 +115,175 @@ async function apiServer(t) {
 
 /** Runs the pod's command with its files, until both probes pass. */
 async function runPod(t, { StatefulSet, ConfigMap }) {
-  const { containers: [container], volumes } = StatefulSet.spec.template.spec;
-  const secret = { "access-key": randomUUID(), "secondary-key": randomUUID(), "admin-key": randomUUID() };
+  const {
+    containers: [container],
+    volumes,
+  } = StatefulSet.spec.template.spec;
+  const secret = {
+    "access-key": randomUUID(),
+    "secondary-key": randomUUID(),
+    "admin-key": randomUUID(),
+  };
   const files = {};
   for (const volume of volumes) {
-    const { mountPath } = container.volumeMounts.find(({ name }) => name === volume.name);
-    for (const [name, text] of Object.entries(volume.secret ? secret : ConfigMap.data)) files[`${mountPath}/${name}`] = text;
+    const { mountPath } = container.volumeMounts.find(
+      ({ name }) => name === volume.name,
+    );
+    for (const [name, text] of Object.entries(
+      volume.secret ? secret : ConfigMap.data,
+    ))
+      files[`${mountPath}/${name}`] = text;
   }
-  const env = Object.fromEntries((container.env ?? []).map(({ name, value }) => [name, value]));
+  const env = Object.fromEntries(
+    (container.env ?? []).map(({ name, value }) => [name, value]),
+  );
   const mounts = container.volumeMounts.map(({ mountPath }) => mountPath);
-  const pod = (await GatewayContainer.create(t, { args: container.args, env, files, volumes: mounts })).start();
-  for (const { httpGet } of [container.livenessProbe, container.readinessProbe]) {
-    await pod.answers(`http://127.0.0.1:${container.ports.find(({ name }) => name === httpGet.port).containerPort}${httpGet.path}`);
+  const pod = (
+    await GatewayContainer.create(t, {
+      args: container.args,
+      env,
+      files,
+      volumes: mounts,
+    })
+  ).start();
+  for (const { httpGet } of [
+    container.livenessProbe,
+    container.readinessProbe,
+  ]) {
+    await pod.answers(
+      `http://127.0.0.1:${container.ports.find(({ name }) => name === httpGet.port).containerPort}${httpGet.path}`,
+    );
   }
   await pod.daemon.stop("SIGKILL");
 }
 
-test("the chart passes helm's lint, and says which values are wrong", needs("helm"), async () => {
-  await run("helm", ["lint", "--strict", CHART, ...REQUIRED]);
-  for (const [value, advice] of [
-    ["image=", /set image/],
-    ["publicUrl=", /set publicUrl/],
-    ["replicas=2", /set nats.urls/],
-    ["nats.urls={nats://n1:4222}", /set nats.monitorUrls/],
-  ]) {
-    await assert.rejects(run("helm", ["template", CHART, ...REQUIRED, "--set", value]), advice);
-  }
-});
+test(
+  "the chart passes helm's lint, and says which values are wrong",
+  needs("helm"),
+  async () => {
+    await run("helm", ["lint", "--strict", CHART, ...REQUIRED]);
+    for (const [value, advice] of [
+      ["image=", /set image/],
+      ["publicUrl=", /set publicUrl/],
+      ["replicas=2", /set nats.urls/],
+      ["nats.urls={nats://n1:4222}", /set nats.monitorUrls/],
+    ]) {
+      await assert.rejects(
+        run("helm", ["template", CHART, ...REQUIRED, "--set", value]),
+        advice,
+      );
+    }
+  },
+);
 
-test("the plain manifests match the chart's output", needs("helm"), async (t) => {
-  const folder = await temporaryFolder(t);
-  const env = { PATH: `${path.dirname(program("helm"))}:${process.env.PATH}` };
-  await run(repositoryFile("deploy/kubernetes/generate"), [folder], { env });
-  for (const name of ["single", "cluster"]) assert.equal(await manifest(name), await readFile(`${folder}/${name}.yaml`, "utf8"));
-});
+test(
+  "the plain manifests match the chart's output",
+  needs("helm"),
+  async (t) => {
+    const folder = await temporaryFolder(t);
+    const env = {
+      PATH: `${path.dirname(program("helm"))}:${process.env.PATH}`,
+    };
+    await run(repositoryFile("deploy/kubernetes/generate"), [folder], { env });
+    for (const name of ["single", "cluster"])
+      assert.equal(
+        await manifest(name),
+        await readFile(`${folder}/${name}.yaml`, "utf8"),
+      );
+  },
+);
 
-test("an API server accepts all objects as restricted, and the pods get ready", needs("helm", "etcd", "kube-apiserver"), async (t) => {
-  const apply = await apiServer(t);
-  const single = await manifest("single");
-  await runPod(t, await apply(single));
-  await assert.rejects(apply(single.replace("livenessProbe", "lifeProbe")), /unknown field/);
-  await assert.rejects(apply(single.replace("drop: [ALL]", "drop: []")), /would violate PodSecurity/);
-  assert.equal((await apply(await manifest("cluster"))).PodDisruptionBudget.spec.maxUnavailable, 1);
+test(
+  "an API server accepts all objects as restricted, and the pods get ready",
+  needs("helm", "etcd", "kube-apiserver"),
+  async (t) => {
+    const apply = await apiServer(t);
+    const single = await manifest("single");
+    await runPod(t, await apply(single));
+    await assert.rejects(
+      apply(single.replace("livenessProbe", "lifeProbe")),
+      /unknown field/,
+    );
+    await assert.rejects(
+      apply(single.replace("drop: [ALL]", "drop: []")),
+      /would violate PodSecurity/,
+    );
+    assert.equal(
+      (await apply(await manifest("cluster"))).PodDisruptionBudget.spec
+        .maxUnavailable,
+      1,
+    );
 
-  const { nats } = await singleNats(t);
-  await nats.start().daemon.says(/Server is ready/);
-  const input = JSON.stringify({
-    nats: { urls: [`nats://${nats.address}:4222`], allowUncheckedSync: true },
-    drain: { seconds: 100 },
-    config: "nats_replicas = 1",
-    imagePullSecrets: [{ name: "registry" }],
-  });
-  const cluster = await apply((await run("helm", ["template", CHART, ...REQUIRED, "--values", "-"], { input })).stdout);
-  assert.equal(cluster.StatefulSet.spec.template.spec.terminationGracePeriodSeconds, 145);
-  await runPod(t, cluster);
-});
+    const { nats } = await singleNats(t);
+    await nats.start().daemon.says(/Server is ready/);
+    const input = JSON.stringify({
+      nats: { urls: [`nats://${nats.address}:4222`], allowUncheckedSync: true },
+      drain: { seconds: 100 },
+      config: "nats_replicas = 1",
+      imagePullSecrets: [{ name: "registry" }],
+    });
+    const cluster = await apply(
+      (
+        await run("helm", ["template", CHART, ...REQUIRED, "--values", "-"], {
+          input,
+        })
+      ).stdout,
+    );
+    assert.equal(
+      cluster.StatefulSet.spec.template.spec.terminationGracePeriodSeconds,
+      145,
+    );
+    await runPod(t, cluster);
+  },
+);
 
-test("the chart sets variables and mounts the Secrets for NATS where its configuration expects them", needs("helm"), async () => {
-  const input = JSON.stringify({
-    nats: { urls: ["tls://[fd00::1]:4222"], allowUncheckedSync: true, credentialsSecret: "login", caSecret: "trust", certificateSecret: "client" },
-    env: [{ name: "HTTPS_PROXY", value: "http://proxy:3128" }],
-    envFrom: [{ secretRef: { name: "more" } }],
-    extraVolumes: [{ name: "scratch", emptyDir: {} }],
-    extraVolumeMounts: [{ name: "scratch", mountPath: "/scratch" }],
-  });
-  const { stdout } = await run("helm", ["template", CHART, ...REQUIRED, "--values", "-"], { input });
-  for (const [key, secret] of Object.entries({ credentials: "login", tls_ca: "trust", tls_cert: "client", tls_key: "client" })) {
-    const folder = path.dirname(new RegExp(`nats_${key} = "(.*)"`).exec(stdout)[1]);
-    const [, volume] = new RegExp(`name: (\\S+), mountPath: ${folder},`).exec(stdout);
-    assert.match(stdout, new RegExp(`name: ${volume}\\s+secret: { secretName: "${secret}" }`));
-  }
-  for (const text of ["name: HTTPS_PROXY", '"secretRef":{"name":"more"}', "emptyDir: {}", "mountPath: /scratch", "[::]:7081"]) {
-    assert.ok(stdout.includes(text), text);
-  }
-});
+test(
+  "the chart sets variables and mounts the Secrets for NATS where its configuration expects them",
+  needs("helm"),
+  async () => {
+    const input = JSON.stringify({
+      nats: {
+        urls: ["tls://[fd00::1]:4222"],
+        allowUncheckedSync: true,
+        credentialsSecret: "login",
+        caSecret: "trust",
+        certificateSecret: "client",
+      },
+      env: [{ name: "HTTPS_PROXY", value: "http://proxy:3128" }],
+      envFrom: [{ secretRef: { name: "more" } }],
+      extraVolumes: [{ name: "scratch", emptyDir: {} }],
+      extraVolumeMounts: [{ name: "scratch", mountPath: "/scratch" }],
+    });
+    const { stdout } = await run(
+      "helm",
+      ["template", CHART, ...REQUIRED, "--values", "-"],
+      { input },
+    );
+    for (const [key, secret] of Object.entries({
+      credentials: "login",
+      tls_ca: "trust",
+      tls_cert: "client",
+      tls_key: "client",
+    })) {
+      const folder = path.dirname(
+        new RegExp(`nats_${key} = "(.*)"`).exec(stdout)[1],
+      );
+      const [, volume] = new RegExp(`name: (\\S+), mountPath: ${folder},`).exec(
+        stdout,
+      );
+      assert.match(
+        stdout,
+        new RegExp(`name: ${volume}\\s+secret: { secretName: "${secret}" }`),
+      );
+    }
+    for (const text of [
+      "name: HTTPS_PROXY",
+      '"secretRef":{"name":"more"}',
+      "emptyDir: {}",
+      "mountPath: /scratch",
+      "[::]:7081",
+    ]) {
+      assert.ok(stdout.includes(text), text);
+    }
+  },
+);

@@ -6,11 +6,19 @@ import { after, describe, test } from "node:test";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Application } from "../../sdk/js/support/application.js";
-import { clientStatus, keysFetched, urlWith } from "../../sdk/js/support/bearer.js";
+import {
+  clientStatus,
+  keysFetched,
+  urlWith,
+} from "../../sdk/js/support/bearer.js";
 import { ALL_GROUPS, Client, clientUrl } from "../../sdk/js/support/client.js";
 import { Gateway } from "../../sdk/js/support/gateway.js";
 import { Issuer, now } from "../../sdk/js/support/issuer.js";
-import { JSON_SUBPROTOCOL, JsonClient, RELIABLE_SUBPROTOCOL } from "../../sdk/js/support/json_client.js";
+import {
+  JSON_SUBPROTOCOL,
+  JsonClient,
+  RELIABLE_SUBPROTOCOL,
+} from "../../sdk/js/support/json_client.js";
 import { page } from "../../sdk/js/support/pages.js";
 import { serviceOf } from "../../sdk/js/support/service.js";
 import { until } from "../../sdk/js/support/waiting.js";
@@ -18,7 +26,10 @@ import { AdminGateway } from "../support/admin.js";
 
 const REASON = "The access token has expired.";
 
-const [issuer, application] = await Promise.all([Issuer.start(), Application.start("chat")]);
+const [issuer, application] = await Promise.all([
+  Issuer.start(),
+  Application.start("chat"),
+]);
 const toml = `session_retention_seconds = 3600
   metrics = true
   ${issuer.toml('for = ["clients"]')}
@@ -33,7 +44,9 @@ async function beforeExpiry(prepare) {
   for (let seconds = 3; ; seconds *= 2) {
     const exp = now() + seconds;
     try {
-      const result = await prepare(await issuer.tokenWith({ exp, role: ALL_GROUPS }));
+      const result = await prepare(
+        await issuer.tokenWith({ exp, role: ALL_GROUPS }),
+      );
       if (now() < exp) return result;
     } catch (error) {
       if (now() < exp) throw error;
@@ -47,49 +60,95 @@ async function connect(t, via, token, offer, hub) {
 }
 
 async function assertEndedByExpiry(id) {
-  const event = await until("the disconnected event", () => application.of("chat", "disconnected").find(({ context }) => context.connectionId === id));
+  const event = await until("the disconnected event", () =>
+    application
+      .of("chat", "disconnected")
+      .find(({ context }) => context.connectionId === id),
+  );
   assert.equal(event.reason, REASON);
 }
 
 describe("end_session_on_token_expiry", { concurrency: true }, () => {
   test("ends simple, reliable, resumed and detached sessions, and no others", async (t) => {
-    const lasting = await connect(t, gateway, await issuer.tokenWith({ exp: 1e30 }));
-    const { elsewhere, simple, resumed, detached } = await beforeExpiry(async (token) => {
-      const elsewhere = await connect(t, gateway, token, [RELIABLE_SUBPROTOCOL], "other");
-      const offers = [JSON_SUBPROTOCOL, RELIABLE_SUBPROTOCOL, RELIABLE_SUBPROTOCOL];
-      const [simple, resumed, detached] = await Promise.all(offers.map((offer) => connect(t, gateway, token, [offer])));
-      await Promise.all([resumed.lose(), detached.lose()]);
-      resumed.url = urlWith(gateway, await issuer.token());
-      await resumed.recover();
-      return { elsewhere, simple, resumed, detached };
-    });
-    for (const { id } of [simple, resumed, detached]) await assertEndedByExpiry(id);
+    const lasting = await connect(
+      t,
+      gateway,
+      await issuer.tokenWith({ exp: 1e30 }),
+    );
+    const { elsewhere, simple, resumed, detached } = await beforeExpiry(
+      async (token) => {
+        const elsewhere = await connect(
+          t,
+          gateway,
+          token,
+          [RELIABLE_SUBPROTOCOL],
+          "other",
+        );
+        const offers = [
+          JSON_SUBPROTOCOL,
+          RELIABLE_SUBPROTOCOL,
+          RELIABLE_SUBPROTOCOL,
+        ];
+        const [simple, resumed, detached] = await Promise.all(
+          offers.map((offer) => connect(t, gateway, token, [offer])),
+        );
+        await Promise.all([resumed.lose(), detached.lose()]);
+        resumed.url = urlWith(gateway, await issuer.token());
+        await resumed.recover();
+        return { elsewhere, simple, resumed, detached };
+      },
+    );
+    for (const { id } of [simple, resumed, detached])
+      await assertEndedByExpiry(id);
     await detached.recover();
-    for (const client of [simple, resumed, detached]) assert.equal(await client.closed(), 1008);
+    for (const client of [simple, resumed, detached])
+      assert.equal(await client.closed(), 1008);
     await Promise.all([lasting.ping(), elsewhere.ping()]);
-    assert.match(await (await fetch(`${gateway.endpoint}/metrics`)).text(), /^oncewire_sessions_ended_total\{reason="token_expired"\} [1-9]/m);
+    assert.match(
+      await (await fetch(`${gateway.endpoint}/metrics`)).text(),
+      /^oncewire_sessions_ended_total\{reason="token_expired"\} [1-9]/m,
+    );
   });
 
   test("ends a raw client's session with a token that an access key has signed", async (t) => {
     const raw = await beforeExpiry(async (token) => {
       const { exp } = JSON.parse(Buffer.from(token.split(".")[1], "base64url"));
-      return JsonClient.connect(t, await clientUrl(gateway.endpoint, { expirationTimeInMinutes: Math.max(exp - now() + 1, 1) / 60 }), []);
+      return JsonClient.connect(
+        t,
+        await clientUrl(gateway.endpoint, {
+          expirationTimeInMinutes: Math.max(exp - now() + 1, 1) / 60,
+        }),
+        [],
+      );
     });
     assert.equal(await raw.closed(), 1008);
   });
 
   test("allows no clock skew", async () => {
     const token = await issuer.tokenWith({ exp: now() - 1 });
-    assert.deepEqual([await clientStatus(gateway, token), await clientStatus(gateway, token, "other")], [401, 101]);
+    assert.deepEqual(
+      [
+        await clientStatus(gateway, token),
+        await clientStatus(gateway, token, "other"),
+      ],
+      [401, 101],
+    );
   });
 
   test("makes the official client and ours fetch a new token, open a new session and rejoin", async (t) => {
     const urls = (first) => {
       const tokens = [first];
-      return async () => urlWith(gateway, tokens.pop() ?? (await issuer.tokenWith({ role: ALL_GROUPS })));
+      return async () =>
+        urlWith(
+          gateway,
+          tokens.pop() ?? (await issuer.tokenWith({ role: ALL_GROUPS })),
+        );
     };
     const { official, own } = await beforeExpiry(async (token) => {
-      const [official, own] = [await Client.connect(t, gateway, { url: urls(token) }), new OncewireClient({ getUrl: urls(token) })];
+      const [official, own] = [
+        await Client.connect(t, gateway, { url: urls(token) }),
+        new OncewireClient({ getUrl: urls(token) }),
+      ];
       t.after(() => own.close());
       own.ids = [];
       own.on("connected", ({ connectionId }) => own.ids.push(connectionId));
@@ -99,10 +158,16 @@ describe("end_session_on_token_expiry", { concurrency: true }, () => {
     });
     await assertEndedByExpiry(await official.connected(1));
     await assertEndedByExpiry(own.ids[0]);
-    const ids = [await official.connected(2), await until("a new session", () => own.ids[1])];
+    const ids = [
+      await official.connected(2),
+      await until("a new session", () => own.ids[1]),
+    ];
     await until("the rejoins", async () => {
       const members = [];
-      for await (const { connectionId } of await serviceOf(gateway).group("lobby").listConnections()) members.push(connectionId);
+      for await (const { connectionId } of await serviceOf(gateway)
+        .group("lobby")
+        .listConnections())
+        members.push(connectionId);
       return ids.every((id) => members.includes(id));
     });
   });

@@ -14,7 +14,9 @@ export async function until(condition) {
 export async function open(url, subprotocol) {
   const socket = new WebSocket(url, subprotocol ? [subprotocol] : []);
   socket.frames = [];
-  socket.on("message", (frame) => socket.frames.push(frame)).on("error", () => {});
+  socket
+    .on("message", (frame) => socket.frames.push(frame))
+    .on("error", () => {});
   socket.closed = new Promise((resolve) => socket.on("close", resolve));
   await once(socket, "open");
   return socket;

@@ -9,13 +9,12 @@ import sys
 import time
 from importlib import metadata
 
+import oncewire
 import pytest
 import websocket
 from azure.messaging.webpubsubclient import WebPubSubClient
 from azure.messaging.webpubsubclient.models import SendMessageError
 from azure.messaging.webpubsubservice import WebPubSubServiceClient
-
-import oncewire
 
 # This only guards against a hang.
 PATIENCE_SECONDS = 120
@@ -32,9 +31,16 @@ class Client(WebPubSubClient):
     """An official client in the group `g` that records what it gets. It can miss a fast open or ack, and then waits for a timeout."""
 
     def __init__(self, gateway, user):
-        super().__init__(gateway.client_url(user=user, groups=["g"]), message_retry_total=0, start_timeout=10, ack_timeout=2)
+        super().__init__(
+            gateway.client_url(user=user, groups=["g"]),
+            message_retry_total=0,
+            start_timeout=10,
+            ack_timeout=2,
+        )
         self.received, self.sessions = [], []
-        self.subscribe("connected", lambda event: self.sessions.append(event.connection_id))
+        self.subscribe(
+            "connected", lambda event: self.sessions.append(event.connection_id)
+        )
         for event in ["group-message", "server-message"]:
             self.subscribe(event, lambda message: self.received.append(message.data))
 
@@ -44,7 +50,9 @@ class Client(WebPubSubClient):
 
 
 def send(gateway, text):
-    with WebPubSubServiceClient.from_connection_string(gateway.connection_string, hub="chat") as service:
+    with WebPubSubServiceClient.from_connection_string(
+        gateway.connection_string, hub="chat"
+    ) as service:
         service.send_to_group("g", text, content_type="text/plain")
 
 
@@ -81,9 +89,13 @@ def test_a_session_survives_a_crash(oncewire_gateway):
 
 @pytest.mark.parametrize("oncewire_settings", [{"hubs": {"open": {"anonymous": True}}}])
 def test_settings_and_client_urls(oncewire_gateway):
-    websocket.create_connection(oncewire_gateway.endpoint.replace("http", "ws") + "/client/hubs/open").shutdown()
+    websocket.create_connection(
+        oncewire_gateway.endpoint.replace("http", "ws") + "/client/hubs/open"
+    ).shutdown()
     url = oncewire_gateway.client_url(hub="other", user="ann", roles=[])
-    socket = websocket.create_connection(url, subprotocols=["json.webpubsub.azure.v1"], timeout=PATIENCE_SECONDS)
+    socket = websocket.create_connection(
+        url, subprotocols=["json.webpubsub.azure.v1"], timeout=PATIENCE_SECONDS
+    )
     assert json.loads(socket.recv())["userId"] == "ann"
     socket.send(json.dumps({"type": "joinGroup", "group": "g", "ackId": 1}))
     assert json.loads(socket.recv())["error"]["name"] == "Forbidden"
@@ -91,9 +103,13 @@ def test_settings_and_client_urls(oncewire_gateway):
         oncewire_gateway.client_url(groups="lobby")
 
 
-def test_a_failed_start_says_why_and_neither_it_nor_stop_leaves_anything(tmp_path, monkeypatch):
+def test_a_failed_start_says_why_and_neither_it_nor_stop_leaves_anything(
+    tmp_path, monkeypatch
+):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
-    with pytest.raises(oncewire.GatewayError, match="unknown key hubs.chat.anonymus.*anonymous"):
+    with pytest.raises(
+        oncewire.GatewayError, match="unknown key hubs.chat.anonymus.*anonymous"
+    ):
         oncewire.start_gateway({"hubs": {"chat": {"anonymus": True}}})
     with oncewire.start_gateway() as gateway:
         assert len(os.listdir(tmp_path)) == 1
@@ -122,21 +138,37 @@ def test_a_call_after_an_interrupted_one_gets_its_own_answer(oncewire_gateway):
 
 def run_pytest(directory, body):
     """Runs a test with this body in a process group of its own. Its temporary files go to `directory`."""
-    (directory / "test_inner.py").write_text(f"import os, time\ndef test(oncewire_gateway):\n    {body}\n")
+    (directory / "test_inner.py").write_text(
+        f"import os, time\ndef test(oncewire_gateway):\n    {body}\n"
+    )
     environment = os.environ | {"TMPDIR": str(directory)}
     command = [sys.executable, "-m", "pytest"]
-    return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, start_new_session=True, check=False)
+    return subprocess.run(
+        command,
+        cwd=directory,
+        env=environment,
+        capture_output=True,
+        text=True,
+        start_new_session=True,
+        check=False,
+    )
 
 
 def test_nothing_is_left_if_pytest_is_killed(tmp_path):
-    result = run_pytest(tmp_path, "assert any(name.startswith('oncewire-') for name in os.listdir()); os.killpg(0, 9)")
+    result = run_pytest(
+        tmp_path,
+        "assert any(name.startswith('oncewire-') for name in os.listdir()); os.killpg(0, 9)",
+    )
     assert result.returncode == -signal.SIGKILL, result.stdout
     # The data is removed only after the gateway's process has ended.
     until(lambda: not list(tmp_path.glob("oncewire-*")))
 
 
 def test_the_report_of_a_failure_shows_the_log(tmp_path):
-    result = run_pytest(tmp_path, "while 'memory ' + 'budget' not in oncewire_gateway.log: time.sleep(0.01)\n    assert False")
+    result = run_pytest(
+        tmp_path,
+        "while 'memory ' + 'budget' not in oncewire_gateway.log: time.sleep(0.01)\n    assert False",
+    )
     assert "memory budget" in result.stdout
     assert not list(tmp_path.glob("oncewire-*"))
 
@@ -152,21 +184,34 @@ class TestExistingBinary:
     @pytest.fixture
     def oncewire_binary(self, tmp_path):
         wrapper = tmp_path / "wrapper"
-        wrapper.write_text(f'#!/bin/sh\necho "$1" >> "$0.calls"\nexec "{oncewire.binary_path()}" "$@"\n')
+        wrapper.write_text(
+            f'#!/bin/sh\necho "$1" >> "$0.calls"\nexec "{oncewire.binary_path()}" "$@"\n'
+        )
         wrapper.chmod(0o755)
         return wrapper
 
     def test_the_fixture_runs_it(self, oncewire_gateway, oncewire_binary):
         oncewire_gateway.client_url()
-        assert oncewire_binary.with_suffix(".calls").read_text().split() == ["fixture", "token"]
+        assert oncewire_binary.with_suffix(".calls").read_text().split() == [
+            "fixture",
+            "token",
+        ]
 
-    def test_the_variable_names_it_and_the_argument_wins(self, oncewire_binary, monkeypatch):
+    def test_the_variable_names_it_and_the_argument_wins(
+        self, oncewire_binary, monkeypatch
+    ):
         monkeypatch.chdir(oncewire_binary.parent)
         monkeypatch.setenv("ONCEWIRE_BINARY", "wrapper")
         with oncewire.start_gateway() as gateway:
             monkeypatch.chdir("/")
             gateway.client_url()
-        assert oncewire_binary.with_suffix(".calls").read_text().split() == ["fixture", "token"]
-        for binary, message in [("/missing", "/missing"), ("/bin/echo", "does not answer as oncewire")]:
+        assert oncewire_binary.with_suffix(".calls").read_text().split() == [
+            "fixture",
+            "token",
+        ]
+        for binary, message in [
+            ("/missing", "/missing"),
+            ("/bin/echo", "does not answer as oncewire"),
+        ]:
             with pytest.raises(oncewire.GatewayError, match=message):
                 oncewire.start_gateway(binary=binary)

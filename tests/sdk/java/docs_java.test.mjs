@@ -8,7 +8,10 @@ import { page } from "../js/support/pages.js";
 import { BUILD_PATIENCE_MS, dev, Reader } from "../js/support/reader.js";
 
 test("the Java program gets its own message, over http and with a trust store over https", async (t) => {
-  const [guide, tls] = [page("docs/clients/azure-java.md"), page("docs/operations/tls.md")];
+  const [guide, tls] = [
+    page("docs/clients/azure-java.md"),
+    page("docs/operations/tls.md"),
+  ];
   const reader = await Reader.start(t);
   await dev(reader, " --tls");
   await reader.paste("pom.xml", guide.block("xml"));
@@ -18,7 +21,10 @@ test("the Java program gets its own message, over http and with a trust store ov
   const [trust] = /-Djavax[^`]+/.exec(tls.prose);
   const overHttps = [
     ...tls.block("sh", "keytool").match(/^(certificate=|keytool ).*$/gm),
-    /^java .*$/m.exec(overHttp)[0].replace("java", `java ${trust}`).replace(/http:[^;]+/, "https://127.0.0.1:8443"),
+    /^java .*$/m
+      .exec(overHttp)[0]
+      .replace("java", `java ${trust}`)
+      .replace(/http:[^;]+/, "https://127.0.0.1:8443"),
   ].join("\n");
   for (const commands of [overHttp, overHttps]) {
     const lines = await reader.run(commands).done(BUILD_PATIENCE_MS);

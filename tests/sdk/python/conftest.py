@@ -3,7 +3,6 @@
 import asyncio
 
 import pytest
-
 from support.clients import CLIENTS, client_url
 from support.gateway import Gateway
 from support.proxy import ProxyProcess
@@ -57,7 +56,11 @@ async def create(kind):
     clients = []
 
     def create_client(via, token=None, url=None, of_kind=None, **options):
-        provide = url if callable(url) else lambda: url or client_url(via.endpoint, **(token or {}))
+        provide = (
+            url
+            if callable(url)
+            else lambda: url or client_url(via.endpoint, **(token or {}))
+        )
         clients.append(CLIENTS[of_kind or kind](provide, **options))
         return clients[-1]
 

@@ -4,16 +4,27 @@ import { appendFileSync, existsSync, readFileSync } from "node:fs";
 import { fileStore, OncewireClient } from "oncewire-client";
 
 const [role, json] = process.argv.slice(2);
-const { url, directory, group, output, ledger, count, crash, ...options } = JSON.parse(json);
+const { url, directory, group, output, ledger, count, crash, ...options } =
+  JSON.parse(json);
 
 function reach(point) {
   if (point === crash) process.kill(process.pid, "SIGKILL");
 }
 
 async function start(more) {
-  const client = new OncewireClient({ getUrl: () => url, store: fileStore(directory), acknowledge: "processed", ...options, ...more });
+  const client = new OncewireClient({
+    getUrl: () => url,
+    store: fileStore(directory),
+    acknowledge: "processed",
+    ...options,
+    ...more,
+  });
   client.on("sessionLost", () => console.log("session lost"));
-  client.on("frame", ({ direction, frame }) => reach(`${direction} ${frame.type} ${frame.data ?? frame.messages?.[0].data ?? ""}`.trim()));
+  client.on("frame", ({ direction, frame }) =>
+    reach(
+      `${direction} ${frame.type} ${frame.data ?? frame.messages?.[0].data ?? ""}`.trim(),
+    ),
+  );
   const started = await client.start();
   console.log(started.resumed ? "resumed" : "new");
   return { client, ...started };
@@ -41,8 +52,13 @@ const roles = {
 
   /** Its database is a file, and a transaction is one appended line with the message's effect and its watermark. */
   async consumer() {
-    const watermark = () => existsSync(ledger) && JSON.parse(readFileSync(ledger, "utf8").trim().split("\n").at(-1)).watermark;
-    const { client } = await start({ watermark: () => watermark() || undefined });
+    const watermark = () =>
+      existsSync(ledger) &&
+      JSON.parse(readFileSync(ledger, "utf8").trim().split("\n").at(-1))
+        .watermark;
+    const { client } = await start({
+      watermark: () => watermark() || undefined,
+    });
     await client.join(group);
     console.log("joined");
     for await (const message of client.messages()) {
@@ -90,7 +106,9 @@ const roles = {
 
   async owner() {
     const store = fileStore(directory);
-    const entries = await store.open().catch((error) => void console.log(error.name));
+    const entries = await store
+      .open()
+      .catch((error) => void console.log(error.name));
     if (!entries) return;
     await store.write(new Map([["owner", String(process.pid)]]));
     console.log("owner");

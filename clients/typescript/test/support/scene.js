@@ -7,7 +7,10 @@ import { fileURLToPath } from "node:url";
 
 import { OncewireClient } from "oncewire-client";
 
-import { Deployment, DEPLOYMENTS } from "../../../../tests/sdk/js/support/deployment.js";
+import {
+  Deployment,
+  DEPLOYMENTS,
+} from "../../../../tests/sdk/js/support/deployment.js";
 import { startCommand } from "../../../../tests/sdk/js/support/processes.js";
 import { serviceOf } from "../../../../tests/sdk/js/support/service.js";
 import * as waiting from "../../../../tests/sdk/js/support/waiting.js";
@@ -19,12 +22,18 @@ export { Deployment, serviceOf };
 /** Some waits cover a thousand messages and dozens of reconnects. */
 const PATIENCE_MS = 240_000;
 
-export const until = (what, condition) => waiting.until(what, condition, PATIENCE_MS);
-export const within = (what, promise) => waiting.within(what, promise, PATIENCE_MS);
+export const until = (what, condition) =>
+  waiting.until(what, condition, PATIENCE_MS);
+export const within = (what, promise) =>
+  waiting.within(what, promise, PATIENCE_MS);
 
 export const PROTOCOLS = ["json", "protobuf"];
 
-const ROLES = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup", "oncewire.subscribe"];
+const ROLES = [
+  "webpubsub.joinLeaveGroup",
+  "webpubsub.sendToGroup",
+  "oncewire.subscribe",
+];
 
 /** No session may expire because the machine is slow. */
 export const CONFIG = `
@@ -42,24 +51,41 @@ groups = "room.**"
 /** Runs `body(t, deployment)` on one gateway and across three. */
 export function onEachDeployment(name, body) {
   for (const [where, count] of Object.entries(DEPLOYMENTS)) {
-    test(`${name} ${where}`, async (t) => body(t, await Deployment.start(t, count, { toml: CONFIG })));
+    test(`${name} ${where}`, async (t) =>
+      body(t, await Deployment.start(t, count, { toml: CONFIG })));
   }
 }
 
 /** A client URL for a gateway or a route. */
 export async function urlOf(via, claims = {}) {
-  return (await serviceOf(via).getClientAccessToken({ roles: ROLES, ...claims })).url;
+  return (
+    await serviceOf(via).getClientAccessToken({ roles: ROLES, ...claims })
+  ).url;
 }
 
 /** A client that is closed after the test. `events` has its events by name, and `sent` the frames that it has written. */
 export function clientOf(t, via, { claims, ...options } = {}) {
-  const client = new OncewireClient({ getUrl: () => urlOf(via, claims), ...options });
+  const client = new OncewireClient({
+    getUrl: () => urlOf(via, claims),
+    ...options,
+  });
   client.events = {};
-  for (const name of ["connected", "disconnected", "sessionLost", "rejoined", "backlog", "error", "frame"]) {
+  for (const name of [
+    "connected",
+    "disconnected",
+    "sessionLost",
+    "rejoined",
+    "backlog",
+    "error",
+    "frame",
+  ]) {
     client.events[name] = [];
     client.on(name, (event) => client.events[name].push(event));
   }
-  client.frames = (type) => client.events.frame.map(({ frame }) => frame).filter((frame) => frame.type === type);
+  client.frames = (type) =>
+    client.events.frame
+      .map(({ frame }) => frame)
+      .filter((frame) => frame.type === type);
   t.after(() => client.close());
   return client;
 }
@@ -87,7 +113,9 @@ export async function observe(t, via, group) {
   const all = async () => {
     const text = `marker ${messages.length}`;
     await within("the marker's ack", client.publish(group, { text }));
-    await until("the marker", () => messages.some(({ data }) => data.text === text));
+    await until("the marker", () =>
+      messages.some(({ data }) => data.text === text),
+    );
     return messages.flatMap(({ data }) => data.json ?? []);
   };
   return Object.assign(all, { messages });
@@ -99,7 +127,10 @@ export function numbers(count) {
 }
 
 export function publishAll(client, group, values) {
-  return within("the acks", Promise.all(values.map((json) => client.publish(group, { json }))));
+  return within(
+    "the acks",
+    Promise.all(values.map((json) => client.publish(group, { json }))),
+  );
 }
 
 export async function next(iterator) {
@@ -111,13 +142,18 @@ export async function unplug(route, client) {
   const before = client.events.disconnected.length;
   await route.proxy.refuse();
   await route.proxy.strike("cut_rst");
-  await until("the end of the socket", () => client.events.disconnected.length > before);
+  await until(
+    "the end of the socket",
+    () => client.events.disconnected.length > before,
+  );
   return () => route.proxy.refuse(0);
 }
 
 export async function temporaryDirectory(t) {
   const directory = await mkdtemp(path.join(os.tmpdir(), "oncewire-client-"));
-  t.after(() => rm(directory, { recursive: true, force: true, maxRetries: 10 }));
+  t.after(() =>
+    rm(directory, { recursive: true, force: true, maxRetries: 10 }),
+  );
   return directory;
 }
 
@@ -125,7 +161,11 @@ export async function temporaryDirectory(t) {
 export function run(t, role, settings) {
   const lines = [];
   const script = fileURLToPath(new URL("application.js", import.meta.url));
-  const { child, ended } = startCommand(process.execPath, [script, role, JSON.stringify(settings)], { onLine: (_, line) => lines.push(line) });
+  const { child, ended } = startCommand(
+    process.execPath,
+    [script, role, JSON.stringify(settings)],
+    { onLine: (_, line) => lines.push(line) },
+  );
   const kill = async () => {
     child.kill("SIGKILL");
     await ended;
@@ -136,12 +176,16 @@ export function run(t, role, settings) {
   const printed = (text) =>
     until(`"${text}" from the ${role}`, () => {
       if (lines.includes(text)) return true;
-      if (hasEnded) throw new Error(`the ${role} ended without "${text}":\n${lines.join("\n")}`);
+      if (hasEnded)
+        throw new Error(
+          `the ${role} ended without "${text}":\n${lines.join("\n")}`,
+        );
     });
   /** Waits until the process has killed itself at `settings.crash`. */
   const crashed = async () => {
     const { signal } = await within(`the crash of the ${role}`, ended);
-    if (signal !== "SIGKILL") throw new Error(`the ${role} ended by itself:\n${lines.join("\n")}`);
+    if (signal !== "SIGKILL")
+      throw new Error(`the ${role} ended by itself:\n${lines.join("\n")}`);
   };
   return { child, lines, kill, printed, crashed };
 }

@@ -8,10 +8,19 @@ import { repositoryFile, startCommand } from "./processes.js";
 import { until, within } from "./waiting.js";
 
 /** A response that accepts a `connect` event. `grant` is the optional body. */
-export const accept = (grant, more) => ({ success: grant === undefined ? [] : [grant], ...more });
+export const accept = (grant, more) => ({
+  success: grant === undefined ? [] : [grant],
+  ...more,
+});
 
 /** A response to a user event. Without arguments there is no reply. */
-export const reply = (data, dataType, more) => ({ success: [Buffer.isBuffer(data) ? { base64: data.toString("base64") } : data, dataType], ...more });
+export const reply = (data, dataType, more) => ({
+  success: [
+    Buffer.isBuffer(data) ? { base64: data.toString("base64") } : data,
+    dataType,
+  ],
+  ...more,
+});
 
 /** A response that refuses a `connect` or user event. */
 export const refuse = (code, text, more) => ({ fail: [code, text], ...more });
@@ -33,12 +42,16 @@ export class Application {
     application.errors = [];
     application.answers = {};
     application.past = new Set();
-    const script = repositoryFile("tests/sdk/js/support/application_process.js");
+    const script = repositoryFile(
+      "tests/sdk/js/support/application_process.js",
+    );
     const onLine = (stream, line) => {
       if (stream === "stdout") application.#hear(JSON.parse(line));
       else application.errors.push(line);
     };
-    application.process = startCommand(process.execPath, [script, ...hubs], { onLine });
+    application.process = startCommand(process.execPath, [script, ...hubs], {
+      onLine,
+    });
     await until("the application's start", () => application.url);
     return application;
   }
@@ -74,12 +87,18 @@ export class Application {
 
   /** Events of a hub, in the order of their arrival. */
   of(hub, ...kinds) {
-    return this.events.filter((event) => event.hub === hub && (kinds.length === 0 || kinds.includes(event.kind)));
+    return this.events.filter(
+      (event) =>
+        event.hub === hub && (kinds.length === 0 || kinds.includes(event.kind)),
+    );
   }
 
   /** Waits until `count` events of these kinds have come and returns them. */
   async seen(hub, count, ...kinds) {
-    await until(`${count} events (${kinds}) of ${hub}`, () => this.of(hub, ...kinds).length >= count);
+    await until(
+      `${count} events (${kinds}) of ${hub}`,
+      () => this.of(hub, ...kinds).length >= count,
+    );
     return this.of(hub, ...kinds);
   }
 
@@ -103,8 +122,14 @@ export class Application {
     child.stdin.end();
     const end = await within("the application's end", ended);
     // The middleware logs this for connection state that it did not write.
-    const errors = this.errors.filter((line) => !line.startsWith("Unexpected state format"));
-    assert.deepEqual([end, errors], [{ code: 0, signal: null }, []], "the application ended badly");
+    const errors = this.errors.filter(
+      (line) => !line.startsWith("Unexpected state format"),
+    );
+    assert.deepEqual(
+      [end, errors],
+      [{ code: 0, signal: null }, []],
+      "the application ended badly",
+    );
   }
 
   #say(line) {
@@ -121,7 +146,10 @@ export class Application {
     if (!this.past.has(event.context.connectionId)) this.events.push(event);
     if (event.kind !== "connect" && event.kind !== "user") return;
     const answer = this.answers[`${event.hub}/${event.kind}`] ?? {};
-    this.#say({ id: event.id, ...(typeof answer === "function" ? await answer(event) : answer) });
+    this.#say({
+      id: event.id,
+      ...(typeof answer === "function" ? await answer(event) : answer),
+    });
   }
 }
 

@@ -40,32 +40,54 @@ function tell(hub, kind, request, response) {
     waiting.set(id, { kind, response, answer });
     answer.on("close", () => answer.writableFinished || say({ cancelled: id }));
   }
-  say({ event: { id, hub, kind, context, ...rest, wire: http.headers, path: http.path } });
+  say({
+    event: {
+      id,
+      hub,
+      kind,
+      context,
+      ...rest,
+      wire: http.headers,
+      path: http.path,
+    },
+  });
 }
 
 function reply({ id, fail, state, success = [], bytes, headers }) {
   const { kind, response, answer } = waiting.get(id);
   waiting.delete(id);
-  for (const [name, value] of Object.entries(headers ?? {})) answer.setHeader(name, value);
-  for (const [name, value] of Object.entries(state ?? {})) response.setState(name, value);
+  for (const [name, value] of Object.entries(headers ?? {}))
+    answer.setHeader(name, value);
+  for (const [name, value] of Object.entries(state ?? {}))
+    response.setState(name, value);
   if (fail) return response.fail(...fail);
   if (kind === "connect") return response.success(...success);
   const [data, dataType] = success;
-  response.success(bytes ? "x".repeat(bytes) : data?.base64 ? Buffer.from(data.base64, "base64") : data, dataType);
+  response.success(
+    bytes
+      ? "x".repeat(bytes)
+      : data?.base64
+        ? Buffer.from(data.base64, "base64")
+        : data,
+    dataType,
+  );
 }
 
 function handler(hub) {
   return new WebPubSubEventHandler(hub, {
     path: PATH,
-    handleConnect: (request, response) => tell(hub, "connect", request, response),
+    handleConnect: (request, response) =>
+      tell(hub, "connect", request, response),
     onConnected: (request) => tell(hub, "connected", request),
-    handleUserEvent: (request, response) => tell(hub, "user", request, response),
+    handleUserEvent: (request, response) =>
+      tell(hub, "user", request, response),
     onDisconnected: (request) => tell(hub, "disconnected", request),
   });
 }
 
 function countingHandler(hub) {
-  const count = (kind) => ((counts[hub] ??= {})[kind] = (counts[hub][kind] ?? 0) + 1);
+  const count = (kind) =>
+    ((counts[hub] ??= {})[kind] = (counts[hub][kind] ?? 0) + 1);
   const counted = (kind) => (_, response) => {
     count(kind);
     response?.success();
@@ -94,7 +116,9 @@ app.use((request, response, next) => {
   exchange.run({ http: request, answer: response }, next);
 });
 for (const hub of process.argv.slice(2)) {
-  const middleware = hub.endsWith("!") ? countingHandler(hub.slice(0, -1)) : handler(hub);
+  const middleware = hub.endsWith("!")
+    ? countingHandler(hub.slice(0, -1))
+    : handler(hub);
   app.use(middleware.getMiddleware());
 }
 const server = app.listen(0, "127.0.0.1", () => {

@@ -17,11 +17,19 @@ export const ALL_GROUPS = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
 export const NO_RETRIES = { messageRetryOptions: { maxRetries: 0 } };
 
 /** A client URL for `endpoint`, from the official server SDK. */
-export async function clientUrl(endpoint, { hub = "chat", key = ACCESS_KEY, ...claims } = {}) {
-  const service = new WebPubSubServiceClient(`Endpoint=${endpoint};AccessKey=${key};Version=1.0;`, hub, {
-    allowInsecureConnection: true,
-  });
-  return (await service.getClientAccessToken({ roles: ALL_GROUPS, ...claims })).url;
+export async function clientUrl(
+  endpoint,
+  { hub = "chat", key = ACCESS_KEY, ...claims } = {},
+) {
+  const service = new WebPubSubServiceClient(
+    `Endpoint=${endpoint};AccessKey=${key};Version=1.0;`,
+    hub,
+    {
+      allowInsecureConnection: true,
+    },
+  );
+  return (await service.getClientAccessToken({ roles: ALL_GROUPS, ...claims }))
+    .url;
 }
 
 /** A started client. See {@link Client.connect}. */
@@ -38,10 +46,17 @@ export class Client {
   }
 
   /** The same without starting it. */
-  static create(t, via, { token = {}, url, Sdk = WebPubSubClient, ...options } = {}) {
+  static create(
+    t,
+    via,
+    { token = {}, url, Sdk = WebPubSubClient, ...options } = {},
+  ) {
     const client = new Client();
     const getClientAccessUrl = url ?? (() => clientUrl(via.endpoint, token));
-    client.sdk = new Sdk({ getClientAccessUrl: asFunction(getClientAccessUrl) }, options);
+    client.sdk = new Sdk(
+      { getClientAccessUrl: asFunction(getClientAccessUrl) },
+      options,
+    );
     client.connections = [];
     client.disconnections = 0;
     client.stopped = false;
@@ -51,9 +66,15 @@ export class Client {
     client.sdk.on("connected", (event) => client.connections.push(event));
     client.sdk.on("disconnected", () => client.disconnections++);
     client.sdk.on("stopped", () => (client.stopped = true));
-    client.sdk.on("group-message", ({ message }) => client.messages.push(message));
-    client.sdk.on("server-message", ({ message }) => client.serverMessages.push(message));
-    client.sdk.on("rejoin-group-failed", (event) => client.rejoinFailures.push(event));
+    client.sdk.on("group-message", ({ message }) =>
+      client.messages.push(message),
+    );
+    client.sdk.on("server-message", ({ message }) =>
+      client.serverMessages.push(message),
+    );
+    client.sdk.on("rejoin-group-failed", (event) =>
+      client.rejoinFailures.push(event),
+    );
     t.after(() => client.stop());
     return client;
   }
@@ -71,7 +92,11 @@ export class Client {
 
   /** The session's id; a test that expects one session fails here when there were more. */
   get connectionId() {
-    assert.equal(this.connections.length, 1, "the session must not have been replaced");
+    assert.equal(
+      this.connections.length,
+      1,
+      "the session must not have been replaced",
+    );
     return this.connections[0].connectionId;
   }
 
@@ -94,8 +119,13 @@ export class Client {
 
   /** Waits until the server has sent `count` messages and returns what they hold. */
   async replies(count) {
-    await until(`${count} messages of the server`, () => this.serverMessages.length >= count);
-    return this.serverMessages.map(({ data }) => (data instanceof ArrayBuffer ? Buffer.from(data) : data));
+    await until(
+      `${count} messages of the server`,
+      () => this.serverMessages.length >= count,
+    );
+    return this.serverMessages.map(({ data }) =>
+      data instanceof ArrayBuffer ? Buffer.from(data) : data,
+    );
   }
 
   /**
@@ -111,7 +141,10 @@ export class Client {
         assert.ok(error instanceof SendMessageError, error);
         if (error.errorDetail) errors.push(error.errorDetail.name);
         // Repeating these would not help.
-        assert.ok(!["Forbidden", "PayloadMismatch"].includes(error.errorDetail?.name), error.errorDetail?.message);
+        assert.ok(
+          !["Forbidden", "PayloadMismatch"].includes(error.errorDetail?.name),
+          error.errorDetail?.message,
+        );
         assert.ok(!this.stopped, "the client gave up");
         await sleep(5);
       }
@@ -125,12 +158,17 @@ export class Client {
 
   /** The texts received from one group. */
   texts(group) {
-    return this.messages.filter((message) => message.group === group).map((message) => message.data);
+    return this.messages
+      .filter((message) => message.group === group)
+      .map((message) => message.data);
   }
 
   /** Waits until `count` messages of a group were delivered and returns them. */
   async received(group, count) {
-    await until(`${count} messages of ${group}`, () => this.texts(group).length >= count);
+    await until(
+      `${count} messages of ${group}`,
+      () => this.texts(group).length >= count,
+    );
     return this.texts(group);
   }
 

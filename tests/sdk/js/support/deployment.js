@@ -12,7 +12,9 @@ import { repositoryFile, startCommand } from "./processes.js";
 import { CUTS, ProxyProcess } from "./proxy.js";
 import { until } from "./waiting.js";
 
-const NATS_SERVER = process.env.ONCEWIRE_NATS_SERVER ?? repositoryFile("tests/nats/.venv/bin/nats-server");
+const NATS_SERVER =
+  process.env.ONCEWIRE_NATS_SERVER ??
+  repositoryFile("tests/nats/.venv/bin/nats-server");
 
 /** `ONCEWIRE_FULL_SIZE=1` selects the sizes that take minutes. */
 export const IS_FULL_SIZE = Boolean(process.env.ONCEWIRE_FULL_SIZE);
@@ -27,15 +29,24 @@ export class Deployment {
     const cleanups = [];
     t.after(async () => {
       const failures = [];
-      for (const cleanup of cleanups.reverse()) await cleanup().catch((error) => failures.push(error));
+      for (const cleanup of cleanups.reverse())
+        await cleanup().catch((error) => failures.push(error));
       if (failures.length > 0) throw failures[0];
     });
     const scope = { after: (cleanup) => cleanups.push(cleanup) };
-    const deployment = Object.assign(new Deployment(), { scope, gateways: [], down: new Set(), routeCount: 0 });
+    const deployment = Object.assign(new Deployment(), {
+      scope,
+      gateways: [],
+      down: new Set(),
+      routeCount: 0,
+    });
     const cluster = count > 1 && (await startNats(scope));
     for (let number = 1; number <= count; number++) {
       const options = cluster
-        ? { toml: `node_name = "gw-${number}"\n${cluster}\n${toml}`, args: ["--store", "nats", ...args] }
+        ? {
+            toml: `node_name = "gw-${number}"\n${cluster}\n${toml}`,
+            args: ["--store", "nats", ...args],
+          }
         : { toml, args, disk: true };
       deployment.gateways.push(await Gateway.start(scope, options));
     }
@@ -51,17 +62,33 @@ export class Deployment {
     const route = new Route(await this.proxies.open(this.gateways[0]));
     let turn = this.routeCount++;
     const sockets = new Set();
-    const later = (action) => (delayMs > 0 ? setTimeout(action, delayMs) : action());
-    const server = net.createServer({ noDelay: true, allowHalfOpen: true }, async (client) => {
-      sockets.add(client.on("error", () => {}).on("close", () => sockets.delete(client)));
-      do route.gateway = this.gateways[turn++ % this.gateways.length];
-      while (this.gateways.length > 1 && this.down.has(route.gateway));
-      await route.proxy.ask({ do: "upstream", upstream: route.gateway.address }).catch(() => {});
-      const upstream = net.connect({ host: "127.0.0.1", port: route.proxy.address.split(":")[1], noDelay: true });
-      client.on("close", () => upstream.destroy()).pipe(upstream);
-      upstream.on("data", (data) => later(() => client.write(data)));
-      upstream.on("error", () => {}).on("close", () => later(() => client.resume().end()));
-    });
+    const later = (action) =>
+      delayMs > 0 ? setTimeout(action, delayMs) : action();
+    const server = net.createServer(
+      { noDelay: true, allowHalfOpen: true },
+      async (client) => {
+        sockets.add(
+          client
+            .on("error", () => {})
+            .on("close", () => sockets.delete(client)),
+        );
+        do route.gateway = this.gateways[turn++ % this.gateways.length];
+        while (this.gateways.length > 1 && this.down.has(route.gateway));
+        await route.proxy
+          .ask({ do: "upstream", upstream: route.gateway.address })
+          .catch(() => {});
+        const upstream = net.connect({
+          host: "127.0.0.1",
+          port: route.proxy.address.split(":")[1],
+          noDelay: true,
+        });
+        client.on("close", () => upstream.destroy()).pipe(upstream);
+        upstream.on("data", (data) => later(() => client.write(data)));
+        upstream
+          .on("error", () => {})
+          .on("close", () => later(() => client.resume().end()));
+      },
+    );
     await once(server.listen(0, "127.0.0.1"), "listening");
     this.scope.after(async () => {
       server.close();
@@ -88,7 +115,13 @@ class Route {
   /** Cuts each later connection at a random byte after its handshake, and at `bytesMax` at the latest. */
   cutAtRandom(seed, bytesMax) {
     const base = Number(process.env.ONCEWIRE_SEED ?? 1) * 1_000;
-    return this.proxy.random({ seed: base + seed, bytes_min: 1_500, bytes_max: bytesMax, connections_max: 100_000, actions: CUTS });
+    return this.proxy.random({
+      seed: base + seed,
+      bytes_min: 1_500,
+      bytes_max: bytesMax,
+      connections_max: 100_000,
+      actions: CUTS,
+    });
   }
 
   async cuts() {
@@ -100,9 +133,14 @@ class Route {
 async function startNats(t) {
   const folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-nats-"));
   const config = path.join(folder, "nats.conf");
-  await writeFile(config, `listen: "127.0.0.1:-1"\nmax_payload: 8MB\njetstream { store_dir: "${folder}" }\n`);
+  await writeFile(
+    config,
+    `listen: "127.0.0.1:-1"\nmax_payload: 8MB\njetstream { store_dir: "${folder}" }\n`,
+  );
   let log = "";
-  const { child, ended } = startCommand(NATS_SERVER, ["-c", config], { onLine: (_, line) => (log += `${line}\n`) });
+  const { child, ended } = startCommand(NATS_SERVER, ["-c", config], {
+    onLine: (_, line) => (log += `${line}\n`),
+  });
   t.after(async () => {
     child.kill("SIGKILL");
     await ended;

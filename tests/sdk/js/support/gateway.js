@@ -24,7 +24,10 @@ export class Gateway {
    * flags; they may name another store.
    * It is stopped after test `t`, which fails if the gateway logged an error or ended badly.
    */
-  static async start(t, { toml = "", env = {}, disk = false, secured = false, args = [] } = {}) {
+  static async start(
+    t,
+    { toml = "", env = {}, disk = false, secured = false, args = [] } = {},
+  ) {
     const gateway = new Gateway();
     gateway.folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-sdk-"));
     gateway.toml = toml;
@@ -49,11 +52,28 @@ export class Gateway {
   async launch() {
     const config = path.join(this.folder, "oncewire.toml");
     await writeFile(config, this.toml);
-    const args = ["serve", "--access-key", ACCESS_KEY, "--secondary-key", SECONDARY_ACCESS_KEY, "--config", config];
+    const args = [
+      "serve",
+      "--access-key",
+      ACCESS_KEY,
+      "--secondary-key",
+      SECONDARY_ACCESS_KEY,
+      "--config",
+      config,
+    ];
     args.push("--print-connection-string", ...this.args);
     const listen = `127.0.0.1:${this.port}`;
-    args.push(...(this.secured ? ["--tls-self-signed", "--tls-listen", listen] : ["--listen", listen]));
-    if (!args.includes("--store")) args.push(...(this.disk ? ["--data-dir", this.dataFolder] : ["--store", "memory"]));
+    args.push(
+      ...(this.secured
+        ? ["--tls-self-signed", "--tls-listen", listen]
+        : ["--listen", listen]),
+    );
+    if (!args.includes("--store"))
+      args.push(
+        ...(this.disk
+          ? ["--data-dir", this.dataFolder]
+          : ["--store", "memory"]),
+      );
     let ready;
     const connectionString = new Promise((resolve) => (ready = resolve));
     const onLine = (stream, line) => {
@@ -65,11 +85,20 @@ export class Gateway {
     };
     this.process = start("oncewire", args, { env: this.env, onLine });
     const ended = this.process.ended.then(({ code, signal }) => {
-      assert.fail(`the gateway ended with ${code ?? signal} before it was ready\n${this.lines.join("\n")}`);
+      assert.fail(
+        `the gateway ended with ${code ?? signal} before it was ready\n${this.lines.join("\n")}`,
+      );
     });
-    this.connectionString = await within("the gateway's ready line", Promise.race([connectionString, ended]));
-    const [, endpoint] = /^Endpoint=([^;]+);AccessKey=/.exec(this.connectionString) ?? [];
-    assert.ok(endpoint, `the connection string of the Azure shape: ${this.connectionString}`);
+    this.connectionString = await within(
+      "the gateway's ready line",
+      Promise.race([connectionString, ended]),
+    );
+    const [, endpoint] =
+      /^Endpoint=([^;]+);AccessKey=/.exec(this.connectionString) ?? [];
+    assert.ok(
+      endpoint,
+      `the connection string of the Azure shape: ${this.connectionString}`,
+    );
     this.endpoint = `${this.secured ? "https" : "http"}://127.0.0.1:${this.port}`;
   }
 
@@ -80,7 +109,10 @@ export class Gateway {
   /** The environment in which clients, of JavaScript and Python, trust its certificate. */
   get trust() {
     if (!this.secured) return {};
-    const certificate = path.join(this.dataFolder, "self-signed-certificate.pem");
+    const certificate = path.join(
+      this.dataFolder,
+      "self-signed-certificate.pem",
+    );
     return { NODE_EXTRA_CA_CERTS: certificate, SSL_CERT_FILE: certificate };
   }
 
@@ -95,13 +127,21 @@ export class Gateway {
     const { child, ended } = this.process;
     this.process = undefined;
     child.kill("SIGTERM");
-    const end = await within("the gateway's end after SIGTERM", ended).catch((error) => {
-      child.kill("SIGKILL");
-      throw error;
-    });
-    assert.deepEqual(end, { code: 0, signal: null }, `the gateway ended badly\n${this.lines.join("\n")}`);
+    const end = await within("the gateway's end after SIGTERM", ended).catch(
+      (error) => {
+        child.kill("SIGKILL");
+        throw error;
+      },
+    );
+    assert.deepEqual(
+      end,
+      { code: 0, signal: null },
+      `the gateway ended badly\n${this.lines.join("\n")}`,
+    );
     // ERROR means that something is broken, and so does a panic.
-    const broken = this.lines.filter((line) => /\bERROR\b|panicked at/.test(line));
+    const broken = this.lines.filter((line) =>
+      /\bERROR\b|panicked at/.test(line),
+    );
     assert.deepEqual(broken, [], "the gateway logged errors");
   }
 

@@ -20,21 +20,32 @@ export class History {
 
   /** Records that these sessions have received all their messages. */
   quiesced(clients) {
-    this.push({ event: "quiesced", connections: clients.map((client) => client.connectionId) });
+    this.push({
+      event: "quiesced",
+      connections: clients.map((client) => client.connectionId),
+    });
   }
 
   /** Runs the checker and fails on any violation. Returns the number of checks, by name. */
   async judge() {
     const folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-history-"));
     const file = path.join(folder, "history.jsonl");
-    await writeFile(file, this.events.map((event) => `${JSON.stringify(event)}\n`).join(""));
+    await writeFile(
+      file,
+      this.events.map((event) => `${JSON.stringify(event)}\n`).join(""),
+    );
     try {
-      const { stdout } = await promisify(execFile)(binary("oncewire-check"), ["--json", file]);
+      const { stdout } = await promisify(execFile)(binary("oncewire-check"), [
+        "--json",
+        file,
+      ]);
       await rm(folder, { recursive: true });
       return JSON.parse(stdout).statistics;
     } catch (error) {
       // The file is kept, as evidence.
-      assert.fail(`the checker refused ${file}: ${error.message}\n${error.stdout}`);
+      assert.fail(
+        `the checker refused ${file}: ${error.message}\n${error.stdout}`,
+      );
     }
   }
 }
@@ -45,7 +56,12 @@ export class Recorder {
     Object.assign(this, { history, client, early: [] });
     client.sdk.on("group-message", ({ message }) => this.#deliver(message));
     client.sdk.on("connected", ({ connectionId }) => {
-      history.push({ event: "opened", connection: connectionId, hub, reliable: true });
+      history.push({
+        event: "opened",
+        connection: connectionId,
+        hub,
+        reliable: true,
+      });
       this.connection = connectionId;
       for (const message of this.early.splice(0)) this.#deliver(message);
     });
@@ -55,30 +71,55 @@ export class Recorder {
     if (!this.connection) return void this.early.push(message);
     const { group, sequenceId } = message;
     const { connection, history } = this;
-    history.push({ event: "delivered", connection, group, message: message.data, sequence_id: sequenceId });
+    history.push({
+      event: "delivered",
+      connection,
+      group,
+      message: message.data,
+      sequence_id: sequenceId,
+    });
   }
 
   async join(group, ackId) {
-    return this.#persist({ event: "join", group, ack_id: ackId }, () => this.client.join(group, { ackId }));
+    return this.#persist({ event: "join", group, ack_id: ackId }, () =>
+      this.client.join(group, { ackId }),
+    );
   }
 
   /** Sends until done, each try and each ack in the history. */
   async send(group, text, ackId, lane) {
-    const event = { event: "publish", group, message: text, ack_id: ackId, ...(lane && { lane }) };
+    const event = {
+      event: "publish",
+      group,
+      message: text,
+      ack_id: ackId,
+      ...(lane && { lane }),
+    };
     return this.#persist(event, () => this.client.send(group, text, { ackId }));
   }
 
   #persist(event, request) {
     const { connection, history } = this;
-    const acked = (outcome) => history.push({ event: "acked", connection, ack_id: event.ack_id, ...outcome });
+    const acked = (outcome) =>
+      history.push({
+        event: "acked",
+        connection,
+        ack_id: event.ack_id,
+        ...outcome,
+      });
     return this.client.persist(async () => {
       history.push({ ...event, connection });
       try {
         const result = await request();
-        acked(result.isDuplicated ? { success: false, error: "Duplicate" } : { success: true });
+        acked(
+          result.isDuplicated
+            ? { success: false, error: "Duplicate" }
+            : { success: true },
+        );
         return result;
       } catch (error) {
-        if (error.errorDetail) acked({ success: false, error: error.errorDetail.name });
+        if (error.errorDetail)
+          acked({ success: false, error: error.errorDetail.name });
         throw error;
       }
     });

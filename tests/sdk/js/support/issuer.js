@@ -2,7 +2,12 @@
  * A real OpenID provider in another process, and tokens in its name that it would never issue.
  */
 import assert from "node:assert/strict";
-import { generateKeyPairSync, createPrivateKey, createPublicKey, randomUUID } from "node:crypto";
+import {
+  generateKeyPairSync,
+  createPrivateKey,
+  createPublicKey,
+  randomUUID,
+} from "node:crypto";
 import { once } from "node:events";
 import https from "node:https";
 import { text } from "node:stream/consumers";
@@ -20,26 +25,45 @@ export const now = () => Math.floor(Date.now() / 1000);
 
 /** A new private key as a JWK. */
 export function newKey(alg = "ES256", modulusLength = 2048) {
-  const type = { RS: "rsa", PS: "rsa", ES: "ec", Ed: "ed25519" }[alg.slice(0, 2)];
+  const type = { RS: "rsa", PS: "rsa", ES: "ec", Ed: "ed25519" }[
+    alg.slice(0, 2)
+  ];
   const namedCurve = { ES384: "P-384", ES512: "P-521" }[alg] ?? "P-256";
   // By way of PEM, because Node 20 can deadlock when it exports a key object that it has just generated.
   const privateKeyEncoding = { type: "pkcs8", format: "pem" };
-  const { privateKey } = generateKeyPairSync(type, { modulusLength, namedCurve, privateKeyEncoding });
-  return { ...createPrivateKey(privateKey).export({ format: "jwk" }), alg, kid: randomUUID() };
+  const { privateKey } = generateKeyPairSync(type, {
+    modulusLength,
+    namedCurve,
+    privateKeyEncoding,
+  });
+  return {
+    ...createPrivateKey(privateKey).export({ format: "jwk" }),
+    alg,
+    kid: randomUUID(),
+  };
 }
 
 /** The public part of a JWK, with its id and without its algorithm. */
-export const publicPart = (key) => ({ ...createPublicKey({ key, format: "jwk" }).export({ format: "jwk" }), kid: key.kid });
+export const publicPart = (key) => ({
+  ...createPublicKey({ key, format: "jwk" }).export({ format: "jwk" }),
+  kid: key.kid,
+});
 
 /** All issuers of a test file share one process, which ends with it. */
 async function startServer() {
   const authority = certificate("authority", { isAuthority: true });
-  const { file, keyFile } = certificate("issuer", { by: authority, usage: "serverAuth", host: "login.test" });
+  const { file, keyFile } = certificate("issuer", {
+    by: authority,
+    usage: "serverAuth",
+    host: "login.test",
+  });
   // The gateways that start from now on inherit this.
   process.env.SSL_CERT_FILE = authority.file;
   const lines = [];
   const script = repositoryFile("tests/sdk/js/support/issuer_process.js");
-  const { child } = startCommand(process.execPath, [script, file, keyFile], { onLine: (_, line) => lines.push(line) });
+  const { child } = startCommand(process.execPath, [script, file, keyFile], {
+    onLine: (_, line) => lines.push(line),
+  });
   const origin = await until("the issuer's start", () => {
     assert.equal(child.exitCode, null, lines.join("\n"));
     return lines.find((line) => line.startsWith("https://"));
@@ -53,7 +77,10 @@ export class Issuer {
   /** A new issuer with these keys. The first one signs. */
   static async start(keys = [newKey()]) {
     const { origin, authority } = await (server ??= startServer());
-    const issuer = Object.assign(new Issuer(), { url: `${origin}/${randomUUID()}`, authority });
+    const issuer = Object.assign(new Issuer(), {
+      url: `${origin}/${randomUUID()}`,
+      authority,
+    });
     await issuer.setKeys(keys);
     return issuer;
   }
@@ -80,9 +107,18 @@ export class Issuer {
 
   /** A token from its token endpoint, for the client "owner" or "reader". */
   async token(client = "owner", scope = "", claims = {}) {
-    const headers = { "content-type": "application/x-www-form-urlencoded", "x-claims": JSON.stringify(claims) };
+    const headers = {
+      "content-type": "application/x-www-form-urlencoded",
+      "x-claims": JSON.stringify(claims),
+    };
     const options = { method: "POST", auth: `${client}:secret`, headers };
-    return (await this.#ask("/token", options, `${new URLSearchParams({ grant_type: "client_credentials", scope })}`)).access_token;
+    return (
+      await this.#ask(
+        "/token",
+        options,
+        `${new URLSearchParams({ grant_type: "client_credentials", scope })}`,
+      )
+    ).access_token;
   }
 
   /** A token from its token endpoint, without `roles` and with these claims. Null removes a claim. */
@@ -92,14 +128,35 @@ export class Issuer {
 
   /** The same as a `TokenCredential` of the Azure SDKs. */
   credential(client) {
-    return { getToken: async ([scope]) => ({ token: await this.token(client, scope), expiresOnTimestamp: Date.now() + 3_600_000 }) };
+    return {
+      getToken: async ([scope]) => ({
+        token: await this.token(client, scope),
+        expiresOnTimestamp: Date.now() + 3_600_000,
+      }),
+    };
   }
 
   /** An owner's token with other `claims`, signed here. `secret` signs in place of `key`; the rest goes into the header. */
-  sign(claims = {}, { key = this.keys[0], secret = createPrivateKey({ key, format: "jwk" }), ...header } = {}) {
-    const all = { iss: this.url, aud: AUDIENCE, exp: now() + 3600, sub: "ann", roles: ["owner"], ...claims };
+  sign(
+    claims = {},
+    {
+      key = this.keys[0],
+      secret = createPrivateKey({ key, format: "jwk" }),
+      ...header
+    } = {},
+  ) {
+    const all = {
+      iss: this.url,
+      aud: AUDIENCE,
+      exp: now() + 3600,
+      sub: "ann",
+      roles: ["owner"],
+      ...claims,
+    };
     const token = new CompactSign(Buffer.from(JSON.stringify(all)));
-    return token.setProtectedHeader({ alg: key.alg, kid: key.kid, ...header }).sign(secret);
+    return token
+      .setProtectedHeader({ alg: key.alg, kid: key.kid, ...header })
+      .sign(secret);
   }
 
   #set(settings) {
@@ -107,7 +164,12 @@ export class Issuer {
   }
 
   async #ask(path, options, body) {
-    const [response] = await once(https.request(this.url + path, { ca: this.authority.cert, ...options }).end(body), "response");
+    const [response] = await once(
+      https
+        .request(this.url + path, { ca: this.authority.cert, ...options })
+        .end(body),
+      "response",
+    );
     const answer = await text(response);
     assert.equal(response.statusCode, 200, answer);
     return JSON.parse(answer);

@@ -27,9 +27,22 @@ function provider(name, keys) {
   };
   return new Provider(`${origin()}/${name}`, {
     jwks: { keys },
-    clients: ["owner", "reader"].map((client_id) => ({ client_id, client_secret: "secret", redirect_uris: [] })),
-    clientDefaults: { grant_types: ["client_credentials"], response_types: [], id_token_signed_response_alg: alg },
-    features: { clientCredentials: { enabled: true }, devInteractions: { enabled: false }, encryption: { enabled: true }, resourceIndicators },
+    clients: ["owner", "reader"].map((client_id) => ({
+      client_id,
+      client_secret: "secret",
+      redirect_uris: [],
+    })),
+    clientDefaults: {
+      grant_types: ["client_credentials"],
+      response_types: [],
+      id_token_signed_response_alg: alg,
+    },
+    features: {
+      clientCredentials: { enabled: true },
+      devInteractions: { enabled: false },
+      encryption: { enabled: true },
+      resourceIndicators,
+    },
     extraTokenClaims: (_, { clientId }) => ({ roles: [clientId] }),
     formats: { customizers: { jwt: replaceClaims } },
     enabledJWA: { idTokenSigningAlgValues: [alg] },
@@ -38,16 +51,27 @@ function provider(name, keys) {
 }
 
 function replaceClaims(context, _, { payload }) {
-  for (const [name, value] of Object.entries(JSON.parse(context.get("x-claims") || "{}"))) payload[name] = value ?? undefined;
+  for (const [name, value] of Object.entries(
+    JSON.parse(context.get("x-claims") || "{}"),
+  ))
+    payload[name] = value ?? undefined;
   // The provider insists on an audience, so give it one that is not serialised.
-  if (!payload.aud) Object.defineProperty(payload, "aud", { value: "hidden", enumerable: false });
+  if (!payload.aud)
+    Object.defineProperty(payload, "aud", {
+      value: "hidden",
+      enumerable: false,
+    });
 }
 
-function misbehave({ hangs, isEndless, status = 200, headers, body }, response) {
+function misbehave(
+  { hangs, isEndless, status = 200, headers, body },
+  response,
+) {
   response.writeHead(status, headers);
   if (hangs) return response.write("{");
   if (!isEndless) return response.end(body);
-  const more = (error) => error || response.destroyed || response.write(" ".repeat(65_536), more);
+  const more = (error) =>
+    error || response.destroyed || response.write(" ".repeat(65_536), more);
   more();
 }
 
@@ -62,7 +86,10 @@ const server = https.createServer({ cert, key }, async (request, response) => {
   }
   issuer.asked[path] = (issuer.asked[path] ?? 0) + 1;
   if (issuer.faults[path]) return misbehave(issuer.faults[path], response);
-  issuer.serve(Object.assign(request, { originalUrl: request.url, url: path }), response);
+  issuer.serve(
+    Object.assign(request, { originalUrl: request.url, url: path }),
+    response,
+  );
 });
 const origin = () => `https://127.0.0.1:${server.address().port}`;
 // Closing an idle connection could race with the next request on a busy machine.

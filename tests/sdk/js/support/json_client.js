@@ -17,7 +17,9 @@ export async function refusal(url, offer = [JSON_SUBPROTOCOL], options = {}) {
   const answer = new Promise((resolve, reject) => {
     socket.on("unexpected-response", (_, response) => {
       let body = "";
-      response.on("data", (data) => (body += data)).on("end", () => resolve({ status: response.statusCode, body }));
+      response
+        .on("data", (data) => (body += data))
+        .on("end", () => resolve({ status: response.statusCode, body }));
     });
     socket.on("open", () => reject(new Error("the handshake was accepted")));
     socket.on("error", reject);
@@ -41,7 +43,8 @@ export class JsonClient {
 
   /** Waits for the `connected` frame and returns it. */
   async connected() {
-    const isConnected = (frame) => frame.type === "system" && frame.event === "connected";
+    const isConnected = (frame) =>
+      frame.type === "system" && frame.event === "connected";
     return until("connected", () => this.frames.find(isConnected));
   }
 
@@ -57,7 +60,10 @@ export class JsonClient {
 
   /** Waits for so many frames of a type. */
   received(type, count) {
-    return until(`${count} frames ${type}`, () => this.of(type).length >= count && this.of(type));
+    return until(
+      `${count} frames ${type}`,
+      () => this.of(type).length >= count && this.of(type),
+    );
   }
 
   /** Waits for the ack of an id and returns the last one. */
@@ -71,7 +77,10 @@ export class JsonClient {
     const [pongs, frames] = [this.pongs, this.of("pong").length];
     this.socket.ping();
     this.send({ type: "ping" });
-    await until("pongs", () => this.pongs > pongs && this.of("pong").length > frames);
+    await until(
+      "pongs",
+      () => this.pongs > pongs && this.of("pong").length > frames,
+    );
   }
 
   /** Drops the socket without a close frame. */
@@ -115,7 +124,9 @@ export class JsonClient {
     socket.on("pong", () => this.pongs++);
     socket.on("message", (data) => this.frames.push(JSON.parse(data)));
     socket.on("close", (code) => (this.closedWith = code));
-    const opened = new Promise((resolve, reject) => socket.once("open", resolve).once("error", reject));
+    const opened = new Promise((resolve, reject) =>
+      socket.once("open", resolve).once("error", reject),
+    );
     await within("the handshake of a JSON client", opened);
     socket.on("error", () => {});
   }

@@ -14,30 +14,50 @@ class Page {
   constructor(file) {
     this.file = file;
     const markdown = readFileSync(repositoryFile(file), "utf8");
-    this.blocks = [...markdown.matchAll(BLOCK)].map(([, excuse, language, text]) => ({ excuse, language, text }));
+    this.blocks = [...markdown.matchAll(BLOCK)].map(
+      ([, excuse, language, text]) => ({ excuse, language, text }),
+    );
     /** The page without its code blocks. */
     this.prose = markdown.replace(BLOCK, "");
   }
 
   /** The text of the one block of this language that holds all these words. */
   block(language, ...words) {
-    const found = this.blocks.filter((one) => one.language === language && words.every((word) => one.text.includes(word)));
-    assert.equal(found.length, 1, `${this.file} has one block of ${language} with ${words.join(", ")}`);
+    const found = this.blocks.filter(
+      (one) =>
+        one.language === language &&
+        words.every((word) => one.text.includes(word)),
+    );
+    assert.equal(
+      found.length,
+      1,
+      `${this.file} has one block of ${language} with ${words.join(", ")}`,
+    );
     this.#taken.add(found[0]);
     return found[0].text;
   }
 
   /** The blocks that need a test but have none. docs_pages.test.js checks all TOML. */
   leftOut() {
-    const needsTest = ({ excuse, language }) => !excuse && !["text", "toml"].includes(language);
-    return this.blocks.filter((one) => needsTest(one) && !this.#taken.has(one)).map(({ text }) => `${this.file}: ${text}`);
+    const needsTest = ({ excuse, language }) =>
+      !excuse && !["text", "toml"].includes(language);
+    return this.blocks
+      .filter((one) => needsTest(one) && !this.#taken.has(one))
+      .map(({ text }) => `${this.file}: ${text}`);
   }
 }
 
-const inDocs = readdirSync(repositoryFile("docs"), { recursive: true }).filter((file) => file.endsWith(".md"));
-export const pages = ["README.md", ...inDocs.map((file) => `docs/${file}`)].map((file) => new Page(file));
+const inDocs = readdirSync(repositoryFile("docs"), { recursive: true }).filter(
+  (file) => file.endsWith(".md"),
+);
+export const pages = ["README.md", ...inDocs.map((file) => `docs/${file}`)].map(
+  (file) => new Page(file),
+);
 
 /** The page with this path in the repository. */
 export function page(file) {
-  return pages.find((one) => one.file === file) ?? assert.fail(`there is no page ${file}`);
+  return (
+    pages.find((one) => one.file === file) ??
+    assert.fail(`there is no page ${file}`)
+  );
 }

@@ -13,17 +13,25 @@ function say(line) {
 }
 
 client.on("connected", () => say({ connected: true }));
-client.on("group-message", ({ message: { group, dataType, data, sequenceId } }) => {
-  const sent = data instanceof ArrayBuffer ? Buffer.from(data).toString("base64") : data;
-  say({ message: { group, dataType, data: sent, sequenceId } });
-});
+client.on(
+  "group-message",
+  ({ message: { group, dataType, data, sequenceId } }) => {
+    const sent =
+      data instanceof ArrayBuffer ? Buffer.from(data).toString("base64") : data;
+    say({ message: { group, dataType, data: sent, sequenceId } });
+  },
+);
 await client.start();
 for await (const line of readline.createInterface({ input: process.stdin })) {
   const { join, send, dataType, data } = JSON.parse(line);
   if (join) await client.joinGroup(join);
   else {
     const isBytes = dataType === "binary" || dataType === "protobuf";
-    await client.sendToGroup(send, isBytes ? Uint8Array.from(Buffer.from(data, "base64")).buffer : data, dataType);
+    await client.sendToGroup(
+      send,
+      isBytes ? Uint8Array.from(Buffer.from(data, "base64")).buffer : data,
+      dataType,
+    );
   }
   say({ done: true });
 }

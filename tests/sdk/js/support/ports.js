@@ -16,7 +16,9 @@ export async function freePort() {
     const port = randomInt(10_000, 20_000);
     const reservation = dgram.createSocket("udp4").unref();
     const isReserved = await new Promise((resolve) => {
-      reservation.on("error", () => resolve(false)).bind(port, "127.0.0.1", () => resolve(true));
+      reservation
+        .on("error", () => resolve(false))
+        .bind(port, "127.0.0.1", () => resolve(true));
     });
     if (isReserved && !(await isListening(port))) return port;
     reservation.close();
@@ -25,7 +27,9 @@ export async function freePort() {
 
 function isListening(port) {
   return new Promise((resolve) => {
-    const socket = net.connect(port, "127.0.0.1", () => resolve(Boolean(socket.destroy())));
+    const socket = net.connect(port, "127.0.0.1", () =>
+      resolve(Boolean(socket.destroy())),
+    );
     socket.on("error", () => resolve(false));
   });
 }

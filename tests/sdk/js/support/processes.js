@@ -6,12 +6,19 @@ import path from "node:path";
 import readline from "node:readline";
 import { fileURLToPath } from "node:url";
 
-const repository = path.resolve(path.dirname(fileURLToPath(import.meta.url)), "../../../..");
+const repository = path.resolve(
+  path.dirname(fileURLToPath(import.meta.url)),
+  "../../../..",
+);
 
 /** The path of a workspace binary. `ONCEWIRE_BIN_DIR` overrides the directory. */
 export function binary(name) {
-  const target = process.env.CARGO_TARGET_DIR ?? path.join(repository, "target");
-  return path.join(process.env.ONCEWIRE_BIN_DIR ?? path.join(target, "debug"), name);
+  const target =
+    process.env.CARGO_TARGET_DIR ?? path.join(repository, "target");
+  return path.join(
+    process.env.ONCEWIRE_BIN_DIR ?? path.join(target, "debug"),
+    name,
+  );
 }
 
 const running = new Set();
@@ -21,7 +28,10 @@ process.on("exit", () => {
 
 /** The interpreter that has the official Python clients; `ONCEWIRE_PYTHON` names another one. */
 export function python() {
-  return process.env.ONCEWIRE_PYTHON ?? path.join(repository, "tests/sdk/python/.venv/bin/python");
+  return (
+    process.env.ONCEWIRE_PYTHON ??
+    path.join(repository, "tests/sdk/python/.venv/bin/python")
+  );
 }
 
 /** A file of the repository. */
@@ -39,7 +49,9 @@ export function startCommand(command, args, { env = {}, onLine }) {
   const child = spawn(command, args, { env: { ...process.env, ...env } });
   running.add(child);
   for (const stream of ["stdout", "stderr"]) {
-    readline.createInterface({ input: child[stream] }).on("line", (line) => onLine(stream, line));
+    readline
+      .createInterface({ input: child[stream] })
+      .on("line", (line) => onLine(stream, line));
   }
   // Writing to a process that has just ended is no error of the test by itself.
   child.stdin.on("error", () => {});

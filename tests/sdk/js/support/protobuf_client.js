@@ -8,7 +8,9 @@ import { clientUrl } from "./client.js";
 import { repositoryFile } from "./processes.js";
 import { until, within } from "./waiting.js";
 
-const schema = (await protobuf.load(repositoryFile("protocol/proto/webpubsub.proto"))).lookup("azure.webpubsub");
+const schema = (
+  await protobuf.load(repositoryFile("protocol/proto/webpubsub.proto"))
+).lookup("azure.webpubsub");
 const Upstream = schema.lookupType("UpstreamMessage");
 const Downstream = schema.lookupType("DownstreamMessage");
 const Any = schema.lookupType("Any");
@@ -48,7 +50,10 @@ export class ProtobufClient {
   async recover() {
     const url = new URL(this.url);
     url.searchParams.set("awps_connection_id", this.connected.connectionId);
-    url.searchParams.set("awps_reconnection_token", this.connected.reconnectionToken);
+    url.searchParams.set(
+      "awps_reconnection_token",
+      this.connected.reconnectionToken,
+    );
     await this.#open(url);
   }
 
@@ -60,27 +65,41 @@ export class ProtobufClient {
   /** Publishes: `kind` is a field of the payload, `content` its bytes or text. */
   send(group, kind, content, options = {}) {
     const data = { [kind]: Buffer.from(content) };
-    return this.#ask({ sendToGroup: { group, data, ackId: ++this.lastAckId, ...options } });
+    return this.#ask({
+      sendToGroup: { group, data, ackId: ++this.lastAckId, ...options },
+    });
   }
 
   /** Sends a user event. Fails with the ack's error. */
   event(name, kind, content, options = {}) {
     const data = { [kind]: Buffer.from(content) };
-    return this.#ask({ event: { event: name, data, ackId: ++this.lastAckId, ...options } });
+    return this.#ask({
+      event: { event: name, data, ackId: ++this.lastAckId, ...options },
+    });
   }
 
   /** Invokes an event with a text, and returns the `InvokeResponse`, or nothing if the socket ends first. */
   async invoke(event, invocationId, text) {
     const { socket } = this;
     this.invocations.delete(invocationId);
-    this.#say({ invokeEvent: { event, invocationId, data: { text: Buffer.from(text) } } });
-    await until(`the response to ${invocationId}`, () => this.invocations.has(invocationId) || socket.readyState === WebSocket.CLOSED);
+    this.#say({
+      invokeEvent: { event, invocationId, data: { text: Buffer.from(text) } },
+    });
+    await until(
+      `the response to ${invocationId}`,
+      () =>
+        this.invocations.has(invocationId) ||
+        socket.readyState === WebSocket.CLOSED,
+    );
     return this.invocations.get(invocationId);
   }
 
   /** Waits until `count` messages have come and returns them: `{ group, kind, content, sequenceId }`. */
   async received(count) {
-    await until(`${count} messages at a protobuf client`, () => this.messages.length >= count);
+    await until(
+      `${count} messages at a protobuf client`,
+      () => this.messages.length >= count,
+    );
     return this.messages;
   }
 
@@ -98,9 +117,12 @@ export class ProtobufClient {
       assert.ok(isBinary, "protobuf comes in binary frames");
       this.#hear(data);
     });
-    await within("a protobuf client's handshake", new Promise((resolve, reject) => {
-      socket.once("open", resolve).once("error", reject);
-    }));
+    await within(
+      "a protobuf client's handshake",
+      new Promise((resolve, reject) => {
+        socket.once("open", resolve).once("error", reject);
+      }),
+    );
     assert.equal(socket.protocol, this.subprotocol);
   }
 
@@ -117,7 +139,10 @@ export class ProtobufClient {
   }
 
   #hear(bytes) {
-    const message = Downstream.toObject(Downstream.decode(bytes), { longs: Number, oneofs: true });
+    const message = Downstream.toObject(Downstream.decode(bytes), {
+      longs: Number,
+      oneofs: true,
+    });
     const content = message[message.message];
     switch (message.message) {
       case "system":
@@ -143,12 +168,22 @@ export class ProtobufClient {
 
   #deliver({ from, group, data, sequenceId, metadata }) {
     assert.ok(["group", "server"].includes(from), from);
-    assert.equal(sequenceId !== undefined, this.reliable, "only reliable clients get sequence ids");
+    assert.equal(
+      sequenceId !== undefined,
+      this.reliable,
+      "only reliable clients get sequence ids",
+    );
     if (this.reliable) {
       if (sequenceId <= this.largestSequenceId) return void this.repeated++;
       this.largestSequenceId = sequenceId;
       if (!this.isSilent) this.#say({ sequenceAck: { sequenceId } });
     }
-    this.messages.push({ group, kind: data.data, content: Buffer.from(data[data.data]), sequenceId, metadata });
+    this.messages.push({
+      group,
+      kind: data.data,
+      content: Buffer.from(data[data.data]),
+      sequenceId,
+      metadata,
+    });
   }
 }

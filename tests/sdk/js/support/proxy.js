@@ -23,7 +23,10 @@ export class ProxyProcess {
     };
     proxies.process = start("oncewire-proxy", [], { onLine });
     proxies.process.ended.catch((error) => proxies.fail(error));
-    proxies.process.ended.then(() => proxies.fail(new Error("oncewire-proxy ended")), () => {});
+    proxies.process.ended.then(
+      () => proxies.fail(new Error("oncewire-proxy ended")),
+      () => {},
+    );
     t.after(async () => {
       proxies.process.child.stdin.end();
       await within("the proxy's end", proxies.process.ended);
@@ -33,7 +36,10 @@ export class ProxyProcess {
 
   /** Opens a proxy in front of `gateway`. */
   async open(gateway) {
-    const { proxy, address } = await this.ask({ do: "open", upstream: gateway.address });
+    const { proxy, address } = await this.ask({
+      do: "open",
+      upstream: gateway.address,
+    });
     return new Proxy(this, proxy, address);
   }
 
@@ -41,7 +47,11 @@ export class ProxyProcess {
     const id = ++this.lastId;
     const reply = new Promise((resolve) => this.replies.set(id, resolve));
     this.process.child.stdin.write(`${JSON.stringify({ id, ...command })}\n`);
-    const answer = await within(`the proxy's reply to ${command.do}`, reply, PATIENCE_MS + 10_000);
+    const answer = await within(
+      `the proxy's reply to ${command.do}`,
+      reply,
+      PATIENCE_MS + 10_000,
+    );
     assert.ok(answer.ok, `${JSON.stringify(command)}: ${answer.error}`);
     return answer;
   }
@@ -52,7 +62,8 @@ export class ProxyProcess {
   }
 
   fail(error) {
-    for (const id of [...this.replies.keys()]) this.settle({ id, ok: false, error: error.message });
+    for (const id of [...this.replies.keys()])
+      this.settle({ id, ok: false, error: error.message });
   }
 }
 
@@ -77,7 +88,11 @@ export class Proxy {
 
   /** A fault for the `connection`-th connection, or the current one when absent, its offset from now. */
   faultAfter(direction, after_bytes, action, connection) {
-    return this.ask({ do: "fault_after", connection, fault: { direction, after_bytes, action } });
+    return this.ask({
+      do: "fault_after",
+      connection,
+      fault: { direction, after_bytes, action },
+    });
   }
 
   random(random) {

@@ -20,12 +20,17 @@ export class RawClient {
       url.searchParams.set("group", group);
     }
     client.socket = new WebSocket(url, offer);
-    client.socket.on("message", (data, isBinary) => client.messages.push(isBinary ? data : data.toString()));
+    client.socket.on("message", (data, isBinary) =>
+      client.messages.push(isBinary ? data : data.toString()),
+    );
     client.socket.on("close", (code) => (client.closedWith = code));
     t.after(() => client.socket.terminate());
-    await within("a raw client's handshake", new Promise((resolve, reject) => {
-      client.socket.once("open", resolve).once("error", reject);
-    }));
+    await within(
+      "a raw client's handshake",
+      new Promise((resolve, reject) => {
+        client.socket.once("open", resolve).once("error", reject);
+      }),
+    );
     return client;
   }
 
@@ -36,7 +41,10 @@ export class RawClient {
 
   /** Waits until `count` messages have come and returns them: strings and buffers. */
   async received(count) {
-    await until(`${count} messages at a raw client`, () => this.messages.length >= count);
+    await until(
+      `${count} messages at a raw client`,
+      () => this.messages.length >= count,
+    );
     return this.messages;
   }
 

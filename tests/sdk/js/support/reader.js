@@ -26,11 +26,21 @@ export const BUILD_PATIENCE_MS = 900_000;
 
 /** Runs `dev`, and returns a way to kill the serving process. */
 export async function dev(reader, more = "") {
-  const commands = page("docs/tutorials/install.md").block("sh", "oncewire dev");
-  const running = reader.run(commands.replace("oncewire dev", `oncewire dev${more}`));
+  const commands = page("docs/tutorials/install.md").block(
+    "sh",
+    "oncewire dev",
+  );
+  const running = reader.run(
+    commands.replace("oncewire dev", `oncewire dev${more}`),
+  );
   const kill = await running.printed(/^kill -9 \d+$/);
-  const connectionString = (await running.printed(/^connection string: /)).replace("connection string: ", "");
-  const clientUrl = (await running.printed(/^client URL: /)).replace("client URL: ", "");
+  const connectionString = (
+    await running.printed(/^connection string: /)
+  ).replace("connection string: ", "");
+  const clientUrl = (await running.printed(/^client URL: /)).replace(
+    "client URL: ",
+    "",
+  );
   return { ...running, kill, connectionString, clientUrl };
 }
 
@@ -45,8 +55,11 @@ export class Reader {
     await mkdir(reader.folder);
     await mkdir(reader.commands);
     [reader.port, reader.tlsPort] = [await freePort(), await freePort()];
-    t.after(() => rm(reader.home, { recursive: true, force: true, maxRetries: 10 }));
-    for (const [name, script] of Object.entries(commands(reader))) await reader.command(name, script);
+    t.after(() =>
+      rm(reader.home, { recursive: true, force: true, maxRetries: 10 }),
+    );
+    for (const [name, script] of Object.entries(commands(reader)))
+      await reader.command(name, script);
     return reader;
   }
 
@@ -59,7 +72,10 @@ export class Reader {
 
   /** The same for a command that this machine need not have. */
   async substitute(name, script) {
-    const isThere = await promisify(execFile)("sh", ["-c", `command -v ${name}`]).catch(() => undefined);
+    const isThere = await promisify(execFile)("sh", [
+      "-c",
+      `command -v ${name}`,
+    ]).catch(() => undefined);
     if (isThere === undefined) await this.command(name, script);
   }
 
@@ -70,7 +86,10 @@ export class Reader {
 
   /** Runs a block of the documentation as {@link runPrinted} does, with ports and places that are free. */
   run(text, options) {
-    const ports = { [DOCUMENTED_PORT]: this.port, [DOCUMENTED_TLS_PORT]: this.tlsPort };
+    const ports = {
+      [DOCUMENTED_PORT]: this.port,
+      [DOCUMENTED_TLS_PORT]: this.tlsPort,
+    };
     const script = text
       .replace(/\d+/g, (number) => ports[number] ?? number)
       .replaceAll("/backups", path.join(this.home, "backups"));
@@ -82,13 +101,23 @@ export class Reader {
     const child = spawn("sh", ["-euc", text], {
       cwd: this.folder,
       detached: true,
-      env: { ...process.env, PATH: `${this.commands}:${process.env.PATH}`, ...env },
+      env: {
+        ...process.env,
+        PATH: `${this.commands}:${process.env.PATH}`,
+        ...env,
+      },
     });
     const [lines, errors] = [[], []];
-    readline.createInterface({ input: child.stdout }).on("line", (line) => lines.push(line));
-    readline.createInterface({ input: child.stderr }).on("line", (line) => errors.push(line));
+    readline
+      .createInterface({ input: child.stdout })
+      .on("line", (line) => lines.push(line));
+    readline
+      .createInterface({ input: child.stderr })
+      .on("line", (line) => errors.push(line));
     child.stdin.on("error", () => {});
-    const ended = new Promise((resolve) => child.on("close", (code) => resolve(code)));
+    const ended = new Promise((resolve) =>
+      child.on("close", (code) => resolve(code)),
+    );
     this.test.after(() => {
       try {
         process.kill(-child.pid, "SIGKILL");
@@ -99,7 +128,8 @@ export class Reader {
     const printed = (pattern) =>
       until(`${pattern} in\n${text}`, () => {
         const line = lines.find((one) => pattern.test(one));
-        if (line === undefined && child.exitCode !== null) assert.fail(`${pattern} in\n${lines.concat(errors).join("\n")}`);
+        if (line === undefined && child.exitCode !== null)
+          assert.fail(`${pattern} in\n${lines.concat(errors).join("\n")}`);
         return line;
       });
     /** Waits for a successful exit. */

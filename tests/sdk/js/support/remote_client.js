@@ -12,15 +12,26 @@ import { until, within } from "./waiting.js";
 export class RemoteClient {
   /** Connects the `"sync"` or `"async"` client of Python. `token` are the claims; it is closed after test `t`. */
   static async python(t, via, kind, token = {}) {
-    const env = { PYTHONPATH: path.dirname(repositoryFile("tests/sdk/python/support")) };
+    const env = {
+      PYTHONPATH: path.dirname(repositoryFile("tests/sdk/python/support")),
+    };
     const url = await clientUrl(via.endpoint, token);
-    return RemoteClient.#connect(t, via, python(), ["-m", "support.participant", kind, url], env);
+    return RemoteClient.#connect(
+      t,
+      via,
+      python(),
+      ["-m", "support.participant", kind, url],
+      env,
+    );
   }
 
   /** Connects the client of JavaScript. */
   static async javascript(t, via, token = {}) {
     const url = await clientUrl(via.endpoint, token);
-    return RemoteClient.#connect(t, via, process.execPath, [repositoryFile("tests/sdk/js/support/participant.js"), url]);
+    return RemoteClient.#connect(t, via, process.execPath, [
+      repositoryFile("tests/sdk/js/support/participant.js"),
+      url,
+    ]);
   }
 
   static async #connect(t, via, command, args, env = {}) {
@@ -33,12 +44,22 @@ export class RemoteClient {
       if (stream === "stdout") client.#hear(JSON.parse(line));
       else client.errors.push(line);
     };
-    client.process = startCommand(command, args, { env: { ...env, ...via.trust }, onLine });
-    client.process.ended.then(() => (client.hasEnded = true), () => (client.hasEnded = true));
+    client.process = startCommand(command, args, {
+      env: { ...env, ...via.trust },
+      onLine,
+    });
+    client.process.ended.then(
+      () => (client.hasEnded = true),
+      () => (client.hasEnded = true),
+    );
     t.after(async () => {
       client.process.child.stdin.end();
       const end = await within("the end of a client", client.process.ended);
-      assert.deepEqual(end, { code: 0, signal: null }, client.errors.join("\n"));
+      assert.deepEqual(
+        end,
+        { code: 0, signal: null },
+        client.errors.join("\n"),
+      );
     });
     await client.#until("connected", () => client.connected);
     return client;
@@ -56,8 +77,13 @@ export class RemoteClient {
 
   /** Waits until `count` messages have come and returns them in the order of their sequence ids. */
   async received(count) {
-    await this.#until(`${count} messages at a client`, () => this.messages.length >= count);
-    return this.messages.toSorted((one, other) => one.sequenceId - other.sequenceId);
+    await this.#until(
+      `${count} messages at a client`,
+      () => this.messages.length >= count,
+    );
+    return this.messages.toSorted(
+      (one, other) => one.sequenceId - other.sequenceId,
+    );
   }
 
   async #ask(command) {

@@ -17,15 +17,19 @@ const WIDTH = 200;
 
 async function inParallel(items, work) {
   const queue = items[Symbol.iterator]();
-  await Promise.all(Array.from({ length: WIDTH }, async () => {
-    for (const item of queue) await work(item);
-  }));
+  await Promise.all(
+    Array.from({ length: WIDTH }, async () => {
+      for (const item of queue) await work(item);
+    }),
+  );
 }
 
 /** Opens a socket; `isFirst(frame)` says which frame has to come before it counts as open. Returns that frame. */
 function open(session, target, onOpen, isFirst) {
   return new Promise((resolve, reject) => {
-    const socket = new WebSocket(target, SUBPROTOCOL, { perMessageDeflate: false });
+    const socket = new WebSocket(target, SUBPROTOCOL, {
+      perMessageDeflate: false,
+    });
     session.socket = socket;
     socket.on("open", () => onOpen(socket));
     socket.on("message", (data) => {
@@ -38,7 +42,12 @@ function open(session, target, onOpen, isFirst) {
 }
 
 function begin(session) {
-  return open(session, url, () => {}, ({ event }) => event === "connected").then((connected) => {
+  return open(
+    session,
+    url,
+    () => {},
+    ({ event }) => event === "connected",
+  ).then((connected) => {
     Object.assign(session, connected);
   });
 }
@@ -47,7 +56,12 @@ async function recover(session) {
   const target = new URL(url);
   target.searchParams.set("awps_connection_id", session.connectionId);
   target.searchParams.set("awps_reconnection_token", session.reconnectionToken);
-  await open(session, target, (socket) => socket.send('{"type":"ping"}'), ({ type }) => type === "pong");
+  await open(
+    session,
+    target,
+    (socket) => socket.send('{"type":"ping"}'),
+    ({ type }) => type === "pong",
+  );
 }
 
 function ended({ socket }, end) {
@@ -58,16 +72,29 @@ function ended({ socket }, end) {
 }
 
 const COMMANDS = {
-  lose: () => Promise.all(sessions.map((session) => ended(session, (socket) => socket.terminate()))),
+  lose: () =>
+    Promise.all(
+      sessions.map((session) => ended(session, (socket) => socket.terminate())),
+    ),
   recover: () => inParallel(sessions, recover),
-  close: () => Promise.all(sessions.map((session) => ended(session, (socket) => socket.close(1000)))),
+  close: () =>
+    Promise.all(
+      sessions.map((session) => ended(session, (socket) => socket.close(1000))),
+    ),
 };
 
 const sessions = Array.from({ length: Number(count) }, () => ({}));
 await inParallel(sessions, begin);
 console.log(JSON.stringify({ open: sessions.length }));
-for await (const command of readline.createInterface({ input: process.stdin })) {
+for await (const command of readline.createInterface({
+  input: process.stdin,
+})) {
   await COMMANDS[command]();
-  console.log(JSON.stringify({ done: command, alive: sessions.filter(({ socket }) => socket.readyState === 1).length }));
+  console.log(
+    JSON.stringify({
+      done: command,
+      alive: sessions.filter(({ socket }) => socket.readyState === 1).length,
+    }),
+  );
 }
 process.exit(0);

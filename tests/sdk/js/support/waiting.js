@@ -16,7 +16,8 @@ export async function within(what, promise, timeoutMs = PATIENCE_MS) {
   const late = new Promise((_, reject) => {
     let turns = Math.ceil(timeoutMs / TURN_MS);
     timer = setInterval(() => {
-      if (--turns <= 0) reject(new assert.AssertionError({ message: `timed out: ${what}` }));
+      if (--turns <= 0)
+        reject(new assert.AssertionError({ message: `timed out: ${what}` }));
     }, TURN_MS);
   });
   try {
@@ -28,7 +29,7 @@ export async function within(what, promise, timeoutMs = PATIENCE_MS) {
 
 /** Waits until `condition()` is truthy, and returns its value. */
 export async function until(what, condition, timeoutMs = PATIENCE_MS) {
-  for (let waited = 0; ; ) {
+  for (let waited = 0; ;) {
     const value = await condition();
     if (value) return value;
     if (waited >= timeoutMs) assert.fail(`timed out: ${what}`);

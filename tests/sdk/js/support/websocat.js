@@ -6,7 +6,10 @@ import { parseArgs } from "node:util";
 
 import WebSocket from "ws";
 
-const { values, positionals } = parseArgs({ options: { protocol: { type: "string" } }, allowPositionals: true });
+const { values, positionals } = parseArgs({
+  options: { protocol: { type: "string" } },
+  allowPositionals: true,
+});
 const socket = new WebSocket(positionals[0], values.protocol);
 socket.on("message", (data) => console.log(String(data)));
 socket.on("close", () => process.exit(0));
@@ -14,4 +17,8 @@ socket.on("error", ({ message }) => {
   console.error(message);
   process.exit(1);
 });
-socket.on("open", () => readline.createInterface({ input: process.stdin }).on("line", (line) => socket.send(line)));
+socket.on("open", () =>
+  readline
+    .createInterface({ input: process.stdin })
+    .on("line", (line) => socket.send(line)),
+);

@@ -22,34 +22,60 @@ const BOUND = 2_000;
 const AHEAD = 500;
 
 test("a kill at 1,000 messages a second loses neither acknowledged publishes nor the session", async (t) => {
-  const gateway = await Gateway.start(t, { disk: true, toml: `outbox_messages_max = ${BOUND}\n` });
+  const gateway = await Gateway.start(t, {
+    disk: true,
+    toml: `outbox_messages_max = ${BOUND}\n`,
+  });
   const publisher = await Client.connect(t, gateway, NO_RETRIES);
-  const subscriber = await Client.connect(t, gateway, { token: { groups: ["g"], roles: ALL_GROUPS } });
+  const subscriber = await Client.connect(t, gateway, {
+    token: { groups: ["g"], roles: ALL_GROUPS },
+  });
   const received = new Set();
-  subscriber.sdk.on("group-message", ({ message }) => received.add(message.data));
+  subscriber.sdk.on("group-message", ({ message }) =>
+    received.add(message.data),
+  );
 
   const sends = [];
   const publishAll = async () => {
     for (; sends.length < MESSAGES; await sleep(TICK_MS)) {
-      await until("the subscriber", () => sends.length - received.size < AHEAD || subscriber.disconnections > 0);
+      await until(
+        "the subscriber",
+        () =>
+          sends.length - received.size < AHEAD || subscriber.disconnections > 0,
+      );
       assert.equal(subscriber.disconnections, 0, "the session is lost");
       for (let number = 0; number < PER_TICK; number++) {
-        sends.push(publisher.sendUntilDone("g", `${sends.length}`, sends.length + 1));
+        sends.push(
+          publisher.sendUntilDone("g", `${sends.length}`, sends.length + 1),
+        );
       }
     }
   };
   const published = publishAll();
-  await Promise.race([published, until("messages before the kill", () => received.size >= BEFORE_THE_KILL)]);
+  await Promise.race([
+    published,
+    until("messages before the kill", () => received.size >= BEFORE_THE_KILL),
+  ]);
   await gateway.kill();
   await gateway.launch();
   await published;
   await Promise.all(sends);
-  await until("all messages", () => received.size === sends.length || subscriber.disconnections > 0);
+  await until(
+    "all messages",
+    () => received.size === sends.length || subscriber.disconnections > 0,
+  );
 
   assert.equal(received.size, sends.length);
-  assert.equal(subscriber.messages.length, sends.length, "each came to the application once");
+  assert.equal(
+    subscriber.messages.length,
+    sends.length,
+    "each came to the application once",
+  );
   const ids = subscriber.messages.map(({ sequenceId }) => sequenceId);
-  assert.ok(ids.every((id, index) => index === 0 || id > ids[index - 1]), "ids increase");
+  assert.ok(
+    ids.every((id, index) => index === 0 || id > ids[index - 1]),
+    "ids increase",
+  );
   assert.equal(subscriber.disconnections, 0);
   assert.equal(subscriber.connections.length, 1);
 });

@@ -16,7 +16,10 @@ const application = await Application.start("chat");
 after(() => application.stop());
 
 const authority = certificate("authority", { isAuthority: true });
-const [ann, stranger] = [certificate("ann", { by: authority }), certificate("stranger")];
+const [ann, stranger] = [
+  certificate("ann", { by: authority }),
+  certificate("stranger"),
+];
 const REFUSED = /alert|ECONNRESET|EPIPE|socket hang up/;
 
 function start(t, mode, file) {
@@ -24,21 +27,37 @@ function start(t, mode, file) {
   return Gateway.start(t, { toml, secured: true });
 }
 
-const trusting = (gateway) => ({ ca: readFileSync(gateway.trust.SSL_CERT_FILE) });
+const trusting = (gateway) => ({
+  ca: readFileSync(gateway.trust.SSL_CERT_FILE),
+});
 
 /** Connects, and returns the certificates that the official middleware hands to the application. */
 async function told(gateway, options = {}) {
-  assert.equal(await upgradeStatus(await clientUrl(gateway.endpoint), { ...trusting(gateway), ...options }), 101);
+  assert.equal(
+    await upgradeStatus(await clientUrl(gateway.endpoint), {
+      ...trusting(gateway),
+      ...options,
+    }),
+    101,
+  );
   return application.of("chat", "connect").at(-1).clientCertificates;
 }
 
-const only = ({ cert }) => [{ thumbprint: new X509Certificate(cert).fingerprint.replaceAll(":", ""), content: cert.trim() }];
+const only = ({ cert }) => [
+  {
+    thumbprint: new X509Certificate(cert).fingerprint.replaceAll(":", ""),
+    content: cert.trim(),
+  },
+];
 
 /** Whether the second of two connections resumes the TLS session of the first. */
 async function resumes(gateway, maxVersion) {
   const agent = new https.Agent({ ...trusting(gateway), ...ann, maxVersion });
   const isReused = async () => {
-    const [response] = await once(https.get(`${gateway.endpoint}/livez`, { agent }), "response");
+    const [response] = await once(
+      https.get(`${gateway.endpoint}/livez`, { agent }),
+      "response",
+    );
     return response.resume().socket.isSessionReused();
   };
   await isReused();
@@ -54,24 +73,47 @@ test("off: no certificate is requested, and TLS sessions are resumed", async (t)
 test("optional without CAs: the handler gets any certificate, but not one that is only appended", async (t) => {
   const gateway = await start(t, "optional");
   assert.deepEqual(await told(gateway), []);
-  assert.deepEqual(await told(gateway, { ...stranger, cert: stranger.cert + ann.cert }), only(stranger));
+  assert.deepEqual(
+    await told(gateway, { ...stranger, cert: stranger.cert + ann.cert }),
+    only(stranger),
+  );
 });
 
 for (const mode of ["optional", "required"]) {
   test(`${mode} with CAs: only certificates that they issued are accepted, on every connection`, async (t) => {
     const gateway = await start(t, mode, authority.file);
-    const intermediate = certificate("intermediate", { by: authority, isAuthority: true });
+    const intermediate = certificate("intermediate", {
+      by: authority,
+      isAuthority: true,
+    });
     const bob = certificate("bob", { by: intermediate });
     for (const maxVersion of ["TLSv1.2", "TLSv1.3"]) {
       assert.deepEqual(await told(gateway, { ...ann, maxVersion }), only(ann));
       await assert.rejects(told(gateway, { ...stranger, maxVersion }), REFUSED);
-      if (mode === "optional") assert.deepEqual(await told(gateway, { maxVersion }), []);
+      if (mode === "optional")
+        assert.deepEqual(await told(gateway, { maxVersion }), []);
       else await assert.rejects(told(gateway, { maxVersion }), REFUSED);
       assert.equal(await resumes(gateway, maxVersion), false);
     }
-    assert.deepEqual(await told(gateway, { ...bob, cert: bob.cert + intermediate.cert }), only(bob));
-    await assert.rejects(told(gateway, certificate("server", { by: authority, usage: "serverAuth" })), REFUSED);
-    assert.equal(await upgradeStatus(urlWith(gateway, ""), { ...trusting(gateway), ...ann }), 401, "a token is still needed");
+    assert.deepEqual(
+      await told(gateway, { ...bob, cert: bob.cert + intermediate.cert }),
+      only(bob),
+    );
+    await assert.rejects(
+      told(
+        gateway,
+        certificate("server", { by: authority, usage: "serverAuth" }),
+      ),
+      REFUSED,
+    );
+    assert.equal(
+      await upgradeStatus(urlWith(gateway, ""), {
+        ...trusting(gateway),
+        ...ann,
+      }),
+      401,
+      "a token is still needed",
+    );
   });
 }
 

@@ -20,71 +20,124 @@ function all(pattern, text) {
 
 /** The links of a page that stay in the repository. */
 function links({ file, prose }) {
-  const relative = all(/(?:\]\(| src(?:set)?=")([^)"]+)/g, prose).filter((link) => !/^https?:/.test(link));
+  const relative = all(/(?:\]\(| src(?:set)?=")([^)"]+)/g, prose).filter(
+    (link) => !/^https?:/.test(link),
+  );
   return relative.map((link) => {
     const [name, anchor] = link.split("#");
-    return { link, anchor, target: name ? path.join(path.dirname(file), name) : file };
+    return {
+      link,
+      anchor,
+      target: name ? path.join(path.dirname(file), name) : file,
+    };
   });
 }
 
 /** The anchors that GitHub and mdBook give to a page's headings. */
 function anchors({ prose }) {
-  return all(/^#+ (.*)$/gm, prose).map((heading) => heading.toLowerCase().replace(/[^\w -]/g, "").replaceAll(" ", "-"));
+  return all(/^#+ (.*)$/gm, prose).map((heading) =>
+    heading
+      .toLowerCase()
+      .replace(/[^\w -]/g, "")
+      .replaceAll(" ", "-"),
+  );
 }
 
 /** Fails for names that the text does not have in backticks. */
 function assertNamed(text, names, where) {
   assert.notEqual(names.length, 0, `nothing to look for in ${where}`);
-  const missing = names.filter((name) => !new RegExp(`\`${name}[\`{]`).test(text));
+  const missing = names.filter(
+    (name) => !new RegExp(`\`${name}[\`{]`).test(text),
+  );
   assert.equal(missing.length, 0, `missing in ${where}: ${missing.join(", ")}`);
 }
 
 test("each link leads to a file and a heading that exist, and none leaves the book", () => {
   for (const from of pages) {
     for (const { link, target, anchor } of links(from)) {
-      assert.ok(existsSync(repositoryFile(target)), `${from.file}: ${link} does not exist`);
-      if (anchor) assert.ok(anchors(page(target)).includes(anchor), `${from.file}: ${link} has no such heading`);
-      if (from.file !== "README.md") assert.ok(target.startsWith("docs/"), `${from.file}: ${link} leaves docs/`);
+      assert.ok(
+        existsSync(repositoryFile(target)),
+        `${from.file}: ${link} does not exist`,
+      );
+      if (anchor)
+        assert.ok(
+          anchors(page(target)).includes(anchor),
+          `${from.file}: ${link} has no such heading`,
+        );
+      if (from.file !== "README.md")
+        assert.ok(
+          target.startsWith("docs/"),
+          `${from.file}: ${link} leaves docs/`,
+        );
     }
   }
 });
 
 test("each source file that a page names exists", () => {
   for (const { file, prose } of pages) {
-    for (const named of all(/`((?:src|protocol|tests|web-demo|docs)\/[\w./-]+)`/g, prose)) {
-      assert.ok(existsSync(repositoryFile(named)), `${file}: ${named} does not exist`);
+    for (const named of all(
+      /`((?:src|protocol|tests|web-demo|docs)\/[\w./-]+)`/g,
+      prose,
+    )) {
+      assert.ok(
+        existsSync(repositoryFile(named)),
+        `${file}: ${named} does not exist`,
+      );
     }
   }
 });
 
 test("the summary lists each page", () => {
-  const listed = ["README.md", "docs/SUMMARY.md", ...links(page("docs/SUMMARY.md")).map(({ target }) => target)];
+  const listed = [
+    "README.md",
+    "docs/SUMMARY.md",
+    ...links(page("docs/SUMMARY.md")).map(({ target }) => target),
+  ];
   assert.deepEqual(listed.toSorted(), pages.map(({ file }) => file).toSorted());
 });
 
 test("no code block escapes testing through its indentation or fence", () => {
-  assert.deepEqual(pages.filter(({ prose }) => /```|~~~/.test(prose)).map(({ file }) => file), []);
+  assert.deepEqual(
+    pages.filter(({ prose }) => /```|~~~/.test(prose)).map(({ file }) => file),
+    [],
+  );
 });
 
 test("each TOML block is a valid configuration", async (t) => {
   const reader = await Reader.start(t);
   for (const { file, blocks } of pages) {
-    for (const { text } of blocks.filter(({ language, excuse }) => language === "toml" && !excuse)) {
+    for (const { text } of blocks.filter(
+      ({ language, excuse }) => language === "toml" && !excuse,
+    )) {
       await reader.paste("oncewire.toml", text.replaceAll("…", ACCESS_KEY));
-      const env = Object.fromEntries(["ONCEWIRE_ACCESS_KEY", ...all(/\{env:(\w+)\}/g, text)].map((name) => [name, ACCESS_KEY]));
+      const env = Object.fromEntries(
+        ["ONCEWIRE_ACCESS_KEY", ...all(/\{env:(\w+)\}/g, text)].map((name) => [
+          name,
+          ACCESS_KEY,
+        ]),
+      );
       // `token` checks the file as `serve` does, and connects to nothing that the file names.
-      await reader.run(`oncewire token --hub chat --config oncewire.toml # from ${file}`, { env }).done();
+      await reader
+        .run(
+          `oncewire token --hub chat --config oncewire.toml # from ${file}`,
+          { env },
+        )
+        .done();
     }
   }
 });
 
 test("the configuration and command line references match the generated output", async () => {
-  await promisify(execFile)(process.execPath, [repositoryFile("docs/reference/generate.mjs"), "--check"]);
+  await promisify(execFile)(process.execPath, [
+    repositoryFile("docs/reference/generate.mjs"),
+    "--check",
+  ]);
 });
 
 test("the table of errors has each error name and close code", () => {
   const { file, prose } = page("docs/reference/errors.md");
-  const source = (name) => readFileSync(repositoryFile(`protocol/common/src/wire/${name}`), "utf8");
+  const source = (name) =>
+    readFileSync(repositoryFile(`protocol/common/src/wire/${name}`), "utf8");
   assertNamed(prose, all(/Self::\w+ => "(\w+)"/g, source("error.rs")), file);
   assertNamed(prose, all(/^ +\w+ = (\d{4}),$/gm, source("close.rs")), file);
 });
@@ -92,7 +145,10 @@ test("the table of errors has each error name and close code", () => {
 test("each metric that a gateway serves is documented", async (t) => {
   const gateway = await Gateway.start(t, { toml: "metrics = true" });
   const metrics = await (await fetch(`${gateway.endpoint}/metrics`)).text();
-  const names = [...metrics.matchAll(/^# TYPE (\w+) (\w+)/gm)].map(([, name, type]) => name + ({ counter: "_total", info: "_info" }[type] ?? ""));
+  const names = [...metrics.matchAll(/^# TYPE (\w+) (\w+)/gm)].map(
+    ([, name, type]) =>
+      name + ({ counter: "_total", info: "_info" }[type] ?? ""),
+  );
   const { file, prose } = page("docs/reference/metrics.md");
   assertNamed(prose, names, file);
 });

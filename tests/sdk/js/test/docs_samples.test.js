@@ -42,10 +42,19 @@ async function withPrograms(t) {
   const reader = await Reader.start(t);
   await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
   await reader.run(PYTHON.block("sh", "pip install")).done();
-  await reader.paste("client.mjs", JAVASCRIPT.block("js", "new WebPubSubClient"));
-  await reader.paste("server.mjs", JAVASCRIPT.block("js", "new WebPubSubServiceClient"));
+  await reader.paste(
+    "client.mjs",
+    JAVASCRIPT.block("js", "new WebPubSubClient"),
+  );
+  await reader.paste(
+    "server.mjs",
+    JAVASCRIPT.block("js", "new WebPubSubServiceClient"),
+  );
   await reader.paste("client.py", PYTHON.block("python", "WebPubSubClient("));
-  await reader.paste("server.py", PYTHON.block("python", "WebPubSubServiceClient"));
+  await reader.paste(
+    "server.py",
+    PYTHON.block("python", "WebPubSubServiceClient"),
+  );
   return reader;
 }
 
@@ -54,12 +63,24 @@ async function withOurClients(t, toml) {
   const reader = await Reader.start(t);
   const modules = path.join(reader.folder, "node_modules");
   await mkdir(path.join(modules, "@azure"), { recursive: true });
-  await symlink(repositoryFile("clients/typescript"), path.join(modules, "oncewire-client"));
-  await symlink(repositoryFile("tests/sdk/js/node_modules/web-pubsub-client-1.1"), path.join(modules, "@azure/web-pubsub-client"));
-  await reader.command("python", `PYTHONPATH="${repositoryFile("clients/python")}" exec "${python()}" -u "$@"`);
+  await symlink(
+    repositoryFile("clients/typescript"),
+    path.join(modules, "oncewire-client"),
+  );
+  await symlink(
+    repositoryFile("tests/sdk/js/node_modules/web-pubsub-client-1.1"),
+    path.join(modules, "@azure/web-pubsub-client"),
+  );
+  await reader.command(
+    "python",
+    `PYTHONPATH="${repositoryFile("clients/python")}" exec "${python()}" -u "$@"`,
+  );
   if (toml) await reader.paste("oncewire.toml", toml);
   const gateway = await dev(reader, toml ? " --config oncewire.toml" : "");
-  const env = { ONCEWIRE_CONNECT: gateway.connectionString, CLIENT_URL: gateway.clientUrl };
+  const env = {
+    ONCEWIRE_CONNECT: gateway.connectionString,
+    CLIENT_URL: gateway.clientUrl,
+  };
   return { reader, gateway, env };
 }
 
@@ -87,7 +108,9 @@ const CLIENTS = {
 function printed(language, { lines }) {
   if (language !== "Python") return lines;
   const parts = lines.map((line) => /^(\d+) (.*)$/.exec(line));
-  return parts.sort(([, a], [, b]) => Number(a) - Number(b)).map(([, , text]) => text);
+  return parts
+    .sort(([, a], [, b]) => Number(a) - Number(b))
+    .map(([, , text]) => text);
 }
 
 /** A client's own status messages, without the Python SDK's other output on standard error. */
@@ -97,10 +120,14 @@ function said({ errors }) {
 
 test("the README alone leads to a first message", async (t) => {
   const reader = await Reader.start(t);
-  const url = (await reader.run(README.block("sh", "cargo run")).printed(/^client URL: /)).replace("client URL: ", "");
+  const url = (
+    await reader.run(README.block("sh", "cargo run")).printed(/^client URL: /)
+  ).replace("client URL: ", "");
   await reader.paste("hello.mjs", README.block("js"));
   const command = README.block("sh", "hello.mjs").replace("<client URL>", url);
-  assert.deepEqual(await reader.runPrinted(command).done(), ["hello from JavaScript"]);
+  assert.deepEqual(await reader.runPrinted(command).done(), [
+    "hello from JavaScript",
+  ]);
 });
 
 for (const [language, command] of Object.entries(CLIENTS)) {
@@ -114,13 +141,31 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     await client.printed(/^(\d+ )?lobby line 3$/);
     await reader.runPrinted(gateway.kill).done();
     await client.printed(/^(\d+ )?lobby line 39$/);
-    for (const server of [JAVASCRIPT.block("sh", "node server.mjs"), PYTHON.block("sh", "python server.py", "Endpoint=http")]) {
-      assert.match((await reader.run(server).done()).join(), /^ws:\/\/127\.0\.0\.1:\d+\/client\/hubs\/chat\?access_token=/);
+    for (const server of [
+      JAVASCRIPT.block("sh", "node server.mjs"),
+      PYTHON.block("sh", "python server.py", "Endpoint=http"),
+    ]) {
+      assert.match(
+        (await reader.run(server).done()).join(),
+        /^ws:\/\/127\.0\.0\.1:\d+\/client\/hubs\/chat\?access_token=/,
+      );
     }
-    await until("both servers' messages", () => client.lines.length >= LINES.length + 3);
+    await until(
+      "both servers' messages",
+      () => client.lines.length >= LINES.length + 3,
+    );
     client.child.stdin.end();
-    assert.equal(await within("the client's end", client.ended), 0, client.errors.join("\n"));
-    const expected = ["first", ...LINES, "hello from the server", "hello from the server"].map((text) => `lobby ${text}`);
+    assert.equal(
+      await within("the client's end", client.ended),
+      0,
+      client.errors.join("\n"),
+    );
+    const expected = [
+      "first",
+      ...LINES,
+      "hello from the server",
+      "hello from the server",
+    ].map((text) => `lobby ${text}`);
     assert.deepEqual(printed(language, client), expected);
     assert.deepEqual(said(client), [], "all of it was one session");
   });
@@ -132,7 +177,9 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     await until("the new session", () => said(client).length > 1);
     client.child.stdin.write("second\n");
     await client.printed(/^(\d+ )?lobby second$/);
-    assert.deepEqual(said(client).slice(1), ["a new session: what was published while there was none is missing"]);
+    assert.deepEqual(said(client).slice(1), [
+      "a new session: what was published while there was none is missing",
+    ]);
   });
 
   test(`the ${language} client rejects a line that would repeatedly end its session, and sends the longest valid one`, async (t) => {
@@ -142,14 +189,23 @@ for (const [language, command] of Object.entries(CLIENTS)) {
     const longest = "x".repeat(2 ** 20 - 2 ** 12 - 2);
     client.child.stdin.write(`${longest}y\n${longest}\nafter\n`);
     await client.printed(/^(\d+ )?lobby after$/);
-    assert.deepEqual(said(client), ["not sent: 1044481 bytes of JSON, at most 1044480 can be"]);
-    assert.deepEqual(printed(language, client), [`lobby ${longest}`, "lobby after"]);
+    assert.deepEqual(said(client), [
+      "not sent: 1044481 bytes of JSON, at most 1044480 can be",
+    ]);
+    assert.deepEqual(printed(language, client), [
+      `lobby ${longest}`,
+      "lobby after",
+    ]);
   });
 
   test(`the ${language} client exits at the end of its input, even while the gateway is down`, async (t) => {
     const { client } = await withClientAlone(t, command());
     client.child.stdin.end();
-    assert.equal(await within("the client's end", client.ended), 0, client.errors.join("\n"));
+    assert.equal(
+      await within("the client's end", client.ended),
+      0,
+      client.errors.join("\n"),
+    );
   });
 }
 
@@ -158,9 +214,14 @@ test("calls of the JavaScript guide's publish() that overlap keep their order ov
   await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
   const program = JAVASCRIPT.block("js", "new WebPubSubClient");
   assert.ok(program.includes("await publish("));
-  await reader.paste("client.mjs", program.replace("await publish(", "publish("));
+  await reader.paste(
+    "client.mjs",
+    program.replace("await publish(", "publish("),
+  );
   const proxy = await ProxyProcess.start(t).open(await Gateway.start(t));
-  const client = reader.run(`node client.mjs "${await clientUrl(proxy.endpoint)}"`);
+  const client = reader.run(
+    `node client.mjs "${await clientUrl(proxy.endpoint)}"`,
+  );
   client.child.stdin.write("first\n");
   await client.printed(/^lobby first$/);
   const lines = Array.from({ length: 100 }, (_, number) => `line ${number}`);
@@ -170,7 +231,10 @@ test("calls of the JavaScript guide's publish() that overlap keep their order ov
     await sleep(5);
   }
   await until("all lines", () => client.lines.length > lines.length);
-  assert.deepEqual(client.lines, ["first", ...lines].map((text) => `lobby ${text}`));
+  assert.deepEqual(
+    client.lines,
+    ["first", ...lines].map((text) => `lobby ${text}`),
+  );
 });
 
 test("the commands that dev prints survive a gateway kill without loss or duplicates", async (t) => {
@@ -183,7 +247,10 @@ test("the commands that dev prints survive a gateway kill without loss or duplic
   await reader.runPrinted(gateway.kill).done();
   await gateway.printed(/^gateway restarted/);
   await listener.printed(new RegExp(`^${listener.lines.length + 3}$`));
-  assert.deepEqual(listener.lines, listener.lines.map((_, index) => String(index + 1)));
+  assert.deepEqual(
+    listener.lines,
+    listener.lines.map((_, index) => String(index + 1)),
+  );
 });
 
 test("the guide to the command line", async (t) => {
@@ -195,25 +262,49 @@ test("the guide to the command line", async (t) => {
   await reader.run(guide.block("sh", "--type json")).done();
   await reader.run(guide.block("sh", "ONCEWIRE_CONNECT")).done();
   await listener.printed(/^hello again$/);
-  assert.deepEqual(listener.lines, ["hello", '{"temperature":21}', "1", "2", "3", "hello again"]);
-  await reader.run(guide.block("sh", "oncewire man"), { env: { HOME: reader.home } }).done();
+  assert.deepEqual(listener.lines, [
+    "hello",
+    '{"temperature":21}',
+    "1",
+    "2",
+    "3",
+    "hello again",
+  ]);
+  await reader
+    .run(guide.block("sh", "oncewire man"), { env: { HOME: reader.home } })
+    .done();
 });
 
 test("the key given to serve stays the same across restarts", async (t) => {
   const reader = await Reader.start(t);
-  const random = 'console.log(require("node:crypto").randomBytes(48).toString("base64"))';
-  await reader.substitute("openssl", `exec "${process.execPath}" -e '${random}'`);
+  const random =
+    'console.log(require("node:crypto").randomBytes(48).toString("base64"))';
+  await reader.substitute(
+    "openssl",
+    `exec "${process.execPath}" -e '${random}'`,
+  );
   const keys = new Set();
   for (const start of [1, 2]) {
-    const serving = reader.run(DEPLOY.block("sh", "oncewire serve", "oncewire.key"));
-    assert.match(await serving.printed(/^(connection string|ready): /), /https:\/\/chat\.example\.com/, `start ${start}`);
+    const serving = reader.run(
+      DEPLOY.block("sh", "oncewire serve", "oncewire.key"),
+    );
+    assert.match(
+      await serving.printed(/^(connection string|ready): /),
+      /https:\/\/chat\.example\.com/,
+      `start ${start}`,
+    );
     keys.add(await readFile(path.join(reader.folder, "oncewire.key"), "utf8"));
     serving.stop();
     await within("its end", serving.ended);
   }
   assert.equal(keys.size, 1);
-  const [url] = await reader.run(DEPLOY.block("sh", "oncewire token --endpoint")).done();
-  assert.match(url, /^wss:\/\/chat\.example\.com\/client\/hubs\/chat\?access_token=/);
+  const [url] = await reader
+    .run(DEPLOY.block("sh", "oncewire token --endpoint"))
+    .done();
+  assert.match(
+    url,
+    /^wss:\/\/chat\.example\.com\/client\/hubs\/chat\?access_token=/,
+  );
 });
 
 test("a raw client publishes its input", async (t) => {
@@ -222,8 +313,12 @@ test("a raw client publishes its input", async (t) => {
   const client = reader.run(PROTOCOLS.block("sh", "webpubsub_mode"));
   client.child.stdin.write("hello\n");
   await client.printed(/^hello$/);
-  const service = new WebPubSubServiceClient(gateway.connectionString, "chat", { allowInsecureConnection: true });
-  await service.group("lobby").sendToAll("of the server", { contentType: "text/plain" });
+  const service = new WebPubSubServiceClient(gateway.connectionString, "chat", {
+    allowInsecureConnection: true,
+  });
+  await service
+    .group("lobby")
+    .sendToAll("of the server", { contentType: "text/plain" });
   await client.printed(/^of the server$/);
 });
 
@@ -239,23 +334,44 @@ test("the sample frames get the documented responses", async (t) => {
     client.child.stdin.write(`${frame}\n`);
     if (hasId(frame)) await until(`the ack of ${frame}`, () => acks() > before);
   }
-  const varying = ["connectionId", "reconnectionToken", "message", "position", "revision"];
-  const general = (line) => JSON.parse(line, (key, value) => (varying.includes(key) ? typeof value : value));
+  const varying = [
+    "connectionId",
+    "reconnectionToken",
+    "message",
+    "position",
+    "revision",
+  ];
+  const general = (line) =>
+    JSON.parse(line, (key, value) =>
+      varying.includes(key) ? typeof value : value,
+    );
   assert.deepEqual(client.lines.map(general), lines("connected").map(general));
 });
 
 test("with dev --retry-guard, a lost ack of the default client is published once", async (t) => {
   const reader = await Reader.start(t);
-  await reader.run(EXACTLY_ONCE.block("sh", "--retry-guard")).printed(/^client URL: /);
-  const proxy = await ProxyProcess.start(t).open({ address: `127.0.0.1:${reader.port}` });
+  await reader
+    .run(EXACTLY_ONCE.block("sh", "--retry-guard"))
+    .printed(/^client URL: /);
+  const proxy = await ProxyProcess.start(t).open({
+    address: `127.0.0.1:${reader.port}`,
+  });
   const client = await Client.connect(t, proxy, { token: { key: KEY_OF_DEV } });
   await proxy.faultAfter(DOWN, 1, "cut_rst");
-  assert.deepEqual(await client.send("lobby", "hello"), { ackId: 2, isDuplicated: true });
+  assert.deepEqual(await client.send("lobby", "hello"), {
+    ackId: 2,
+    isDuplicated: true,
+  });
 });
 
 test("the samples for exactly-once publishing do what the page says", async (t) => {
   const handler = http.createServer((_, response) => {
-    response.writeHead(200, { "webhook-allowed-origin": "*", "content-type": "text/plain" }).end("receipt 1");
+    response
+      .writeHead(200, {
+        "webhook-allowed-origin": "*",
+        "content-type": "text/plain",
+      })
+      .end("receipt 1");
   });
   await once(handler.listen(0, "127.0.0.1"), "listening");
   t.after(() => handler.close());
@@ -263,49 +379,85 @@ test("the samples for exactly-once publishing do what the page says", async (t) 
     url_template = "http://127.0.0.1:${handler.address().port}/"
     user_event_pattern = "checkout"`;
   const { reader, env } = await withOurClients(t, toml);
-  const files = { "orders.py": "hub.publish", "invoice.py": "transaction", "fence.py": ":fence" };
-  for (const [name, word] of Object.entries(files)) await reader.paste(name, EXACTLY_ONCE.block("python", word));
+  const files = {
+    "orders.py": "hub.publish",
+    "invoice.py": "transaction",
+    "fence.py": ":fence",
+  };
+  for (const [name, word] of Object.entries(files))
+    await reader.paste(name, EXACTLY_ONCE.block("python", word));
   await reader.paste("checkout.mjs", EXACTLY_ONCE.block("js"));
   const run = (commands) => reader.run(commands, { env }).done();
   const token = { key: KEY_OF_DEV, groups: ["invoices", "mail"] };
-  const member = await Client.connect(t, { endpoint: `http://127.0.0.1:${reader.port}` }, { token });
+  const member = await Client.connect(
+    t,
+    { endpoint: `http://127.0.0.1:${reader.port}` },
+    { token },
+  );
 
-  for (const outcome of ["published", "duplicate"]) assert.deepEqual(await run("python orders.py"), Array(3).fill(outcome));
+  for (const outcome of ["published", "duplicate"])
+    assert.deepEqual(await run("python orders.py"), Array(3).fill(outcome));
   assert.deepEqual(await run("node checkout.mjs"), ["receipt 1"]);
   await run("python invoice.py; python invoice.py");
   const fenced = reader.run(EXACTLY_ONCE.block("sh", "fence.py"), { env });
   assert.equal(await within("the refusal", fenced.ended), 1);
   assert.match(fenced.errors.join("\n"), /Stale/);
   await run("oncewire send invoices last");
-  assert.deepEqual(await member.received("invoices", 3), ["invoice for order 1", "total: 12", "last"]);
+  assert.deepEqual(await member.received("invoices", 3), [
+    "invoice for order 1",
+    "total: 12",
+    "last",
+  ]);
   assert.deepEqual(await member.received("mail", 1), ["thanks for order 1"]);
 });
 
 test("the samples for durable subscriptions do what the page says", async (t) => {
-  const [{ reader }, guide] = [await withOurClients(t), page("docs/guides/subscriptions.md")];
+  const [{ reader }, guide] = [
+    await withOurClients(t),
+    page("docs/guides/subscriptions.md"),
+  ];
   await reader.paste("worker.py", guide.block("python"));
   await reader.run(guide.block("sh", "create resize")).done();
   const worker = reader.run(guide.block("sh", "worker.py"));
-  await until("the dead letter", async () => (await reader.run("oncewire subscription show resize --json").done()).some((line) => /"dead": ?1/.test(line)));
+  await until("the dead letter", async () =>
+    (await reader.run("oncewire subscription show resize --json").done()).some(
+      (line) => /"dead": ?1/.test(line),
+    ),
+  );
   assert.deepEqual(worker.lines, guide.block("text").trim().split("\n"));
-  const replay = await reader.run(guide.block("sh", "subscription replay")).done();
+  const replay = await reader
+    .run(guide.block("sh", "subscription replay"))
+    .done();
   assert.match(replay.at(-2), /not an image +jobs.images +"notes.txt"/);
   assert.equal(replay.at(-1), "replayed dead letters: 1");
   await until("two new attempts", () => worker.lines.length === 5);
   assert.deepEqual(worker.lines.slice(3), worker.lines.slice(1, 3));
-  assert.deepEqual(await reader.run("oncewire listen thumbnails --rewind 10 --count 1").done(), ["small-cat.png"]);
+  assert.deepEqual(
+    await reader.run("oncewire listen thumbnails --rewind 10 --count 1").done(),
+    ["small-cat.png"],
+  );
 });
 
 test("the samples for history do what the page says", async (t) => {
-  const [{ reader, env }, guide] = [await withOurClients(t), page("docs/guides/history.md")];
+  const [{ reader, env }, guide] = [
+    await withOurClients(t),
+    page("docs/guides/history.md"),
+  ];
   await reader.paste("ours.mjs", guide.block("js", "OncewireClient"));
   await reader.paste("official.mjs", guide.block("js", "WebPubSubClient"));
   await reader.paste("scroll.py", guide.block("python"));
-  const [url] = await reader.run(`${guide.block("sh")}echo "$CLIENT_URL"`).done();
+  const [url] = await reader
+    .run(`${guide.block("sh")}echo "$CLIENT_URL"`)
+    .done();
   const pairs = await reader.run("python scroll.py", { env }).done();
-  assert.deepEqual(pairs.filter((line) => line !== "[]"), ["['4', '5']", "['2', '3']", "['1']"]);
+  assert.deepEqual(
+    pairs.filter((line) => line !== "[]"),
+    ["['4', '5']", "['2', '3']", "['1']"],
+  );
 
-  const late = ["ours", "official"].map((name) => reader.run(`node ${name}.mjs`, { env: { CLIENT_URL: url } }));
+  const late = ["ours", "official"].map((name) =>
+    reader.run(`node ${name}.mjs`, { env: { CLIENT_URL: url } }),
+  );
   for (const client of late) await client.printed(/^5$/);
   await reader.run("oncewire send lobby live").done();
   for (const client of late) {
@@ -315,16 +467,29 @@ test("the samples for history do what the page says", async (t) => {
 });
 
 test("the sample pages get one whole answer from a job whose worker is killed, and see a stop", async (t) => {
-  const [{ reader }, guide] = [await withOurClients(t), page("docs/guides/streams.md")];
-  const files = { "model.py": "def words", "stop.py": "cancel_stream", "worker.py": "job.stream" };
-  for (const [name, word] of Object.entries(files)) await reader.paste(name, guide.block("python", word));
+  const [{ reader }, guide] = [
+    await withOurClients(t),
+    page("docs/guides/streams.md"),
+  ];
+  const files = {
+    "model.py": "def words",
+    "stop.py": "cancel_stream",
+    "worker.py": "job.stream",
+  };
+  for (const [name, word] of Object.entries(files))
+    await reader.paste(name, guide.block("python", word));
   await reader.paste("page.mjs", guide.block("js", "OncewireClient"));
   await reader.paste("official.mjs", guide.block("js", "onGroupStream"));
   const run = (commands) => reader.run(guide.block("sh") + commands);
-  const answer = Array.from({ length: 500 }, (_, index) => `word${index + 1} `).join("");
+  const answer = Array.from(
+    { length: 500 },
+    (_, index) => `word${index + 1} `,
+  ).join("");
 
   // These two writers stop after one part, so that their streams stay open however slow the machine is.
-  await reader.paste("stuck.py", `import sys, threading, model, runpy
+  await reader.paste(
+    "stuck.py",
+    `import sys, threading, model, runpy
 def words():
     yield "half "
     threading.Event().wait()
@@ -332,10 +497,13 @@ model.words = words
 if sys.argv[1] == "worker":
     runpy.run_path("worker.py")
 model.Hub("chat").stream("answers", words(), stream_id="second")
-`);
+`,
+  );
   await run("python model.py first").done();
   const [ours, official] = [run("node page.mjs"), run("node official.mjs")];
-  await ours.printed(new RegExp(`^first: ${answer.length} characters, complete$`));
+  await ours.printed(
+    new RegExp(`^first: ${answer.length} characters, complete$`),
+  );
   await official.printed(/\(complete\)$/);
 
   run("python stuck.py writer");
@@ -343,14 +511,23 @@ model.Hub("chat").stream("answers", words(), stream_id="second")
   assert.deepEqual(await run("python stop.py").done(), ["True"]);
   await ours.printed(/^second: 5 characters, Cancelled$/);
 
-  await run("oncewire subscription create answers --group questions; oncewire send questions third").done();
+  await run(
+    "oncewire subscription create answers --group questions; oncewire send questions third",
+  ).done();
   const killed = run("exec python stuck.py worker");
   await ours.printed(/^third: 5 characters, open$/);
   killed.child.kill("SIGKILL");
   run("python worker.py");
-  await ours.printed(new RegExp(`^third: ${answer.length} characters, complete$`));
+  await ours.printed(
+    new RegExp(`^third: ${answer.length} characters, complete$`),
+  );
   await until("four ends", () => official.lines.length === 4);
-  assert.deepEqual(official.lines, [`${answer}(complete)`, "half (Cancelled)", "half (Stale)", `${answer}(complete)`]);
+  assert.deepEqual(official.lines, [
+    `${answer}(complete)`,
+    "half (Cancelled)",
+    "half (Stale)",
+    `${answer}(complete)`,
+  ]);
 });
 
 test("curl takes a message through a subscription", async (t) => {
@@ -358,19 +535,28 @@ test("curl takes a message through a subscription", async (t) => {
   const request = `const [method, url, header, body] = process.argv.slice(1);
     const headers = [header.split(": "), ["content-type", "application/json"]];
     fetch(url, { method, headers, body: body || undefined }).then((response) => response.text()).then(console.log);`;
-  await reader.substitute("curl", `exec "${process.execPath}" -e '${request}' "$5" "$6" "$8" "\${12}"`);
+  await reader.substitute(
+    "curl",
+    `exec "${process.execPath}" -e '${request}' "$5" "$6" "$8" "\${12}"`,
+  );
   await dev(reader);
-  const lines = await reader.run(REST.block("sh", "api()") + REST.block("sh", "api PUT")).done();
+  const lines = await reader
+    .run(REST.block("sh", "api()") + REST.block("sh", "api PUT"))
+    .done();
   assert.equal(JSON.parse(lines.at(-1)).completed, 1, lines.join("\n"));
 });
 
 test("a backup is created while the gateway runs", async (t) => {
   const reader = await Reader.start(t);
   const gateway = await dev(reader);
-  const service = new WebPubSubServiceClient(gateway.connectionString, "chat", { allowInsecureConnection: true });
+  const service = new WebPubSubServiceClient(gateway.connectionString, "chat", {
+    allowInsecureConnection: true,
+  });
   await service.sendToAll("x", { contentType: "text/plain" });
   await mkdir(path.join(reader.home, "backups"));
-  const told = await reader.run(page("docs/operations/storage.md").block("sh", "oncewire log backup")).done();
+  const told = await reader
+    .run(page("docs/operations/storage.md").block("sh", "oncewire log backup"))
+    .done();
   assert.match(told.at(-1), /backed up to .*backups\/monday/);
 });
 
@@ -380,7 +566,10 @@ test("clients and servers trust the certificate of dev --tls, and serve accepts 
   for (const tool of ["keytool", "curl"]) await reader.substitute(tool, ":");
   assert.match(gateway.connectionString, /^Endpoint=https:/);
   const trust = TLS.block("sh", "NODE_EXTRA_CA_CERTS");
-  const env = { CLIENT_URL: gateway.clientUrl, CONNECTION_STRING: gateway.connectionString };
+  const env = {
+    CLIENT_URL: gateway.clientUrl,
+    CONNECTION_STRING: gateway.connectionString,
+  };
   const all = reader.run(trust, { env });
   all.child.stdin.end();
   assert.match((await all.done()).join("\n"), /wss:/);
@@ -391,47 +580,99 @@ test("clients and servers trust the certificate of dev --tls, and serve accepts 
   await within("its end", gateway.ended);
 
   const pair = path.join(reader.folder, "data/self-signed.pem");
-  for (const file of ["cert.pem", "key.pem"]) await copyFile(pair, path.join(reader.folder, file));
+  for (const file of ["cert.pem", "key.pem"])
+    await copyFile(pair, path.join(reader.folder, file));
   const serving = reader.run(TLS.block("sh", "--tls-cert"), {
     env: { ONCEWIRE_ACCESS_KEY: "a-key-of-these-tests-0123456789abcdef" },
   });
-  assert.match(await serving.printed(/^(connection string|ready): /), /https:\/\/127\.0\.0\.1:/);
+  assert.match(
+    await serving.printed(/^(connection string|ready): /),
+    /https:\/\/127\.0\.0\.1:/,
+  );
 });
 
 test("the sample settings file is valid once a key is filled in", async (t) => {
   const reader = await Reader.start(t);
-  const settings = DEPLOY.block("toml", "access_key").replaceAll("…", "a-key-of-these-tests-0123456789abcdef");
+  const settings = DEPLOY.block("toml", "access_key").replaceAll(
+    "…",
+    "a-key-of-these-tests-0123456789abcdef",
+  );
   await reader.paste("oncewire.toml", settings);
-  const serving = reader.run("oncewire serve --listen 127.0.0.1:0 --config oncewire.toml", { env: { HOOK_CODE: "x" } });
-  assert.match(await serving.printed(/^(connection string|ready): /), /https:\/\/chat\.example\.com\/wps/);
+  const serving = reader.run(
+    "oncewire serve --listen 127.0.0.1:0 --config oncewire.toml",
+    { env: { HOOK_CODE: "x" } },
+  );
+  assert.match(
+    await serving.printed(/^(connection string|ready): /),
+    /https:\/\/chat\.example\.com\/wps/,
+  );
 });
 
 test("the sample configuration is checked and shown as the page says", async (t) => {
   const configuration = page("docs/operations/configuration.md");
-  const lines = await (await Reader.start(t)).run(configuration.block("sh", "config sample")).done();
-  for (const line of configuration.block("text", "# default").trim().split("\n")) assert.ok(lines.includes(line), line);
+  const lines = await (
+    await Reader.start(t)
+  )
+    .run(configuration.block("sh", "config sample"))
+    .done();
+  for (const line of configuration
+    .block("text", "# default")
+    .trim()
+    .split("\n"))
+    assert.ok(lines.includes(line), line);
 });
 
 test("a server sends with the token of an identity provider", async (t) => {
   const [reader, issuer] = [await Reader.start(t), await Issuer.start()];
-  const gateway = await Gateway.start(t, { toml: issuer.toml(), secured: true });
+  const gateway = await Gateway.start(t, {
+    toml: issuer.toml(),
+    secured: true,
+  });
   await keysFetched(gateway, issuer);
-  await reader.paste("server.mjs", page("docs/operations/identity.md").block("js", "getToken"));
-  await reader.paste("trusted.pem", issuer.authority.cert + (await readFile(gateway.trust.SSL_CERT_FILE)));
-  const env = { GATEWAY_URL: gateway.endpoint, TOKEN_URL: `${issuer.url}/token`, CLIENT_ID: "owner", CLIENT_SECRET: "secret" };
-  const [url] = await reader.run("npm install @azure/web-pubsub; NODE_EXTRA_CA_CERTS=trusted.pem node server.mjs", { env }).done();
+  await reader.paste(
+    "server.mjs",
+    page("docs/operations/identity.md").block("js", "getToken"),
+  );
+  await reader.paste(
+    "trusted.pem",
+    issuer.authority.cert + (await readFile(gateway.trust.SSL_CERT_FILE)),
+  );
+  const env = {
+    GATEWAY_URL: gateway.endpoint,
+    TOKEN_URL: `${issuer.url}/token`,
+    CLIENT_ID: "owner",
+    CLIENT_SECRET: "secret",
+  };
+  const [url] = await reader
+    .run(
+      "npm install @azure/web-pubsub; NODE_EXTRA_CA_CERTS=trusted.pem node server.mjs",
+      { env },
+    )
+    .done();
   assert.match(url, /^wss:.*access_token=ey/);
 });
 
 test("a request with the two repeatability headers is executed once", async (t) => {
   const gateway = await Gateway.start(t);
-  const lines = REST.block("http", "Repeatability-Request-ID").trim().split("\n");
-  const customHeaders = Object.fromEntries(lines.map((line) => line.split(": ")));
-  assert.equal(new Date(customHeaders["Repeatability-First-Sent"]).toUTCString(), customHeaders["Repeatability-First-Sent"]);
+  const lines = REST.block("http", "Repeatability-Request-ID")
+    .trim()
+    .split("\n");
+  const customHeaders = Object.fromEntries(
+    lines.map((line) => line.split(": ")),
+  );
+  assert.equal(
+    new Date(customHeaders["Repeatability-First-Sent"]).toUTCString(),
+    customHeaders["Repeatability-First-Sent"],
+  );
   const statuses = [];
-  const onResponse = ({ status, headers }) => statuses.push(`${status} ${headers.get("repeatability-result")}`);
+  const onResponse = ({ status, headers }) =>
+    statuses.push(`${status} ${headers.get("repeatability-result")}`);
   const send = () =>
-    serviceOf(gateway).sendToAll("x", { contentType: "text/plain", requestOptions: { customHeaders }, onResponse });
+    serviceOf(gateway).sendToAll("x", {
+      contentType: "text/plain",
+      requestOptions: { customHeaders },
+      onResponse,
+    });
   // The page's time has passed.
   await assert.rejects(send(), { statusCode: 412 });
   customHeaders["Repeatability-First-Sent"] = new Date().toUTCString();
@@ -441,37 +682,76 @@ test("a request with the two repeatability headers is executed once", async (t) 
 });
 
 test("the presence guide's client lists the members, also after the gateway is killed", async (t) => {
-  const [{ reader, gateway }, guide] = [await withOurClients(t), page("docs/guides/presence.md")];
+  const [{ reader, gateway }, guide] = [
+    await withOurClients(t),
+    page("docs/guides/presence.md"),
+  ];
   await reader.paste("who.mjs", guide.block("js", "OncewireClient"));
-  const start = (name) => reader.run(guide.block("sh", "node who.mjs").replace("Ada", name));
+  const start = (name) =>
+    reader.run(guide.block("sh", "node who.mjs").replace("Ada", name));
   const clients = [start("Ada"), start("Bob")];
   for (const client of clients) await client.printed(/^here: Ada, Bob$/);
   await reader.runPrinted(gateway.kill).done();
-  await until("the restart", () => fetch(`http://127.0.0.1:${reader.port}/api/health`).then(({ ok }) => ok, () => false));
-  for (const client of [start("Cy"), ...clients]) await client.printed(/^here: Ada, Bob, Cy$/);
+  await until("the restart", () =>
+    fetch(`http://127.0.0.1:${reader.port}/api/health`).then(
+      ({ ok }) => ok,
+      () => false,
+    ),
+  );
+  for (const client of [start("Cy"), ...clients])
+    await client.printed(/^here: Ada, Bob, Cy$/);
 });
 
 test("the presence guide's handler gets joined and left", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/guides/presence.md")];
+  const [reader, guide] = [
+    await Reader.start(t),
+    page("docs/guides/presence.md"),
+  ];
   await reader.run(JAVASCRIPT.block("sh", "npm install")).done();
-  const program = guide.block("js", "onGroupJoined").replace("@azure/web-pubsub-express", "web-pubsub-express-1.1");
+  const program = guide
+    .block("js", "onGroupJoined")
+    .replace("@azure/web-pubsub-express", "web-pubsub-express-1.1");
   await reader.paste("handler.mjs", program.replace("3000", reader.port));
   const handler = reader.run("node handler.mjs");
   await handler.printed(/^listening$/);
-  const gateway = await Gateway.start(t, { toml: guide.block("toml", "group_presence_events").replace("3000", reader.port) });
-  const client = await Client.connect(t, gateway, { token: { userId: "ada", groups: ["lobby", "room.7"] } });
+  const gateway = await Gateway.start(t, {
+    toml: guide
+      .block("toml", "group_presence_events")
+      .replace("3000", reader.port),
+  });
+  const client = await Client.connect(t, gateway, {
+    token: { userId: "ada", groups: ["lobby", "room.7"] },
+  });
   await client.leave("room.7");
   await handler.printed(/left/);
-  assert.deepEqual(handler.lines, ["listening", "ada joined room.7", "ada left room.7"]);
+  assert.deepEqual(handler.lines, [
+    "listening",
+    "ada joined room.7",
+    "ada left room.7",
+  ]);
 });
 
 test("the samples for the TypeScript client do what the guide says", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/clients/oncewire-typescript.md")];
+  const [reader, guide] = [
+    await Reader.start(t),
+    page("docs/clients/oncewire-typescript.md"),
+  ];
   await reader.run(guide.block("sh", "npm install")).done();
-  const samples = { hello: "lobby", producer: "producer-session", consumer: "consumer-session", worker: "subscribe(", tour: "room.streams()" };
-  for (const [name, word] of Object.entries(samples)) await reader.paste(`${name}.mjs`, guide.block("js", word));
-  await dev(reader, guide.block("sh", "oncewire dev").replace("oncewire dev", "").trimEnd());
-  const run = (commands) => reader.run(guide.block("sh", "export CLIENT_URL") + commands);
+  const samples = {
+    hello: "lobby",
+    producer: "producer-session",
+    consumer: "consumer-session",
+    worker: "subscribe(",
+    tour: "room.streams()",
+  };
+  for (const [name, word] of Object.entries(samples))
+    await reader.paste(`${name}.mjs`, guide.block("js", word));
+  await dev(
+    reader,
+    guide.block("sh", "oncewire dev").replace("oncewire dev", "").trimEnd(),
+  );
+  const run = (commands) =>
+    reader.run(guide.block("sh", "export CLIENT_URL") + commands);
   const start = (name) => run(`exec node ${name}.mjs`);
   assert.deepEqual(await start("hello").done(), ["ada: hello"]);
 
@@ -484,75 +764,146 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
   const restarted = start("consumer");
   await start("producer").done();
   await restarted.printed(/^waiting for orders$/);
-  const totals = async () => JSON.parse(await readFile(path.join(reader.folder, "totals.json"), "utf8"));
-  await until("all orders", async () => (await totals()).orders >= 1_000, 600_000);
+  const totals = async () =>
+    JSON.parse(await readFile(path.join(reader.folder, "totals.json"), "utf8"));
+  await until(
+    "all orders",
+    async () => (await totals()).orders >= 1_000,
+    600_000,
+  );
   assert.equal((await totals()).sum, 500_500);
 
   const tour = start("tour");
   for (const line of [/^here: Ada$/, /^complete/]) await tour.printed(line);
-  assert.deepEqual(tour.lines.filter((line) => !line.startsWith("here")), ["open: one ", "open: one two", "complete: one two"]);
+  assert.deepEqual(
+    tour.lines.filter((line) => !line.startsWith("here")),
+    ["open: one ", "open: one two", "complete: one two"],
+  );
 
   await run(guide.block("sh", "subscription create")).done();
   await start("worker").printed(/^attempt 1: water the plants$/);
 });
 
 test("the operator's guide to subscriptions lists, replays and purges a dead letter", async (t) => {
-  const [reader, guide] = [await Reader.start(t), page("docs/operations/subscriptions.md")];
+  const [reader, guide] = [
+    await Reader.start(t),
+    page("docs/operations/subscriptions.md"),
+  ];
   await dev(reader);
   const run = (...words) => reader.run(guide.block("sh", ...words)).done();
   const columns = (line) => line.trim().split(/ {2,}/);
   /** Compares a table with the page's, apart from the columns that differ in each run. */
   function assertTable([header, row], documented, varying) {
     const [names, cells] = documented.trim().split("\n").map(columns);
-    const fixed = (values) => values.filter((_, index) => !varying.includes(names[index]));
-    assert.deepEqual([columns(header), fixed(columns(row))], [names, fixed(cells)]);
+    const fixed = (values) =>
+      values.filter((_, index) => !varying.includes(names[index]));
+    assert.deepEqual(
+      [columns(header), fixed(columns(row))],
+      [names, fixed(cells)],
+    );
   }
   await run("subscription create mailer", "oncewire send");
-  assertTable(await run("subscription list"), guide.block("text", "BACKLOG"), ["OLDEST", "BACKLOG"]);
+  assertTable(await run("subscription list"), guide.block("text", "BACKLOG"), [
+    "OLDEST",
+    "BACKLOG",
+  ]);
   assert.ok((await run("subscription update")).includes("  deliveries-max: 3"));
-  const worker = await Worker.connect(t, { endpoint: `http://127.0.0.1:${reader.port}` }, "mailer", { key: KEY_OF_DEV });
-  const failed = await worker.settleNext("deadLetter", { reason: "no such address" });
-  assertTable(await run("subscription messages"), guide.block("text", "ATTEMPTS"), ["KEY", "AGE"]);
-  assert.deepEqual(await run("subscription replay"), ["replayed dead letters: 1"]);
+  const worker = await Worker.connect(
+    t,
+    { endpoint: `http://127.0.0.1:${reader.port}` },
+    "mailer",
+    { key: KEY_OF_DEV },
+  );
+  const failed = await worker.settleNext("deadLetter", {
+    reason: "no such address",
+  });
+  assertTable(
+    await run("subscription messages"),
+    guide.block("text", "ATTEMPTS"),
+    ["KEY", "AGE"],
+  );
+  assert.deepEqual(await run("subscription replay"), [
+    "replayed dead letters: 1",
+  ]);
   const replayed = await worker.settleNext("deadLetter");
-  assert.deepEqual([replayed.group, replayed.data, replayed.delivery.attempt], [failed.group, failed.data, 1]);
+  assert.deepEqual(
+    [replayed.group, replayed.data, replayed.delivery.attempt],
+    [failed.group, failed.data, 1],
+  );
   const [purged, deleted] = await run("subscription purge");
   assert.equal(purged, "purged dead messages: 1");
   assert.match(deleted, /^deleted subscription mailer/);
 });
 
 test("the documented repository commands exist", async () => {
-  const { stdout } = await promisify(execFile)(repositoryFile(README.block("sh", "tests/run").trim()), ["--list"]);
+  const { stdout } = await promisify(execFile)(
+    repositoryFile(README.block("sh", "tests/run").trim()),
+    ["--list"],
+  );
   assert.match(stdout, /^sdk-js$/m);
   // events_example.test.js runs what these two run, on ports that are free.
-  assert.equal(HANDLERS.block("sh", "event-handler/oncewire.toml"), "oncewire serve --config web-demo/event-handler/oncewire.toml\n");
-  assert.equal(HANDLERS.block("sh", "npm ci"), "cd web-demo/event-handler && npm ci && npm start\n");
-  const example = JSON.parse(await readFile(repositoryFile("web-demo/event-handler/package.json"), "utf8"));
-  assert.deepEqual(example.scripts, { start: "node server.js", chat: "node client.js" });
+  assert.equal(
+    HANDLERS.block("sh", "event-handler/oncewire.toml"),
+    "oncewire serve --config web-demo/event-handler/oncewire.toml\n",
+  );
+  assert.equal(
+    HANDLERS.block("sh", "npm ci"),
+    "cd web-demo/event-handler && npm ci && npm start\n",
+  );
+  const example = JSON.parse(
+    await readFile(
+      repositoryFile("web-demo/event-handler/package.json"),
+      "utf8",
+    ),
+  );
+  assert.deepEqual(example.scripts, {
+    start: "node server.js",
+    chat: "node client.js",
+  });
 });
 
 test("the commands of the Rust guide give a client URL and a subscription with a task", async (t) => {
   const guide = page("docs/clients/oncewire-rust.md");
   const reader = await Reader.start(t);
   await dev(reader);
-  const url = reader.run(`${guide.block("sh", "CLIENT_URL")}echo "$CLIENT_URL"`);
+  const url = reader.run(
+    `${guide.block("sh", "CLIENT_URL")}echo "$CLIENT_URL"`,
+  );
   await url.printed(/^ws:.*access_token=/);
   await reader.run(guide.block("sh", "subscription create")).done();
   // tests/client/guide.rs runs the programs.
-  for (const { language, text } of guide.blocks) if (language === "rust") guide.block("rust", text);
+  for (const { language, text } of guide.blocks)
+    if (language === "rust") guide.block("rust", text);
 });
 
 test("the guide to the outbox shows the command and the code of its example", async () => {
   const guide = page("docs/guides/postgres-outbox.md");
   // The step `outbox` of tests/run runs both.
   assert.equal(guide.block("sh"), "examples/postgres-outbox/run\n");
-  const demo = await readFile(repositoryFile("examples/postgres-outbox/demo.py"), "utf8");
+  const demo = await readFile(
+    repositoryFile("examples/postgres-outbox/demo.py"),
+    "utf8",
+  );
   assert.ok(demo.replace(/^ {4}/gm, "").includes(guide.block("python")));
 });
 
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
   // tests/sdk/go, tests/sdk/java, tests/packages and tests/browser check the same for their pages.
-  const elsewhere = [page("docs/clients/oncewire-python.md"), page("docs/tutorials/job-queue.md"), page("docs/clients/azure-go.md"), page("docs/clients/azure-java.md"), page("docs/tutorials/testing.md"), page("docs/guides/sse.md"), page("docs/tutorials/chat-room.md"), page("docs/clients/oncewire-react.md")];
+  const elsewhere = [
+    page("docs/clients/oncewire-python.md"),
+    page("docs/tutorials/job-queue.md"),
+    page("docs/clients/azure-go.md"),
+    page("docs/clients/azure-java.md"),
+    page("docs/tutorials/testing.md"),
+    page("docs/guides/sse.md"),
+    page("docs/tutorials/chat-room.md"),
+    page("docs/clients/oncewire-react.md"),
+  ];
   elsewhere.push(page("docs/tutorials/ai-chat.md"));
-  assert.deepEqual(pages.filter((one) => !elsewhere.includes(one)).flatMap((one) => one.leftOut()), []);
+  assert.deepEqual(
+    pages
+      .filter((one) => !elsewhere.includes(one))
+      .flatMap((one) => one.leftOut()),
+    [],
+  );
 });

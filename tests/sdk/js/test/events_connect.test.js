@@ -11,14 +11,36 @@ import { after, beforeEach, test } from "node:test";
 import { WebPubSubJsonProtocol } from "@azure/web-pubsub-client";
 import WebSocket from "ws";
 
-import { Application, Gate, accept, refuse, reply } from "../support/application.js";
-import { ALL_GROUPS, Client, NO_RETRIES, clientUrl } from "../support/client.js";
-import { ACCESS_KEY, Gateway, SECONDARY_ACCESS_KEY } from "../support/gateway.js";
-import { JSON_SUBPROTOCOL, JsonClient, RELIABLE_SUBPROTOCOL, refusal } from "../support/json_client.js";
+import {
+  Application,
+  Gate,
+  accept,
+  refuse,
+  reply,
+} from "../support/application.js";
+import {
+  ALL_GROUPS,
+  Client,
+  NO_RETRIES,
+  clientUrl,
+} from "../support/client.js";
+import {
+  ACCESS_KEY,
+  Gateway,
+  SECONDARY_ACCESS_KEY,
+} from "../support/gateway.js";
+import {
+  JSON_SUBPROTOCOL,
+  JsonClient,
+  RELIABLE_SUBPROTOCOL,
+  refusal,
+} from "../support/json_client.js";
 import { RawClient } from "../support/raw_client.js";
 import { serviceOf } from "../support/service.js";
 
-const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))("jsonwebtoken");
+const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))(
+  "jsonwebtoken",
+);
 
 const application = await Application.start("chat", "open");
 const toml = `
@@ -40,7 +62,11 @@ beforeEach(() => application.forget());
 /** A client URL with any claims and any more of a query. */
 function urlWith(claims, query = {}) {
   const aud = `${gateway.endpoint}/client/hubs/chat`;
-  const token = jwt.sign({ aud, exp: Math.floor(Date.now() / 1000) + 60, ...claims }, ACCESS_KEY, { noTimestamp: true });
+  const token = jwt.sign(
+    { aud, exp: Math.floor(Date.now() / 1000) + 60, ...claims },
+    ACCESS_KEY,
+    { noTimestamp: true },
+  );
   const url = new URL(aud.replace("http", "ws"));
   url.search = new URLSearchParams({ access_token: token, ...query });
   return url;
@@ -49,53 +75,102 @@ function urlWith(claims, query = {}) {
 /** Connects once, with what the handler grants. */
 function connectGranted(t, grant, options) {
   application.answer("chat", "connect", accept(grant));
-  return Client.connect(t, gateway, { token: { userId: "ann", groups: ["token"] }, ...NO_RETRIES, ...options });
+  return Client.connect(t, gateway, {
+    token: { userId: "ann", groups: ["token"] },
+    ...NO_RETRIES,
+    ...options,
+  });
 }
 
 async function mayPublish(client, group) {
-  return client.send(group, "x").then(() => true, ({ errorDetail }) => {
-    assert.equal(errorDetail.name, "Forbidden");
-    return false;
-  });
+  return client.send(group, "x").then(
+    () => true,
+    ({ errorDetail }) => {
+      assert.equal(errorDetail.name, "Forbidden");
+      return false;
+    },
+  );
 }
 
 /** Which of these groups a client is in. */
 async function groupsOf(client, ...groups) {
   const before = client.messages.length + client.serverMessages.length;
-  for (const group of groups) await service.group(group).sendToAll(group, { contentType: "text/plain" });
-  await service.sendToConnection(client.connectionId, "end", { contentType: "text/plain" });
+  for (const group of groups)
+    await service.group(group).sendToAll(group, { contentType: "text/plain" });
+  await service.sendToConnection(client.connectionId, "end", {
+    contentType: "text/plain",
+  });
   await client.replies(1);
   client.serverMessages.length = 0;
   return client.messages.slice(before).map(({ group }) => group);
 }
 
 test("the handler receives the client's connection details, but not its token (1)", async (t) => {
-  const claims = { sub: "ann", role: ["r1", "r2"], tenant: "t", level: 7, admin: true, "webpubsub.group": "g" };
+  const claims = {
+    sub: "ann",
+    role: ["r1", "r2"],
+    tenant: "t",
+    level: 7,
+    admin: true,
+    "webpubsub.group": "g",
+  };
   const url = urlWith(claims, { room: "7", Access_Token: "other" });
   url.searchParams.append("room", "8");
   url.searchParams.delete("Access_Token");
-  const headers = { Cookie: "a=1; b=2", "X-Custom": "c", "X-ASRS-Internal-User": "root" };
-  const client = await JsonClient.connect(t, url, ["mine", JSON_SUBPROTOCOL], { headers });
+  const headers = {
+    Cookie: "a=1; b=2",
+    "X-Custom": "c",
+    "X-ASRS-Internal-User": "root",
+  };
+  const client = await JsonClient.connect(t, url, ["mine", JSON_SUBPROTOCOL], {
+    headers,
+  });
   const { connectionId } = await client.connected();
   const [connect] = await application.seen("chat", 1, "connect");
 
   const { exp, aud, ...told } = connect.claims;
-  assert.deepEqual(told, { sub: ["ann"], role: ["r1", "r2"], tenant: ["t"], level: ["7"], admin: ["true"], "webpubsub.group": ["g"] });
+  assert.deepEqual(told, {
+    sub: ["ann"],
+    role: ["r1", "r2"],
+    tenant: ["t"],
+    level: ["7"],
+    admin: ["true"],
+    "webpubsub.group": ["g"],
+  });
   assert.match(exp[0], /^\d+$/);
   assert.deepEqual(aud, [`${gateway.endpoint}/client/hubs/chat`]);
   assert.deepEqual(connect.queries, { room: ["7", "8"] });
   assert.deepEqual(connect.subprotocols, ["mine", JSON_SUBPROTOCOL]);
   assert.deepEqual(connect.clientCertificates, []);
-  assert.deepEqual([connect.headers.cookie, connect.headers["x-custom"]], [["a=1; b=2"], ["c"]]);
-  assert.deepEqual(Object.keys(connect.headers).filter((name) => /^(authorization|x-asrs-.*)$/i.test(name)), []);
-  assert.equal(connect.wire.cookie, undefined, "the client's cookies are in the body alone");
-  assert.ok(!JSON.stringify(connect).includes(url.searchParams.get("access_token")));
+  assert.deepEqual(
+    [connect.headers.cookie, connect.headers["x-custom"]],
+    [["a=1; b=2"], ["c"]],
+  );
+  assert.deepEqual(
+    Object.keys(connect.headers).filter((name) =>
+      /^(authorization|x-asrs-.*)$/i.test(name),
+    ),
+    [],
+  );
+  assert.equal(
+    connect.wire.cookie,
+    undefined,
+    "the client's cookies are in the body alone",
+  );
+  assert.ok(
+    !JSON.stringify(connect).includes(url.searchParams.get("access_token")),
+  );
   assert.equal(connect.context.userId, "ann");
   assert.equal(connect.context.connectionId, connectionId);
   assert.deepEqual(connect.context.states, {});
 
-  const signed = (key) => `sha256=${createHmac("sha256", key).update(connectionId).digest("hex")}`;
-  const { "ce-time": time, "x-ms-client-request-id": requestId, ...sent } = connect.wire;
+  const signed = (key) =>
+    `sha256=${createHmac("sha256", key).update(connectionId).digest("hex")}`;
+  const {
+    "ce-time": time,
+    "x-ms-client-request-id": requestId,
+    ...sent
+  } = connect.wire;
   assert.match(time, /^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ$/);
   assert.match(requestId, /^[0-9a-f-]{36}$/);
   const expected = {
@@ -111,7 +186,9 @@ test("the handler receives the client's connection details, but not its token (1
     "ce-userid": "ann",
     "webhook-request-origin": "127.0.0.1",
   };
-  const ofEvents = Object.entries(sent).filter(([name]) => /^(ce|webhook)-/.test(name));
+  const ofEvents = Object.entries(sent).filter(([name]) =>
+    /^(ce|webhook)-/.test(name),
+  );
   assert.deepEqual(Object.fromEntries(ofEvents), expected);
   assert.match(sent["content-type"], /^application\/json/);
 });
@@ -129,21 +206,37 @@ test("a session accepted without changes gets the settings of its token (2)", as
 });
 
 test("null fields in the response change nothing (6)", async (t) => {
-  const client = await connectGranted(t, { userId: null, roles: null, groups: null, subprotocol: null, more: 1 });
+  const client = await connectGranted(t, {
+    userId: null,
+    roles: null,
+    groups: null,
+    subprotocol: null,
+    more: 1,
+  });
   assert.equal(client.connections[0].userId, "ann");
   assert.deepEqual(await groupsOf(client, "token"), ["token"]);
   assert.ok(await mayPublish(client, "any"));
 });
 
 test("the handler sets user, roles, groups and state (6, 11)", async (t) => {
-  application.answer("chat", "connect", accept(
-    { userId: "bob", roles: ["webpubsub.sendToGroup.a"], groups: ["x", "y"] },
-    { state: { room: "x", n: 1 } },
-  ));
-  const client = await Client.connect(t, gateway, { token: { userId: "ann", groups: ["token"] }, ...NO_RETRIES });
+  application.answer(
+    "chat",
+    "connect",
+    accept(
+      { userId: "bob", roles: ["webpubsub.sendToGroup.a"], groups: ["x", "y"] },
+      { state: { room: "x", n: 1 } },
+    ),
+  );
+  const client = await Client.connect(t, gateway, {
+    token: { userId: "ann", groups: ["token"] },
+    ...NO_RETRIES,
+  });
   assert.equal(client.connections[0].userId, "bob");
   assert.deepEqual(await groupsOf(client, "token", "x", "y"), ["x", "y"]);
-  assert.deepEqual([await mayPublish(client, "a"), await mayPublish(client, "b")], [true, false]);
+  assert.deepEqual(
+    [await mayPublish(client, "a"), await mayPublish(client, "b")],
+    [true, false],
+  );
   const [connected] = await application.seen("chat", 1, "connected");
   assert.deepEqual(connected.context.states, { room: "x", n: 1 });
   assert.equal(connected.context.userId, "bob");
@@ -167,11 +260,17 @@ test("a refusal has the handler's status but not its body, and no further events
   }
   const attempts = 5 + 4; // Only the 503 is retried.
   assert.equal(application.of("chat", "connect").length, attempts);
-  const client = await connectGranted(t, undefined, { protocol: WebPubSubJsonProtocol() });
+  const client = await connectGranted(t, undefined, {
+    protocol: WebPubSubJsonProtocol(),
+  });
   await application.seen("chat", 1, "connected");
   client.stop();
   await application.seen("chat", 1, "disconnected");
-  assert.equal(application.of("chat").length, attempts + 3, "nothing of those that were refused");
+  assert.equal(
+    application.of("chat").length,
+    attempts + 3,
+    "nothing of those that were refused",
+  );
 });
 
 test("an invalid handler response refuses the client with 500", async () => {
@@ -188,7 +287,11 @@ test("an invalid handler response refuses the client with 500", async () => {
   ];
   for (const grant of invalid) {
     application.answer("chat", "connect", accept(grant));
-    assert.equal((await refusal(urlWith({ sub: "ann" }))).status, 500, JSON.stringify(grant));
+    assert.equal(
+      (await refusal(urlWith({ sub: "ann" }))).status,
+      500,
+      JSON.stringify(grant),
+    );
   }
 });
 
@@ -199,8 +302,16 @@ test("an unreachable handler refuses the client with 500", async () => {
 
 test("a bad token or bad parameters are refused before the handler is called", async () => {
   assert.equal((await refusal(urlWith({ exp: 1 }))).status, 401);
-  assert.equal((await refusal(urlWith({ sub: "ann" }, { webpubsub_mode: "nonsense" }))).status, 400);
-  assert.equal((await refusal(urlWith({ sub: "a\r\nce-hub: other" }))).status, 401, "it could not stand in a header (16)");
+  assert.equal(
+    (await refusal(urlWith({ sub: "ann" }, { webpubsub_mode: "nonsense" })))
+      .status,
+    400,
+  );
+  assert.equal(
+    (await refusal(urlWith({ sub: "a\r\nce-hub: other" }))).status,
+    401,
+    "it could not stand in a header (16)",
+  );
   assert.equal(application.of("chat").length, 0);
 });
 
@@ -209,17 +320,27 @@ test("a non-ASCII user id reaches the handler as UTF-8 (16)", async (t) => {
   assert.equal((await client.connected()).userId, "Åse 王");
   const [connect] = await application.seen("chat", 1, "connect");
   // Node reads headers as Latin-1.
-  assert.equal(Buffer.from(connect.wire["ce-userid"], "latin1").toString(), "Åse 王");
+  assert.equal(
+    Buffer.from(connect.wire["ce-userid"], "latin1").toString(),
+    "Åse 王",
+  );
 });
 
 test("the handler chooses the subprotocol", async (t) => {
   const url = urlWith({ sub: "ann" });
   const offer = ["mine", JSON_SUBPROTOCOL, RELIABLE_SUBPROTOCOL];
-  for (const [subprotocol, expected] of [[undefined, JSON_SUBPROTOCOL], ["", JSON_SUBPROTOCOL], [RELIABLE_SUBPROTOCOL, RELIABLE_SUBPROTOCOL]]) {
+  for (const [subprotocol, expected] of [
+    [undefined, JSON_SUBPROTOCOL],
+    ["", JSON_SUBPROTOCOL],
+    [RELIABLE_SUBPROTOCOL, RELIABLE_SUBPROTOCOL],
+  ]) {
     application.answer("chat", "connect", accept({ subprotocol }));
     const client = await JsonClient.connect(t, url, offer);
     assert.equal(client.socket.protocol, expected);
-    assert.equal("reconnectionToken" in (await client.connected()), expected === RELIABLE_SUBPROTOCOL);
+    assert.equal(
+      "reconnectionToken" in (await client.connected()),
+      expected === RELIABLE_SUBPROTOCOL,
+    );
   }
   await application.seen("chat", 3, "connected");
 });
@@ -227,7 +348,13 @@ test("the handler chooses the subprotocol", async (t) => {
 test("a custom subprotocol makes the client a raw client", async (t) => {
   application.answer("chat", "connect", accept({ subprotocol: "mine" }));
   application.answer("chat", "user", reply("back", "text"));
-  const client = await RawClient.connect(t, gateway, undefined, { userId: "ann" }, ["other", "mine"]);
+  const client = await RawClient.connect(
+    t,
+    gateway,
+    undefined,
+    { userId: "ann" },
+    ["other", "mine"],
+  );
   assert.equal(client.socket.protocol, "mine");
   client.send("there");
   assert.deepEqual(await client.received(1), ["back"]);
@@ -235,13 +362,23 @@ test("a custom subprotocol makes the client a raw client", async (t) => {
   const [message] = await application.seen("chat", 1, "user");
   assert.equal(connected.wire["ce-subprotocol"], "mine");
   assert.equal(message.wire["ce-subprotocol"], "mine");
-  assert.deepEqual([message.context.eventName, message.data], ["message", "there"]);
+  assert.deepEqual(
+    [message.context.eventName, message.data],
+    ["message", "there"],
+  );
 });
 
 test("a client without a token reaches the handler if the hub allows anonymous clients", async (t) => {
-  application.answer("open", "connect", accept({ userId: "guest-7", roles: ALL_GROUPS }));
+  application.answer(
+    "open",
+    "connect",
+    accept({ userId: "guest-7", roles: ALL_GROUPS }),
+  );
   const url = `${gateway.endpoint.replace("http", "ws")}/client/hubs/open`;
-  const client = await Client.connect(t, gateway, { url, protocol: WebPubSubJsonProtocol() });
+  const client = await Client.connect(t, gateway, {
+    url,
+    protocol: WebPubSubJsonProtocol(),
+  });
   assert.equal(client.connections[0].userId, "guest-7");
   const [connect] = await application.seen("open", 1, "connect");
   assert.deepEqual(connect.claims, {});
@@ -249,26 +386,46 @@ test("a client without a token reaches the handler if the hub allows anonymous c
 
 test("a page that has rebound its host name can't read the events of an anonymous hub", async (t) => {
   const anonymous = `${application.toml("open")}\n[hubs."open"]\nanonymous = true`;
-  const listed = 'public_urls = ["https://chat.example/wps"]\nallowed_origins = ["https://app.example"]';
+  const listed =
+    'public_urls = ["https://chat.example/wps"]\nallowed_origins = ["https://app.example"]';
   const strict = await Gateway.start(t, { toml: `${listed}\n${anonymous}` });
-  const status = (via, host, { prefix = "", query = "", ...headers } = {}) => new Promise((resolve, reject) => {
-    const url = `${via.endpoint}${prefix}/client/hubs/open/groups/news/events${query}`;
-    const request = http.get(url, { headers: { host, ...headers }, agent: false }, ({ statusCode }) => {
-      resolve(statusCode);
-      request.destroy();
+  const status = (via, host, { prefix = "", query = "", ...headers } = {}) =>
+    new Promise((resolve, reject) => {
+      const url = `${via.endpoint}${prefix}/client/hubs/open/groups/news/events${query}`;
+      const request = http.get(
+        url,
+        { headers: { host, ...headers }, agent: false },
+        ({ statusCode }) => {
+          resolve(statusCode);
+          request.destroy();
+        },
+      );
+      request.on("error", reject);
     });
-    request.on("error", reject);
-  });
   application.answer("open", "connect", accept({ groups: ["news"] }));
   for (const via of [gateway, strict]) {
-    for (const host of ["evil.example", "evil.example:7080", "localhost.evil.example", "127.0.0.1.evil.example", "app.example.evil.example"]) {
+    for (const host of [
+      "evil.example",
+      "evil.example:7080",
+      "localhost.evil.example",
+      "127.0.0.1.evil.example",
+      "app.example.evil.example",
+    ]) {
       assert.equal(await status(via, host), 403, host);
     }
-    assert.equal(await status(via, "evil.example", { authorization: "Basic eDp4", "x-forwarded-host": "localhost" }), 403);
+    assert.equal(
+      await status(via, "evil.example", {
+        authorization: "Basic eDp4",
+        "x-forwarded-host": "localhost",
+      }),
+      403,
+    );
   }
   assert.equal(await status(strict, "evil.example", { prefix: "/wps" }), 403);
 
-  const { search } = new URL(await clientUrl("http://inner.example", { hub: "open" }));
+  const { search } = new URL(
+    await clientUrl("http://inner.example", { hub: "open" }),
+  );
   for (const [via, host, options] of [
     [gateway, "localhost:7080"],
     [gateway, "inner.example", { query: search }],
@@ -291,7 +448,9 @@ test("a slow handler does not delay other clients", async (t) => {
   const slow = Client.create(t, gateway, { token: { userId: "slow" } });
   const starting = slow.start();
   await application.seen("chat", 1, "connect");
-  const others = Array.from({ length: 20 }, (_, number) => Client.connect(t, gateway, { token: { userId: `${number}` } }));
+  const others = Array.from({ length: 20 }, (_, number) =>
+    Client.connect(t, gateway, { token: { userId: `${number}` } }),
+  );
   await Promise.all(others);
   assert.equal(slow.connections.length, 0);
   gate.open();
@@ -300,7 +459,9 @@ test("a slow handler does not delay other clients", async (t) => {
 
 test("a client that is accepted after it has left causes one disconnected event", async (t) => {
   const gate = new Gate();
-  application.answer("chat", "connect", () => gate.pass().then(() => accept(undefined, { state: { n: 1 } })));
+  application.answer("chat", "connect", () =>
+    gate.pass().then(() => accept(undefined, { state: { n: 1 } })),
+  );
   const socket = new WebSocket(urlWith({ sub: "ann" }));
   const closed = new Promise((resolve) => socket.on("close", resolve));
   socket.on("error", () => {});

@@ -15,28 +15,48 @@ const folder = "web-demo/event-handler";
 /** Runs a script of the example; `lines` has what it prints. */
 function run(t, script, args, env) {
   const lines = [];
-  const started = startCommand(process.execPath, [repositoryFile(`${folder}/${script}`), ...args], {
-    env,
-    onLine: (_, line) => lines.push(line),
-  });
+  const started = startCommand(
+    process.execPath,
+    [repositoryFile(`${folder}/${script}`), ...args],
+    {
+      env,
+      onLine: (_, line) => lines.push(line),
+    },
+  );
   t.after(() => started.child.kill());
-  const printed = (text) => until(`${script} ${args} to print "${text}", not ${lines}`, () => lines.includes(text));
+  const printed = (text) =>
+    until(`${script} ${args} to print "${text}", not ${lines}`, () =>
+      lines.includes(text),
+    );
   return { ...started, lines, printed };
 }
 
 test("two users chat, even across a crash, and an unauthorized user is refused", async (t) => {
   const port = await freePort();
-  const configured = await readFile(repositoryFile(`${folder}/oncewire.toml`), "utf8");
+  const configured = await readFile(
+    repositoryFile(`${folder}/oncewire.toml`),
+    "utf8",
+  );
   assert.match(configured, /127\.0\.0\.1:3000\//);
-  const gateway = await Gateway.start(t, { toml: configured.replace(":3000/", `:${port}/`), disk: true });
-  const server = run(t, "server.js", [], { PORT: `${port}`, ONCEWIRE_CONNECTION_STRING: gateway.connectionString });
+  const gateway = await Gateway.start(t, {
+    toml: configured.replace(":3000/", `:${port}/`),
+    disk: true,
+  });
+  const server = run(t, "server.js", [], {
+    PORT: `${port}`,
+    ONCEWIRE_CONNECTION_STRING: gateway.connectionString,
+  });
   const CHAT_SERVER = `http://127.0.0.1:${port}`;
   await server.printed(`the chat server is ready on ${CHAT_SERVER}`);
 
   const ann = run(t, "client.js", ["ann"], { CHAT_SERVER });
   const bob = run(t, "client.js", ["bob"], { CHAT_SERVER });
   const carol = run(t, "client.js", ["carol", "attic"], { CHAT_SERVER });
-  await Promise.all([ann.printed("you are in lobby"), bob.printed("you are in lobby"), carol.printed("you are in attic")]);
+  await Promise.all([
+    ann.printed("you are in lobby"),
+    bob.printed("you are in lobby"),
+    carol.printed("you are in attic"),
+  ]);
   await server.printed("carol is in attic");
 
   ann.child.stdin.write("hello\nstill there?\n");
@@ -45,7 +65,14 @@ test("two users chat, even across a crash, and an unauthorized user is refused",
   bob.child.stdin.write("yes\n");
   await ann.printed("bob: yes");
   await bob.printed("(that was number 1)");
-  assert.deepEqual(ann.lines, ["you are in lobby", "ann: hello", "(that was number 1)", "ann: still there?", "(that was number 2)", "bob: yes"]);
+  assert.deepEqual(ann.lines, [
+    "you are in lobby",
+    "ann: hello",
+    "(that was number 1)",
+    "ann: still there?",
+    "(that was number 2)",
+    "bob: yes",
+  ]);
   assert.deepEqual(carol.lines, ["you are in attic"]);
 
   // The server has published the message, but may not have responded before the gateway is killed.
@@ -56,7 +83,8 @@ test("two users chat, even across a crash, and an unauthorized user is refused",
   await ann.printed("(that was number 3)");
   bob.child.stdin.write("all quiet\n");
   await ann.printed("bob: all quiet");
-  for (const { lines } of [ann, bob]) assert.equal(lines.filter((line) => line === "ann: boom").length, 1);
+  for (const { lines } of [ann, bob])
+    assert.equal(lines.filter((line) => line === "ann: boom").length, 1);
 
   ann.child.stdin.end();
   assert.equal((await within("ann's end", ann.ended)).code, 0);

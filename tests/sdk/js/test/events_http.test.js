@@ -49,27 +49,52 @@ test("a hundred first events wait for one validation (4, 13)", async (t) => {
   assert.equal(application.preflights.length, 1);
   const [{ method, path: target, headers }] = application.preflights;
   assert.deepEqual([method, target], ["OPTIONS", "/eventhandler/validate"]);
-  assert.deepEqual([headers["webhook-request-origin"], headers["ce-awpsversion"]], ["127.0.0.1", "1.0"]);
-  for (const name of ["ce-signature", "cookie", "authorization"]) assert.equal(headers[name], undefined);
+  assert.deepEqual(
+    [headers["webhook-request-origin"], headers["ce-awpsversion"]],
+    ["127.0.0.1", "1.0"],
+  );
+  for (const name of ["ce-signature", "cookie", "authorization"])
+    assert.equal(headers[name], undefined);
   const events = await application.seen("first", 100, "connect");
-  assert.ok(events.every(({ path: each, wire }) => each === "/eventhandler/connect" && !wire.cookie), "its cookies are no connection's");
+  assert.ok(
+    events.every(
+      ({ path: each, wire }) =>
+        each === "/eventhandler/connect" && !wire.cookie,
+    ),
+    "its cookies are no connection's",
+  );
 });
 
 test("503, 503, then an answer: one event with one id, one reply, one ack (5)", async (t) => {
   const client = await connect(t, "tried");
   let attempts = 0;
-  application.answer("tried", "user", () => (++attempts <= 2 ? refuse(503) : reply("done", "text")));
-  assert.equal((await client.event("e", "x", { ackId: 1 })).isDuplicated, false);
+  application.answer("tried", "user", () =>
+    ++attempts <= 2 ? refuse(503) : reply("done", "text"),
+  );
+  assert.equal(
+    (await client.event("e", "x", { ackId: 1 })).isDuplicated,
+    false,
+  );
   const calls = application.of("tried", "user");
   assert.equal(calls.length, 3);
   for (const header of ["ce-id", "x-ms-client-request-id"]) {
-    assert.equal(new Set(calls.map(({ wire }) => wire[header])).size, 1, header);
+    assert.equal(
+      new Set(calls.map(({ wire }) => wire[header])).size,
+      1,
+      header,
+    );
   }
   assert.ok(calls.every(({ data }) => data === "x"));
   assert.deepEqual(await client.replies(1), ["done"]);
 });
 
-for (const [status, attempts] of [[408, 4], [500, 4], [400, 1], [404, 1], [429, 1]]) {
+for (const [status, attempts] of [
+  [408, 4],
+  [500, 4],
+  [400, 1],
+  [404, 1],
+  [429, 1],
+]) {
   test(`${status} is attempted ${attempts} times (5)`, async (t) => {
     const client = await connect(t, "tried");
     application.answer("tried", "user", refuse(status));
@@ -81,19 +106,34 @@ for (const [status, attempts] of [[408, 4], [500, 4], [400, 1], [404, 1], [429, 
 test("a redirect is a failure, and not followed", async (t) => {
   const client = await connect(t, "tried");
   for (const status of [301, 302, 303, 307, 308]) {
-    application.answer("tried", "user", refuse(status, "", { headers: { location: `${other.url}/elsewhere` } }));
+    application.answer(
+      "tried",
+      "user",
+      refuse(status, "", { headers: { location: `${other.url}/elsewhere` } }),
+    );
     await assert.rejects(client.event("e", "x"), failed);
   }
   assert.equal(application.of("tried", "user").length, 5);
-  application.answer("tried", "connect", refuse(302, "", { headers: { location: `${other.url}/elsewhere` } }));
-  assert.ok((await refusal(await clientUrl(gateway.endpoint, { hub: "tried" }))).status >= 300);
+  application.answer(
+    "tried",
+    "connect",
+    refuse(302, "", { headers: { location: `${other.url}/elsewhere` } }),
+  );
+  assert.ok(
+    (await refusal(await clientUrl(gateway.endpoint, { hub: "tried" })))
+      .status >= 300,
+  );
   assert.deepEqual([other.events, other.preflights], [[], []]);
 });
 
 test("a changed configuration applies to new events but not those in flight, and an invalid one is ignored (17)", async (t) => {
   const file = path.join(gateway.folder, "oncewire.toml");
   const gate = new Gate();
-  application.answer("moved", "user", ({ data }) => (data === "under way" ? gate.pass().then(() => reply("old", "text")) : reply()));
+  application.answer("moved", "user", ({ data }) =>
+    data === "under way"
+      ? gate.pass().then(() => reply("old", "text"))
+      : reply(),
+  );
   const early = await connect(t, "moved");
   const underWay = early.event("e", "under way");
   await application.seen("moved", 1, "user");
@@ -110,10 +150,17 @@ test("a changed configuration applies to new events but not those in flight, and
 
   const count = gateway.lines.length;
   await writeFile(file, toml(application).replace("/{event}", "/{nonsense}"));
-  await until("the refusal of the file", () => gateway.lines.slice(count).find((line) => /WARN.*(config|file)/i.test(line)));
+  await until("the refusal of the file", () =>
+    gateway.lines
+      .slice(count)
+      .find((line) => /WARN.*(config|file)/i.test(line)),
+  );
   const before = application.of("moved").length;
   await client.event("e", "the last good one stays");
-  assert.equal(other.of("moved", "user").at(-1).data, "the last good one stays");
+  assert.equal(
+    other.of("moved", "user").at(-1).data,
+    "the last good one stays",
+  );
   assert.equal(application.of("moved").length, before);
 });
 
@@ -121,13 +168,21 @@ test("an unreachable handler fails only its own events, until it is back", async
   const gone = await Application.start("gone");
   t.after(() => gone.stop());
   const file = path.join(gateway.folder, "oncewire.toml");
-  await writeFile(file, `${toml(application)}
+  await writeFile(
+    file,
+    `${toml(application)}
     [[hubs."gone".event_handlers]]
     url_template = "${gone.url}"
     user_event_pattern = "*"
-    ${QUICK_RETRIES}`);
+    ${QUICK_RETRIES}`,
+  );
   const client = await connect(t, "gone");
-  await until("its configuration", () => client.event("e", "x").then(() => true, () => false));
+  await until("its configuration", () =>
+    client.event("e", "x").then(
+      () => true,
+      () => false,
+    ),
+  );
   await gone.stop();
   await assert.rejects(client.event("e", "y", { ackId: 500 }), failed);
   const unconcerned = await connect(t, "tried");

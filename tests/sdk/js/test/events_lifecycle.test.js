@@ -8,7 +8,11 @@ import { after, beforeEach, test } from "node:test";
 import { Application, Gate, accept, reply } from "../support/application.js";
 import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
 import { Gateway } from "../support/gateway.js";
-import { JSON_SUBPROTOCOL, JsonClient, RELIABLE_SUBPROTOCOL } from "../support/json_client.js";
+import {
+  JSON_SUBPROTOCOL,
+  JsonClient,
+  RELIABLE_SUBPROTOCOL,
+} from "../support/json_client.js";
 import { repositoryFile, startCommand } from "../support/processes.js";
 import { RawClient } from "../support/raw_client.js";
 import { serviceOf } from "../support/service.js";
@@ -31,7 +35,11 @@ beforeEach(() => {
 });
 
 async function connectJson(t, offer = [RELIABLE_SUBPROTOCOL], hub = "chat") {
-  const client = await JsonClient.connect(t, await clientUrl(gateway.endpoint, { hub }), offer);
+  const client = await JsonClient.connect(
+    t,
+    await clientUrl(gateway.endpoint, { hub }),
+    offer,
+  );
   const { connectionId } = await client.connected();
   client.connectionId = connectionId;
   await application.seen(hub, 1, "connected");
@@ -40,7 +48,9 @@ async function connectJson(t, offer = [RELIABLE_SUBPROTOCOL], hub = "chat") {
 
 /** The kinds of all events of a connection, in the order of their arrival. */
 function heardOf(connectionId) {
-  return application.events.filter(({ context }) => context.connectionId === connectionId).map(({ kind }) => kind);
+  return application.events
+    .filter(({ context }) => context.connectionId === connectionId)
+    .map(({ kind }) => kind);
 }
 
 function send(client, ackId, data = "x") {
@@ -56,24 +66,46 @@ test("a recovered connection causes no event and keeps its state (10, 11)", asyn
     await client.recover();
     assert.ok((await send(client, round)).success);
   }
-  assert.ok(application.of("chat", "user").every(({ context }) => context.states.n === 1));
+  assert.ok(
+    application
+      .of("chat", "user")
+      .every(({ context }) => context.states.n === 1),
+  );
   await client.close();
   await application.seen("chat", 1, "disconnected");
-  assert.deepEqual(heardOf(client.connectionId), ["connect", "connected", "user", "user", "user", "disconnected"]);
+  assert.deepEqual(heardOf(client.connectionId), [
+    "connect",
+    "connected",
+    "user",
+    "user",
+    "user",
+    "disconnected",
+  ]);
 });
 
 test("an event in flight survives the loss of the socket, and its reply arrives after the recovery", async (t) => {
   const gate = new Gate();
-  application.answer("chat", "user", () => gate.pass().then(() => reply("done", "text")));
+  application.answer("chat", "user", () =>
+    gate.pass().then(() => reply("done", "text")),
+  );
   const client = await connectJson(t);
-  client.send({ type: "event", event: "e", dataType: "text", data: "x", ackId: 1 });
+  client.send({
+    type: "event",
+    event: "e",
+    dataType: "text",
+    data: "x",
+    ackId: 1,
+  });
   await application.seen("chat", 1, "user");
   await client.lose();
   await client.recover();
   await client.ping();
   gate.open();
   assert.ok((await client.ack(1)).success);
-  assert.deepEqual(client.of("message").map(({ data }) => data), ["done"]);
+  assert.deepEqual(
+    client.of("message").map(({ data }) => data),
+    ["done"],
+  );
   assert.equal(application.of("chat", "user").length, 1);
   assert.deepEqual(application.cancelled, []);
 });
@@ -97,7 +129,11 @@ test("an expired session causes one disconnected event (10)", async (t) => {
   assert.equal(disconnected.context.connectionId, client.connectionId);
   await client.recover();
   assert.equal(await client.closed(), 1008);
-  assert.deepEqual(heardOf(client.connectionId), ["connect", "connected", "disconnected"]);
+  assert.deepEqual(heardOf(client.connectionId), [
+    "connect",
+    "connected",
+    "disconnected",
+  ]);
 });
 
 test("the session of an unreliable or raw client ends with its socket (10)", async (t) => {
@@ -118,7 +154,11 @@ test("close code 1000 ends the session, and other codes leave it resumable (10)"
   await client.ping();
   await client.close(1000);
   await application.seen("chat", 1, "disconnected");
-  assert.deepEqual(heardOf(client.connectionId), ["connect", "connected", "disconnected"]);
+  assert.deepEqual(heardOf(client.connectionId), [
+    "connect",
+    "connected",
+    "disconnected",
+  ]);
 });
 
 test("a close by the application ends the session with its reason, with or without a socket (10)", async (t) => {
@@ -126,14 +166,23 @@ test("a close by the application ends the session with its reason, with or witho
   for (const isDetached of [false, true]) {
     const client = await connectJson(t);
     if (isDetached) await client.lose();
-    await service.closeConnection(client.connectionId, { reason: "time to go" });
-    const ended = () => application.of("chat", "disconnected").filter(({ context }) => context.connectionId === client.connectionId);
+    await service.closeConnection(client.connectionId, {
+      reason: "time to go",
+    });
+    const ended = () =>
+      application
+        .of("chat", "disconnected")
+        .filter(({ context }) => context.connectionId === client.connectionId);
     await until("the end", () => ended().length > 0);
     assert.match(ended()[0].reason, /time to go/);
     await client.closed();
     await client.recover();
     assert.equal(await client.closed(), 1008);
-    assert.deepEqual(heardOf(client.connectionId), ["connect", "connected", "disconnected"]);
+    assert.deepEqual(heardOf(client.connectionId), [
+      "connect",
+      "connected",
+      "disconnected",
+    ]);
   }
 });
 
@@ -146,11 +195,23 @@ test("a shutdown causes disconnected events only if the sessions do not survive 
   await gateway.launch();
   await client.recover();
   assert.ok((await send(client, 1)).success);
-  await until("the end of the other", () => heardOf(plain.connectionId).includes("disconnected"));
+  await until("the end of the other", () =>
+    heardOf(plain.connectionId).includes("disconnected"),
+  );
   await client.close();
-  await until("the end", () => heardOf(client.connectionId).includes("disconnected"));
-  assert.deepEqual(heardOf(client.connectionId), ["connect", "connected", "user", "disconnected"]);
-  const ids = application.of("chat", "disconnected").filter(({ context }) => context.connectionId === plain.connectionId).map(({ wire }) => wire["ce-id"]);
+  await until("the end", () =>
+    heardOf(client.connectionId).includes("disconnected"),
+  );
+  assert.deepEqual(heardOf(client.connectionId), [
+    "connect",
+    "connected",
+    "user",
+    "disconnected",
+  ]);
+  const ids = application
+    .of("chat", "disconnected")
+    .filter(({ context }) => context.connectionId === plain.connectionId)
+    .map(({ wire }) => wire["ce-id"]);
   assert.equal(new Set(ids).size, 1);
 });
 
@@ -171,7 +232,10 @@ test("after a gateway is killed during a call, the event is delivered again with
   const calls = application.of("chat", "user");
   assert.equal(calls.length, 2);
   assert.equal(calls[0].wire["ce-id"], calls[1].wire["ce-id"]);
-  assert.deepEqual(calls.map(({ context }) => context.states), [{ n: 1 }, { n: 1 }]);
+  assert.deepEqual(
+    calls.map(({ context }) => context.states),
+    [{ n: 1 }, { n: 1 }],
+  );
   assert.deepEqual(await client.replies(1), ["done"]);
   assert.equal(client.connections.length, 1);
 });
@@ -184,8 +248,13 @@ test("after a gateway is killed following the handler's response, there is one r
     const isFirst = !handled.has(data);
     handled.add(data);
     // The answer goes out before anything else happens here.
-    if (isFirst) setImmediate(() => killed.push(gateway.kill().then(() => gateway.launch())));
-    return reply(data, "text", { state: { last: data, before: context.states.last ?? null } });
+    if (isFirst)
+      setImmediate(() =>
+        killed.push(gateway.kill().then(() => gateway.launch())),
+      );
+    return reply(data, "text", {
+      state: { last: data, before: context.states.last ?? null },
+    });
   });
   const killed = [];
   for (let round = 1; round <= ROUNDS; round++) {
@@ -194,16 +263,31 @@ test("after a gateway is killed following the handler's response, there is one r
   }
   application.answer("chat", "user", reply("end", "text"));
   await client.persist(() => client.event("e", "end", { ackId: 100 }));
-  assert.deepEqual(await client.replies(ROUNDS + 1), ["1", "2", "3", "4", "end"]);
+  assert.deepEqual(await client.replies(ROUNDS + 1), [
+    "1",
+    "2",
+    "3",
+    "4",
+    "end",
+  ]);
   for (let round = 1; round <= ROUNDS; round++) {
-    const ids = application.of("chat", "user").filter(({ data }) => data === `${round}`).map(({ wire }) => wire["ce-id"]);
+    const ids = application
+      .of("chat", "user")
+      .filter(({ data }) => data === `${round}`)
+      .map(({ wire }) => wire["ce-id"]);
     assert.ok(ids.length >= 1);
     assert.equal(new Set(ids).size, 1);
   }
   // The next event carries the state that the handler set with the accepted reply.
-  assert.equal(application.of("chat", "user").at(-1).context.states.last, `${ROUNDS}`);
+  assert.equal(
+    application.of("chat", "user").at(-1).context.states.last,
+    `${ROUNDS}`,
+  );
   assert.equal(client.connections.length, 1);
-  assert.deepEqual(heardOf(client.connectionId).filter((kind) => kind !== "user"), ["connect", "connected"]);
+  assert.deepEqual(
+    heardOf(client.connectionId).filter((kind) => kind !== "user"),
+    ["connect", "connected"],
+  );
 });
 
 test("an undelivered disconnected event is delivered after a crash, with the same id", async (t) => {
@@ -216,8 +300,13 @@ test("an undelivered disconnected event is delivered after a crash, with the sam
   application.setDown(false);
   const [disconnected] = await application.seen("chat", 1, "disconnected");
   assert.equal(disconnected.context.connectionId, client.connectionId);
-  const attempts = application.turnedAway.filter((wire) => wire["ce-connectionid"] === client.connectionId);
-  assert.deepEqual([...new Set(attempts.map((wire) => wire["ce-id"]))], [disconnected.wire["ce-id"]]);
+  const attempts = application.turnedAway.filter(
+    (wire) => wire["ce-connectionid"] === client.connectionId,
+  );
+  assert.deepEqual(
+    [...new Set(attempts.map((wire) => wire["ce-id"]))],
+    [disconnected.wire["ce-id"]],
+  );
   // The application notes an event before it responds. Later calls of the handler let that response arrive.
   const other = await Client.connect(t, gateway);
   await other.event("e", "x");
@@ -226,30 +315,60 @@ test("an undelivered disconnected event is delivered after a crash, with the sam
   await gateway.launch();
   const next = await Client.connect(t, gateway);
   await next.event("e", "x");
-  assert.deepEqual(heardOf(client.connectionId), ["connect", "connected", "disconnected"]);
+  assert.deepEqual(heardOf(client.connectionId), [
+    "connect",
+    "connected",
+    "disconnected",
+  ]);
 });
 
 test("5,000 sessions resume without a call to the application", async (t) => {
   const SESSIONS = 5_000;
   const url = await clientUrl(gateway.endpoint, { hub: "storm" });
   const lines = [];
-  const storm = startCommand(process.execPath, [repositoryFile("tests/sdk/js/support/storm_process.js"), url, `${SESSIONS}`], {
-    onLine: (stream, line) => lines.push(stream === "stdout" ? JSON.parse(line) : { error: line }),
-  });
+  const storm = startCommand(
+    process.execPath,
+    [
+      repositoryFile("tests/sdk/js/support/storm_process.js"),
+      url,
+      `${SESSIONS}`,
+    ],
+    {
+      onLine: (stream, line) =>
+        lines.push(stream === "stdout" ? JSON.parse(line) : { error: line }),
+    },
+  );
   t.after(() => storm.child.kill());
-  const turn = (count) => within(`answer ${count} of the storm`, until("it", () => lines.length >= count && lines[count - 1], 300_000), 300_000);
+  const turn = (count) =>
+    within(
+      `answer ${count} of the storm`,
+      until("it", () => lines.length >= count && lines[count - 1], 300_000),
+      300_000,
+    );
   const command = (text) => {
     storm.child.stdin.write(`${text}\n`);
     return turn(lines.length + 1);
   };
   assert.deepEqual(await turn(1), { open: SESSIONS });
-  await until("all beginnings", async () => (await application.counts("storm")).connected === SESSIONS);
+  await until(
+    "all beginnings",
+    async () => (await application.counts("storm")).connected === SESSIONS,
+  );
   const before = await application.counts("storm");
   assert.deepEqual(before, { connect: SESSIONS, connected: SESSIONS });
   assert.deepEqual(await command("lose"), { done: "lose", alive: 0 });
-  assert.deepEqual(await command("recover"), { done: "recover", alive: SESSIONS });
+  assert.deepEqual(await command("recover"), {
+    done: "recover",
+    alive: SESSIONS,
+  });
   assert.deepEqual(await application.counts("storm"), before);
   await command("close");
-  await until("all ends", async () => (await application.counts("storm")).disconnected === SESSIONS);
-  assert.deepEqual(await application.counts("storm"), { ...before, disconnected: SESSIONS });
+  await until(
+    "all ends",
+    async () => (await application.counts("storm")).disconnected === SESSIONS,
+  );
+  assert.deepEqual(await application.counts("storm"), {
+    ...before,
+    disconnected: SESSIONS,
+  });
 });

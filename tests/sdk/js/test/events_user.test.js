@@ -5,12 +5,25 @@
 import assert from "node:assert/strict";
 import { after, beforeEach, test } from "node:test";
 
-import { SendMessageError, WebPubSubJsonProtocol } from "@azure/web-pubsub-client";
+import {
+  SendMessageError,
+  WebPubSubJsonProtocol,
+} from "@azure/web-pubsub-client";
 
-import { Application, Gate, accept, refuse, reply } from "../support/application.js";
+import {
+  Application,
+  Gate,
+  accept,
+  refuse,
+  reply,
+} from "../support/application.js";
 import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
 import { Gateway } from "../support/gateway.js";
-import { JSON_SUBPROTOCOL, JsonClient, RELIABLE_SUBPROTOCOL } from "../support/json_client.js";
+import {
+  JSON_SUBPROTOCOL,
+  JsonClient,
+  RELIABLE_SUBPROTOCOL,
+} from "../support/json_client.js";
 import { ProtobufClient, any } from "../support/protobuf_client.js";
 import { RawClient } from "../support/raw_client.js";
 import { inParallel, until } from "../support/waiting.js";
@@ -18,7 +31,14 @@ import { inParallel, until } from "../support/waiting.js";
 /** The id of the event with ack id 0: an event that is sent again has the same one. */
 const FIRST_ID_OF_ACKS = 10n ** 15n;
 
-const application = await Application.start("chat", "retried", "few", "busy", "closing", "noisy!");
+const application = await Application.start(
+  "chat",
+  "retried",
+  "few",
+  "busy",
+  "closing",
+  "noisy!",
+);
 const toml = `
   ${application.toml("chat")}
   ${application.toml("retried", "timeout_seconds = 20")}
@@ -40,14 +60,25 @@ function connect(t, options = {}) {
 }
 
 async function connectJson(t, offer, hub = "chat") {
-  const client = await JsonClient.connect(t, await clientUrl(gateway.endpoint, { hub }), offer);
+  const client = await JsonClient.connect(
+    t,
+    await clientUrl(gateway.endpoint, { hub }),
+    offer,
+  );
   await client.connected();
   return client;
 }
 
 /** An event frame. */
 function event(ackId, data = "x", more = {}) {
-  return { type: "event", event: "e", dataType: "text", data, ...(ackId !== undefined && { ackId }), ...more };
+  return {
+    type: "event",
+    event: "e",
+    dataType: "text",
+    data,
+    ...(ackId !== undefined && { ackId }),
+    ...more,
+  };
 }
 
 function failedWith(name, text) {
@@ -65,25 +96,49 @@ for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
   test(`${kind}: every data type makes the round trip, and the reply precedes the ack (2, 8)`, async (t) => {
     const client = await connect(t, { protocol, token: { userId: "ann" } });
     const bytes = Buffer.from([0, 1, 255]);
-    const there = [["text", "héllo", "text/plain"], ["json", { n: [1, null] }, "application/json"], ["binary", bytes, "application/octet-stream"]];
-    const back = [["text", "réply"], ["json", '{"n":1.50}'], ["binary", bytes], ["binary", Buffer.from("no text")]];
+    const there = [
+      ["text", "héllo", "text/plain"],
+      ["json", { n: [1, null] }, "application/json"],
+      ["binary", bytes, "application/octet-stream"],
+    ];
+    const back = [
+      ["text", "réply"],
+      ["json", '{"n":1.50}'],
+      ["binary", bytes],
+      ["binary", Buffer.from("no text")],
+    ];
     let replies = 0;
     for (const [dataType, data, contentType] of there) {
       for (const [replyType, answer] of back) {
         application.answer("chat", "user", reply(answer, replyType));
-        const sent = Buffer.isBuffer(data) ? Uint8Array.from(data).buffer : data;
+        const sent = Buffer.isBuffer(data)
+          ? Uint8Array.from(data).buffer
+          : data;
         await client.event("chat.say", sent, {}, dataType);
-        assert.equal(client.serverMessages.length, ++replies, "the reply is here when the ack is");
+        assert.equal(
+          client.serverMessages.length,
+          ++replies,
+          "the reply is here when the ack is",
+        );
         const message = client.serverMessages.at(-1);
         assert.equal(message.dataType, replyType);
-        assert.deepEqual((await client.replies(replies)).at(-1), replyType === "json" ? JSON.parse(answer) : answer);
+        assert.deepEqual(
+          (await client.replies(replies)).at(-1),
+          replyType === "json" ? JSON.parse(answer) : answer,
+        );
 
         const told = application.of("chat", "user").at(-1);
-        assert.deepEqual(told.data, Buffer.isBuffer(data) ? { base64: data.toString("base64") } : data);
+        assert.deepEqual(
+          told.data,
+          Buffer.isBuffer(data) ? { base64: data.toString("base64") } : data,
+        );
         assert.equal(told.dataType, dataType);
         assert.equal(told.wire["content-type"].split(";")[0], contentType);
         assert.equal(told.wire["ce-type"], "azure.webpubsub.user.chat.say");
-        assert.deepEqual([told.context.eventName, told.context.userId], ["chat.say", "ann"]);
+        assert.deepEqual(
+          [told.context.eventName, told.context.userId],
+          ["chat.say", "ann"],
+        );
       }
     }
     const ids = client.serverMessages.map(({ sequenceId }) => sequenceId);
@@ -105,7 +160,11 @@ for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
     const client = await connect(t, { protocol, token: { hub: "retried" } });
     const again = () => client.event("e", "x", { ackId: 7 });
     for (const status of [400, 403, 404, 429, 500, 503]) {
-      application.answer("retried", "user", refuse(status, "the secret reason"));
+      application.answer(
+        "retried",
+        "user",
+        refuse(status, "the secret reason"),
+      );
       await assert.rejects(again(), (error) => {
         assert.doesNotMatch(error.errorDetail.message, /secret/);
         return failedWith("InternalServerError")(error);
@@ -115,8 +174,15 @@ for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
     assert.equal((await again()).isDuplicated, false);
     assert.equal((await again()).isDuplicated, true);
     const calls = application.of("retried", "user");
-    assert.equal(calls.length, 4 + 2 * 4 + 1, "only 500 and 503 are attempted four times");
-    assert.deepEqual([...new Set(calls.map(({ wire }) => wire["ce-id"]))], [`${FIRST_ID_OF_ACKS + 7n}`]);
+    assert.equal(
+      calls.length,
+      4 + 2 * 4 + 1,
+      "only 500 and 503 are attempted four times",
+    );
+    assert.deepEqual(
+      [...new Set(calls.map(({ wire }) => wire["ce-id"]))],
+      [`${FIRST_ID_OF_ACKS + 7n}`],
+    );
     assert.deepEqual(await client.replies(1), ["done"]);
     assert.equal(client.connections.length, 1);
   });
@@ -124,7 +190,9 @@ for (const [kind, protocol] of Object.entries(PROTOCOLS)) {
 
 test("a duplicate of an event in flight waits for its result (8)", async (t) => {
   const gate = new Gate();
-  application.answer("chat", "user", () => gate.pass().then(() => reply("done", "text")));
+  application.answer("chat", "user", () =>
+    gate.pass().then(() => reply("done", "text")),
+  );
   const client = await connectJson(t);
   client.send(event(7), event(7), event(7));
   await application.seen("chat", 1, "user");
@@ -132,11 +200,14 @@ test("a duplicate of an event in flight waits for its result (8)", async (t) => 
   assert.deepEqual(client.of("ack"), []);
   gate.open();
   assert.equal((await client.ack(7, 3)).error.name, "Duplicate");
-  assert.deepEqual(client.of("ack").map(({ success, error }) => [success, error?.name]), [
-    [true, undefined],
-    [false, "Duplicate"],
-    [false, "Duplicate"],
-  ]);
+  assert.deepEqual(
+    client.of("ack").map(({ success, error }) => [success, error?.name]),
+    [
+      [true, undefined],
+      [false, "Duplicate"],
+      [false, "Duplicate"],
+    ],
+  );
   assert.equal(application.of("chat", "user").length, 1);
   assert.equal(client.of("message").length, 1);
 });
@@ -152,21 +223,35 @@ test("a waiting duplicate is handled if the original event fails (8)", async (t)
   await application.seen("chat", 1, "user");
   gate.open();
   await client.ack(7, 2);
-  assert.deepEqual(client.of("ack").map(({ success, error }) => [success, error?.name]), [[false, "InternalServerError"], [true, undefined]]);
+  assert.deepEqual(
+    client.of("ack").map(({ success, error }) => [success, error?.name]),
+    [
+      [false, "InternalServerError"],
+      [true, undefined],
+    ],
+  );
   assert.equal(application.of("chat", "user").length, 2);
 });
 
 test("another event under a used ack id is refused and not handled", async (t) => {
   const client = await connect(t);
   await client.event("e", "x", { ackId: 7 });
-  await assert.rejects(client.event("e", "y", { ackId: 7 }), failedWith("PayloadMismatch"));
-  await assert.rejects(client.event("f", "x", { ackId: 7 }), failedWith("PayloadMismatch"));
+  await assert.rejects(
+    client.event("e", "y", { ackId: 7 }),
+    failedWith("PayloadMismatch"),
+  );
+  await assert.rejects(
+    client.event("f", "x", { ackId: 7 }),
+    failedWith("PayloadMismatch"),
+  );
   assert.equal(application.of("chat", "user").length, 1);
 });
 
 test("a slow handler: requests wait in order, pings and sequence acks do not (9)", async (t) => {
   const gate = new Gate();
-  application.answer("chat", "user", ({ data }) => gate.pass().then(() => reply(data, "text")));
+  application.answer("chat", "user", ({ data }) =>
+    gate.pass().then(() => reply(data, "text")),
+  );
   const client = await connectJson(t);
   const other = await connect(t);
   client.send(
@@ -186,8 +271,13 @@ test("a slow handler: requests wait in order, pings and sequence acks do not (9)
   application.answer("chat", "user", ({ data }) => reply(data, "text"));
   gate.open();
   await client.ack(5);
-  const seen = client.frames.filter(({ type }) => type === "ack" || type === "message");
-  assert.deepEqual(seen.map(({ ackId, data }) => ackId ?? data), ["1", 1, 2, "3", "4", 4, "5", 5]);
+  const seen = client.frames.filter(
+    ({ type }) => type === "ack" || type === "message",
+  );
+  assert.deepEqual(
+    seen.map(({ ackId, data }) => ackId ?? data),
+    ["1", 1, 2, "3", "4", 4, "5", 5],
+  );
   assert.ok(client.of("ack").every(({ success }) => success));
   const handled = application.of("chat", "user").map(({ data }) => data);
   assert.deepEqual(handled, ["1", "another client's is handled", "3", "5"]);
@@ -203,21 +293,36 @@ test("when the request queue is full, reading pauses and all requests are handle
   await application.seen("chat", 1, "user");
   gate.open();
   await client.received("ack", EVENTS);
-  assert.deepEqual(client.of("ack").map(({ ackId, success }) => success && ackId), numbers);
-  assert.deepEqual(application.of("chat", "user").map(({ data }) => Number(data)), numbers);
+  assert.deepEqual(
+    client.of("ack").map(({ ackId, success }) => success && ackId),
+    numbers,
+  );
+  assert.deepEqual(
+    application.of("chat", "user").map(({ data }) => Number(data)),
+    numbers,
+  );
 });
 
 test("20,000 deliveries to a client with a slow handler overflow nothing (9)", async (t) => {
   const MESSAGES = 20_000;
   const gate = new Gate();
-  application.answer("chat", "user", () => gate.pass().then(() => reply("at last", "text")));
+  application.answer("chat", "user", () =>
+    gate.pass().then(() => reply("at last", "text")),
+  );
   const client = await connect(t, { token: { groups: ["g"], roles: [] } });
   const publisher = await connect(t);
   const handled = client.event("slow", "x");
   await application.seen("chat", 1, "user");
-  await inParallel(Array.from({ length: MESSAGES }, (_, number) => `${number}`), 1_000, (text) => publisher.send("g", text));
+  await inParallel(
+    Array.from({ length: MESSAGES }, (_, number) => `${number}`),
+    1_000,
+    (text) => publisher.send("g", text),
+  );
   const texts = await client.received("g", MESSAGES);
-  assert.ok(texts.every((text, number) => text === `${number}`), "all of them, in order");
+  assert.ok(
+    texts.every((text, number) => text === `${number}`),
+    "all of them, in order",
+  );
   assert.equal(gate.waiting, 1);
   assert.deepEqual(client.serverMessages, []);
   gate.open();
@@ -230,23 +335,41 @@ test("at a handler's concurrency limit, further events fail at once with the rea
   const gate = new Gate();
   application.answer("busy", "user", () => gate.pass().then(() => reply()));
   // A handler gets twice as many events at once as there may be HTTP connections.
-  const small = await Gateway.start(t, { toml: `http_connections_max = 1\n${application.toml("busy")}` });
-  const connectBusy = () => Client.connect(t, small, { ...NO_RETRIES, token: { hub: "busy" } });
-  const clients = [await connectBusy(), await connectBusy(), await connectBusy()];
+  const small = await Gateway.start(t, {
+    toml: `http_connections_max = 1\n${application.toml("busy")}`,
+  });
+  const connectBusy = () =>
+    Client.connect(t, small, { ...NO_RETRIES, token: { hub: "busy" } });
+  const clients = [
+    await connectBusy(),
+    await connectBusy(),
+    await connectBusy(),
+  ];
   await application.seen("busy", 3, "connected");
-  const running = clients.slice(0, 2).map((client) => client.event("e", "x", { ackId: 1 }));
+  const running = clients
+    .slice(0, 2)
+    .map((client) => client.event("e", "x", { ackId: 1 }));
   await application.seen("busy", 2, "user");
   // A notification may still occupy a slot, so this is refused before the other two have finished.
-  await assert.rejects(clients[2].event("e", "x", { ackId: 1 }), failedWith("InternalServerError", /busy/));
+  await assert.rejects(
+    clients[2].event("e", "x", { ackId: 1 }),
+    failedWith("InternalServerError", /busy/),
+  );
   gate.open();
   await Promise.all(running);
-  assert.equal((await clients[2].event("e", "x", { ackId: 1 })).isDuplicated, false);
+  assert.equal(
+    (await clients[2].event("e", "x", { ackId: 1 })).isDuplicated,
+    false,
+  );
   assert.equal(application.of("busy", "user").length, 3);
 });
 
 test("an event that matches no handler gets an error", async (t) => {
   const few = await connect(t, { token: { hub: "few" } });
-  await assert.rejects(few.event("third", "x"), failedWith("InternalServerError", /handler/));
+  await assert.rejects(
+    few.event("third", "x"),
+    failedWith("InternalServerError", /handler/),
+  );
   await few.event("Second", "x");
   const [taken] = await application.seen("few", 1, "user");
   assert.equal(taken.context.eventName, "Second", "the client's own spelling");
@@ -269,7 +392,11 @@ test("event ids count up per connection, or derive from the ack id if there is o
   const unasked = await connectJson(t, [JSON_SUBPROTOCOL], "few");
   unasked.send({ ...event(), event: "first" });
   const [first] = await application.seen("few", 1, "user");
-  assert.equal(first.wire["ce-id"], "2", "0 and 1 are reserved where nobody listens, too");
+  assert.equal(
+    first.wire["ce-id"],
+    "2",
+    "0 and 1 are reserved where nobody listens, too",
+  );
 });
 
 test("connection state is kept if absent, cleared if empty, and kept on failure (11)", async (t) => {
@@ -279,12 +406,38 @@ test("connection state is kept if absent, cleared if empty, and kept on failure 
     await client.event("e", "x").catch(() => {});
     return application.of("chat", "user").at(-1);
   };
-  assert.equal((await noted(reply(undefined, undefined, { state: { n: 1 } }))).wire["ce-connectionstate"], undefined);
+  assert.equal(
+    (await noted(reply(undefined, undefined, { state: { n: 1 } }))).wire[
+      "ce-connectionstate"
+    ],
+    undefined,
+  );
   assert.deepEqual((await noted(reply())).context.states, { n: 1 });
-  assert.deepEqual((await noted(refuse(400, "", { headers: { "ce-connectionState": "bG9zdA==" } }))).context.states, { n: 1 });
-  const opaque = "not base64, and not JSON: {\"a\" = 1}";
-  assert.deepEqual((await noted(reply("x", "text", { headers: { "ce-connectionState": opaque } }))).context.states, { n: 1 });
-  assert.equal((await noted(reply(undefined, undefined, { headers: { "ce-connectionState": "" } }))).wire["ce-connectionstate"], opaque);
+  assert.deepEqual(
+    (
+      await noted(
+        refuse(400, "", { headers: { "ce-connectionState": "bG9zdA==" } }),
+      )
+    ).context.states,
+    { n: 1 },
+  );
+  const opaque = 'not base64, and not JSON: {"a" = 1}';
+  assert.deepEqual(
+    (
+      await noted(
+        reply("x", "text", { headers: { "ce-connectionState": opaque } }),
+      )
+    ).context.states,
+    { n: 1 },
+  );
+  assert.equal(
+    (
+      await noted(
+        reply(undefined, undefined, { headers: { "ce-connectionState": "" } }),
+      )
+    ).wire["ce-connectionstate"],
+    opaque,
+  );
   assert.equal((await noted(reply())).wire["ce-connectionstate"] ?? "", "");
   client.stop();
   const [disconnected] = await application.seen("chat", 1, "disconnected");
@@ -292,17 +445,31 @@ test("connection state is kept if absent, cleared if empty, and kept on failure 
 });
 
 test("each connection has cookies of its own (13)", async (t) => {
-  application.answer("chat", "connect", ({ context }) => accept(undefined, { headers: { "set-cookie": `at=${context.userId}` } }));
+  application.answer("chat", "connect", ({ context }) =>
+    accept(undefined, { headers: { "set-cookie": `at=${context.userId}` } }),
+  );
   const ann = await connect(t, { token: { userId: "ann" } });
   const bob = await connect(t, { token: { userId: "bob" } });
-  application.answer("chat", "user", reply(undefined, undefined, { headers: { "set-cookie": ["more=1", "elsewhere=1; Path=/other"] } }));
+  application.answer(
+    "chat",
+    "user",
+    reply(undefined, undefined, {
+      headers: { "set-cookie": ["more=1", "elsewhere=1; Path=/other"] },
+    }),
+  );
   await ann.event("e", "1");
-  application.answer("chat", "user", refuse(400, "", { headers: { "set-cookie": "failed=1" } }));
+  application.answer(
+    "chat",
+    "user",
+    refuse(400, "", { headers: { "set-cookie": "failed=1" } }),
+  );
   await assert.rejects(ann.event("e", "2"));
   application.answer("chat", "user", reply());
   await ann.event("e", "3");
   await bob.event("e", "4");
-  const cookies = application.of("chat", "user").map(({ data, wire }) => [data, wire.cookie?.split("; ").sort()]);
+  const cookies = application
+    .of("chat", "user")
+    .map(({ data, wire }) => [data, wire.cookie?.split("; ").sort()]);
   assert.deepEqual(cookies, [
     ["1", ["at=ann"]],
     ["2", ["at=ann", "more=1"]],
@@ -313,16 +480,32 @@ test("each connection has cookies of its own (13)", async (t) => {
 
 test("metadata makes the round trip", async (t) => {
   const client = await connectJson(t);
-  application.answer("chat", "user", reply("x", "text", { headers: { "X-WebPubSub-Metadata-Trace": "a, b" } }));
+  application.answer(
+    "chat",
+    "user",
+    reply("x", "text", { headers: { "X-WebPubSub-Metadata-Trace": "a, b" } }),
+  );
   client.send(event(1, "x", { metadata: { Span: "1, 2" } }));
   await client.ack(1);
-  assert.equal(application.of("chat", "user")[0].wire["x-webpubsub-metadata-span"], "1, 2");
+  assert.equal(
+    application.of("chat", "user")[0].wire["x-webpubsub-metadata-span"],
+    "1, 2",
+  );
   assert.deepEqual(client.of("message")[0].metadata, { trace: "a, b" });
-  application.answer("chat", "user", reply(undefined, undefined, { headers: { "X-WebPubSub-Metadata-Trace": "alone" } }));
+  application.answer(
+    "chat",
+    "user",
+    reply(undefined, undefined, {
+      headers: { "X-WebPubSub-Metadata-Trace": "alone" },
+    }),
+  );
   client.send(event(2));
   await client.ack(2);
   const [, empty] = client.of("message");
-  assert.deepEqual([empty.dataType, empty.data, empty.metadata], ["text", "", { trace: "alone" }]);
+  assert.deepEqual(
+    [empty.dataType, empty.data, empty.metadata],
+    ["text", "", { trace: "alone" }],
+  );
 });
 
 test("a response that can't be forwarded or exceeds 16 MiB fails the event (16)", async (t) => {
@@ -333,7 +516,10 @@ test("a response that can't be forwarded or exceeds 16 MiB fails the event (16)"
   ];
   for (const answer of bad) {
     application.answer("chat", "user", answer);
-    await assert.rejects(client.event("e", "x", { ackId: 1 }), failedWith("InternalServerError"));
+    await assert.rejects(
+      client.event("e", "x", { ackId: 1 }),
+      failedWith("InternalServerError"),
+    );
   }
   application.answer("chat", "user", reply());
   await client.event("e", "x", { ackId: 1 });
@@ -363,7 +549,9 @@ test("a hub can be configured to close clients whose events fail", async (t) => 
 test("each frame of a raw client is an event, and the reply a bare frame", async (t) => {
   const client = await RawClient.connect(t, gateway);
   application.answer("chat", "user", ({ data, dataType }) => {
-    return dataType === "text" ? reply(`${data} back`, "text") : reply(Buffer.from(data.base64, "base64"), "binary");
+    return dataType === "text"
+      ? reply(`${data} back`, "text")
+      : reply(Buffer.from(data.base64, "base64"), "binary");
   });
   client.send("text");
   client.send(Buffer.from([1, 2]));
@@ -371,9 +559,19 @@ test("each frame of a raw client is an event, and the reply a bare frame", async
   await client.received(3);
   application.answer("chat", "user", reply('{"n": 1}', "json"));
   client.send("{}");
-  assert.deepEqual(await client.received(4), ["text back", Buffer.from([1, 2]), " back", '{"n": 1}']);
+  assert.deepEqual(await client.received(4), [
+    "text back",
+    Buffer.from([1, 2]),
+    " back",
+    '{"n": 1}',
+  ]);
   const told = application.of("chat", "user");
-  assert.ok(told.every(({ context, wire }) => context.eventName === "message" && !("ce-subprotocol" in wire)));
+  assert.ok(
+    told.every(
+      ({ context, wire }) =>
+        context.eventName === "message" && !("ce-subprotocol" in wire),
+    ),
+  );
 });
 
 test("a raw client whose event fails is closed with 1011", async (t) => {
@@ -391,19 +589,27 @@ for (const reliable of [false, true]) {
     const client = await ProtobufClient.connect(t, gateway, { reliable });
     application.answer("chat", "user", ({ data, dataType }) => {
       if (dataType === "json") return reply(JSON.stringify(data), "json");
-      return dataType === "text" ? reply(data, "text") : reply(Buffer.from(data.base64, "base64"), "binary");
+      return dataType === "text"
+        ? reply(data, "text")
+        : reply(Buffer.from(data.base64, "base64"), "binary");
     });
     await client.event("e", "text", "héllo");
     await client.event("e", "json", '{"n":1}');
     await client.event("e", "binary", [0, 255]);
     const replies = await client.received(3);
-    assert.deepEqual(replies.map(({ kind, content }) => [kind, content.toString("latin1")]), [
-      ["text", Buffer.from("héllo").toString("latin1")],
-      ["json", '{"n":1}'],
-      ["binary", "\x00\xff"],
-    ]);
+    assert.deepEqual(
+      replies.map(({ kind, content }) => [kind, content.toString("latin1")]),
+      [
+        ["text", Buffer.from("héllo").toString("latin1")],
+        ["json", '{"n":1}'],
+        ["binary", "\x00\xff"],
+      ],
+    );
     // The official middleware does not know this type.
-    await assert.rejects(client.event("e", "any", any("type.googleapis.com/x", [1])), /InternalServerError/);
+    await assert.rejects(
+      client.event("e", "any", any("type.googleapis.com/x", [1])),
+      /InternalServerError/,
+    );
     await client.event("e", "text", "still here");
     const [first] = application.of("chat", "user");
     assert.equal(first.wire["ce-subprotocol"], client.subprotocol);
@@ -411,10 +617,20 @@ for (const reliable of [false, true]) {
 }
 
 test("many clients at once", async (t) => {
-  const clients = await Promise.all(Array.from({ length: 20 }, () => connect(t, { token: { hub: "noisy" } })));
+  const clients = await Promise.all(
+    Array.from({ length: 20 }, () => connect(t, { token: { hub: "noisy" } })),
+  );
   await inParallel(clients, 20, async (client) => {
-    for (let number = 0; number < 25; number++) await client.event("e", `${number}`, { ackId: 1_000 + number });
+    for (let number = 0; number < 25; number++)
+      await client.event("e", `${number}`, { ackId: 1_000 + number });
   });
-  await until("all events", async () => (await application.counts("noisy")).user === 500);
-  assert.deepEqual(await application.counts("noisy"), { connect: 20, connected: 20, user: 500 });
+  await until(
+    "all events",
+    async () => (await application.counts("noisy")).user === 500,
+  );
+  assert.deepEqual(await application.counts("noisy"), {
+    connect: 20,
+    connected: 20,
+    user: 500,
+  });
 });

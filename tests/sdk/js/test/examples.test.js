@@ -6,7 +6,12 @@ import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 
-import { binary, python, repositoryFile, startCommand } from "../support/processes.js";
+import {
+  binary,
+  python,
+  repositoryFile,
+  startCommand,
+} from "../support/processes.js";
 import { PATIENCE_MS, until, within } from "../support/waiting.js";
 
 /** For each example, what it must print. */
@@ -29,11 +34,20 @@ const EXAMPLES = {
 };
 
 async function start(t, example) {
-  const [, command] = /```sh\n(.*)\n```/.exec(readFileSync(repositoryFile(`examples/${example}/README.md`), "utf8"));
+  const [, command] = /```sh\n(.*)\n```/.exec(
+    readFileSync(repositoryFile(`examples/${example}/README.md`), "utf8"),
+  );
   const folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-examples-"));
-  const env = { ONCEWIRE_BIN_DIR: path.dirname(binary("oncewire")), PYTHON: python(), TMPDIR: folder };
+  const env = {
+    ONCEWIRE_BIN_DIR: path.dirname(binary("oncewire")),
+    PYTHON: python(),
+    TMPDIR: folder,
+  };
   const output = { stdout: "", stderr: "" };
-  const running = startCommand(repositoryFile(command), [], { env, onLine: (stream, line) => (output[stream] += `${line}\n`) });
+  const running = startCommand(repositoryFile(command), [], {
+    env,
+    onLine: (stream, line) => (output[stream] += `${line}\n`),
+  });
   t.after(async () => {
     running.child.kill("SIGTERM");
     await running.ended;
@@ -41,7 +55,11 @@ async function start(t, example) {
   });
   /** All its processes share its standard error, so this waits until none is left. */
   const end = async () => {
-    const { code } = await within(`the end of ${command}`, running.ended, 4 * PATIENCE_MS);
+    const { code } = await within(
+      `the end of ${command}`,
+      running.ended,
+      4 * PATIENCE_MS,
+    );
     assert.deepEqual(await readdir(folder), []);
     return code;
   };
@@ -60,14 +78,25 @@ describe("examples", { concurrency: 2 }, () => {
 
   test("an example that is interrupted leaves nothing behind", async (t) => {
     const { child, output, end } = await start(t, "sqlite-ledger");
-    await until("the first kill", () => output.stdout.includes("kill -9") || child.exitCode !== null);
+    await until(
+      "the first kill",
+      () => output.stdout.includes("kill -9") || child.exitCode !== null,
+    );
     child.kill("SIGINT");
     assert.deepEqual([await end(), output.stderr], [130, ""]);
   });
 
   test("the links in the READMEs lead to files that exist", () => {
-    for (const folder of ["", "ai-chat", "postgres-outbox", ...Object.keys(EXAMPLES)].map((name) => repositoryFile(`examples/${name}`))) {
-      for (const [, link] of readFileSync(path.join(folder, "README.md"), "utf8").matchAll(/\]\(([^)#]+)/g)) {
+    for (const folder of [
+      "",
+      "ai-chat",
+      "postgres-outbox",
+      ...Object.keys(EXAMPLES),
+    ].map((name) => repositoryFile(`examples/${name}`))) {
+      for (const [, link] of readFileSync(
+        path.join(folder, "README.md"),
+        "utf8",
+      ).matchAll(/\]\(([^)#]+)/g)) {
         assert.ok(existsSync(path.join(folder, link)), `${folder}: ${link}`);
       }
     }
@@ -75,7 +104,10 @@ describe("examples", { concurrency: 2 }, () => {
 
   test("each example is tested", () => {
     // tests/browser/ai_chat tests the chat, and the step `outbox` of tests/run runs the outbox.
-    const folders = readdirSync(repositoryFile("examples")).filter((name) => !["README.md", "common", "ai-chat", "postgres-outbox"].includes(name));
+    const folders = readdirSync(repositoryFile("examples")).filter(
+      (name) =>
+        !["README.md", "common", "ai-chat", "postgres-outbox"].includes(name),
+    );
     assert.deepEqual(folders.toSorted(), Object.keys(EXAMPLES));
   });
 });

@@ -45,7 +45,9 @@ test("the application retries with the same ack id", async (t) => {
   // client's next attempt may resolve the unknown outcome.
   assert.ok(results[5].errors.every((name) => name === "InternalServerError"));
   const others = results.filter((_, number) => ![2, 5].includes(number));
-  assert.ok(others.every(({ tries, isDuplicated }) => tries === 1 && !isDuplicated));
+  assert.ok(
+    others.every(({ tries, isDuplicated }) => tries === 1 && !isDuplicated),
+  );
 
   assert.deepEqual(await subscriber.client.received("g", SENDS), expected);
   assert.deepEqual(await publisher.client.received("g", SENDS), expected);
@@ -54,19 +56,28 @@ test("the application retries with the same ack id", async (t) => {
 });
 
 test("the SDK retries with the ack id that the application supplied", async (t) => {
-  const { publisher, subscriber } = await setUp(t, { messageRetryOptions: { maxRetries: 3, retryDelayInMs: 10 } });
+  const { publisher, subscriber } = await setUp(t, {
+    messageRetryOptions: { maxRetries: 3, retryDelayInMs: 10 },
+  });
   for (const [number, text] of expected.entries()) {
     await publisher.client.send("g", text, { ackId: 100 + number });
   }
   await publisher.client.send("g", "end");
-  assert.deepEqual(await subscriber.client.received("g", SENDS + 1), [...expected, "end"]);
+  assert.deepEqual(await subscriber.client.received("g", SENDS + 1), [
+    ...expected,
+    "end",
+  ]);
 });
 
 test("the SDK's own retries, under new ack ids, keep the order of overlapping sends", async (t) => {
-  const gateway = await Gateway.start(t, { env: { ONCEWIRE_TEST_FAIL_APPENDS: "definite:1" } });
+  const gateway = await Gateway.start(t, {
+    env: { ONCEWIRE_TEST_FAIL_APPENDS: "definite:1" },
+  });
   const client = await Client.connect(t, gateway, { token: { groups: ["g"] } });
   const first = client.send("g", "1");
-  await until("the failure", () => gateway.lines.some((line) => line.includes("appends fail")));
+  await until("the failure", () =>
+    gateway.lines.some((line) => line.includes("appends fail")),
+  );
   await Promise.all([first, client.send("g", "2"), client.send("g", "3")]);
   assert.deepEqual(await client.received("g", 3), ["1", "2", "3"]);
 });
@@ -75,7 +86,12 @@ test("with many publishes in flight, failed ones are retried and each arrives on
   const { history, publisher, subscriber } = await setUp(t, NO_RETRIES);
   const lanes = Array.from({ length: 8 }, async (_, lane) => {
     for (let number = lane; number < 200; number += 8) {
-      await publisher.recorder.send("g", `m${number}`, 100 + number, `lane ${lane}`);
+      await publisher.recorder.send(
+        "g",
+        `m${number}`,
+        100 + number,
+        `lane ${lane}`,
+      );
     }
   });
   await Promise.all(lanes);

@@ -11,9 +11,14 @@ import { until } from "../support/waiting.js";
 
 /** Returns the help of a command and of all commands below it. */
 function helpTexts(...command) {
-  const help = execFileSync(binary("oncewire"), [...command, "--help"], { encoding: "utf8", env: {} });
+  const help = execFileSync(binary("oncewire"), [...command, "--help"], {
+    encoding: "utf8",
+    env: {},
+  });
   const list = /^Commands:\n(.*?)\n\n/ms.exec(help)?.[1] ?? "";
-  const names = [...list.matchAll(/^ {2}(?!help )(\S+)/gm)].map(([, name]) => name);
+  const names = [...list.matchAll(/^ {2}(?!help )(\S+)/gm)].map(
+    ([, name]) => name,
+  );
   return [help, ...names.flatMap((name) => helpTexts(...command, name))];
 }
 
@@ -22,7 +27,9 @@ function examplesOf(help) {
   const examples = [];
   let pending = "";
   for (const [, section] of help.matchAll(/^Example.*:\n((?: .*\n)+)/gm)) {
-    for (const line of section.split("\n").filter((line) => /^ {2,4}\S/.test(line))) {
+    for (const line of section
+      .split("\n")
+      .filter((line) => /^ {2,4}\S/.test(line))) {
       pending += `${line}\n`;
       if (!pending.includes("oncewire ") || line.endsWith("\\")) continue;
       examples.push(pending.trim());
@@ -31,7 +38,11 @@ function examplesOf(help) {
   }
   assert.equal(pending, "");
   const shown = help.match(/^ +(\S.*[|(] ?)?oncewire /gm) ?? [];
-  assert.equal(examples.length, shown.length, `a command is shown outside the examples of\n${help}`);
+  assert.equal(
+    examples.length,
+    shown.length,
+    `a command is shown outside the examples of\n${help}`,
+  );
   return examples;
 }
 
@@ -39,7 +50,10 @@ const EXAMPLES = helpTexts().flatMap(examplesOf);
 const startsGateway = (example) => /oncewire (dev|serve)\b/.test(example);
 
 function runInBash(reader, example) {
-  return reader.run(`exec bash -euo pipefail <<'EXAMPLE'\n${example}\nEXAMPLE`, { env: { HOME: reader.home } });
+  return reader.run(
+    `exec bash -euo pipefail <<'EXAMPLE'\n${example}\nEXAMPLE`,
+    { env: { HOME: reader.home } },
+  );
 }
 
 test("the examples that start a gateway", async (t) => {
@@ -47,7 +61,9 @@ test("the examples that start a gateway", async (t) => {
   assert.notEqual(examples.length, 0);
   for (const example of examples) {
     await t.test(example.split("\n")[0], async (t) => {
-      await runInBash(await Reader.start(t), example).printed(/^(ready|client URL): /);
+      await runInBash(await Reader.start(t), example).printed(
+        /^(ready|client URL): /,
+      );
     });
   }
 });
@@ -61,7 +77,12 @@ test("the other examples, beside oncewire dev", async (t) => {
     await t.test(example.replace(/\\\n\s*/, ""), async () => {
       const running = runInBash(reader, example);
       if (!example.includes("oncewire listen")) return running.done();
-      await until("the join", () => running.errors.includes("listening to lobby") || running.child.exitCode !== null);
+      await until(
+        "the join",
+        () =>
+          running.errors.includes("listening to lobby") ||
+          running.child.exitCode !== null,
+      );
       await reader.run("seq -f 'number %g' 10 | oncewire send lobby").done();
       await running.printed(/number 10/);
       if (example.includes("--count")) await running.done();

@@ -5,7 +5,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { WebPubSubJsonProtocol, WebPubSubJsonReliableProtocol } from "@azure/web-pubsub-client";
+import {
+  WebPubSubJsonProtocol,
+  WebPubSubJsonReliableProtocol,
+} from "@azure/web-pubsub-client";
 
 import { Client } from "../support/client.js";
 import { Gateway } from "../support/gateway.js";
@@ -45,12 +48,14 @@ function saidRaw({ name, kinds }) {
 }
 
 function official(name, client) {
-  const content = (kind, saying) => (Buffer.isBuffer(saying) ? new Uint8Array(saying).buffer : saying);
+  const content = (kind, saying) =>
+    Buffer.isBuffer(saying) ? new Uint8Array(saying).buffer : saying;
   return {
     name,
     kinds: KINDS,
     join: () => client.join(GROUP),
-    send: (kind) => client.sdk.sendToGroup(GROUP, content(kind, SAYINGS[kind](name)), kind),
+    send: (kind) =>
+      client.sdk.sendToGroup(GROUP, content(kind, SAYINGS[kind](name)), kind),
     end: () => client.send(GROUP, "end"),
     received: async (count) => {
       await client.received(GROUP, count);
@@ -66,14 +71,26 @@ function pythonic(name, client) {
     join: () => client.join(GROUP),
     send: (kind) => {
       const saying = SAYINGS[kind](name);
-      return client.send(GROUP, kind, Buffer.isBuffer(saying) ? saying.toString("base64") : saying);
+      return client.send(
+        GROUP,
+        kind,
+        Buffer.isBuffer(saying) ? saying.toString("base64") : saying,
+      );
     },
-    received: async (count) => (await client.received(count)).map(({ dataType, data }) => noted(dataType, data)),
+    received: async (count) =>
+      (await client.received(count)).map(({ dataType, data }) =>
+        noted(dataType, data),
+      ),
   };
 }
 
 function inProtobuf(name, client) {
-  const fields = { text: "text", json: "json", binary: "binary", protobuf: "any" };
+  const fields = {
+    text: "text",
+    json: "json",
+    binary: "binary",
+    protobuf: "any",
+  };
   const kindOf = (field) => KINDS.find((kind) => fields[kind] === field);
   const content = (kind, bytes) => {
     if (kind === "json") return JSON.parse(bytes.toString());
@@ -85,7 +102,11 @@ function inProtobuf(name, client) {
     join: () => client.join(GROUP),
     send: (kind) => {
       const saying = SAYINGS[kind](name);
-      return client.send(GROUP, fields[kind], kind === "json" ? JSON.stringify(saying) : saying);
+      return client.send(
+        GROUP,
+        fields[kind],
+        kind === "json" ? JSON.stringify(saying) : saying,
+      );
     },
     received: async (count) =>
       (await client.received(count)).map(({ kind, content: bytes }) => {
@@ -95,7 +116,8 @@ function inProtobuf(name, client) {
 }
 
 function raw(name, client) {
-  const spelled = (text) => (text.startsWith("{") ? JSON.stringify(JSON.parse(text)) : text);
+  const spelled = (text) =>
+    text.startsWith("{") ? JSON.stringify(JSON.parse(text)) : text;
   return {
     name,
     kinds: ["text", "binary"],
@@ -104,7 +126,9 @@ function raw(name, client) {
     send: async (kind) => client.send(SAYINGS[kind](name)),
     received: async (count) =>
       (await client.received(count)).map((data) => {
-        return typeof data === "string" ? noted("text", spelled(data)) : noted("binary", data);
+        return typeof data === "string"
+          ? noted("text", spelled(data))
+          : noted("binary", data);
       }),
   };
 }
@@ -113,11 +137,22 @@ test("clients of all kinds see one another's messages in one group", async (t) =
   const gateway = await Gateway.start(t);
   const member = { groups: [GROUP] };
   const participants = [
-    official("js reliable", await Client.connect(t, gateway, { protocol: WebPubSubJsonReliableProtocol() })),
-    official("js", await Client.connect(t, gateway, { protocol: WebPubSubJsonProtocol() })),
+    official(
+      "js reliable",
+      await Client.connect(t, gateway, {
+        protocol: WebPubSubJsonReliableProtocol(),
+      }),
+    ),
+    official(
+      "js",
+      await Client.connect(t, gateway, { protocol: WebPubSubJsonProtocol() }),
+    ),
     pythonic("python async", await RemoteClient.python(t, gateway, "async")),
     pythonic("python sync", await RemoteClient.python(t, gateway, "sync")),
-    inProtobuf("protobuf reliable", await ProtobufClient.connect(t, gateway, { reliable: true })),
+    inProtobuf(
+      "protobuf reliable",
+      await ProtobufClient.connect(t, gateway, { reliable: true }),
+    ),
     inProtobuf("protobuf", await ProtobufClient.connect(t, gateway)),
     raw("raw one", await RawClient.connect(t, gateway, GROUP, member)),
     raw("raw two", await RawClient.connect(t, gateway, GROUP, member)),
@@ -139,7 +174,11 @@ test("clients of all kinds see one another's messages in one group", async (t) =
     for (const publisher of participants) {
       const expected = receiver.isRaw ? saidRaw(publisher) : said(publisher);
       const own = heard.filter((message) => expected.includes(message));
-      assert.deepEqual(own, expected, `${receiver.name} hears ${publisher.name}, in its order`);
+      assert.deepEqual(
+        own,
+        expected,
+        `${receiver.name} hears ${publisher.name}, in its order`,
+      );
     }
   }
 });
@@ -147,7 +186,9 @@ test("clients of all kinds see one another's messages in one group", async (t) =
 test("a reliable protobuf client receives missed messages once, with the same ids", async (t) => {
   const gateway = await Gateway.start(t);
   const publisher = await Client.connect(t, gateway);
-  const subscriber = await ProtobufClient.connect(t, gateway, { reliable: true });
+  const subscriber = await ProtobufClient.connect(t, gateway, {
+    reliable: true,
+  });
   await subscriber.join(GROUP);
   await publisher.send(GROUP, "1");
   await subscriber.received(1);
@@ -159,12 +200,15 @@ test("a reliable protobuf client receives missed messages once, with the same id
   await subscriber.recover();
   await publisher.send(GROUP, "4");
   const messages = await subscriber.received(4);
-  assert.deepEqual(messages.map(({ content, sequenceId }) => [content.toString(), sequenceId]), [
-    ["1", 1],
-    ["2", 2],
-    ["3", 3],
-    ["4", 4],
-  ]);
+  assert.deepEqual(
+    messages.map(({ content, sequenceId }) => [content.toString(), sequenceId]),
+    [
+      ["1", 1],
+      ["2", 2],
+      ["3", 3],
+      ["4", 4],
+    ],
+  );
   assert.equal(subscriber.repeated, 1, "what was not acknowledged came again");
   await subscriber.ping();
   await subscriber.send(GROUP, "text", "still the same session");
@@ -174,7 +218,10 @@ test("a reliable protobuf client receives missed messages once, with the same id
 test("a raw client that may not publish is closed with 1008", async (t) => {
   const gateway = await Gateway.start(t);
   const publisher = await Client.connect(t, gateway);
-  const client = await RawClient.connect(t, gateway, GROUP, { roles: [], groups: [GROUP] });
+  const client = await RawClient.connect(t, gateway, GROUP, {
+    roles: [],
+    groups: [GROUP],
+  });
   await publisher.send(GROUP, "hello");
   assert.deepEqual(await client.received(1), ["hello"]);
   client.send("forbidden");

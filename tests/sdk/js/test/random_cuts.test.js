@@ -15,7 +15,9 @@ import { until } from "../support/waiting.js";
 const SENDS = 500;
 
 /** The seed of a run; `ONCEWIRE_SEED` repeats one. */
-const SEEDS = process.env.ONCEWIRE_SEED ? [Number(process.env.ONCEWIRE_SEED)] : [1, 2, 3];
+const SEEDS = process.env.ONCEWIRE_SEED
+  ? [Number(process.env.ONCEWIRE_SEED)]
+  : [1, 2, 3];
 
 for (const seed of SEEDS) {
   for (const lanes of [1, 5]) {
@@ -46,14 +48,23 @@ for (const seed of SEEDS) {
       await Promise.all(
         Array.from({ length: lanes }, async (_, lane) => {
           for (let number = lane; number < SENDS; number += lanes) {
-            await publisher.recorder.send("g", `p${seed}-${number}`, 1_000 + number, `lane ${lane}`);
+            await publisher.recorder.send(
+              "g",
+              `p${seed}-${number}`,
+              1_000 + number,
+              `lane ${lane}`,
+            );
           }
         }),
       );
       for (const { client, recorder } of [publisher, subscriber]) {
         await client.received("g", SENDS);
         // Receiving this ack shows that the session is attached and has no more messages to deliver.
-        await recorder.send("elsewhere", `end of ${client.connectionId}`, 9_000);
+        await recorder.send(
+          "elsewhere",
+          `end of ${client.connectionId}`,
+          9_000,
+        );
         assert.equal(client.texts("g").length, SENDS);
         assert.equal(client.connections.length, 1, "the session was replaced");
         assert.equal(client.disconnections, 0);
@@ -63,10 +74,16 @@ for (const seed of SEEDS) {
       assert.equal(judged.must_arrive, 2 * SENDS);
 
       const cuts = [];
-      for (const { proxy } of [publisher, subscriber]) cuts.push((await proxy.report()).faults);
+      for (const { proxy } of [publisher, subscriber])
+        cuts.push((await proxy.report()).faults);
       const { resends, acked_duplicate } = judged;
-      t.diagnostic(`cuts: ${cuts.join(" and ")}, resends: ${resends}, duplicates: ${acked_duplicate}`);
-      assert.ok(Math.min(...cuts) >= 5, `too few cuts to mean anything: ${cuts}`);
+      t.diagnostic(
+        `cuts: ${cuts.join(" and ")}, resends: ${resends}, duplicates: ${acked_duplicate}`,
+      );
+      assert.ok(
+        Math.min(...cuts) >= 5,
+        `too few cuts to mean anything: ${cuts}`,
+      );
     });
   }
 }
@@ -77,16 +94,25 @@ test("20,000 messages in flight to a subscriber that is cut all the time", async
   const gateway = await Gateway.start(t);
   const proxy = await ProxyProcess.start(t).open(gateway);
   const publisher = await Client.connect(t, gateway);
-  const subscriber = await Client.connect(t, proxy, { token: { groups: ["g"] } });
+  const subscriber = await Client.connect(t, proxy, {
+    token: { groups: ["g"] },
+  });
   const seed = SEEDS[0];
-  await proxy.random({ seed, bytes_min: 1_000, bytes_max: 150_000, connections_max: 60, actions: CUTS });
+  await proxy.random({
+    seed,
+    bytes_min: 1_000,
+    bytes_max: 150_000,
+    connections_max: 60,
+    actions: CUTS,
+  });
   await proxy.strike("client_dies");
 
   let received = 0;
   let wrong;
   let wake = () => {};
   subscriber.sdk.on("group-message", ({ message }) => {
-    if (message.data !== `${received}`) wrong ??= `${message.data} instead of ${received}`;
+    if (message.data !== `${received}`)
+      wrong ??= `${message.data} instead of ${received}`;
     received++;
     wake();
   });
@@ -96,7 +122,8 @@ test("20,000 messages in flight to a subscriber that is cut all the time", async
   });
   const sends = [];
   for (let number = 0; number < messages && !wrong; number++) {
-    while (number - received >= ahead && !wrong) await new Promise((resolve) => (wake = resolve));
+    while (number - received >= ahead && !wrong)
+      await new Promise((resolve) => (wake = resolve));
     sends.push(publisher.send("g", `${number}`));
   }
   await Promise.all(sends);

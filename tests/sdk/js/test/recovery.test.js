@@ -6,13 +6,20 @@ import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { test } from "node:test";
 
-import { ALL_GROUPS, Client, NO_RETRIES, clientUrl } from "../support/client.js";
+import {
+  ALL_GROUPS,
+  Client,
+  NO_RETRIES,
+  clientUrl,
+} from "../support/client.js";
 import { ACCESS_KEY, Gateway } from "../support/gateway.js";
 import { CUTS, DOWN, ProxyProcess, UP } from "../support/proxy.js";
 import { serviceOf } from "../support/service.js";
 import { sleep, until, within } from "../support/waiting.js";
 
-const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))("jsonwebtoken");
+const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))(
+  "jsonwebtoken",
+);
 
 /** The token's groups let a test watch without joins of its own. */
 const IN_G = { token: { groups: ["g"], roles: ALL_GROUPS } };
@@ -31,20 +38,28 @@ for (const cut of CUTS) {
     const { gateway, proxy } = await setUp(t);
     const sender = await Client.connect(t, gateway);
     const client = await Client.connect(t, proxy, IN_G);
-    for (let number = 1; number <= 10; number++) await sender.send("g", `${number}`);
+    for (let number = 1; number <= 10; number++)
+      await sender.send("g", `${number}`);
     await client.received("g", 10);
 
     await proxy.refuse();
     await proxy.strike(cut);
     await proxy.wait({ stopped: 1, refused: 1 });
-    for (let number = 11; number <= 13; number++) await sender.send("g", `${number}`);
+    for (let number = 11; number <= 13; number++)
+      await sender.send("g", `${number}`);
     assert.equal(client.texts("g").length, 10);
     await proxy.refuse(0);
 
     await client.received("g", 13);
     await sender.send("g", "14");
-    assert.deepEqual(await client.received("g", 14), Array.from({ length: 14 }, (_, index) => `${index + 1}`));
-    assert.deepEqual(client.messages.map(({ sequenceId }) => sequenceId), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]);
+    assert.deepEqual(
+      await client.received("g", 14),
+      Array.from({ length: 14 }, (_, index) => `${index + 1}`),
+    );
+    assert.deepEqual(
+      client.messages.map(({ sequenceId }) => sequenceId),
+      [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14],
+    );
     assert.equal(client.disconnections, 0);
     assert.equal(client.connections.length, 1, "no second connected event");
     assert.equal((await proxy.report()).accepted, 2);
@@ -58,8 +73,14 @@ test("an ack id that was executed before the drop is a duplicate after it", asyn
   await client.send("g", "once", { ackId: 5 });
   const before = socketOf(client);
   await proxy.strike("cut_rst");
-  await until("another socket", () => socketOf(client) !== before && socketOf(client).readyState === 1);
-  assert.deepEqual(await client.send("g", "once", { ackId: 5 }), { ackId: 5, isDuplicated: true });
+  await until(
+    "another socket",
+    () => socketOf(client) !== before && socketOf(client).readyState === 1,
+  );
+  assert.deepEqual(await client.send("g", "once", { ackId: 5 }), {
+    ackId: 5,
+    isDuplicated: true,
+  });
   await client.send("g", "end");
   assert.deepEqual(await receiver.received("g", 2), ["once", "end"]);
   assert.equal(client.connections.length, 1);
@@ -68,14 +89,23 @@ test("an ack id that was executed before the drop is a duplicate after it", asyn
 test("memberships and permissions survive a recovery", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const sender = await Client.connect(t, gateway);
-  const client = await Client.connect(t, proxy, { token: { roles: ["webpubsub.joinLeaveGroup.a"] }, ...NO_RETRIES });
+  const client = await Client.connect(t, proxy, {
+    token: { roles: ["webpubsub.joinLeaveGroup.a"] },
+    ...NO_RETRIES,
+  });
   await client.join("a");
   const before = socketOf(client);
   await proxy.strike("cut_fin");
-  await until("another socket", () => socketOf(client) !== before && socketOf(client).readyState === 1);
+  await until(
+    "another socket",
+    () => socketOf(client) !== before && socketOf(client).readyState === 1,
+  );
   await sender.send("a", "1");
   assert.deepEqual(await client.received("a", 1), ["1"]);
-  await assert.rejects(client.join("b"), ({ errorDetail }) => errorDetail.name === "Forbidden");
+  await assert.rejects(
+    client.join("b"),
+    ({ errorDetail }) => errorDetail.name === "Forbidden",
+  );
   await client.leave("a");
   await sender.send("a", "2");
   await client.join("a");
@@ -99,7 +129,11 @@ test("a recovery takes over a socket that looks alive, and the old one is cut", 
 test("a client whose server side died silently finds out by its keepalive, and recovers", async (t) => {
   const { gateway, proxy } = await setUp(t);
   const sender = await Client.connect(t, gateway);
-  const client = await Client.connect(t, proxy, { ...IN_G, keepAliveIntervalInMs: 100, keepAliveTimeoutInMs: 1_000 });
+  const client = await Client.connect(t, proxy, {
+    ...IN_G,
+    keepAliveIntervalInMs: 100,
+    keepAliveTimeoutInMs: 1_000,
+  });
   await proxy.strike("server_dies");
   await sender.send("g", "while it was deaf");
   // The client closes without a code. No response arrives, so its WebSocket library takes 30 s to give up.
@@ -108,7 +142,9 @@ test("a client whose server side died silently finds out by its keepalive, and r
 });
 
 test("a client that misses the reply to its close without a code keeps the full retention", async (t) => {
-  const { gateway, proxy } = await setUp(t, { toml: "session_retention_seconds = 3600" });
+  const { gateway, proxy } = await setUp(t, {
+    toml: "session_retention_seconds = 3600",
+  });
   const service = serviceOf(gateway);
   const client = await Client.connect(t, proxy, IN_G);
   await proxy.stall(DOWN);
@@ -117,10 +153,15 @@ test("a client that misses the reply to its close without a code keeps the full 
   for (let round = 0; round < 2; round++) {
     const stopped = await Client.connect(t, gateway);
     stopped.stop();
-    await until("the end of a stopped session", async () => !(await service.connectionExists(stopped.connectionId)));
+    await until(
+      "the end of a stopped session",
+      async () => !(await service.connectionExists(stopped.connectionId)),
+    );
   }
   assert.ok(await service.connectionExists(client.connectionId));
-  await service.group("g").sendToAll("while it was deaf", { contentType: "text/plain" });
+  await service
+    .group("g")
+    .sendToAll("while it was deaf", { contentType: "text/plain" });
   await proxy.resume(DOWN);
   assert.deepEqual(await client.received("g", 1), ["while it was deaf"]);
   assert.equal(client.disconnections, 0);
@@ -132,7 +173,9 @@ for (const direction of [UP, DOWN]) {
     const other = await Client.connect(t, gateway, IN_G);
     const client = await Client.connect(t, proxy, { ...IN_G, ...NO_RETRIES });
     await proxy.stall(direction);
-    const sends = Array.from({ length: 50 }, (_, number) => client.send("g", `${number}`));
+    const sends = Array.from({ length: 50 }, (_, number) =>
+      client.send("g", `${number}`),
+    );
     if (direction === UP) await other.send("g", "from the other");
     else await other.received("g", 50);
     await proxy.resume(direction);
@@ -151,12 +194,20 @@ test("a request that is stalled and then cut is executed once", async (t) => {
   const client = await Client.connect(t, proxy, NO_RETRIES);
   for (const direction of [UP, DOWN]) {
     await proxy.stall(direction);
-    const done = client.sendUntilDone("g", direction, direction === UP ? 100 : 200);
+    const done = client.sendUntilDone(
+      "g",
+      direction,
+      direction === UP ? 100 : 200,
+    );
     if (direction === DOWN) await receiver.received("g", 2);
     await proxy.strike("client_dies");
     await proxy.resume(direction);
     const { isDuplicated } = await done;
-    assert.equal(isDuplicated, direction === DOWN, "executed before the cut only if it had reached the gateway");
+    assert.equal(
+      isDuplicated,
+      direction === DOWN,
+      "executed before the cut only if it had reached the gateway",
+    );
   }
   await client.send("g", "end");
   assert.deepEqual(await receiver.received("g", 3), [UP, DOWN, "end"]);
@@ -167,12 +218,17 @@ test("recovery works with an access token that has expired", async (t) => {
   const aud = `${proxy.endpoint}/client/hubs/chat`;
   // Valid for ten more seconds, thanks to the skew of 5 minutes.
   const exp = Math.floor(Date.now() / 1000) - 290;
-  const token = jwt.sign({ aud, exp, "webpubsub.group": ["g"] }, ACCESS_KEY, { noTimestamp: true });
+  const token = jwt.sign({ aud, exp, "webpubsub.group": ["g"] }, ACCESS_KEY, {
+    noTimestamp: true,
+  });
   const url = `${aud.replace("http", "ws")}?access_token=${token}`;
   const client = await Client.connect(t, proxy, { url });
   await until("the token's end", async () => {
     const late = Client.create(t, proxy, { url, autoReconnect: false });
-    const accepted = await late.sdk.start().then(() => true, () => false);
+    const accepted = await late.sdk.start().then(
+      () => true,
+      () => false,
+    );
     if (accepted) await sleep(500);
     return !accepted;
   });
@@ -203,7 +259,9 @@ test("a recovery with another connection's token is refused, and the session sur
 });
 
 test("after the retention a recovery is refused: the client opens a new session and rejoins", async (t) => {
-  const { gateway, proxy } = await setUp(t, { toml: "session_retention_seconds = 1\n" });
+  const { gateway, proxy } = await setUp(t, {
+    toml: "session_retention_seconds = 1\n",
+  });
   const sender = await Client.connect(t, gateway);
   const client = await Client.connect(t, proxy);
   await client.join("kept");
@@ -216,7 +274,11 @@ test("after the retention a recovery is refused: the client opens a new session 
   await proxy.strike("cut_rst");
   await proxy.wait({ refused: 1 });
   await sender.send("kept", "lost with the session");
-  await until("the end of the session", async () => !(await serviceOf(gateway).connectionExists(client.connectionId)));
+  await until(
+    "the end of the session",
+    async () =>
+      !(await serviceOf(gateway).connectionExists(client.connectionId)),
+  );
   await proxy.refuse(0);
 
   const replacement = await client.connected(2);
@@ -258,7 +320,10 @@ test("SIGTERM closes every socket with 1001, and clients come back to the restar
   assert.ok(clients.every((client) => client.disconnections === 0));
   await gateway.launch();
   for (const client of clients) {
-    assert.notEqual(await client.connected(2), client.connections[0].connectionId);
+    assert.notEqual(
+      await client.connected(2),
+      client.connections[0].connectionId,
+    );
     assert.equal(client.disconnections, 1);
   }
   await clients[0].send("g", "hello again");
@@ -296,7 +361,10 @@ test("health checks succeed while clients connect and disconnect", async (t) => 
   const { gateway } = await setUp(t);
   await Client.connect(t, gateway);
   for (const method of ["HEAD", "GET"]) {
-    const answer = await within(method, fetch(`${gateway.endpoint}/api/health`, { method }));
+    const answer = await within(
+      method,
+      fetch(`${gateway.endpoint}/api/health`, { method }),
+    );
     assert.equal(answer.status, 200);
   }
   assert.match(await clientUrl(gateway.endpoint), /^ws:/);

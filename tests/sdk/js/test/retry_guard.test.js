@@ -6,7 +6,11 @@ import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
 import { Client, clientUrl } from "../support/client.js";
-import { Deployment, DEPLOYMENTS, IS_FULL_SIZE } from "../support/deployment.js";
+import {
+  Deployment,
+  DEPLOYMENTS,
+  IS_FULL_SIZE,
+} from "../support/deployment.js";
 import { python, repositoryFile, startCommand } from "../support/processes.js";
 import { DOWN } from "../support/proxy.js";
 import { callRest, serviceOf } from "../support/service.js";
@@ -28,15 +32,24 @@ const SYNC_DELAY_MS = IS_FULL_SIZE ? 5 : 30;
 
 function javascript(version) {
   const start = async (t, route, hub, group) => {
-    const client = await Client.connect(t, route, { Sdk: VERSIONS[version], token: { hub } });
+    const client = await Client.connect(t, route, {
+      Sdk: VERSIONS[version],
+      token: { hub },
+    });
     const publisher = { gaveUp: 0, sessions: () => client.connections.length };
     const lane = async (first, end) => {
-      for (let number = first; number < end && !client.stopped; ) {
+      for (let number = first; number < end && !client.stopped;) {
         // The SDK gives up after 3 s, and a restart may take longer. An application then calls it again.
-        await client.send(group, `${number}`).then(() => (number += LANES), () => publisher.gaveUp++);
+        await client.send(group, `${number}`).then(
+          () => (number += LANES),
+          () => publisher.gaveUp++,
+        );
       }
     };
-    publisher.publish = (first, end) => Promise.all(Array.from({ length: LANES }, (_, index) => lane(first + index, end)));
+    publisher.publish = (first, end) =>
+      Promise.all(
+        Array.from({ length: LANES }, (_, index) => lane(first + index, end)),
+      );
     return publisher;
   };
   return { name: `JavaScript ${version}`, lanes: LANES, start };
@@ -45,15 +58,28 @@ function javascript(version) {
 function pythonClient(kind, lanes, delayMs) {
   const start = async (t, route, hub, group) => {
     const [lines, errors] = [[], []];
-    const args = [repositoryFile("tests/sdk/python/support/publisher.py"), kind, await clientUrl(route.endpoint, { hub }), group, lanes];
-    const { child } = startCommand(python(), args, { onLine: (stream, line) => (stream === "stdout" ? lines : errors).push(line) });
+    const args = [
+      repositoryFile("tests/sdk/python/support/publisher.py"),
+      kind,
+      await clientUrl(route.endpoint, { hub }),
+      group,
+      lanes,
+    ];
+    const { child } = startCommand(python(), args, {
+      onLine: (stream, line) =>
+        (stream === "stdout" ? lines : errors).push(line),
+    });
     t.after(() => child.kill("SIGKILL"));
     const count = (wanted) => lines.filter((line) => line === wanted).length;
     const said = (wanted, times) =>
-      until(`${wanted} from ${group} in ${hub}`, () => {
-        assert.equal(child.exitCode, null, errors.join("\n"));
-        return count(wanted) >= times;
-      }, ROUND_MS_MAX);
+      until(
+        `${wanted} from ${group} in ${hub}`,
+        () => {
+          assert.equal(child.exitCode, null, errors.join("\n"));
+          return count(wanted) >= times;
+        },
+        ROUND_MS_MAX,
+      );
     await said("connected", 1);
     return {
       get gaveUp() {
@@ -71,10 +97,19 @@ function pythonClient(kind, lanes, delayMs) {
 
 async function publishUnderFaults(t, gatewayCount, kinds, { kills }) {
   const toml = '[hubs."plain"]\nretry_guard_seconds = 0';
-  const deployment = await Deployment.start(t, gatewayCount, { toml, args: ["--retry-guard"] });
-  const token = (hub) => ({ hub, groups: [...kinds.map(({ name }) => name), "end"] });
+  const deployment = await Deployment.start(t, gatewayCount, {
+    toml,
+    args: ["--retry-guard"],
+  });
+  const token = (hub) => ({
+    hub,
+    groups: [...kinds.map(({ name }) => name), "end"],
+  });
   const subscribers = {};
-  for (const hub of ["guarded", "plain"]) subscribers[hub] = await Client.connect(t, await deployment.route(), { token: token(hub) });
+  for (const hub of ["guarded", "plain"])
+    subscribers[hub] = await Client.connect(t, await deployment.route(), {
+      token: token(hub),
+    });
   const runs = await Promise.all(
     Object.keys(subscribers).flatMap((hub) =>
       kinds.map(async (kind, index) => {
@@ -84,7 +119,11 @@ async function publishUnderFaults(t, gatewayCount, kinds, { kills }) {
         await route.proxy.faultAfter(DOWN, 1, "cut_fin");
         await route.cutAtRandom(index, CUT_BYTES_MAX);
         const numbers = [];
-        subscribers[hub].sdk.on("group-message", ({ message }) => message.group === kind.name && numbers.push(Number(message.data)));
+        subscribers[hub].sdk.on(
+          "group-message",
+          ({ message }) =>
+            message.group === kind.name && numbers.push(Number(message.data)),
+        );
         return { ...kind, hub, route, publisher, numbers };
       }),
     ),
@@ -92,50 +131,104 @@ async function publishUnderFaults(t, gatewayCount, kinds, { kills }) {
 
   for (let round = 0; round < ROUNDS; round++) {
     const first = round * PER_ROUND;
-    const published = Promise.all(runs.map(({ publisher }) => publisher.publish(first, first + PER_ROUND)));
+    const published = Promise.all(
+      runs.map(({ publisher }) => publisher.publish(first, first + PER_ROUND)),
+    );
     const crash = async ({ route, numbers }) => {
-      await until("the middle of a round", () => numbers.at(-1) >= first + PER_ROUND / 3, ROUND_MS_MAX);
+      await until(
+        "the middle of a round",
+        () => numbers.at(-1) >= first + PER_ROUND / 3,
+        ROUND_MS_MAX,
+      );
       await deployment.crash(route.gateway);
     };
-    await within(`round ${round}`, Promise.all([published, kills && crash(runs[round % kinds.length])]), ROUND_MS_MAX);
+    await within(
+      `round ${round}`,
+      Promise.all([published, kills && crash(runs[round % kinds.length])]),
+      ROUND_MS_MAX,
+    );
   }
 
   const total = ROUNDS * PER_ROUND;
   for (const [hub, subscriber] of Object.entries(subscribers)) {
-    await serviceOf(deployment.gateways[0], { hub }).group("end").sendToAll("end");
+    await serviceOf(deployment.gateways[0], { hub })
+      .group("end")
+      .sendToAll("end");
     await subscriber.received("end", 1);
-    assert.equal(subscriber.connections.length, 1, "the subscriber's session was replaced");
+    assert.equal(
+      subscriber.connections.length,
+      1,
+      "the subscriber's session was replaced",
+    );
   }
   for (const run of runs) {
     const distinct = new Set(run.numbers).size;
-    Object.assign(run, { lost: total - distinct, duplicated: run.numbers.length - distinct });
+    Object.assign(run, {
+      lost: total - distinct,
+      duplicated: run.numbers.length - distinct,
+    });
     const faults = `${await run.route.cuts()} cuts, ${kills ? ROUNDS : 0} kills, ${run.publisher.gaveUp} calls repeated`;
-    t.diagnostic(`${run.name}, ${run.hub}: ${total} publishes, ${faults}: ${run.duplicated} duplicated, ${run.lost} lost`);
+    t.diagnostic(
+      `${run.name}, ${run.hub}: ${total} publishes, ${faults}: ${run.duplicated} duplicated, ${run.lost} lost`,
+    );
   }
-  for (const { name, hub, lanes, publisher, numbers, lost, duplicated } of runs) {
-    assert.equal(publisher.sessions(), 1, `the session of ${name} in ${hub} was replaced`);
+  for (const {
+    name,
+    hub,
+    lanes,
+    publisher,
+    numbers,
+    lost,
+    duplicated,
+  } of runs) {
+    assert.equal(
+      publisher.sessions(),
+      1,
+      `the session of ${name} in ${hub} was replaced`,
+    );
     assert.equal(lost, 0, `${name} in ${hub} lost messages`);
     if (hub === "plain") {
-      assert.notEqual(duplicated, 0, `${name} caused no duplicate without the guard`);
+      assert.notEqual(
+        duplicated,
+        0,
+        `${name} caused no duplicate without the guard`,
+      );
       continue;
     }
-    assert.deepEqual(numbers.filter((number, index) => numbers.indexOf(number) < index), [], `duplicates of ${name}`);
+    assert.deepEqual(
+      numbers.filter((number, index) => numbers.indexOf(number) < index),
+      [],
+      `duplicates of ${name}`,
+    );
     const byLane = (one, other) => (one % lanes) - (other % lanes);
-    assert.deepEqual(numbers.toSorted(byLane), [...Array(total).keys()].sort(byLane), `the order of ${name}`);
+    assert.deepEqual(
+      numbers.toSorted(byLane),
+      [...Array(total).keys()].sort(byLane),
+      `the order of ${name}`,
+    );
   }
-  for (const gateway of deployment.gateways) assert.equal((await callRest(gateway, "GET", "guarded/audit")).balanced, true);
+  for (const gateway of deployment.gateways)
+    assert.equal(
+      (await callRest(gateway, "GET", "guarded/audit")).balanced,
+      true,
+    );
 }
 
 // The tests mostly wait for the clients' retry delays.
 describe("the retry guard", { concurrency: IS_FULL_SIZE ? 2 : 4 }, () => {
   for (const [where, gatewayCount] of Object.entries(DEPLOYMENTS)) {
     test(`JavaScript and synchronous Python under cuts and kills, ${where}`, (t) => {
-      const kinds = [pythonClient("sync", 1, SYNC_DELAY_MS), ...Object.keys(VERSIONS).map(javascript)];
+      const kinds = [
+        pythonClient("sync", 1, SYNC_DELAY_MS),
+        ...Object.keys(VERSIONS).map(javascript),
+      ];
       return publishUnderFaults(t, gatewayCount, kinds, { kills: true });
     });
 
     // This client gives up its session when a gateway is killed.
     test(`asynchronous Python under cuts, ${where}`, (t) =>
-      publishUnderFaults(t, gatewayCount, [pythonClient("async", LANES)], { kills: false }));
+      publishUnderFaults(t, gatewayCount, [pythonClient("async", LANES)], {
+        kills: false,
+      }));
   }
 });

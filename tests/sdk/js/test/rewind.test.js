@@ -21,10 +21,16 @@ describe("rewind", { concurrency: 2 }, () => {
   for (const [where, gatewayCount] of Object.entries(DEPLOYMENTS)) {
     test(`unmodified clients get earlier messages once, also across a cut and a kill, ${where}`, async (t) => {
       const deployment = await Deployment.start(t, gatewayCount, { toml });
-      const [first, last] = [deployment.gateways[0], deployment.gateways.at(-1)];
+      const [first, last] = [
+        deployment.gateways[0],
+        deployment.gateways.at(-1),
+      ];
       const send = async (...texts) => {
         for (const text of texts) {
-          for (const group of ["lobby", "room.1"]) await serviceOf(first).group(group).sendToAll(text, { contentType: "text/plain" });
+          for (const group of ["lobby", "room.1"])
+            await serviceOf(first)
+              .group(group)
+              .sendToAll(text, { contentType: "text/plain" });
         }
       };
       await send("1", "2", "3", "4", "5");
@@ -37,7 +43,9 @@ describe("rewind", { concurrency: 2 }, () => {
         await client.join("lobby");
         clients.push(Object.assign(client, { route }));
       }
-      const raw = await RawClient.connect(t, last, undefined, { groups: ["lobby"] });
+      const raw = await RawClient.connect(t, last, undefined, {
+        groups: ["lobby"],
+      });
       await send("6");
       assert.deepEqual(await raw.received(4), ["3", "4", "5", "6"]);
 
@@ -46,11 +54,31 @@ describe("rewind", { concurrency: 2 }, () => {
       await deployment.crash(last);
       await send("8");
       for (const client of clients) {
-        assert.deepEqual(await client.received("room.1", 5), ["4", "5", "6", "7", "8"]);
-        assert.deepEqual(await client.received("lobby", 6), ["3", "4", "5", "6", "7", "8"]);
+        assert.deepEqual(await client.received("room.1", 5), [
+          "4",
+          "5",
+          "6",
+          "7",
+          "8",
+        ]);
+        assert.deepEqual(await client.received("lobby", 6), [
+          "3",
+          "4",
+          "5",
+          "6",
+          "7",
+          "8",
+        ]);
         assert.ok(client.connectionId);
-        const revisions = client.messages.filter(({ group }) => group === "lobby").map(({ revision }) => revision);
-        assert.ok(revisions.every((revision, index) => revision > (revisions[index - 1] ?? 0)), String(revisions));
+        const revisions = client.messages
+          .filter(({ group }) => group === "lobby")
+          .map(({ revision }) => revision);
+        assert.ok(
+          revisions.every(
+            (revision, index) => revision > (revisions[index - 1] ?? 0),
+          ),
+          String(revisions),
+        );
       }
     });
   }

@@ -5,12 +5,18 @@ import { test } from "node:test";
 
 import { Application, accept, refuse, reply } from "../support/application.js";
 import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
-import { ACCESS_KEY, Gateway, SECONDARY_ACCESS_KEY } from "../support/gateway.js";
+import {
+  ACCESS_KEY,
+  Gateway,
+  SECONDARY_ACCESS_KEY,
+} from "../support/gateway.js";
 import { JsonClient, refusal } from "../support/json_client.js";
 import { ProxyProcess } from "../support/proxy.js";
 import { until } from "../support/waiting.js";
 
-const WebSocket = createRequire(import.meta.resolve("@azure/web-pubsub-client"))("ws");
+const WebSocket = createRequire(
+  import.meta.resolve("@azure/web-pubsub-client"),
+)("ws");
 
 test("a full run at TRACE logs no key, token or payload", async (t) => {
   const gateway = await Gateway.start(t, {
@@ -25,7 +31,9 @@ test("a full run at TRACE logs no key, token or payload", async (t) => {
   // Clients of both kinds talk, are cut, and recover.
   const payload = "payload-that-must-stay-private";
   secrets.add(payload);
-  const receiver = await Client.connect(t, gateway, { token: { groups: ["g"] } });
+  const receiver = await Client.connect(t, gateway, {
+    token: { groups: ["g"] },
+  });
   const url = await clientUrl(proxy.endpoint, { userId: "ada" });
   secrets.add(new URL(url).searchParams.get("access_token"));
   const sender = await Client.connect(t, proxy, { url, ...NO_RETRIES });
@@ -36,23 +44,38 @@ test("a full run at TRACE logs no key, token or payload", async (t) => {
   await receiver.received("g", 2);
 
   // Requests that are refused or not served.
-  await sender.persist(() => sender.sdk.sendToGroup("g", { [payload]: payload }, "json", { ackId: 102 }));
-  await assert.rejects(sender.send("g", `${payload} other`, { ackId: 100 }), /Failed to send/);
-  await assert.rejects(sender.sdk.sendEvent("nobody-takes-this", payload, "text"));
-  const refused = Client.create(t, proxy, { url: `${url}x`, autoReconnect: false });
+  await sender.persist(() =>
+    sender.sdk.sendToGroup("g", { [payload]: payload }, "json", { ackId: 102 }),
+  );
+  await assert.rejects(
+    sender.send("g", `${payload} other`, { ackId: 100 }),
+    /Failed to send/,
+  );
+  await assert.rejects(
+    sender.sdk.sendEvent("nobody-takes-this", payload, "text"),
+  );
+  const refused = Client.create(t, proxy, {
+    url: `${url}x`,
+    autoReconnect: false,
+  });
   await assert.rejects(refused.sdk.start());
 
   // A message that does not follow the protocol, and a recovery with a made-up token.
   const subprotocol = "json.reliable.webpubsub.azure.v1";
   const broken = new WebSocket(url, subprotocol);
   let code;
-  broken.on("message", () => broken.send(`{"type":"${payload}","data":"${payload}"`));
+  broken.on("message", () =>
+    broken.send(`{"type":"${payload}","data":"${payload}"`),
+  );
   broken.on("close", (closed) => (code = closed));
   await until("the close of a broken client", () => code);
   assert.equal(code, 1007);
   const recovery = new URL(url);
   recovery.searchParams.set("awps_connection_id", sender.connectionId);
-  recovery.searchParams.set("awps_reconnection_token", "made-up-reconnection-token");
+  recovery.searchParams.set(
+    "awps_reconnection_token",
+    "made-up-reconnection-token",
+  );
   secrets.add("made-up-reconnection-token");
   code = undefined;
   new WebSocket(recovery, subprotocol).on("close", (closed) => (code = closed));
@@ -63,7 +86,8 @@ test("a full run at TRACE logs no key, token or payload", async (t) => {
   await Client.connect(t, proxy, { token: { groups: ["away"] } });
   await proxy.refuse();
   await proxy.strike("cut_rst");
-  for (let number = 0; number < 101; number++) await receiver.send("away", `${payload} ${number}`);
+  for (let number = 0; number < 101; number++)
+    await receiver.send("away", `${payload} ${number}`);
   await gateway.stop();
 
   assertNoneIn(lines, secrets);
@@ -72,27 +96,58 @@ test("a full run at TRACE logs no key, token or payload", async (t) => {
 test("with event handlers, the log has none of their URLs, tokens, requests or responses", async (t) => {
   const application = await Application.start("chat");
   const secret = (what) => `${what}-that-must-stay-private`;
-  const table = application.toml("chat", 'bearer_token = "{env:HOOK_TOKEN}"\ntimeout_seconds = 10');
+  const table = application.toml(
+    "chat",
+    'bearer_token = "{env:HOOK_TOKEN}"\ntimeout_seconds = 10',
+  );
   const gateway = await Gateway.start(t, {
-    env: { ONCEWIRE_LOG: "trace", HOOK_CODE: secret("code"), HOOK_TOKEN: secret("token") },
-    toml: table.replace(application.url, `${application.url}?code={env:HOOK_CODE}`),
+    env: {
+      ONCEWIRE_LOG: "trace",
+      HOOK_CODE: secret("code"),
+      HOOK_TOKEN: secret("token"),
+    },
+    toml: table.replace(
+      application.url,
+      `${application.url}?code={env:HOOK_CODE}`,
+    ),
   });
   t.after(() => application.stop());
   const lines = [];
   gateway.onOutput = (line) => lines.push(line);
 
-  application.answer("chat", "connect", accept(
-    { userId: "ann", roles: [] },
-    { state: { [secret("note")]: 1 }, headers: { "set-cookie": `a=${secret("cookie")}` } },
-  ));
-  application.answer("chat", "user", reply(secret("reply"), "text", { headers: { "x-webpubsub-metadata-m": secret("metadata") } }));
+  application.answer(
+    "chat",
+    "connect",
+    accept(
+      { userId: "ann", roles: [] },
+      {
+        state: { [secret("note")]: 1 },
+        headers: { "set-cookie": `a=${secret("cookie")}` },
+      },
+    ),
+  );
+  application.answer(
+    "chat",
+    "user",
+    reply(secret("reply"), "text", {
+      headers: { "x-webpubsub-metadata-m": secret("metadata") },
+    }),
+  );
   const url = new URL(await clientUrl(gateway.endpoint, {}));
   const token = url.searchParams.get("access_token");
   url.searchParams.set("more", secret("query"));
-  const client = await JsonClient.connect(t, url, undefined, { headers: { "X-Custom": secret("header") } });
+  const client = await JsonClient.connect(t, url, undefined, {
+    headers: { "X-Custom": secret("header") },
+  });
   const { reconnectionToken } = await client.connected();
   const metadata = { m: secret("metadata") };
-  const event = { type: "event", event: "e", dataType: "text", data: secret("payload"), metadata };
+  const event = {
+    type: "event",
+    event: "e",
+    dataType: "text",
+    data: secret("payload"),
+    metadata,
+  };
   client.send({ ...event, ackId: 1 });
   await client.ack(1);
   const [connect] = application.of("chat", "connect");
@@ -105,18 +160,34 @@ test("with event handlers, the log has none of their URLs, tokens, requests or r
   application.answer("chat", "user", reply(secret("{reply"), "json"));
   client.send({ ...event, ackId: 3 });
   await client.ack(3);
-  application.answer("chat", "connect", accept({ groups: [secret("group"), " "] }));
+  application.answer(
+    "chat",
+    "connect",
+    accept({ groups: [secret("group"), " "] }),
+  );
   assert.equal((await refusal(url)).status, 500);
   await client.close();
   await application.seen("chat", 1, "disconnected");
   await gateway.stop();
 
-  assertNoneIn(lines, [ACCESS_KEY, SECONDARY_ACCESS_KEY, token, reconnectionToken, noted, connect.wire["ce-signature"], "that-must-stay-private"]);
+  assertNoneIn(lines, [
+    ACCESS_KEY,
+    SECONDARY_ACCESS_KEY,
+    token,
+    reconnectionToken,
+    noted,
+    connect.wire["ce-signature"],
+    "that-must-stay-private",
+  ]);
 });
 
 function assertNoneIn(lines, secrets) {
-  assert.ok(lines.some((line) => /\bTRACE\b/.test(line)), "the run was not at TRACE");
+  assert.ok(
+    lines.some((line) => /\bTRACE\b/.test(line)),
+    "the run was not at TRACE",
+  );
   for (const line of lines) {
-    for (const secret of secrets) assert.ok(!line.includes(secret), `a secret in the output: ${line}`);
+    for (const secret of secrets)
+      assert.ok(!line.includes(secret), `a secret in the output: ${line}`);
   }
 }

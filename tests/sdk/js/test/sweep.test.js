@@ -40,7 +40,10 @@ class Sweep {
     const group = `g${String(++this.sessions).padStart(6, "0")}`;
     await this.observer.join(group);
     const proxy = await this.proxies.open(this.gateway);
-    const client = await Client.connect(this.t, proxy, { ...NO_RETRIES, token: { groups: [group], roles: ROLES } });
+    const client = await Client.connect(this.t, proxy, {
+      ...NO_RETRIES,
+      token: { groups: [group], roles: ROLES },
+    });
     return { proxy, group, client };
   }
 
@@ -48,10 +51,21 @@ class Sweep {
   async finish({ proxy, group, client }, expected, what) {
     await client.sendUntilDone(group, "end", ACK_ID + 1);
     const count = expected.length + 1;
-    assert.deepEqual(await client.received(group, count), [...expected, "end"], what);
-    await until(`the observer's messages, ${what}`, () => (this.observed.get(group) ?? []).length >= count);
+    assert.deepEqual(
+      await client.received(group, count),
+      [...expected, "end"],
+      what,
+    );
+    await until(
+      `the observer's messages, ${what}`,
+      () => (this.observed.get(group) ?? []).length >= count,
+    );
     assert.deepEqual(this.observed.get(group), [...expected, "end"], what);
-    assert.equal(client.connections.length, 1, `the session was replaced, ${what}`);
+    assert.equal(
+      client.connections.length,
+      1,
+      `the session was replaced, ${what}`,
+    );
     assert.equal(client.disconnections, 0, what);
     const report = await proxy.report();
     client.stop();
@@ -76,12 +90,18 @@ test("a cut at every byte of a publish and its ack", async (t) => {
   {
     const session = await sweep.session();
     const before = await session.proxy.report();
-    const result = await session.client.sendUntilDone(session.group, "once", ACK_ID);
+    const result = await session.client.sendUntilDone(
+      session.group,
+      "once",
+      ACK_ID,
+    );
     assert.deepEqual([result.isDuplicated, result.tries], [false, 1]);
     // The proxy counts what it has forwarded a moment after the client may have it.
     await until("the proxy has counted the publish and its ack", async () => {
       const after = await session.proxy.report();
-      for (const direction of [UP, DOWN]) lengths[direction] = bytes(after, 1, direction) - bytes(before, 1, direction);
+      for (const direction of [UP, DOWN])
+        lengths[direction] =
+          bytes(after, 1, direction) - bytes(before, 1, direction);
       return lengths[UP] > 0 && lengths[DOWN] > 0;
     });
     await sweep.finish(session, ["once"], "without a fault");
@@ -90,7 +110,8 @@ test("a cut at every byte of a publish and its ack", async (t) => {
   const cases = [];
   for (const action of CUTS) {
     for (const direction of [UP, DOWN]) {
-      for (let offset = 0; offset < lengths[direction]; offset++) cases.push({ action, direction, offset });
+      for (let offset = 0; offset < lengths[direction]; offset++)
+        cases.push({ action, direction, offset });
     }
   }
   const seen = { duplicates: 0, repeated: 0 };
@@ -99,16 +120,28 @@ test("a cut at every byte of a publish and its ack", async (t) => {
     const session = await sweep.session();
     // Not the current connection: another test's client may still be trying the port that this proxy has got.
     await session.proxy.faultAfter(direction, offset, action, 1);
-    const result = await session.client.sendUntilDone(session.group, "once", ACK_ID);
+    const result = await session.client.sendUntilDone(
+      session.group,
+      "once",
+      ACK_ID,
+    );
     const report = await sweep.finish(session, ["once"], what);
     assert.equal(report.faults, 1, `${what}: ${JSON.stringify(report)}`);
     seen.duplicates += result.isDuplicated ? 1 : 0;
     seen.repeated += result.tries > 1 ? 1 : 0;
   });
-  t.diagnostic(`${cases.length} offsets: ${JSON.stringify(lengths)}, ${JSON.stringify(seen)}`);
+  t.diagnostic(
+    `${cases.length} offsets: ${JSON.stringify(lengths)}, ${JSON.stringify(seen)}`,
+  );
   // If the request is cut, the retry executes it. If the ack is cut, the retry is a duplicate.
-  assert.ok(seen.duplicates > lengths[DOWN], "a sweep without duplicates has not cut any acks");
-  assert.ok(seen.repeated > seen.duplicates, "a sweep without repetitions has not cut any publishes");
+  assert.ok(
+    seen.duplicates > lengths[DOWN],
+    "a sweep without duplicates has not cut any acks",
+  );
+  assert.ok(
+    seen.repeated > seen.duplicates,
+    "a sweep without repetitions has not cut any publishes",
+  );
 });
 
 test("a cut at every byte of a recovery", async (t) => {
@@ -140,7 +173,10 @@ test("a cut at every byte of a recovery", async (t) => {
     const { session } = await recover();
     const report = await session.proxy.report();
     for (const direction of [UP, DOWN]) {
-      lengths[direction] = Math.max(lengths[direction], bytes(report, 2, direction));
+      lengths[direction] = Math.max(
+        lengths[direction],
+        bytes(report, 2, direction),
+      );
     }
     await sweep.finish(session, expected, "without a fault");
   }
@@ -148,7 +184,11 @@ test("a cut at every byte of a recovery", async (t) => {
   const cases = [];
   for (const direction of [UP, DOWN]) {
     for (let offset = 0; offset < lengths[direction]; offset++) {
-      cases.push({ direction, after_bytes: offset, action: CUTS[offset % CUTS.length] });
+      cases.push({
+        direction,
+        after_bytes: offset,
+        action: CUTS[offset % CUTS.length],
+      });
     }
   }
   const connections = new Map();
@@ -156,7 +196,12 @@ test("a cut at every byte of a recovery", async (t) => {
     const what = `${fault.action} after ${fault.after_bytes} bytes ${fault.direction} of the recovery`;
     const { session } = await recover(fault);
     const report = await sweep.finish(session, expected, what);
-    connections.set(report.accepted, (connections.get(report.accepted) ?? 0) + 1);
+    connections.set(
+      report.accepted,
+      (connections.get(report.accepted) ?? 0) + 1,
+    );
   });
-  t.diagnostic(`${cases.length} offsets: ${JSON.stringify(lengths)}, connections: ${JSON.stringify([...connections])}`);
+  t.diagnostic(
+    `${cases.length} offsets: ${JSON.stringify(lengths)}, connections: ${JSON.stringify([...connections])}`,
+  );
 });

@@ -8,7 +8,10 @@ import { Client } from "../support/client.js";
 import { Gateway } from "../support/gateway.js";
 import { RemoteClient } from "../support/remote_client.js";
 
-const TEXTS = Array.from({ length: 50 }, (_, number) => `${number} ${"x".repeat(number * 100)}`);
+const TEXTS = Array.from(
+  { length: 50 },
+  (_, number) => `${number} ${"x".repeat(number * 100)}`,
+);
 
 test("JavaScript and Python clients that trust the certificate exchange messages over wss", async (t) => {
   const gateway = await Gateway.start(t, { secured: true });
@@ -20,12 +23,18 @@ test("JavaScript and Python clients that trust the certificate exchange messages
   };
   for (const client of Object.values(clients)) await client.join("room");
   for (const [name, client] of Object.entries(clients)) {
-    for (const text of TEXTS) await client.send("room", "text", `${name} ${text}`);
+    for (const text of TEXTS)
+      await client.send("room", "text", `${name} ${text}`);
   }
-  const expected = Object.keys(clients).flatMap((name) => TEXTS.map((text) => `${name} ${text}`));
+  const expected = Object.keys(clients).flatMap((name) =>
+    TEXTS.map((text) => `${name} ${text}`),
+  );
   for (const client of Object.values(clients)) {
     const heard = await client.received(expected.length);
-    assert.deepEqual(heard.map(({ data }) => data), expected);
+    assert.deepEqual(
+      heard.map(({ data }) => data),
+      expected,
+    );
   }
 });
 
@@ -47,7 +56,10 @@ test("sessions are resumed over wss when the gateway was killed and started agai
   for (const [index, client] of clients.entries()) {
     // A client receives only the messages that were sent after it joined.
     const heard = await client.received(4 - index);
-    assert.deepEqual(heard.map(({ data }) => data), [...Array(3 - index).fill("before"), "after"]);
+    assert.deepEqual(
+      heard.map(({ data }) => data),
+      [...Array(3 - index).fill("before"), "after"],
+    );
   }
 });
 

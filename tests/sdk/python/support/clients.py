@@ -6,14 +6,20 @@ The clients themselves are unmodified. Tests are asynchronous; calls of the sync
 import asyncio
 import json
 import threading
-from typing import Any
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 from azure.messaging.webpubsubclient import WebPubSubClient as SyncSdk
 from azure.messaging.webpubsubclient import WebPubSubClientCredential as SyncCredential
 from azure.messaging.webpubsubclient.aio import WebPubSubClient as AsyncSdk
-from azure.messaging.webpubsubclient.aio import WebPubSubClientCredential as AsyncCredential
-from azure.messaging.webpubsubclient.models import CallbackType, SendMessageError, WebPubSubDataType
+from azure.messaging.webpubsubclient.aio import (
+    WebPubSubClientCredential as AsyncCredential,
+)
+from azure.messaging.webpubsubclient.models import (
+    CallbackType,
+    SendMessageError,
+    WebPubSubDataType,
+)
 from azure.messaging.webpubsubservice import WebPubSubServiceClient
 
 from .gateway import ACCESS_KEY
@@ -28,14 +34,18 @@ NO_RETRIES = {"message_retry_total": 0}
 NOT_FROM_AN_ACK = ("", "NoAckMessageReceivedFromServer")
 
 
-def client_url(endpoint: str, hub: str = "chat", key: str = ACCESS_KEY, **claims: Any) -> str:
+def client_url(
+    endpoint: str, hub: str = "chat", key: str = ACCESS_KEY, **claims: Any
+) -> str:
     """A client URL for `endpoint`, from the official server SDK."""
     connection_string = f"Endpoint={endpoint};AccessKey={key};Version=1.0;"
     service = WebPubSubServiceClient.from_connection_string(connection_string, hub=hub)
     return service.get_client_access_token(**{"roles": ALL_GROUPS, **claims})["url"]
 
 
-async def until(what: str, condition: Callable[[], Any], seconds: float = PATIENCE_SECONDS) -> Any:
+async def until(
+    what: str, condition: Callable[[], Any], seconds: float = PATIENCE_SECONDS
+) -> Any:
     """Waits until `condition()` is truthy, and returns its value.
 
     Time during which the whole machine is stalled does not count towards the timeout.
@@ -99,8 +109,7 @@ class Client:
 
     @property
     def messages(self) -> list[Any]:
-        """Returns the received messages in order of arrival. Without sequence ids, that order is not always known.
-        """
+        """Returns the received messages in order of arrival. Without sequence ids, that order is not always known."""
         with self._lock:
             messages = list(self._messages)
         if self.unordered_callbacks:
@@ -117,7 +126,9 @@ class Client:
 
     async def received(self, group: str, count: int) -> list[str]:
         """Waits until `count` messages of a group were delivered and returns them."""
-        await until(f"{count} messages of {group}", lambda: len(self.texts(group)) >= count)
+        await until(
+            f"{count} messages of {group}", lambda: len(self.texts(group)) >= count
+        )
         return self.texts(group)
 
     async def connected(self, count: int) -> str:
@@ -143,10 +154,14 @@ class Client:
                 return errors
             # While there is no socket the SDK lets errors of its WebSocket library through.
             except Exception as error:  # noqa: BLE001
-                detail = error.error_detail if isinstance(error, SendMessageError) else None
+                detail = (
+                    error.error_detail if isinstance(error, SendMessageError) else None
+                )
                 if detail is not None and detail.name not in NOT_FROM_AN_ACK:
                     errors.append(detail.name)
-                    assert detail.name not in ("Forbidden", "PayloadMismatch"), detail.message
+                    assert detail.name not in ("Forbidden", "PayloadMismatch"), (
+                        detail.message
+                    )
                 assert not self.stopped, "the client gave up"
                 await asyncio.sleep(0.01)
 
@@ -190,7 +205,9 @@ class AsyncClient(Client):
         """Leaves a group."""
         await self.sdk.leave_group(group, **options)
 
-    async def send_data(self, group: str, data: Any, data_type: str, **options: Any) -> None:
+    async def send_data(
+        self, group: str, data: Any, data_type: str, **options: Any
+    ) -> None:
         """Sends anything."""
         await self.sdk.send_to_group(group, data, data_type, **options)
 
@@ -210,7 +227,9 @@ class SyncClient(Client):
 
     def __init__(self, url: Callable[[], str], **options: Any):
         super().__init__()
-        self.sdk = SyncSdk(SyncCredential(url), **{"ack_timeout": 1.0, "start_timeout": 5.0, **options})
+        self.sdk = SyncSdk(
+            SyncCredential(url), **{"ack_timeout": 1.0, "start_timeout": 5.0, **options}
+        )
         self._observe_acks(self.sdk)
 
     async def _open(self) -> None:
@@ -233,9 +252,13 @@ class SyncClient(Client):
         """Leaves a group."""
         await asyncio.to_thread(self.sdk.leave_group, group, **options)
 
-    async def send_data(self, group: str, data: Any, data_type: str, **options: Any) -> None:
+    async def send_data(
+        self, group: str, data: Any, data_type: str, **options: Any
+    ) -> None:
         """Sends anything."""
-        await asyncio.to_thread(self.sdk.send_to_group, group, data, data_type, **options)
+        await asyncio.to_thread(
+            self.sdk.send_to_group, group, data, data_type, **options
+        )
 
     async def send_event(self, name: str, text: str) -> None:
         """Sends an event."""

@@ -32,7 +32,10 @@ def is_first_run(task):
 
 
 async def handle(job):
-    fault, output = job.data.get("fault"), {"number": job.data["number"], "run": uuid.uuid4().hex}
+    fault, output = (
+        job.data.get("fault"),
+        {"number": job.data["number"], "run": uuid.uuid4().hex},
+    )
     try:
         if fault in ("fail", "reject"):
             await (job.abandon() if fault == "fail" else job.dead_letter())

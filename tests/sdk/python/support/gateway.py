@@ -34,12 +34,18 @@ class Gateway:
     `disk` keeps its log over restarts."""
 
     def __init__(
-        self, folder: Path, toml: str = "", environment: dict[str, str] | None = None, disk: bool = False
+        self,
+        folder: Path,
+        toml: str = "",
+        environment: dict[str, str] | None = None,
+        disk: bool = False,
     ):
         self._config = folder / "oncewire.toml"
         self._config.write_text(toml)
         self._environment = environment
-        self._store = ["--data-dir", str(folder / "data")] if disk else ["--store", "memory"]
+        self._store = (
+            ["--data-dir", str(folder / "data")] if disk else ["--store", "memory"]
+        )
         self._process: Process | None = None
         self._lines: list[str] = []
         self.port = free_port()
@@ -58,11 +64,24 @@ class Gateway:
             if stream == "stdout" and found:
                 ready.put(found[1])
 
-        arguments = ["serve", "--listen", f"127.0.0.1:{self.port}", "--access-key", ACCESS_KEY]
-        arguments += ["--print-connection-string", "--config", str(self._config), *self._store]
+        arguments = [
+            "serve",
+            "--listen",
+            f"127.0.0.1:{self.port}",
+            "--access-key",
+            ACCESS_KEY,
+        ]
+        arguments += [
+            "--print-connection-string",
+            "--config",
+            str(self._config),
+            *self._store,
+        ]
         self._process = Process("oncewire", arguments, on_line, self._environment)
         self.connection_string = ready.get(timeout=PATIENCE_SECONDS)
-        assert self.connection_string, "the gateway ended before it was ready\n" + "\n".join(self._lines)
+        assert self.connection_string, (
+            "the gateway ended before it was ready\n" + "\n".join(self._lines)
+        )
         assert re.match(r"Endpoint=[^;]+;AccessKey=", self.connection_string)
         self.endpoint = f"http://127.0.0.1:{self.port}"
 
@@ -80,7 +99,9 @@ class Gateway:
         code = process.wait()
         log = "\n".join(self._lines)
         assert code == 0, f"the gateway ended with {code}\n{log}"
-        broken = [line for line in self._lines if re.search(r"\bERROR\b|panicked at", line)]
+        broken = [
+            line for line in self._lines if re.search(r"\bERROR\b|panicked at", line)
+        ]
         assert not broken, f"the gateway logged errors: {broken}"
 
     def kill(self) -> None:

@@ -25,14 +25,20 @@ class History:
 
     def quiesced(self, *clients: Client) -> None:
         """Records that these sessions have received all their messages."""
-        self.push(event="quiesced", connections=[client.connection_id for client in clients])
+        self.push(
+            event="quiesced", connections=[client.connection_id for client in clients]
+        )
 
     def judge(self) -> dict:
         """Runs the checker and fails on any violation. Returns the number of checks, by name."""
-        self._file.write_text("".join(json.dumps(event) + "\n" for event in self._events))
+        self._file.write_text(
+            "".join(json.dumps(event) + "\n" for event in self._events)
+        )
         arguments = [binary("oncewire-check"), "--json", str(self._file)]
         result = subprocess.run(arguments, capture_output=True, text=True, check=False)
-        assert result.returncode == 0, f"the checker refused {self._file}: {result.stdout}{result.stderr}"
+        assert result.returncode == 0, (
+            f"the checker refused {self._file}: {result.stdout}{result.stderr}"
+        )
         return json.loads(result.stdout)["statistics"]
 
 
@@ -65,10 +71,17 @@ class Recorder:
             self._early.append((kind, event))
         elif kind == "message":
             sequence_id = event.sequence_id
-            self._push(event="delivered", group=event.group, message=event.data, sequence_id=sequence_id)
+            self._push(
+                event="delivered",
+                group=event.group,
+                message=event.data,
+                sequence_id=sequence_id,
+            )
         elif kind == "ack":
             error = {} if event["success"] else {"error": event["error"]["name"]}
-            self._push(event="acked", ack_id=event["ackId"], success=event["success"], **error)
+            self._push(
+                event="acked", ack_id=event["ackId"], success=event["success"], **error
+            )
 
     def _push(self, **event: Any) -> None:
         self._history.push(connection=self._connection, **event)
@@ -82,12 +95,16 @@ class Recorder:
 
         await self._client.persist(request)
 
-    async def send(self, group: str, text: str, ack_id: int, lane: str | None = None) -> list[str]:
+    async def send(
+        self, group: str, text: str, ack_id: int, lane: str | None = None
+    ) -> list[str]:
         """Sends until done. Returns the names of the errors that acks carried."""
 
         async def request() -> None:
             in_lane = {"lane": lane} if lane else {}
-            self._push(event="publish", group=group, message=text, ack_id=ack_id, **in_lane)
+            self._push(
+                event="publish", group=group, message=text, ack_id=ack_id, **in_lane
+            )
             await self._client.send(group, text, ack_id=ack_id)
 
         return await self._client.persist(request)

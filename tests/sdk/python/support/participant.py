@@ -26,7 +26,11 @@ def say(line):
 def deliver(kind, event):
     """Reports messages, and no other events."""
     if kind == "message":
-        data = base64.b64encode(bytes(event.data)).decode() if event.data_type in BYTES else event.data
+        data = (
+            base64.b64encode(bytes(event.data)).decode()
+            if event.data_type in BYTES
+            else event.data
+        )
         message = {"group": event.group, "dataType": event.data_type, "data": data}
         say({"message": {**message, "sequenceId": event.sequence_id}})
 

@@ -21,7 +21,13 @@ def binary(name: str) -> str:
 class Process:
     """A child whose output lines go to `on_line(stream, line)`, each from a thread of its own."""
 
-    def __init__(self, name: str, arguments: list[str], on_line, environment: dict[str, str] | None = None):
+    def __init__(
+        self,
+        name: str,
+        arguments: list[str],
+        on_line,
+        environment: dict[str, str] | None = None,
+    ):
         self._child = subprocess.Popen(
             [binary(name), *arguments],
             env={**os.environ, **(environment or {})},
@@ -32,7 +38,8 @@ class Process:
         )
         atexit.register(self._child.kill)
         self._readers = [
-            threading.Thread(target=self._read, args=(stream, on_line), daemon=True) for stream in ("stdout", "stderr")
+            threading.Thread(target=self._read, args=(stream, on_line), daemon=True)
+            for stream in ("stdout", "stderr")
         ]
         for reader in self._readers:
             reader.start()

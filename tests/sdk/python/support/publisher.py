@@ -42,7 +42,9 @@ async def main():
             while True:
                 try:
                     # The SDK leaves `no_echo` out of its retries, and the guard must recognise them anyway.
-                    await call(client.send_to_group, group, str(number), "text", no_echo=True)
+                    await call(
+                        client.send_to_group, group, str(number), "text", no_echo=True
+                    )
                     break
                 except Exception:  # noqa: BLE001
                     say("gave up")
@@ -50,7 +52,9 @@ async def main():
     await call(client.open)
     while line := await asyncio.to_thread(sys.stdin.readline):
         start, end = map(int, line.split())
-        await asyncio.gather(*(publish(range(start + lane, end, lanes)) for lane in range(lanes)))
+        await asyncio.gather(
+            *(publish(range(start + lane, end, lanes)) for lane in range(lanes))
+        )
         say("done")
     # The client may be waiting for a gateway that has ended.
     os._exit(0)

@@ -10,10 +10,21 @@ from .signing import Signed
 
 schemathesis.auth.set_from_requests(Signed())
 
-quoted = strategies.text(max_size=20).map(lambda text: "'" + text.replace("'", "''") + "'")
-forms = strategies.sampled_from(["userId eq {}", "connectionId ne {}", "not ({} in groups)", "startswith(userId, {})"])
+quoted = strategies.text(max_size=20).map(
+    lambda text: "'" + text.replace("'", "''") + "'"
+)
+forms = strategies.sampled_from(
+    [
+        "userId eq {}",
+        "connectionId ne {}",
+        "not ({} in groups)",
+        "startswith(userId, {})",
+    ]
+)
 schemathesis.openapi.format("filter", strategies.builds(str.format, forms, quoted))
-schemathesis.openapi.format("group-pattern", strategies.from_regex(r"[a-z.?]{1,20}\*{0,2}", fullmatch=True))
+schemathesis.openapi.format(
+    "group-pattern", strategies.from_regex(r"[a-z.?]{1,20}\*{0,2}", fullmatch=True)
+)
 
 request_numbers = count()
 
@@ -21,7 +32,10 @@ request_numbers = count()
 @schemathesis.hook
 def before_call(context, case, kwargs):
     # The headers of a repeatable request come together, with an unused id and a recent time.
-    if any(name.startswith("Repeatability") and value for name, value in case.headers.items()):
+    if any(
+        name.startswith("Repeatability") and value
+        for name, value in case.headers.items()
+    ):
         case.headers["Repeatability-Request-ID"] = str(next(request_numbers))
         case.headers["Repeatability-First-Sent"] = formatdate(usegmt=True)
     if case.path.endswith(":pull") and case.meta.generation.mode.is_positive:
@@ -30,7 +44,9 @@ def before_call(context, case, kwargs):
     if case.meta.generation.mode.is_positive:
         case.query.pop("continuationToken", None)
         # A page of history has one start.
-        for name in [name for name in ("from", "since", "last") if name in case.query][1:]:
+        for name in [name for name in ("from", "since", "last") if name in case.query][
+            1:
+        ]:
             del case.query[name]
         if "last" not in case.query:
             case.query.pop("before", None)
@@ -47,18 +63,33 @@ def before_call(context, case, kwargs):
             case.path_parameters["streamId"] = "s"
         if case.path.endswith(":append"):
             # Parts need a number, a stream has one end, and only the gateway can make a lease.
-            case.body["parts"] = [part | {"data": "AP8="} for part in case.body.get("parts") or []]
-            case.body |= {"from": 1, "metadata": {"k": "v"}, "subscription": None, "delivery": None}
+            case.body["parts"] = [
+                part | {"data": "AP8="} for part in case.body.get("parts") or []
+            ]
+            case.body |= {
+                "from": 1,
+                "metadata": {"k": "v"},
+                "subscription": None,
+                "delivery": None,
+            }
             if case.body.get("error"):
                 case.body["end"] = False
         if case.path.endswith(":transaction"):
             # It needs at least one part, and may settle a delivery only once.
-            case.body["messages"] = [consistent(message) for message in case.body.get("messages") or [{}]]
-            case.body["settle"] = list({part["delivery"]: part for part in case.body.get("settle") or []}.values())
+            case.body["messages"] = [
+                consistent(message) for message in case.body.get("messages") or [{}]
+            ]
+            case.body["settle"] = list(
+                {
+                    part["delivery"]: part for part in case.body.get("settle") or []
+                }.values()
+            )
         if case.path.endswith("{subscription}") and case.method in ("PUT", "PATCH"):
             # Its limit depends on the store.
             if case.body.get("backlogBytesMax"):
-                case.body["backlogBytesMax"] = min(case.body["backlogBytesMax"], 1 << 20)
+                case.body["backlogBytesMax"] = min(
+                    case.body["backlogBytesMax"], 1 << 20
+                )
             if case.body.get("from") not in (None, "new"):
                 case.body["from"] = "first"
 
@@ -66,5 +97,9 @@ def before_call(context, case, kwargs):
 def consistent(message):
     """A transaction's message with exactly one receiver, valid metadata, and data that fits every data type."""
     message = message | {"all": True}
-    extra_receivers = [name for name in ("group", "user", "connection", "all") if name in message][1:]
-    return {name: value for name, value in message.items() if name not in extra_receivers} | {"data": "AP8=", "metadata": {"k": "v"}}
+    extra_receivers = [
+        name for name in ("group", "user", "connection", "all") if name in message
+    ][1:]
+    return {
+        name: value for name, value in message.items() if name not in extra_receivers
+    } | {"data": "AP8=", "metadata": {"k": "v"}}

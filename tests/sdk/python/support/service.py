@@ -4,7 +4,9 @@ import asyncio
 from typing import Any
 
 from azure.messaging.webpubsubservice import WebPubSubServiceClient
-from azure.messaging.webpubsubservice.aio import WebPubSubServiceClient as AsyncWebPubSubServiceClient
+from azure.messaging.webpubsubservice.aio import (
+    WebPubSubServiceClient as AsyncWebPubSubServiceClient,
+)
 
 from .gateway import ACCESS_KEY
 
@@ -23,7 +25,9 @@ class Service:
         """The method's result. The synchronous SDK blocks a thread of its own."""
         if self._is_async:
             return await getattr(self._sdk, method)(*arguments, **options)
-        return await asyncio.to_thread(getattr(self._sdk, method), *arguments, **options)
+        return await asyncio.to_thread(
+            getattr(self._sdk, method), *arguments, **options
+        )
 
     async def members(self, group: str, **options: Any) -> list[Any]:
         """All members of a group, page after page."""

@@ -10,6 +10,9 @@ from .gateway import ACCESS_KEY
 
 class Signed(AuthBase):
     def __call__(self, request):
-        token = jwt.encode({"aud": request.url.split("?")[0], "exp": int(time.time()) + 3600}, ACCESS_KEY)
+        token = jwt.encode(
+            {"aud": request.url.split("?")[0], "exp": int(time.time()) + 3600},
+            ACCESS_KEY,
+        )
         request.headers["Authorization"] = f"Bearer {token}"
         return request

@@ -28,22 +28,36 @@ async def test_a_kill_at_400_messages_a_second_loses_nothing(start_gateway, conn
     async def publish_all():
         while len(sends) < MESSAGES:
             await until(
-                "the subscriber", lambda: len(sends) - subscriber.count() < AHEAD or subscriber.disconnections
+                "the subscriber",
+                lambda: (
+                    len(sends) - subscriber.count() < AHEAD or subscriber.disconnections
+                ),
             )
             assert subscriber.disconnections == 0, "the session is lost"
             for _ in range(PER_TICK):
                 number = len(sends)
                 # Ack ids begin at 1.
-                sends.append(asyncio.ensure_future(publisher.send_until_done("g", f"{number}", number + 1)))
+                sends.append(
+                    asyncio.ensure_future(
+                        publisher.send_until_done("g", f"{number}", number + 1)
+                    )
+                )
             await asyncio.sleep(TICK_SECONDS)
 
     publishing = asyncio.ensure_future(publish_all())
-    await until("messages before the kill", lambda: subscriber.count() >= BEFORE_THE_KILL)
+    await until(
+        "messages before the kill", lambda: subscriber.count() >= BEFORE_THE_KILL
+    )
     await asyncio.to_thread(gateway.kill)
     await asyncio.to_thread(gateway.launch)
     await publishing
     await asyncio.gather(*sends)
-    await until("all messages", lambda: subscriber.count() >= len(sends) or subscriber.disconnections)
-    assert sorted(map(int, subscriber.texts("g"))) == list(range(len(sends))), "each once"
+    await until(
+        "all messages",
+        lambda: subscriber.count() >= len(sends) or subscriber.disconnections,
+    )
+    assert sorted(map(int, subscriber.texts("g"))) == list(range(len(sends))), (
+        "each once"
+    )
     assert len(subscriber.connections) == 1
     assert subscriber.disconnections == 0

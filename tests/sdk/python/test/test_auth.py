@@ -5,7 +5,6 @@ import time
 import jwt
 import pytest
 from azure.messaging.webpubsubclient.models import OpenClientError
-
 from support.clients import client_url
 from support.gateway import ACCESS_KEY
 
@@ -17,11 +16,18 @@ def url_with(gateway, key=ACCESS_KEY, **claims):
     return f"{audience.replace('http', 'ws')}?access_token={jwt.encode(payload, key, algorithm='HS256')}"
 
 
-async def test_a_token_names_the_host_that_was_dialled_or_the_public_url(start_gateway, proxies, connect):
+async def test_a_token_names_the_host_that_was_dialled_or_the_public_url(
+    start_gateway, proxies, connect
+):
     await connect(proxies.open(start_gateway()))
-    proxy = proxies.open(start_gateway(toml='public_urls = ["https://chat.example.com"]\n'))
+    proxy = proxies.open(
+        start_gateway(toml='public_urls = ["https://chat.example.com"]\n')
+    )
     url = client_url("https://chat.example.com")
-    await connect(proxy, url=url.replace("wss://chat.example.com", proxy.endpoint.replace("http", "ws")))
+    await connect(
+        proxy,
+        url=url.replace("wss://chat.example.com", proxy.endpoint.replace("http", "ws")),
+    )
 
 
 async def test_bad_tokens_are_refused(gateway, create):

@@ -10,8 +10,12 @@ from support.history import History, Recorder
 SENDS = 12
 
 
-async def test_the_application_retries_with_the_same_ack_id(start_gateway, create, tmp_path):
-    gateway = start_gateway(environment={"ONCEWIRE_TEST_FAIL_APPENDS": "definite:3,indefinite:7"})
+async def test_the_application_retries_with_the_same_ack_id(
+    start_gateway, create, tmp_path
+):
+    gateway = start_gateway(
+        environment={"ONCEWIRE_TEST_FAIL_APPENDS": "definite:3,indefinite:7"}
+    )
     history = History(tmp_path)
 
     async def connect():
@@ -24,7 +28,10 @@ async def test_the_application_retries_with_the_same_ack_id(start_gateway, creat
     publisher, publishing = await connect()
     subscriber, _ = await connect()
     expected = [f"m{number}" for number in range(SENDS)]
-    errors = [await publishing.send("g", text, 100 + number) for number, text in enumerate(expected)]
+    errors = [
+        await publishing.send("g", text, 100 + number)
+        for number, text in enumerate(expected)
+    ]
     # The third publish was certainly not stored: its first try fails, the second one executes it.
     assert errors[2] == ["InternalServerError"]
     # The seventh append is the sixth publish. Either the gateway or the client's retry may resolve its outcome.

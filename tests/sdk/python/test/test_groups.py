@@ -4,8 +4,11 @@ The numbers in the docstrings are the points of the protocol checklist that a te
 """
 
 import pytest
-from azure.messaging.webpubsubclient.models import SendMessageError, WebPubSubDataType, WebPubSubProtocolType
-
+from azure.messaging.webpubsubclient.models import (
+    SendMessageError,
+    WebPubSubDataType,
+    WebPubSubProtocolType,
+)
 from support.clients import NO_RETRIES, until
 
 PROTOCOLS = [WebPubSubProtocolType.JSON_RELIABLE, WebPubSubProtocolType.JSON]
@@ -29,7 +32,9 @@ async def test_join_send_echo_no_echo_leave(gateway, connect, protocol):
     assert sorted(await first.received("lobby", 2)) == ["1 echoed", "3 echoed"]
     assert {message.from_user_id for message in second.messages} == {"ada"}
     reliable = protocol == WebPubSubProtocolType.JSON_RELIABLE
-    assert [message.sequence_id for message in second.messages] == ([1, 2, 3] if reliable else [None] * 3)
+    assert [message.sequence_id for message in second.messages] == (
+        [1, 2, 3] if reliable else [None] * 3
+    )
 
     await second.leave("lobby")
     await first.send("lobby", "after leaving")
@@ -42,7 +47,9 @@ async def test_join_send_echo_no_echo_leave(gateway, connect, protocol):
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 async def test_every_data_type_arrives_as_it_was_sent(gateway, connect, protocol):
     sender = await connect(gateway, protocol_type=protocol)
-    receiver = await connect(gateway, protocol_type=protocol, token={"groups": ["types"]})
+    receiver = await connect(
+        gateway, protocol_type=protocol, token={"groups": ["types"]}
+    )
     octets = bytes(range(256))
     sent = [
         (WebPubSubDataType.TEXT, 'snow ☃, quoted " and \\'),
@@ -54,14 +61,31 @@ async def test_every_data_type_arrives_as_it_was_sent(gateway, connect, protocol
         content = memoryview(data) if isinstance(data, bytes) else data
         await sender.send_data("types", content, data_type)
         await until("the message", lambda number=number: receiver.count() >= number)
-        seen = receiver.messages[-1] if receiver.messages[-1].sequence_id else receiver._messages[-1]
-        data_seen = bytes(seen.data) if isinstance(seen.data, (bytes, memoryview)) else seen.data
+        seen = (
+            receiver.messages[-1]
+            if receiver.messages[-1].sequence_id
+            else receiver._messages[-1]
+        )
+        data_seen = (
+            bytes(seen.data)
+            if isinstance(seen.data, (bytes, memoryview))
+            else seen.data
+        )
         assert (seen.data_type, data_seen) == (data_type, data)
 
 
 async def test_requests_without_permission_are_refused(gateway, connect):
-    member = await connect(gateway, token={"roles": ["webpubsub.sendToGroups.a.*"], "groups": ["g"]}, **NO_RETRIES)
-    for request in (member.join("a.b"), member.leave("a.b"), member.send("a.b.c", "no"), member.send("g", "no")):
+    member = await connect(
+        gateway,
+        token={"roles": ["webpubsub.sendToGroups.a.*"], "groups": ["g"]},
+        **NO_RETRIES,
+    )
+    for request in (
+        member.join("a.b"),
+        member.leave("a.b"),
+        member.send("a.b.c", "no"),
+        member.send("g", "no"),
+    ):
         with pytest.raises(SendMessageError) as refusal:
             await request
         assert refusal.value.error_detail.name == "Forbidden"

@@ -11,7 +11,6 @@ from pathlib import Path
 import requests
 import websocket
 import yaml
-
 from support.clients import client_url
 from support.signing import Signed
 
@@ -35,23 +34,45 @@ def described(gateway):
         shared = item.pop("parameters")
         for method, operation in item.items():
             for reference in shared + operation.get("parameters", []):
-                parameter = document["components"]["parameters"][reference["$ref"].split("/")[-1]]
+                parameter = document["components"]["parameters"][
+                    reference["$ref"].split("/")[-1]
+                ]
                 operation.setdefault(parameter["in"], []).append(parameter["name"])
             operations[method.upper(), path] = operation
     return operations
 
 
 def test_the_description_equals_the_table_of_operations(gateway):
-    rows = re.search(r"= &operations! \{\n(.*?)\n\};", (SOURCE / "rest/route.rs").read_text(), re.DOTALL)[1]
-    rights = dict(re.findall(r'Self::(\w+) => "(.*)"', (SOURCE / "identity/caller.rs").read_text()))
+    rows = re.search(
+        r"= &operations! \{\n(.*?)\n\};",
+        (SOURCE / "rest/route.rs").read_text(),
+        re.DOTALL,
+    )[1]
+    rights = dict(
+        re.findall(
+            r'Self::(\w+) => "(.*)"', (SOURCE / "identity/caller.rs").read_text()
+        )
+    )
     table = {}
     for row in rows.splitlines():
         method, pattern, _, right, done, parameters = row.rstrip(";").split(maxsplit=5)
-        path = "/api/hubs/{hub}/" + re.sub(r"\{(user|connection)\}", r"{\1Id}", json.loads(pattern))
+        path = "/api/hubs/{hub}/" + re.sub(
+            r"\{(user|connection)\}", r"{\1Id}", json.loads(pattern)
+        )
         query = ["api-version", *json.loads(parameters)]
-        table[method, path] = (re.findall(r"\{(\w+)\}", path), query, rights[right], HTTPStatus[done])
+        table[method, path] = (
+            re.findall(r"\{(\w+)\}", path),
+            query,
+            rights[right],
+            HTTPStatus[done],
+        )
     assert table == {
-        key: (operation["path"], operation["query"], operation["x-right"], int(min(operation["responses"])))
+        key: (
+            operation["path"],
+            operation["query"],
+            operation["x-right"],
+            int(min(operation["responses"])),
+        )
         for key, operation in described(gateway).items()
     }
 
@@ -59,21 +80,40 @@ def test_the_description_equals_the_table_of_operations(gateway):
 def prepare_subscriptions(hub_url):
     """Creates the subscriptions `a` and `b` for the group `a`, with some messages. Returns the id of a lease from `a`."""
     for name in "ab":
-        requests.put(f"{hub_url}/subscriptions/{name}", json={"groups": ["a"], "ackWaitSeconds": 3600}, auth=Signed()).raise_for_status()
+        requests.put(
+            f"{hub_url}/subscriptions/{name}",
+            json={"groups": ["a"], "ackWaitSeconds": 3600},
+            auth=Signed(),
+        ).raise_for_status()
     for _ in range(10):
-        requests.post(f"{hub_url}/groups/a/:send", json=1, auth=Signed()).raise_for_status()
-    return requests.post(f"{hub_url}/subscriptions/a/:pull", auth=Signed()).json()["value"][0]["delivery"]["id"]
+        requests.post(
+            f"{hub_url}/groups/a/:send", json=1, auth=Signed()
+        ).raise_for_status()
+    return requests.post(f"{hub_url}/subscriptions/a/:pull", auth=Signed()).json()[
+        "value"
+    ][0]["delivery"]["id"]
 
 
 def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gateway):
-    history = "".join(f'[[hubs.{hub}.history]]\ngroups = "a"\n' for hub in ["readGroupHistory", "addConnectionToGroup"])
-    gateway = start_gateway(toml=f'idempotency = "strict"\nmessage_bytes_max = 200_000\n{history}')
+    history = "".join(
+        f'[[hubs.{hub}.history]]\ngroups = "a"\n'
+        for hub in ["readGroupHistory", "addConnectionToGroup"]
+    )
+    gateway = start_gateway(
+        toml=f'idempotency = "strict"\nmessage_bytes_max = 200_000\n{history}'
+    )
     # One less than the most rules that a permission can have.
     roles = [f"webpubsub.sendToGroup.{group}" for group in ["a", *range(998)]]
-    too_old = {"Repeatability-Request-ID": "r", "Repeatability-First-Sent": "Sat, 01 Jan 2000 00:00:00 GMT"}
+    too_old = {
+        "Repeatability-Request-ID": "r",
+        "Repeatability-First-Sent": "Sat, 01 Jan 2000 00:00:00 GMT",
+    }
     attempts = [
         # The same id each time, and more groups than a connection can have.
-        *({"group": group, "headers": {"x-ms-client-request-id": "same"}} for group in "abcd"),
+        *(
+            {"group": group, "headers": {"x-ms-client-request-id": "same"}}
+            for group in "abcd"
+        ),
         {"group": "none", "userId": "nobody", "connectionId": "none"},
         {"query": {"api-version": "1"}},
         {"query": {"clientType": "MQTT"}},
@@ -89,32 +129,75 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         hub = operation["operationId"]
         # A revocation needs a rule only where a wider role allows the group.
         wider = ["webpubsub.sendToGroup"] if method == "DELETE" else []
-        url = client_url(gateway.endpoint, hub, user_id="ann", groups=["a"], roles=roles + wider)
-        socket = websocket.create_connection(url, subprotocols=["json.webpubsub.azure.v1"])
-        usual = json.loads(socket.recv()) | {"hub": hub, "group": "a", "permission": "sendToGroup", "auth": Signed()}
-        delivery = prepare_subscriptions(f"{gateway.endpoint}/api/hubs/{hub}") if "{subscription}" in path else None
+        url = client_url(
+            gateway.endpoint, hub, user_id="ann", groups=["a"], roles=roles + wider
+        )
+        socket = websocket.create_connection(
+            url, subprotocols=["json.webpubsub.azure.v1"]
+        )
+        usual = json.loads(socket.recv()) | {
+            "hub": hub,
+            "group": "a",
+            "permission": "sendToGroup",
+            "auth": Signed(),
+        }
+        delivery = (
+            prepare_subscriptions(f"{gateway.endpoint}/api/hubs/{hub}")
+            if "{subscription}" in path
+            else None
+        )
         if hub in ["addConnectionToGroup", "addConnectionsToGroups", "addUserToGroup"]:
             # With "a", one less than the most groups that a connection can have.
             groups = {"groups": list(map(str, range(19_998)))}
-            requests.post(f"{gateway.endpoint}/api/hubs/{hub}/:addToGroups", json=groups, auth=Signed()).raise_for_status()
+            requests.post(
+                f"{gateway.endpoint}/api/hubs/{hub}/:addToGroups",
+                json=groups,
+                auth=Signed(),
+            ).raise_for_status()
         if hub == "cancelStream":
-            requests.post(f"{gateway.endpoint}/api/hubs/{hub}/groups/a/streams/s/:append", json={"from": 1}, auth=Signed()).raise_for_status()
+            requests.post(
+                f"{gateway.endpoint}/api/hubs/{hub}/groups/a/streams/s/:append",
+                json={"from": 1},
+                auth=Signed(),
+            ).raise_for_status()
         statuses = {409} if hub in READS_BACKLOG else set()
         for attempt in (usual | changed for changed in attempts):
             group = attempt["group"]
             body = {
                 "sendTransaction": {"messages": [{"all": True, "data": group}]},
-                "putSubscription": {"groups": [group], "from": "0123456789abcdef.1" if group == "c" else "new"},
+                "putSubscription": {
+                    "groups": [group],
+                    "from": "0123456789abcdef.1" if group == "c" else "new",
+                },
                 "replayDeadLetters": {},
-                "appendToStream": {"from": 2 if group == "c" else 1, "parts": [{"data": group}]},
-                "settleDelivery": {"subscription": group, "delivery": delivery, "outcome": "renew"},
+                "appendToStream": {
+                    "from": 2 if group == "c" else 1,
+                    "parts": [{"data": group}],
+                },
+                "settleDelivery": {
+                    "subscription": group,
+                    "delivery": delivery,
+                    "outcome": "renew",
+                },
             }.get(hub, {"groups": [group]})
-            query = {"targetName": group, "state": "dead", "connectionId": attempt["connectionId"], **attempt.get("query", {})}
+            query = {
+                "targetName": group,
+                "state": "dead",
+                "connectionId": attempt["connectionId"],
+                **attempt.get("query", {}),
+            }
             answer = requests.request(
                 method,
-                gateway.endpoint + path.format(name=group, subscription=group, streamId="s", **attempt),
-                params={name: value for name, value in query.items() if name in operation["query"]},
-                json=body | attempt.get("padding", {}) if "requestBody" in operation else None,
+                gateway.endpoint
+                + path.format(name=group, subscription=group, streamId="s", **attempt),
+                params={
+                    name: value
+                    for name, value in query.items()
+                    if name in operation["query"]
+                },
+                json=body | attempt.get("padding", {})
+                if "requestBody" in operation
+                else None,
                 headers=attempt.get("headers"),
                 auth=attempt["auth"],
             )
@@ -127,7 +210,12 @@ def test_schemathesis_finds_no_failures(start_gateway, tmp_path):
     """ONCEWIRE_SCHEMATHESIS adds arguments, such as `--max-examples 100` for a longer search."""
     # Most requests name a new hub.
     gateway = start_gateway(toml="hubs_max = 100000")
-    command = [Path(sys.executable).with_name("schemathesis"), "--config-file", SUITE / "schemathesis.toml", "run"]
+    command = [
+        Path(sys.executable).with_name("schemathesis"),
+        "--config-file",
+        SUITE / "schemathesis.toml",
+        "run",
+    ]
     command += [f"{gateway.endpoint}/api/openapi.yaml", "--url", gateway.endpoint]
     command += os.environ.get("ONCEWIRE_SCHEMATHESIS", "").split()
     environment = os.environ | {"PYTHONPATH": str(SUITE), "PYTHONHASHSEED": "0"}

@@ -4,13 +4,14 @@ import pytest
 import requests
 from azure.core.exceptions import HttpResponseError
 from azure.messaging.webpubsubclient.models import SendMessageError
-
 from support.clients import ALL_GROUPS, NO_RETRIES
 from support.service import Service
 from support.signing import Signed
 
 
-async def test_a_message_id_is_published_once_by_each_new_server(start_gateway, connect, kind):
+async def test_a_message_id_is_published_once_by_each_new_server(
+    start_gateway, connect, kind
+):
     gateway = start_gateway()
     subscriber = await connect(gateway, token={"groups": ["g"]})
 
@@ -18,7 +19,9 @@ async def test_a_message_id_is_published_once_by_each_new_server(start_gateway, 
         service = Service(kind, gateway)
         try:
             headers = {"x-webpubsub-metadata-oncewire-message-id": message_id}
-            await service.call("send_to_group", "g", text, content_type="text/plain", headers=headers)
+            await service.call(
+                "send_to_group", "g", text, content_type="text/plain", headers=headers
+            )
         finally:
             await service.close()
 
@@ -35,7 +38,11 @@ async def test_a_replaced_producer_publishes_nothing(gateway, connect):
     async def start_producer():
         url = f"{gateway.endpoint}/api/hubs/chat/producers/billing/:fence?api-version=2024-12-01"
         producer = requests.post(url, auth=Signed(), timeout=60).json()["producer"]  # noqa: ASYNC210
-        return await connect(gateway, token={"roles": [*ALL_GROUPS, f"oncewire.producer.{producer}"]}, **NO_RETRIES)
+        return await connect(
+            gateway,
+            token={"roles": [*ALL_GROUPS, f"oncewire.producer.{producer}"]},
+            **NO_RETRIES,
+        )
 
     subscriber = await connect(gateway, token={"groups": ["g"]})
     zombie = await start_producer()

@@ -8,7 +8,6 @@ import asyncio
 import os
 
 import pytest
-
 from support.clients import NO_RETRIES
 from support.history import History, Recorder
 from support.proxy import CUTS
@@ -22,18 +21,27 @@ SEEDS = [int(os.environ["ONCEWIRE_SEED"])] if "ONCEWIRE_SEED" in os.environ else
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-async def test_500_sends_under_random_cuts(gateway, proxies, create, kind, seed, tmp_path):
+async def test_500_sends_under_random_cuts(
+    gateway, proxies, create, kind, seed, tmp_path
+):
     history = History(tmp_path)
 
     async def connect(offset):
         proxy = proxies.open(gateway)
         # The short wait is for acks that the synchronous client does not notice; a repetition costs nothing.
-        client = create(proxy, ack_timeout=0.25 if kind == "sync" else 5.0, **NO_RETRIES)
+        client = create(
+            proxy, ack_timeout=0.25 if kind == "sync" else 5.0, **NO_RETRIES
+        )
         recorder = Recorder(history, client, "chat")
         await client.open()
         await recorder.join("g", 1)
         # Each recovery takes the asynchronous client up to a second, so that there are fewer of them than in JavaScript.
-        schedule = {"bytes_min": 300, "bytes_max": 12_000, "connections_max": 12, "actions": CUTS}
+        schedule = {
+            "bytes_min": 300,
+            "bytes_max": 12_000,
+            "connections_max": 12,
+            "actions": CUTS,
+        }
         proxy.random(seed=seed * 1_000 + offset, **schedule)
         # The schedule applies only to new connections, so cut the current one.
         proxy.strike("cut_rst")
@@ -44,7 +52,9 @@ async def test_500_sends_under_random_cuts(gateway, proxies, create, kind, seed,
 
     async def send_lane(lane):
         for number in range(lane, SENDS, LANES[kind]):
-            await publishing.send("g", f"p{seed}-{number}", 1_000 + number, f"lane {lane}")
+            await publishing.send(
+                "g", f"p{seed}-{number}", 1_000 + number, f"lane {lane}"
+            )
 
     await asyncio.gather(*(send_lane(lane) for lane in range(LANES[kind])))
     for client, recorder in ((publisher, publishing), (subscriber, subscribing)):
@@ -58,5 +68,7 @@ async def test_500_sends_under_random_cuts(gateway, proxies, create, kind, seed,
     judged = history.judge()
     assert judged["must_arrive"] == 2 * SENDS
     cuts = [proxy.report()["faults"] for proxy in (publisher_proxy, subscriber_proxy)]
-    print(f"cuts: {cuts}, resends: {judged['resends']}, duplicates: {judged['acked_duplicate']}")
+    print(
+        f"cuts: {cuts}, resends: {judged['resends']}, duplicates: {judged['acked_duplicate']}"
+    )
     assert min(cuts) >= 5, "too few cuts to mean anything"

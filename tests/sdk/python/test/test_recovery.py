@@ -10,7 +10,6 @@ import jwt
 import pytest
 import requests
 from azure.messaging.webpubsubclient.models import OpenClientError
-
 from support.clients import NO_RETRIES, until
 from support.gateway import ACCESS_KEY
 from support.proxy import CUTS
@@ -25,7 +24,9 @@ def counting(first, last):
 
 
 @pytest.mark.parametrize("cut", CUTS)
-async def test_messages_published_during_an_outage_arrive_once_and_in_order(gateway, proxy, connect, cut):
+async def test_messages_published_during_an_outage_arrive_once_and_in_order(
+    gateway, proxy, connect, cut
+):
     sender = await connect(gateway)
     client = await connect(proxy, **IN_G)
     for text in counting(1, 10):
@@ -45,7 +46,9 @@ async def test_messages_published_during_an_outage_arrive_once_and_in_order(gate
     assert len(client.connections) == 1
 
 
-async def test_an_ack_id_that_was_executed_before_the_drop_is_a_duplicate_after_it(gateway, proxy, connect):
+async def test_an_ack_id_that_was_executed_before_the_drop_is_a_duplicate_after_it(
+    gateway, proxy, connect
+):
     receiver = await connect(gateway, **IN_G)
     client = await connect(proxy, **NO_RETRIES)
     await client.send_until_done("g", "once", 5)
@@ -57,7 +60,9 @@ async def test_an_ack_id_that_was_executed_before_the_drop_is_a_duplicate_after_
     assert len(client.connections) == 1
 
 
-async def test_recovery_works_with_an_access_token_that_has_expired(gateway, proxy, create, connect):
+async def test_recovery_works_with_an_access_token_that_has_expired(
+    gateway, proxy, create, connect
+):
     audience = f"{proxy.endpoint}/client/hubs/chat"
     # Valid for some more seconds, thanks to the skew of 5 minutes.
     claims = {"aud": audience, "exp": int(time.time()) - 290, "webpubsub.group": ["g"]}
@@ -79,7 +84,9 @@ async def test_recovery_works_with_an_access_token_that_has_expired(gateway, pro
     assert len(client.connections) == 1
 
 
-async def test_a_refused_recovery_leads_to_a_new_session(start_gateway, proxies, connect):
+async def test_a_refused_recovery_leads_to_a_new_session(
+    start_gateway, proxies, connect
+):
     """1008 tells the client to connect anew, and it joins its groups again."""
     gateway = start_gateway(toml="session_retention_seconds = 1\n")
     proxy = proxies.open(gateway)
@@ -89,7 +96,10 @@ async def test_a_refused_recovery_leads_to_a_new_session(start_gateway, proxies,
     proxy.refuse()
     proxy.strike("cut_rst")
     connection = f"{gateway.endpoint}/api/hubs/chat/connections/{client.connection_id}"
-    await until("the end of the session", lambda: requests.head(connection, auth=Signed()).status_code == 404)
+    await until(
+        "the end of the session",
+        lambda: requests.head(connection, auth=Signed()).status_code == 404,
+    )
     proxy.refuse(0)
     assert await client.connected(2) != client.connections[0].connection_id
     assert client.disconnections == 1

@@ -3,9 +3,12 @@
 import io
 
 import pytest
-from azure.core.exceptions import ClientAuthenticationError, HttpResponseError, ResourceNotFoundError
+from azure.core.exceptions import (
+    ClientAuthenticationError,
+    HttpResponseError,
+    ResourceNotFoundError,
+)
 from azure.core.rest import HttpRequest
-
 from support.clients import until
 from support.service import SERVICES, Service
 
@@ -45,16 +48,41 @@ async def test_every_form_of_send_reaches_its_recipients(gateway, service, conne
     await service.call("send_to_group", "g", {"n": 1})
     await service.call("send_to_group", "g", "text", content_type="text/plain")
     # As bytes: of a text the asynchronous SDK sends as many bytes as it has characters, which is too few here.
-    await service.call("send_to_group", "g", "é".encode(), content_type="text/plain;charset=utf-8")
-    await service.call("send_to_group", "g", "not bob", content_type="text/plain", excluded=[bob.connection_id])
-    await service.call("send_to_group", "g", "only bob", content_type="text/plain", filter="userId eq 'bob'")
-    await service.call("send_to_group", "g", io.BytesIO(b"bytes"), content_type="application/octet-stream")
+    await service.call(
+        "send_to_group", "g", "é".encode(), content_type="text/plain;charset=utf-8"
+    )
+    await service.call(
+        "send_to_group",
+        "g",
+        "not bob",
+        content_type="text/plain",
+        excluded=[bob.connection_id],
+    )
+    await service.call(
+        "send_to_group",
+        "g",
+        "only bob",
+        content_type="text/plain",
+        filter="userId eq 'bob'",
+    )
+    await service.call(
+        "send_to_group",
+        "g",
+        io.BytesIO(b"bytes"),
+        content_type="application/octet-stream",
+    )
     assert (await ann.received("g", 5))[:4] == [{"n": 1}, "text", "é", "not bob"]
     assert (await bob.received("g", 5))[:4] == [{"n": 1}, "text", "é", "only bob"]
     # The client reports only group messages, so this checks only that these sends are accepted.
-    await service.call("send_to_all", "x", content_type="text/plain", params={"messageTtlSeconds": 5})
-    await service.call("send_to_user", "ann", "x", content_type="text/plain", filter="true")
-    await service.call("send_to_connection", ann.connection_id, "x", content_type="text/plain")
+    await service.call(
+        "send_to_all", "x", content_type="text/plain", params={"messageTtlSeconds": 5}
+    )
+    await service.call(
+        "send_to_user", "ann", "x", content_type="text/plain", filter="true"
+    )
+    await service.call(
+        "send_to_connection", ann.connection_id, "x", content_type="text/plain"
+    )
     await service.call("send_to_user", "nobody", "x")
     await service.call("send_to_connection", "nobody", "x")
 
@@ -81,7 +109,9 @@ async def test_existence_membership_and_lists(gateway, service, connect):
     await service.call("remove_connection_from_all_groups", connection)
     await service.call("add_connection_to_group", "h", connection)
     await service.call("remove_user_from_all_groups", "ann")
-    assert not await service.call("group_exists", "g") and not await service.call("group_exists", "h")
+    assert not await service.call("group_exists", "g") and not await service.call(
+        "group_exists", "h"
+    )
     with pytest.raises(ResourceNotFoundError):
         await service.call("add_connection_to_group", "g", "nobody")
     with pytest.raises(ResourceNotFoundError):
@@ -91,37 +121,56 @@ async def test_existence_membership_and_lists(gateway, service, connect):
     ids = sorted([connection, *(other.connection_id for other in others)])
     for options in [{}, {"maxpagesize": 2}, {"maxpagesize": 1, "top": 3}]:
         listed = await service.members("x y", **options)
-        assert [row.connection_id for row in listed] == ids[: options.get("top", 4)], options
+        assert [row.connection_id for row in listed] == ids[: options.get("top", 4)], (
+            options
+        )
     assert await service.members("nobody") == []
 
 
-async def test_calls_that_share_a_request_id_are_all_executed(gateway, service, connect):
+async def test_calls_that_share_a_request_id_are_all_executed(
+    gateway, service, connect
+):
     client = await connect(gateway)
     connection = client.connection_id
     traced = {"headers": {"x-ms-client-request-id": "trace-1"}}
-    for operation, is_member in [("add_connection_to", True), ("remove_connection_from", False)] * 2:
+    for operation, is_member in [
+        ("add_connection_to", True),
+        ("remove_connection_from", False),
+    ] * 2:
         await service.call(f"{operation}_group", "g", connection, **traced)
         assert await service.call("group_exists", "g") == is_member
     for operation, is_allowed in [("revoke", False), ("grant", True)] * 2:
         rule = ("sendToGroup", connection)
         await service.call(f"{operation}_permission", *rule, target_name="h", **traced)
-        assert await service.call("has_permission", *rule, target_name="h") == is_allowed
+        assert (
+            await service.call("has_permission", *rule, target_name="h") == is_allowed
+        )
 
 
 async def test_operations_without_an_sdk_method(gateway, service, connect):
     client = await connect(gateway)
     for operation, is_member in [("addToGroups", True), ("removeFromGroups", False)]:
-        body = {"groups": ["bulk"], "filter": f"connectionId eq '{client.connection_id}'"}
+        body = {
+            "groups": ["bulk"],
+            "filter": f"connectionId eq '{client.connection_id}'",
+        }
         url = f"/api/hubs/chat/:{operation}?api-version=2024-12-01"
-        response = await service.call("send_request", HttpRequest("POST", url, json=body))
+        response = await service.call(
+            "send_request", HttpRequest("POST", url, json=body)
+        )
         assert response.status_code == 200
         assert await service.call("group_exists", "bulk") == is_member
-    health = await service.call("send_request", HttpRequest("HEAD", "/api/health?api-version=2024-12-01"))
+    health = await service.call(
+        "send_request", HttpRequest("HEAD", "/api/health?api-version=2024-12-01")
+    )
     assert health.status_code == 200
     url = "/api/hubs/chat/:generateToken?api-version=2024-12-01&userId=ann&minutesToExpire=5&clientType=Default"
     response = await service.call("send_request", HttpRequest("POST", url))
     token = response.json()["token"]
-    signed = await connect(gateway, url=f"{gateway.endpoint.replace('http', 'ws')}/client/hubs/chat?access_token={token}")
+    signed = await connect(
+        gateway,
+        url=f"{gateway.endpoint.replace('http', 'ws')}/client/hubs/chat?access_token={token}",
+    )
     assert signed.connections[0].user_id == "ann"
 
 
@@ -129,16 +178,24 @@ async def test_permissions_are_granted_revoked_and_checked(gateway, service, con
     client = await connect(gateway, token={"roles": ["webpubsub.sendToGroup"]})
 
     async def may(group):
-        return await service.call("has_permission", "sendToGroup", client.connection_id, target_name=group)
+        return await service.call(
+            "has_permission", "sendToGroup", client.connection_id, target_name=group
+        )
 
     assert await may("a/b")
-    await service.call("revoke_permission", "sendToGroup", client.connection_id, target_name="a/b")
+    await service.call(
+        "revoke_permission", "sendToGroup", client.connection_id, target_name="a/b"
+    )
     assert not await may("a/b") and await may("other")
-    await service.call("grant_permission", "sendToGroup", client.connection_id, target_name="a/b")
+    await service.call(
+        "grant_permission", "sendToGroup", client.connection_id, target_name="a/b"
+    )
     assert await may("a/b")
     await service.call("revoke_permission", "joinLeaveGroup", "nobody", target_name="g")
     with pytest.raises(ResourceNotFoundError):
-        await service.call("grant_permission", "joinLeaveGroup", "nobody", target_name="g")
+        await service.call(
+            "grant_permission", "joinLeaveGroup", "nobody", target_name="g"
+        )
     with pytest.raises(HttpResponseError) as refused:
         await service.call("grant_permission", "sendToGroup", client.connection_id)
     assert refused.value.status_code == 400
@@ -158,7 +215,9 @@ async def test_close_operations_disconnect_clients(gateway, service, connect):
         assert await service.call("connection_exists", client.connection_id)
         await service.call(*close, reason="it is time")
         assert not await service.call("connection_exists", client.connection_id)
-        await until("the end of the client", lambda client=client: client.disconnections)
+        await until(
+            "the end of the client", lambda client=client: client.disconnections
+        )
     await service.call("close_connection", "nobody")
     await service.call("close_all_connections", excluded=["nobody"])
 
@@ -169,8 +228,15 @@ async def test_an_invalid_filter_gets_azures_problem_details(service):
         with pytest.raises(HttpResponseError) as refused:
             await service.call(*call, "x", filter="invalid filter")
         error, response = refused.value.error, refused.value.response
-        assert (error.code, error.target, error.message) == ("Error.BadRequest", "filter", message)
-        assert response.headers["content-type"] == "application/problem+json; charset=utf-8"
+        assert (error.code, error.target, error.message) == (
+            "Error.BadRequest",
+            "filter",
+            message,
+        )
+        assert (
+            response.headers["content-type"]
+            == "application/problem+json; charset=utf-8"
+        )
         assert response.json()["errors"] == {"filter": [message]}
 
 
@@ -179,7 +245,10 @@ async def test_invalid_requests_return_errors(gateway, open_service):
     for options in [{"filter": "userId"}, {"params": {"messageTtlSeconds": 301}}]:
         with pytest.raises(HttpResponseError) as refused:
             await service.call("send_to_all", "x", **options)
-        assert (refused.value.status_code, refused.value.error.code) == (400, "Error.BadRequest")
+        assert (refused.value.status_code, refused.value.error.code) == (
+            400,
+            "Error.BadRequest",
+        )
     stranger = open_service(gateway, key="another-access-key-0123456789abcdefgh")
     with pytest.raises(ClientAuthenticationError):
         await stranger.call("send_to_all", "x")

@@ -8,7 +8,9 @@ history = [{ groups = "lobby", rewind_on_join = "3" }, { groups = "room.**" }]
 """
 
 
-async def test_a_late_client_gets_earlier_messages_once_also_after_a_resume(start_gateway, proxies, connect):
+async def test_a_late_client_gets_earlier_messages_once_also_after_a_resume(
+    start_gateway, proxies, connect
+):
     gateway = start_gateway(toml=HISTORY)
     publisher = await connect(gateway)
 
@@ -19,7 +21,9 @@ async def test_a_late_client_gets_earlier_messages_once_also_after_a_resume(star
 
     await send("12345")
     proxy = proxies.open(gateway)
-    late = await connect(proxy, url=client_url(proxy.endpoint, groups=["room.1"]) + "&oncewire_rewind=2")
+    late = await connect(
+        proxy, url=client_url(proxy.endpoint, groups=["room.1"]) + "&oncewire_rewind=2"
+    )
     await late.join("lobby")
     await send("6")
     await late.received("room.1", 3)

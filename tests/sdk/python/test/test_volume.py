@@ -15,7 +15,10 @@ async def test_30000_messages_to_one_client(gateway, proxy, connect):
     sends = []
     for number in range(MESSAGES):
         if number - subscriber.count() >= AHEAD:
-            await until("the subscriber", lambda number=number: number - subscriber.count() < AHEAD)
+            await until(
+                "the subscriber",
+                lambda number=number: number - subscriber.count() < AHEAD,
+            )
         sends.append(asyncio.ensure_future(publisher.send("g", f"{number}")))
         if number % 100 == 0:
             # Lets the clients' tasks run.
@@ -25,4 +28,6 @@ async def test_30000_messages_to_one_client(gateway, proxy, connect):
     assert subscriber.texts("g") == [f"{number}" for number in range(MESSAGES)]
     assert len(subscriber.connections) == 1
     assert subscriber.disconnections == 0
-    assert proxy.report()["accepted"] == 1, "the subscriber's first socket must have lasted"
+    assert proxy.report()["accepted"] == 1, (
+        "the subscriber's first socket must have lasted"
+    )
