@@ -3,6 +3,7 @@
 
 use super::features::history;
 use super::features::hooks::Batch;
+use super::proposals::FeaturePurpose;
 use super::proposals::Proposal;
 use super::sessions::{end, rate_limit, sockets, token_expiry};
 use super::timer::APPEND_RETRY_MS;
@@ -235,7 +236,7 @@ impl Dispatcher<'_> {
                 let outcome = Err(CommandError::Unavailable);
                 commands::on_resolved(ctx, &mut features.dedup, command, &record, outcome);
             }
-            Purpose::Feature(purpose) => features.on_outcome(ctx, purpose, None),
+            Purpose::Feature(purpose) => on_feature_outcome(ctx, features, purpose, None),
             Purpose::End(_) | Purpose::Background => {}
         }
         true
@@ -296,7 +297,9 @@ impl Dispatcher<'_> {
                 end::on_end_cancelled(ctx, key);
             }
             Purpose::End(_) | Purpose::Background => {}
-            Purpose::Feature(purpose) => features.on_outcome(ctx, purpose, Some(validated)),
+            Purpose::Feature(purpose) => {
+                on_feature_outcome(ctx, features, purpose, Some(validated))
+            }
             Purpose::Command { command, .. } => {
                 let outcome = commands::outcome_of(ctx, validated);
                 commands::on_resolved(ctx, &mut features.dedup, command, record, outcome);
@@ -320,4 +323,18 @@ fn retry(ctx: &mut LiveContext, append: AppendId) {
         AppendId::AckFloors(_) => None,
     };
     ctx.append(append, records.unwrap_or_default());
+}
+
+/// Tells the features that one of their records has been read back as `validated`, or else has been given up.
+fn on_feature_outcome(
+    ctx: &mut LiveContext,
+    features: &mut Features,
+    purpose: FeaturePurpose,
+    validated: Option<&ValidatedRecord>,
+) {
+    features.on_outcome(ctx, purpose, validated);
+    // The session's next requests may have waited for this record.
+    if let FeaturePurpose::Invoke(key, _) = purpose {
+        requests::append_next_batch(ctx, key);
+    }
 }

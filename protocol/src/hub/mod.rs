@@ -340,7 +340,7 @@ impl Hub {
             }
             Input::Continue => self.fold(now),
             Input::CallDone { call, response } => match call.kind {
-                CallKind::Event => webhooks::on_call_done(ctx, call, response),
+                CallKind::Event => requests::events::on_call_done(ctx, call, response),
                 CallKind::Invocation => {
                     invocations::on_call_done(ctx, call, response);
                     requests::append_next_batch(ctx, call.session);

@@ -16,116 +16,15 @@ use std::sync::Arc;
 
 use crate::hub::apply::messages::MessageSource;
 use crate::hub::features::hooks::Feature;
-use crate::hub::sessions::end;
 use crate::hub::{
-    AppendId, ApplyContext, CallId, Change, EndCause, EndedSession, EventError, HandlerResponse,
-    LiveContext, Output, Purpose, SessionKey,
+    ApplyContext, Change, EndCause, EndedSession, EventError, LiveContext, Output, Purpose, Session,
 };
-use crate::hub::{Phase, Session, requests};
 use crate::log::{
     Body, BootId, ChunkCheckpoint, Disconnected, EndReason, EventId, HandlerReply, HandlerState,
-    Record, WebhookRecord, chunk_of,
+    WebhookRecord, chunk_of,
 };
-use crate::session::{AppendOutcome, CloseRequest, Holdings, MemoryBudget, Principal, Slot};
-use crate::wire::{
-    AckError, Close, ConnectionId, Downstream, Encoding, ErrorName, allocation_bytes,
-};
-
-/// Handles the result of a user event's call:
-///
-/// * If the session has ended or is ending, or no longer waits for this call, the result is ignored.
-/// * A success is appended as a `Handled` record. No record is needed if the response has neither a reply nor
-///   a new connection state, and the event has no ack id.
-/// * A failure is reported in the event's ack, if the event has an ack id, and may end the session (see
-///   `on_event_failed`). A reply that is too large for the outbox counts as a failure.
-pub fn on_call_done(
-    ctx: &mut LiveContext,
-    call: CallId,
-    response: Result<HandlerResponse, EventError>,
-) {
-    let CallId {
-        session: key,
-        number: batch,
-        ..
-    } = call;
-    let Some(session) = ctx.sessions.get_mut(key) else {
-        return;
-    };
-    if matches!(session.phase, Phase::Ending(_)) {
-        return;
-    }
-    let Some(slot) = session.requests.first_slot_of(batch) else {
-        return;
-    };
-    let Slot::Call(ack) = *slot else {
-        return;
-    };
-    let bytes_max = ctx.config.outbox.bytes_max;
-    let HandlerResponse { reply, state } = match response
-        .and_then(|response| check_size(response, bytes_max))
-    {
-        Ok(response) => response,
-        Err(error) => {
-            let response = ack.map(|ack| Downstream::error_ack(ack.ack_id, error.to_ack_error()));
-            *slot = Slot::Response(response);
-            return on_event_failed(ctx, key, error.close_frame());
-        }
-    };
-    if reply.is_none() && state.is_none() && ack.is_none() {
-        *slot = Slot::Response(None);
-        return requests::respond_to_resolved(ctx, key);
-    }
-    let (record_key, time) = ctx.proposer.next_key(ctx.now, ack);
-    let handled = WebhookRecord::Handled {
-        connection_id: session.identity.connection_id.clone(),
-        reply,
-        state,
-    };
-    let record = Arc::new(Record {
-        key: record_key,
-        time,
-        sequence_ack: None,
-        producer: None,
-        body: Body::Webhook(handled),
-    });
-    *slot = Slot::Append {
-        record: Arc::clone(&record),
-        outcome: AppendOutcome::Pending,
-    };
-    let append = AppendId::Batch {
-        session: key,
-        number: batch,
-    };
-    ctx.append(append, vec![record]);
-}
-
-/// Refuses a reply above `bytes_max` before the append (R4), because it would overflow the outbox and end the session.
-fn check_size(response: HandlerResponse, bytes_max: usize) -> Result<HandlerResponse, EventError> {
-    if let Some(reply) = &response.reply
-        && reply.payload.bytes.len() + reply.metadata.bytes() > bytes_max
-    {
-        return Err(EventError::Failed);
-    }
-    Ok(response)
-}
-
-/// Answers a failed user event. Also ends the session with `close` if the client is raw, or if
-/// `closes_on_event_failure` is set.
-fn on_event_failed(ctx: &mut LiveContext, key: SessionKey, close: Close) {
-    if ctx.sessions[key].identity.subprotocol.encoding() == Encoding::Raw {
-        end::close_for_refusal(ctx, key, CloseRequest::Now(close));
-        requests::respond_to_resolved(ctx, key);
-    } else if ctx.config.closes_on_event_failure {
-        // Drop the queued requests first, or `respond_to_resolved` would start them.
-        end::drop_queued_requests(&mut ctx.sessions[key]);
-        // Queue the ack now, because none can be sent after the close.
-        requests::respond_to_resolved(ctx, key);
-        end::close_for_refusal(ctx, key, CloseRequest::AfterFlush(close));
-        requests::append_next_batch(ctx, key);
-    } else {
-        requests::respond_to_resolved(ctx, key);
-    }
-}
+use crate::session::{Holdings, MemoryBudget, Principal};
+use crate::wire::{AckError, Close, ConnectionId, ErrorName, allocation_bytes};
 
 /// Applies a handler's response: stores the new connection state, if any, and delivers the reply. The reply
 /// is an ordinary message, so it precedes the event's ack, and a disconnected client receives it after
@@ -342,7 +241,7 @@ impl Notifications {
 
 impl EventError {
     /// Returns the ack error for the client. As in Azure Web PubSub, it reveals no details of the failure.
-    fn to_ack_error(self) -> AckError {
+    pub(in crate::hub) fn to_ack_error(self) -> AckError {
         let message = match self {
             Self::NoHandler => "No event handler is configured for this event.",
             Self::Busy => {
@@ -359,7 +258,7 @@ impl EventError {
     }
 
     /// Returns the close frame for a client that is disconnected because of this error.
-    fn close_frame(self) -> Close {
+    pub(in crate::hub) fn close_frame(self) -> Close {
         match self {
             Self::NoHandler => Close::NO_EVENT_HANDLER,
             Self::Busy => Close::EVENT_HANDLER_BUSY,

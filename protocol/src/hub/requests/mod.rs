@@ -5,10 +5,12 @@
 //!
 //! * `validation`: checks each request, and builds its record or refusal.
 //! * `batch`: the batch that is being validated, through which the checks see the session and the hub.
+//! * `events`: completes a user event once its handler has answered.
 //! * `groups`: the limits on a session's groups.
 //! * `order` and `retry_order`: keep publishes in order after one has failed.
 
 pub mod batch;
+pub mod events;
 mod groups;
 mod order;
 pub mod retry_order;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use crate::hub::features::hooks::Feature;
 use crate::hub::proposals::FeaturePurpose;
-use crate::hub::requests;
 use crate::hub::{LiveContext, SessionKey, ValidatedRecord};
 use crate::session::MemoryBudget;
 
@@ -26,7 +25,6 @@ impl Feature for InvocationUpkeep {
         if let FeaturePurpose::Invoke(key, invocation) = purpose {
             let took_effect = validated.is_some_and(ValidatedRecord::takes_effect);
             super::on_resolved(ctx, key, invocation, took_effect);
-            requests::append_next_batch(ctx, key);
         }
     }
 
