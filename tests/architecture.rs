@@ -139,7 +139,7 @@ const HUB_IMPL_FILES: &[&str] = &[
     "protocol/src/hub/inspect/list.rs",
     "protocol/src/hub/inspect/query.rs",
     "protocol/src/hub/inspect/reader.rs",
-    "protocol/src/hub/mod.rs",
+    "protocol/src/hub/machine.rs",
 ];
 
 /// The protocol crate's dependencies. None may do I/O, block, read a clock or generate random numbers.

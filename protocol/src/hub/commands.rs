@@ -13,18 +13,20 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use super::apply::recipients::{candidates, selected_where};
-use super::context::RecordOptions;
+use super::base::config::HubConfig;
+use super::base::ids::CommandId;
+use super::base::proposals::Purpose;
+use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use super::features::dedup::PendingRequests;
 use super::features::history::{positions, rewind};
 use super::features::reports;
 use super::features::state::NewRecord;
 use super::features::subscriptions::backpressure::BacklogFull;
-use super::{
-    Action, Command, CommandError, CommandId, CommandOutcome, CommandResult, HubConfig,
-    IgnoreReason, LiveContext, MEMBERSHIPS_PER_REQUEST_MAX, Output, Purpose, SessionTable,
-    ValidatedRecord, Verdict,
-};
-use crate::hub::Session;
+use super::input::{Action, Command, MEMBERSHIPS_PER_REQUEST_MAX};
+use super::output::{CommandError, CommandOutcome, CommandResult, Output};
+use super::state::context::{LiveContext, RecordOptions};
+use super::state::session::Session;
+use super::state::table::SessionTable;
 use crate::log::{
     Audience, Body, CommandRecord, IdempotencyKey, Offset, Permission, Producer, ProducerEpoch,
     Record, Refusal, RewindError, RewindPlan, Selection, SessionRecord,

@@ -1,16 +1,19 @@
 //! Routes events to the live side, which makes this gateway's decisions: the changes that records cause, the
 //! outcomes of appends, and timers.
 
-use super::features::history;
+use super::base::ids::AppendId;
+use super::base::proposals::{FeaturePurpose, Proposal, Purpose};
+use super::base::timer::{APPEND_RETRY_MS, Timer};
+use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use super::features::hooks::Batch;
-use super::proposals::FeaturePurpose;
-use super::proposals::Proposal;
-use super::sessions::{end, rate_limit, sockets, token_expiry};
-use super::timer::APPEND_RETRY_MS;
-use super::{
-    AppendId, Change, CommandError, Eviction, Expiry, Features, IgnoreReason, LiveContext,
-    OpenError, Purpose, Timer, ValidatedRecord, Verdict, commands, handoff, requests, resume,
-};
+use super::features::{Features, history};
+use super::output::{CommandError, OpenError};
+use super::ownership::{handoff, resume};
+use super::sessions::eviction::Eviction;
+use super::sessions::expiry::Expiry;
+use super::sessions::{end, rate_limit, token_expiry};
+use super::state::context::{Change, LiveContext};
+use super::{commands, requests, sockets};
 use crate::log::{FailureCertainty, Offset};
 
 /// Passes a hub's events to the components of the live side, each with the [`LiveContext`].

@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use super::{BacklogRead, SessionKey};
+use super::base::ids::{AppendId, CommandId, OpenId, SessionKey};
+use super::features::subscriptions::read::BacklogRead;
 use crate::log::{
     Body, BootId, CommandRecord, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey,
     LogEpoch, MessageRecord, NotificationKey, Offset, PageId, Permission, ProducerEpoch,
@@ -122,31 +123,6 @@ impl From<OpenRequest> for Input {
     fn from(request: OpenRequest) -> Self {
         Self::Open(Box::new(request))
     }
-}
-
-/// An id that the driver assigns to a socket waiting to be attached.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct OpenId(pub u64);
-
-/// An id that the driver assigns to an application command.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CommandId(pub u64);
-
-/// Identifies an append until it is resolved.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum AppendId {
-    /// A session's batch of requests.
-    Batch {
-        /// The session.
-        session: SessionKey,
-        /// The batch's number within the session.
-        number: u64,
-    },
-    /// A single record outside a session's batch. The value is the record's number among all records that
-    /// this gateway has proposed (`AppendKey::counter`).
-    Proposal(u64),
-    /// An `Acked` record, which lists ack floors. The value is the record's number, as for `Proposal`.
-    AckFloors(u64),
 }
 
 /// A socket's handle to its session. The handle becomes stale once another socket is attached (R6).

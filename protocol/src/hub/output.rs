@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use super::base::ids::{AppendId, CommandId, OpenId};
+use super::features::producers::PRODUCERS_MAX;
 use super::features::subscriptions::backpressure::BacklogFull;
-use super::{
-    AppendId, BacklogRead, CallId, CommandId, MEMBERSHIPS_PER_REQUEST_MAX, OpenId, PRODUCERS_MAX,
-    SessionHandle, Sweep,
-};
+use super::features::subscriptions::read::BacklogRead;
+use super::features::subscriptions::sweep::Sweep;
+use super::input::{CallId, MEMBERSHIPS_PER_REQUEST_MAX, SessionHandle};
 use crate::log::{
     Disconnected, EndReason, EventId, EventSubject, Page, Position, PresenceNotification, Record,
     Refusal, RewindError, SubscriptionError, Time,

@@ -7,27 +7,16 @@
 
 use std::collections::BTreeSet;
 
+use crate::hub::base::class::BulkChange;
+use crate::hub::base::ids::SessionKey;
 use crate::hub::features::history;
-use crate::hub::sessions::table::INDEXING_STEPS;
-use crate::hub::{ApplyContext, EndCause, SessionKey};
+use crate::hub::state::context::{ApplyContext, EndCause};
+use crate::hub::state::table::INDEXING_STEPS;
 use crate::session::Memberships;
 use crate::wire::GroupName;
 
 /// The cost of looking up one of a session's groups, in steps.
 const LOOKUP_STEPS: usize = 5;
-
-/// The change that a bulk record makes to each selected session.
-#[derive(Debug, Clone, Copy)]
-pub enum BulkChange<'a> {
-    /// The session joins these groups. If the record asks for a rewind, the session first receives the
-    /// groups' earlier messages.
-    Join(&'a [GroupName]),
-    /// The session leaves these groups, or all of its groups if the list is empty.
-    Leave(&'a [GroupName]),
-    /// The session leaves all of its groups and ends. `reason` is included in the message to its client. If
-    /// `notify` is true, the application is notified.
-    Close { reason: &'a str, notify: bool },
-}
 
 /// A bulk record's change, and the sessions and groups to which it has yet to be applied.
 #[derive(Debug, Default)]

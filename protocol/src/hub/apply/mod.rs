@@ -5,26 +5,26 @@
 //! happens before the append, but it may ignore a record (R4). A session that exceeds a limit is only
 //! reported to the live side, the code that makes this gateway's decisions.
 
-mod appends;
 pub mod bulk;
-pub mod burst;
-pub mod class;
-pub mod messages;
 pub mod progress;
 pub mod recipients;
 pub mod scheduler;
 pub mod sessions;
-pub mod state;
-pub mod verdict;
+pub mod trace;
 
 use std::sync::Arc;
 
-use super::features::{ack_floor, invocations, retry_guard, streams, subscriptions, webhooks};
-use super::{ApplyContext, Features, HubState, RecordClass, SessionKey, SessionTable, classify};
-use crate::hub::Session;
+use super::base::class::{RecordClass, classify};
+use super::base::ids::SessionKey;
+use super::base::messages::MessageSource;
+use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
+use super::features::{
+    Features, HubState, ack_floor, invocations, retry_guard, streams, subscriptions, webhooks,
+};
+use super::state::context::ApplyContext;
+use super::state::session::Session;
+use super::state::table::SessionTable;
 use crate::log::{AckRecord, Body, MessageRecord, Offset, Receipt, Record, WebhookRecord};
-use messages::MessageSource;
-use verdict::{IgnoreReason, ValidatedRecord, Verdict};
 
 /// Decides whether the next record of the log takes effect, and applies it to the hub-wide state.
 /// `recipients` holds the sessions that the record addresses.
@@ -74,7 +74,7 @@ fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
         return Verdict::Ignored(IgnoreReason::DuplicateAckId);
     }
     if let RecordClass::Conditional(condition) = classify(&record.body)
-        && !session.is_some_and(|session| condition.holds_for(session))
+        && !session.is_some_and(|session| session.meets(condition))
     {
         return Verdict::Ignored(IgnoreReason::ConditionFailed);
     }

@@ -2,9 +2,11 @@
 //! messages, so it is applied in batches, and other work is served in between (R15).
 
 use super::bulk::BulkProgress;
-use super::messages::MessageSource;
+use crate::hub::base::class::RecordClass;
+use crate::hub::base::messages::MessageSource;
+use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::features::{presence, streams, transactions};
-use crate::hub::{ApplyContext, RecordClass, ValidatedRecord};
+use crate::hub::state::context::ApplyContext;
 use crate::log::Offset;
 
 /// A partially applied bulk record.

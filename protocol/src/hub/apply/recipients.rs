@@ -12,7 +12,9 @@ use indexmap::IndexMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::filter::{Filter, IndexLookup, SUBJECTS_MAX, Subject, set_bit_indexes};
-use crate::hub::{Session, SessionKey, SessionTable};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::state::session::Session;
+use crate::hub::state::table::SessionTable;
 use crate::log::{Audience, Selection};
 
 /// The number of sessions in a window: a run of sessions whose group memberships are looked up together.

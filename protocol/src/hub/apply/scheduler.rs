@@ -9,7 +9,10 @@ use std::sync::Arc;
 
 use super::progress::BulkApply;
 use super::recipients::RecipientSearch;
-use crate::hub::{HubState, SessionKey, SessionTable, classify};
+use crate::hub::base::class::classify;
+use crate::hub::base::ids::SessionKey;
+use crate::hub::features::HubState;
+use crate::hub::state::table::SessionTable;
 use crate::log::{Offset, Record};
 
 /// The work limit of one batch, in steps of about 20 ns: about 8 ms. A burst of 64 messages to 1,000 sessions

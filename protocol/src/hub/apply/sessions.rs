@@ -1,8 +1,8 @@
 //! Applies the records that open sessions, publish to them, and move them from one boot to another.
 
-use super::messages::MessageSource;
+use crate::hub::base::messages::MessageSource;
 use crate::hub::features::history;
-use crate::hub::{ApplyContext, Change, EndCause};
+use crate::hub::state::context::{ApplyContext, Change, EndCause};
 use crate::log::{ClusterRecord, Opened, Ownership, Published, Release, SessionRecord};
 
 /// Applies a record that starts, changes or ends one session.

@@ -84,11 +84,12 @@
 //! saves such a session as ending, and after a restore the next boot appends the record. In a shared log, the
 //! session is saved as live, because other gateways restore the checkpoint too.
 
+use super::config::{CheckpointConfig, StoragePressure};
 use super::definitions::DefinitionsWriter;
 use super::inventory::Inventory;
 use super::round::{Round, RoundStep, Write};
 use super::schedule::Schedule;
-use crate::hub::{CheckpointConfig, Hub, StoragePressure};
+use crate::hub::machine::Hub;
 use crate::log::{CheckpointChange, Offset, Time};
 
 /// The result of a step: the checkpoint work that a hub does between two turns.

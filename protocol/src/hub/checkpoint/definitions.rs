@@ -1,6 +1,6 @@
 //! Saves a hub's [`DefinitionsCheckpoint`] whenever it has changed, without waiting for a round.
 
-use crate::hub::HubState;
+use crate::hub::features::HubState;
 use crate::hub::features::state::State as _;
 use crate::log::{
     CheckpointChange, CheckpointKey, DefinitionsCheckpoint, HubCheckpoint, Offset, Time,

@@ -13,8 +13,8 @@ mod schedule;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::Hub;
-use crate::hub::Session;
+use super::machine::Hub;
+use super::state::session::Session;
 use crate::log::{ChunkCheckpoint, HubCheckpoint, Offset};
 use crate::session::SharedMessage;
 

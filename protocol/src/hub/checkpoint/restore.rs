@@ -15,13 +15,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::checkpointer::Checkpointer;
+use super::config::CheckpointConfig;
 use super::inventory::{Inventory, StoredChunk};
+use crate::hub::base::class::{RecordClass, classify};
+use crate::hub::base::config::HubConfig;
+use crate::hub::features::HubState;
 use crate::hub::features::dedup::StoredPages;
 use crate::hub::features::state::{StoredHistoryPages, StoredState};
-use crate::hub::sessions::table::Coverage;
-use crate::hub::{
-    Change, CheckpointConfig, Checkpointer, Hub, HubConfig, HubState, RecordClass, classify,
-};
+use crate::hub::machine::Hub;
+use crate::hub::state::context::Change;
+use crate::hub::state::table::Coverage;
 use crate::log::{
     BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HistoryItem, HubCheckpoint,
     MessageCheckpoint, MessageRef, Offset, Record, SessionCheckpoint, Time, decode_history_page,

@@ -6,10 +6,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::config::CheckpointConfig;
 use super::inventory::{Inventory, StoredChunk};
 use crate::hub::features::dedup::pages::RequestPages;
 use crate::hub::features::history::pages::Page;
-use crate::hub::{CheckpointConfig, Hub};
+use crate::hub::machine::Hub;
 use crate::log::{
     CHUNKS, CheckpointChange, CheckpointKey, HubCheckpoint, MessageRef, Offset, RequestKind,
     RequestPage, encode_requests,

@@ -3,7 +3,7 @@
 //! Sizes of the log are readings of [`Hub::applied_bytes`](crate::hub::Hub::applied_bytes), the total size of
 //! the records that the hub has applied.
 
-use crate::hub::{CheckpointConfig, StoragePressure};
+use super::config::{CheckpointConfig, StoragePressure};
 use crate::log::Time;
 
 /// The limit on `idle_delay_ms` and `retry_ms` while the store is short of space, in milliseconds.

@@ -12,11 +12,12 @@
 
 use std::sync::Arc;
 
-use crate::hub::features::hooks::Feature;
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{
-    AppendId, ApplyContext, Change, LiveContext, Phase, Session, Timer, ValidatedRecord,
-};
+use super::hooks::Feature;
+use crate::hub::base::ids::AppendId;
+use crate::hub::base::timer::{FeatureTimer, Timer};
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::state::context::{ApplyContext, Change, LiveContext};
+use crate::hub::state::session::{Phase, Session};
 use crate::log::{AckFloor, AckRecord, Body, FailureCertainty, Offset, Record, Time};
 use crate::session::{AckFloorQueue, AckFloorTracker, MemoryBudget};
 

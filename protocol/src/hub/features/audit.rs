@@ -20,11 +20,13 @@ use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::sync::Arc;
 
-use crate::hub::features::hooks::Feature;
-use crate::hub::features::state::{Entry, State, StoredState};
-use crate::hub::{
-    ApplyContext, Change, EndedSession, HubState, IgnoreReason, Session, SessionTable,
-};
+use super::HubState;
+use super::hooks::Feature;
+use super::state::{Entry, State, StoredState};
+use crate::hub::base::verdict::IgnoreReason;
+use crate::hub::state::context::{ApplyContext, Change, EndedSession};
+use crate::hub::state::session::Session;
+use crate::hub::state::table::SessionTable;
 use crate::log::{AckRecord, Body, ChunkCheckpoint, DeliveryCounts, HubCheckpoint};
 use crate::session::{MemoryBudget, Rejection};
 

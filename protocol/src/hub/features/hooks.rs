@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Features, each_feature};
-use crate::hub::proposals::FeaturePurpose;
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{
-    AppendId, ApplyContext, Change, LiveContext, SessionHandle, SessionKey, ValidatedRecord,
-};
+use crate::hub::base::ids::{AppendId, SessionKey};
+use crate::hub::base::proposals::FeaturePurpose;
+use crate::hub::base::timer::FeatureTimer;
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::input::SessionHandle;
+use crate::hub::state::context::{ApplyContext, Change, LiveContext};
 use crate::log::{ChunkCheckpoint, FailureCertainty, Offset};
 use crate::session::{MemoryBudget, Ping};
 

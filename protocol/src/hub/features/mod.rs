@@ -35,7 +35,7 @@ pub mod webhooks;
 
 use std::sync::Arc;
 
-use super::apply::state::LogState;
+use super::base::log_state::LogState;
 use crate::session::MemoryBudget;
 use hooks::Feature;
 

@@ -12,8 +12,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::hub::features::state::{Entry, State, StoredState};
-use crate::hub::{HubState, IgnoreReason};
+use super::HubState;
+use super::state::{Entry, State, StoredState};
+use crate::hub::base::verdict::IgnoreReason;
 use crate::log::{Body, HubCheckpoint, ProducerEpoch};
 use crate::session::Rejection;
 

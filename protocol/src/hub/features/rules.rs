@@ -5,9 +5,11 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::hub::apply::messages::MessageSource;
-use crate::hub::features::state::{Entry, State, StoredState};
-use crate::hub::{Action, HubState, IgnoreReason};
+use super::HubState;
+use super::state::{Entry, State, StoredState};
+use crate::hub::base::messages::MessageSource;
+use crate::hub::base::verdict::IgnoreReason;
+use crate::hub::input::Action;
 use crate::log::{
     Body, Configured, HistoryRule, HubCheckpoint, MESSAGE_ID_KEY, MessageIdRules, Offset,
     PRESENCE_SUFFIX, PresenceRule, Rules, RulesCheckpoint, Sent,

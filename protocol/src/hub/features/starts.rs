@@ -9,8 +9,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::hub::HubState;
-use crate::hub::features::state::{Entry, State, StoredState};
+use super::HubState;
+use super::state::{Entry, State, StoredState};
 use crate::log::{
     Body, ClusterRecord, HubCheckpoint, LogEpoch, MessageKey, MessageRef, Offset, Start, Time,
 };

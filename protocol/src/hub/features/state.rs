@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use super::dedup::StoredPages;
 use super::{HubState, each_state};
-use crate::hub::apply::state::LogState;
-use crate::hub::apply::verdict::{IgnoreReason, Verdict};
-use crate::hub::ownership::nodes::Nodes;
+use crate::hub::base::log_state::LogState;
+use crate::hub::base::nodes::Nodes;
+use crate::hub::base::verdict::{IgnoreReason, Verdict};
 use crate::log::{
     AppendKey, Body, BootId, ClusterRecord, HistoryItem, HubCheckpoint, Offset, PartSet,
     ProducerEpoch, Record, Rules, Time,

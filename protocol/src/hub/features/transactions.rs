@@ -5,9 +5,10 @@
 //! record is applied in between, which keeps each receiver's messages contiguous.
 
 use super::subscriptions;
-use crate::hub::apply::messages::MessageSource;
-use crate::hub::requests::batch::{Batch, Refusal};
-use crate::hub::{ApplyContext, Session};
+use crate::hub::base::messages::MessageSource;
+use crate::hub::state::batch::{Batch, Refusal};
+use crate::hub::state::context::ApplyContext;
+use crate::hub::state::session::Session;
 use crate::log::{
     Audience, Body, MessageRecord, Permission, Selection, Sent, Transaction, TransactionItem,
 };

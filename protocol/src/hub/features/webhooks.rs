@@ -14,11 +14,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::hub::apply::messages::MessageSource;
-use crate::hub::features::hooks::Feature;
-use crate::hub::{
-    ApplyContext, Change, EndCause, EndedSession, EventError, LiveContext, Output, Purpose, Session,
-};
+use super::hooks::Feature;
+use crate::hub::base::messages::MessageSource;
+use crate::hub::base::proposals::Purpose;
+use crate::hub::input::EventError;
+use crate::hub::output::Output;
+use crate::hub::state::context::{ApplyContext, Change, EndCause, EndedSession, LiveContext};
+use crate::hub::state::session::Session;
 use crate::log::{
     Body, BootId, ChunkCheckpoint, Disconnected, EndReason, EventId, HandlerReply, HandlerState,
     WebhookRecord, chunk_of,

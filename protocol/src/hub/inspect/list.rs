@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use crate::hub::{Hub, Phase, Session};
+use crate::hub::machine::Hub;
+use crate::hub::state::session::{Phase, Session};
 use crate::log::{NodeCheckpoint, NodeName, SessionIdentity};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 

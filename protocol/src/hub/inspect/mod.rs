@@ -3,5 +3,3 @@
 pub mod list;
 mod query;
 pub mod reader;
-pub mod stats;
-pub mod trace;

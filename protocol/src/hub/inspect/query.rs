@@ -1,14 +1,21 @@
 //! Answers the driver's and the application's questions about a hub's current state.
 
+use crate::hub::base::holder_counts::HolderCounts;
+use crate::hub::base::ids::CommandId;
+use crate::hub::base::proposals::Purpose;
 use crate::hub::features::audit;
 use crate::hub::features::dedup::requests::Lookup;
+use crate::hub::features::history::buffers::{HistorySize, HistoryView};
+use crate::hub::features::history::listing::{PageError, PageReader};
+use crate::hub::features::rules::RulesStatus;
+use crate::hub::features::streams::append::{AppendError, AppendStep, StreamAppend};
+use crate::hub::features::subscriptions::listing::Backlogs;
 use crate::hub::features::subscriptions::queue::Subscription;
+use crate::hub::features::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
+use crate::hub::input::SessionHandle;
+use crate::hub::machine::Hub;
+use crate::hub::output::CommandResult;
 use crate::hub::sessions::expiry;
-use crate::hub::{
-    AppendError, AppendStep, Backlogs, CommandId, CommandResult, HistorySize, HistoryView,
-    HolderCounts, Hub, PageError, PageReader, Purpose, RulesStatus, SessionHandle, StreamAppend,
-    SubscriptionDetails, SubscriptionStatus,
-};
 use crate::log::{
     AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset,
     Permission, PublishCounts, Time,

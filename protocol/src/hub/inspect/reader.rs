@@ -1,6 +1,7 @@
 //! Tells the driver where the messages of a new session begin, so that its client can continue in another session.
 
-use crate::hub::{Hub, SessionKey};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::machine::Hub;
 use crate::log::{LogEpoch, MessageRef, Offset};
 use crate::session::SharedMessage;
 use crate::wire::Sender;

@@ -4,11 +4,15 @@
 //! After a move, the outbox runs a resume check: it tests the client's next sequence ack for an id that the
 //! log never assigned, which would reveal a rollback (R12).
 
-use crate::hub::features::{history, invocations, reports};
-use crate::hub::sessions::user_limit;
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::proposals::Purpose;
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::features::{Features, history, invocations, reports};
+use crate::hub::requests;
 use crate::hub::sessions::{end, expiry};
-use crate::hub::{Features, LiveContext, Purpose, SessionKey, ValidatedRecord};
-use crate::hub::{Phase, requests};
+use crate::hub::state::context::LiveContext;
+use crate::hub::state::session::Phase;
+use crate::hub::state::user_limit;
 use crate::log::{Body, BootId, ClusterRecord, NodeGone, Release};
 use crate::session::ack_for_applied;
 

@@ -15,9 +15,5 @@
 //!
 //! [`Ownership`](crate::log::Ownership) records the holder and the owner as part of the fold.
 
-pub mod counts;
 pub mod handoff;
-pub mod nodes;
-pub mod pending;
 pub mod resume;
-pub mod role;

@@ -22,13 +22,17 @@
 //! gateway is the holder. By then the gateway has caught up, so an id that is still unknown proves that the
 //! log has lost records (R12).
 
-use super::pending::PendingAttachment;
-use crate::hub::apply::verdict::Condition;
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::proposals::Purpose;
+use crate::hub::base::verdict::{Condition, ValidatedRecord};
 use crate::hub::features::streams;
-use crate::hub::sessions::{end, expiry, sockets};
-use crate::hub::{
-    LiveContext, OpenError, Phase, Purpose, ResumeRequest, SessionKey, ValidatedRecord,
-};
+use crate::hub::input::ResumeRequest;
+use crate::hub::output::OpenError;
+use crate::hub::sessions::{end, expiry};
+use crate::hub::sockets;
+use crate::hub::state::context::LiveContext;
+use crate::hub::state::handoffs::PendingAttachment;
+use crate::hub::state::session::Phase;
 use crate::log::{Body, ClusterRecord, SessionIdentity};
 use crate::wire::{ConnectionId, Subprotocol};
 
@@ -99,7 +103,7 @@ fn validate_resume(
         };
     };
     let session = &ctx.sessions[key];
-    if !Condition::ResumableWith(request.subprotocol).holds_for(session) {
+    if !session.meets(Condition::ResumableWith(request.subprotocol)) {
         return Err(OpenError::Refused);
     }
     if session.is_token_expired(ctx.now) {

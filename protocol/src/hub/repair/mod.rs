@@ -24,9 +24,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use self::refusals::Refusals;
+use super::base::verdict::IgnoreReason;
+use super::features::HubState;
 use super::features::state::Entry;
 use super::features::subscriptions::rebuild::{PageIndex, Rebuild};
-use super::{HubState, IgnoreReason};
 use crate::log::{
     Body, BootId, CheckpointChange, ClusterRecord, DefinitionsCheckpoint, LogEpoch, MessageRecord,
     Offset, Page, PageId, Proposer, Record, SubscriptionRecord, Time,

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{RepairError, RepairReport};
-use crate::hub::HubState;
 use crate::hub::checkpoint::definitions::save_definitions;
+use crate::hub::features::HubState;
 use crate::hub::features::dedup::StoredPages;
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::state::{State as _, StoredHistoryPages, StoredState};

@@ -3,8 +3,11 @@
 use std::sync::Arc;
 
 use super::{append_next_batch, respond_to_resolved};
+use crate::hub::base::ids::{AppendId, SessionKey};
+use crate::hub::input::{CallId, EventError, HandlerResponse};
 use crate::hub::sessions::end;
-use crate::hub::{AppendId, CallId, EventError, HandlerResponse, LiveContext, Phase, SessionKey};
+use crate::hub::state::context::LiveContext;
+use crate::hub::state::session::Phase;
 use crate::log::{Body, Record, WebhookRecord};
 use crate::session::{AppendOutcome, CloseRequest, Slot};
 use crate::wire::{Close, Downstream, Encoding};

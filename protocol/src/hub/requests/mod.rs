@@ -3,29 +3,27 @@
 //! session waits for its `Ended` record. A session is paused for a few milliseconds after its requests were
 //! expensive to validate, so that other sessions get their turn. `pacing` has the other causes of a pause.
 //!
-//! * `validation`: checks each request, and builds its record or refusal.
-//! * `batch`: the batch that is being validated, through which the checks see the session and the hub.
+//! * `validation`: checks each request through a `Batch`, and builds its record or refusal.
+//! * `order`: keeps publishes in order after one has failed.
 //! * `events`: completes a user event once its handler has answered.
-//! * `groups`: the limits on a session's groups.
-//! * `order` and `retry_order`: keep publishes in order after one has failed.
 
-pub mod batch;
 pub mod events;
-mod groups;
 mod order;
-pub mod retry_order;
 mod validation;
 
-use crate::hub::features::{history, invocations, reports, retry_guard, streams};
-use crate::hub::sessions::{end, rate_limit};
-use crate::hub::{
-    AppendId, CallId, CallKind, Eviction, IgnoreReason, LiveContext, Output, Phase, Session,
-    SessionHandle, SessionKey, UserEvent, ValidatedRecord, Verdict,
-};
+use super::base::ids::{AppendId, SessionKey};
+use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
+use super::features::{history, invocations, reports, retry_guard, streams};
+use super::input::{CallId, CallKind, SessionHandle};
+use super::output::{Output, UserEvent};
+use super::sessions::eviction::Eviction;
+use super::sessions::{end, rate_limit};
+use super::state::batch::Batch;
+use super::state::context::LiveContext;
+use super::state::session::{Phase, Session};
 use crate::log::{EventId, FailureCertainty};
 use crate::session::{AppendOutcome, Arrival, CloseRequest, Request};
 use crate::wire::{Close, Encoding, Upstream};
-use batch::Batch;
 
 /// Queues the requests from one read of a socket, and starts the next batch if possible. If requests remain
 /// queued, checks the memory budget. The requests are dropped if the socket is no longer attached, or the

@@ -1,8 +1,8 @@
 //! Keeps a session's publishes in order after one of them has failed (R7). [`RetryOrder`] explains how.
 
-use super::batch::{Batch, Refusal};
-use super::retry_order::{Attempt, RetryOrder};
-use crate::hub::Session;
+use crate::hub::base::retry_order::{Attempt, RetryOrder};
+use crate::hub::state::batch::{Batch, Refusal};
+use crate::hub::state::session::Session;
 use crate::log::{AckKey, Body, Time};
 use crate::session::AttachId;
 use crate::wire::{AckError, AckId};

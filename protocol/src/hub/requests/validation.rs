@@ -9,9 +9,9 @@
 //! A new check of one kind of request belongs in that kind's function, such as [`publish`]. A check that also
 //! applies to the application's requests belongs in a feature's `State::admit`.
 
-use super::batch::{Batch, Refusal};
 use super::order;
 use crate::hub::features::{history, retry_guard, streams, subscriptions, transactions};
+use crate::hub::state::batch::{Batch, Refusal};
 use crate::log::{
     AckKey, Body, Fingerprint, MessageRecord, Permission, Published, SessionRecord, Time,
 };

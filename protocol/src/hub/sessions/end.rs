@@ -3,12 +3,13 @@
 //! A session is "finishing" while it only completes its pending requests, and "ending" once its `Ended`
 //! record has been proposed.
 
-use super::pacing;
-use crate::hub::context::RecordOptions;
-use crate::hub::{
-    EndCause, EndedSession, LiveContext, Output, Phase, Purpose, Session, SessionEnded, SessionKey,
-    Timer,
-};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::proposals::Purpose;
+use crate::hub::base::timer::Timer;
+use crate::hub::output::{Output, SessionEnded};
+use crate::hub::state::context::{EndCause, EndedSession, LiveContext, RecordOptions};
+use crate::hub::state::pacing;
+use crate::hub::state::session::{Phase, Session};
 use crate::log::{Body, EndReason, EventId, Offset, SessionRecord};
 use crate::session::CloseRequest;
 use crate::wire::{Close, Downstream};

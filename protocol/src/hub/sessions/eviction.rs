@@ -13,7 +13,10 @@ use std::sync::Arc;
 use slotmap::{Key as _, KeyData};
 
 use super::end;
-use crate::hub::{LiveContext, Phase, SessionKey, Timer};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::timer::Timer;
+use crate::hub::state::context::LiveContext;
+use crate::hub::state::session::Phase;
 use crate::log::EndReason;
 use crate::session::{
     AckFloorQueue, EvictionCandidate, EvictionParticipant, EvictionWork, MemoryBudget, Usage,

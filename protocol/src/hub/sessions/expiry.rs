@@ -4,7 +4,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::end;
-use crate::hub::{LiveContext, PendingHandoffs, Phase, Purpose, Session, SessionKey, Timer};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::proposals::Purpose;
+use crate::hub::base::timer::Timer;
+use crate::hub::state::context::LiveContext;
+use crate::hub::state::handoffs::PendingHandoffs;
+use crate::hub::state::session::{Phase, Session};
 use crate::log::{BootId, EndReason, Time};
 use crate::wire::ConnectionId;
 

@@ -6,9 +6,11 @@
 use std::collections::BTreeSet;
 
 use super::end;
-use super::state::LocalState;
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::timer::Timer;
 use crate::hub::features::{history, invocations};
-use crate::hub::{LiveContext, Session, SessionKey, Timer};
+use crate::hub::state::context::LiveContext;
+use crate::hub::state::session::{LocalState, Session};
 use crate::session::{Arrival, Backlog, CloseRequest, Request, Throttle};
 use crate::wire::{Close, Upstream};
 

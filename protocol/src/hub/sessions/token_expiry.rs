@@ -5,7 +5,10 @@
 //! that is responsible for the session (R5) ends it with [`EndReason::Expired`].
 
 use super::{end, expiry};
-use crate::hub::{LiveContext, Phase, SessionKey, Timer};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::timer::Timer;
+use crate::hub::state::context::LiveContext;
+use crate::hub::state::session::Phase;
 use crate::log::EndReason;
 use crate::session::CloseRequest;
 use crate::wire::Close;

@@ -11,11 +11,12 @@ use proptest::prelude::*;
 use super::super::*;
 use super::harness::{audit_of, record_summary, settings};
 use super::random_log::{CommandKind, LogWriter, SESSIONS, SelectionSpec, Step, offset_of, step};
-use crate::hub::timer::{FeatureTimer, Timer};
+use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::log::{
-    CHUNKS, CheckpointChange, Disconnected, HubCheckpoint, MessageCheckpoint, RememberedRequest,
-    SessionCheckpoint,
+    BootId, CHUNKS, CheckpointChange, Disconnected, HubCheckpoint, MessageCheckpoint, Offset,
+    RememberedRequest, SessionCheckpoint, Time,
 };
+use crate::session::MemoryBudget;
 use crate::wire::{ConnectionId, GroupName, SequenceId};
 
 proptest! {

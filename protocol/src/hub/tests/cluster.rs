@@ -5,7 +5,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::harness::*;
-use crate::hub::{Action, Attachment, CommandResult, Hub, HubConfig, Input, NewSession, OpenId};
+use crate::hub::output::CommandResult;
+use crate::hub::{Action, Attachment, Hub, HubConfig, Input, NewSession, OpenId};
 use crate::log::{Body, Configured, LogEpoch, NodeName, Offset, Record, Rules};
 use crate::wire::Subprotocol;
 

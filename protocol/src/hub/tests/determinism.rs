@@ -12,12 +12,12 @@ use super::harness::{audit_of, group, settings, text_payload, to_group};
 use super::random_log::{GROUPS, ID_WINDOW_SECONDS, Log, LogWriter, offset_of, step};
 use crate::hub::features::invocations::session::InvocationStatus;
 use crate::log::{
-    AckRecord, AppendKey, Audience, Body, CHUNKS, ClusterRecord, CommandRecord, Configured,
-    HandlerState, HistoryRecord, Key, MessageRecord, Permission, RequestDigest, Rules, Selection,
-    Sent, SessionRecord, StreamChange, Streamed, WebhookRecord,
+    AckRecord, AppendKey, Audience, Body, BootId, CHUNKS, ClusterRecord, CommandRecord, Configured,
+    HandlerState, HistoryRecord, Key, MessageRecord, Offset, Permission, Record, RequestDigest,
+    Rules, Selection, Sent, SessionRecord, StreamChange, Streamed, Time, WebhookRecord,
 };
-use crate::session::Principal;
 use crate::session::testing::read_until_idle;
+use crate::session::{MemoryBudget, Principal};
 use crate::wire::{GroupName, Payload};
 
 /// For each session: its queued messages as `<sequence id> <payload>`, its groups, whether it may publish to

@@ -14,13 +14,17 @@ use super::super::*;
 use super::store::Store;
 pub(super) use super::summary::{ended_summary, record_summary};
 use crate::hub::checkpoint::inventory::Inventory;
+use crate::hub::output::CommandResult;
 use crate::log::{
-    Audience, CheckpointChange, DeliveryCounts, Disconnected, FailureCertainty, HandlerReply,
-    IdempotencyKey, LogEpoch, MESSAGE_ID_KEY, MessageIdRules, Permission, PresenceNotification,
-    ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent, SessionIdentity,
+    Audience, BootId, CheckpointChange, DeliveryCounts, Disconnected, FailureCertainty,
+    HandlerReply, IdempotencyKey, LogEpoch, MESSAGE_ID_KEY, MessageIdRules, Offset, Permission,
+    PresenceNotification, ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent,
+    SessionIdentity, Time,
 };
 use crate::session::testing::{drain, take_connected};
-use crate::session::{Charge, OutboxLimits, Ping, Principal, Request, TransmitStatus};
+use crate::session::{
+    Charge, MemoryBudget, OutboxLimits, Ping, Principal, Request, TransmitStatus,
+};
 use crate::wire::{
     ConnectionId, EventName, GroupName, Metadata, Payload, PayloadKind, ReconnectionToken,
     Subprotocol, TransactionMessage, Upstream, UserId,
@@ -341,7 +345,7 @@ impl World {
     /// Like `commit_all`, but also waits out the one pause that bulk joins cause.
     pub fn commit_all_across_pause(&mut self) {
         self.commit_all();
-        self.wait_ms(crate::hub::timer::PAUSE_MS);
+        self.wait_ms(crate::hub::base::timer::PAUSE_MS);
         self.commit_all();
     }
 

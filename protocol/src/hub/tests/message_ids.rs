@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::apply::messages::MessageSource;
+use crate::hub::base::messages::MessageSource;
 use crate::hub::features::message_ids::state::MessageIds;
 use crate::hub::{Action, CommandError, CommandOutcome, MESSAGE_ID_BYTES, NewSession};
 use crate::log::{

@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::hub::{Hub, HubState, Verdict};
+use crate::hub::Hub;
+use crate::hub::base::verdict::Verdict;
+use crate::hub::features::HubState;
 use crate::log::{
     AppendKey, Body, BootId, ClusterRecord, Key, NodeGone, NodeName, Offset, Ownership, Record,
     Time, WebhookRecord,

@@ -1,7 +1,7 @@
 //! R15: expensive permission checks run in batches, and other sessions are served between them.
 
 use super::harness::*;
-use crate::hub::timer::PAUSE_MS;
+use crate::hub::base::timer::PAUSE_MS;
 use crate::hub::{NewSession, SocketEnd};
 
 /// Opens a session with ten wildcard roles, each made of `letters` letters and a different digit.

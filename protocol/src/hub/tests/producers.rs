@@ -2,7 +2,8 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{Action, CommandError, CommandOutcome, CommandResult, NewSession, PRODUCERS_MAX};
+use crate::hub::output::CommandResult;
+use crate::hub::{Action, CommandError, CommandOutcome, NewSession, PRODUCERS_MAX};
 use crate::log::{Body, LogEpoch, Offset, Position, Producer, ProducerEpoch, ProducerName};
 use crate::wire::Subprotocol;
 

@@ -11,11 +11,11 @@ use super::super::*;
 use super::harness::{group, id_rules, text_payload};
 use crate::filter::Filter;
 use crate::log::{
-    AckFloor, AckKey, AckRecord, Audience, Body, CommandRecord, Configured, Confirmation,
+    AckFloor, AckKey, AckRecord, Audience, Body, BootId, CommandRecord, Configured, Confirmation,
     EndReason, Fingerprint, HandlerReply, HandlerState, IdempotencyKey, Invoked, Key,
-    MessageRecord, Opened, Permission, Producer, ProducerEpoch, Published, Refusal, Report,
-    RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord, Stream, StreamChange,
-    Streamed, Transaction, TransactionItem, WebhookRecord,
+    MessageRecord, Offset, Opened, Permission, Producer, ProducerEpoch, Proposer, Published,
+    Record, Refusal, Report, RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord,
+    Stream, StreamChange, Streamed, Time, Transaction, TransactionItem, WebhookRecord,
 };
 use crate::wire::{
     ConnectionId, ErrorName, Metadata, Payload, PayloadKind, StreamError, StreamId, StreamOptions,

@@ -4,8 +4,9 @@ use super::super::*;
 use super::harness::*;
 use crate::filter::{FILTER_COST_MAX, Filter};
 use crate::hub::FOLD_STEPS_MAX;
-use crate::log::{Audience, Selection};
+use crate::log::{Audience, Offset, Record, Selection};
 use crate::wire::{GroupName, Subprotocol};
+use std::sync::Arc;
 
 fn filtered(filter: &str) -> Selection {
     Selection {

@@ -2,7 +2,8 @@
 
 use super::cluster::{A, B, Cluster};
 use super::harness::*;
-use crate::hub::{NewSession, OpenError, Timer};
+use crate::hub::base::timer::Timer;
+use crate::hub::{NewSession, OpenError};
 use crate::log::EndReason;
 
 /// Shorter than the retention period, so that only the token can end a session.

@@ -187,7 +187,7 @@ fn the_late_leave_of_an_old_socket_spares_the_worker_of_the_new_one() {
     let worker = world.resume(&worker);
     world.fail(FailureCertainty::Definite);
     assert_eq!(world.round_trip(&worker, subscribe(2, 1)), ["ack 2"]);
-    world.wait_ms(crate::hub::timer::APPEND_RETRY_MS);
+    world.wait_ms(crate::hub::base::timer::APPEND_RETRY_MS);
     world.commit_all();
     assert_eq!(world.record_summaries().last().unwrap(), "worker left");
     assert_eq!(status(&world).workers, 1);

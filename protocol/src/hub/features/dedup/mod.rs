@@ -16,7 +16,7 @@ pub use requests::RequestWindow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::hub::HubState;
+use super::HubState;
 use crate::log::{RememberedRequest, RequestPage};
 use pages::RequestPages;
 

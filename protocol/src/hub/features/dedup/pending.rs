@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::requests::Lookup;
+use crate::hub::base::ids::CommandId;
 use crate::hub::features::hooks::Feature;
-use crate::hub::{CommandError, CommandId, CommandOutcome, CommandResult};
+use crate::hub::output::{CommandError, CommandOutcome, CommandResult};
 use crate::log::{IdempotencyKey, ProducerEpoch, RequestDigest};
 use crate::session::MemoryBudget;
 

@@ -16,8 +16,9 @@
 use super::index::QueueIndex;
 use super::pages::RequestPages;
 use super::window::Window;
+use crate::hub::base::verdict::IgnoreReason;
+use crate::hub::features::HubState;
 use crate::hub::features::state::{Entry, State, StoredState};
-use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
     BootId, HubCheckpoint, IdempotencyKey, Offset, Refusal, RememberedRequest, RequestDigest,
     RequestKind, RequestPage, Time,

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::pages::{Page, Pages};
-use crate::hub::apply::messages::MessageSource;
+use crate::hub::base::messages::MessageSource;
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::state::StoredHistoryPages;
 use crate::log::{

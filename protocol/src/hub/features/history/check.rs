@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::buffers::HistoryView;
 use super::selection::select;
-use crate::hub::HubState;
+use crate::hub::features::HubState;
 use crate::log::{
     LogEpoch, MessageRef, Offset, Position, REWIND_MESSAGES_MAX, Rewind, RewindError, RewindPlan,
     RewindStart, Time,

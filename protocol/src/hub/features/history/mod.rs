@@ -27,9 +27,11 @@ pub use buffers::History;
 
 use std::sync::Arc;
 
-use crate::hub::features::hooks::{Batch, Feature};
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{Change, LiveContext, SessionKey, Timer, ValidatedRecord};
+use super::hooks::{Batch, Feature};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::timer::{FeatureTimer, Timer};
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::state::context::{Change, LiveContext};
 use crate::log::{Body, SessionRecord, Time};
 use crate::session::{Charge, MemoryBudget, Throttle};
 use crate::wire::RewindOutcome;

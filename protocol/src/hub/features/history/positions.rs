@@ -1,6 +1,10 @@
 //! Adds positions and the outcomes of rewinds to the responses to clients and to the application.
 
-use crate::hub::{CommandOutcome, HubState, LiveContext, RecordClass, Session, classify};
+use crate::hub::base::class::{RecordClass, classify};
+use crate::hub::features::HubState;
+use crate::hub::output::CommandOutcome;
+use crate::hub::state::context::LiveContext;
+use crate::hub::state::session::Session;
 use crate::log::{
     Audience, Body, CommandRecord, LogEpoch, MessageRecord, Offset, Position, ProducerEpoch,
     Receipt,

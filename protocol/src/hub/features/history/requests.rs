@@ -1,7 +1,7 @@
 //! Checks the rewind of a client's join before the append (R4).
 
 use super::check::RewindCheck;
-use crate::hub::requests::batch::Batch;
+use crate::hub::state::batch::Batch;
 use crate::log::{Rewind, RewindError, RewindPlan};
 use crate::wire::GroupName;
 

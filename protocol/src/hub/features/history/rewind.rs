@@ -5,9 +5,9 @@
 
 use super::check::views;
 use super::selection::select;
-use crate::hub::{
-    ApplyContext, Change, IgnoreReason, LiveContext, SessionKey, ValidatedRecord, Verdict,
-};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
+use crate::hub::state::context::{ApplyContext, Change, LiveContext};
 use crate::log::{Audience, Body, CommandRecord, Receipt, RewindError, RewindPlan, SessionRecord};
 use crate::wire::{GroupName, RewindOutcome};
 

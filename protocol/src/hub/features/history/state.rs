@@ -1,9 +1,10 @@
 //! The history buffers' part in the fold.
 
 use super::buffers::{History, HistoryView};
+use crate::hub::base::verdict::IgnoreReason;
+use crate::hub::features::HubState;
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
-use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
     Body, HistoryRecord, HubCheckpoint, Mark, MessageRecord, RewindStart, Rules, Time,
 };

@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::proposals::FeaturePurpose;
+use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::features::hooks::Feature;
-use crate::hub::proposals::FeaturePurpose;
-use crate::hub::{LiveContext, SessionKey, ValidatedRecord};
+use crate::hub::state::context::LiveContext;
 use crate::session::MemoryBudget;
 
 /// Continues a session's invocations. Their state is in the sessions.

@@ -31,12 +31,13 @@ use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::reports;
-use crate::hub::apply::messages::MessageSource;
-use crate::hub::proposals::FeaturePurpose;
-use crate::hub::{
-    ApplyContext, CallId, CallKind, EventError, HandlerResponse, LiveContext, Output, Purpose,
-    Session, SessionKey, UserEvent,
-};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::messages::MessageSource;
+use crate::hub::base::proposals::{FeaturePurpose, Purpose};
+use crate::hub::input::{CallId, CallKind, EventError, HandlerResponse};
+use crate::hub::output::{Output, UserEvent};
+use crate::hub::state::context::{ApplyContext, LiveContext};
+use crate::hub::state::session::Session;
 use crate::log::{AckKey, Body, EventId, Fingerprint, HandlerReply, Invoked, WebhookRecord};
 use crate::session::{Request, WaitingInvocations};
 use crate::wire::{

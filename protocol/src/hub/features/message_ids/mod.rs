@@ -12,9 +12,9 @@ pub use state::MessageIds;
 
 use std::sync::Arc;
 
-use crate::hub::features::hooks::{Batch, Feature};
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{LiveContext, Timer};
+use super::hooks::{Batch, Feature};
+use crate::hub::base::timer::{FeatureTimer, Timer};
+use crate::hub::state::context::LiveContext;
 use crate::log::Time;
 use crate::session::MemoryBudget;
 

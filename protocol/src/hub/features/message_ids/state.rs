@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use crate::hub::base::verdict::IgnoreReason;
+use crate::hub::features::HubState;
 use crate::hub::features::dedup::pages::RequestPages;
 use crate::hub::features::dedup::window::Window;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
-use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
     AckRecord, Body, BootId, HubCheckpoint, IdentifiedMessage, MessageIdRules, MessageRecord,
     Offset, PartSet, ProducerEpoch, Record, RememberedRequest, RequestDigest, RequestKind,

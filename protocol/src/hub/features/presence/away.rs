@@ -8,8 +8,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{LiveContext, Phase, Purpose, Session, SessionKey, Timer};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::proposals::Purpose;
+use crate::hub::base::timer::{FeatureTimer, Timer};
+use crate::hub::state::context::LiveContext;
+use crate::hub::state::session::{Phase, Session};
 use crate::log::{Body, SessionRecord, Time};
 use crate::wire::ConnectionId;
 

@@ -1,8 +1,8 @@
 //! Delivers the messages of a `NotificationsSent` record. The record may hold many messages for large groups,
 //! so it is applied in batches (R15).
 
-use crate::hub::ApplyContext;
-use crate::hub::apply::messages::MessageSource;
+use crate::hub::base::messages::MessageSource;
+use crate::hub::state::context::ApplyContext;
 use crate::log::Body;
 
 /// Delivers the record's messages from index `next_part` on, until `steps`, the work left in this batch, runs

@@ -9,7 +9,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::queue::{Entry, Queue};
-use crate::hub::{LiveContext, Output, Purpose};
+use crate::hub::base::proposals::Purpose;
+use crate::hub::output::Output;
+use crate::hub::state::context::LiveContext;
 use crate::log::{Body, NotificationKey, NotificationsSent};
 use crate::wire::ConnectionId;
 

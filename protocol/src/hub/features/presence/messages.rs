@@ -19,7 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::members::{MemberLists, member_json};
 use super::queue::{Entry, Queue};
-use crate::hub::{LiveContext, Purpose};
+use crate::hub::base::proposals::Purpose;
+use crate::hub::state::context::LiveContext;
 use crate::log::{
     Body, MemberState, NotificationsSent, Offset, PresenceKind, PresenceMessage, SessionIdentity,
 };

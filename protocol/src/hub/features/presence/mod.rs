@@ -32,9 +32,12 @@ pub use state::SuspendedGroups;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::hub::features::hooks::{Batch, Feature};
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{ApplyContext, Change, LiveContext, Session, SessionKey, ValidatedRecord};
+use super::hooks::{Batch, Feature};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::timer::FeatureTimer;
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::state::context::{ApplyContext, Change, LiveContext};
+use crate::hub::state::session::Session;
 use crate::log::{
     Audience, Body, ChunkCheckpoint, EventSubject, MemberState, NotificationKey, Offset,
     PresenceKind, PresenceNotification, SessionRecord,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::hub::Session;
+use crate::hub::state::session::Session;
 use crate::log::{NotificationKey, Offset, PresenceNotification, chunk_of};
 use crate::session::{Holdings, HubId, Pool, Principal};
 use crate::wire::ConnectionId;

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use crate::hub::base::verdict::IgnoreReason;
+use crate::hub::features::HubState;
 use crate::hub::features::rules::HubRules;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
-use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
     Audience, Body, CommandRecord, HubCheckpoint, MessageRecord, Rules, SessionRecord, Streamed,
     TransactionItem,

@@ -7,9 +7,10 @@ pub mod pending;
 
 use std::sync::Arc;
 
-use crate::hub::features::hooks::Feature;
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{LiveContext, Purpose, Timer};
+use super::hooks::Feature;
+use crate::hub::base::proposals::Purpose;
+use crate::hub::base::timer::{FeatureTimer, Timer};
+use crate::hub::state::context::LiveContext;
 use crate::log::{AckRecord, Body, Confirmation};
 use crate::session::MemoryBudget;
 use pending::in_flight;

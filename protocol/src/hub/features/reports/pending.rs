@@ -1,7 +1,7 @@
 //! The facts that a hub has yet to write to the log in a `Report` record: which requests' acks have reached
 //! their clients, and how many duplicate requests were answered without appending a record.
 
-use crate::hub::Proposals;
+use crate::hub::base::proposals::Proposals;
 use crate::log::{AckRecord, Body, Report};
 
 /// The facts collected for a hub's next `Report` record.

@@ -17,9 +17,11 @@ pub use state::Retention;
 
 use std::sync::Arc;
 
-use crate::hub::features::hooks::{Batch, Feature};
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{LiveContext, Purpose, Timer, ValidatedRecord};
+use super::hooks::{Batch, Feature};
+use crate::hub::base::proposals::Purpose;
+use crate::hub::base::timer::{FeatureTimer, Timer};
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::state::context::LiveContext;
 use crate::log::{Body, HistoryRecord, Offset, Time};
 use crate::session::MemoryBudget;
 

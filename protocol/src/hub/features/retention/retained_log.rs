@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::hub::apply::messages::MessageSource;
+use crate::hub::base::messages::MessageSource;
 use crate::hub::features::state::Entry;
 use crate::log::{
     Body, HistoryRecord, LogRetention, LogSpan, Offset, OffsetRange, PartSet, Record,

@@ -1,8 +1,9 @@
 //! The retained log's part in the fold.
 
 use super::retained_log::RetainedLog;
+use crate::hub::base::verdict::IgnoreReason;
+use crate::hub::features::HubState;
 use crate::hub::features::state::{Entry, State, StoredState};
-use crate::hub::{HubState, IgnoreReason};
 use crate::log::{Body, HistoryRecord, HubCheckpoint, LogRetention, Offset};
 use crate::wire::GroupName;
 

@@ -9,14 +9,16 @@ pub mod session;
 
 use std::sync::Arc;
 
+use super::hooks::Feature;
 use super::reports;
 use super::rules::HubRules;
-use crate::hub::features::hooks::Feature;
-use crate::hub::requests::batch::Batch;
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{
-    ApplyContext, LiveContext, Session, SessionHandle, SessionKey, Timer, ValidatedRecord,
-};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::timer::{FeatureTimer, Timer};
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::input::SessionHandle;
+use crate::hub::state::batch::Batch;
+use crate::hub::state::context::{ApplyContext, LiveContext};
+use crate::hub::state::session::Session;
 use crate::log::{
     AckKey, AckRecord, Body, Confirmation, MessageRecord, Offset, Time, WebhookRecord,
 };

@@ -6,7 +6,8 @@
 use std::sync::Arc;
 
 use super::ends::{metadata_hash, part_hash};
-use crate::hub::{Action, HubState};
+use crate::hub::features::HubState;
+use crate::hub::input::Action;
 use crate::log::{Body, MessageRecord, Stream, StreamChange, Streamed, Time};
 use crate::wire::limits::{STREAM_PARTS_MAX, STREAM_RECORD_BYTES_MAX, STREAM_RECORD_PARTS_MAX};
 use crate::wire::{

@@ -28,13 +28,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Waker;
 
-use crate::hub::apply::messages::MessageSource;
-use crate::hub::features::hooks::{Batch, Feature};
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{
-    AppendId, ApplyContext, Change, EndedSession, HubState, IgnoreReason, LiveContext, Purpose,
-    Session, SessionHandle, SessionKey, Timer, ValidatedRecord, Verdict,
-};
+use super::HubState;
+use super::hooks::{Batch, Feature};
+use crate::hub::base::ids::{AppendId, SessionKey};
+use crate::hub::base::messages::MessageSource;
+use crate::hub::base::proposals::Purpose;
+use crate::hub::base::timer::{FeatureTimer, Timer};
+use crate::hub::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
+use crate::hub::input::SessionHandle;
+use crate::hub::state::context::{ApplyContext, Change, EndedSession, LiveContext};
+use crate::hub::state::session::Session;
 use crate::log::{
     Body, EndedStream, FailureCertainty, MessageRecord, Offset, OpenStream, OpenStreamsById,
     SessionIdentity, StreamChange, Streamed, Time,

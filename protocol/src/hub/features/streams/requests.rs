@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::pending::PendingStream;
 use super::session::{StreamProgress, stream_closed};
-use crate::hub::requests::batch::Batch;
+use crate::hub::state::batch::Batch;
 use crate::log::{
     AckKey, Body, MessageRecord, OpenStream, Permission, Stream, StreamChange, Streamed, Time,
 };

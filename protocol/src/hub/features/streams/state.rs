@@ -11,8 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::ends::{RememberedStreams, part_hash};
+use crate::hub::base::verdict::IgnoreReason;
+use crate::hub::features::HubState;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
-use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
     AckRecord, Assigned, Body, CommandRecord, HubCheckpoint, MessageKey, MessageRecord, Offset,
     OpenStream, OpenStreamsById, Stream, StreamChange, StreamOwner, Streamed, SubscriptionError,

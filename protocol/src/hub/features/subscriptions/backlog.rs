@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::space::page_bytes;
+use crate::hub::base::space::page_bytes;
 use crate::log::{BacklogCheckpoint, Extent, ExtentId, MessageRef, Offset, PageId, Time};
 
 /// The size at which an extent takes no further item, in bytes. A read of one message costs up to this much.

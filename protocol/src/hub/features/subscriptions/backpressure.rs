@@ -19,10 +19,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::queue::Subscription;
 use super::read::queued_bytes;
-use super::space::{OwedPages, SpaceUse, page_bytes};
 use super::state::{Subscriptions, first_offset};
-use crate::hub::apply::messages::MessageSource;
-use crate::hub::{HubConfig, HubState};
+use crate::hub::base::config::HubConfig;
+use crate::hub::base::messages::MessageSource;
+use crate::hub::base::space::{OwedPages, SpaceUse, page_bytes};
+use crate::hub::features::HubState;
 use crate::log::{Body, MessageRecord, Offset, Proposer, ReserveClass, SubscriptionRecord};
 use crate::session::{Account, Charge};
 use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::queue::Subscription;
 use super::read::{BacklogRead, READ_EXTENTS_MAX, Waiting};
-use crate::hub::HubState;
+use crate::hub::features::HubState;
 use crate::log::{MessageRef, QueuedMessage};
 use crate::session::MemoryBudget;
 

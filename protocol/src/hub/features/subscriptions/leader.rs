@@ -4,15 +4,18 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::buffer::{Buffer, has_spare_memory};
-use super::forecast::{self, Forecast};
+use super::forecast;
+use super::forecast::Forecast;
 use super::paging::Paging;
 use super::plan::{Plan, Planner, record_bytes_max};
 use super::queue::Subscription;
 use super::read::{BacklogRead, messages_of, queued_message};
 use super::state::Subscriptions;
-use crate::hub::proposals::FeaturePurpose;
-use crate::hub::timer::{APPEND_RETRY_MS, FeatureTimer};
-use crate::hub::{LiveContext, Output, Purpose, Timer, ValidatedRecord};
+use crate::hub::base::proposals::{FeaturePurpose, Purpose};
+use crate::hub::base::timer::{APPEND_RETRY_MS, FeatureTimer, Timer};
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::output::Output;
+use crate::hub::state::context::LiveContext;
 use crate::log::{
     Body, Checked, ENCODED_EXTENT_BYTES, ExtentId, MessageRef, Offset, Record, SubscriptionRecord,
     Time,

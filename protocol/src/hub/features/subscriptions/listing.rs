@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use super::plan::record_bytes_max;
 use super::queue::Subscription;
 use super::read::{BacklogRead, READ_EXTENTS_MAX, Waiting, messages_of};
-use crate::hub::{Action, HubConfig, HubState};
+use crate::hub::base::config::HubConfig;
+use crate::hub::features::HubState;
+use crate::hub::input::Action;
 use crate::log::{
     Body, ExtentId, Item, Lease, LogEpoch, Loss, MessageKey, MessageRef, MessageState, Offset,
     OpenMessage, QueuedMessage, Replayed, SubscriptionError, SubscriptionRecord,

@@ -18,11 +18,14 @@ use super::backlog::EXTENT_BYTES;
 use super::plan::record_bytes_max;
 use super::queue::Subscription;
 use super::read::{BacklogRead, Waiting, messages_of};
-use super::space::SpaceUse;
 use super::sweep::Sweep;
-use crate::hub::proposals::FeaturePurpose;
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{HubState, LiveContext, Output, Purpose, Timer, ValidatedRecord};
+use crate::hub::base::proposals::{FeaturePurpose, Purpose};
+use crate::hub::base::space::SpaceUse;
+use crate::hub::base::timer::{FeatureTimer, Timer};
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::features::HubState;
+use crate::hub::output::Output;
+use crate::hub::state::context::LiveContext;
 use crate::log::{
     Body, ENCODED_EXTENT_BYTES, Extent, ExtentId, Import, Item, MessageRef, NewPage, Offset, Page,
     PageId, Paged, QueuedMessage, SubscriptionRecord, Time,

@@ -6,7 +6,8 @@ use super::forecast::Capacity;
 use super::queue::Subscription;
 use super::read::READ_EXTENTS_MAX;
 use super::settings::OUTSTANDING_MAX;
-use crate::hub::{HubConfig, LiveContext};
+use crate::hub::base::config::HubConfig;
+use crate::hub::state::context::LiveContext;
 use crate::log::{
     Advanced, AgedMessage, Assigned, MessageRef, QueuedMessage, SubscriptionRecord, Time,
 };

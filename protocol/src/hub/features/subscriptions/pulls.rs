@@ -12,14 +12,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::hub::context::RecordOptions;
+use crate::hub::base::ids::CommandId;
+use crate::hub::base::proposals::{FeaturePurpose, Purpose};
+use crate::hub::base::timer::{FeatureTimer, Timer};
+use crate::hub::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use crate::hub::features::state::NewRecord;
-use crate::hub::proposals::FeaturePurpose;
-use crate::hub::timer::FeatureTimer;
-use crate::hub::{
-    CommandError, CommandId, CommandResult, IgnoreReason, LiveContext, Output, PullRequest,
-    PullResult, Purpose, Timer, ValidatedRecord, Verdict,
-};
+use crate::hub::input::PullRequest;
+use crate::hub::output::{CommandError, CommandResult, Output, PullResult};
+use crate::hub::state::context::{LiveContext, RecordOptions};
 use crate::log::{Body, MessageRef, Offset, SubscriptionRecord, Time, WorkerChange};
 use crate::session::{Principal, Rejection};
 use crate::wire::SubscriptionName;

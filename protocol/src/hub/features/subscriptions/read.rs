@@ -6,8 +6,8 @@ use std::ops::Range;
 
 use super::index::PrefixIndex;
 use super::queue::{Patterns, Subscription};
-use crate::hub::HubState;
-use crate::hub::apply::messages::MessageSource;
+use crate::hub::base::messages::MessageSource;
+use crate::hub::features::HubState;
 use crate::hub::features::starts::Starts;
 use crate::log::{
     Body, DecodedPage, Extent, ExtentId, Item, LogEpoch, Loss, MessageKey, MessageRecord,

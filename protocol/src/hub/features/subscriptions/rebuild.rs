@@ -11,7 +11,7 @@ use std::ops::{Range, RangeInclusive};
 use super::backlog::EXTENT_BYTES;
 use super::queue::Subscription;
 use super::read::{BacklogRead, Waiting};
-use crate::hub::HubState;
+use crate::hub::features::HubState;
 use crate::log::{
     Body, DecodedPage, Extent, ExtentId, Item, LogEpoch, MessageRef, Offset, Page, PageId,
     QueuedMessage, Record, SubscriptionRecord,

@@ -4,8 +4,8 @@
 //! because the client may have learned of the subscription or lease from a gateway that has read more of the
 //! log.
 
-use crate::hub::Session;
-use crate::hub::requests::batch::Refusal;
+use crate::hub::state::batch::Refusal;
+use crate::hub::state::session::Session;
 use crate::log::{
     Body, DeliveryId, MessageRecord, Settlement, SubscriptionRecord, Transaction, WorkerChange,
 };

@@ -4,7 +4,10 @@
 //! The gateway that appended a worker's `Join` record also appends its `Leave` record. If that gateway is
 //! gone, the fold removes its workers.
 
-use crate::hub::{LiveContext, Purpose, SessionKey, ValidatedRecord};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::proposals::Purpose;
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::state::context::LiveContext;
 use crate::log::{Body, Offset, SubscriptionRecord, WorkerChange};
 use crate::session::Rejection;
 use crate::wire::{AckError, ConnectionId, Downstream, ErrorName, SubscriptionName};

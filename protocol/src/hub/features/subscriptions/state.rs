@@ -6,10 +6,11 @@ use std::ops::Bound;
 use super::index::PrefixIndex;
 use super::queue::{Lessee, Subscription, reserved_bytes};
 use super::read::queued_bytes;
-use crate::hub::apply::messages::MessageSource;
+use crate::hub::base::messages::MessageSource;
+use crate::hub::base::verdict::IgnoreReason;
+use crate::hub::features::HubState;
 use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
-use crate::hub::{HubState, IgnoreReason};
 use crate::log::{
     Body, BootId, ClusterRecord, DeliveryId, Extent, HubCheckpoint, MessageKey, MessageRecord,
     MessageRef, NewPage, Offset, Paged, PurgeTarget, Replayed, Settlement, SubscriptionChange,

@@ -1,7 +1,7 @@
 //! Describes subscriptions to the application and to operators.
 
 use super::queue::Subscription;
-use crate::hub::HubState;
+use crate::hub::features::HubState;
 use crate::log::{
     DeliveryId, Lease, LogEpoch, Offset, Position, SubscriptionCounts, SubscriptionSettings, Time,
     Worker,

@@ -290,7 +290,7 @@ fn the_next_attempt_waits_for_an_end_whose_append_has_failed() {
     world.apply();
     assert_eq!(world.record_summaries().last().unwrap(), "assigned 1");
     assert!(world.pulled(pull).is_none());
-    world.pass_ms(crate::hub::timer::APPEND_RETRY_MS);
+    world.pass_ms(crate::hub::base::timer::APPEND_RETRY_MS);
     assert_eq!(world.read_frames(&page), ["2 s#2 end Stale"]);
     assert_eq!(summaries(&world.pulled(pull).unwrap()), ["question/2"]);
 }

@@ -20,10 +20,10 @@ use std::sync::Arc;
 
 use super::cluster::{A, B, Cluster};
 use super::harness::*;
+use crate::hub::output::CommandResult;
 use crate::hub::{
-    Action, CommandError, CommandId, CommandOutcome, CommandResult, Input, ListError,
-    ListedMessage, Listing, MessageList, PullRequest, SUBSCRIPTIONS_MAX, SettingsError,
-    SubscriptionStatus, WORKERS_MAX,
+    Action, CommandError, CommandId, CommandOutcome, Input, ListError, ListedMessage, Listing,
+    MessageList, PullRequest, SUBSCRIPTIONS_MAX, SettingsError, SubscriptionStatus, WORKERS_MAX,
 };
 use crate::log::{
     Body, BootId, DeliveryId, MessageKey, MessageRecord, MessageRef, MessageState, Offset,

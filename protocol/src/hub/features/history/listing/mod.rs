@@ -29,9 +29,10 @@ pub use cursor::Cursor;
 use self::cursor::{Progress, before};
 use self::search::Search;
 use self::sources::{Scan, Sources};
+use super::buffers::HistoryView;
 use super::whole_streams::{FOLLOWED_STREAMS_MAX, Filter, Found};
-use crate::hub::apply::messages::MessageSource;
-use crate::hub::{HistoryView, HubState};
+use crate::hub::base::messages::MessageSource;
+use crate::hub::features::HubState;
 use crate::log::{
     HistoryMessage, LogEpoch, MessageRef, Offset, OffsetRange, Position, Record, StreamOwner, Time,
 };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::cursor::before;
-use crate::hub::HubState;
+use crate::hub::features::HubState;
 use crate::hub::features::history::buffers::HistoryView;
 use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::log::{HistoryMessage, MessageRef, Offset, OffsetRange, Time};

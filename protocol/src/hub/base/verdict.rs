@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::hub::{Session, SessionKey};
+use super::ids::SessionKey;
 use crate::log::{BootId, Offset, Proposer, Record, Refusal};
 use crate::session::Rejection;
 use crate::wire::Subprotocol;
@@ -79,16 +79,4 @@ pub enum Condition {
     ResumableWith(Subprotocol),
     /// The session's latest attachment is at this offset.
     AttachedAt(Offset),
-}
-
-impl Condition {
-    /// Returns true if `session` meets the condition.
-    pub fn holds_for(self, session: &Session) -> bool {
-        match self {
-            Self::ResumableWith(subprotocol) => {
-                subprotocol.is_reliable() && session.identity.subprotocol == subprotocol
-            }
-            Self::AttachedAt(offset) => session.ownership.attach_offset == offset,
-        }
-    }
 }

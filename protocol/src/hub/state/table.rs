@@ -12,8 +12,10 @@ use std::sync::Arc;
 use indexmap::IndexMap;
 use slotmap::SlotMap;
 
-use crate::hub::ownership::counts::OwnershipTracker;
-use crate::hub::{HubConfig, Phase, Session, SessionKey};
+use super::session::{Phase, Session};
+use crate::hub::base::config::HubConfig;
+use crate::hub::base::holder_counts::OwnershipTracker;
+use crate::hub::base::ids::SessionKey;
 use crate::log::{
     Audience, BootId, CHUNKS, EventSubject, MemberState, MessageRef, Offset, Opened, Ownership,
     PresenceKind, SessionCheckpoint, chunk_of,

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{CommandId, OpenId, SessionKey};
+use super::ids::{CommandId, OpenId, SessionKey};
 use crate::log::{AckKey, Offset, Record};
 use crate::session::{Charge, SessionCharge};
 use crate::wire::{ConnectionId, ReconnectionToken};

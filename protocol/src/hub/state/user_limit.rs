@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::table::SessionTable;
-use crate::hub::HubConfig;
+use crate::hub::base::config::HubConfig;
 use crate::log::SessionIdentity;
 use crate::wire::UserId;
 

@@ -4,15 +4,19 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::groups::PendingGroups;
+use super::context::LiveContext;
+use super::joins::PendingGroups;
+use super::pacing::{Pacing, SHORTAGE_FACTOR, VISIT_WEIGHT, membership_cost, record_weight};
+use super::session::Session;
+use super::table::Group;
+use crate::hub::base::config::HubConfig;
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::stats::Stats;
+use crate::hub::base::timer::{Timer, Timers};
+use crate::hub::features::HubState;
 use crate::hub::features::state::NewRecord;
 use crate::hub::features::streams::pending::PendingStreams;
 use crate::hub::features::subscriptions::backpressure::Admission;
-use crate::hub::sessions::pacing::{
-    Pacing, SHORTAGE_FACTOR, VISIT_WEIGHT, membership_cost, record_weight,
-};
-use crate::hub::sessions::table::Group;
-use crate::hub::{HubConfig, HubState, LiveContext, Session, SessionKey, Stats, Timer, Timers};
 use crate::log::{AckKey, Body, LogEpoch, Permission, Proposer, Record, RewindError, Time};
 use crate::session::{
     AppendOutcome, BATCH_WEIGHT_MAX, BatchBuilder, MemoryBudget, Permissions, Rejection, Request,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{AppendId, CommandId, SessionKey};
+use super::ids::{AppendId, CommandId, SessionKey};
 use crate::log::{Offset, Time};
 
 /// The event that a timer triggers.

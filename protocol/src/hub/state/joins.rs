@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::hub::Session;
+use super::session::Session;
 use crate::session::{Charge, Memberships, MemoryBudget, member_metadata_bytes, membership_bytes};
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{AckError, ErrorName, GroupName, Metadata};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::hub::StoreSpace;
+use super::space::StoreSpace;
 use crate::session::{OutboxLimits, Pool, RequestLimits};
 
 /// The configuration of a hub. A record's effect on shared state never depends on it: the values that the

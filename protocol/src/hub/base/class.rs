@@ -1,11 +1,11 @@
 //! Sorts records by the special treatment that the fold gives them.
 
-use super::bulk::BulkChange;
 use super::messages::MessageSource;
 use super::verdict::Condition;
 use crate::log::{
     Body, ClusterRecord, CommandRecord, Selection, SessionRecord, SubscriptionRecord,
 };
+use crate::wire::GroupName;
 
 /// The special treatment that the fold gives a kind of record.
 #[derive(Debug, Clone, Copy)]
@@ -20,6 +20,19 @@ pub enum RecordClass<'a> {
     /// The record changes each selected session. It is applied in batches, a limited number of sessions at a
     /// time, and not by `apply_record`.
     Bulk(&'a Selection, BulkChange<'a>),
+}
+
+/// The change that a bulk record makes to each selected session.
+#[derive(Debug, Clone, Copy)]
+pub enum BulkChange<'a> {
+    /// The session joins these groups. If the record asks for a rewind, the session first receives the
+    /// groups' earlier messages.
+    Join(&'a [GroupName]),
+    /// The session leaves these groups, or all of its groups if the list is empty.
+    Leave(&'a [GroupName]),
+    /// The session leaves all of its groups and ends. `reason` is included in the message to its client. If
+    /// `notify` is true, the application is notified.
+    Close { reason: &'a str, notify: bool },
 }
 
 impl<'a> RecordClass<'a> {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::hub::SessionKey;
+use super::ids::SessionKey;
 use crate::log::{BootId, Offset, Ownership};
 
 /// Session counts by holder.

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::hub::{ResumeRequest, Session, SessionKey};
+use super::session::Session;
+use crate::hub::base::ids::SessionKey;
+use crate::hub::input::ResumeRequest;
 use crate::log::Offset;
 use crate::wire::ConnectionId;
 

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use crate::hub::base::retry_order::RetryOrder;
+use crate::hub::base::verdict::Condition;
 use crate::hub::features::session::SessionFeatures;
-use crate::hub::requests::retry_order::RetryOrder;
 use crate::log::{
     DeliveryCounts, Disconnected, EndReason, EventSubject, MemberState, MessageRef, Offset, Opened,
     Ownership, Permission, ProducerEpoch, SessionCheckpoint, SessionIdentity, Time, TokenExpiry,
@@ -127,6 +128,16 @@ pub enum Phase {
 }
 
 impl Session {
+    /// Returns true if the session meets a record's condition.
+    pub fn meets(&self, condition: Condition) -> bool {
+        match condition {
+            Condition::ResumableWith(subprotocol) => {
+                subprotocol.is_reliable() && self.identity.subprotocol == subprotocol
+            }
+            Condition::AttachedAt(offset) => self.ownership.attach_offset == offset,
+        }
+    }
+
     /// Creates a session from its `Opened` record.
     pub fn new(
         opened: &Opened,

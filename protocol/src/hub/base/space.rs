@@ -121,7 +121,7 @@ impl StoreSpace {
     }
 
     /// Returns the size of the further pages that may be promised for `purpose`, in bytes.
-    pub(super) fn page_room(&self, purpose: SpaceUse) -> u64 {
+    pub(in crate::hub) fn page_room(&self, purpose: SpaceUse) -> u64 {
         let report = self.report();
         let room = report.room(purpose) / report.gateways.max(1);
         room.saturating_sub(self.owed_bytes())
@@ -129,13 +129,13 @@ impl StoreSpace {
 
     /// Returns the size of the pages that one subscription may write for its import, in bytes. `own_bytes` of the
     /// space that is owed are for that subscription.
-    pub(super) fn import_room(&self, purpose: SpaceUse, own_bytes: u64) -> u64 {
+    pub(in crate::hub) fn import_room(&self, purpose: SpaceUse, own_bytes: u64) -> u64 {
         let owed_to_others = self.owed_bytes().saturating_sub(own_bytes);
         self.report().room(purpose).saturating_sub(owed_to_others)
     }
 
     /// Returns the bytes that deliveries may add to the logs.
-    pub(super) fn delivery_room(&self) -> u64 {
+    pub(in crate::hub) fn delivery_room(&self) -> u64 {
         let room = self.report().shared.room(SpaceUse::Delivery);
         room.saturating_sub(self.owed_bytes())
     }
@@ -148,7 +148,7 @@ impl StoreSpace {
 
     /// Returns true if all of a hub's `owed_bytes` can be written, and workers have room once that has freed
     /// its `log_bytes`. It is false only if something else has taken the space that was owed.
-    pub(super) fn can_finish_copy(&self, owed_bytes: u64, log_bytes: u64) -> bool {
+    pub(in crate::hub) fn can_finish_copy(&self, owed_bytes: u64, log_bytes: u64) -> bool {
         let free = self.report().shared;
         let after_trim = FreeSpace {
             bytes: free.bytes.saturating_add(log_bytes),
@@ -158,7 +158,7 @@ impl StoreSpace {
     }
 
     /// Notes that a hub has refused or put off a write for lack of space.
-    pub(super) fn on_refused(&self) {
+    pub(in crate::hub) fn on_refused(&self) {
         self.has_refused.store(true, Ordering::Relaxed);
     }
 

@@ -4,16 +4,18 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::user_limit;
-use super::{end, expiry, pacing, rate_limit};
-use crate::hub::context::RecordOptions;
-use crate::hub::features::{history, presence, retry_guard};
-use crate::hub::proposals::SessionReservation;
-use crate::hub::{
-    Attachment, ConnectedEvent, Features, LiveContext, NewSession, OpenError, OpenId, OpenRequest,
-    Output, Purpose, ResumeOptions, ResumeRequest, SessionHandle, SessionKey, SocketEnd,
+use super::base::ids::{OpenId, SessionKey};
+use super::base::proposals::{Purpose, SessionReservation};
+use super::features::{Features, history, presence, retry_guard};
+use super::input::{
+    NewSession, OpenRequest, ResumeOptions, ResumeRequest, SessionHandle, SocketEnd,
 };
-use crate::hub::{Phase, Session, requests};
+use super::output::{Attachment, ConnectedEvent, OpenError, Output};
+use super::requests;
+use super::sessions::{end, expiry, rate_limit};
+use super::state::context::{LiveContext, RecordOptions};
+use super::state::session::{Phase, Session};
+use super::state::{pacing, user_limit};
 use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, SessionRecord, TokenExpiry};
 use crate::session::{AttachId, CloseRequest, Principal, SessionCharge, is_within_group_limits};
 use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};

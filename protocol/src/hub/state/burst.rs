@@ -4,7 +4,8 @@
 //! observable: a publish changes only the outboxes of the other members, and the burst is delivered before the hub
 //! applies any other record or handles another input. The publisher gets its own copies at once, each before its ack.
 
-use crate::hub::{SessionKey, SessionTable};
+use super::table::SessionTable;
+use crate::hub::base::ids::SessionKey;
 use crate::log::{Body, MessageRecord, Published, Record};
 use crate::session::Burst;
 use crate::wire::GroupName;

@@ -2,7 +2,12 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::hub::{HubState, Output, PendingHandoffs, Session, SessionTable, ValidatedRecord};
+use super::handoffs::PendingHandoffs;
+use super::session::Session;
+use super::table::SessionTable;
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::features::HubState;
+use crate::hub::output::Output;
 use crate::log::{AppendKey, Body, BootId, ClusterRecord, Offset};
 
 /// This boot's liveness and leadership, according to the records so far.

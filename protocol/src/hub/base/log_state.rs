@@ -1,8 +1,8 @@
 //! The hub-wide state that belongs to no feature: how far the log has been folded, and who may write it.
 
 use super::appends::AppendDedup;
+use super::nodes::Nodes;
 use super::verdict::IgnoreReason;
-use crate::hub::ownership::nodes::Nodes;
 use crate::log::{AppendKey, Body, BootId, ClusterRecord, HubCheckpoint, Offset, Record, Time};
 
 /// The state of the log itself.

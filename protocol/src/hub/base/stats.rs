@@ -3,7 +3,7 @@
 //! The counters are plain integers that the driver publishes once per iteration of its loop, so a delivery
 //! needs no atomic operation. The fold does not depend on the counters.
 
-use crate::hub::{IgnoreReason, Verdict};
+use super::verdict::{IgnoreReason, Verdict};
 use crate::log::{AckRecord, Body, MessageRecord, StreamChange, Streamed};
 use crate::session::Rejection;
 use crate::wire::{Downstream, ErrorName};

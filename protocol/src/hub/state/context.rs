@@ -8,24 +8,29 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::apply::burst::OpenBurst;
-use super::apply::messages::MessageSource;
-use super::features::history::cache::RewindCache;
-use super::features::history::check::RewindCheck;
-use super::features::history::selection::Run;
-use super::features::presence::SuspendedGroups;
-use super::features::reports::pending::Reports;
-use super::features::rules::HubRules;
-use super::features::subscriptions::backpressure::Backpressure;
-use super::proposals::Proposal;
-use super::sessions::pacing::Pacing;
-use super::sessions::table::{SessionMut, UncoveredSessions};
-use super::sessions::user_limit::UserLimit;
-use super::{
-    AppendId, HubConfig, HubState, OpenError, OpenId, Output, PendingHandoffs, Proposals, Purpose,
-    Role, SessionKey, SessionTable, Stats, Timers, ValidatedRecord,
-};
-use crate::hub::Session;
+use super::burst::OpenBurst;
+use super::handoffs::PendingHandoffs;
+use super::pacing::Pacing;
+use super::role::Role;
+use super::session::Session;
+use super::table::{SessionMut, SessionTable, UncoveredSessions};
+use super::user_limit::UserLimit;
+use crate::hub::base::config::HubConfig;
+use crate::hub::base::ids::{AppendId, OpenId, SessionKey};
+use crate::hub::base::messages::MessageSource;
+use crate::hub::base::proposals::{Proposal, Proposals, Purpose};
+use crate::hub::base::stats::Stats;
+use crate::hub::base::timer::Timers;
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::features::HubState;
+use crate::hub::features::history::cache::RewindCache;
+use crate::hub::features::history::check::RewindCheck;
+use crate::hub::features::history::selection::Run;
+use crate::hub::features::presence::SuspendedGroups;
+use crate::hub::features::reports::pending::Reports;
+use crate::hub::features::rules::HubRules;
+use crate::hub::features::subscriptions::backpressure::Backpressure;
+use crate::hub::output::{OpenError, Output};
 use crate::log::{
     Body, BootId, EndReason, IdempotencyKey, Key, LogEpoch, MessageRef, Offset, ProducerEpoch,
     Proposer, Record, RewindError, Time,

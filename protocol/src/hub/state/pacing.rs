@@ -11,11 +11,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use super::SessionKey;
+use super::session::Session;
 use super::table::Group;
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::timer::{Timer, Timers};
 use crate::hub::features::rules::HubRules;
-use crate::hub::timer::Timers;
-use crate::hub::{Session, Timer};
 use crate::log::{Audience, Body, MessageRecord, SessionIdentity, Time};
 use crate::session::{Account, BATCH_WEIGHT_MAX, Charge, Holdings, Pool, Principal, Request};
 use crate::wire::{GroupName, Upstream};

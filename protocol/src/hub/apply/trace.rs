@@ -5,8 +5,11 @@
 
 use std::fmt::Debug;
 
-use crate::hub::apply::messages::MessageSource;
-use crate::hub::{RecordClass, SessionKey, SessionTable, ValidatedRecord, classify};
+use crate::hub::base::class::{RecordClass, classify};
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::messages::MessageSource;
+use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::state::table::SessionTable;
 use crate::log::{Proposer, Record, SessionIdentity};
 use crate::session::DeliveryObserver;
 

@@ -1,0 +1,17 @@
+//! The plain types and tables that the rest of a hub is built from. None of them knows a feature, a session's
+//! state or a context.
+
+pub mod appends;
+pub mod class;
+pub mod config;
+pub mod holder_counts;
+pub mod ids;
+pub mod log_state;
+pub mod messages;
+pub mod nodes;
+pub mod proposals;
+pub mod retry_order;
+pub mod space;
+pub mod stats;
+pub mod timer;
+pub mod verdict;
