@@ -111,27 +111,50 @@ const COMMON_IMPORTS: &[(&str, &[&str])] =
 
 /// Directories whose modules import each other in one direction: the source root, the directory in it, and its
 /// modules from the lowest to the highest. See [`cycles::order_violations`].
-const MODULE_ORDERS: &[(&str, &str, &[&str])] = &[(
-    "src/",
-    "edge",
-    &[
-        "unsupported",
-        "refusal",
-        "query",
-        "proxy",
-        "origin",
-        "tls",
-        "admission",
-        "turns",
-        "socket",
-        "sse",
-        "listener",
-        "shared",
-        "upgrade",
-        "routes",
-        "mod",
-    ],
-)];
+const MODULE_ORDERS: &[(&str, &str, &[&str])] = &[
+    (
+        "protocol/src/",
+        "hub",
+        &[
+            "base",
+            // The state includes that of each feature, and a feature's hooks get a view of the state.
+            "state features input output",
+            "apply",
+            "sessions",
+            "requests",
+            "sockets",
+            "ownership",
+            "commands",
+            "dispatch",
+            "machine",
+            "checkpoint",
+            "inspect",
+            "repair",
+            "mod",
+        ],
+    ),
+    (
+        "src/",
+        "edge",
+        &[
+            "unsupported",
+            "refusal",
+            "query",
+            "proxy",
+            "origin",
+            "tls",
+            "admission",
+            "turns",
+            "socket",
+            "sse",
+            "listener",
+            "shared",
+            "upgrade",
+            "routes",
+            "mod",
+        ],
+    ),
+];
 
 /// The files that may have an `impl Hub`. Other code gets an `ApplyContext` or a `LiveContext` instead.
 const HUB_IMPL_FILES: &[&str] = &[

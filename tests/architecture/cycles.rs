@@ -50,6 +50,7 @@ pub(super) fn modules_with_cycles(source_root: &str) -> BTreeMap<String, String>
 ///
 /// A module may import only those before it. Each entry is a path in the directory, such as `socket` or
 /// `features/hooks`, and includes the descendants that have no entry of their own. `mod` is the directory's own file.
+/// Modules that share an entry, separated by spaces, may import each other.
 /// An import through a re-export counts as one from the module that defines the item.
 pub(super) fn order_violations(source_root: &str, directory: &str, order: &[&str]) -> Vec<String> {
     check_order(&import_graph(source_root), directory, order)
@@ -94,7 +95,10 @@ fn check_order(import_graph: &ImportGraph, directory: &str, order: &[&str]) -> V
 
 /// Returns the index of the entry for the module at `path`, or else for its nearest ancestor in the directory.
 fn place_in_order(path: &[String], order: &[&str]) -> Option<usize> {
-    let place_of = |name: &str| order.iter().position(|entry| *entry == name);
+    let place_of = |name: &str| {
+        let has_name = |entry: &&str| entry.split(' ').any(|listed| listed == name);
+        order.iter().position(has_name)
+    };
     if path.is_empty() {
         return place_of("mod");
     }
