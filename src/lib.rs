@@ -67,6 +67,8 @@
 //! 9. `edge::socket::writer` and `driver::socket::writer` write each outbox to its socket. A reliable session
 //!    keeps the message until its client acknowledges it.
 
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
+
 pub mod admin;
 pub mod auth;
 pub mod config;

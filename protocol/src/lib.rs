@@ -226,6 +226,8 @@
 //! other groups, the number of sessions or hubs, or the amount of retained data. Work that must visit many
 //! items runs in short batches, and other requests are served between the batches.
 
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
+
 mod cbor;
 pub mod cluster;
 pub mod driver;

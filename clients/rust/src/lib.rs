@@ -41,6 +41,8 @@
 //! One task, the driver, owns the socket and the state of the session. [`Client`] and the values that it
 //! returns send commands to that task, which runs until all of them are dropped or the client stops.
 
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
+
 mod builder;
 mod client;
 mod command;

@@ -3,6 +3,8 @@
 //!
 //! Like the rest of the core, this crate uses no async runtime, sockets, files, clock or randomness.
 
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
+
 #[doc(hidden)]
 pub mod cbor;
 pub mod client;

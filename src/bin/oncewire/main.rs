@@ -2,6 +2,8 @@
 //!
 //! [`commands`] has one module per subcommand. The other modules contain what the commands share.
 
+#![cfg_attr(not(test), warn(clippy::too_many_lines))]
+
 mod access;
 mod args;
 mod commands;
