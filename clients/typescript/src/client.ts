@@ -57,13 +57,11 @@ import { Session } from "./session.js";
 import { type Settings, settingsOf } from "./settings.js";
 import { Streams, type StreamWriter } from "./streams.js";
 import {
-  type AbandonOptions,
-  type Job,
-  type Lease,
   type SubscribeOptions,
   type Subscription,
   Subscriptions,
 } from "./subscriptions.js";
+import { newDraft } from "./transaction.js";
 import {
   contentOf,
   invokeResult,
@@ -423,35 +421,13 @@ export class OncewireClient {
     build: (transaction: Api.Transaction) => unknown,
     { state }: Api.StateOption = {},
   ): Promise<Api.PublishResult> {
-    const frame: Upstream & { type: "transaction" } = {
-      type: "transaction",
-      messages: [],
-      settle: [],
-    };
-    const leases: Lease[] = [];
-    let message: Message | undefined;
-    const settle = (
-      job: Job,
-      outcome: "complete" | "abandon" | "deadLetter",
-      options?: AbandonOptions,
-    ) => {
-      const lease = this.#subscriptions.leaseOf(job);
-      leases.push(lease);
-      frame.settle.push(lease.settlement(outcome, options));
-    };
-    const building = build({
-      publish: (group, data, options = {}) => {
-        frame.messages.push(this.#translator.toPublish(group, data, options));
-      },
-      processed(input) {
-        if (message) throw new TypeError("a transaction has at most one input");
-        message = input;
-      },
-      complete: (job) => settle(job, "complete"),
-      abandon: (job, options) => settle(job, "abandon", options),
-      deadLetter: (job, options) => settle(job, "deadLetter", options),
-    });
+    const { draft, transaction } = newDraft(
+      this.#translator,
+      this.#subscriptions,
+    );
+    const building = build(transaction);
     if (building instanceof Promise) await building;
+    const { frame, leases, message } = draft;
     if (message && frame.messages.length + frame.settle.length === 0) {
       await message.processed({ state });
       return { duplicate: false };
