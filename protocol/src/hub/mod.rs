@@ -13,7 +13,7 @@
 //! The apply side computes the state that all gateways share, from records alone (R5). The live side
 //! makes this gateway's decisions, and has the clock, the configuration and the timers.
 //!
-//! Imports run one way, from the bottom of this list to its top:
+//! Imports run one way. A module imports only those above it in this list:
 //!
 //! * `base`: plain types and tables, such as ids, settings, timers and verdicts.
 //! * `state`, `features`, `input` and `output`: the hub's state, and the features with their hooks. Start in

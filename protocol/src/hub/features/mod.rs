@@ -7,8 +7,8 @@
 //! * A [`Feature`] reacts to records, changes and timers on this gateway, and proposes records. It may
 //!   also keep shared state that belongs to a chunk of sessions.
 //!
-//! Its state for one session is a field of [`SessionFeatures`](session::SessionFeatures). Its checks of a client's
-//! requests are called from `hub::requests::validation`.
+//! Its state for one session is a field of [`SessionFeatures`](session::SessionFeatures). It refuses a request in
+//! `State::admit`, or in a check that `hub::requests::validation` calls. Neither sees the `Feature`.
 //!
 //! A feature never sees the whole hub, only `HubState`, an `ApplyContext`, a `LiveContext` or a `Batch`.
 

@@ -1,7 +1,7 @@
 //! Turns a session's requests into batches of records, and answers them once they are resolved (R7). A
 //! finishing session accepts no new requests, and ends once its pending ones are resolved. An ending
 //! session waits for its `Ended` record. A session is paused for a few milliseconds after its requests were
-//! expensive to validate, so that other sessions get their turn. `pacing` has the other causes of a pause.
+//! expensive to validate, so that other sessions get their turn. `state::pacing` has the other causes of a pause.
 //!
 //! * `validation`: checks each request through a `Batch`, and builds its record or refusal.
 //! * `order`: keeps publishes in order after one has failed.

@@ -6,8 +6,9 @@
 //! A repeated request is recognised first, so that it is answered like its original, even if the session has lost
 //! its permission since.
 //!
-//! A new check of one kind of request belongs in that kind's function, such as [`publish`]. A check that also
-//! applies to the application's requests belongs in a feature's `State::admit`.
+//! A new check of one kind of request belongs in that kind's function, such as [`publish`]. A check that needs
+//! hub-wide state, or also applies to the application's requests, belongs in a feature's `State::admit`. That sees only
+//! the applied records, not the earlier ones of the batch.
 
 use super::order;
 use crate::hub::features::{history, retry_guard, streams, subscriptions, transactions};

@@ -20,8 +20,8 @@
 //!   `buffer`, which a [`read`] fills. `forecast` lets a settlement and the next delivery share one write.
 //! * [`paging`]: copies messages into pages, and starts the [`sweep`]s that delete them.
 //! * [`pulls`]: answers the application's pulls.
-//! * [`sockets`]: removes a session's workers when its socket ends.
-//! * [`backpressure`]: refuses publishes while a backlog is full. [`space`] keeps room in the store for pages.
+//! * [`requests`]: validates a worker's requests. [`sockets`] removes a session's workers when its socket ends.
+//! * [`backpressure`]: refuses publishes while a backlog is full. `base::space` keeps room in the store for pages.
 //! * [`status`] and [`listing`]: answer queries.
 //!
 //! [`rebuild`] is for a repair, while no gateway runs.
