@@ -5,7 +5,7 @@ use super::base::ids::AppendId;
 use super::base::proposals::{FeaturePurpose, Proposal, Purpose};
 use super::base::timer::{APPEND_RETRY_MS, Timer};
 use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
-use super::features::hooks::Batch;
+use super::features::hooks::AppliedBatch;
 use super::features::{Features, history};
 use super::output::{CommandError, OpenError};
 use super::ownership::{handoff, resume};
@@ -105,7 +105,7 @@ impl Dispatcher<'_> {
         }
         eviction.end_overflowed(ctx);
         expiry.end_expired(ctx);
-        features.after_batch(ctx, Batch { was_live, applied });
+        features.after_batch(ctx, AppliedBatch { was_live, applied });
     }
 
     /// Reacts to the changes that the apply side has reported, in order.

@@ -71,7 +71,7 @@ pub trait Feature {
     fn after_record(&mut self, _ctx: &mut LiveContext, _validated: &ValidatedRecord) {}
 
     /// Called after a batch of records has been applied.
-    fn after_batch(&mut self, _ctx: &mut LiveContext, _batch: Batch) {}
+    fn after_batch(&mut self, _ctx: &mut LiveContext, _batch: AppliedBatch) {}
 
     /// Called after every input.
     fn after_input(&mut self, _ctx: &mut LiveContext) {}
@@ -106,7 +106,7 @@ pub trait Feature {
 
 /// A batch of records that has been applied.
 #[derive(Debug, Clone, Copy)]
-pub struct Batch {
+pub struct AppliedBatch {
     /// False if the records were replayed at startup.
     pub was_live: bool,
     /// The offset of the last record that has been applied completely.
@@ -170,7 +170,7 @@ impl Features {
         each_feature!(feature in &mut self => feature.after_record(ctx, validated));
     }
 
-    pub fn after_batch(&mut self, ctx: &mut LiveContext, batch: Batch) {
+    pub fn after_batch(&mut self, ctx: &mut LiveContext, batch: AppliedBatch) {
         each_feature!(feature in &mut self => feature.after_batch(ctx, batch));
     }
 

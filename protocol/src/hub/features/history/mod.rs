@@ -27,7 +27,7 @@ pub use buffers::History;
 
 use std::sync::Arc;
 
-use super::hooks::{Batch, Feature};
+use super::hooks::{AppliedBatch, Feature};
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::ValidatedRecord;
@@ -95,7 +95,7 @@ impl Feature for HistoryUpkeep {
 
     /// Updates the memory charge, the timer and the statistics, which leave out the pruning of a replay.
     #[inline]
-    fn after_batch(&mut self, ctx: &mut LiveContext, batch: Batch) {
+    fn after_batch(&mut self, ctx: &mut LiveContext, batch: AppliedBatch) {
         let history = &ctx.state.history;
         if history.memory_bytes() == 0 && self.charge.amount() == 0 {
             return;

@@ -12,7 +12,7 @@ pub use state::MessageIds;
 
 use std::sync::Arc;
 
-use super::hooks::{Batch, Feature};
+use super::hooks::{AppliedBatch, Feature};
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::state::context::LiveContext;
 use crate::log::Time;
@@ -43,7 +43,7 @@ impl Feature for MessageIdUpkeep {
 
     /// Updates the statistics, which leave out the evictions of a replay, and the sweep timer.
     #[inline]
-    fn after_batch(&mut self, ctx: &mut LiveContext, batch: Batch) {
+    fn after_batch(&mut self, ctx: &mut LiveContext, batch: AppliedBatch) {
         let evictions = ctx.state.message_ids.evicted_early;
         if batch.was_live {
             ctx.stats.message_ids_evicted_early += evictions - self.reported_evictions;

@@ -32,7 +32,7 @@ pub use state::SuspendedGroups;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::hooks::{Batch, Feature};
+use super::hooks::{AppliedBatch, Feature};
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::FeatureTimer;
 use crate::hub::base::verdict::ValidatedRecord;
@@ -185,7 +185,7 @@ impl Feature for Presence {
 
     /// Sends notifications, on the leader.
     #[inline]
-    fn after_batch(&mut self, ctx: &mut LiveContext, batch: Batch) {
+    fn after_batch(&mut self, ctx: &mut LiveContext, batch: AppliedBatch) {
         if self.is_used || !ctx.state.rules.current().presence.is_empty() {
             self.away.after_batch(ctx);
             self.send(ctx, batch.applied);

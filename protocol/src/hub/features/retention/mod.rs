@@ -17,7 +17,7 @@ pub use state::Retention;
 
 use std::sync::Arc;
 
-use super::hooks::{Batch, Feature};
+use super::hooks::{AppliedBatch, Feature};
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::ValidatedRecord;
@@ -72,7 +72,7 @@ impl Feature for RetentionUpkeep {
 
     /// In the leader, checks whether the log start can rise, or schedules that check.
     #[inline]
-    fn after_batch(&mut self, ctx: &mut LiveContext, _: Batch) {
+    fn after_batch(&mut self, ctx: &mut LiveContext, _: AppliedBatch) {
         if ctx.state.readable_log().is_none() || !ctx.role.leads(ctx.state) {
             return;
         }

@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::HubState;
-use super::hooks::{Batch, Feature};
+use super::hooks::{AppliedBatch, Feature};
 use crate::hub::base::ids::{AppendId, SessionKey};
 use crate::hub::base::messages::MessageSource;
 use crate::hub::base::proposals::Purpose;
@@ -139,7 +139,7 @@ impl Feature for StreamEnds {
 
     /// Ends the streams that are closing, and watches the application's streams, on the leader.
     #[inline]
-    fn after_batch(&mut self, ctx: &mut LiveContext, _: Batch) {
+    fn after_batch(&mut self, ctx: &mut LiveContext, _: AppliedBatch) {
         if ctx.state.streams.len() == 0 || !ctx.role.leads(ctx.state) {
             return;
         }
