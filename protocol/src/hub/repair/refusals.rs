@@ -4,8 +4,11 @@
 //! that was acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use crate::log::{Body, MessageRecord, Offset, ProducerEpoch, Record, StreamChange, StreamOwner};
+use crate::log::{
+    Body, MessageRecord, Offset, ProducerEpoch, Record, Stream, StreamChange, StreamOwner, Streamed,
+};
 use crate::wire::{ErrorName, StreamId};
 
 /// Looks at the intact records before they are folded.
@@ -25,8 +28,31 @@ struct Step {
     offset: Offset,
     number: u64,
     producer: Option<ProducerEpoch>,
-    /// True for a leader's end of a closing stream. It has the number at which the stream was frozen.
-    ends_closing: bool,
+    stream: Arc<Stream>,
+    is_start: bool,
+    /// For a gateway's end of a closing stream, the offset of that stream's start. Such an end has the number at
+    /// which the stream was frozen.
+    closes: Option<Offset>,
+}
+
+impl Step {
+    fn new(offset: Offset, record: &Record, streamed: &Streamed) -> Self {
+        let error = streamed.error().map(|error| error.name);
+        let mut closes = None;
+        if let StreamChange::End { start_offset, .. } = streamed.change
+            && matches!(error, Some(ErrorName::Stale | ErrorName::Cancelled))
+        {
+            closes = start_offset;
+        }
+        Self {
+            offset,
+            number: streamed.number,
+            producer: record.producer,
+            stream: Arc::clone(&streamed.stream),
+            is_start: streamed.change == StreamChange::Start,
+            closes,
+        }
+    }
 }
 
 impl Refusals {
@@ -48,23 +74,21 @@ impl Refusals {
         let Body::Message(MessageRecord::Streamed(streamed)) = &record.body else {
             return;
         };
-        let error = streamed.error().map(|error| error.name);
-        let step = Step {
-            offset,
-            number: streamed.number,
-            producer: record.producer,
-            ends_closing: matches!(error, Some(ErrorName::Stale | ErrorName::Cancelled)),
-        };
+        let step = Step::new(offset, record, streamed);
         let key = (streamed.stream.owner(), streamed.stream.id.clone());
         let mut steps = self.steps.remove(&key).unwrap_or_default();
-        if streamed.change == StreamChange::Start {
+        if step.is_start {
             steps.clear();
         }
+        // A gateway's end may arrive after the next stream with the same id has started.
+        let start = steps.first().filter(|first| first.is_start);
+        let is_late = start.is_some_and(|start| Some(start.offset) != step.closes);
+        let is_frozen = step.closes.is_some() && !is_late;
         for earlier in steps.iter().rev() {
-            if earlier.number < step.number {
+            if earlier.number < step.number || earlier.is_start {
                 break;
             }
-            let was_frozen = step.ends_closing && !earlier.ends_closing;
+            let was_frozen = is_frozen && earlier.stream == step.stream && earlier.closes.is_none();
             if was_frozen || self.was_fenced(earlier, &step) {
                 self.refused.insert(earlier.offset);
             }

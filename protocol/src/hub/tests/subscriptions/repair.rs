@@ -10,7 +10,8 @@ use crate::hub::tests::streams::appends::{end_of, last_parts, parts};
 use crate::hub::tests::streams::{end, exchange, part, start};
 use crate::hub::{AppendStep, Repair, RepairError, RepairReport, StoredParts, StreamAppend};
 use crate::log::{
-    CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, LogRetention, ProducerEpoch, Rules,
+    CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, LogRetention, MessageRecord,
+    ProducerEpoch, Rules,
 };
 use crate::wire::ErrorName;
 
@@ -575,6 +576,13 @@ fn behind_a_hole_a_part_under_a_stale_lease_does_not_displace_the_next_attempt()
     let second = world.pull_one("asks");
     let answer = [second.start(), part("s", 1, "x"), part("s", 2, "y")];
     exchange(&mut world, &worker, answer);
+    // A second copy of the first attempt's end says nothing about this attempt's parts.
+    let is_stale_end = |record: &&Arc<Record>| match &record.body {
+        Body::Message(MessageRecord::Streamed(streamed)) => streamed.error().is_some(),
+        _ => false,
+    };
+    let stale_end = world.log.iter().find(is_stale_end).unwrap().body.clone();
+    world.execute(Action::Append(stale_end)).unwrap_err();
     exchange(&mut world, &worker, [end("s")]);
     let history = world.history_of("g");
     assert_eq!(history, ["a", "", "x", "y", ""]);
