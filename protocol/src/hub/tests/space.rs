@@ -215,7 +215,7 @@ fn an_import_is_owed_its_space_and_finishes_on_a_store_that_has_filled_since() {
 #[test]
 fn retention_gives_way_only_to_workers_and_only_as_far_as_they_need() {
     let space = Arc::<StoreSpace>::default();
-    let (mut world, _) = retaining_world(&space, 110);
+    let (mut world, worker) = retaining_world(&space, 110);
     let retained_jobs_after = |world: &mut World, seconds| {
         world.execute(send_action(to_group("nobody"), "")).unwrap();
         for _ in 0..seconds {
@@ -229,6 +229,13 @@ fn retention_gives_way_only_to_workers_and_only_as_far_as_they_need() {
     assert_eq!(retained_jobs_after(&mut world, 30), 110);
 
     set_free(&space, RESERVE_BYTES / 8 * 5);
+    assert_eq!(
+        retained_jobs_after(&mut world, 30),
+        110,
+        "no worker is there"
+    );
+
+    world.round_trip(&worker, subscribe(1, 1));
     let once = retained_jobs_after(&mut world, 15);
     assert!((67..=70).contains(&once), "{once}");
     let twice = retained_jobs_after(&mut world, 15);

@@ -5,8 +5,8 @@
 //! retained records expire or outgrow their size limit, but not past a message that a subscription needs
 //! and has not copied into a page yet.
 //!
-//! Deliveries and settlements add to the log. So on a full store, a hub with a backlog gives up its oldest retained
-//! records as far as its workers need that space.
+//! Deliveries and settlements add to the log. So on a full store, a hub whose workers are draining a backlog gives
+//! up its oldest retained records, as far as they need that space.
 //!
 //! [`retained_log`] is the hub-wide state, and `state` applies records to it. `history::listing` reads it.
 
@@ -18,6 +18,7 @@ pub use state::Retention;
 use std::sync::Arc;
 
 use super::hooks::{AppliedBatch, Feature};
+use super::subscriptions::queue::Subscription;
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::ValidatedRecord;
@@ -76,6 +77,8 @@ impl Feature for RetentionUpkeep {
         if ctx.state.readable_log().is_none() || !ctx.role.leads(ctx.state) {
             return;
         }
+        // A worker that pulls may be gone again by the next check.
+        self.yield_to_workers(ctx);
         if ctx.state.subscriptions().is_some()
             && ctx.state.applied_bytes() < self.checked_bytes + CHECK_BYTES
         {
@@ -104,7 +107,8 @@ impl RetentionUpkeep {
         let Some(bytes) = ctx.config.space.shortfall_bytes() else {
             return;
         };
-        if ctx.state.subscriptions.backlog_bytes() == 0 {
+        let mut subscriptions = ctx.state.subscriptions.iter();
+        if !subscriptions.any(Subscription::is_being_drained) {
             return;
         }
         if ctx.now >= self.next_yield_at && log.start() >= self.yielded_start {

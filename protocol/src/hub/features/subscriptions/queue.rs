@@ -218,6 +218,11 @@ impl Subscription {
         self.backlog.waiting() + (self.leases.len() + self.delayed.len()) as u64
     }
 
+    /// Returns true if the subscription has unfinished messages, and a worker for them.
+    pub fn is_being_drained(&self) -> bool {
+        self.unfinished_count() > 0 && self.workers.len() > 0
+    }
+
     fn parked_count(&self) -> usize {
         self.delayed.len() + self.dead.len()
     }
