@@ -129,9 +129,10 @@ impl StoreSpace {
 
     /// Returns the size of the pages that one subscription may write for its import, in bytes. `own_bytes` of the
     /// space that is owed are for that subscription.
-    pub(in crate::hub) fn import_room(&self, purpose: SpaceUse, own_bytes: u64) -> u64 {
+    pub(in crate::hub) fn import_room(&self, own_bytes: u64) -> u64 {
         let owed_to_others = self.owed_bytes().saturating_sub(own_bytes);
-        self.report().room(purpose).saturating_sub(owed_to_others)
+        let room = self.report().room(SpaceUse::Delivery);
+        room.saturating_sub(owed_to_others)
     }
 
     /// Returns the bytes that deliveries may add to the logs.

@@ -213,6 +213,25 @@ fn an_import_is_owed_its_space_and_finishes_on_a_store_that_has_filled_since() {
 }
 
 #[test]
+fn an_import_that_needs_little_finishes_although_a_copy_waits_for_the_space_that_it_is_owed() {
+    let space = Arc::<StoreSpace>::default();
+    let (mut world, _) = retaining_world(&space, 0);
+    for _ in 0..100 {
+        world
+            .execute(send_action(to_group("other"), &job()))
+            .unwrap();
+    }
+    world.execute(send_action(to_group("in"), &job())).unwrap();
+    world.command(put_from_first("first"));
+    world.commit_appends();
+    set_free(&space, RESERVE_BYTES / 8 * 5 + 500_000);
+    world.restart_from_checkpoint();
+    world.allow_trim();
+    world.commit_all();
+    assert_eq!(space.owed_bytes(), 0);
+}
+
+#[test]
 fn retention_gives_way_only_to_workers_and_only_as_far_as_they_need() {
     let space = Arc::<StoreSpace>::default();
     let (mut world, worker) = retaining_world(&space, 110);

@@ -171,7 +171,7 @@ impl Backpressure {
             return true;
         }
         let needed_bytes = page_bytes(bytes, 1);
-        if needed_bytes > config.space.import_room(SpaceUse::Publish, 0) {
+        if needed_bytes > config.space.page_room(SpaceUse::Publish) {
             return false;
         }
         self.owed.add(needed_bytes);

@@ -20,7 +20,6 @@ use super::queue::Subscription;
 use super::read::{BacklogRead, Waiting, messages_of};
 use super::sweep::Sweep;
 use crate::hub::base::proposals::{FeaturePurpose, Purpose};
-use crate::hub::base::space::SpaceUse;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::features::HubState;
@@ -281,7 +280,10 @@ impl Paging {
         let log_bytes = ctx.state.readable_log().map_or(0, |log| log.bytes());
         let space = &ctx.config.space;
         if !runs.is_empty() && !space.can_finish_copy(subscriptions.owed_bytes(), log_bytes) {
-            self.wait_for_space(ctx);
+            // An import may need far less than it is owed, which only its progress shows.
+            if !self.start_import(ctx) {
+                self.wait_for_space(ctx);
+            }
             return true;
         }
         runs.sort_by_key(|run| run.extents[0].id.first);
@@ -365,7 +367,7 @@ impl Paging {
             return false;
         };
         let own_bytes = subscription.backlog.owed_bytes();
-        let room = ctx.config.space.import_room(SpaceUse::Delivery, own_bytes);
+        let room = ctx.config.space.import_room(own_bytes);
         if room == 0 {
             self.wait_for_space(ctx);
             return true;
