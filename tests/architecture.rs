@@ -131,6 +131,7 @@ const MODULE_ORDERS: &[(&str, &str, &[&str])] = &[
             "inspect",
             "repair",
             "mod",
+            "tests",
         ],
     ),
     (
