@@ -184,7 +184,7 @@ async fn the_last_event_id_continues_before_within_and_after_joined_parts() {
 async fn the_first_event_is_a_gap_if_history_cannot_continue() {
     let gateway = start(|config| config.outbox_messages_max = 8).await;
     // Pruned, too large for the outbox, and not kept at all.
-    for (group, kept) in [("short", 4..6), ("room", 3..6), ("plain", 6..6)] {
+    for (group, kept) in [("short", 4..6), ("room", 2..6), ("plain", 6..6)] {
         let path = path(&gateway, group, "");
         let id = Reader::open(&gateway, &path, "").await.start().await;
         publish_numbers(&gateway, group, 0..6).await;

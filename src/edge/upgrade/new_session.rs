@@ -435,22 +435,18 @@ async fn open_in_hub(
         let socket = hub.open_with_rewind(session, asked, has_waited).await?;
         return Ok((socket, false));
     }
-    let mut rewind = asked;
-    loop {
+    let newest = Some(Rewind::Last(REWIND_MESSAGES_MAX));
+    for rewind in [asked, newest] {
         let opening = hub.open_with_rewind(session.clone(), rewind, has_waited);
-        let error = match opening.await {
+        match opening.await {
             Ok(socket) => return Ok((socket, rewind != asked)),
-            Err(OpenError::Rewind(error)) => error,
+            Err(OpenError::Rewind(_)) => {}
             Err(error) => return Err(error),
-        };
-        rewind = match rewind {
-            None => return Err(OpenError::Rewind(error)),
-            Some(_) if error == RewindError::NoHistory => None,
-            Some(Rewind::Last(0)) => None,
-            Some(Rewind::Last(count)) => Some(Rewind::Last(count / 4)),
-            Some(_) => Some(Rewind::Last(REWIND_MESSAGES_MAX)),
-        };
+        }
     }
+    // The group has no history.
+    let socket = hub.open_with_rewind(session, None, has_waited).await?;
+    Ok((socket, true))
 }
 
 /// A guard for a session that a handler has accepted. Dropping it without `disarm` sends the handler a
