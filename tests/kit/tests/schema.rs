@@ -23,7 +23,7 @@ fn generated_wire_messages_are_current() {
         .unwrap();
     let generated = fs::read_to_string(out.join(format!("{package}.rs"))).unwrap();
     fs::remove_dir_all(out).unwrap();
-    let committed = protocol.join("src/wire/protobuf/generated.rs");
+    let committed = protocol.join("common/src/wire/protobuf/generated.rs");
     if std::env::var_os("REGENERATE").is_some() {
         fs::write(&committed, &generated).unwrap();
     }
