@@ -184,8 +184,8 @@ impl Hub {
     }
 
     /// Sets how much work the hub does on records before it pauses for other inputs, in steps, the unit
-    /// in which it counts work. The default is [`FOLD_STEPS_MAX`]. The limit does not affect the resulting
-    /// state. Tests lower it to interleave other inputs with that work.
+    /// in which it counts work. The default is [`FOLD_STEPS_MAX`](super::FOLD_STEPS_MAX). The limit does not
+    /// affect the resulting state. Tests lower it to interleave other inputs with that work.
     pub fn set_fold_steps_max(&mut self, steps_max: usize) {
         self.scheduler.steps_max = steps_max.max(1);
     }
@@ -301,7 +301,7 @@ impl Hub {
         self.wake_writers();
     }
 
-    /// Applies waiting records until none is left or the limit on uninterrupted work ([`FOLD_STEPS_MAX`] by
+    /// Applies waiting records until none is left or the limit on uninterrupted work (`FOLD_STEPS_MAX` by
     /// default) is reached. An unfinished bulk record is continued first. If history buffers need pruning,
     /// that is done before the next record is started.
     ///
