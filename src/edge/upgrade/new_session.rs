@@ -20,7 +20,7 @@ use axum::http::request;
 use oncewire_protocol::hub::OpenError;
 use oncewire_protocol::log::{
     Disconnected, EventSubject, HandlerState, Permission, ProducerEpoch, REWIND_MESSAGES_MAX,
-    Rewind, RewindError, SessionIdentity,
+    Rewind, SessionIdentity,
 };
 use oncewire_protocol::session::{Account, Permissions, tagged_connection_id};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, ReconnectionToken, Subprotocol};
