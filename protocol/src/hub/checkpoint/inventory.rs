@@ -1,12 +1,11 @@
 //! Tracks which parts of a hub's checkpoint are in the store: chunks of sessions, copies of messages that
-//! sessions still need, and pages of remembered application requests, message ids and history. The hub part
-//! holds the state that belongs to no session, and refers to the pages.
+//! sessions still need, and pages. The hub part holds the state that belongs to no session, and lists the pages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::log::{CHUNKS, ChunkCheckpoint, MessageRef, Offset, RequestPage};
+use crate::log::{CHUNKS, CheckpointKey, ChunkCheckpoint, MessageRef, Offset};
 
 /// An inventory of the stored checkpoint parts.
 #[derive(Debug)]
@@ -16,17 +15,11 @@ pub struct Inventory {
     /// The copies of messages. The value is true if the copy is known to be stored. It is false until the
     /// copy has been written, and after a failed write or delete.
     pub messages: BTreeMap<MessageRef, bool>,
-    /// The number of requests or message ids in each stored page, or `None` if unknown.
-    pub pages: BTreeMap<RequestPage, Option<usize>>,
-    /// The number of the first page that the stored hub part needs. Earlier pages may be deleted. Three
-    /// series of pages are numbered separately, and each has one element here: requests that have only an id,
-    /// repeatable requests, and message ids, in that order.
-    pub first_needed_pages: [u64; 3],
-    /// The history pages, by id. The value is false if the stored content is uncertain: a write or a delete
-    /// has failed, or an earlier boot wrote the page for a checkpoint that it did not finish.
-    pub history_pages: BTreeMap<u64, bool>,
-    /// The history pages that the stored hub part may list. They must not be deleted.
-    pub listed_history_pages: BTreeSet<u64>,
+    /// The version of each stored page. It is `None` if the stored content is uncertain: a write or a delete has
+    /// failed, or an earlier boot wrote the page for a checkpoint that it did not finish.
+    pub pages: BTreeMap<CheckpointKey, Option<usize>>,
+    /// The pages that the stored hub part may list. They must not be deleted.
+    pub listed_pages: BTreeSet<CheckpointKey>,
     /// The offset that the definitions covered when the hub was restored.
     pub definitions: Option<Offset>,
 }
@@ -50,9 +43,7 @@ impl Default for Inventory {
             chunks,
             messages: BTreeMap::new(),
             pages: BTreeMap::new(),
-            first_needed_pages: [0; 3],
-            history_pages: BTreeMap::new(),
-            listed_history_pages: BTreeSet::new(),
+            listed_pages: BTreeSet::new(),
             definitions: None,
         }
     }
@@ -66,15 +57,11 @@ impl Inventory {
                 chunk.hash = None;
             }
         }
-        for is_stored in self
-            .messages
-            .values_mut()
-            .chain(self.history_pages.values_mut())
-        {
+        for is_stored in self.messages.values_mut() {
             *is_stored = false;
         }
-        for length in self.pages.values_mut() {
-            *length = None;
+        for version in self.pages.values_mut() {
+            *version = None;
         }
     }
 

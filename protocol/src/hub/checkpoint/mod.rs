@@ -39,13 +39,8 @@ impl Hub {
             }
             chunk
         });
-        self.is_at_single_offset().then(|| {
-            let mut hub = self.state.to_checkpoint();
-            // Gateways may divide the same history into different pages, so compare a hash of the history
-            // instead of its pages.
-            hub.history.pages = vec![(self.state.history.digest(), Vec::new())];
-            (hub, chunks.collect())
-        })
+        self.is_at_single_offset()
+            .then(|| (self.state.to_comparable(), chunks.collect()))
     }
 
     /// Builds a chunk's checkpoint. Sessions are sorted by connection id, so equal state encodes to equal

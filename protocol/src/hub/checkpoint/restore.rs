@@ -21,15 +21,14 @@ use super::inventory::{Inventory, StoredChunk};
 use crate::hub::base::class::{RecordClass, classify};
 use crate::hub::base::config::HubConfig;
 use crate::hub::features::HubState;
-use crate::hub::features::dedup::StoredPages;
-use crate::hub::features::state::{StoredHistoryPages, StoredState};
+use crate::hub::features::pages::StoredPages;
+use crate::hub::features::state::StoredState;
 use crate::hub::machine::Hub;
 use crate::hub::state::context::Change;
 use crate::hub::state::table::Coverage;
 use crate::log::{
-    BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HistoryItem, HubCheckpoint,
-    MessageCheckpoint, MessageRef, Offset, Record, SessionCheckpoint, Time, decode_history_page,
-    decode_requests,
+    BootId, CheckpointError, CheckpointKey, ChunkCheckpoint, HubCheckpoint, MessageCheckpoint,
+    MessageRef, Offset, Record, SessionCheckpoint, Time,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 
@@ -42,9 +41,7 @@ pub struct CheckpointLoader {
     chunks: BTreeMap<u16, (Offset, ChunkCheckpoint)>,
     /// The encoded messages that the checkpoint has copied from the log.
     messages: BTreeMap<MessageRef, Bytes>,
-    /// The pages of application requests and message ids that are remembered for deduplication.
-    requests: StoredPages,
-    history_pages: StoredHistoryPages,
+    pages: StoredPages,
     /// The list of the loaded parts, which tells the checkpointer what is already stored.
     stored: Inventory,
 }
@@ -81,18 +78,7 @@ impl CheckpointLoader {
         bytes: Bytes,
     ) -> Result<(), CheckpointError> {
         match CheckpointKey::parse(key).ok_or(CheckpointError::Invalid("key"))? {
-            CheckpointKey::Hub => {
-                let hub = HubCheckpoint::decode(bytes)?;
-                let ranges = [
-                    hub.requests.plain,
-                    hub.requests.repeatable,
-                    hub.requests.message_ids,
-                ];
-                self.stored.first_needed_pages = ranges.map(|numbers| numbers.pages().start);
-                self.stored.listed_history_pages =
-                    hub.history.pages.iter().map(|(id, _)| *id).collect();
-                self.hub = Some((covered_offset, hub));
-            }
+            CheckpointKey::Hub => self.hub = Some((covered_offset, HubCheckpoint::decode(bytes)?)),
             CheckpointKey::Chunk(chunk) => {
                 if let Some(stored) = self.stored.chunks.get_mut(usize::from(chunk)) {
                     *stored = StoredChunk::from_bytes(&bytes);
@@ -100,13 +86,9 @@ impl CheckpointLoader {
                 self.chunks
                     .insert(chunk, (covered_offset, ChunkCheckpoint::decode(bytes)?));
             }
-            CheckpointKey::Requests(page) => {
-                let requests = decode_requests(page.kind, bytes)?;
-                self.stored.pages.insert(page, Some(requests.len()));
-                self.requests.insert(page, Arc::new(requests));
-            }
-            CheckpointKey::History(id) => {
-                _ = self.history_pages.insert(id, decode_history_page(bytes)?)
+            key @ (CheckpointKey::Requests(_) | CheckpointKey::History(_)) => {
+                self.pages.load(key, bytes)?;
+                self.stored.pages.insert(key, None);
             }
             CheckpointKey::Definitions => self.stored.definitions = Some(covered_offset),
             CheckpointKey::Message(message_ref) => {
@@ -131,24 +113,15 @@ impl CheckpointLoader {
         log_end: Offset,
     ) -> Result<MessageResolver, CheckpointError> {
         self.check_chunks()?;
-        // An unfinished checkpoint round may have left history pages that the hub part does not list. Don't
-        // restore from those, or count them as up to date: this boot may reuse their ids for other content.
-        let Inventory {
-            history_pages,
-            listed_history_pages: listed,
-            ..
-        } = &mut self.stored;
-        *history_pages = self
-            .history_pages
-            .keys()
-            .map(|id| (*id, listed.contains(id)))
-            .collect();
-        self.history_pages.retain(|id, _| listed.contains(id));
-        if self
-            .hub
-            .as_ref()
-            .is_some_and(|(_, hub)| !hub.nodes.is_empty())
-        {
+        // An unfinished checkpoint round may have left pages that the hub part does not list. Don't restore from
+        // those, or count them as up to date: this boot may reuse their keys for other content.
+        let empty = HubCheckpoint::default();
+        let hub_part = self.hub.as_ref().map_or(&empty, |(_, hub)| hub);
+        for (key, version) in self.pages.keep_listed(hub_part) {
+            self.stored.pages.insert(key, Some(version));
+            self.stored.listed_pages.insert(key);
+        }
+        if !hub_part.nodes.is_empty() {
             // In a shared log, each leader writes its own complete set of parts, so none of the loaded ones
             // counts as already stored.
             self.stored = Inventory::default();
@@ -171,7 +144,7 @@ impl CheckpointLoader {
         let hub = Hub::new(config.clone(), boot, Arc::clone(budget));
         let mut needed = NeededMessages::new(message_refs, &copies, &hub.budget)?;
         needed.set_revisions(sessions.flat_map(SessionCheckpoint::refs_with_revision));
-        needed.read_history(&self.history_pages, &hub.budget);
+        needed.read_pages(&self.pages, &hub.budget);
         Ok(MessageResolver {
             hub,
             needed,
@@ -251,8 +224,7 @@ impl MessageResolver {
         if let Some((applied, hub_part)) = &parts.hub {
             let stored = StoredState {
                 hub: hub_part,
-                request_pages: &parts.requests,
-                history_pages: &parts.history_pages,
+                pages: &parts.pages,
                 boot: hub.proposer.boot(),
             };
             let state = HubState::restore(Some(*applied), &stored);
@@ -368,11 +340,9 @@ impl NeededMessages {
 
     /// Fills in missing messages from the checkpoint's history pages. A message that a session received
     /// through a rewind may be so old that its record has been trimmed from the log.
-    fn read_history(&mut self, pages: &StoredHistoryPages, budget: &Arc<MemoryBudget>) {
-        for item in pages.values().flatten().flatten() {
-            if let HistoryItem::Message(kept) = item
-                && let Some(position) = self.position(kept.message_ref)
-            {
+    fn read_pages(&mut self, pages: &StoredPages, budget: &Arc<MemoryBudget>) {
+        for kept in pages.messages() {
+            if let Some(position) = self.position(kept.message_ref) {
                 self.messages[position]
                     .get_or_insert_with(|| SharedMessage::from_history(kept, budget));
             }

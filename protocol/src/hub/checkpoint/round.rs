@@ -8,21 +8,15 @@ use bytes::Bytes;
 
 use super::config::CheckpointConfig;
 use super::inventory::{Inventory, StoredChunk};
-use crate::hub::features::dedup::pages::RequestPages;
-use crate::hub::features::history::pages::Page;
+use crate::hub::features::pages::StatePage;
 use crate::hub::machine::Hub;
-use crate::log::{
-    CHUNKS, CheckpointChange, CheckpointKey, HubCheckpoint, MessageRef, Offset, RequestKind,
-    RequestPage, encode_requests,
-};
+use crate::log::{CHUNKS, CheckpointChange, CheckpointKey, HubCheckpoint, MessageRef, Offset};
 use crate::session::SharedMessage;
 
 /// The maximum number of message copies examined in one step, and so deleted in one write.
 const STEP_COPIES_MAX: usize = 4096;
-/// The maximum number of request pages or history pages deleted in one write.
+/// The maximum number of pages deleted in one write.
 const DELETE_PAGES_MAX: usize = 4096;
-/// The approximate size of a request in a page, in bytes.
-const REQUEST_BYTES: usize = 40;
 
 /// A round in progress.
 #[derive(Debug)]
@@ -31,12 +25,10 @@ pub(super) struct Round {
     offset: Offset,
     /// The hub-wide state. Each visit of a chunk adds to its lists of chunks.
     hub_part: HubCheckpoint,
-    /// The requests and message ids remembered for deduplication, in the order of `RequestKind::ALL`.
-    request_pages: [RequestPages; 3],
-    /// The ids of the history pages that `hub_part` lists.
-    listed_history_pages: BTreeSet<u64>,
-    /// The history pages that the round has yet to write, or to skip because they are already stored.
-    unwritten_history_pages: Vec<Arc<Page>>,
+    /// The pages that `hub_part` lists.
+    listed_pages: BTreeSet<CheckpointKey>,
+    /// The pages that the round has yet to write, or to skip because they are already stored.
+    unwritten_pages: Vec<StatePage>,
     /// The offset up to which this round allows the log to be trimmed.
     copy_up_to: Option<Offset>,
     /// The messages up to `copy_up_to` that the visited chunks need. Each must have a copy.
@@ -69,11 +61,9 @@ pub(super) enum Write {
         copies: Vec<MessageRef>,
     },
     DeleteCopies(Vec<MessageRef>),
-    DeleteRequestPages(Vec<RequestPage>),
-    /// Request pages, each with its number of requests.
-    RequestPages(Vec<(RequestPage, usize)>),
-    DeleteHistoryPages(Vec<u64>),
-    HistoryPages(Vec<u64>),
+    DeletePages(Vec<CheckpointKey>),
+    /// Pages, each with its version.
+    Pages(Vec<(CheckpointKey, usize)>),
     /// The round's last write.
     HubPart,
     /// The definitions, which belong to no round.
@@ -93,13 +83,12 @@ struct WriteBuffer {
 impl Round {
     /// Starts a round with a snapshot of the hub-wide state. `offset` is the hub's applied offset.
     pub fn new(hub: &Hub, offset: Offset, copy_up_to: Option<Offset>) -> Self {
-        let history_pages = hub.state.history.pages();
+        let pages = hub.state.pages();
         Self {
             offset,
             hub_part: hub.state.to_checkpoint(),
-            request_pages: hub.state.pages(),
-            listed_history_pages: history_pages.iter().map(|page| page.id).collect(),
-            unwritten_history_pages: history_pages,
+            listed_pages: pages.iter().map(StatePage::key).collect(),
+            unwritten_pages: pages,
             copy_up_to,
             needed_messages: BTreeSet::new(),
             to_copy: VecDeque::new(),
@@ -124,16 +113,10 @@ impl Round {
         if let Some(step) = self.delete_copies(stored) {
             return step;
         }
-        if let Some(step) = delete_request_pages(stored) {
+        if let Some(step) = self.delete_pages(stored) {
             return step;
         }
-        if let Some(step) = self.write_request_pages(stored, config.write_bytes) {
-            return step;
-        }
-        if let Some(step) = self.delete_history_pages(stored) {
-            return step;
-        }
-        if let Some(step) = self.write_history_pages(stored, config.write_bytes) {
+        if let Some(step) = self.write_pages(stored, config.write_bytes) {
             return step;
         }
         self.write_hub_part(stored)
@@ -141,10 +124,7 @@ impl Round {
 
     /// Ends the round once its hub part is stored, and returns the offset of that part.
     pub fn complete(self, stored: &mut Inventory) -> Offset {
-        stored.first_needed_pages = self
-            .request_pages
-            .map(|pages| pages.numbers().pages().start);
-        stored.listed_history_pages = self.listed_history_pages;
+        stored.listed_pages = self.listed_pages;
         self.offset
     }
 
@@ -258,76 +238,49 @@ impl Round {
         if copies.is_empty() {
             return Some(RoundStep::Continue);
         }
-        let changes = deletions(&copies, CheckpointKey::Message);
+        let changes = deletions(copies.iter().copied().map(CheckpointKey::Message));
         Some(RoundStep::Write(Write::DeleteCopies(copies), changes))
     }
 
-    /// Writes about `write_bytes` of the request pages that are new or have grown.
-    fn write_request_pages(&self, stored: &Inventory, write_bytes: usize) -> Option<RoundStep> {
-        let mut bytes = 0;
-        let mut written = Vec::new();
-        let mut changes = Vec::new();
-        for (kind, pages) in RequestKind::ALL.into_iter().zip(&self.request_pages) {
-            for number in pages.numbers().pages() {
-                let page = RequestPage { kind, number };
-                let Some(requests) = pages.page(number) else {
-                    continue;
-                };
-                let is_stored = stored.pages.get(&page) == Some(&Some(requests.len()));
-                if !is_stored && bytes < write_bytes {
-                    bytes += requests.len() * REQUEST_BYTES;
-                    written.push((page, requests.len()));
-                    changes
-                        .push(self.save(CheckpointKey::Requests(page), encode_requests(requests)));
-                }
-            }
-        }
-        if written.is_empty() {
-            return None;
-        }
-        Some(RoundStep::Write(Write::RequestPages(written), changes))
-    }
-
-    /// Deletes history pages that neither this round's hub part nor the stored one lists.
-    fn delete_history_pages(&self, stored: &Inventory) -> Option<RoundStep> {
-        let is_unused = |id: &u64| {
-            !self.listed_history_pages.contains(id) && !stored.listed_history_pages.contains(id)
+    /// Deletes pages that neither this round's hub part nor the stored one lists.
+    fn delete_pages(&self, stored: &Inventory) -> Option<RoundStep> {
+        let is_unused = |key: &CheckpointKey| {
+            !self.listed_pages.contains(key) && !stored.listed_pages.contains(key)
         };
-        let ids = stored.history_pages.keys().copied();
-        let unused: Vec<u64> = ids.filter(is_unused).take(DELETE_PAGES_MAX).collect();
+        let keys = stored.pages.keys().copied();
+        let unused: Vec<_> = keys.filter(is_unused).take(DELETE_PAGES_MAX).collect();
         if unused.is_empty() {
             return None;
         }
-        let changes = deletions(&unused, CheckpointKey::History);
-        Some(RoundStep::Write(Write::DeleteHistoryPages(unused), changes))
+        let changes = deletions(unused.iter().copied());
+        Some(RoundStep::Write(Write::DeletePages(unused), changes))
     }
 
-    /// Writes about `write_bytes` of the history pages that are not stored yet.
-    fn write_history_pages(&mut self, stored: &Inventory, write_bytes: usize) -> Option<RoundStep> {
+    /// Writes about `write_bytes` of the pages that are new or have changed.
+    fn write_pages(&mut self, stored: &Inventory, write_bytes: usize) -> Option<RoundStep> {
         let mut bytes = 0;
         let mut written = Vec::new();
         let mut changes = Vec::new();
         while (written.is_empty() || bytes < write_bytes)
-            && let Some(page) = self.unwritten_history_pages.pop()
+            && let Some(page) = self.unwritten_pages.pop()
         {
-            if stored.history_pages.get(&page.id) != Some(&true) {
-                bytes += page.bytes;
-                written.push(page.id);
-                changes.push(self.save(CheckpointKey::History(page.id), page.encode()));
+            if stored.pages.get(&page.key()) != Some(&Some(page.version())) {
+                let encoded = page.encode();
+                bytes += encoded.len();
+                written.push((page.key(), page.version()));
+                changes.push(self.save(page.key(), encoded));
             }
         }
         if written.is_empty() {
             return None;
         }
-        Some(RoundStep::Write(Write::HistoryPages(written), changes))
+        Some(RoundStep::Write(Write::Pages(written), changes))
     }
 
     fn write_hub_part(&self, stored: &mut Inventory) -> RoundStep {
-        // Even a write that fails may replace the stored hub part. So from now on, the history pages that the
-        // new hub part lists must not be deleted.
-        stored
-            .listed_history_pages
-            .extend(&self.listed_history_pages);
+        // Even a write that fails may replace the stored hub part. So from now on, the pages that the new hub
+        // part lists must not be deleted.
+        stored.listed_pages.extend(&self.listed_pages);
         let change = self.save(CheckpointKey::Hub, self.hub_part.encode());
         RoundStep::Write(Write::HubPart, vec![change])
     }
@@ -342,23 +295,8 @@ impl Round {
     }
 }
 
-/// Deletes request pages that the stored hub part does not use.
-fn delete_request_pages(stored: &Inventory) -> Option<RoundStep> {
-    let is_unused =
-        |page: &RequestPage| page.number < stored.first_needed_pages[page.kind as usize];
-    let pages = stored.pages.keys().copied();
-    let unused: Vec<RequestPage> = pages.filter(is_unused).take(DELETE_PAGES_MAX).collect();
-    if unused.is_empty() {
-        return None;
-    }
-    let changes = deletions(&unused, CheckpointKey::Requests);
-    Some(RoundStep::Write(Write::DeleteRequestPages(unused), changes))
-}
-
-fn deletions<Id: Copy>(ids: &[Id], to_key: fn(Id) -> CheckpointKey) -> Vec<CheckpointChange> {
-    ids.iter()
-        .map(|id| CheckpointChange::Delete { key: to_key(*id) })
-        .collect()
+fn deletions(keys: impl Iterator<Item = CheckpointKey>) -> Vec<CheckpointChange> {
+    keys.map(|key| CheckpointChange::Delete { key }).collect()
 }
 
 impl Write {
@@ -386,32 +324,18 @@ impl Write {
                     }
                 }
             }
-            Self::DeleteRequestPages(pages) => {
-                for page in pages {
+            Self::DeletePages(keys) => {
+                for key in keys {
                     if is_success {
-                        stored.pages.remove(&page);
+                        stored.pages.remove(&key);
                     } else {
-                        stored.pages.insert(page, None);
+                        stored.pages.insert(key, None);
                     }
                 }
             }
-            Self::RequestPages(pages) => {
-                for (page, requests) in pages {
-                    stored.pages.insert(page, is_success.then_some(requests));
-                }
-            }
-            Self::DeleteHistoryPages(ids) => {
-                for id in ids {
-                    if is_success {
-                        stored.history_pages.remove(&id);
-                    } else {
-                        stored.history_pages.insert(id, false);
-                    }
-                }
-            }
-            Self::HistoryPages(ids) => {
-                for id in ids {
-                    stored.history_pages.insert(id, is_success);
+            Self::Pages(pages) => {
+                for (key, version) in pages {
+                    stored.pages.insert(key, is_success.then_some(version));
                 }
             }
             Self::HubPart | Self::Definitions => {}

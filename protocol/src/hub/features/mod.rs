@@ -19,6 +19,7 @@ pub mod history;
 pub mod hooks;
 pub mod invocations;
 pub mod message_ids;
+pub mod pages;
 pub mod presence;
 pub mod producers;
 pub mod reports;

@@ -2,17 +2,16 @@
 //!
 //! This state depends only on the log, so it is the same on every gateway. It contains no sessions.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::dedup::StoredPages;
+use super::pages::StoredPages;
 use super::{HubState, each_state};
 use crate::hub::base::log_state::LogState;
 use crate::hub::base::nodes::Nodes;
 use crate::hub::base::verdict::{IgnoreReason, Verdict};
 use crate::log::{
-    AppendKey, Body, BootId, ClusterRecord, HistoryItem, HubCheckpoint, Offset, PartSet,
-    ProducerEpoch, Record, Rules, Time,
+    AppendKey, Body, BootId, ClusterRecord, HubCheckpoint, Offset, PartSet, ProducerEpoch, Record,
+    Rules, Time,
 };
 use crate::session::{MemoryBudget, Principal, Rejection};
 
@@ -118,16 +117,10 @@ impl Entry<'_> {
     }
 }
 
-/// The items of each stored history page, by the page's id. `None` stands for an item that was removed before
-/// the page was stored.
-pub type StoredHistoryPages = BTreeMap<u64, Vec<Option<HistoryItem>>>;
-
 /// The parts of a checkpoint that hold hub-wide state.
 pub struct StoredState<'a> {
     pub hub: &'a HubCheckpoint,
-    /// The application requests and message ids that are remembered for deduplication.
-    pub request_pages: &'a StoredPages,
-    pub history_pages: &'a StoredHistoryPages,
+    pub pages: &'a StoredPages,
     /// This gateway's boot, as for `State::new`.
     pub boot: BootId,
 }

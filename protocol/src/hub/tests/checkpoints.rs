@@ -366,7 +366,8 @@ fn unacked_ids(session: &SessionCheckpoint) -> Vec<SequenceId> {
 
 /// Returns the state outside of sessions: the applied offset, the hub checkpoint and the remembered requests.
 fn hub_part(hub: &Hub) -> (Option<Offset>, HubCheckpoint, Vec<RememberedRequest>) {
-    let requests = hub.state.pages().map(|pages| {
+    let [plain, repeatable] = hub.state.dedup.pages();
+    let requests = [plain, repeatable, hub.state.message_ids.pages()].map(|pages| {
         pages
             .iter()
             .map(|(_, request)| *request)

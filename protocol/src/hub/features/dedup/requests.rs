@@ -80,7 +80,8 @@ impl State for RequestWindow {
         let restore_set = |kind, numbers| {
             let page = |number| {
                 stored
-                    .request_pages
+                    .pages
+                    .requests
                     .get(&RequestPage { kind, number })
                     .cloned()
             };
@@ -253,7 +254,6 @@ fn index_key(digest: RequestDigest) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use super::*;
 
@@ -389,10 +389,10 @@ mod tests {
                 Some(Refusal::TooManyPermissionEntries),
             );
         }
-        let mut request_pages = BTreeMap::new();
+        let mut stored_pages = crate::hub::features::pages::StoredPages::default();
         for (kind, pages) in RequestKind::ALL.into_iter().zip(window.pages()) {
             for number in pages.numbers().pages() {
-                request_pages.insert(
+                stored_pages.requests.insert(
                     RequestPage { kind, number },
                     pages.page(number).unwrap().clone(),
                 );
@@ -405,8 +405,7 @@ mod tests {
         };
         let stored = StoredState {
             hub: &saved(&window),
-            request_pages: &request_pages,
-            history_pages: &BTreeMap::new(),
+            pages: &stored_pages,
             boot: BootId(1),
         };
         let restored = RequestWindow::restore(&stored).unwrap();

@@ -23,8 +23,8 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::pages::{Page, Pages};
 use crate::hub::base::messages::MessageSource;
+use crate::hub::features::pages::StoredHistoryPages;
 use crate::hub::features::rules::HubRules;
-use crate::hub::features::state::StoredHistoryPages;
 use crate::log::{
     HistoryCheckpoint, HistoryItem, HistoryMessage, HistoryRule, Mark, MessageRef, Offset, Record,
     Rules, Time,

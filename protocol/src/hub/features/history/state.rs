@@ -18,7 +18,7 @@ impl State for History {
 
     fn restore(stored: &StoredState) -> Option<Self> {
         let rules = HubRules::restore(stored)?;
-        Self::from_checkpoint(&stored.hub.history, stored.history_pages, &rules)
+        Self::from_checkpoint(&stored.hub.history, &stored.pages.history, &rules)
     }
 
     /// A retained log must remember each deletion of a group's history, which takes memory.

@@ -54,7 +54,8 @@ impl State for MessageIds {
         let kind = RequestKind::MessageId;
         let page = |number| {
             stored
-                .request_pages
+                .pages
+                .requests
                 .get(&RequestPage { kind, number })
                 .cloned()
         };
