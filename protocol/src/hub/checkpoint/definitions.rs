@@ -1,10 +1,7 @@
-//! Saves a hub's [`DefinitionsCheckpoint`] whenever it has changed, without waiting for a round.
+//! Saves a hub's [`DefinitionsCheckpoint`](crate::log::DefinitionsCheckpoint) whenever it has changed, without waiting for a round.
 
 use crate::hub::features::HubState;
-use crate::hub::features::state::State as _;
-use crate::log::{
-    CheckpointChange, CheckpointKey, DefinitionsCheckpoint, HubCheckpoint, Offset, Time,
-};
+use crate::log::{CheckpointChange, CheckpointKey, Offset, Time};
 
 /// Tracks whether the stored definitions are current.
 #[derive(Debug)]
@@ -32,21 +29,20 @@ impl DefinitionsWriter {
 
     /// Returns true if the definitions have changed since they were stored, and no failure delays the write.
     pub fn is_due(&self, now: Time, state: &HubState) -> bool {
-        // Only the messages of subscriptions have keys, so only they need the starts.
-        let has_new_start =
-            state.subscriptions().is_some() && state.starts.last_offset() > self.started_at;
-        let is_stale = self.is_in_doubt || has_new_start || changed_at(state) > self.covered_offset;
+        let has_new_start = state.last_needed_start() > self.started_at;
+        let is_stale =
+            self.is_in_doubt || has_new_start || state.defined_at() > self.covered_offset;
         is_stale && self.retry_at <= Some(now)
     }
 
     /// Returns the change that stores the definitions in `state`, which has applied the log up to `applied`.
     pub fn start_write(&mut self, state: &HubState, applied: Offset) -> CheckpointChange {
         let covered_offset = match self.covered_offset {
-            Some(offset) if changed_at(state) <= Some(offset) => offset,
+            Some(offset) if state.defined_at() <= Some(offset) => offset,
             Some(_) | None => applied,
         };
         self.covered_offset = Some(covered_offset);
-        self.started_at = state.starts.last_offset();
+        self.started_at = state.last_needed_start();
         self.is_in_doubt = false;
         save_definitions(state, covered_offset)
     }
@@ -62,29 +58,14 @@ impl DefinitionsWriter {
     }
 }
 
-/// Returns the offset of the last record that has changed the rules or the subscriptions. A checkpoint does not keep
-/// that of the subscriptions.
-fn changed_at(state: &HubState) -> Option<Offset> {
-    let configured_at = state.rules.configured_offset();
-    configured_at.max(state.subscriptions.changed_at())
-}
-
 /// Returns the change that stores the definitions in `state`, which has applied the log up to `covered_offset`.
 pub(in crate::hub) fn save_definitions(
     state: &HubState,
     covered_offset: Offset,
 ) -> CheckpointChange {
-    let mut hub = HubCheckpoint::default();
-    state.rules.save(&mut hub);
-    state.starts.save(&mut hub);
-    let definitions = DefinitionsCheckpoint {
-        rules: hub.rules,
-        subscriptions: state.subscriptions.definitions(),
-        starts: hub.starts,
-    };
     CheckpointChange::Save {
         key: CheckpointKey::Definitions,
         covered_offset,
-        bytes: definitions.encode(),
+        bytes: state.definitions().encode(),
     }
 }

@@ -15,6 +15,7 @@
 pub mod ack_floor;
 pub mod audit;
 pub mod dedup;
+mod definitions;
 pub mod history;
 pub mod hooks;
 pub mod invocations;

@@ -1,0 +1,33 @@
+//! The part of the hub-wide state that is also stored by itself, so that a repair has it if all else is damaged.
+
+use super::HubState;
+use super::state::State as _;
+use crate::log::{DefinitionsCheckpoint, HubCheckpoint, Offset};
+
+impl HubState {
+    /// Returns the rules, the settings of the subscriptions, and the starts.
+    pub fn definitions(&self) -> DefinitionsCheckpoint {
+        let mut hub = HubCheckpoint::default();
+        self.rules.save(&mut hub);
+        self.starts.save(&mut hub);
+        DefinitionsCheckpoint {
+            rules: hub.rules,
+            subscriptions: self.subscriptions.definitions(),
+            starts: hub.starts,
+        }
+    }
+
+    /// Returns the offset of the last record that has changed the rules or the subscriptions. A checkpoint does not keep
+    /// that of the subscriptions.
+    pub fn defined_at(&self) -> Option<Offset> {
+        let configured_at = self.rules.configured_offset();
+        configured_at.max(self.subscriptions.changed_at())
+    }
+
+    /// Returns the offset of the last start, if a repair would need it. Only the messages of subscriptions have keys,
+    /// so only they need the starts.
+    pub fn last_needed_start(&self) -> Option<Offset> {
+        self.subscriptions()?;
+        self.starts.last_offset()
+    }
+}
