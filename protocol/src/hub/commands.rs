@@ -17,7 +17,8 @@ use super::base::config::HubConfig;
 use super::base::ids::CommandId;
 use super::base::proposals::Purpose;
 use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
-use super::features::dedup::PendingRequests;
+use super::features::Features;
+use super::features::history::check::RewindCheck;
 use super::features::history::{positions, rewind};
 use super::features::reports;
 use super::features::state::NewRecord;
@@ -41,7 +42,8 @@ use crate::wire::{ConnectionId, GroupName};
 /// Validates a command and asks the driver to append its record. A duplicate or refused command is answered
 /// without a record. The exception is a repeatable request that is refused because of the state of the
 /// sessions: that refusal is appended, so that retries get the same response.
-pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Command) {
+pub fn execute(ctx: &mut LiveContext, features: &mut Features, command: Command) {
+    let pending = &mut features.dedup;
     let Command {
         id: command,
         idempotency_key,
@@ -98,9 +100,10 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         let outcome = rejection_outcome(ctx, &body, producer, rejection);
         return respond_without_record(ctx, command, outcome);
     }
-    if let Some(mut admission) = ctx
-        .backpressure
-        .admission(ctx.state, ctx.proposer, ctx.config)
+    if let Some(mut admission) =
+        ctx.shared
+            .backpressure
+            .admission(ctx.state, ctx.proposer, ctx.config)
         && let Err((subscription, limit)) = admission.admit(&body, true)
     {
         let full = BacklogFull {
@@ -109,10 +112,16 @@ pub fn execute(ctx: &mut LiveContext, pending: &mut PendingRequests, command: Co
         };
         return respond(ctx, command, Err(CommandError::BacklogFull(full)));
     }
-    if !ctx.backpressure.admit_import(ctx.state, ctx.config, &body) {
+    if !ctx
+        .shared
+        .backpressure
+        .admit_import(ctx.state, ctx.config, &body)
+    {
         return respond(ctx, command, Err(CommandError::NoRoomForImport));
     }
-    ctx.backpressure.on_append(ctx.proposer.next_counter());
+    ctx.shared
+        .backpressure
+        .on_append(ctx.proposer.next_counter());
     if let Some(key) = &idempotency_key {
         pending.insert(key);
     }
@@ -270,9 +279,7 @@ fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPl
             session.outbox.lock().free_capacity()
         })
     };
-    let plan = ctx
-        .rewind_check()
-        .plan(*rewind, groups, is_new, free, &Cell::new(0))?;
+    let plan = RewindCheck::new(ctx).plan(*rewind, groups, is_new, free, &Cell::new(0))?;
     Ok(plan.filter(|plan| plan.is_wanted() || session.is_some()))
 }
 
@@ -280,7 +287,7 @@ fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPl
 /// to append.
 pub fn on_resolved(
     ctx: &mut LiveContext,
-    pending: &mut PendingRequests,
+    features: &mut Features,
     command: CommandId,
     record: &Record,
     outcome: CommandResult,
@@ -290,7 +297,7 @@ pub fn on_resolved(
         .key
         .request
         .iter()
-        .flat_map(|key| pending.remove(key))
+        .flat_map(|key| features.dedup.remove(key))
     {
         let outcome = match outcome {
             // The original was refused for its producer epoch, but this duplicate presents another one, which

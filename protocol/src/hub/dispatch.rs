@@ -6,7 +6,7 @@ use super::base::proposals::{FeaturePurpose, Proposal, Purpose};
 use super::base::timer::{APPEND_RETRY_MS, Timer};
 use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use super::features::hooks::AppliedBatch;
-use super::features::{Features, history};
+use super::features::{Features, routes};
 use super::output::{CommandError, OpenError};
 use super::ownership::{handoff, resume};
 use super::sessions::eviction::Eviction;
@@ -100,7 +100,7 @@ impl Dispatcher<'_> {
             ..
         } = self;
         if ctx.role.is_live() && !was_live {
-            eviction.start(ctx, features.ack_floor.queue());
+            eviction.start(ctx, features.wakeups());
             end::propose_restored_ends(ctx);
         }
         eviction.end_overflowed(ctx);
@@ -191,6 +191,8 @@ impl Dispatcher<'_> {
                 .timers
                 .set(self.ctx.now.plus_ms(APPEND_RETRY_MS), Timer::Retry(append));
         }
+        let ctx = &mut self.ctx;
+        ctx.shared.update_charges(ctx.state, ctx.proposer);
     }
 
     /// Handles the failed append of a proposal: a single record appended with `propose` or `propose_with`.
@@ -237,7 +239,7 @@ impl Dispatcher<'_> {
             }
             Purpose::Command { command, .. } => {
                 let outcome = Err(CommandError::Unavailable);
-                commands::on_resolved(ctx, &mut features.dedup, command, &record, outcome);
+                commands::on_resolved(ctx, features, command, &record, outcome);
             }
             Purpose::Feature(purpose) => on_feature_outcome(ctx, features, purpose, None),
             Purpose::End(_) | Purpose::Background => {}
@@ -277,11 +279,8 @@ impl Dispatcher<'_> {
                         sockets::attach_first(ctx, id, &record.body, open_id, token)
                     }
                     _ => {
-                        let error = history::rewind::refusal(ctx, validated);
-                        ctx.refuse_open(
-                            open_id,
-                            error.map_or(OpenError::Unavailable, OpenError::Rewind),
-                        );
+                        let error = routes::open_error(ctx, validated);
+                        ctx.refuse_open(open_id, error);
                     }
                 }
             }
@@ -305,7 +304,7 @@ impl Dispatcher<'_> {
             }
             Purpose::Command { command, .. } => {
                 let outcome = commands::outcome_of(ctx, validated);
-                commands::on_resolved(ctx, &mut features.dedup, command, record, outcome);
+                commands::on_resolved(ctx, features, command, record, outcome);
             }
         }
     }

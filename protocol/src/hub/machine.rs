@@ -14,9 +14,7 @@ use super::base::stats::Stats;
 use super::base::timer::Timers;
 use super::base::verdict::ValidatedRecord;
 use super::dispatch::Dispatcher;
-use super::features::reports::pending::Reports;
-use super::features::subscriptions::backpressure::Backpressure;
-use super::features::{Features, HubState, invocations, webhooks};
+use super::features::{Features, HubState, Shared, routes};
 use super::input::{CallKind, Input};
 use super::output::Output;
 use super::ownership::{handoff, resume};
@@ -70,11 +68,7 @@ pub struct Hub {
     pub(super) timers: Timers,
     /// The unfinished work of moving sessions to or from this gateway.
     pub(super) handoffs: PendingHandoffs,
-    /// The facts that only this gateway has seen, such as the acks that have reached their clients, while
-    /// they wait to be logged in a `Report` record.
-    pub(super) reports: Reports,
-    /// Checks publishes against the backlog limits of subscriptions.
-    pub(super) backpressure: Backpressure,
+    pub(super) shared: Shared,
     /// The sessions whose retention has run out, and that wait to be ended.
     pub(super) expiry: Expiry,
     /// This hub's part in choosing sessions to end when memory is short.
@@ -94,7 +88,7 @@ impl Hub {
         state.charge_to(&budget);
         Self {
             sessions: SessionTable::new(boot, &config, &budget),
-            backpressure: Backpressure::new(&config, budget.application()),
+            shared: Shared::new(&config, &budget),
             config,
             rate_limits: RateLimits::default(),
             user_rates: UserRates::default(),
@@ -111,7 +105,6 @@ impl Hub {
             proposals: Proposals::default(),
             timers: Timers::default(),
             handoffs: PendingHandoffs::default(),
-            reports: Reports::default(),
             expiry: Expiry::default(),
             eviction: Eviction::default(),
             effects: Effects::default(),
@@ -209,17 +202,8 @@ impl Hub {
             Input::Requests { session, requests } => {
                 requests::receive(ctx, eviction, session, requests)
             }
-            Input::Pong(session, ping) => features.on_pong(ctx, session, ping),
             Input::SocketClosed { session, end } => sockets::on_closed(ctx, session, end),
-            Input::Command(command) => commands::execute(ctx, &mut features.dedup, *command),
-            Input::Pull(request) => features.subscriptions.pulls.start(ctx, *request),
-            Input::CancelPull(id) => features.subscriptions.pulls.end_wait(ctx, id),
-            Input::Read(read) => features.subscriptions.on_read(ctx, *read),
-            Input::PagesWritten(is_stored) => {
-                features.subscriptions.on_pages_written(ctx, is_stored)
-            }
-            Input::Swept(missing) => features.subscriptions.on_swept(ctx, missing),
-            Input::SetTrimmable(before) => features.subscriptions.set_trimmable(before),
+            Input::Command(command) => commands::execute(ctx, features, *command),
             Input::Records(records) => {
                 self.scheduler.push(records);
                 self.fold(now);
@@ -228,25 +212,19 @@ impl Hub {
             Input::CallDone { call, response } => match call.kind {
                 CallKind::Event => requests::events::on_call_done(ctx, call, response),
                 CallKind::Invocation => {
-                    invocations::on_call_done(ctx, call, response);
+                    routes::on_call_done(ctx, call, response);
                     requests::append_next_batch(ctx, call.session);
                 }
             },
             Input::Evict(connection_id) => sessions::expiry::expire_early(ctx, &connection_id),
-            Input::Notified(connection_ids) => webhooks::propose_notified(ctx, connection_ids),
-            Input::PresenceEventsDone(keys) => features.presence.on_events_done(ctx, keys),
-            Input::SetNotifyDisconnected(is_enabled) => features.webhooks.set_enabled(is_enabled),
             Input::SetRateLimits(rate_limits) => self.rate_limits = *rate_limits,
             Input::SetEpoch(epoch) => {
-                features.subscriptions.on_epoch(ctx);
+                features.on_epoch(ctx);
                 self.epoch = epoch;
             }
-            Input::Wakeup => features.ack_floor.schedule(ctx),
             Input::EndAllSessions => end::end_all_sessions(ctx),
-            Input::FlushAckFloors => features.flush(ctx),
             Input::AppendFailed { append, certainty } => {
-                dispatcher.on_append_failed(append, certainty);
-                self.backpressure.update_charge(&self.state, &self.proposer);
+                dispatcher.on_append_failed(append, certainty)
             }
             Input::DeclareGone(boot) => handoff::declare_gone(ctx, boot),
             Input::Resign(successor) => handoff::resign(ctx, successor),
@@ -255,6 +233,18 @@ impl Hub {
                 features.set_isolated(ctx, is_isolated);
             }
             Input::Timeout => dispatcher.fire_timers(),
+            Input::Pong(..)
+            | Input::Pull(_)
+            | Input::CancelPull(_)
+            | Input::Read(_)
+            | Input::PagesWritten(_)
+            | Input::Swept(_)
+            | Input::SetTrimmable(_)
+            | Input::Notified(_)
+            | Input::PresenceEventsDone(_)
+            | Input::SetNotifyDisconnected(_)
+            | Input::Wakeup
+            | Input::FlushAckFloors => features.handle(ctx, input),
         }
         self.dispatcher(now).after_input();
     }
@@ -272,7 +262,7 @@ impl Hub {
     /// Returns `Ready` when the driver must pass [`Input::Wakeup`]: clients have acknowledged messages, or
     /// the hub must measure or evict its sessions to free memory.
     pub fn poll_wakeup(&self, context: &mut Context<'_>) -> Poll<()> {
-        self.features.ack_floor.queue().poll_notified(context)
+        self.features.wakeups().poll_notified(context)
     }
 
     /// Wakes the writers of all sockets that have new data. Call it after draining the outputs, so that many
@@ -314,7 +304,7 @@ impl Hub {
         while steps > 0 {
             if let Some(mut bulk) = self.scheduler.bulk.take() {
                 let (mut ctx, features) = self.apply_context(&bulk.validated);
-                let is_done = bulk.progress.advance(&mut ctx, &mut steps);
+                let is_done = bulk.progress.advance(&mut ctx, features, &mut steps);
                 features.apply_session_changes(&mut ctx);
                 if !is_done {
                     self.dispatcher(now).react_to_changes();
@@ -324,7 +314,7 @@ impl Hub {
                 apply::finish_record(&mut ctx, features);
                 self.dispatcher(now).after_apply(&bulk.validated);
             } else if self.state.needs_pruning() {
-                steps = steps.saturating_sub(self.state.prune_history());
+                steps = steps.saturating_sub(self.state.prune());
             } else {
                 let next = self
                     .scheduler
@@ -354,7 +344,7 @@ impl Hub {
         self.effects.deliver_burst(&self.sessions);
         if has_applied {
             self.state_charge.set(self.state.application_bytes());
-            self.backpressure.update_charge(&self.state, &self.proposer);
+            self.shared.update_charges(&self.state, &self.proposer);
             let applied = self.applied_offset();
             self.dispatcher(now).after_batch(was_live, applied);
         }
@@ -440,7 +430,7 @@ impl Hub {
         let ctx = LiveContext {
             now,
             boot: self.proposer.boot(),
-            has_disconnected_handler: self.features.webhooks.is_enabled(),
+            has_disconnected_handler: self.features.has_disconnected_handler(),
             config: &self.config,
             rate_limits: &self.rate_limits,
             epoch: &self.epoch,
@@ -455,8 +445,7 @@ impl Hub {
             proposals: &mut self.proposals,
             timers: &mut self.timers,
             handoffs: &mut self.handoffs,
-            reports: &mut self.reports,
-            backpressure: &mut self.backpressure,
+            shared: &mut self.shared,
             outputs: &mut self.effects.outputs,
             wakers: &mut self.effects.wakers,
             overflowed: &mut self.effects.overflowed,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::base::ids::{OpenId, SessionKey};
 use super::base::proposals::{Purpose, SessionReservation};
-use super::features::{Features, history, presence, retry_guard};
+use super::features::routes;
 use super::input::{
     NewSession, OpenRequest, ResumeOptions, ResumeRequest, SessionHandle, SocketEnd,
 };
@@ -64,8 +64,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         return ctx.refuse_open(open_id, OpenError::Delayed { delay_ms });
     }
     let visits = Cell::new(0);
-    let check = ctx.rewind_check();
-    let plan = check.plan(rewind, &groups, |_| true, || ctx.config.outbox, &visits);
+    let plan = routes::plan_opening(ctx, rewind, &groups, &visits);
     ctx.pacing.charge_lasting(
         ctx.now,
         ctx.timers,
@@ -180,7 +179,7 @@ pub fn attach_first(
     };
     attach(ctx, key, open_id);
     count_outgoing(ctx, key);
-    let position = history::positions::of_new_session(ctx, &ctx.sessions[key], opened);
+    let position = routes::position_of_new_session(ctx, &ctx.sessions[key], opened);
     let session = &mut ctx.sessions[key];
     let SessionIdentity {
         connection_id,
@@ -241,10 +240,7 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
         .reconnect_loop
         .on_resume(ctx.now, first_unacked_id);
     session.on_resume(ctx.now, ctx.rate_limits);
-    session
-        .features
-        .on_resume(ctx.now, token, options.is_guard_off);
-    retry_guard::schedule_ping(ctx, key);
+    routes::on_resumed(ctx, key, token, options);
 }
 
 /// Handles the sequence ids by which a resume's URL says what the client has received and acknowledged, if it
@@ -288,7 +284,7 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
     expiry::set_deadline(ctx, key, None);
     let outbox = Arc::clone(&ctx.sessions[key].outbox);
     let attach_id = outbox.lock().attach();
-    presence::away::review(ctx, key);
+    routes::on_attached(ctx, key);
     let attachment = Attachment {
         session: SessionHandle { key, attach_id },
         outbox,
@@ -359,7 +355,7 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
         SocketEnd::Violation(_) => EndReason::ProtocolViolation,
     };
     session.phase = Phase::Finishing(reason);
-    Features::on_socket_ended(ctx, key);
+    routes::on_socket_ended(ctx, key);
     requests::end_if_awaiting_call(ctx, key);
     requests::append_next_batch(ctx, key);
 }
@@ -372,7 +368,7 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
 /// * Pauses the timeout within which the client must retry its failed publishes (R7).
 fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool) {
     rate_limit::drop_resendable(ctx, key);
-    Features::on_socket_ended(ctx, key);
+    routes::on_socket_ended(ctx, key);
     let session = &mut ctx.sessions[key];
     let first_unacked_id = session
         .outbox

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use crate::hub::base::class::BulkChange;
 use crate::hub::base::ids::SessionKey;
-use crate::hub::features::history;
+use crate::hub::features::Features;
 use crate::hub::state::context::{ApplyContext, EndCause};
 use crate::hub::state::table::INDEXING_STEPS;
 use crate::session::Memberships;
@@ -60,7 +60,12 @@ impl BulkChange<'_> {
 impl BulkProgress {
     /// Continues applying the record, and subtracts the work done from the budget `steps`. Returns true if
     /// the record is now fully applied, and false if the budget ran out first.
-    pub fn advance(&mut self, ctx: &mut ApplyContext, steps: &mut usize) -> bool {
+    pub fn advance(
+        &mut self,
+        ctx: &mut ApplyContext,
+        features: &mut Features,
+        steps: &mut usize,
+    ) -> bool {
         loop {
             let Some((key, groups)) = &mut self.current else {
                 let Some(&key) = ctx.recipients.get(self.next_recipient) else {
@@ -71,7 +76,7 @@ impl BulkProgress {
                     continue;
                 };
                 let groups = self.groups_to_change(&session.groups);
-                history::rewind::apply(ctx, key);
+                features.apply_join(ctx, key);
                 *steps = steps
                     .saturating_sub(1 + LOOKUP_STEPS * groups.len() + ctx.sessions.take_steps());
                 self.current = Some((key, groups.into_iter()));

@@ -18,13 +18,11 @@ use super::base::class::{RecordClass, classify};
 use super::base::ids::SessionKey;
 use super::base::messages::MessageSource;
 use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
-use super::features::{
-    Features, HubState, ack_floor, invocations, retry_guard, streams, subscriptions, webhooks,
-};
+use super::features::{Features, HubState};
 use super::state::context::ApplyContext;
 use super::state::session::Session;
 use super::state::table::SessionTable;
-use crate::log::{AckRecord, Body, MessageRecord, Offset, Receipt, Record, WebhookRecord};
+use crate::log::{Body, MessageRecord, Offset, Record};
 
 /// Decides whether the next record of the log takes effect, and applies it to the hub-wide state.
 /// `recipients` holds the sessions that the record addresses.
@@ -98,68 +96,41 @@ pub fn apply_ack_floor(ctx: &mut ApplyContext) {
     }
 }
 
-/// Completes a record whose body has been applied, by updating the session that the record names:
-///
-/// * Calls the features' hooks.
-/// * If the record has an ack id, remembers the id as executed, and updates the time of the session's last
-///   activity. If the record also carried out a rewind or added a message to a history buffer, keeps a
-///   receipt with the id.
-/// * Charges the session's current size to the memory budget.
+/// Completes a record whose body has been applied. If it has an ack id, its session remembers that as executed. Then the
+/// features add their state, and the session's new size is charged to the memory budget.
 pub fn finish_record(ctx: &mut ApplyContext, features: &mut Features) {
-    features.finish_record(ctx);
     let record = ctx.record;
-    let offset = ctx.offset;
-    let rewind = ctx.rewind_outcome;
-    let has_receipt = rewind.is_some() || ctx.hub_state().history.has_kept_from(offset);
-    ctx.update_session(|session| {
-        if let Some(ack) = record.key.ack {
+    if let Some(ack) = record.key.ack {
+        ctx.update_session(|session| {
             session.ack_window.insert(ack.ack_id, ack.fingerprint);
             session.local.last_active_at = record.time;
-            if has_receipt {
-                let session = &mut **session;
-                let receipts = session.features.receipts.get_or_insert_default();
-                receipts.insert_for_ack(&session.ack_window, Receipt { offset, rewind });
-            }
-        }
-        session.charge_state();
-    });
+        });
+    }
+    features.finish_record(ctx);
+    ctx.update_session(|session| session.charge_state());
 }
 
 /// Applies a record's body to the sessions and to the features' per-chunk state. `HubState::fold` has
 /// already applied it to the hub-wide state.
 fn apply_body(ctx: &mut ApplyContext, features: &mut Features) {
     match &ctx.record.body {
-        Body::Session(record) => sessions::apply_session_record(ctx, record),
+        Body::Session(record) => sessions::apply_session_record(ctx, features, record),
         Body::Cluster(record) => sessions::apply_cluster_record(ctx, record),
-        Body::Message(record) => match record {
-            MessageRecord::Published(published) => sessions::apply_published(ctx, published),
-            MessageRecord::Sent(sent) => ctx.deliver(MessageSource::Sent(sent), 0, ctx.recipients),
-            MessageRecord::Streamed(_) => streams::apply(ctx),
-            // This is applied in batches.
-            MessageRecord::Transaction(_) => {}
-        },
-        Body::Webhook(record) => match record {
-            WebhookRecord::Handled { reply, state, .. } => {
-                webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref())
-            }
-            WebhookRecord::Invoked(invoked) => invocations::apply(ctx, invoked),
-            WebhookRecord::Notified { connection_ids } => {
-                features.webhooks.apply(ctx, connection_ids)
-            }
-        },
-        Body::Ack(record) => match record {
-            AckRecord::Acked { ack_floors } => ack_floor::apply(ctx, ack_floors),
-            AckRecord::Report(report) => {
-                retry_guard::apply_confirmations(ctx, &report.confirmations)
-            }
-            // Its only effects are those of `finish_record`.
-            AckRecord::RetrySuppressed { .. } => {}
-        },
-        Body::Subscription(record) => subscriptions::deliver(ctx, record),
-        Body::Configured(_) => features.presence.apply_configured(ctx),
-        // These are applied in batches, if they change sessions: see `classify`.
-        Body::Command(_) | Body::NotificationsSent(_) => {}
-        // These change only hub-wide state.
-        Body::History(_) | Body::Producer(_) => {}
+        Body::Message(MessageRecord::Published(published)) => {
+            sessions::apply_published(ctx, published)
+        }
+        Body::Message(MessageRecord::Sent(sent)) => {
+            ctx.deliver(MessageSource::Sent(sent), 0, ctx.recipients)
+        }
+        // This is applied in batches, if it changes sessions: see `classify`.
+        Body::Command(_) => {}
+        Body::Message(MessageRecord::Streamed(_) | MessageRecord::Transaction(_))
+        | Body::Webhook(_)
+        | Body::Ack(_)
+        | Body::Subscription(_)
+        | Body::Configured(_)
+        | Body::NotificationsSent(_)
+        | Body::History(_)
+        | Body::Producer(_) => features.apply(ctx),
     }
 }

@@ -5,7 +5,7 @@ use super::bulk::BulkProgress;
 use crate::hub::base::class::RecordClass;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::base::verdict::ValidatedRecord;
-use crate::hub::features::{presence, streams, transactions};
+use crate::hub::features::{Features, routes};
 use crate::hub::state::context::ApplyContext;
 use crate::log::Offset;
 
@@ -24,12 +24,8 @@ pub struct BulkApply {
 pub enum Progress {
     /// The record makes one change to each selected session.
     Selection(BulkProgress),
-    /// The record is a transaction, and this is the index of the next message to deliver.
-    Transaction(u32),
-    /// The record holds presence messages, and this is the index of the next one to deliver.
-    Presence(u32),
-    /// The record has several parts of a stream, and this is the index of the next one to deliver.
-    StreamParts(u32),
+    /// The record has several messages, and this is the index of the next one to deliver.
+    Messages(u32),
 }
 
 impl Progress {
@@ -37,12 +33,13 @@ impl Progress {
     pub fn start(class: RecordClass<'_>) -> Option<Self> {
         match class {
             RecordClass::Bulk(_, change) => Some(Self::Selection(change.start())),
-            RecordClass::Delivery(MessageSource::Transaction(_)) => Some(Self::Transaction(0)),
-            RecordClass::Delivery(MessageSource::Presence(_)) => Some(Self::Presence(0)),
+            RecordClass::Delivery(MessageSource::Transaction(_) | MessageSource::Presence(_)) => {
+                Some(Self::Messages(0))
+            }
             RecordClass::Delivery(MessageSource::Streamed(streamed))
                 if streamed.parts().len() > 1 =>
             {
-                Some(Self::StreamParts(0))
+                Some(Self::Messages(0))
             }
             RecordClass::Plain | RecordClass::Conditional(_) | RecordClass::Delivery(_) => None,
         }
@@ -50,12 +47,15 @@ impl Progress {
 
     /// Continues applying the record until `steps`, the work left in this batch, runs out. Returns true when
     /// it is complete.
-    pub fn advance(&mut self, ctx: &mut ApplyContext, steps: &mut usize) -> bool {
+    pub fn advance(
+        &mut self,
+        ctx: &mut ApplyContext,
+        features: &mut Features,
+        steps: &mut usize,
+    ) -> bool {
         match self {
-            Self::Selection(progress) => progress.advance(ctx, steps),
-            Self::Transaction(next_part) => transactions::advance(ctx, next_part, steps),
-            Self::Presence(next_part) => presence::delivery::advance(ctx, next_part, steps),
-            Self::StreamParts(next_part) => streams::advance(ctx, next_part, steps),
+            Self::Selection(progress) => progress.advance(ctx, features, steps),
+            Self::Messages(next_part) => routes::deliver_messages(ctx, next_part, steps),
         }
     }
 }

@@ -1,19 +1,23 @@
 //! Applies the records that open sessions, publish to them, and move them from one boot to another.
 
 use crate::hub::base::messages::MessageSource;
-use crate::hub::features::history;
+use crate::hub::features::Features;
 use crate::hub::state::context::{ApplyContext, Change, EndCause};
 use crate::log::{ClusterRecord, Opened, Ownership, Published, Release, SessionRecord};
 
 /// Applies a record that starts, changes or ends one session.
-pub fn apply_session_record(ctx: &mut ApplyContext, record: &SessionRecord) {
+pub fn apply_session_record(
+    ctx: &mut ApplyContext,
+    features: &mut Features,
+    record: &SessionRecord,
+) {
     match record {
-        SessionRecord::Opened(opened) => apply_opened(ctx, opened),
+        SessionRecord::Opened(opened) => apply_opened(ctx, features, opened),
         SessionRecord::Joined {
             groups, metadata, ..
         } => {
             if let Some(key) = ctx.session {
-                history::rewind::apply(ctx, key);
+                features.apply_join(ctx, key);
             }
             ctx.update_session(|session| {
                 for group in groups {
@@ -74,7 +78,7 @@ pub fn apply_cluster_record(ctx: &mut ApplyContext, record: &ClusterRecord) {
 /// Creates a session, held and owned by the boot that appended the record. If the record has a rewind for the
 /// session's initial groups, delivers it. Does nothing if the session already exists, or if its chunk was
 /// restored from a checkpoint that already includes the record.
-fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
+fn apply_opened(ctx: &mut ApplyContext, features: &mut Features, opened: &Opened) {
     let Some(mut session) = ctx.sessions.open(opened, ctx.record.key.append.boot) else {
         return;
     };
@@ -82,7 +86,7 @@ fn apply_opened(ctx: &mut ApplyContext, opened: &Opened) {
     session.producer = ctx.record.producer.map(Box::new);
     let key = session.key();
     ctx.report(Change::Added(key));
-    history::rewind::apply(ctx, key);
+    features.apply_join(ctx, key);
 }
 
 /// Delivers a publish to the members of each of its groups, except to the publisher if the publish has

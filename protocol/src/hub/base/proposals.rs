@@ -46,7 +46,7 @@ pub enum Purpose {
         command: CommandId,
         _memory: Option<Charge>,
     },
-    /// A feature waits for the outcome: see `Feature::on_outcome`.
+    /// A feature waits for the outcome: see `Features::on_outcome`.
     Feature(FeaturePurpose),
     /// A background record. No request waits for it, but it is retried until it is stored.
     Background,

@@ -18,7 +18,7 @@ use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::state::context::{ApplyContext, Change, LiveContext};
 use crate::hub::state::session::{Phase, Session};
-use crate::log::{AckFloor, AckRecord, Body, FailureCertainty, Offset, Record, Time};
+use crate::log::{AckFloor, AckRecord, Body, Offset, Record, Time};
 use crate::session::{AckFloorQueue, AckFloorTracker, MemoryBudget};
 
 /// The maximum number of ack floors in one record.
@@ -101,12 +101,11 @@ impl Feature for AckFloors {
             self.continue_round(ctx);
         }
     }
+}
 
+impl AckFloors {
     /// Starts the round that is due, unless a record is in flight.
-    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
-        if timer != FeatureTimer::AckFloors {
-            return;
-        }
+    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
         self.deadline = None;
         if self.in_flight.is_none() {
             self.start_round(ctx);
@@ -116,7 +115,7 @@ impl Feature for AckFloors {
     /// Handles the failed append of an `Acked` record. Ends the round, and queues the record's sessions for a later round. If the process is
     /// stopping, there is no later round: all unwritten floors are dropped, and the next boot redelivers the
     /// messages that they cover.
-    fn on_append_failed(&mut self, ctx: &mut LiveContext, append: AppendId, _: FailureCertainty) {
+    pub fn on_append_failed(&mut self, ctx: &mut LiveContext, append: AppendId) {
         let AppendId::AckFloors(counter) = append else {
             return;
         };
@@ -145,13 +144,11 @@ impl Feature for AckFloors {
     }
 
     /// Writes all pending and future ack floors without delay. Called when the process is stopping.
-    fn flush(&mut self, ctx: &mut LiveContext) {
+    pub fn flush(&mut self, ctx: &mut LiveContext) {
         self.is_stopping = true;
         self.schedule(ctx);
     }
-}
 
-impl AckFloors {
     /// Returns the queue of sessions whose ack floor has moved. The queue wakes the hub's driver when it
     /// stops being empty, or when a floor must be written without delay.
     pub fn queue(&self) -> &Arc<AckFloorQueue> {

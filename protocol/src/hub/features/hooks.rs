@@ -1,17 +1,13 @@
-//! The hooks by which a feature takes part in the work of this gateway.
+//! The hooks by which a feature follows the fold on this gateway. Other events reach it through `routes`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{Features, each_feature};
-use crate::hub::base::ids::{AppendId, SessionKey};
-use crate::hub::base::proposals::FeaturePurpose;
-use crate::hub::base::timer::FeatureTimer;
 use crate::hub::base::verdict::ValidatedRecord;
-use crate::hub::input::SessionHandle;
 use crate::hub::state::context::{ApplyContext, Change, LiveContext};
-use crate::log::{ChunkCheckpoint, FailureCertainty, Offset};
-use crate::session::{MemoryBudget, Ping};
+use crate::log::{ChunkCheckpoint, Offset};
+use crate::session::MemoryBudget;
 
 /// The part of a feature that is not hub-wide.
 ///
@@ -57,16 +53,6 @@ pub trait Feature {
     /// is called only for the first copy.
     fn on_resolved(&mut self, _ctx: &mut LiveContext, _validated: &ValidatedRecord) {}
 
-    /// Called when a record that was proposed with `purpose` has been read back, or has definitely not
-    /// been stored, in which case `validated` is `None`.
-    fn on_outcome(
-        &mut self,
-        _ctx: &mut LiveContext,
-        _purpose: FeaturePurpose,
-        _validated: Option<&ValidatedRecord>,
-    ) {
-    }
-
     /// Called last for each record, after its request has been answered.
     fn after_record(&mut self, _ctx: &mut LiveContext, _validated: &ValidatedRecord) {}
 
@@ -75,33 +61,6 @@ pub trait Feature {
 
     /// Called after every input.
     fn after_input(&mut self, _ctx: &mut LiveContext) {}
-
-    /// Called when the timer of any feature has expired.
-    fn on_timer(&mut self, _ctx: &mut LiveContext, _timer: FeatureTimer) {}
-
-    /// Called when a client has answered `ping`.
-    fn on_pong(&mut self, _ctx: &mut LiveContext, _handle: SessionHandle, _ping: Ping) {}
-
-    /// Called when any append of this hub has failed.
-    fn on_append_failed(
-        &mut self,
-        _ctx: &mut LiveContext,
-        _append: AppendId,
-        _certainty: FailureCertainty,
-    ) {
-    }
-
-    /// Called when the gateway becomes isolated from its cluster, or stops being so.
-    fn set_isolated(&mut self, _ctx: &mut LiveContext, _is_isolated: bool) {}
-
-    /// Called when the process is stopping, to append whatever has been held back.
-    fn flush(&mut self, _ctx: &mut LiveContext) {}
-
-    /// Called when a session's socket has ended or is being replaced.
-    fn on_socket_ended(_ctx: &mut LiveContext, _key: SessionKey) {}
-
-    /// Called when a session has a new holder or owner.
-    fn on_ownership_changed(_ctx: &mut LiveContext, _key: SessionKey) {}
 }
 
 /// A batch of records that has been applied.
@@ -157,15 +116,6 @@ impl Features {
         each_feature!(feature in &mut self => feature.on_resolved(ctx, validated));
     }
 
-    pub fn on_outcome(
-        &mut self,
-        ctx: &mut LiveContext,
-        purpose: FeaturePurpose,
-        validated: Option<&ValidatedRecord>,
-    ) {
-        each_feature!(feature in &mut self => feature.on_outcome(ctx, purpose, validated));
-    }
-
     pub fn after_record(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         each_feature!(feature in &mut self => feature.after_record(ctx, validated));
     }
@@ -176,38 +126,5 @@ impl Features {
 
     pub fn after_input(&mut self, ctx: &mut LiveContext) {
         each_feature!(feature in &mut self => feature.after_input(ctx));
-    }
-
-    pub fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
-        each_feature!(feature in &mut self => feature.on_timer(ctx, timer));
-    }
-
-    pub fn on_pong(&mut self, ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
-        each_feature!(feature in &mut self => feature.on_pong(ctx, handle, ping));
-    }
-
-    pub fn on_append_failed(
-        &mut self,
-        ctx: &mut LiveContext,
-        append: AppendId,
-        certainty: FailureCertainty,
-    ) {
-        each_feature!(feature in &mut self => feature.on_append_failed(ctx, append, certainty));
-    }
-
-    pub fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
-        each_feature!(feature in &mut self => feature.set_isolated(ctx, is_isolated));
-    }
-
-    pub fn flush(&mut self, ctx: &mut LiveContext) {
-        each_feature!(feature in &mut self => feature.flush(ctx));
-    }
-
-    pub fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
-        each_feature!(type F => F::on_socket_ended(ctx, key));
-    }
-
-    pub fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
-        each_feature!(type F => F::on_ownership_changed(ctx, key));
     }
 }

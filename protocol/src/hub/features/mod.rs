@@ -7,6 +7,7 @@
 //! * A [`Feature`] reacts to records, changes and timers on this gateway, and proposes records. It may
 //!   also keep shared state that belongs to a chunk of sessions.
 //!
+//! Its own records, inputs and timers, and the events of sockets and requests, reach it through [`routes`].
 //! Its state for one session is a field of [`SessionFeatures`](session::SessionFeatures). It refuses a request in
 //! `State::admit`, or in a check that `hub::requests::validation` calls. Neither sees the `Feature`.
 //!
@@ -26,6 +27,7 @@ pub mod producers;
 pub mod reports;
 pub mod retention;
 pub mod retry_guard;
+pub mod routes;
 pub mod rules;
 pub mod session;
 pub mod starts;
@@ -35,11 +37,47 @@ pub mod subscriptions;
 pub mod transactions;
 pub mod webhooks;
 
+pub use rules::HubRules;
+
 use std::sync::Arc;
 
+use super::base::config::HubConfig;
 use super::base::log_state::LogState;
+use crate::log::Proposer;
 use crate::session::MemoryBudget;
 use hooks::Feature;
+use reports::pending::Reports;
+use subscriptions::backpressure::Backpressure;
+
+/// The local state that several features use, and that is therefore in the `LiveContext`.
+#[derive(Debug)]
+pub struct Shared {
+    /// The contents of the hub's next `Report` record.
+    pub reports: Reports,
+    /// Checks publishes against the backlog limits of subscriptions.
+    pub backpressure: Backpressure,
+}
+
+impl Shared {
+    pub fn new(config: &HubConfig, budget: &MemoryBudget) -> Self {
+        Self {
+            reports: Reports::default(),
+            backpressure: Backpressure::new(config, budget.application()),
+        }
+    }
+
+    /// Called when the append of a batch begins. `last_counter` is the `AppendKey::counter` of its last record.
+    #[inline]
+    pub fn on_append(&mut self, last_counter: u64) {
+        self.backpressure.on_append(last_counter);
+    }
+
+    /// Called after records have been applied, and after an append has failed.
+    #[inline]
+    pub fn update_charges(&mut self, state: &HubState, proposer: &Proposer) {
+        self.backpressure.update_charge(state, proposer);
+    }
+}
 
 /// Defines `HubState` and `Features` with one field for each feature, and two macros that repeat a
 /// statement for each of those fields, or for each field's type.
@@ -113,7 +151,7 @@ features! {
     producers { state: Producers, }
     retry_guard { live: GuardUpkeep, }
     streams { state: OpenStreams, live: StreamEnds, }
-    invocations { live: InvocationUpkeep, }
-    reports { live: Reporter, }
+    invocations {}
+    reports {}
     audit { state: PublishCounts, live: EndedCounts, }
 }

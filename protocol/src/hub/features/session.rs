@@ -1,14 +1,19 @@
-//! The state that the features keep in each session.
+//! The state that the features keep in each session, and in the batch that is being validated.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::history::receipts::Receipts;
 use super::invocations::session::Invocations;
 use super::retry_guard::session::RetryGuard;
+use super::streams::pending::PendingStreams;
 use super::streams::session::SessionStreams;
-use crate::log::{MessageRef, SessionCheckpoint, Time};
-use crate::session::{AckWindow, SharedMessage};
-use crate::wire::ReconnectionToken;
+use super::subscriptions::backpressure::Admission;
+use super::{HubRules, HubState, Shared};
+use crate::hub::base::config::HubConfig;
+use crate::log::{MessageRef, Proposer, SessionCheckpoint, Time};
+use crate::session::{AckWindow, Arrival, SharedMessage};
+use crate::wire::{ConnectionId, ReconnectionToken, Upstream};
 
 /// Each feature's state for one session. `save` decides which of it is stored.
 #[derive(Debug, Default)]
@@ -105,11 +110,47 @@ impl SessionFeatures {
         invocations.map_or(0, |invocations| invocations.response_bytes())
     }
 
-    /// Records that a socket has resumed the session with `token`. `is_guard_off` is true if its client has asked to
-    /// turn the retry guard off.
-    pub fn on_resume(&mut self, now: Time, token: ReconnectionToken, is_guard_off: bool) {
-        self.retry_guard.is_off = is_guard_off;
-        self.retry_guard.on_resume(now);
-        self.resume_token = Some(Box::new(token));
+    /// Returns a test that tells, for each of the session's delayed requests in order, if it is a retry that will not be
+    /// executed. `next_arrival` is that of the first, if nothing is ahead of it.
+    pub fn recognise_retries(
+        &mut self,
+        next_arrival: Option<Arrival>,
+        rules: &HubRules,
+    ) -> impl FnMut(&Upstream, Arrival) -> bool {
+        // The guard takes a request for a retry only if it arrived on a newer socket than the original. Otherwise it
+        // would learn of that socket only when the request is put into a batch.
+        if let Some(arrival) = next_arrival {
+            self.retry_guard.switch_socket(arrival.socket);
+        }
+        let period_ms = rules.guard_period_ms();
+        let mut claimed_ahead = BTreeSet::new();
+        move |request, arrival| {
+            self.retry_guard
+                .will_claim(request, arrival, period_ms, &mut claimed_ahead)
+        }
+    }
+}
+
+/// Each feature's state for the batch that is being validated.
+pub struct BatchFeatures<'a> {
+    /// The session's open streams, with the records so far.
+    pub streams: PendingStreams<'a>,
+    /// The backlogs of the hub's subscriptions, with the messages so far. `None` if the hub has no subscriptions.
+    pub backlogs: Option<Admission<'a, 'a>>,
+}
+
+impl<'a> BatchFeatures<'a> {
+    #[inline]
+    pub fn new(
+        id: &ConnectionId,
+        state: &'a HubState,
+        shared: &'a mut Shared,
+        proposer: &Proposer,
+        config: &HubConfig,
+    ) -> Self {
+        Self {
+            streams: PendingStreams::new(state.streams.of(id)),
+            backlogs: shared.backpressure.admission(state, proposer, config),
+        }
     }
 }

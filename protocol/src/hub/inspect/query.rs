@@ -33,7 +33,7 @@ impl Hub {
     /// be closed and later restored from its log.
     pub fn is_idle(&self) -> bool {
         let has_no_work = self.features.is_idle()
-            && self.reports.is_empty()
+            && self.shared.reports.is_empty()
             && self.proposals.is_empty()
             && !self.has_pending_records();
         self.is_live() && self.session_count() == 0 && has_no_work
@@ -199,7 +199,7 @@ impl Hub {
     /// duplicates that this gateway has answered without a record, and has not yet logged in a `Report` record.
     pub fn audit_hub(&self) -> PublishCounts {
         let mut counts = self.state.audit;
-        let unlogged = self.reports.unlogged_duplicates(&self.proposals);
+        let unlogged = self.shared.reports.unlogged_duplicates(&self.proposals);
         counts.suppressed = counts.suppressed.saturating_add(unlogged);
         counts
     }

@@ -7,7 +7,7 @@
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::verdict::ValidatedRecord;
-use crate::hub::features::{Features, history, invocations, reports};
+use crate::hub::features::routes;
 use crate::hub::requests;
 use crate::hub::sessions::{end, expiry};
 use crate::hub::state::context::LiveContext;
@@ -122,7 +122,7 @@ pub fn on_orphaned(ctx: &mut LiveContext, key: SessionKey, gone_boot: BootId) {
 pub fn on_taken_over(ctx: &mut LiveContext, key: SessionKey) {
     detach_from_gone_boot(ctx, key, true);
     expiry::start_retention(ctx, key, ctx.state.time());
-    Features::on_ownership_changed(ctx, key);
+    routes::on_ownership_changed(ctx, key);
 }
 
 /// Detaches a session whose holder is gone. Doubles its outbox limits (R14), because the outbox may still
@@ -182,7 +182,7 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         && !ctx.handoffs.is_attaching(session)
     {
         let mut response = ack_for_applied(ack.ack_id, &record.body);
-        history::positions::add_to_ack(&mut response, session, ctx.epoch);
+        routes::complete_ack(&mut response, session, ctx.epoch);
         ctx.wakers.extend(session.outbox.lock().reply(response));
     }
 }
@@ -218,7 +218,7 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
             if let Some(bytes) = session.requests.drop_call() {
                 session.outbox.lock().resolve_requests(1, bytes);
             }
-            invocations::drop_calls(ctx, key);
+            routes::on_moved_away(ctx, key);
         }
         let session = &ctx.sessions[key];
         if ctx.role.is_responsible_for(session) {
@@ -230,7 +230,7 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
                 expiry::start_retention(ctx, key, ctx.now);
             }
         }
-        Features::on_ownership_changed(ctx, key);
+        routes::on_ownership_changed(ctx, key);
         requests::respond_to_resolved(ctx, key);
         expiry::report_lost_socket(ctx, key);
     }
@@ -242,9 +242,7 @@ pub fn propose_releases(ctx: &mut LiveContext) {
     if queued.is_empty() {
         return;
     }
-    // First propose a `Report` record, which says which acks have reached their clients. Without that report,
-    // the next owner's retry guard could mistake a new request for a retry of an equal, earlier one.
-    reports::flush(ctx);
+    routes::before_releases(ctx);
     let releases = queued.into_iter().filter_map(|(key, attach_offset)| {
         Some(Release {
             connection_id: ctx.sessions.get(key)?.identity.connection_id.clone(),

@@ -25,7 +25,7 @@
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::verdict::{Condition, ValidatedRecord};
-use crate::hub::features::streams;
+use crate::hub::features::routes;
 use crate::hub::input::ResumeRequest;
 use crate::hub::output::OpenError;
 use crate::hub::sessions::{end, expiry};
@@ -53,7 +53,7 @@ pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
     if ctx.state.is_shared() {
         confirm_attachment(ctx, key);
     }
-    streams::run_due_work(ctx, key);
+    routes::after_resume(ctx, key);
 }
 
 /// Attaches the resume's socket, refuses it, or lets it wait for an `Attached` record. Returns the session if

@@ -308,7 +308,7 @@ impl Repair {
 
     fn prune(&mut self) {
         while self.state.needs_pruning() {
-            self.state.prune_history();
+            self.state.prune();
         }
     }
 }

@@ -12,8 +12,8 @@ mod order;
 mod validation;
 
 use super::base::ids::{AppendId, SessionKey};
-use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
-use super::features::{history, invocations, reports, retry_guard, streams};
+use super::base::verdict::ValidatedRecord;
+use super::features::routes;
 use super::input::{CallId, CallKind, SessionHandle};
 use super::output::{Output, UserEvent};
 use super::sessions::eviction::Eviction;
@@ -46,12 +46,11 @@ pub fn receive(
             .lock()
             .resolve_requests(requests.len(), bytes);
     }
-    retry_guard::on_received(session, ctx.now, &ctx.state.rules);
     let arrival = Arrival {
         time: ctx.now,
         socket: handle.attach_id,
     };
-    invocations::apply_cancels(ctx, handle.key, &mut requests);
+    routes::on_received(ctx, handle.key, &mut requests);
     rate_limit::queue_requests(ctx, handle.key, arrival, requests);
     append_next_batch(ctx, handle.key);
     let has_waiting_requests = |session: &Session| {
@@ -80,7 +79,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if ctx.is_unconfirmed(key) {
         return;
     }
-    invocations::start_waiting(ctx, key);
+    routes::start_unordered(ctx, key);
     if !prepare_batch(ctx, key) {
         return;
     }
@@ -91,7 +90,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     let work = batch.finish();
 
     if let Some(last) = work.records.last() {
-        ctx.backpressure.on_append(last.key.append.counter);
+        ctx.shared.on_append(last.key.append.counter);
     }
     let append = AppendId::Batch {
         session: key,
@@ -142,10 +141,7 @@ fn prepare_batch(ctx: &mut LiveContext, key: SessionKey) -> bool {
 fn release_if_moved(ctx: &mut LiveContext, key: SessionKey) {
     let session = &ctx.sessions[key];
     let ownership = session.ownership;
-    if ownership.is_owned_by(ctx.boot)
-        && ownership.holder.is_some()
-        && !invocations::is_running(session)
-    {
+    if ownership.is_owned_by(ctx.boot) && ownership.holder.is_some() && !routes::is_busy(session) {
         ctx.handoffs.queue_release(key, ownership.attach_offset);
     }
 }
@@ -212,27 +208,12 @@ pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
 /// * The record was rejected, for example because of its message id, producer epoch or rewind: the request
 ///   fails. A raw client can't receive an error ack, so its socket is closed.
 pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
-    let rewind_error = history::rewind::refusal(ctx, validated);
+    let outcome = routes::append_outcome(ctx, validated);
     let Some((key, session)) = validated
         .session
         .and_then(|key| Some((key, ctx.sessions.get_mut(key)?)))
     else {
         return;
-    };
-    let outcome = match validated.verdict {
-        Verdict::Ignored(IgnoreReason::Rejected(rejection)) => {
-            let original = history::positions::of_original(
-                ctx.state,
-                *ctx.epoch,
-                &validated.record.body,
-                validated.record.producer,
-                rejection,
-            );
-            AppendOutcome::Rejected(rejection, original)
-        }
-        Verdict::TakesEffect | Verdict::Ignored(_) => {
-            rewind_error.map_or(AppendOutcome::Applied, AppendOutcome::RewindRefused)
-        }
     };
     if !session
         .requests
@@ -281,9 +262,8 @@ pub fn on_batch_failed(
     {
         session.outbox.lock().on_ack_floor_lost();
     }
-    retry_guard::on_batch_failed(session, ctx.now);
     order::on_batch_failed(session, ctx.now);
-    streams::on_batch_failed(ctx, key);
+    routes::on_batch_failed(ctx, key);
     let session = &mut ctx.sessions[key];
     let failed: Vec<_> = session
         .requests
@@ -323,15 +303,12 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
         outbox.resolve_requests(1, resolved.bytes);
         if let Some(response) = resolved.stream_response
             && !is_unconfirmed
-            && streams::is_still_valid(
-                ctx.state.streams.of(&session.identity.connection_id),
-                &response,
-            )
+            && routes::is_still_valid(ctx.state, session, &response)
         {
             ctx.wakers.extend(outbox.reply(*response));
         }
         if !is_unconfirmed && let Some(mut response) = resolved.response {
-            history::positions::add_to_ack(&mut response, session, ctx.epoch);
+            routes::complete_ack(&mut response, session, ctx.epoch);
             unlogged_duplicates += usize::from(response.is_duplicate_ack() && !resolved.has_record);
             ctx.stats.record_response(&response);
             ctx.wakers.extend(outbox.reply(response));
@@ -339,14 +316,14 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     }
     drop(outbox);
     if !is_unconfirmed && !session.requests.has_batch() {
-        streams::on_batch_resolved(session, ctx.state, ctx.wakers);
+        routes::on_batch_resolved(session, ctx.state, ctx.wakers);
         if let Some(order) = &mut session.local.retry_order {
             order.on_batch_resolved(ctx.now);
         }
         append_next_batch(ctx, key);
     }
     for _ in 0..unlogged_duplicates {
-        reports::count_duplicate(ctx);
+        routes::on_unlogged_duplicate(ctx);
     }
 }
 

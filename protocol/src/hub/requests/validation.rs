@@ -35,7 +35,7 @@ pub fn fill(batch: &mut Batch) {
         }
         let message = &request.message;
         let permissions = &batch.session.permissions;
-        let steps = permissions.match_cost_steps(message, batch.streams.applied);
+        let steps = permissions.match_cost_steps(message, batch.features.streams.applied);
         batch.session.requests.count_steps(message, steps);
 
         let slot = match validate(batch, message, arrival.time) {
@@ -266,7 +266,7 @@ fn check_features(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result
 
 /// Refuses a record whose messages don't fit into the backlog of a subscription.
 fn check_backlogs(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result<(), Refusal> {
-    let Some(backlogs) = &mut batch.backlogs else {
+    let Some(backlogs) = &mut batch.features.backlogs else {
         return Ok(());
     };
     let Err((subscription, limit)) = backlogs.admit(body, ack.is_some()) else {

@@ -3,16 +3,14 @@
 //! In this module, a session's backlog is its queue of delayed requests, and is unrelated to a
 //! subscription's backlog. A session whose backlog grows too long is ended.
 
-use std::collections::BTreeSet;
-
 use super::end;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::Timer;
-use crate::hub::features::{history, invocations};
+use crate::hub::features::routes;
 use crate::hub::state::context::LiveContext;
 use crate::hub::state::session::{LocalState, Session};
 use crate::session::{Arrival, Backlog, CloseRequest, Request, Throttle};
-use crate::wire::{Close, Upstream};
+use crate::wire::Close;
 
 /// Queues a session's requests for execution, in order. Those over the rate limits go to the backlog.
 /// `arrival` says when and on which socket the requests arrived.
@@ -60,22 +58,10 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
     else {
         return Backlog::Empty;
     };
-    if requests.is_empty() && ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
-        // Retries are exempt from the rate limits, so the retry guard must recognise them now, while they are
-        // still in the backlog. It takes a request for a retry only if the request arrived on a newer socket
-        // than the original. So tell it which socket the oldest delayed request arrived on. Otherwise it
-        // would learn that only when the request is put into a batch.
-        if let Some(arrival) = throttle.oldest_arrival() {
-            features.retry_guard.switch_socket(arrival.socket);
-        }
-    }
-    let period_ms = ctx.state.rules.guard_period_ms();
-    let mut claimed_ahead = BTreeSet::new();
-    let is_retry = |request: &Upstream, arrival| {
-        features
-            .retry_guard
-            .will_claim(request, arrival, period_ms, &mut claimed_ahead)
-    };
+    let is_next =
+        requests.is_empty() && ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed;
+    let next_arrival = throttle.oldest_arrival().filter(|_| is_next);
+    let is_retry = features.recognise_retries(next_arrival, &ctx.state.rules);
     let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
     let rates = (ctx.rate_limits, &mut *ctx.user_rates, retention_ms);
     let backlog = throttle.release(
@@ -105,7 +91,7 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
 /// of one of them, the copy is thus answered as a duplicate, not refused.
 pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     let backlog = release_throttled(ctx, key);
-    invocations::start_waiting(ctx, key);
+    routes::start_unordered(ctx, key);
     let session = &mut ctx.sessions[key];
     let requests = &session.requests;
     if !requests.is_empty() || backlog != Backlog::TooLong {
@@ -122,7 +108,7 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
         let mut outbox = session.outbox.lock();
         outbox.resolve_requests(1, request.bytes);
         if let Some(mut response) = Throttle::refusal(&request, &session.ack_window) {
-            history::positions::add_to_ack(&mut response, session, ctx.epoch);
+            routes::complete_ack(&mut response, session, ctx.epoch);
             ctx.stats.record_response(&response);
             ctx.wakers.extend(outbox.reply(response));
         }

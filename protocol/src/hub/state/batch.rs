@@ -14,9 +14,8 @@ use crate::hub::base::ids::SessionKey;
 use crate::hub::base::stats::Stats;
 use crate::hub::base::timer::{Timer, Timers};
 use crate::hub::features::HubState;
+use crate::hub::features::session::BatchFeatures;
 use crate::hub::features::state::NewRecord;
-use crate::hub::features::streams::pending::PendingStreams;
-use crate::hub::features::subscriptions::backpressure::Admission;
 use crate::log::{AckKey, Body, LogEpoch, Permission, Proposer, Record, RewindError, Time};
 use crate::session::{
     AppendOutcome, BATCH_WEIGHT_MAX, BatchBuilder, MemoryBudget, Permissions, Rejection, Request,
@@ -45,10 +44,7 @@ pub struct Batch<'a> {
     pub slots: BatchBuilder,
     /// The session's groups, with the joins and leaves so far.
     pub groups: PendingGroups,
-    /// The session's open streams, with the records so far.
-    pub streams: PendingStreams<'a>,
-    /// The backlogs of the hub's subscriptions, with the messages so far. `None` if the hub has no subscriptions.
-    pub backlogs: Option<Admission<'a, 'a>>,
+    pub features: BatchFeatures<'a>,
     /// The number of kept messages that the checks of rewinds have looked at.
     pub visits: Cell<usize>,
     /// The user event, if the batch consists of one.
@@ -101,15 +97,12 @@ impl<'a> Batch<'a> {
     #[inline]
     pub fn begin(ctx: &'a mut LiveContext<'_>, key: SessionKey) -> Option<Self> {
         let (session, members) = ctx.sessions.get_with_groups(key)?;
-        let open_streams = ctx.state.streams.of(&session.identity.connection_id);
-        let backlogs = ctx
-            .backpressure
-            .admission(ctx.state, ctx.proposer, ctx.config);
+        let id = &session.identity.connection_id;
+        let features = BatchFeatures::new(id, ctx.state, ctx.shared, ctx.proposer, ctx.config);
         Some(Self {
             slots: session.requests.begin_batch(),
             groups: PendingGroups::new(&session.groups),
-            streams: PendingStreams::new(open_streams),
-            backlogs,
+            features,
             visits: Cell::new(0),
             event: None,
             close: None,
@@ -193,7 +186,11 @@ impl<'a> Batch<'a> {
         } else {
             self.session.outbox.lock().take_ack_floor()
         };
-        let producer = self.session.producer().filter(|_| body.is_fenceable());
+        let producer = if body.is_fenceable() {
+            self.session.producer()
+        } else {
+            None
+        };
         self.slots.add_weight(record_weight(self.members, &body));
         let record = Arc::new(Record {
             key,

@@ -22,14 +22,7 @@ use crate::hub::base::proposals::{Proposal, Proposals, Purpose};
 use crate::hub::base::stats::Stats;
 use crate::hub::base::timer::Timers;
 use crate::hub::base::verdict::ValidatedRecord;
-use crate::hub::features::HubState;
-use crate::hub::features::history::cache::RewindCache;
-use crate::hub::features::history::check::RewindCheck;
-use crate::hub::features::history::selection::Run;
-use crate::hub::features::presence::SuspendedGroups;
-use crate::hub::features::reports::pending::Reports;
-use crate::hub::features::rules::HubRules;
-use crate::hub::features::subscriptions::backpressure::Backpressure;
+use crate::hub::features::{HubRules, HubState, Shared};
 use crate::hub::output::{OpenError, Output};
 use crate::log::{
     Body, BootId, EndReason, IdempotencyKey, Key, LogEpoch, MessageRef, Offset, ProducerEpoch,
@@ -109,11 +102,6 @@ impl<'a> ApplyContext<'a> {
         &self.state.rules
     }
 
-    /// Returns the groups whose presence messages are suspended.
-    pub fn suspended_groups(&self) -> &SuspendedGroups {
-        &self.state.presence
-    }
-
     /// Returns the hub-wide state, which already includes the record.
     pub fn hub_state(&self) -> &'a HubState {
         self.state
@@ -187,9 +175,13 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    /// Delivers a run of messages from a history buffer to one session.
-    pub fn deliver_from_history(&mut self, run: &Run, key: SessionKey) {
-        if let Some(message) = self.effects.rewound.share(run, self.budget) {
+    /// Delivers to one session a message that is not in the record. `build` gets the budget that pays for it.
+    pub fn deliver_earlier(
+        &mut self,
+        key: SessionKey,
+        build: impl FnOnce(&Arc<MemoryBudget>) -> Option<Arc<SharedMessage>>,
+    ) {
+        if let Some(message) = build(self.budget) {
             self.effects
                 .deliver(&message, self.sessions.outboxes(&[key]));
         }
@@ -312,8 +304,6 @@ pub struct Effects {
     pub stats: Stats,
     /// While this is set, a fan-out adds its message to the burst instead of to the members' outboxes.
     pub burst: Option<OpenBurst>,
-    /// Lets rewinds that deliver the same history message share one copy of it.
-    rewound: RewindCache,
 }
 
 impl Effects {
@@ -397,10 +387,7 @@ pub struct LiveContext<'a> {
     pub timers: &'a mut Timers,
     /// The unfinished steps of the sessions that are moving between gateways.
     pub handoffs: &'a mut PendingHandoffs,
-    /// The contents of the hub's next `Report` record.
-    pub reports: &'a mut Reports,
-    /// Checks publishes against the backlog limits of subscriptions.
-    pub backpressure: &'a mut Backpressure,
+    pub shared: &'a mut Shared,
     /// The actions for the driver to carry out.
     pub outputs: &'a mut VecDeque<Output>,
     /// The socket writers that have new data.
@@ -423,16 +410,7 @@ pub struct RecordOptions {
     pub is_from_leader: bool,
 }
 
-impl<'a> LiveContext<'a> {
-    /// Returns a checker for rewinds, which uses the current state.
-    pub fn rewind_check(&self) -> RewindCheck<'a> {
-        RewindCheck {
-            state: self.state,
-            epoch: self.epoch,
-            now: self.now,
-        }
-    }
-
+impl LiveContext<'_> {
     /// Asks the driver to append a record, and tracks the record until it is resolved: read back from the
     /// log, or given up after a failure. `purpose` says who waits for the result.
     pub fn propose(&mut self, body: Body, purpose: Purpose) {

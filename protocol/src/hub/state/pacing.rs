@@ -15,7 +15,7 @@ use super::session::Session;
 use super::table::Group;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::{Timer, Timers};
-use crate::hub::features::rules::HubRules;
+use crate::hub::features::HubRules;
 use crate::log::{Audience, Body, MessageRecord, SessionIdentity, Time};
 use crate::session::{Account, BATCH_WEIGHT_MAX, Charge, Holdings, Pool, Principal, Request};
 use crate::wire::{GroupName, Upstream};

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use super::buffers::HistoryView;
 use super::selection::select;
 use crate::hub::features::HubState;
+use crate::hub::state::context::LiveContext;
 use crate::log::{
     LogEpoch, MessageRef, Offset, Position, REWIND_MESSAGES_MAX, Rewind, RewindError, RewindPlan,
     RewindStart, Time,
@@ -21,7 +22,16 @@ pub struct RewindCheck<'a> {
     pub now: Time,
 }
 
-impl RewindCheck<'_> {
+impl<'a> RewindCheck<'a> {
+    /// Returns a checker that uses the hub's current state.
+    pub fn new(ctx: &LiveContext<'a>) -> Self {
+        Self {
+            state: ctx.state,
+            epoch: ctx.epoch,
+            now: ctx.now,
+        }
+    }
+
     /// Returns the plan to store in the record of a join: where its rewind starts, and how much it may
     /// deliver.
     ///

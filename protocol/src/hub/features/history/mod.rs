@@ -31,10 +31,11 @@ use super::hooks::{AppliedBatch, Feature};
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::ValidatedRecord;
-use crate::hub::state::context::{Change, LiveContext};
-use crate::log::{Body, SessionRecord, Time};
+use crate::hub::state::context::{ApplyContext, Change, LiveContext};
+use crate::log::{Body, Receipt, SessionRecord, Time};
 use crate::session::{Charge, MemoryBudget, Throttle};
 use crate::wire::RewindOutcome;
+use cache::RewindCache;
 
 /// The time from a message's expiry until the leader appends a `Report` record to get the message pruned, in
 /// milliseconds. Messages are pruned by the fold's time, which advances only with records, so an idle hub
@@ -52,6 +53,7 @@ const VISITS_PER_CHANGE: usize = 1_000;
 #[derive(Debug)]
 pub struct HistoryUpkeep {
     charge: Charge,
+    pub cache: RewindCache,
     /// The number of messages pruned to keep the hub's whole history within its byte limit, as of the last
     /// update of the statistics.
     reported_evictions: u64,
@@ -63,8 +65,24 @@ impl Feature for HistoryUpkeep {
     fn new(budget: &Arc<MemoryBudget>) -> Self {
         Self {
             charge: budget.history().charge(budget.application(), 0),
+            cache: RewindCache::default(),
             reported_evictions: 0,
             timer: None,
+        }
+    }
+
+    /// Keeps a receipt with the record's ack id, if the record has carried out a rewind or added a message to a buffer.
+    #[inline]
+    fn finish_record(&mut self, ctx: &mut ApplyContext) {
+        let offset = ctx.offset;
+        let rewind = ctx.rewind_outcome;
+        let has_receipt = rewind.is_some() || ctx.hub_state().history.has_kept_from(offset);
+        if has_receipt && ctx.record.key.ack.is_some() {
+            ctx.update_session(|session| {
+                let session = &mut **session;
+                let receipts = session.features.receipts.get_or_insert_default();
+                receipts.insert_for_ack(&session.ack_window, Receipt { offset, rewind });
+            });
         }
     }
 
@@ -107,22 +125,19 @@ impl Feature for HistoryUpkeep {
         self.reported_evictions = history.evicted_count;
         self.set_timer(ctx);
     }
+}
 
+impl HistoryUpkeep {
     /// Proposes a `Report` record, even an empty one, if this gateway leads the hub, a message may be overdue
     /// for pruning, and no report is in flight. Then sets the timer again.
-    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
-        if timer != FeatureTimer::History {
-            return;
-        }
+    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
         self.timer = None;
         if ctx.role.leads(ctx.state) && prune_time(ctx).is_some_and(|time| time <= ctx.now) {
             super::reports::propose_unless_in_flight(ctx);
         }
         self.set_timer(ctx);
     }
-}
 
-impl HistoryUpkeep {
     /// Sets the timer for when a message may be overdue for pruning, but at least `PRUNE_INTERVAL_MS` from
     /// now. Does nothing if the timer is already set for an earlier time, the history has no message, or the
     /// hub is not live: this boot's start record has not taken effect yet, or the boot is gone.

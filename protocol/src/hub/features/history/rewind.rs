@@ -3,7 +3,8 @@
 //! The messages enter the outbox while the join's record is applied. No other record comes in between, so
 //! nothing is missed or repeated between the rewound messages and the live ones.
 
-use super::check::views;
+use super::cache::RewindCache;
+use super::check::{RewindCheck, views};
 use super::selection::select;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
@@ -21,22 +22,25 @@ pub fn refusal(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<RewindE
     if validated.verdict != Verdict::Ignored(IgnoreReason::UnknownPosition) {
         return None;
     }
-    Some(
-        ctx.rewind_check()
-            .compacted(validated.record.body.rewind()?.1),
-    )
+    Some(RewindCheck::new(ctx).compacted(validated.record.body.rewind()?.1))
 }
 
 /// Delivers the record's rewind, if it has one, to a session. Call it right before the session joins the
 /// record's groups, or right after the record has opened the session.
 #[inline]
-pub fn apply(ctx: &mut ApplyContext, key: SessionKey) {
+pub fn apply(ctx: &mut ApplyContext, cache: &mut RewindCache, key: SessionKey) {
     if let Some((plan, groups)) = ctx.record.body.rewind() {
-        deliver(ctx, key, plan, groups);
+        deliver(ctx, cache, key, plan, groups);
     }
 }
 
-fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &[GroupName]) {
+fn deliver(
+    ctx: &mut ApplyContext,
+    cache: &mut RewindCache,
+    key: SessionKey,
+    plan: &RewindPlan,
+    groups: &[GroupName],
+) {
     let state = ctx.hub_state();
     let record = ctx.record;
     let offset = ctx.offset;
@@ -94,7 +98,7 @@ fn deliver(ctx: &mut ApplyContext, key: SessionKey, plan: &RewindPlan, groups: &
             .sum(),
     );
     for run in &selected.runs {
-        ctx.deliver_from_history(run, key);
+        ctx.deliver_earlier(key, |budget| cache.share(run, budget));
     }
     if plan.is_wanted() {
         ctx.report(Change::Rewound {

@@ -93,7 +93,7 @@ impl HubState {
     }
 
     /// Does one piece of the pruning that `needs_pruning` asks for, and returns its cost in steps.
-    pub fn prune_history(&mut self) -> usize {
+    pub fn prune(&mut self) -> usize {
         self.history.prune(&self.rules, self.time());
         self.take_steps()
     }

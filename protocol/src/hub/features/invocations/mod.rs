@@ -21,10 +21,7 @@
 //! session's queue of requests. It is `append_next_batch` that starts the next invocation, or releases a
 //! session that has moved away.
 
-mod live;
 pub mod session;
-
-pub use live::InvocationUpkeep;
 
 use std::collections::BTreeMap;
 
@@ -237,7 +234,7 @@ pub fn on_call_done(
 
 /// Answers an invocation whose `Invoked` record is resolved. `took_effect` is false if the fold ignored
 /// the record or its append definitely failed.
-fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, took_effect: bool) {
+pub fn on_resolved(ctx: &mut LiveContext, key: SessionKey, invocation: AckKey, took_effect: bool) {
     let not_stored =
         "The response could not be stored. The invocation may be repeated with the same id.";
     let outcome = if took_effect {

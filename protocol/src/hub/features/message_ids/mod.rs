@@ -55,22 +55,19 @@ impl Feature for MessageIdUpkeep {
             ctx.timers.cancel(deadline, TIMER);
         }
     }
+}
 
+impl MessageIdUpkeep {
     /// Proposes a sweep if this gateway leads the hub, an id is overdue for removal, and no report is in
     /// flight. Then sets the timer again.
-    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
-        if timer != FeatureTimer::MessageIds {
-            return;
-        }
+    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
         self.deadline = None;
         if ctx.role.leads(ctx.state) && sweep_time(ctx).is_some_and(|time| time <= ctx.now) {
             super::reports::propose_unless_in_flight(ctx);
         }
         self.set_timer(ctx);
     }
-}
 
-impl MessageIdUpkeep {
     /// Sets the timer, or moves it forward if new rules have shortened the window.
     fn set_timer(&mut self, ctx: &mut LiveContext) {
         if ctx.role.is_live()

@@ -19,7 +19,7 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
         // A message is meant for a group that is suspended, or for one that is not, as `is_suspended` says.
         // It is outdated if the group has been suspended or resumed since this record was proposed. Skipping
         // it loses nothing, because every watcher gets a new list of members when the group is resumed.
-        let is_current = message.is_suspended == ctx.suspended_groups().contains(&message.group);
+        let is_current = message.is_suspended == ctx.hub_state().presence.contains(&message.group);
         if is_current && message.recipients.is_empty() {
             ctx.fan_out(source, *next_part, &message.companion, None);
         } else if is_current {

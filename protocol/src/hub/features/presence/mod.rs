@@ -33,8 +33,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::hooks::{AppliedBatch, Feature};
-use crate::hub::base::ids::SessionKey;
-use crate::hub::base::timer::FeatureTimer;
 use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::state::context::{ApplyContext, Change, LiveContext};
 use crate::hub::state::session::Session;
@@ -58,7 +56,7 @@ pub struct Presence {
     handler_queue: Queue,
     message_sender: MessageSender,
     event_sender: EventSender,
-    away: AwayReporter,
+    pub away: AwayReporter,
     /// True once the hub has had a notification or a presence rule. Until then, `after_batch` does nothing.
     is_used: bool,
 }
@@ -191,20 +189,6 @@ impl Feature for Presence {
             self.send(ctx, batch.applied);
         }
     }
-
-    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
-        if let FeatureTimer::Away(key) = timer {
-            self.away.on_timer(ctx, key);
-        }
-    }
-
-    fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
-        away::review(ctx, key);
-    }
-
-    fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
-        away::review(ctx, key);
-    }
 }
 
 impl Presence {
@@ -261,7 +245,7 @@ impl Presence {
             self.is_used = true;
         }
         if rules.presence_rule(group.as_str()).is_some() {
-            let is_suspended = ctx.suspended_groups().contains(group);
+            let is_suspended = ctx.hub_state().presence.contains(group);
             let identity = &subject.identity;
             if is_join {
                 self.away.on_joined(&identity.connection_id);
@@ -275,7 +259,7 @@ impl Presence {
                 self.push_for_message(ctx, subject, group, kind, member, members);
             }
         } else if is_join && let Some(watched) = watched_by(ctx, group) {
-            let is_suspended = ctx.suspended_groups().contains(&watched);
+            let is_suspended = ctx.hub_state().presence.contains(&watched);
             let kind = if is_suspended {
                 PresenceKind::Suspended
             } else {

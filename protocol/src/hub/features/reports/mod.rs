@@ -5,14 +5,10 @@
 
 pub mod pending;
 
-use std::sync::Arc;
-
-use super::hooks::Feature;
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::state::context::LiveContext;
 use crate::log::{AckRecord, Body, Confirmation};
-use crate::session::MemoryBudget;
 use pending::in_flight;
 
 /// The time for which facts are collected, in milliseconds. A crash loses the facts that have not been
@@ -21,42 +17,25 @@ pub const REPORT_DELAY_MS: u64 = 500;
 /// The maximum number of confirmations in one report.
 const CONFIRMATIONS_MAX: usize = 4096;
 
-/// The hooks of reports. Their state is in the `LiveContext`, because other features add to it.
-#[derive(Debug)]
-pub struct Reporter;
-
-impl Feature for Reporter {
-    fn new(_: &Arc<MemoryBudget>) -> Self {
-        Self
-    }
-
-    /// Proposes the next report once `REPORT_DELAY_MS` has passed. Restarts the timer instead if an earlier
-    /// report is still in flight.
-    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
-        if timer != FeatureTimer::Report {
-            return;
-        }
-        ctx.reports.has_timer = false;
-        if !ctx.reports.is_empty() && !propose_unless_in_flight(ctx) {
-            set_timer(ctx);
-        }
-    }
-
-    fn flush(&mut self, ctx: &mut LiveContext) {
-        flush(ctx);
+/// Proposes the next report once `REPORT_DELAY_MS` has passed. Restarts the timer instead if an earlier
+/// report is still in flight.
+pub fn on_timer(ctx: &mut LiveContext) {
+    ctx.shared.reports.has_timer = false;
+    if !ctx.shared.reports.is_empty() && !propose_unless_in_flight(ctx) {
+        set_timer(ctx);
     }
 }
 
 /// Counts, for the next report, a duplicate request that was answered without a record.
 pub fn count_duplicate(ctx: &mut LiveContext) {
-    ctx.reports.next.suppressed += 1;
+    ctx.shared.reports.next.suppressed += 1;
     set_timer(ctx);
 }
 
 /// Adds a confirmation to the next report. A report that is full is appended at once.
 pub fn add_confirmation(ctx: &mut LiveContext, confirmation: Confirmation) {
-    ctx.reports.next.confirmations.push(confirmation);
-    if ctx.reports.next.confirmations.len() >= CONFIRMATIONS_MAX {
+    ctx.shared.reports.next.confirmations.push(confirmation);
+    if ctx.shared.reports.next.confirmations.len() >= CONFIRMATIONS_MAX {
         flush(ctx);
     }
     set_timer(ctx);
@@ -64,7 +43,7 @@ pub fn add_confirmation(ctx: &mut LiveContext, confirmation: Confirmation) {
 
 /// Proposes the next report now (asks the driver to append it), unless it is empty.
 pub fn flush(ctx: &mut LiveContext) {
-    if !ctx.reports.is_empty() {
+    if !ctx.shared.reports.is_empty() {
         propose(ctx);
     }
 }
@@ -82,15 +61,15 @@ pub fn propose_unless_in_flight(ctx: &mut LiveContext) -> bool {
 /// Proposes the next report, and starts collecting a new one. The report is discarded if the hub is not
 /// live: this boot's start record has not taken effect yet, or the log has declared the boot gone.
 fn propose(ctx: &mut LiveContext) {
-    let report = std::mem::take(&mut ctx.reports.next);
+    let report = std::mem::take(&mut ctx.shared.reports.next);
     if ctx.role.is_live() {
         ctx.propose(Body::Ack(AckRecord::Report(report)), Purpose::Background);
     }
 }
 
 fn set_timer(ctx: &mut LiveContext) {
-    if !ctx.reports.has_timer {
-        ctx.reports.has_timer = true;
+    if !ctx.shared.reports.has_timer {
+        ctx.shared.reports.has_timer = true;
         ctx.timers.set(
             ctx.now.plus_ms(REPORT_DELAY_MS),
             Timer::Feature(FeatureTimer::Report),

@@ -88,17 +88,14 @@ impl Feature for RetentionUpkeep {
             self.raise_start_if_due(ctx);
         }
     }
-
-    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
-        if timer != FeatureTimer::LogStart {
-            return;
-        }
-        self.deadline = None;
-        self.raise_start_if_due(ctx);
-    }
 }
 
 impl RetentionUpkeep {
+    pub fn on_timer(&mut self, ctx: &mut LiveContext) {
+        self.deadline = None;
+        self.raise_start_if_due(ctx);
+    }
+
     /// Raises `yielded_start` if the hub's workers are running out of space.
     fn yield_to_workers(&mut self, ctx: &mut LiveContext) {
         let Some((log, _)) = ctx.state.retained_log() else {

@@ -72,82 +72,79 @@ impl Feature for GuardUpkeep {
             schedule_ping(ctx, key);
         }
     }
+}
 
-    /// Handles the session's ping timer. If the session has a socket:
-    ///
-    /// * Tells the guard whether the gateway has stopped reading the socket because of backpressure. The guard
-    ///   period is paused meanwhile, because a retry may be waiting unread.
-    /// * Sends a ping if its pong would confirm a request. This requires that this gateway holds and owns the
-    ///   session, and, in a cluster, has applied the socket's `Attached` record (R6).
-    /// * Restarts the timer if the session has unconfirmed requests.
-    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
-        let FeatureTimer::Ping(key) = timer else {
-            return;
-        };
-        let is_unconfirmed = ctx.is_unconfirmed(key);
-        let period_ms = ctx.state.rules.guard_period_ms();
-        let Some(session) = ctx.sessions.get_mut(key) else {
-            return;
-        };
-        session.features.retry_guard.has_timer = false;
-        let has_no_pending_request = session.oldest_pending_arrival().is_none();
-        let mut outbox = session.outbox.lock();
-        let Some(socket) = outbox.attached_socket() else {
-            return;
-        };
-        session.features.retry_guard.set_reading_stopped(
-            ctx.now,
-            !outbox.is_within_request_limits(),
-            period_ms,
-        );
-        if session.ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
-            if has_no_pending_request {
-                // Turn the requests of earlier sockets into suspects. This normally happens with the new socket's
-                // first request, but the client may never send one.
-                session.features.retry_guard.switch_socket(socket);
-            }
-            if let Some(ping) = session.features.retry_guard.next_ping(ctx.now, period_ms)
-                && session.features.retry_guard.is_serving(socket)
-            {
-                ctx.wakers.extend(outbox.ping(ping));
-            }
+/// Handles the session's ping timer. If the session has a socket:
+///
+/// * Tells the guard whether the gateway has stopped reading the socket because of backpressure. The guard
+///   period is paused meanwhile, because a retry may be waiting unread.
+/// * Sends a ping if its pong would confirm a request. This requires that this gateway holds and owns the
+///   session, and, in a cluster, has applied the socket's `Attached` record (R6).
+/// * Restarts the timer if the session has unconfirmed requests.
+pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
+    let is_unconfirmed = ctx.is_unconfirmed(key);
+    let period_ms = ctx.state.rules.guard_period_ms();
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
+    session.features.retry_guard.has_timer = false;
+    let has_no_pending_request = session.oldest_pending_arrival().is_none();
+    let mut outbox = session.outbox.lock();
+    let Some(socket) = outbox.attached_socket() else {
+        return;
+    };
+    session.features.retry_guard.set_reading_stopped(
+        ctx.now,
+        !outbox.is_within_request_limits(),
+        period_ms,
+    );
+    if session.ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed {
+        if has_no_pending_request {
+            // Turn the requests of earlier sockets into suspects. This normally happens with the new socket's
+            // first request, but the client may never send one.
+            session.features.retry_guard.switch_socket(socket);
         }
-        drop(outbox);
-        schedule_ping(ctx, key);
-    }
-
-    /// Forgets the requests that the pong for `ping` confirms, and adds the confirmation to the next `Report`
-    /// record.
-    fn on_pong(&mut self, ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
-        let period_ms = ctx.state.rules.guard_period_ms();
-        let Some(session) = ctx.sessions.get_mut(handle.key) else {
-            return;
-        };
-        // A pong proves nothing about acks that went to another socket, here or on another gateway. Ignore it
-        // unless the guard tracks this socket, and this gateway holds and owns the session.
-        if !session.features.retry_guard.is_serving(handle.attach_id)
-            || !session.ownership.is_held_and_owned_by(ctx.boot)
+        if let Some(ping) = session.features.retry_guard.next_ping(ctx.now, period_ms)
+            && session.features.retry_guard.is_serving(socket)
         {
-            return;
+            ctx.wakers.extend(outbox.ping(ping));
         }
-        let Some(offsets) = session.features.retry_guard.confirmed_by(
-            ping,
-            session.oldest_pending_arrival(),
-            period_ms,
-        ) else {
-            return;
-        };
-        let after = offsets.start().0 - 1;
-        let through = offsets.end().0;
-        let confirmation = Confirmation {
-            session: session.opened_offset.0,
-            after,
-            through,
-        };
-        session.features.retry_guard.remove(offsets);
-        session.charge_state();
-        reports::add_confirmation(ctx, confirmation);
     }
+    drop(outbox);
+    schedule_ping(ctx, key);
+}
+
+/// Forgets the requests that the pong for `ping` confirms, and adds the confirmation to the next `Report`
+/// record.
+pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
+    let period_ms = ctx.state.rules.guard_period_ms();
+    let Some(session) = ctx.sessions.get_mut(handle.key) else {
+        return;
+    };
+    // A pong proves nothing about acks that went to another socket, here or on another gateway. Ignore it
+    // unless the guard tracks this socket, and this gateway holds and owns the session.
+    if !session.features.retry_guard.is_serving(handle.attach_id)
+        || !session.ownership.is_held_and_owned_by(ctx.boot)
+    {
+        return;
+    }
+    let Some(offsets) = session.features.retry_guard.confirmed_by(
+        ping,
+        session.oldest_pending_arrival(),
+        period_ms,
+    ) else {
+        return;
+    };
+    let after = offsets.start().0 - 1;
+    let through = offsets.end().0;
+    let confirmation = Confirmation {
+        session: session.opened_offset.0,
+        after,
+        through,
+    };
+    session.features.retry_guard.remove(offsets);
+    session.charge_state();
+    reports::add_confirmation(ctx, confirmation);
 }
 
 /// Tells the guard whether the requests that have just arrived stop the gateway from reading the socket.

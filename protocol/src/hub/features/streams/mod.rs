@@ -30,7 +30,7 @@ use std::task::Waker;
 
 use super::HubState;
 use super::hooks::{AppliedBatch, Feature};
-use crate::hub::base::ids::{AppendId, SessionKey};
+use crate::hub::base::ids::SessionKey;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::timer::{FeatureTimer, Timer};
@@ -39,8 +39,8 @@ use crate::hub::input::SessionHandle;
 use crate::hub::state::context::{ApplyContext, Change, EndedSession, LiveContext};
 use crate::hub::state::session::Session;
 use crate::log::{
-    Body, EndedStream, FailureCertainty, MessageRecord, Offset, OpenStream, OpenStreamsById,
-    SessionIdentity, StreamChange, Streamed, Time,
+    Body, EndedStream, MessageRecord, Offset, OpenStream, OpenStreamsById, SessionIdentity,
+    StreamChange, Streamed, Time,
 };
 use crate::session::{MemoryBudget, Ping, Rejection};
 use crate::wire::{ConnectionId, Downstream, ErrorName, StreamError};
@@ -151,11 +151,6 @@ impl Feature for StreamEnds {
         self.set_sweep_timer(ctx);
     }
 
-    /// The failed append may have been a part or a keepalive.
-    fn on_append_failed(&mut self, ctx: &mut LiveContext, _: AppendId, _: FailureCertainty) {
-        self.available_since = ctx.now;
-    }
-
     fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
         if let Change::Ended(ended) = change {
             self.on_session_ended(ctx, ended);
@@ -170,16 +165,12 @@ impl Feature for StreamEnds {
             self.after_streamed(ctx, validated, streamed);
         }
     }
+}
 
+impl StreamEnds {
     /// Proposes an end for each of the session's streams whose idle timeout has passed, if this gateway is
     /// responsible for the session. Then calls `run_due_work`.
-    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
-        if timer == FeatureTimer::IdleStreams {
-            return self.end_idle_streams(ctx);
-        }
-        let FeatureTimer::Streams(key) = timer else {
-            return;
-        };
+    pub fn on_timer(&mut self, ctx: &mut LiveContext, key: SessionKey) {
         let Some(session) = ctx.sessions.get_mut(key) else {
             return;
         };
@@ -216,7 +207,7 @@ impl Feature for StreamEnds {
 
     /// Handles the pong for `ping`. It proves that the client has received the `StreamClosed` messages sent
     /// before that ping, so those ends are now confirmed.
-    fn on_pong(&mut self, ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
+    pub fn on_pong(&mut self, ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
         let Some(session) = ctx.sessions.get_mut(handle.key) else {
             return;
         };
@@ -228,8 +219,13 @@ impl Feature for StreamEnds {
         }
     }
 
+    /// The failed append may have been a part or a keepalive.
+    pub fn on_append_failed(&mut self, ctx: &LiveContext) {
+        self.available_since = ctx.now;
+    }
+
     /// Suspends the streams' idle timeouts while the gateway is isolated, and restarts them afterwards.
-    fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
+    pub fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
         let was_isolated = std::mem::replace(&mut self.is_isolated, is_isolated);
         if was_isolated && !is_isolated {
             self.available_since = ctx.now;
@@ -247,12 +243,6 @@ impl Feature for StreamEnds {
         }
     }
 
-    fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
-        run_due_work(ctx, key);
-    }
-}
-
-impl StreamEnds {
     /// Reacts to a `Streamed` record that was applied or ignored:
     ///
     /// * If the publisher's session no longer exists, the leader ends that session's open streams.
@@ -401,7 +391,7 @@ impl StreamEnds {
     }
 
     /// Ends the application's streams whose idle timeout has passed, on the leader.
-    fn end_idle_streams(&mut self, ctx: &mut LiveContext) {
+    pub fn end_idle_streams(&mut self, ctx: &mut LiveContext) {
         self.has_sweep_timer = false;
         if !ctx.role.leads(ctx.state) {
             return;

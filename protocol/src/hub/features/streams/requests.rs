@@ -30,7 +30,7 @@ pub struct StreamRequest<'a> {
 /// Validates a request whose ack id, if any, is new. Returns its slot.
 pub fn validate(batch: &mut Batch, request: StreamRequest) -> Slot {
     drop_resume_token(batch);
-    let Some(open) = batch.streams.find(request.id) else {
+    let Some(open) = batch.features.streams.find(request.id) else {
         return validate_not_open(batch, request);
     };
     let socket = batch.slots.socket();
@@ -38,7 +38,7 @@ pub fn validate(batch: &mut Batch, request: StreamRequest) -> Slot {
     let streams = session.features.streams.get_or_insert_default();
     let progress = streams.progress(request.id);
     progress.socket = Some(socket);
-    let applied = batch.streams.applied.get(request.id);
+    let applied = batch.features.streams.applied.get(request.id);
     if let Some(error) = applied.and_then(OpenStream::closing_error) {
         progress.failure = Some(error);
     }
@@ -92,7 +92,7 @@ pub fn answer_reused_ack_id(batch: &mut Batch, id: &StreamId, slot: Slot) -> Slo
         return slot;
     };
     let is_duplicate = ack.is_duplicate_ack();
-    if batch.streams.find(id).is_some() {
+    if batch.features.streams.find(id).is_some() {
         streams.progress(id).owes_ack |= is_duplicate;
         return Slot::Response(Some(ack));
     }
@@ -169,7 +169,7 @@ fn start(
         )));
     }
     require_permission(&batch.session.permissions, &options.group)?;
-    if batch.streams.len() >= OPEN_STREAMS_MAX {
+    if batch.features.streams.len() >= OPEN_STREAMS_MAX {
         return Err(bad_request(format!(
             "The connection already has {OPEN_STREAMS_MAX} open streams."
         )));
@@ -202,7 +202,7 @@ fn start(
     }
     let streams = batch.session.features.streams.get_or_insert_default();
     streams.progress(request.id).socket = Some(batch.slots.socket());
-    batch.streams.push(&record);
+    batch.features.streams.push(&record);
     Ok(batch.append(request.ack, body))
 }
 
@@ -284,7 +284,7 @@ fn append(
         number: open.next_number,
         change,
     };
-    batch.streams.push(&record);
+    batch.features.streams.push(&record);
     batch.append(ack, Body::Message(MessageRecord::Streamed(record)))
 }
 

@@ -55,10 +55,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::hooks::Feature;
-use crate::hub::base::ids::{AppendId, SessionKey};
+use crate::hub::base::ids::SessionKey;
 use crate::hub::base::messages::MessageSource;
-use crate::hub::base::proposals::FeaturePurpose;
-use crate::hub::base::timer::{APPEND_RETRY_MS, FeatureTimer};
+use crate::hub::base::timer::APPEND_RETRY_MS;
 use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::state::context::{ApplyContext, Change, LiveContext};
 use crate::log::{FailureCertainty, Offset, PageId, SubscriptionRecord, Time};
@@ -84,6 +83,14 @@ pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
         if let Some(key) = session.map(|session| session.key()) {
             ctx.deliver(source, part, &[key]);
         }
+    }
+}
+
+/// Removes the workers of a session whose new holder or owner finds it without a socket.
+pub fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
+    let session = &ctx.sessions[key];
+    if session.features.has_workers && !session.outbox.lock().is_attached() {
+        sockets::on_socket_ended(ctx, key);
     }
 }
 
@@ -145,30 +152,6 @@ impl Feature for SubscriptionUpkeep {
         sockets::on_resolved(ctx, validated);
     }
 
-    fn on_outcome(
-        &mut self,
-        ctx: &mut LiveContext,
-        purpose: FeaturePurpose,
-        validated: Option<&ValidatedRecord>,
-    ) {
-        if let FeaturePurpose::Pull(id) = purpose {
-            self.pulls.on_resolved(ctx, id, validated);
-        } else if let FeaturePurpose::Subscription(id) = purpose
-            && let Some(leader) = &mut self.leader
-        {
-            let paused_until = match validated {
-                Some(_) => Time(0),
-                None => ctx.now.plus_ms(APPEND_RETRY_MS),
-            };
-            leader.on_resolved(id, paused_until);
-        } else if let FeaturePurpose::Paging = purpose
-            && let Some(leader) = &mut self.leader
-        {
-            let takes_effect = validated.is_some_and(ValidatedRecord::takes_effect);
-            leader.paging.on_resolved(ctx.now, takes_effect);
-        }
-    }
-
     /// Does the leader's work that has become due.
     #[inline]
     fn after_input(&mut self, ctx: &mut LiveContext) {
@@ -190,28 +173,11 @@ impl Feature for SubscriptionUpkeep {
             self.charge.set(0);
         }
     }
+}
 
-    fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
-        if let FeatureTimer::Pull(id) = timer {
-            self.pulls.end_wait(ctx, id);
-        } else if let FeatureTimer::Subscription(id) = timer
-            && let Some(leader) = &mut self.leader
-        {
-            leader.on_timer(id);
-        } else if timer == FeatureTimer::Paging
-            && let Some(leader) = &mut self.leader
-        {
-            leader.paging.on_timer();
-        }
-    }
-
+impl SubscriptionUpkeep {
     /// Notes that an append of this gateway has failed, whether or not it concerned a subscription.
-    fn on_append_failed(
-        &mut self,
-        ctx: &mut LiveContext,
-        _: AppendId,
-        certainty: FailureCertainty,
-    ) {
+    pub fn on_append_failed(&mut self, ctx: &mut LiveContext, certainty: FailureCertainty) {
         let Some(leader) = &mut self.leader else {
             return;
         };
@@ -226,7 +192,7 @@ impl Feature for SubscriptionUpkeep {
     }
 
     /// No lease expires during isolation, or in the grace period after it.
-    fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
+    pub fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
         if self.is_isolated != is_isolated
             && let Some(leader) = &mut self.leader
         {
@@ -235,19 +201,37 @@ impl Feature for SubscriptionUpkeep {
         self.is_isolated = is_isolated;
     }
 
-    fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
-        sockets::on_socket_ended(ctx, key);
+    /// Continues after the leader's record for a subscription was read back, or has definitely not been stored.
+    pub fn on_leader_resolved(&mut self, now: Time, subscription: Offset, is_stored: bool) {
+        let Some(leader) = &mut self.leader else {
+            return;
+        };
+        let paused_until = if is_stored {
+            Time(0)
+        } else {
+            now.plus_ms(APPEND_RETRY_MS)
+        };
+        leader.on_resolved(subscription, paused_until);
     }
 
-    fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
-        let session = &ctx.sessions[key];
-        if session.features.has_workers && !session.outbox.lock().is_attached() {
-            sockets::on_socket_ended(ctx, key);
+    pub fn on_leader_timer(&mut self, subscription: Offset) {
+        if let Some(leader) = &mut self.leader {
+            leader.on_timer(subscription);
         }
     }
-}
 
-impl SubscriptionUpkeep {
+    pub fn on_paging_resolved(&mut self, now: Time, takes_effect: bool) {
+        if let Some(leader) = &mut self.leader {
+            leader.paging.on_resolved(now, takes_effect);
+        }
+    }
+
+    pub fn on_paging_timer(&mut self) {
+        if let Some(leader) = &mut self.leader {
+            leader.paging.on_timer();
+        }
+    }
+
     fn observe(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         self.pulls.on_validated(ctx, validated);
         sockets::tell_dismissed(ctx);

@@ -1,0 +1,350 @@
+//! Says which features get each event that concerns only a few of them. The rest of the hub reports such events here, and
+//! names no feature. What many features follow has a hook instead: see `hooks`.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::task::Waker;
+
+use super::history::check::RewindCheck;
+use super::history::{positions, rewind};
+use super::{
+    Features, HubState, ack_floor, invocations, presence, reports, retry_guard, streams,
+    subscriptions, transactions, webhooks,
+};
+use crate::hub::base::ids::{AppendId, SessionKey};
+use crate::hub::base::proposals::FeaturePurpose;
+use crate::hub::base::timer::FeatureTimer;
+use crate::hub::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
+use crate::hub::input::{CallId, EventError, HandlerResponse, Input, ResumeOptions};
+use crate::hub::output::OpenError;
+use crate::hub::state::context::{ApplyContext, LiveContext};
+use crate::hub::state::session::Session;
+use crate::log::{
+    AckRecord, Body, FailureCertainty, LogEpoch, MessageRecord, Rewind, RewindError, RewindPlan,
+    WebhookRecord,
+};
+use crate::session::{AckFloorQueue, AppendOutcome, Request};
+use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken};
+
+// Records
+
+impl Features {
+    /// Applies a feature's record to the sessions, and to the state that is kept per chunk.
+    pub fn apply(&mut self, ctx: &mut ApplyContext) {
+        match &ctx.record.body {
+            Body::Message(MessageRecord::Streamed(_)) => streams::apply(ctx),
+            Body::Webhook(WebhookRecord::Handled { reply, state, .. }) => {
+                webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref())
+            }
+            Body::Webhook(WebhookRecord::Invoked(invoked)) => invocations::apply(ctx, invoked),
+            Body::Webhook(WebhookRecord::Notified { connection_ids }) => {
+                self.webhooks.apply(ctx, connection_ids)
+            }
+            Body::Ack(AckRecord::Acked { ack_floors }) => ack_floor::apply(ctx, ack_floors),
+            Body::Ack(AckRecord::Report(report)) => {
+                retry_guard::apply_confirmations(ctx, &report.confirmations)
+            }
+            Body::Subscription(record) => subscriptions::deliver(ctx, record),
+            Body::Configured(_) => self.presence.apply_configured(ctx),
+            // Its only effects are those of `finish_record`.
+            Body::Ack(AckRecord::RetrySuppressed { .. }) => {}
+            // See `deliver_messages`.
+            Body::Message(MessageRecord::Transaction(_)) | Body::NotificationsSent(_) => {}
+            // These change only hub-wide state.
+            Body::History(_) | Body::Producer(_) => {}
+            // These belong to no feature.
+            Body::Message(MessageRecord::Published(_) | MessageRecord::Sent(_))
+            | Body::Session(_)
+            | Body::Cluster(_)
+            | Body::Command(_) => {}
+        }
+    }
+
+    /// Called right before a session joins the record's groups, or right after the record has opened it.
+    pub fn apply_join(&mut self, ctx: &mut ApplyContext, key: SessionKey) {
+        rewind::apply(ctx, &mut self.history.cache, key);
+    }
+
+    /// Called when a record that was proposed with `purpose` has been read back, or has definitely not been stored, in
+    /// which case `validated` is `None`.
+    pub fn on_outcome(
+        &mut self,
+        ctx: &mut LiveContext,
+        purpose: FeaturePurpose,
+        validated: Option<&ValidatedRecord>,
+    ) {
+        let takes_effect = validated.is_some_and(ValidatedRecord::takes_effect);
+        let subscriptions = &mut self.subscriptions;
+        match purpose {
+            FeaturePurpose::Invoke(key, invocation) => {
+                invocations::on_resolved(ctx, key, invocation, takes_effect)
+            }
+            FeaturePurpose::Pull(id) => subscriptions.pulls.on_resolved(ctx, id, validated),
+            FeaturePurpose::Subscription(id) => {
+                subscriptions.on_leader_resolved(ctx.now, id, validated.is_some())
+            }
+            FeaturePurpose::Paging => subscriptions.on_paging_resolved(ctx.now, takes_effect),
+        }
+    }
+
+    /// Called when any append of this hub has failed.
+    pub fn on_append_failed(
+        &mut self,
+        ctx: &mut LiveContext,
+        append: AppendId,
+        certainty: FailureCertainty,
+    ) {
+        self.ack_floor.on_append_failed(ctx, append);
+        self.subscriptions.on_append_failed(ctx, certainty);
+        self.streams.on_append_failed(ctx);
+    }
+}
+
+/// Delivers the messages of a bulk record from index `next_part` on, until `steps`, the work left in this batch, runs
+/// out. Updates both values. Returns true once no message is left.
+pub fn deliver_messages(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
+    if let Body::Message(MessageRecord::Transaction(_)) = ctx.record.body {
+        transactions::advance(ctx, next_part, steps)
+    } else if let Body::NotificationsSent(_) = ctx.record.body {
+        presence::delivery::advance(ctx, next_part, steps)
+    } else {
+        streams::advance(ctx, next_part, steps)
+    }
+}
+
+// Inputs and timers
+
+impl Features {
+    /// Handles an input that only features need.
+    pub fn handle(&mut self, ctx: &mut LiveContext, input: Input) {
+        match input {
+            Input::Pong(handle, ping) => {
+                retry_guard::on_pong(ctx, handle, ping);
+                self.streams.on_pong(ctx, handle, ping);
+            }
+            Input::Pull(request) => self.subscriptions.pulls.start(ctx, *request),
+            Input::CancelPull(id) => self.subscriptions.pulls.end_wait(ctx, id),
+            Input::Read(read) => self.subscriptions.on_read(ctx, *read),
+            Input::PagesWritten(is_stored) => self.subscriptions.on_pages_written(ctx, is_stored),
+            Input::Swept(missing) => self.subscriptions.on_swept(ctx, missing),
+            Input::SetTrimmable(before) => self.subscriptions.set_trimmable(before),
+            Input::Notified(connection_ids) => webhooks::propose_notified(ctx, connection_ids),
+            Input::SetNotifyDisconnected(is_enabled) => self.webhooks.set_enabled(is_enabled),
+            Input::PresenceEventsDone(keys) => self.presence.on_events_done(ctx, keys),
+            Input::Wakeup => self.ack_floor.schedule(ctx),
+            Input::FlushAckFloors => {
+                self.ack_floor.flush(ctx);
+                reports::flush(ctx);
+            }
+            // The hub handles these itself.
+            Input::Open(_)
+            | Input::Resume(_)
+            | Input::Requests { .. }
+            | Input::SocketClosed { .. }
+            | Input::Command(_)
+            | Input::Records(_)
+            | Input::Continue
+            | Input::CallDone { .. }
+            | Input::Evict(_)
+            | Input::SetRateLimits(_)
+            | Input::SetEpoch(_)
+            | Input::EndAllSessions
+            | Input::AppendFailed { .. }
+            | Input::DeclareGone(_)
+            | Input::Resign(_)
+            | Input::SetIsolated(_)
+            | Input::Timeout => {}
+        }
+    }
+
+    pub fn on_timer(&mut self, ctx: &mut LiveContext, timer: FeatureTimer) {
+        match timer {
+            FeatureTimer::AckFloors => self.ack_floor.on_timer(ctx),
+            FeatureTimer::Away(key) => self.presence.away.on_timer(ctx, key),
+            FeatureTimer::History => self.history.on_timer(ctx),
+            FeatureTimer::IdleStreams => self.streams.end_idle_streams(ctx),
+            FeatureTimer::LogStart => self.retention.on_timer(ctx),
+            FeatureTimer::MessageIds => self.message_ids.on_timer(ctx),
+            FeatureTimer::Paging => self.subscriptions.on_paging_timer(),
+            FeatureTimer::Ping(key) => retry_guard::on_timer(ctx, key),
+            FeatureTimer::Pull(id) => self.subscriptions.pulls.end_wait(ctx, id),
+            FeatureTimer::Report => reports::on_timer(ctx),
+            FeatureTimer::Streams(key) => self.streams.on_timer(ctx, key),
+            FeatureTimer::Subscription(id) => self.subscriptions.on_leader_timer(id),
+        }
+    }
+
+    /// Called when the hub learns the log's epoch.
+    pub fn on_epoch(&mut self, ctx: &LiveContext) {
+        self.subscriptions.on_epoch(ctx);
+    }
+
+    /// Called when the gateway becomes isolated from its cluster, or stops being so.
+    pub fn set_isolated(&mut self, ctx: &mut LiveContext, is_isolated: bool) {
+        self.subscriptions.set_isolated(ctx, is_isolated);
+        self.streams.set_isolated(ctx, is_isolated);
+    }
+
+    /// Returns the queue that makes the driver pass `Input::Wakeup`.
+    pub fn wakeups(&self) -> &Arc<AckFloorQueue> {
+        self.ack_floor.queue()
+    }
+
+    /// Returns true if an event handler subscribes to `disconnected` events.
+    pub fn has_disconnected_handler(&self) -> bool {
+        self.webhooks.is_enabled()
+    }
+}
+
+// Sockets
+
+/// Returns the plan that a new session's `Opened` record needs for its `groups`. Adds to `visits` the kept messages
+/// that it looks at.
+pub fn plan_opening(
+    ctx: &LiveContext,
+    asked: Option<Rewind>,
+    groups: &[GroupName],
+    visits: &Cell<usize>,
+) -> Result<Option<Box<RewindPlan>>, RewindError> {
+    RewindCheck::new(ctx).plan(asked, groups, |_| true, || ctx.config.outbox, visits)
+}
+
+/// Returns the error for a socket whose `Opened` record the fold has ignored.
+pub fn open_error(ctx: &LiveContext, validated: &ValidatedRecord) -> OpenError {
+    rewind::refusal(ctx, validated).map_or(OpenError::Unavailable, OpenError::Rewind)
+}
+
+/// Returns the further fields of a new session's `connected` message.
+pub fn position_of_new_session(
+    ctx: &LiveContext,
+    session: &Session,
+    opened: &Body,
+) -> Option<Box<PositionFields>> {
+    positions::of_new_session(ctx, session, opened)
+}
+
+/// Called when any socket has been attached.
+pub fn on_attached(ctx: &mut LiveContext, key: SessionKey) {
+    presence::away::review(ctx, key);
+}
+
+/// Follows `on_attached` if the socket has resumed the session with `token`.
+pub fn on_resumed(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    token: ReconnectionToken,
+    options: ResumeOptions,
+) {
+    let features = &mut ctx.sessions[key].features;
+    features.retry_guard.is_off = options.is_guard_off;
+    features.retry_guard.on_resume(ctx.now);
+    features.resume_token = Some(Box::new(token));
+    retry_guard::schedule_ping(ctx, key);
+}
+
+/// Called last for a resume that was accepted at once, when it is known whether its socket is unconfirmed (R6).
+pub fn after_resume(ctx: &mut LiveContext, key: SessionKey) {
+    streams::run_due_work(ctx, key);
+}
+
+/// Called when a session's socket has ended or is being replaced.
+pub fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
+    presence::away::review(ctx, key);
+    subscriptions::sockets::on_socket_ended(ctx, key);
+}
+
+// Handoffs
+
+/// Called when this gateway stops serving a session that has moved to another.
+pub fn on_moved_away(ctx: &mut LiveContext, key: SessionKey) {
+    invocations::drop_calls(ctx, key);
+}
+
+/// Returns true while a session that has moved must not be released (R7).
+pub fn is_busy(session: &Session) -> bool {
+    invocations::is_running(session)
+}
+
+/// Called before `Released` records are proposed.
+pub fn before_releases(ctx: &mut LiveContext) {
+    // The report says which acks have reached their clients. Without it, the next owner's retry guard could mistake a
+    // new request for a retry of an equal, earlier one.
+    reports::flush(ctx);
+}
+
+/// Called when a session has a new holder or owner.
+pub fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
+    presence::away::review(ctx, key);
+    subscriptions::on_ownership_changed(ctx, key);
+    streams::run_due_work(ctx, key);
+    invocations::start_waiting(ctx, key);
+}
+
+// Requests
+
+/// Called with the requests from one read of a socket, before they are queued. May remove some.
+#[inline]
+pub fn on_received(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<Request>) {
+    retry_guard::on_received(&mut ctx.sessions[key], ctx.now, &ctx.state.rules);
+    invocations::apply_cancels(ctx, key, requests);
+}
+
+/// Starts the session's waiting requests that are part of no batch.
+#[inline]
+pub fn start_unordered(ctx: &mut LiveContext, key: SessionKey) {
+    invocations::start_waiting(ctx, key);
+}
+
+/// Called when the event handler has answered such a request.
+pub fn on_call_done(
+    ctx: &mut LiveContext,
+    call: CallId,
+    response: Result<HandlerResponse, EventError>,
+) {
+    invocations::on_call_done(ctx, call, response);
+}
+
+/// Returns the outcome of a client's request whose record has been read back.
+#[inline]
+pub fn append_outcome(ctx: &LiveContext, validated: &ValidatedRecord) -> AppendOutcome {
+    if let Verdict::Ignored(IgnoreReason::Rejected(rejection)) = validated.verdict {
+        let record = &validated.record;
+        let original = positions::of_original(
+            ctx.state,
+            *ctx.epoch,
+            &record.body,
+            record.producer,
+            rejection,
+        );
+        return AppendOutcome::Rejected(rejection, original);
+    }
+    rewind::refusal(ctx, validated).map_or(AppendOutcome::Applied, AppendOutcome::RewindRefused)
+}
+
+/// Adds the features' fields to a response that is about to be sent.
+#[inline]
+pub fn complete_ack(response: &mut Downstream, session: &Session, epoch: &LogEpoch) {
+    positions::add_to_ack(response, session, epoch);
+}
+
+/// Returns false if a response that was made before the append must not be sent now that its batch is resolved.
+pub fn is_still_valid(state: &HubState, session: &Session, response: &Downstream) -> bool {
+    streams::is_still_valid(state.streams.of(&session.identity.connection_id), response)
+}
+
+/// Called when a repeated request has been answered without a record.
+pub fn on_unlogged_duplicate(ctx: &mut LiveContext) {
+    reports::count_duplicate(ctx);
+}
+
+/// Called when all requests of a session's batch have been answered. Adds the writers to wake to `wakers`.
+#[inline]
+pub fn on_batch_resolved(session: &mut Session, state: &HubState, wakers: &mut Vec<Waker>) {
+    streams::on_batch_resolved(session, state, wakers);
+}
+
+/// Called when a session's batch has definitely not been stored, before its requests fail.
+pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
+    retry_guard::on_batch_failed(&mut ctx.sessions[key], ctx.now);
+    streams::on_batch_failed(ctx, key);
+}
