@@ -365,6 +365,46 @@ fn the_apply_side_and_the_features_see_only_their_context() {
     }
 }
 
+/// Outside `features`, only the checks of requests, the queries and the repair may name a feature. All code reads the
+/// hub's rules.
+#[test]
+fn the_hub_reaches_features_through_hooks_and_routes() {
+    let list = fs::read_to_string(root().join("protocol/src/hub/features/mod.rs")).unwrap();
+    let (_, list) = list.split_once("\nfeatures! {\n").unwrap();
+    let mut patterns = Vec::new();
+    for line in list.lines() {
+        if let Some((feature, _)) = line.trim().split_once(" {")
+            && feature != "rules"
+        {
+            patterns.extend([
+                format!("{feature}::"),
+                format!("features::{feature}"),
+                format!("features.{feature}"),
+                format!("state.{feature}"),
+                format!("state().{feature}"),
+            ]);
+        }
+    }
+
+    let mut files = rust_files("protocol/src/hub");
+    files.retain(|(file, text)| {
+        let mut lines = production_lines(file, text);
+        !file.contains("/features/")
+            && lines.any(|(_, line)| patterns.iter().any(|pattern| line.contains(pattern)))
+    });
+    let files: Vec<&str> = files.iter().map(|(file, _)| file.as_str()).collect();
+    assert_eq!(
+        files,
+        [
+            "protocol/src/hub/commands.rs",
+            "protocol/src/hub/inspect/query.rs",
+            "protocol/src/hub/repair/mod.rs",
+            "protocol/src/hub/requests/validation.rs",
+        ],
+        "use a hook, or add a route in protocol/src/hub/features/routes.rs"
+    );
+}
+
 /// The hooks of `State` get no context, and the files that implement them must not need one either.
 #[test]
 fn hub_wide_state_sees_neither_sessions_nor_settings() {

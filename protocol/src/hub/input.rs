@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::base::ids::{AppendId, CommandId, OpenId, SessionKey};
-use super::features::subscriptions::read::BacklogRead;
+use super::features::exports::BacklogRead;
 use crate::log::{
     Body, BootId, CommandRecord, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey,
     LogEpoch, MessageRecord, NotificationKey, Offset, PageId, Permission, ProducerEpoch,

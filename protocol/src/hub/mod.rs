@@ -68,41 +68,7 @@ pub use base::stats::{Stats, StreamStats, Traffic};
 pub use checkpoint::checkpointer::{CheckpointStep, Checkpointer};
 pub use checkpoint::config::{CheckpointConfig, StoragePressure};
 pub use checkpoint::restore::{CheckpointLoader, MessageResolver, RestoredHub};
-pub use features::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
-pub use features::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryView};
-pub use features::history::listing::{
-    Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,
-};
-pub use features::invocations::RUNNING_INVOCATIONS_MAX;
-pub use features::invocations::session::{INVOCATION_IDS_MAX, RESPONSES_BYTES_MAX, RESPONSES_MAX};
-pub use features::message_ids::state::MESSAGE_ID_BYTES;
-pub use features::presence::away::{AWAY_AFTER_MS, AWAY_MEMBERSHIPS_IN_FLIGHT_MAX};
-pub use features::presence::events::PRESENCE_EVENTS_IN_FLIGHT_MAX;
-pub use features::producers::PRODUCERS_MAX;
-pub use features::reports::REPORT_DELAY_MS;
-pub use features::retry_guard::GUARD_PING_INTERVAL_MS;
-pub use features::retry_guard::session::UNCONFIRMED_MAX;
-pub use features::rules::{RulesStatus, WantedRules};
-pub use features::streams::STREAM_PING_INTERVAL_MS;
-pub use features::streams::append::{AppendError, AppendStep, StreamAppend};
-pub use features::streams::ends::REMEMBERED_STREAMS_BYTES_MAX;
-pub use features::streams::session::ENDED_STREAMS_MAX;
-pub use features::subscriptions::EXTENT_BYTES;
-pub use features::subscriptions::backpressure::{BacklogFull, BacklogLimit};
-pub use features::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, READS_MAX};
-pub use features::subscriptions::listing::{
-    Backlogs, LIST_BYTES_MAX, ListError, ListedMessage, Listing, MessageList,
-};
-pub use features::subscriptions::pulls::PULL_MESSAGES_MAX;
-pub use features::subscriptions::queue::OPEN_MESSAGES_MAX;
-pub use features::subscriptions::read::{BacklogRead, Source};
-pub use features::subscriptions::settings::{
-    DELIVERIES_MAX, OUTSTANDING_MAX, SUBSCRIPTION_PATTERNS_MAX, SettingsError,
-};
-pub use features::subscriptions::state::SUBSCRIPTIONS_MAX;
-pub use features::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
-pub use features::subscriptions::sweep::Sweep;
-pub use features::subscriptions::workers::WORKERS_MAX;
+pub use features::exports::*;
 pub use input::{
     Action, CallId, CallKind, Command, EventError, HandlerResponse, Input,
     MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenRequest, PullRequest, ResumeOptions,

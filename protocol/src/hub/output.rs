@@ -3,10 +3,7 @@
 use std::sync::Arc;
 
 use super::base::ids::{AppendId, CommandId, OpenId};
-use super::features::producers::PRODUCERS_MAX;
-use super::features::subscriptions::backpressure::BacklogFull;
-use super::features::subscriptions::read::BacklogRead;
-use super::features::subscriptions::sweep::Sweep;
+use super::features::exports::{BacklogFull, BacklogRead, PRODUCERS_MAX, Sweep};
 use super::input::{CallId, MEMBERSHIPS_PER_REQUEST_MAX, SessionHandle};
 use crate::log::{
     Disconnected, EndReason, EventId, EventSubject, Page, Position, PresenceNotification, Record,

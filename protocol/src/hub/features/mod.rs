@@ -17,6 +17,7 @@ pub mod ack_floor;
 pub mod audit;
 pub mod dedup;
 mod definitions;
+pub mod exports;
 pub mod history;
 pub mod hooks;
 pub mod invocations;
@@ -152,6 +153,7 @@ features! {
     retry_guard { live: GuardUpkeep, }
     streams { state: OpenStreams, live: StreamEnds, }
     invocations {}
+    transactions {}
     reports {}
     audit { state: PublishCounts, live: EndedCounts, }
 }
