@@ -144,15 +144,9 @@ impl Stats {
     /// Counts a request that was not executed because of its message id or its producer epoch. Other
     /// rejections are not counted.
     pub(in crate::hub) fn record_rejection(&mut self, rejection: Rejection) {
-        match rejection {
-            Rejection::DuplicateMessage => self.message_id_duplicates += 1,
-            Rejection::MessageIdConflict => self.message_id_conflicts += 1,
-            Rejection::Fenced => self.publishes_fenced += 1,
-            Rejection::StreamOutOfStep
-            | Rejection::NoMemory
-            | Rejection::Subscription(_)
-            | Rejection::CompanionGroup => {}
-        }
+        self.message_id_duplicates += u64::from(rejection == Rejection::DuplicateMessage);
+        self.message_id_conflicts += u64::from(rejection == Rejection::MessageIdConflict);
+        self.publishes_fenced += u64::from(rejection == Rejection::Fenced);
     }
 
     /// Counts the response to a request if it is an ack or answers an invocation.

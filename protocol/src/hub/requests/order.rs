@@ -37,8 +37,8 @@ pub fn forget(session: &mut Session, ack_id: Option<AckId>) {
     }
 }
 
-/// Expects the retry of a publish that was refused for lack of memory, as after a failed append.
-pub fn on_no_memory(batch: &mut Batch, ack: Option<AckKey>, body: &Body) {
+/// Expects the retry of a publish that was refused for now, as after a failed append.
+pub fn expect_retry(batch: &mut Batch, ack: Option<AckKey>, body: &Body) {
     if let Some(attempt) = attempt(batch.session, ack, body) {
         let order = expected_retries(batch.session, batch.slots.socket(), batch.now);
         order.on_append_failed(batch.now, vec![attempt]);

@@ -16,7 +16,7 @@ use crate::hub::state::batch::{Batch, Refusal};
 use crate::log::{
     AckKey, Body, Fingerprint, MessageRecord, Permission, Published, SessionRecord, Time,
 };
-use crate::session::{AckIdStatus, Rejection, Slot, reused_ack_id_error, rewind_refusal};
+use crate::session::{AckIdStatus, Slot, reused_ack_id_error, rewind_refusal};
 use crate::wire::limits::MEMBER_METADATA_BYTES_MAX;
 use crate::wire::{
     AckError, AckId, Close, Downstream, Encoding, GroupName, Metadata, Payload, Upstream,
@@ -254,8 +254,8 @@ fn check_features(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result
     let Err(rejection) = batch.admit(body) else {
         return Ok(());
     };
-    if rejection == Rejection::NoMemory {
-        order::on_no_memory(batch, ack, body);
+    if rejection.expects_retry() {
+        order::expect_retry(batch, ack, body);
     }
     let producer = batch.session.producer();
     let original =
@@ -290,7 +290,7 @@ fn refuse(batch: &mut Batch, ack_id: Option<AckId>, refusal: Refusal) -> Slot {
         Refusal::CannotJoin(error) | Refusal::OutOfOrder(error) => error_ack(error),
         Refusal::Rewind(error) => ack_id.map(|ack_id| rewind_refusal(ack_id, error)),
         Refusal::Rejected(rejection, response) => {
-            if is_raw && rejection == Rejection::CompanionGroup {
+            if is_raw && rejection.closes_raw_socket() {
                 batch.close = Some(Close::RAW_SEND_REFUSED);
             }
             response

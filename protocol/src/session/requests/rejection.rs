@@ -27,6 +27,16 @@ pub enum Rejection {
 }
 
 impl Rejection {
+    /// Returns true if clients send the request again, so that their later publishes must wait for it (R7).
+    pub fn expects_retry(self) -> bool {
+        self == Self::NoMemory
+    }
+
+    /// Returns true if a raw client, which gets no acks, has its socket closed instead.
+    pub fn closes_raw_socket(self) -> bool {
+        self == Self::CompanionGroup
+    }
+
     /// Returns the ack of the request whose record has this `body`. `original` is the position of the earlier
     /// message that the request repeats, if any.
     pub fn to_ack(self, ack_id: AckId, body: &Body, original: Option<Position>) -> Downstream {
