@@ -162,12 +162,15 @@ impl Backpressure {
             return true;
         };
         let is_new = change.settings.is_some() && state.subscriptions.get(&change.name).is_none();
+        if !is_new {
+            return true;
+        }
         let Some(log) = state.readable_log() else {
             return true;
         };
         let start = first_offset(change.start, log.end(), log.start());
         let bytes = log.bytes_between(start, log.end());
-        if !is_new || start < log.start() || bytes == 0 {
+        if start < log.start() || bytes == 0 {
             return true;
         }
         let needed_bytes = page_bytes(bytes, 1);
@@ -179,10 +182,17 @@ impl Backpressure {
             subscription: NEW_SUBSCRIPTIONS,
             bytes,
         });
-        let total = self.totals.entry(NEW_SUBSCRIPTIONS).or_default();
-        total.count += 1;
-        total.bytes += bytes;
+        self.add_to_totals(self.admitted.len() - 1);
         true
+    }
+
+    /// Counts the messages of `admitted` from the index `first` on.
+    fn add_to_totals(&mut self, first: usize) {
+        for admitted in &self.admitted[first..] {
+            let total = self.totals.entry(admitted.subscription).or_default();
+            total.count += 1;
+            total.bytes += admitted.bytes;
+        }
     }
 
     /// Counts the admitted messages as in flight until the last record of their append is resolved.
@@ -289,15 +299,7 @@ impl<'a> Admission<'a, '_> {
             self.backpressure.admitted.truncate(earlier_count);
             return Err((subscription, BacklogLimit::Store));
         }
-        for admitted in &self.backpressure.admitted[earlier_count..] {
-            let total = self
-                .backpressure
-                .totals
-                .entry(admitted.subscription)
-                .or_default();
-            total.count += 1;
-            total.bytes += admitted.bytes;
-        }
+        self.backpressure.add_to_totals(earlier_count);
         Ok(())
     }
 
