@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::session::{RateLimits, RatesPerSecond};
+use oncewire_protocol::session::RateLimits;
 
 use super::Config;
 use super::limits::RequestIdWindow;
@@ -63,17 +63,12 @@ impl Config {
         }
     }
 
-    /// Returns a hub's rate limits. Sessions get the same limits as users, for those that have no user.
+    /// Returns a hub's rate limits.
     pub fn rate_limits(&self, hub: &str) -> RateLimits {
         let settings = self.hub(hub);
-        let rates = RatesPerSecond {
-            messages: settings.messages_per_second,
-            bytes: settings.bytes_per_second,
-            joins: settings.messages_per_second,
-        };
         RateLimits {
-            session: rates,
-            user: rates,
+            messages_per_second: settings.messages_per_second,
+            bytes_per_second: settings.bytes_per_second,
             burst_seconds: BURST_SECONDS,
         }
     }
@@ -135,14 +130,9 @@ mod tests {
             "messages_per_second = 1\nbytes_per_second = 2\n[hubs.Game]\nmessages_per_second = 0",
         );
         for (hub, messages) in [("chat", 1), ("GAME", 0)] {
-            let rates = RatesPerSecond {
-                messages,
-                bytes: 2,
-                joins: messages,
-            };
             let expected = RateLimits {
-                session: rates,
-                user: rates,
+                messages_per_second: messages,
+                bytes_per_second: 2,
                 burst_seconds: 5,
             };
             assert_eq!(config.rate_limits(hub), expected, "{hub}");

@@ -7,7 +7,7 @@ use crate::hub::{
     RUNNING_INVOCATIONS_MAX, SocketEnd,
 };
 use crate::log::{FailureCertainty, HandlerState, Rules};
-use crate::session::{RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond};
+use crate::session::{RATE_WAIT_MS_MAX, RateLimits};
 use crate::wire::Upstream;
 
 fn world() -> (World, Client) {
@@ -41,12 +41,8 @@ fn pending_requests(client: &Client) -> usize {
 }
 
 fn limit_to_one_message_per_second(world: &mut World) {
-    let session = RatesPerSecond {
-        messages: 1,
-        ..RatesPerSecond::default()
-    };
     world.handle(Input::SetRateLimits(Box::new(RateLimits {
-        session,
+        messages_per_second: 1,
         burst_seconds: 1,
         ..RateLimits::default()
     })));

@@ -7,31 +7,27 @@ use proptest::prelude::*;
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{HubConfig, Input, SocketEnd};
-use crate::session::{RATE_WAIT_MS_MAX, RateLimits, RatesPerSecond, RequestLimits};
+use crate::session::{RATE_WAIT_MS_MAX, RateLimits, RequestLimits};
 use crate::wire::{Subprotocol, Upstream};
 
-const UNLIMITED: RatesPerSecond = RatesPerSecond {
-    messages: 0,
-    bytes: 0,
-    joins: 0,
+const UNLIMITED: RateLimits = RateLimits {
+    messages_per_second: 0,
+    bytes_per_second: 0,
+    burst_seconds: 2,
 };
-const ONE_MESSAGE: RatesPerSecond = RatesPerSecond {
-    messages: 1,
+const ONE_MESSAGE: RateLimits = RateLimits {
+    messages_per_second: 1,
     ..UNLIMITED
 };
 const NO_FRAMES: [&str; 0] = [];
 
-fn rates(session: RatesPerSecond, user: RatesPerSecond) -> Input {
-    Input::SetRateLimits(Box::new(RateLimits {
-        session,
-        user,
-        burst_seconds: 2,
-    }))
+fn rates(limits: RateLimits) -> Input {
+    Input::SetRateLimits(Box::new(limits))
 }
 
-fn rate_limited_world(session: RatesPerSecond, user: RatesPerSecond) -> World {
+fn rate_limited_world(limits: RateLimits) -> World {
     let mut world = World::new();
-    world.handle(rates(session, user));
+    world.handle(rates(limits));
     world
 }
 
@@ -39,6 +35,13 @@ fn open_for_user(world: &mut World, id: &str, user: &str) -> Client {
     let client = world.open_with(new_session_with_user(id, Subprotocol::JsonReliable, user));
     world.read_frames(&client);
     client
+}
+
+fn open(world: &mut World, id: &str, user: Option<&str>) -> Client {
+    match user {
+        Some(user) => open_for_user(world, id, user),
+        None => world.open(id),
+    }
 }
 
 fn message(n: u64) -> Upstream {
@@ -69,34 +72,31 @@ fn each_rate_lets_its_burst_through_and_then_one_request_at_a_time() {
     let churn = |n: u64| if n < 4 { leave(n, "h") } else { join(n, "h") };
     let kinds = [
         (
-            RatesPerSecond {
-                messages: 2,
+            RateLimits {
+                messages_per_second: 2,
                 ..UNLIMITED
             },
             message as fn(u64) -> Upstream,
         ),
         (
-            RatesPerSecond {
-                bytes: 20,
+            RateLimits {
+                bytes_per_second: 20,
                 ..UNLIMITED
             },
             message,
         ),
         (
-            RatesPerSecond {
-                joins: 2,
+            RateLimits {
+                messages_per_second: 2,
                 ..UNLIMITED
             },
             churn,
         ),
     ];
     for (rate, request) in kinds {
-        for mut world in [
-            rate_limited_world(rate, UNLIMITED),
-            rate_limited_world(UNLIMITED, rate),
-        ] {
-            let ann = open_for_user(&mut world, "a", "ann");
-            let bob = open_for_user(&mut world, "b", "bob");
+        for has_users in [false, true] {
+            let mut world = rate_limited_world(rate);
+            let [ann, bob] = ["ann", "bob"].map(|id| open(&mut world, id, has_users.then_some(id)));
             world.send(&ann, (1..=6).map(request));
             assert_eq!(read_after(&mut world, 0, &ann), acks(1..=4, ""), "{rate:?}");
             assert_eq!(world.hub.take_stats().throttled, 2);
@@ -117,7 +117,7 @@ fn each_rate_lets_its_burst_through_and_then_one_request_at_a_time() {
 
 #[test]
 fn only_pings_and_sequence_acks_overtake_a_request_that_waits() {
-    let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+    let mut world = rate_limited_world(ONE_MESSAGE);
     let ann = world.open_in("ann", &["g"]);
     world.send(
         &ann,
@@ -150,13 +150,10 @@ fn only_pings_and_sequence_acks_overtake_a_request_that_waits() {
 
 #[test]
 fn a_request_larger_than_the_burst_passes_and_the_next_waits_for_its_debt() {
-    let mut world = rate_limited_world(
-        RatesPerSecond {
-            bytes: 2,
-            ..UNLIMITED
-        },
-        UNLIMITED,
-    );
+    let mut world = rate_limited_world(RateLimits {
+        bytes_per_second: 2,
+        ..UNLIMITED
+    });
     let ann = world.open("ann");
     world.send(&ann, (1..=2).map(message));
     assert_eq!(read_after(&mut world, 4_999, &ann), ["ack 1"]);
@@ -166,7 +163,7 @@ fn a_request_larger_than_the_burst_passes_and_the_next_waits_for_its_debt() {
 #[test]
 fn a_request_that_would_wait_too_long_ends_the_session_and_duplicates_are_still_acked() {
     let last = 2 + RATE_WAIT_MS_MAX / 1_000;
-    let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+    let mut world = rate_limited_world(ONE_MESSAGE);
     let ann = world.open("ann");
     world.send(
         &ann,
@@ -215,7 +212,7 @@ fn throttled_requests_beyond_half_the_pending_limit_end_the_session() {
             },
             usize::MAX,
         );
-        world.handle(rates(ONE_MESSAGE, UNLIMITED));
+        world.handle(rates(ONE_MESSAGE));
         let ann = world.open("ann");
         world.send(&ann, (1..=6).map(message));
         assert_eq!(read_after(&mut world, 0, &ann), acks(1..=2, ""));
@@ -230,7 +227,7 @@ fn throttled_requests_beyond_half_the_pending_limit_end_the_session() {
 
 #[test]
 fn a_raw_client_that_is_too_fast_is_closed() {
-    let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+    let mut world = rate_limited_world(ONE_MESSAGE);
     let ann = world.open_with(new_session_with_user("a", Subprotocol::Raw, "ann"));
     world.send(&ann, (1..=600).map(|n| publish(None, "g", &n.to_string())));
     assert_eq!(read_after(&mut world, 1_000, &ann), ["close 1008"]);
@@ -239,7 +236,7 @@ fn a_raw_client_that_is_too_fast_is_closed() {
 
 #[test]
 fn a_resume_does_not_refill_the_allowance_and_duplicates_do_not_use_it() {
-    let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+    let mut world = rate_limited_world(ONE_MESSAGE);
     let ann = world.open("ann");
     world.send(&ann, (1..=2).map(message));
     world.lose_socket(&ann);
@@ -252,18 +249,15 @@ fn a_resume_does_not_refill_the_allowance_and_duplicates_do_not_use_it() {
 
 #[test]
 fn the_resends_of_a_client_that_was_offline_pass_however_its_socket_ended() {
-    let rate = RatesPerSecond {
-        messages: 20,
-        bytes: 200,
+    let rate = RateLimits {
+        messages_per_second: 20,
+        bytes_per_second: 200,
         ..UNLIMITED
     };
-    for (session, user) in [(rate, UNLIMITED), (UNLIMITED, rate), (rate, rate)] {
+    for user in [None, Some("ann")] {
         for end in ["lost", "unnoticed", "restart"] {
-            let mut world = rate_limited_world(session, user);
-            let (ann, other) = (
-                open_for_user(&mut world, "a", "ann"),
-                open_for_user(&mut world, "b", "ann"),
-            );
+            let mut world = rate_limited_world(rate);
+            let [ann, other] = ["a", "b"].map(|id| open(&mut world, id, user));
             world.round_trip(&ann, message(0));
             if end == "lost" {
                 world.lose_socket(&ann);
@@ -274,14 +268,14 @@ fn the_resends_of_a_client_that_was_offline_pass_however_its_socket_ended() {
             }
             if end == "restart" {
                 world.restart();
-                world.handle(rates(session, user));
+                world.handle(rates(rate));
             }
             let ann = world.resume(&ann);
             world.send(&ann, (1..=750).map(message));
             assert_eq!(
                 read_after(&mut world, 0, &ann),
                 acks(1..=750, ""),
-                "{end} {session:?} {user:?}"
+                "{end} {user:?}"
             );
         }
     }
@@ -289,11 +283,11 @@ fn the_resends_of_a_client_that_was_offline_pass_however_its_socket_ended() {
 
 #[test]
 fn a_resume_gives_only_the_allowance_that_went_unused_and_the_sessions_of_a_user_share_it() {
-    for (session, user, sessions) in [(ONE_MESSAGE, UNLIMITED, 1), (UNLIMITED, ONE_MESSAGE, 3)] {
+    for (user, sessions) in [(None, 1), (Some("ann"), 3)] {
         for (silent_seconds, passed) in [(25, 2 + 25), (3_600, 2 + RETENTION_MS / 1_000)] {
-            let mut world = rate_limited_world(session, user);
+            let mut world = rate_limited_world(ONE_MESSAGE);
             let clients: Vec<_> = (0..sessions)
-                .map(|n| open_for_user(&mut world, &n.to_string(), "ann"))
+                .map(|n| open(&mut world, &n.to_string(), user))
                 .collect();
             world.wait_ms(silent_seconds * 1_000);
             for (round, client) in (0..6).zip(clients.iter().cycle()) {
@@ -308,7 +302,7 @@ fn a_resume_gives_only_the_allowance_that_went_unused_and_the_sessions_of_a_user
 
 #[test]
 fn a_client_that_was_online_gets_no_extra_allowance_on_resume() {
-    let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+    let mut world = rate_limited_world(ONE_MESSAGE);
     let ann = world.open("ann");
     for n in 1..=2 {
         world.wait_ms(30_000);
@@ -321,7 +315,7 @@ fn a_client_that_was_online_gets_no_extra_allowance_on_resume() {
 
 #[test]
 fn a_throttled_request_is_not_executed_twice_when_resent_with_a_new_ack_id() {
-    let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+    let mut world = rate_limited_world(ONE_MESSAGE);
     let ann = world.open("ann");
     world.send(&ann, (1..=3).map(message));
     world.commit_all();
@@ -340,7 +334,7 @@ fn a_duplicate_about_to_leave_the_ack_window_is_rate_limited() {
         },
         usize::MAX,
     );
-    world.handle(rates(ONE_MESSAGE, UNLIMITED));
+    world.handle(rates(ONE_MESSAGE));
     let ann = world.open("ann");
     world.round_trip(&ann, message(1));
     world.send(&ann, [message(2)]);
@@ -349,7 +343,7 @@ fn a_duplicate_about_to_leave_the_ack_window_is_rate_limited() {
 
 #[test]
 fn the_sessions_of_a_user_take_turns_and_a_new_one_refills_nothing() {
-    let mut world = rate_limited_world(UNLIMITED, ONE_MESSAGE);
+    let mut world = rate_limited_world(ONE_MESSAGE);
     let first = open_for_user(&mut world, "a", "ann");
     world.send(&first, (1..=2).map(message));
     world.close_normally(&first);
@@ -362,13 +356,13 @@ fn the_sessions_of_a_user_take_turns_and_a_new_one_refills_nothing() {
         assert_eq!(published(&world), Vec::from_iter(1..=last));
     }
     let nobody = world.open("without a user");
-    world.send(&nobody, (1..=9).map(message));
-    assert_eq!(read_after(&mut world, 0, &nobody), acks(1..=9, ""));
+    world.send(&nobody, (1..=2).map(message));
+    assert_eq!(read_after(&mut world, 0, &nobody), acks(1..=2, ""));
 }
 
 #[test]
 fn throttled_requests_are_still_executed_at_the_rate_after_a_normal_close() {
-    let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+    let mut world = rate_limited_world(ONE_MESSAGE);
     let ann = world.open("ann");
     world.send(&ann, (1..=3).map(message));
     world.close(&ann, SocketEnd::ClosedNormally);
@@ -383,7 +377,7 @@ fn throttled_requests_are_still_executed_at_the_rate_after_a_normal_close() {
 
 #[test]
 fn a_stalled_log_does_not_count_against_a_clients_rate() {
-    let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+    let mut world = rate_limited_world(ONE_MESSAGE);
     let ann = world.open("ann");
     for n in 1..=30 {
         world.send(&ann, [message(n)]);
@@ -404,9 +398,9 @@ fn rates_change_for_sessions_that_exist_and_keep_no_state_while_off() {
             .values()
             .all(|session| session.local.throttle.is_none())
     );
-    world.handle(rates(ONE_MESSAGE, UNLIMITED));
+    world.handle(rates(ONE_MESSAGE));
     world.send(&ann, (1..=4).map(message));
-    world.handle(rates(UNLIMITED, UNLIMITED));
+    world.handle(rates(UNLIMITED));
     assert_eq!(world.round_trip(&ann, message(5)), acks(1..=2, ""));
     assert_eq!(read_after(&mut world, 1_000, &ann), acks(3..=5, ""));
 }
@@ -414,7 +408,7 @@ fn rates_change_for_sessions_that_exist_and_keep_no_state_while_off() {
 #[test]
 fn gateways_with_different_rates_fold_alike_and_a_move_leaves_nothing_behind() {
     let mut cluster = Cluster::new(2);
-    cluster[A].handle(rates(ONE_MESSAGE, UNLIMITED));
+    cluster[A].handle(rates(ONE_MESSAGE));
     let ann = cluster.open(A, "ann");
     cluster[A].send(&ann, (1..=4).map(message));
     cluster.commit_all();
@@ -435,7 +429,7 @@ fn gateways_with_different_rates_fold_alike_and_a_move_leaves_nothing_behind() {
 
 #[test]
 fn throttled_requests_without_an_ack_id_survive_a_socket_close() {
-    let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+    let mut world = rate_limited_world(ONE_MESSAGE);
     let ann = world.open("ann");
     world.send(
         &ann,
@@ -451,7 +445,7 @@ fn throttled_requests_without_an_ack_id_survive_a_socket_close() {
 #[test]
 fn reusing_an_executed_ack_id_does_not_bypass_the_rate_limit() {
     for (text, free) in [("1", settings().requests.requests_max), ("another", 0)] {
-        let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+        let mut world = rate_limited_world(ONE_MESSAGE);
         let ann = world.open("ann");
         world.send(&ann, (1..=2).map(message));
         read_after(&mut world, 0, &ann);
@@ -467,7 +461,7 @@ proptest! {
     fn the_log_has_exactly_the_acked_prefix_of_requests_within_the_rate(
         steps in prop::collection::vec((0..5_u8, 1..8_u64), 0..60),
     ) {
-        let mut world = rate_limited_world(ONE_MESSAGE, UNLIMITED);
+        let mut world = rate_limited_world(ONE_MESSAGE);
         let mut ann = world.open("ann");
         let mut sent = 0;
         let mut acked = 0;

@@ -5,7 +5,7 @@ use super::harness::*;
 use crate::hub::features::retry_guard::session::RetryGuard;
 use crate::hub::{GUARD_PING_INTERVAL_MS, HubConfig, Input, REPORT_DELAY_MS, UNCONFIRMED_MAX};
 use crate::log::{AckKey, FailureCertainty, Fingerprint, Offset, Time};
-use crate::session::{Ping, RateLimits, RatesPerSecond, RequestLimits};
+use crate::session::{Ping, RateLimits, RequestLimits};
 use crate::wire::{Subprotocol, Upstream};
 
 const PERIOD_MS: u64 = 10_000;
@@ -89,12 +89,8 @@ fn a_retry_after_a_lost_ack_is_a_duplicate_and_each_suspect_absorbs_one() {
 #[test]
 fn a_suppressed_retry_does_not_use_the_rate_but_a_further_equal_message_does() {
     let (mut world, alice) = guarded_world();
-    let session = RatesPerSecond {
-        messages: 1,
-        ..RatesPerSecond::default()
-    };
     let limits = RateLimits {
-        session,
+        messages_per_second: 1,
         burst_seconds: 2,
         ..RateLimits::default()
     };
@@ -403,12 +399,8 @@ fn a_retry_counts_by_its_arrival_however_long_it_waits_for_a_handler() {
 fn a_retry_counts_by_its_arrival_however_long_it_waits_for_a_rate() {
     let (mut world, alice) = after_lost_ack();
     world.wait_ms(PERIOD_MS - 1);
-    let session = RatesPerSecond {
-        messages: 1,
-        ..RatesPerSecond::default()
-    };
     world.handle(Input::SetRateLimits(Box::new(RateLimits {
-        session,
+        messages_per_second: 1,
         burst_seconds: 1,
         ..RateLimits::default()
     })));

@@ -8,7 +8,7 @@ use crate::hub::{ACK_FLOOR_DELAY_MS, Action, CommandOutcome, Input, NewSession};
 use crate::log::{
     Audience, FailureCertainty, Offset, ProducerEpoch, Rules, Selection, Sent, TransactionItem,
 };
-use crate::session::{RateLimits, RatesPerSecond};
+use crate::session::RateLimits;
 use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
 use crate::wire::{ConnectionId, Metadata, Subprotocol, Upstream, UserId};
 
@@ -286,12 +286,8 @@ fn r12_after_a_restart_a_transaction_may_not_acknowledge_what_the_client_cannot_
 #[test]
 fn each_item_counts_as_a_message_and_an_empty_transaction_as_one() {
     let (mut world, worker) = world();
-    let session = RatesPerSecond {
-        messages: 1,
-        ..RatesPerSecond::default()
-    };
     world.handle(Input::SetRateLimits(Box::new(RateLimits {
-        session,
+        messages_per_second: 1,
         burst_seconds: 4,
         ..RateLimits::default()
     })));

@@ -5,7 +5,7 @@ use super::harness::*;
 use super::subscriptions::fence;
 use crate::hub::{Action, HubConfig, Input, NewSession, SocketEnd, SubscriptionStatus};
 use crate::log::{FailureCertainty, SubscriptionSettings, SubscriptionStart};
-use crate::session::{OutboxLimits, RateLimits, RatesPerSecond};
+use crate::session::{OutboxLimits, RateLimits};
 use crate::wire::{Outcome, Settle, SubscriptionName, Upstream};
 
 fn jobs() -> SubscriptionName {
@@ -280,36 +280,26 @@ fn the_retry_guard_does_not_take_a_renewal_for_a_retry() {
 
 #[test]
 fn subscribing_counts_as_a_join_and_settling_as_a_message() {
-    for (messages, joins, is_settling) in [(1, 0, true), (0, 1, false)] {
-        let (mut world, worker) = world();
-        send(&mut world, &["a"]);
-        world.round_trip(&worker, subscribe(1, 1));
-        let session = RatesPerSecond {
-            messages,
-            joins,
-            ..RatesPerSecond::default()
-        };
-        world.handle(Input::SetRateLimits(Box::new(RateLimits {
-            session,
-            burst_seconds: 1,
-            ..RateLimits::default()
-        })));
-        for (first_ack_id, settles) in [(100, !is_settling), (200, is_settling)] {
-            let request = |id| {
-                if settles {
-                    settle(&world, id, Outcome::Renew)
-                } else {
-                    subscribe(id, 1)
-                }
-            };
-            let requests = Vec::from_iter((first_ack_id..first_ack_id + 10).map(request));
-            world.send(&worker, requests);
-            world.commit_all();
-            assert_eq!(
-                world.read_frames(&worker).len() < 10,
-                settles == is_settling
-            );
-        }
+    let (mut world, worker) = world();
+    send(&mut world, &["a"]);
+    world.round_trip(&worker, subscribe(1, 1));
+    world.handle(Input::SetRateLimits(Box::new(RateLimits {
+        messages_per_second: 1,
+        burst_seconds: 1,
+        ..RateLimits::default()
+    })));
+    let requests = [
+        settle(&world, 2, Outcome::Renew),
+        subscribe(3, 1),
+        subscribe(4, 2),
+        settle(&world, 5, Outcome::Renew),
+        publish(6, "h", "b"),
+    ];
+    world.send(&worker, requests);
+    for answered in [&["ack 2", "ack 3"][..], &["ack 4", "ack 5"], &["ack 6"]] {
+        world.commit_all();
+        assert_eq!(world.read_frames(&worker), answered);
+        world.wait_ms(1_000);
     }
 }
 

@@ -11,7 +11,7 @@
 
 mod token_bucket;
 
-pub use token_bucket::{RateLimits, RatesPerSecond, UserRates};
+pub use token_bucket::{RateLimits, UserRates};
 
 use std::collections::VecDeque;
 

@@ -26,25 +26,15 @@ const SWEPT_PER_REQUEST: usize = 2;
 const NS_PER_MS: u64 = 1_000_000;
 const NS_PER_SECOND: u64 = 1_000 * NS_PER_MS;
 
-/// Rate limits per second. 0 means no limit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct RatesPerSecond {
-    /// The limit on all requests that don't count towards `joins`. A transaction counts as its number of
-    /// messages or of settlements, whichever is larger.
-    pub messages: u64,
-    /// The limit on the bytes of all requests on the wire.
-    pub bytes: u64,
-    /// The limit on joins and leaves, and `subscribe` and `unsubscribe` requests.
-    pub joins: u64,
-}
-
-/// The rate limits of a hub. The default is unlimited.
+/// The rate limits of a hub. They apply to each session, and to all sessions of one user together. 0, the default, means
+/// no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RateLimits {
-    /// The limits for each session.
-    pub session: RatesPerSecond,
-    /// The limits for all sessions of one user together.
-    pub user: RatesPerSecond,
+    /// The limit on requests. A transaction counts as its number of messages or of settlements, whichever is larger.
+    /// Joins, leaves, `subscribe` and `unsubscribe` have a separate allowance of this size.
+    pub messages_per_second: u64,
+    /// The limit on the bytes of all requests on the wire.
+    pub bytes_per_second: u64,
     /// The capacity of a bucket: the tokens that it gains in this many seconds.
     pub burst_seconds: u64,
 }
@@ -52,7 +42,7 @@ pub struct RateLimits {
 impl RateLimits {
     /// Returns true if no rate is limited.
     pub fn is_unlimited(&self) -> bool {
-        self.session == RatesPerSecond::default() && self.user == RatesPerSecond::default()
+        self.messages_per_second == 0 && self.bytes_per_second == 0
     }
 }
 
@@ -172,13 +162,15 @@ impl Cost {
 
 impl Buckets {
     /// Charges a request to the buckets, and returns the time at which it may proceed.
-    fn take(&mut self, now: Time, cost: Cost, rates: RatesPerSecond, policy: BurstPolicy) -> Time {
+    fn take(&mut self, now: Time, cost: Cost, rates: &RateLimits, policy: BurstPolicy) -> Time {
         let messages = self
             .messages
-            .take(now, cost.messages, rates.messages, policy);
-        let joins = self.joins.take(now, cost.joins, rates.joins, policy);
+            .take(now, cost.messages, rates.messages_per_second, policy);
+        let joins = self
+            .joins
+            .take(now, cost.joins, rates.messages_per_second, policy);
         self.bytes
-            .take(now, cost.bytes, rates.bytes, policy)
+            .take(now, cost.bytes, rates.bytes_per_second, policy)
             .max(messages)
             .max(joins)
     }
@@ -262,18 +254,13 @@ impl SessionRates<'_> {
         cost: Cost,
         deadline: Time,
     ) -> Option<Time> {
-        let RateLimits {
-            session,
-            user: user_limits,
-            burst_seconds,
-        } = *self.limits;
         let policy = BurstPolicy {
-            burst_seconds,
+            burst_seconds: self.limits.burst_seconds,
             saved_ms_max: self.retention_ms,
             outage_ms: self.outage_ms,
         };
         let mut updated = *session_buckets;
-        let mut ready_at = updated.take(now, cost, session, policy);
+        let mut ready_at = updated.take(now, cost, self.limits, policy);
         if ready_at > deadline {
             return None;
         }
@@ -283,10 +270,10 @@ impl SessionRates<'_> {
             updated.forfeit_savings();
         }
         if let Some(user) = self.user
-            && user_limits != RatesPerSecond::default()
+            && !self.limits.is_unlimited()
         {
             let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
-            ready_at = ready_at.max(user_buckets.take(now, cost, user_limits, policy));
+            ready_at = ready_at.max(user_buckets.take(now, cost, self.limits, policy));
             if ready_at > deadline {
                 return None;
             }

@@ -6,7 +6,7 @@ use super::*;
 use crate::hub::tests::harness::settings;
 use crate::hub::{CommandError, HubConfig, Input};
 use crate::log::{FailureCertainty, LogRetention, RewindError, Sent};
-use crate::session::{OutboxLimits, RateLimits, RatesPerSecond};
+use crate::session::{OutboxLimits, RateLimits};
 use crate::wire::{Metadata, RewindOutcome, Subprotocol};
 
 fn with_outbox(messages_max: usize, bytes_max: usize, rules: Rules) -> World {
@@ -718,12 +718,8 @@ fn a_send_has_a_position_only_if_it_can_be_read_again() {
 fn each_hundred_rewound_messages_count_as_a_join() {
     let mut world = hub(keep(1_000));
     world.say("g", &["x"; 299].join(" "));
-    let session = RatesPerSecond {
-        joins: 1,
-        ..RatesPerSecond::default()
-    };
     world.handle(Input::SetRateLimits(Box::new(RateLimits {
-        session,
+        messages_per_second: 1,
         burst_seconds: 4,
         ..RateLimits::default()
     })));
