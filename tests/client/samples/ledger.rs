@@ -5,7 +5,8 @@ use oncewire_client::{Acknowledge, Client, FileStore};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let (mut balance, mut watermark) = (0_u64, None);
+    let mut balance = 0_u64;
+    let mut watermark = None;
     if fs::exists("ledger.json")? {
         let saved: (u64, String) = serde_json::from_slice(&fs::read("ledger.json")?)?;
         balance = saved.0;
