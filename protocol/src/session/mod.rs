@@ -39,7 +39,7 @@ pub use outbox::{
     SharedOutbox, TransmitStatus,
 };
 pub use permissions::{GroupPattern, PermissionError, Permissions, permission_entry_bytes};
-pub use rates::{Backlog, RATE_WAIT_MS_MAX, RateLimits, Throttle, UserRates};
+pub use rates::{Backlog, Bucket, RATE_WAIT_MS_MAX, Rate, RateLimits, Throttle, UserRates};
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
     APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, BATCH_WEIGHT_MAX,

@@ -9,9 +9,11 @@
 //! duplicate repeats an ack id that was already executed. The ack window is the session's list of such
 //! ids. Here, the backlog is the queue of delayed requests, not a subscription's backlog.
 
-mod token_bucket;
+mod allowance;
+mod bucket;
 
-pub use token_bucket::{RateLimits, UserRates};
+pub use bucket::{Bucket, Rate};
+pub use allowance::{RateLimits, UserRates};
 
 use std::collections::VecDeque;
 
@@ -20,7 +22,7 @@ use super::requests::reused_ack_id_error;
 use super::{AckIdStatus, AckWindow, Arrival, Request, RequestLimits, RequestQueue};
 use crate::log::{Fingerprint, Time};
 use crate::wire::{AckError, Downstream, ErrorName, Upstream, UserId};
-use token_bucket::{Buckets, Cost, SessionRates};
+use allowance::{Buckets, Cost, SessionRates};
 
 /// The longest time that a rate limit may delay a request, in milliseconds. It is well below the 30 seconds
 /// after which the official Python client resends the request under a new ack id.

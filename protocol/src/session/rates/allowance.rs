@@ -10,6 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::bucket::{Bucket, NS_PER_MS, Rate};
 use crate::log::Time;
 use crate::session::Request;
 use crate::wire::{Upstream, UserId};
@@ -22,9 +23,6 @@ const USER_BYTES: usize = 216;
 /// The maximum number of users with refilled buckets that are removed from `UserRates` per request, which
 /// bounds the work (R15). A request adds at most one user, so the removal keeps up.
 const SWEPT_PER_REQUEST: usize = 2;
-
-const NS_PER_MS: u64 = 1_000_000;
-const NS_PER_SECOND: u64 = 1_000 * NS_PER_MS;
 
 /// The rate limits of a hub. They apply to each session, and to all sessions of one user together. 0, the default, means
 /// no limit.
@@ -46,10 +44,10 @@ impl RateLimits {
     }
 }
 
-/// A token bucket, stored as the time at which it will be full again, so that it needs no periodic refill.
+/// A token bucket with savings.
 #[derive(Debug, Clone, Copy, Default)]
-struct Bucket {
-    full_at_ns: u64,
+struct Allowance {
+    bucket: Bucket,
     /// The rate at the last use, in tokens per second, or 0 for a new bucket. If the next use has another
     /// rate, the bucket starts afresh: full, and with savings only for that request's outage, if it has one.
     per_second: u64,
@@ -70,7 +68,7 @@ struct BurstPolicy {
     outage_ms: Option<u64>,
 }
 
-impl Bucket {
+impl Allowance {
     /// Takes `amount` tokens from a bucket that gains `per_second` tokens per second, and returns the time at
     /// which they are available. The first case that applies decides:
     ///
@@ -90,7 +88,7 @@ impl Bucket {
         if self.per_second != per_second {
             let full_since = now.0.saturating_sub(outage_ms.unwrap_or(0));
             *self = Self {
-                full_at_ns: ns(full_since),
+                bucket: Bucket { full_at_ns: ns(full_since) },
                 per_second,
                 saved_ns: 0,
             };
@@ -98,36 +96,35 @@ impl Bucket {
         // After a resume, only the time offline (the outage) adds to the savings. Before the outage, the
         // client may have been sending through another gateway, which this bucket has not seen.
         let unused_ns = ns(now.0)
-            .saturating_sub(self.full_at_ns)
+            .saturating_sub(self.bucket.full_at_ns)
             .min(outage_ms.map_or(u64::MAX, ns));
         self.saved_ns = self
             .saved_ns
             .saturating_add(unused_ns)
             .min(ns(saved_ms_max));
-        self.full_at_ns = self.full_at_ns.max(ns(now.0));
+        self.bucket.full_at_ns = self.bucket.full_at_ns.max(ns(now.0));
         if amount == 0 || per_second == 0 {
             return now;
         }
-        let cost_ns = amount.saturating_mul(NS_PER_SECOND) / per_second;
+        let burst = per_second.saturating_mul(burst_seconds);
+        let rate = Rate { per_second, burst };
+        let cost_ns = rate.duration_ns(amount);
         if outage_ms.is_some() && self.saved_ns >= cost_ns {
             self.saved_ns -= cost_ns;
             return now;
         }
-        let spare_ns = burst_seconds
-            .saturating_mul(NS_PER_SECOND)
-            .saturating_sub(cost_ns);
-        let ready_at_ns = self.full_at_ns.saturating_sub(spare_ns);
-        self.full_at_ns = self.full_at_ns.saturating_add(cost_ns);
-        now.max(Time(ready_at_ns.div_ceil(NS_PER_MS)))
+        let ready_at = self.bucket.ready_at(amount, rate);
+        self.bucket.take(now, amount, rate);
+        now.max(ready_at)
     }
 }
 
 /// The three buckets of a session or of a user.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Buckets {
-    messages: Bucket,
-    bytes: Bucket,
-    joins: Bucket,
+    messages: Allowance,
+    bytes: Allowance,
+    joins: Allowance,
 }
 
 /// The tokens that a request takes from each bucket.
@@ -184,12 +181,9 @@ impl Buckets {
 
     /// Returns the time at which all three buckets are full.
     fn full_at(&self) -> Time {
-        let full_at_ns = self
-            .messages
-            .full_at_ns
-            .max(self.bytes.full_at_ns)
-            .max(self.joins.full_at_ns);
-        Time(full_at_ns.div_ceil(NS_PER_MS))
+        let messages = self.messages.bucket.full_at();
+        let bytes = self.bytes.bucket.full_at();
+        messages.max(bytes).max(self.joins.bucket.full_at())
     }
 }
 
@@ -297,8 +291,8 @@ mod tests {
 
     fn full_at(ms: u64) -> Buckets {
         Buckets {
-            bytes: Bucket {
-                full_at_ns: ms * NS_PER_MS,
+            bytes: Allowance {
+                bucket: Bucket { full_at_ns: ms * NS_PER_MS },
                 per_second: 1,
                 saved_ns: 0,
             },
@@ -330,7 +324,7 @@ mod tests {
     #[test]
     fn a_rate_that_does_not_divide_a_second_is_enforced_exactly() {
         for rate in [3, 7, 1_500] {
-            let mut bucket = Bucket::default();
+            let mut bucket = Allowance::default();
             let policy = BurstPolicy {
                 burst_seconds: 2,
                 ..BurstPolicy::default()
