@@ -113,6 +113,8 @@ metrics! {
     history_evicted: Counter = Counter::default() => "history_evicted",
     /// Client requests delayed by a rate limit.
     throttled: Counter = Counter::default() => "requests_throttled",
+    /// Times that a session waited for its turn in a busy hub, or for the rate of what its user causes.
+    paused: Counter = Counter::default() => "session_pauses",
     /// Sessions ended for exceeding a rate limit.
     rate_limited: Counter = Counter::default() => "sessions_rate_limited",
     /// Sessions ended because their client acknowledged a sequence id that the log never assigned.

@@ -35,9 +35,7 @@ impl Dispatcher<'_> {
     /// and for the features. Also proposes (asks the driver to append) the queued `Released` records of
     /// sessions that have moved to another gateway. Called after every input.
     pub fn after_input(&mut self) {
-        while let Some(key) = self.ctx.pacing.pop_waiting() {
-            requests::end_pause(&mut self.ctx, key);
-        }
+        requests::serve_turns(&mut self.ctx);
         self.eviction.serve_round(&mut self.ctx);
         self.features.after_input(&mut self.ctx);
         if self.ctx.state.is_shared() {
@@ -141,7 +139,13 @@ impl Dispatcher<'_> {
                 Change::BootsChanged {
                     gone_boot: Some(boot),
                 } => ctx.role.remove_concurrent_boot(boot),
-                Change::BootsChanged { gone_boot: None } | Change::Rewound { .. } => {}
+                // What a replayed record caused is long past.
+                Change::Caused(principal, caused) if ctx.role.is_live() => {
+                    ctx.debts.charge_caused(ctx.now, principal, caused)
+                }
+                Change::BootsChanged { gone_boot: None }
+                | Change::Rewound { .. }
+                | Change::Caused(..) => {}
             }
         }
     }
@@ -164,8 +168,9 @@ impl Dispatcher<'_> {
                 Timer::ResetBudget => eviction.reset_budget(ctx),
                 Timer::UsageScan => eviction.continue_scan(ctx),
                 Timer::EvictionPause => eviction.end_pause(),
-                Timer::Pause(key) => requests::end_pause(ctx, key),
-                Timer::LastingCharges => ctx.pacing.release_lasting(ctx.now),
+                // See `after_input`.
+                Timer::Turn => {}
+                Timer::Debt(principal) => requests::serve_delayed(ctx, principal),
                 Timer::RateLimit(key) => {
                     rate_limit::release_throttled(ctx, key);
                     requests::append_next_batch(ctx, key);

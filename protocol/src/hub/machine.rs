@@ -23,8 +23,8 @@ use super::sessions::eviction::Eviction;
 use super::sessions::expiry::Expiry;
 use super::state::burst::{OpenBurst, is_same_burst};
 use super::state::context::{ApplyContext, Effects, LiveContext};
+use super::state::debts::{Debts, MESSAGE_COST, STEP_COST};
 use super::state::handoffs::PendingHandoffs;
-use super::state::pacing::Pacing;
 use super::state::role::Role;
 use super::state::table::SessionTable;
 use super::state::user_limit::UserLimit;
@@ -43,7 +43,7 @@ pub struct Hub {
     pub(super) rate_limits: RateLimits,
     pub(super) user_rates: UserRates,
     pub(super) user_limit: UserLimit,
-    pub(super) pacing: Pacing,
+    pub(super) debts: Debts,
     /// The epoch of the hub's log. It is part of every `Position` that is given to clients and to the
     /// application.
     pub(super) epoch: LogEpoch,
@@ -93,7 +93,7 @@ impl Hub {
             rate_limits: RateLimits::default(),
             user_rates: UserRates::default(),
             user_limit: UserLimit::default(),
-            pacing: Pacing::default(),
+            debts: Debts::default(),
             epoch: LogEpoch(0),
             state,
             state_charge: budget.hub_state().charge(budget.application(), 0),
@@ -304,7 +304,9 @@ impl Hub {
         while steps > 0 {
             if let Some(mut bulk) = self.scheduler.bulk.take() {
                 let (mut ctx, features) = self.apply_context(&bulk.validated);
+                let steps_before = steps;
                 let is_done = bulk.progress.advance(&mut ctx, features, &mut steps);
+                bulk.steps += steps_before - steps;
                 features.apply_session_changes(&mut ctx);
                 if !is_done {
                     self.dispatcher(now).react_to_changes();
@@ -312,6 +314,7 @@ impl Hub {
                     break;
                 }
                 apply::finish_record(&mut ctx, features);
+                self.charge_fold(now, &bulk.validated, bulk.steps);
                 self.dispatcher(now).after_apply(&bulk.validated);
             } else if self.state.needs_pruning() {
                 steps = steps.saturating_sub(self.state.prune());
@@ -327,17 +330,16 @@ impl Hub {
                 if is_burst_continued {
                     self.open_burst(&record);
                 }
+                let mut record_steps = RECORD_STEPS;
                 if !self.state.is_validated(offset) {
-                    self.fold_record(now, offset, record, recipients);
+                    record_steps += self.fold_record(now, offset, record, recipients);
                 }
                 if let Some(burst) = &self.effects.burst
                     && (!is_burst_continued || burst.messages.is_full())
                 {
                     self.effects.deliver_burst(&self.sessions);
                 }
-                steps = steps.saturating_sub(
-                    RECORD_STEPS + self.sessions.take_steps() + self.state.take_steps(),
-                );
+                steps = steps.saturating_sub(record_steps);
             }
             has_applied |= self.scheduler.bulk.is_none();
         }
@@ -364,14 +366,14 @@ impl Hub {
     /// Validates and applies one record, and lets the live side react. A bulk record, which changes many
     /// sessions or delivers many messages, is only validated and started here, and `fold` applies it in
     /// batches. If the record selects sessions, as the application's sends do, `recipients` are the selected
-    /// sessions.
+    /// sessions. Returns the work done, in steps.
     fn fold_record(
         &mut self,
         now: Time,
         offset: Offset,
         record: Arc<Record>,
         recipients: Vec<SessionKey>,
-    ) {
+    ) -> usize {
         let previous_offset = self.state.applied();
         let validated = apply::begin_record(
             &mut self.state,
@@ -389,8 +391,9 @@ impl Hub {
                 validated,
                 previous_offset,
                 progress,
+                steps: 0,
             }));
-            return;
+            return self.state.take_steps();
         }
         if takes_effect {
             let _trace = match &self.observer {
@@ -406,7 +409,25 @@ impl Hub {
             apply::apply_record(&mut ctx, features);
         }
 
+        let steps = self.sessions.take_steps() + self.state.take_steps();
+        self.charge_fold(now, &validated, steps);
         self.dispatcher(now).after_apply(&validated);
+        steps
+    }
+
+    /// Charges the `steps` that it took to apply a record to the record's session, as far as it has not paid for them.
+    #[inline]
+    fn charge_fold(&mut self, now: Time, validated: &ValidatedRecord, steps: usize) {
+        let cost = steps * STEP_COST;
+        if cost >= MESSAGE_COST
+            && validated.resolves_append_of(&self.proposer)
+            && let Some(session) = validated.session.and_then(|key| self.sessions.get_mut(key))
+        {
+            let unpaid = session.local.fold_cost.on_measured(cost);
+            if unpaid > 0 {
+                self.debts.charge_work(now, session.principal(), unpaid);
+            }
+        }
     }
 
     /// Borrows the parts of the hub that the apply side may use.
@@ -439,7 +460,7 @@ impl Hub {
             sessions: &mut self.sessions,
             user_rates: &mut self.user_rates,
             user_limit: &mut self.user_limit,
-            pacing: &mut self.pacing,
+            debts: &mut self.debts,
             role: &mut self.role,
             proposer: &mut self.proposer,
             proposals: &mut self.proposals,

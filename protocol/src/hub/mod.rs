@@ -82,9 +82,6 @@ pub use output::{
     SessionEnded, UserEvent,
 };
 pub use repair::{Repair, RepairError, RepairReport, RepairedSubscription, Search, StoredParts};
-pub use state::pacing::{
-    BATCHES_WEIGHT_MAX, DELIVERY_WEIGHT, LASTING_CHARGE_MS, LEAVES_PER_END_MAX, MEMBERSHIP_BURST,
-    MEMBERSHIPS_PER_SECOND, MESSAGE_WEIGHT, VISIT_WEIGHT,
-};
+pub use state::debts::{CAUSED_COST, LOAD_MAX, MESSAGE_COST, NOTIFICATIONS, QUANTUM};
 
 pub use crate::log::{HistoryMessage, Worker};

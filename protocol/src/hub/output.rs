@@ -169,7 +169,7 @@ pub enum OpenError {
         /// failing on that message.
         first_message_bytes: usize,
     },
-    /// The new session's principal has exceeded its rate for changes of membership. The driver must wait and then
+    /// The new session's principal is above a rate for what it causes. The driver must wait and then
     /// submit the request again. It must let only one socket of a principal do so at a time, because the delay
     /// does not account for the other sockets that wait.
     #[error("the session's groups can be joined in {delay_ms} ms")]

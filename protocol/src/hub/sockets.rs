@@ -14,8 +14,9 @@ use super::output::{Attachment, ConnectedEvent, OpenError, Output};
 use super::requests;
 use super::sessions::{end, expiry, rate_limit};
 use super::state::context::{LiveContext, RecordOptions};
+use super::state::debts::Caused;
 use super::state::session::{Phase, Session};
-use super::state::{pacing, user_limit};
+use super::state::user_limit;
 use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, SessionRecord, TokenExpiry};
 use crate::session::{AttachId, CloseRequest, Principal, SessionCharge, is_within_group_limits};
 use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};
@@ -24,9 +25,8 @@ use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken}
 /// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses the socket if
 /// the session's rewind can't be delivered.
 ///
-/// If joining or leaving the session's groups has a rate (see `pacing`), the socket first waits until its principal's earlier
-/// changes are within that. It is charged only when it opens, so a client that gives up waiting and tries again
-/// does not lengthen its own wait.
+/// If the session starts in groups, the socket first waits until its principal is within its rates (see `debts`). It is
+/// charged only when it opens, so a client that gives up waiting and tries again does not lengthen its own wait.
 pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let OpenRequest {
         open_id,
@@ -55,22 +55,16 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         return ctx.refuse_open(open_id, OpenError::NoPresenceRule);
     }
     let principal = Session::principal_of(&identity);
-    let account = ctx.budget.account(principal);
-    let changes = pacing::opening_cost(&ctx.state.rules, &identity, &groups, rewind.is_some());
-    if changes.is_some()
+    if !groups.is_empty()
         && !has_waited
-        && let Some(delay_ms) = ctx.pacing.opening_delay_ms(ctx.now, account)
+        && let Some(delay_ms) = ctx.debts.delay_ms(ctx.now, principal)
     {
         return ctx.refuse_open(open_id, OpenError::Delayed { delay_ms });
     }
-    let visits = Cell::new(0);
-    let plan = routes::plan_opening(ctx, rewind, &groups, &visits);
-    ctx.pacing.charge_lasting(
-        ctx.now,
-        ctx.timers,
-        account,
-        visits.get() * pacing::VISIT_WEIGHT,
-    );
+    let check_cost = Cell::new(0);
+    let plan = routes::plan_opening(ctx, rewind, &groups, &check_cost);
+    ctx.debts
+        .charge_caused(ctx.now, principal, Caused::cost(check_cost.get()));
     let rewind = match plan {
         Ok(plan) => plan,
         Err(error) => return ctx.refuse_open(open_id, OpenError::Rewind(error)),
@@ -105,10 +99,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     if let Some(user_id) = user_id {
         ctx.user_limit.on_open_proposed(user_id);
     }
-    if let Some(changes) = changes {
-        ctx.pacing.charge_changes(ctx.now, principal, changes);
-    }
-    ctx.stats.throttled += u64::from(has_waited);
+    ctx.stats.paused += u64::from(has_waited);
     let options = RecordOptions {
         producer,
         ..RecordOptions::default()

@@ -163,6 +163,7 @@ impl HubMetrics {
         add(&metrics.redelivered, stats.redelivered);
         add(&metrics.ack_floor_updates, stats.ack_floors);
         add(&metrics.throttled, stats.throttled);
+        add(&metrics.paused, stats.paused);
         add(&metrics.rate_limited, stats.ended_for_rate);
         add(&metrics.rolled_back, stats.ended_for_rollback);
         add(&metrics.presence_messages, stats.presence_messages);

@@ -17,6 +17,8 @@ pub struct BulkApply {
     /// The offset of the last record applied before this one.
     pub previous_offset: Option<Offset>,
     pub progress: Progress,
+    /// The work done for the record so far, in steps.
+    pub steps: usize,
 }
 
 /// The part of a bulk record that has yet to be applied.

@@ -71,6 +71,8 @@ pub struct Stats {
     pub ack_floors: u64,
     /// Requests that were delayed by a rate limit.
     pub throttled: u64,
+    /// The times that a session had to wait for its turn, or for the rate of what its principal causes.
+    pub paused: u64,
     /// Sessions that were ended, rather than delayed, for exceeding a rate limit.
     pub ended_for_rate: u64,
     /// Sessions that were ended because their client acknowledged a sequence id that the log never assigned.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::ids::{AppendId, CommandId, SessionKey};
 use crate::log::{Offset, Time};
+use crate::session::Principal;
 
 /// The event that a timer triggers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,10 +21,10 @@ pub enum Timer {
     UsageScan,
     /// The pause that follows an eviction round which found no session to evict is over.
     EvictionPause,
-    /// A paused session may continue.
-    Pause(SessionKey),
-    /// A lasting charge of `pacing` ends, which makes room for the batches of paused sessions.
-    LastingCharges,
+    /// The hub's load may allow the next principal its turn.
+    Turn,
+    /// A principal may be within its rates again.
+    Debt(Principal),
     /// A request delayed by a rate limit may continue.
     RateLimit(SessionKey),
     /// A session's access token has expired. Set only for sessions that must end when their token expires.
@@ -66,31 +67,13 @@ pub enum FeatureTimer {
 /// The delay before a failed append is retried, in milliseconds.
 pub const APPEND_RETRY_MS: u64 = 100;
 
-/// The minimum length of a session's pause after costly requests, in milliseconds. Also the minimum interval
-/// between the ends of two such pauses in a hub.
-pub const PAUSE_MS: u64 = 4;
-
 /// A hub's timers, ordered by due time. Ties are broken deterministically.
 #[derive(Debug, Default)]
 pub struct Timers {
     entries: BTreeSet<(Time, Timer)>,
-    /// The deadline of the latest pause that `set_pause` has scheduled.
-    last_pause_end: Option<Time>,
 }
 
 impl Timers {
-    /// Schedules the end of a session's pause, `PAUSE_MS` after the end of all other pauses, or after `now`
-    /// if that is later. Requests that are expensive to validate thus get a bounded share of the hub's
-    /// time, however many sessions send them.
-    pub fn set_pause(&mut self, now: Time, session: SessionKey) {
-        let deadline = self
-            .last_pause_end
-            .map_or(now, |last| last.max(now))
-            .plus_ms(PAUSE_MS);
-        self.last_pause_end = Some(deadline);
-        self.set(deadline, Timer::Pause(session));
-    }
-
     pub fn set(&mut self, deadline: Time, timer: Timer) {
         self.entries.insert((deadline, timer));
     }

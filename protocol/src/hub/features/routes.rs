@@ -198,15 +198,14 @@ impl Features {
 
 // Sockets
 
-/// Returns the plan that a new session's `Opened` record needs for its `groups`. Adds to `visits` the kept messages
-/// that it looks at.
+/// Returns the plan that a new session's `Opened` record needs for its `groups`. Adds its work to `cost`.
 pub fn plan_opening(
     ctx: &LiveContext,
     asked: Option<Rewind>,
     groups: &[GroupName],
-    visits: &Cell<usize>,
+    cost: &Cell<usize>,
 ) -> Result<Option<Box<RewindPlan>>, RewindError> {
-    RewindCheck::new(ctx).plan(asked, groups, |_| true, || ctx.config.outbox, visits)
+    RewindCheck::new(ctx).plan(asked, groups, |_| true, || ctx.config.outbox, cost)
 }
 
 /// Returns the error for a socket whose `Opened` record the fold has ignored.

@@ -1,7 +1,6 @@
 //! Turns a session's requests into batches of records, and answers them once they are resolved (R7). A
 //! finishing session accepts no new requests, and ends once its pending ones are resolved. An ending
-//! session waits for its `Ended` record. A session is paused for a few milliseconds after its requests were
-//! expensive to validate, so that other sessions get their turn. `state::pacing` has the other causes of a pause.
+//! session waits for its `Ended` record. A session is paused while `state::debts` serves others first.
 //!
 //! * `validation`: checks each request through a `Batch`, and builds its record or refusal.
 //! * `order`: keeps publishes in order after one has failed.
@@ -20,9 +19,10 @@ use super::sessions::eviction::Eviction;
 use super::sessions::{end, rate_limit};
 use super::state::batch::Batch;
 use super::state::context::LiveContext;
+use super::state::debts::{Grant, Waits};
 use super::state::session::{Phase, Session};
 use crate::log::{EventId, FailureCertainty};
-use crate::session::{AppendOutcome, Arrival, CloseRequest, Request};
+use crate::session::{AppendOutcome, Arrival, CloseRequest, Principal, Request};
 use crate::wire::{Close, Encoding, Upstream};
 
 /// Queues the requests from one read of a socket, and starts the next batch if possible. If requests remain
@@ -70,8 +70,7 @@ pub fn receive(
 }
 
 /// Validates the session's queued requests and appends them as its next batch (R7). Immediately answers the
-/// requests at the front of the batch that need no record. May also call an event handler, pause the session
-/// if validation was expensive, or close the socket to refuse a request.
+/// requests at the front of the batch that need no record. May also call an event handler, or close the socket to refuse a request.
 ///
 /// Does nothing while the socket is unconfirmed: its `Attached` record has not been applied yet. Otherwise
 /// first starts the waiting invocations, which are not part of any batch.
@@ -80,10 +79,10 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
         return;
     }
     routes::start_unordered(ctx, key);
-    if !prepare_batch(ctx, key) {
+    let Some(grant) = prepare_batch(ctx, key) else {
         return;
-    }
-    let Some(mut batch) = Batch::begin(ctx, key) else {
+    };
+    let Some(mut batch) = Batch::begin(ctx, key, grant) else {
         return;
     };
     validation::fill(&mut batch);
@@ -109,31 +108,29 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
-/// Returns true if the session may begin a batch now. Otherwise does what is due instead, if anything.
-fn prepare_batch(ctx: &mut LiveContext, key: SessionKey) -> bool {
-    let Some(session) = ctx.sessions.get_mut(key) else {
-        return false;
-    };
+/// Returns a grant if the session may begin a batch now. Otherwise does what is due instead, if anything.
+fn prepare_batch(ctx: &mut LiveContext, key: SessionKey) -> Option<Grant> {
+    let session = ctx.sessions.get_mut(key)?;
     if session.requests.has_batch() || matches!(session.phase, Phase::Ending(_)) {
-        return false;
+        return None;
     }
     if !session.ownership.is_held_and_owned_by(ctx.boot) {
         release_if_moved(ctx, key);
-        return false;
+        return None;
     }
-    if session.requests.is_empty() {
+    let Some(first) = session.requests.queued().next().map(Waits::of) else {
         on_queue_empty(ctx, key);
-        return false;
+        return None;
+    };
+    if session.requests.is_paused {
+        return None;
     }
-    if session.requests.is_paused() {
-        return false;
-    }
-    let account = ctx.budget.account(session.principal());
-    if !ctx.pacing.admit_batch(key, account) {
-        session.requests.pause();
-        return false;
-    }
-    true
+    let grant = ctx
+        .debts
+        .admit(ctx.now, ctx.timers, key, session.principal(), first);
+    session.requests.is_paused = grant.is_none();
+    ctx.stats.paused += u64::from(grant.is_none());
+    grant
 }
 
 /// Queues the release of a session that has moved to another gateway, if this boot still owns it and no invocation
@@ -191,13 +188,31 @@ fn call_handler(ctx: &mut LiveContext, key: SessionKey, batch: u64, request: Ups
     end_if_awaiting_call(ctx, key);
 }
 
-/// Continues a paused session.
-pub fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
-    let Some(session) = ctx.sessions.get_mut(key) else {
-        return;
-    };
-    session.requests.end_pause();
-    append_next_batch(ctx, key);
+/// Continues the sessions whose turn has come.
+#[inline]
+pub fn serve_turns(ctx: &mut LiveContext) {
+    while let Some(key) = ctx.debts.pop_waiting(ctx.now, ctx.timers) {
+        end_pause(ctx, key);
+        ctx.debts.end_turn(ctx.now);
+    }
+}
+
+/// Continues the sessions that have waited for a principal's rates, as far as those allow.
+pub fn serve_delayed(ctx: &mut LiveContext, principal: Principal) {
+    let mut count = ctx.debts.on_timer(ctx.now, ctx.timers, principal);
+    while count > 0
+        && let Some(key) = ctx.debts.pop_delayed(principal)
+    {
+        count -= usize::from(ctx.sessions.get(key).is_some());
+        end_pause(ctx, key);
+    }
+}
+
+fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
+    if let Some(session) = ctx.sessions.get_mut(key) {
+        session.requests.is_paused = false;
+        append_next_batch(ctx, key);
+    }
 }
 
 /// Resolves the request whose record has been read back, according to the fold's verdict:

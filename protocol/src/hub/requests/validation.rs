@@ -22,21 +22,21 @@ use crate::wire::{
     AckError, AckId, Close, Downstream, Encoding, GroupName, Metadata, Payload, Upstream,
 };
 
-/// Moves queued requests into `batch`, until it is full or the session must pause.
+/// Moves queued requests into `batch`, until it is full.
 pub fn fill(batch: &mut Batch) {
     let had_retry_order = batch.session.local.retry_order.is_some();
     order::forget_if_finished(batch);
     retry_guard::on_batch_begun(batch);
 
     while let Some((arrival, request)) = batch.session.requests.pop_for(&mut batch.slots) {
-        if batch.must_wait(&request) {
-            batch.session.requests.pause_for(arrival, request);
+        let message = &request.message;
+        if batch.must_wait(message) {
+            batch.session.requests.put_back(arrival, request);
             break;
         }
-        let message = &request.message;
         let permissions = &batch.session.permissions;
-        let steps = permissions.match_cost_steps(message, batch.features.streams.applied);
-        batch.session.requests.count_steps(message, steps);
+        *batch.check_cost.get_mut() +=
+            permissions.match_cost_steps(message, batch.features.streams.applied);
 
         let slot = match validate(batch, message, arrival.time) {
             Ok(slot) => slot,

@@ -8,7 +8,6 @@ use crate::hub::base::proposals::Purpose;
 use crate::hub::base::timer::Timer;
 use crate::hub::output::{Output, SessionEnded};
 use crate::hub::state::context::{EndCause, EndedSession, LiveContext, RecordOptions};
-use crate::hub::state::pacing;
 use crate::hub::state::session::{Phase, Session};
 use crate::log::{Body, EndReason, EventId, Offset, SessionRecord};
 use crate::session::CloseRequest;
@@ -152,8 +151,7 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Cleans up after a record has ended a session: closes its socket, cancels its retention and token expiry
-/// timers, and stops waiting for the records of its batch. The holder charges the session's principal for leaving
-/// its groups, unless the application has closed it.
+/// timers, and stops waiting for the records of its batch.
 ///
 /// Also reports the end to logs and metrics, if it is this boot's task. Only one boot does so:
 ///
@@ -168,13 +166,6 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
         notifier,
         ..
     } = ended;
-    if matches!(cause, EndCause::Decided { .. }) && session.ownership.is_held_by(ctx.boot) {
-        let changes = pacing::ending_cost(&ctx.state.rules, &session);
-        if changes > 0 {
-            ctx.pacing
-                .charge_changes(ctx.now, session.principal(), changes);
-        }
-    }
     let mut outbox = session.outbox.lock();
     let (reason, should_report) = match cause {
         EndCause::Decided { reason, .. } => (Some(reason), ctx.role.is_live_as(notifier)),

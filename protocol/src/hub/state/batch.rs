@@ -5,22 +5,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::context::LiveContext;
+use super::debts::{Debts, Grant, MESSAGE_COST, STEP_COST, Waits};
 use super::joins::PendingGroups;
-use super::pacing::{Pacing, SHORTAGE_FACTOR, VISIT_WEIGHT, membership_cost, record_weight};
 use super::session::Session;
-use super::table::Group;
+use super::table::{DELIVERY_STEPS, Group};
 use crate::hub::base::config::HubConfig;
 use crate::hub::base::ids::SessionKey;
+use crate::hub::base::messages::MessageSource;
 use crate::hub::base::stats::Stats;
-use crate::hub::base::timer::{Timer, Timers};
 use crate::hub::features::HubState;
 use crate::hub::features::session::BatchFeatures;
 use crate::hub::features::state::NewRecord;
 use crate::log::{AckKey, Body, LogEpoch, Permission, Proposer, Record, RewindError, Time};
-use crate::session::{
-    AppendOutcome, BATCH_WEIGHT_MAX, BatchBuilder, MemoryBudget, Permissions, Rejection, Request,
-    Slot,
-};
+use crate::session::{AppendOutcome, BatchBuilder, MemoryBudget, Permissions, Rejection, Slot};
 use crate::wire::{AckError, Close, Downstream, ErrorName, GroupName, SequenceId, Upstream};
 
 /// A session's next batch, while its requests are validated. Each request is checked against the applied state and
@@ -32,12 +29,10 @@ pub struct Batch<'a> {
     pub budget: &'a Arc<MemoryBudget>,
     pub state: &'a HubState,
     pub session: &'a mut Session,
-    key: SessionKey,
     /// The hub's groups that have members.
     members: &'a BTreeMap<GroupName, Group>,
     proposer: &'a mut Proposer,
-    pacing: &'a mut Pacing,
-    timers: &'a mut Timers,
+    debts: &'a mut Debts,
     stats: &'a mut Stats,
 
     /// The slots of the requests so far.
@@ -45,14 +40,15 @@ pub struct Batch<'a> {
     /// The session's groups, with the joins and leaves so far.
     pub groups: PendingGroups,
     pub features: BatchFeatures<'a>,
-    /// The number of kept messages that the checks of rewinds have looked at.
-    pub visits: Cell<usize>,
+    /// The cost of the checks so far. A check that takes long adds to it.
+    pub check_cost: Cell<usize>,
     /// The user event, if the batch consists of one.
     pub event: Option<Upstream>,
     /// Set once a refusal must close the socket. The later requests then get neither a record nor a response.
     pub close: Option<Close>,
-    /// The time at which the principal's rate allows the request that ended the batch.
-    paused_until: Option<Time>,
+    grant: Grant,
+    /// The least that a record pays for being applied.
+    price: usize,
 }
 
 /// The work that a validated batch requires.
@@ -95,45 +91,38 @@ impl Refusal {
 impl<'a> Batch<'a> {
     /// Begins the session's next batch. Returns `None` if the session does not exist.
     #[inline]
-    pub fn begin(ctx: &'a mut LiveContext<'_>, key: SessionKey) -> Option<Self> {
+    pub fn begin(ctx: &'a mut LiveContext<'_>, key: SessionKey, grant: Grant) -> Option<Self> {
         let (session, members) = ctx.sessions.get_with_groups(key)?;
         let id = &session.identity.connection_id;
         let features = BatchFeatures::new(id, ctx.state, ctx.shared, ctx.proposer, ctx.config);
         Some(Self {
-            slots: session.requests.begin_batch(),
+            slots: session.requests.begin_batch(grant.cost_max),
             groups: PendingGroups::new(&session.groups),
             features,
-            visits: Cell::new(0),
+            check_cost: Cell::new(0),
             event: None,
             close: None,
-            paused_until: None,
+            grant,
+            price: session.local.fold_cost.take_price(),
             now: ctx.now,
             config: ctx.config,
             epoch: ctx.epoch,
             budget: ctx.budget,
             state: ctx.state,
             session,
-            key,
             members,
             proposer: ctx.proposer,
-            pacing: ctx.pacing,
-            timers: ctx.timers,
+            debts: ctx.debts,
             stats: ctx.stats,
         })
     }
 
-    /// Charges a request to the session's principal, unless the session has already paused for it. Returns true if
-    /// the session must pause before it.
+    /// Returns true if the batch must end before `request`, because the session has not waited for it.
     #[inline]
-    pub fn must_wait(&mut self, request: &Request) -> bool {
-        if self.session.requests.take_has_waited() {
-            return false;
-        }
-        if let Some(cost) = membership_cost(&self.state.rules, &self.session.identity, request) {
-            let principal = self.session.principal();
-            self.paused_until = self.pacing.charge_changes(self.now, principal, cost);
-        }
-        self.paused_until.is_some() || self.visits.get() * VISIT_WEIGHT >= BATCH_WEIGHT_MAX
+    pub fn must_wait(&self, request: &Upstream) -> bool {
+        let cost = self.slots.cost() + self.check_cost.get();
+        !self.slots.is_empty()
+            && (cost >= self.grant.cost_max || Waits::of(request) > self.grant.waited)
     }
 
     /// Fails with `Forbidden` unless the session has `permission` for `group`. `verb` names the action in the error
@@ -191,7 +180,7 @@ impl<'a> Batch<'a> {
         } else {
             None
         };
-        self.slots.add_weight(record_weight(self.members, &body));
+        self.pay_for(&body);
         let record = Arc::new(Record {
             key,
             time,
@@ -205,35 +194,47 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Makes this the session's batch in flight, and charges its weight to the session's principal. If the session
-    /// has paused, sets the timer that ends the pause.
+    /// Adds a record's cost to the batch: its messages, and an advance for applying it.
+    #[inline]
+    fn pay_for(&mut self, body: &Body) {
+        let mut messages = 0;
+        let mut deliveries = 0;
+        if let Some(source) = MessageSource::published_by(body) {
+            for (_, group) in source.group_parts() {
+                messages += 1;
+                deliveries += self.members.get(group).map_or(0, |members| members.len());
+            }
+        }
+        let advance = self.price.max(deliveries * DELIVERY_STEPS * STEP_COST);
+        self.session.local.fold_cost.add_advance(advance);
+        self.slots
+            .add_cost(messages.max(1) * MESSAGE_COST + advance);
+    }
+
+    /// Makes this the session's batch in flight, and charges its cost to the session's principal.
     #[inline]
     pub fn finish(self) -> BatchWork {
-        let account = self.budget.account(self.session.principal());
+        let principal = self.session.principal();
+        let mut check_cost = self.check_cost.get();
+        let mut load = [None, None];
+        if self.slots.has_records() {
+            // What took long to check takes long to apply.
+            let cost = self.slots.cost() + check_cost;
+            load = self
+                .debts
+                .charge_batch(self.now, principal, self.grant, cost);
+            // Eviction needs time, which a flood would not leave it.
+            if self.grant.waited != Waits::Never && self.budget.is_exceeded_by_hub() {
+                check_cost += cost;
+            }
+        }
+        if check_cost >= MESSAGE_COST {
+            self.debts.charge_checks(self.now, principal, check_cost);
+        }
+
         let requests = &mut self.session.requests;
         let records = requests.finish_batch(self.slots);
-        if let Some(reservation) = self.groups.reservation {
-            requests.hold_for_batch(reservation);
-        }
-
-        if let Some(deadline) = self.paused_until {
-            self.stats.throttled += 1;
-            self.timers.set(deadline, Timer::Pause(self.key));
-        } else if requests.is_paused() {
-            self.timers.set_pause(self.now, self.key);
-        }
-
-        let weight = requests.batch_weight();
-        let mut lasting_weight = self.visits.get() * VISIT_WEIGHT;
-        if self.budget.is_exceeded_by_hub() {
-            lasting_weight += SHORTAGE_FACTOR * weight;
-        }
-        self.pacing
-            .charge_lasting(self.now, self.timers, account, lasting_weight);
-        if let Some(charge) = self.pacing.charge_batch(account, weight) {
-            requests.hold_for_batch(charge);
-        }
-
+        requests.hold_for_batch(self.groups.reservation, load);
         BatchWork {
             number: requests.batch_number(),
             records,

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use super::burst::OpenBurst;
+use super::debts::{Caused, Debts};
 use super::handoffs::PendingHandoffs;
-use super::pacing::Pacing;
 use super::role::Role;
 use super::session::Session;
 use super::table::{SessionMut, SessionTable, UncoveredSessions};
@@ -29,7 +29,7 @@ use crate::log::{
     Proposer, Record, RewindError, Time,
 };
 use crate::session::{
-    Account, MemoryBudget, Outbox, RateLimits, SharedMessage, SharedOutbox, UserRates,
+    Account, MemoryBudget, Outbox, Principal, RateLimits, SharedMessage, SharedOutbox, UserRates,
 };
 use crate::wire::{GroupName, RewindOutcome, SequenceId};
 
@@ -238,10 +238,10 @@ pub enum Change {
     Rewound {
         key: SessionKey,
         outcome: RewindOutcome,
-        /// The number of kept messages that the rewind has looked at.
-        visited: usize,
         is_by_client: bool,
     },
+    /// A record of this principal will cause further records or notifications.
+    Caused(Principal, Caused),
     /// A boot has started, a boot is gone, a new boot has replaced an old one, or the leader has resigned.
     /// Reported after the changes to the affected sessions.
     BootsChanged { gone_boot: Option<BootId> },
@@ -371,7 +371,7 @@ pub struct LiveContext<'a> {
     pub rate_limits: &'a RateLimits,
     pub user_rates: &'a mut UserRates,
     pub user_limit: &'a mut UserLimit,
-    pub pacing: &'a mut Pacing,
+    pub debts: &'a mut Debts,
     /// The epoch of the hub's log. It is part of every position that clients and the application are given.
     pub epoch: &'a LogEpoch,
     pub budget: &'a Arc<MemoryBudget>,
@@ -447,6 +447,9 @@ impl LiveContext<'_> {
             producer,
             body,
         });
+        if matches!(purpose, Purpose::Background) {
+            self.charge_to_session(&record);
+        }
         self.append(
             AppendId::Proposal(key.append.counter),
             vec![Arc::clone(&record)],
@@ -459,6 +462,17 @@ impl LiveContext<'_> {
                 is_in_doubt: false,
             },
         );
+    }
+
+    /// Charges a record that no request has asked for to the session that it is about, if any.
+    fn charge_to_session(&mut self, record: &Record) {
+        if let Some(id) = record.body.connection_id()
+            && let Some(key) = self.sessions.key_of(id)
+        {
+            let caused = Caused::cost(record.encoded_bytes());
+            self.debts
+                .charge_caused(self.now, self.sessions[key].principal(), caused);
+        }
     }
 
     /// Asks the driver to append `records`, unless there are none. The driver reports a failure under the id

@@ -13,9 +13,9 @@ use crate::log::{
     chunk_of,
 };
 use crate::session::{
-    AckWindow, AttachId, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions, Principal,
-    RateLimits, ReconnectLoopDetector, RequestLimits, RequestQueue, SessionCharge, SessionEvents,
-    SharedMessage, SharedOutbox, Throttle, membership_bytes,
+    AckWindow, AttachId, FoldCost, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions,
+    Principal, RateLimits, ReconnectLoopDetector, RequestLimits, RequestQueue, SessionCharge,
+    SessionEvents, SharedMessage, SharedOutbox, Throttle, membership_bytes,
 };
 use crate::wire::GroupName;
 
@@ -89,6 +89,7 @@ pub struct LocalState {
     pub reconnect_loop: ReconnectLoopDetector,
     /// True if the hub limits the sessions per user, and this session counts against that limit.
     pub counts_against_user_limit: bool,
+    pub fold_cost: FoldCost,
     /// The rate limiter and the requests that it delays. Created when a rate limit first applies.
     pub throttle: Option<Box<Throttle>>,
     /// The time at which the session was opened or last had a publish, a stream part or a request with an ack

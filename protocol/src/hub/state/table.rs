@@ -28,7 +28,7 @@ use crate::wire::{ConnectionId, GroupName, Metadata, UserId};
 /// break.
 pub const INDEXING_STEPS: usize = 50;
 /// The cost of delivering a message to one session, in the scheduler's steps.
-const DELIVERY_STEPS: usize = 5;
+pub const DELIVERY_STEPS: usize = 5;
 /// The number of outboxes that a fan-out prefetches into the CPU cache at a time.
 const PREFETCH_OUTBOXES: usize = 32;
 

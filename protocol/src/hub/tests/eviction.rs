@@ -206,7 +206,7 @@ fn a_user_that_fills_the_budget_with_groups_does_not_lock_out_others() {
         flooded.try_open(member(&format!("m{:?}", sessions.next()), "mallory", "own"))
     {
         flooded.send(&client, (0..99).map(|n| join(n, &format!("{n:0>1000}"))));
-        flooded.commit_all_across_pause();
+        flooded.commit_all();
         flooded.read_frames(&client);
     }
     assert!(budget.state_bytes() > BUDGET_BYTES * 99 / 100);

@@ -342,13 +342,6 @@ impl World {
         }
     }
 
-    /// Like `commit_all`, but also waits out the one pause that bulk joins cause.
-    pub fn commit_all_across_pause(&mut self) {
-        self.commit_all();
-        self.wait_ms(crate::hub::base::timer::PAUSE_MS);
-        self.commit_all();
-    }
-
     /// Fails the oldest pending append without storing it.
     pub fn fail(&mut self, certainty: FailureCertainty) -> (AppendId, Vec<Arc<Record>>) {
         let append = self.appends.pop_front().expect("no append is pending");

@@ -331,7 +331,7 @@ fn outbox_entries_ack_ids_and_group_names_count_against_the_budget() {
         (0..100).map(|n| join(1_000 + n, &format!("{n:0>200}"))),
     );
     let state = world.budget.state_bytes();
-    world.commit_all_across_pause();
+    world.commit_all();
     assert!(
         world.budget.state_bytes() >= state + 100 * 200,
         "names of groups"
@@ -351,7 +351,7 @@ fn over_the_memory_budget_new_sessions_are_refused_and_recoveries_are_not() {
     let bob = world.open_in("bob", &["g"]);
     world.lose_socket(&bob);
     world.send(&alice, (0..90).map(|n| join(n, &format!("{n:0>500}"))));
-    world.commit_all_across_pause();
+    world.commit_all();
     // Joins stop at the limit, but their ack ids still take memory beyond it.
     assert!(
         world.budget.state_bytes() > 50_000,

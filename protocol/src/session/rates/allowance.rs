@@ -88,7 +88,9 @@ impl Allowance {
         if self.per_second != per_second {
             let full_since = now.0.saturating_sub(outage_ms.unwrap_or(0));
             *self = Self {
-                bucket: Bucket { full_at_ns: ns(full_since) },
+                bucket: Bucket {
+                    full_at_ns: ns(full_since),
+                },
                 per_second,
                 saved_ns: 0,
             };
@@ -292,7 +294,9 @@ mod tests {
     fn full_at(ms: u64) -> Buckets {
         Buckets {
             bytes: Allowance {
-                bucket: Bucket { full_at_ns: ms * NS_PER_MS },
+                bucket: Bucket {
+                    full_at_ns: ms * NS_PER_MS,
+                },
                 per_second: 1,
                 saved_ns: 0,
             },

@@ -49,7 +49,10 @@ impl Bucket {
 
     /// Returns the tokens that the bucket lacks to be full.
     pub fn missing(self, now: Time, rate: Rate) -> u64 {
-        let ms = self.full_at_ns.saturating_sub(now.0.saturating_mul(NS_PER_MS)) / NS_PER_MS;
+        let ms = self
+            .full_at_ns
+            .saturating_sub(now.0.saturating_mul(NS_PER_MS))
+            / NS_PER_MS;
         ms.saturating_mul(rate.per_second) / 1_000
     }
 

@@ -12,8 +12,8 @@
 mod allowance;
 mod bucket;
 
-pub use bucket::{Bucket, Rate};
 pub use allowance::{RateLimits, UserRates};
+pub use bucket::{Bucket, Rate};
 
 use std::collections::VecDeque;
 

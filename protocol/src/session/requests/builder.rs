@@ -3,14 +3,14 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use super::{APPEND_BYTES_MAX, Arrival, BATCH_WEIGHT_MAX, Batch, Request, Slot};
+use super::{APPEND_BYTES_MAX, Arrival, Batch, Request, Slot};
 use crate::log::{Body, MessageRecord, Record};
 use crate::session::AttachId;
 use crate::wire::AckId;
 
 /// A batch that is being filled. It ends:
 ///
-/// * when its weight has reached [`BATCH_WEIGHT_MAX`];
+/// * when its cost has reached the limit that the hub has set;
 /// * before a request from another socket than its first request, because after a resume the client may repeat a
 ///   request that is in this batch;
 /// * after a join with a rewind, because the next rewind is limited by the space that this one leaves in the outbox;
@@ -26,7 +26,9 @@ pub struct BatchBuilder {
     ack_ids: BTreeSet<AckId>,
     /// The arrival of the first request.
     arrival: Arrival,
-    weight: usize,
+    /// The bytes of the requests that have records, plus what the hub has added.
+    cost: usize,
+    cost_max: usize,
     /// The size of the requests on the wire, in bytes.
     bytes: usize,
     may_be_full: bool,
@@ -38,13 +40,18 @@ pub struct BatchBuilder {
 
 impl BatchBuilder {
     /// Creates an empty batch that will start with `first`. `may_be_full` is true if the log may be full.
-    pub(super) fn new(first: Option<&(Arrival, Request)>, may_be_full: bool) -> Self {
+    pub(super) fn new(
+        first: Option<&(Arrival, Request)>,
+        may_be_full: bool,
+        cost_max: usize,
+    ) -> Self {
         Self {
             slots: VecDeque::new(),
             records: Vec::new(),
             ack_ids: BTreeSet::new(),
             arrival: first.map(|(arrival, _)| *arrival).unwrap_or_default(),
-            weight: 0,
+            cost: 0,
+            cost_max,
             bytes: 0,
             may_be_full,
             is_from_worker: may_be_full
@@ -73,9 +80,14 @@ impl BatchBuilder {
         self.ack_ids.contains(&ack_id)
     }
 
-    /// Adds the weight of a record, without its bytes.
-    pub fn add_weight(&mut self, weight: usize) {
-        self.weight += weight;
+    /// Returns the cost so far.
+    pub fn cost(&self) -> usize {
+        self.cost
+    }
+
+    /// Adds a cost other than that of a request's bytes.
+    pub fn add_cost(&mut self, cost: usize) {
+        self.cost += cost;
     }
 
     /// Adds the slot of a request that has a size of `bytes` on the wire.
@@ -83,7 +95,7 @@ impl BatchBuilder {
     pub fn push(&mut self, slot: Slot, bytes: usize) {
         if let Slot::Append { record, .. } = &slot {
             self.is_closed = ends_batch(&record.body);
-            self.weight += bytes;
+            self.cost += bytes;
             self.records.push(Arc::clone(record));
         }
         self.bytes += bytes;
@@ -93,10 +105,13 @@ impl BatchBuilder {
     /// Returns false if the batch must end before `request`.
     #[inline]
     pub(super) fn accepts(&self, arrival: Arrival, request: &Request) -> bool {
-        if self.is_closed || self.weight >= BATCH_WEIGHT_MAX || arrival.socket != self.socket() {
+        if self.is_empty() {
+            return true;
+        }
+        if self.is_closed || self.cost >= self.cost_max || arrival.socket != self.socket() {
             return false;
         }
-        if !self.may_be_full || self.is_empty() {
+        if !self.may_be_full {
             return true;
         }
         request.message.is_from_worker() == self.is_from_worker
@@ -123,8 +138,8 @@ impl BatchBuilder {
         let batch = Box::new(Batch {
             slots: self.slots,
             arrival: self.arrival,
-            weight: self.weight,
-            charges: Vec::new(),
+            reservation: None,
+            load: [None, None],
         });
         (Some(batch), self.records)
     }

@@ -20,12 +20,14 @@
 
 mod ack_window;
 mod builder;
+mod load;
 mod rejection;
 #[cfg(test)]
 mod tests;
 
 pub use ack_window::{AckIdStatus, AckWindow};
 pub use builder::BatchBuilder;
+pub use load::{FoldCost, Load, LoadShare};
 pub use rejection::Rejection;
 
 use std::collections::VecDeque;
@@ -41,28 +43,6 @@ use crate::wire::{AckError, AckId, Downstream, ErrorName, PositionFields, Upstre
 /// The size up to which requests are combined into one append, in bytes, if the log might refuse a larger one.
 /// An append fails as a whole, so retries that were combined without a limit might never fit a small log.
 pub const APPEND_BYTES_MAX: usize = 256 << 10;
-
-/// The weight at which a batch ends. A batch's weight stands for the time that the store and the fold need for it. It
-/// is the size of its requests in bytes, plus an amount for each message and delivery.
-pub const BATCH_WEIGHT_MAX: usize = 4 << 20;
-
-/// A request whose validation takes more than this many steps is costly, and its steps count towards
-/// `STEPS_BEFORE_PAUSE`. A step is a unit of work of about 5 nanoseconds.
-const CHEAP_STEPS_MAX: usize = 4_000;
-/// A session pauses after this many steps of costly requests (about a millisecond), so that other sessions
-/// are served (R15). During a pause, the session starts no batch until its hub ends the pause.
-const STEPS_BEFORE_PAUSE: u32 = 200_000;
-/// Joins and leaves count as costly while more requests than this are queued. Without that, many sessions
-/// that send them without waiting for acks would put seconds of work ahead of every other request in the
-/// hub.
-const BULK_QUEUE_LEN: usize = 16;
-/// The steps that a join or leave costs while the queue is longer than `BULK_QUEUE_LEN`, including its record
-/// and its ack. A session pauses after 250 of them.
-const MEMBERSHIP_STEPS: u32 = 800;
-/// Replaces `MEMBERSHIP_STEPS` until the session's first pause, so that this pause comes after only 32 joins
-/// or leaves. Without that early pause, many new sessions could each make 250 joins at once, and hold up the
-/// hub.
-const FIRST_MEMBERSHIP_STEPS: u32 = STEPS_BEFORE_PAUSE / 32;
 
 /// One request and its size on the wire.
 #[derive(Debug)]
@@ -157,10 +137,10 @@ struct Batch {
     slots: VecDeque<(Slot, usize)>,
     /// The arrival of the first request.
     arrival: Arrival,
-    /// See [`BATCH_WEIGHT_MAX`].
-    weight: usize,
-    /// The memory reserved for the batch's joins, and the charge for its weight if it is heavy.
-    charges: Vec<Charge>,
+    /// The memory reserved for the batch's joins.
+    reservation: Option<Charge>,
+    /// The batch's cost, while it is being appended for the first time.
+    load: [Option<LoadShare>; 2],
 }
 
 /// A session's queued requests and its batch in flight. Without either, it holds no buffer.
@@ -179,12 +159,8 @@ pub struct RequestQueue {
     /// `ReserveClass::Ordinary` is applied: a full log refuses such records, so this proves that the log has
     /// space.
     may_be_full: bool,
-    /// The steps spent on costly requests since the last pause.
-    steps: u32,
-    /// True if the session has paused for the first queued request, which has thereby been paid for.
-    has_waited: bool,
-    /// True once the session has completed its first pause.
-    has_paused: bool,
+    /// True while the next batch waits for the hub, which serves other sessions first.
+    pub is_paused: bool,
 }
 
 impl RequestQueue {
@@ -255,21 +231,20 @@ impl RequestQueue {
         self.queue.iter().map(|(_, request)| &request.message)
     }
 
-    /// Begins the next batch. No batch may be in flight. Fill it from [`RequestQueue::pop_for`], and pass it to
+    /// Begins the next batch, which ends once it costs `cost_max`. No batch may be in flight. Fill it from [`RequestQueue::pop_for`], and pass it to
     /// [`RequestQueue::finish_batch`].
-    pub fn begin_batch(&mut self) -> BatchBuilder {
+    pub fn begin_batch(&mut self, cost_max: usize) -> BatchBuilder {
         debug_assert!(!self.has_batch());
         self.batch_number += 1;
         self.is_in_doubt = false;
-        BatchBuilder::new(self.queue.front(), self.may_be_full)
+        BatchBuilder::new(self.queue.front(), self.may_be_full, cost_max)
     }
 
-    /// Removes and returns the first queued request, unless `batch` must end before it: the session is paused,
-    /// or the [`BatchBuilder`] does not accept the request.
+    /// Removes and returns the first queued request, unless `batch` must end before it.
     #[inline]
     pub fn pop_for(&mut self, batch: &mut BatchBuilder) -> Option<(Arrival, Request)> {
         let (arrival, request) = self.queue.front()?;
-        if self.is_paused() || !batch.accepts(*arrival, request) {
+        if !batch.accepts(*arrival, request) {
             return None;
         }
         batch.index_last_ack_id();
@@ -279,37 +254,6 @@ impl RequestQueue {
     /// Returns the request from `pop_for` to the front of the queue.
     pub fn put_back(&mut self, arrival: Arrival, request: Request) {
         self.queue.push_front((arrival, request));
-    }
-
-    /// Like `put_back`, and pauses the session for that request.
-    pub fn pause_for(&mut self, arrival: Arrival, request: Request) {
-        self.put_back(arrival, request);
-        self.has_waited = true;
-        self.pause();
-    }
-
-    /// Returns true, once, if the session has already paused for the request from `pop_for`.
-    pub fn take_has_waited(&mut self) -> bool {
-        std::mem::take(&mut self.has_waited)
-    }
-
-    /// Counts the request from `pop_for` towards the next pause, if it is costly. Validating it takes `steps`.
-    #[inline]
-    pub fn count_steps(&mut self, request: &Upstream, steps: usize) {
-        if steps > CHEAP_STEPS_MAX {
-            self.steps += steps.min(STEPS_BEFORE_PAUSE as usize) as u32;
-        }
-        let changes_membership = matches!(
-            request,
-            Upstream::JoinGroup { .. } | Upstream::LeaveGroup { .. }
-        );
-        if changes_membership && self.queue.len() + 1 > BULK_QUEUE_LEN {
-            self.steps += if self.has_paused {
-                MEMBERSHIP_STEPS
-            } else {
-                FIRST_MEMBERSHIP_STEPS
-            };
-        }
     }
 
     /// Makes `batch` the batch in flight, unless it is empty. Returns the records to append.
@@ -323,10 +267,12 @@ impl RequestQueue {
         records
     }
 
-    /// Keeps `charge` until the whole batch in flight is resolved.
-    pub fn hold_for_batch(&mut self, charge: Charge) {
+    /// Keeps `reservation` until the whole batch in flight is resolved, and `load` until then or until its append fails.
+    #[inline]
+    pub fn hold_for_batch(&mut self, reservation: Option<Charge>, load: [Option<LoadShare>; 2]) {
         if let Some(batch) = &mut self.batch {
-            batch.charges.push(charge);
+            batch.reservation = reservation;
+            batch.load = load;
         }
     }
 
@@ -348,28 +294,6 @@ impl RequestQueue {
             self.batch = None;
         }
         first
-    }
-
-    /// Returns true if the next batch must wait for [`RequestQueue::end_pause`]: the session has spent too many
-    /// steps on costly requests, or its hub has paused it.
-    pub fn is_paused(&self) -> bool {
-        self.steps >= STEPS_BEFORE_PAUSE
-    }
-
-    /// Makes the next batch wait for [`RequestQueue::end_pause`].
-    pub fn pause(&mut self) {
-        self.steps = STEPS_BEFORE_PAUSE;
-    }
-
-    /// Returns the weight of the batch in flight, or 0 if there is none.
-    pub fn batch_weight(&self) -> usize {
-        self.batch.as_ref().map_or(0, |batch| batch.weight)
-    }
-
-    /// Ends the pause, after other sessions have been served.
-    pub fn end_pause(&mut self) {
-        self.steps = 0;
-        self.has_paused = true;
     }
 
     /// Returns true if the first request of the batch waits for its append.
@@ -421,6 +345,10 @@ impl RequestQueue {
     /// which requires that every attempt so far has definitely failed.
     pub fn record_failure(&mut self, certainty: FailureCertainty) -> bool {
         self.may_be_full = true;
+        // A batch may stay in doubt until a full log has space again, and must not hold back those that make some.
+        if let Some(batch) = &mut self.batch {
+            batch.load = [None, None];
+        }
         if certainty == FailureCertainty::Indefinite {
             self.is_in_doubt = true;
         }

@@ -169,7 +169,6 @@ fn queue_memory_is_released_after_a_burst() {
             requests.set_outcome(&record.key.append, AppendOutcome::Applied);
         }
         responses += resolve_all(&mut requests).len();
-        requests.end_pause();
     }
     assert_eq!(responses, 1_000);
     assert!(requests.queue.capacity() == 0 && requests.batch.is_none());
@@ -201,9 +200,8 @@ fn next_batch(
     requests: &mut RequestQueue,
     mut validate: impl FnMut(&Upstream, &BatchBuilder) -> Slot,
 ) -> Vec<Arc<Record>> {
-    let mut batch = requests.begin_batch();
+    let mut batch = requests.begin_batch(100);
     while let Some((_, request)) = requests.pop_for(&mut batch) {
-        requests.count_steps(&request.message, 0);
         let slot = validate(&request.message, &batch);
         batch.push(slot, request.bytes);
     }

@@ -14,6 +14,9 @@ use crate::log::{
 use crate::session::OutboxLimits;
 use crate::wire::GroupName;
 
+/// The cost of looking at a kept message or part: see `debts`.
+pub const VISIT_COST: usize = 64;
+
 /// Checks the rewinds of joins against this gateway's fold (R4).
 #[derive(Clone, Copy)]
 pub struct RewindCheck<'a> {
@@ -41,7 +44,7 @@ impl<'a> RewindCheck<'a> {
     /// * `is_rewound` returns true for a group to rewind: one that the session is not in yet, or any for which
     ///   its client asks.
     /// * `free` returns the free space in the session's outbox.
-    /// * `visits` is increased by the number of messages that the rewind looks at, even if it is refused.
+    /// * `cost` is increased by `VISIT_COST` for each message that the rewind looks at, even if it is refused.
     ///
     /// Returns `None` if `asked` is `None` and none of `groups` has a history rule.
     ///
@@ -64,7 +67,7 @@ impl<'a> RewindCheck<'a> {
         groups: &[GroupName],
         is_rewound: impl Fn(&GroupName) -> bool,
         free: impl FnOnce() -> OutboxLimits,
-        visits: &Cell<usize>,
+        cost: &Cell<usize>,
     ) -> Result<Option<Box<RewindPlan>>, RewindError> {
         let time = self.now.max(self.state.time());
         let views = views(self.state, groups, time, is_rewound);
@@ -99,7 +102,7 @@ impl<'a> RewindCheck<'a> {
             return Ok(Some(Box::new(plan)));
         }
         let selected = select(&plan, &views, time);
-        visits.set(visits.get() + selected.visited);
+        cost.set(cost.get() + selected.visited * VISIT_COST);
         // A client that continues from a position must not get a gap.
         let is_from_position = plan.start.and_then(RewindStart::position).is_some();
         if is_from_position && selected.is_clipped {

@@ -45,8 +45,6 @@ const PRUNE_DELAY_MS: u64 = 5_000;
 const PRUNE_INTERVAL_MS: u64 = 1_000;
 /// The number of rewound messages that count as one more join against the rate limits.
 const MESSAGES_PER_JOIN: u32 = 100;
-/// The number of kept messages or parts that a rewind may look at for one more change of membership: see `pacing`.
-const VISITS_PER_CHANGE: usize = 1_000;
 
 /// Charges a hub's history to the memory budget. In an idle hub, also appends the empty records that
 /// advance the fold's time, so that expired messages are pruned.
@@ -90,11 +88,10 @@ impl Feature for HistoryUpkeep {
         if let Change::Rewound {
             key,
             outcome,
-            visited,
             is_by_client,
         } = *change
         {
-            on_rewound(ctx, key, outcome, visited, is_by_client);
+            on_rewound(ctx, key, outcome, is_by_client);
         }
     }
 
@@ -167,13 +164,7 @@ fn prune_time(ctx: &LiveContext) -> Option<Time> {
 /// Every `MESSAGES_PER_JOIN` rewound messages count as one extra join. Their number is known only after the
 /// join, so the charge delays later joins. `is_by_client` is false if the application added the session to
 /// the groups, in which case nothing is charged.
-fn on_rewound(
-    ctx: &mut LiveContext,
-    key: SessionKey,
-    outcome: RewindOutcome,
-    visited: usize,
-    is_by_client: bool,
-) {
+fn on_rewound(ctx: &mut LiveContext, key: SessionKey, outcome: RewindOutcome, is_by_client: bool) {
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
     };
@@ -183,11 +174,6 @@ fn on_rewound(
     ctx.stats.rewinds += 1;
     ctx.stats.rewound_messages += u64::from(outcome.rewound);
     ctx.stats.rewinds_incomplete += u64::from(!outcome.is_complete);
-    if is_by_client {
-        let changes = (visited / VISITS_PER_CHANGE) as u64;
-        ctx.pacing
-            .charge_changes(ctx.now, session.principal(), changes);
-    }
     let joins = outcome.rewound / MESSAGES_PER_JOIN;
     if is_by_client && joins > 0 && !ctx.rate_limits.is_unlimited() {
         let user = &session.identity.user_id;

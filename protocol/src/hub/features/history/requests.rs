@@ -24,6 +24,6 @@ pub fn plan_rewind(
         std::slice::from_ref(group),
         |_| is_rewound,
         || batch.session.outbox.lock().free_capacity(),
-        &batch.visits,
+        &batch.check_cost,
     )
 }

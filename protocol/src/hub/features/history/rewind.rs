@@ -104,7 +104,6 @@ fn deliver(
         ctx.report(Change::Rewound {
             key,
             outcome,
-            visited: selected.visited,
             is_by_client: !matches!(record.body, Body::Command(CommandRecord::Added { .. })),
         });
     }

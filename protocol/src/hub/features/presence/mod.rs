@@ -35,6 +35,7 @@ use std::sync::Arc;
 use super::hooks::{AppliedBatch, Feature};
 use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::state::context::{ApplyContext, Change, LiveContext};
+use crate::hub::state::debts::Caused;
 use crate::hub::state::session::Session;
 use crate::log::{
     Audience, Body, ChunkCheckpoint, EventSubject, MemberState, NotificationKey, Offset,
@@ -46,6 +47,10 @@ use away::AwayReporter;
 use events::EventSender;
 use messages::MessageSender;
 use queue::Queue;
+
+/// The most notifications that a session's end is charged for, so that a client with very many groups can replace its
+/// session without a long wait. Their joins have been charged in full.
+const END_NOTIFICATIONS_MAX: usize = 1_000;
 
 /// A hub's presence notifications, and the state of sending them.
 #[derive(Debug)]
@@ -202,8 +207,19 @@ impl Presence {
         if !ctx.rules().has_presence() {
             return;
         }
+        let mut caused = Caused::default();
+        let mut principal = None;
+        let mut notify = |subject: &EventSubject, group: &GroupName, kind, member: MemberState| {
+            let user_id = subject.identity.user_id.as_ref();
+            let user_bytes = user_id.map_or(0, |user_id| user_id.as_str().len());
+            let bytes = user_bytes + group.as_str().len() + member.metadata.bytes();
+            if self.notify(ctx, subject, group, kind, member) {
+                caused.add_notification(bytes);
+                principal.get_or_insert_with(|| Session::principal_of(&subject.identity));
+            }
+        };
         for (subject, group, kind, member) in changes {
-            self.notify(ctx, &subject, &group, kind, member);
+            notify(&subject, &group, kind, member);
         }
         for change in ctx.changes() {
             let (session, kind) = if let Change::Added(key) = change {
@@ -216,8 +232,17 @@ impl Presence {
             let Some(session) = session else { continue };
             let subject = session.event_subject();
             for group in session.groups.iter() {
-                self.notify(ctx, &subject, group, kind, session.member_state(group));
+                notify(&subject, group, kind, session.member_state(group));
             }
+        }
+        // The other records that change members are the application's, or those of gateways.
+        if let Some(principal) = principal
+            && matches!(ctx.record.body, Body::Session(_))
+        {
+            if matches!(record, SessionRecord::Ended { .. }) {
+                caused.notifications = caused.notifications.min(END_NOTIFICATIONS_MAX);
+            }
+            ctx.report(Change::Caused(principal, caused));
         }
     }
 
@@ -228,6 +253,8 @@ impl Presence {
     ///   also entered into its list of members.
     /// * If the session has joined a companion group: one for the session itself, as a new watcher. It will
     ///   get the list of the watched group's members, or be told that the watched group is suspended.
+    ///
+    /// Returns true if it has made any.
     fn notify(
         &mut self,
         ctx: &ApplyContext,
@@ -235,7 +262,8 @@ impl Presence {
         group: &GroupName,
         kind: PresenceKind,
         mut member: MemberState,
-    ) {
+    ) -> bool {
+        let count_before = self.watcher_queue.pushed_count() + self.handler_queue.pushed_count();
         let rules = ctx.rules();
         let is_join = kind == PresenceKind::Joined;
         let is_leave = kind == PresenceKind::Left;
@@ -267,6 +295,7 @@ impl Presence {
             };
             self.push_for_message(ctx, subject, &watched, kind, MemberState::default(), None);
         }
+        self.watcher_queue.pushed_count() + self.handler_queue.pushed_count() > count_before
     }
 
     /// Queues a notification for the watchers of `group`. For `Present` and `Suspended`, `subject` is the one

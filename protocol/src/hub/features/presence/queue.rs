@@ -65,6 +65,11 @@ impl Queue {
         self.by_number.len()
     }
 
+    /// Returns the number of notifications that have ever been added.
+    pub fn pushed_count(&self) -> u64 {
+        self.next_number
+    }
+
     /// Returns the principal whose notifications take the most memory, and their bytes.
     pub fn largest_holder(&self) -> Option<(Principal, usize)> {
         self.holdings.largest()

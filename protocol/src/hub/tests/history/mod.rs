@@ -2,8 +2,8 @@
 
 mod buffers;
 mod checkpoints;
+mod debts;
 mod gateways;
-mod pacing;
 mod rewind;
 mod streams;
 

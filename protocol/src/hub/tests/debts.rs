@@ -1,21 +1,22 @@
-//! The rate for changes of membership, and the pool of batches in flight. Both only delay.
+//! What a request causes is charged to its user, who then waits for a rate or for a turn. Both only delay.
 
 use super::harness::*;
 use super::presence::presence_rules;
 use super::presence_events::event_rules;
+use super::workers::{settle, subscribe, worker_session};
 use crate::hub::{
-    Action, AppendId, BATCHES_WEIGHT_MAX, DELIVERY_WEIGHT, HubConfig, Input, LASTING_CHARGE_MS,
-    LEAVES_PER_END_MAX, MEMBERSHIP_BURST, MEMBERSHIPS_PER_SECOND, MESSAGE_WEIGHT, NewSession,
-    OpenError, OpenId, OpenRequest, SocketEnd,
+    Action, AppendId, HubConfig, Input, LOAD_MAX, MESSAGE_COST, NOTIFICATIONS, NewSession,
+    OpenError, OpenId, OpenRequest, QUANTUM, SocketEnd,
 };
-use crate::log::{Audience, FailureCertainty, Rules, Selection};
-use crate::session::{BATCH_WEIGHT_MAX, MemoryCharge, Request};
-use crate::wire::{Subprotocol, Upstream};
+use crate::log::{Audience, FailureCertainty, Rules, Selection, SubscriptionSettings};
+use crate::session::{MemoryCharge, Request};
+use crate::wire::{Outcome, Subprotocol, Upstream};
 
-/// Each change of the user that `costly_user` returns counts as this many.
+/// Each change of the user that `costly_user` returns counts as this many notifications.
 const COST: u64 = 100;
-const BURST: u64 = MEMBERSHIP_BURST / COST;
-const CHANGE_MS: u64 = (1_000 * COST).div_ceil(MEMBERSHIPS_PER_SECOND);
+/// The changes of that user that use up the allowance, and one more, which overdraws it.
+const BURST: u64 = NOTIFICATIONS.burst / COST + 1;
+const CHANGE_MS: u64 = (1_000 * COST).div_ceil(NOTIFICATIONS.per_second);
 
 fn costly_user(letter: &str) -> String {
     letter.repeat(256 * (COST as usize - 1))
@@ -48,16 +49,11 @@ fn after_a_burst_changes_are_delayed_to_the_rate_in_order_and_never_refused() {
     let mut world = World::with_rules(presence_rules(10));
     let mallory = world.open_as("mallory", &costly_user("m"));
     use_burst(&mut world, &mallory, "g");
-    let requests = (1_000..1_030).flat_map(|n| [change(n, "g"), publish(n + 1_000, "h", "a")]);
-    world.send(&mallory, requests);
-    assert_eq!(frames_after(&mut world, &mallory, CHANGE_MS - 1), NOTHING);
-    assert_eq!(
-        frames_after(&mut world, &mallory, 1),
-        ["ack 1000", "ack 2000"]
-    );
-    for n in 1_001..1_030 {
+    for n in BURST..BURST + 30 {
+        world.send(&mallory, [change(n, "g"), publish(n + 1_000, "h", "a")]);
+        assert_eq!(frames_after(&mut world, &mallory, CHANGE_MS - 15), NOTHING);
         let expected = [format!("ack {n}"), format!("ack {}", n + 1_000)];
-        assert_eq!(frames_after(&mut world, &mallory, CHANGE_MS), expected);
+        assert_eq!(frames_after(&mut world, &mallory, 15), expected);
     }
     world.wait_ms(BURST * CHANGE_MS);
     let again = world.open_as("again", &costly_user("m"));
@@ -65,10 +61,38 @@ fn after_a_burst_changes_are_delayed_to_the_rate_in_order_and_never_refused() {
 }
 
 #[test]
+fn pipelining_on_many_sessions_does_not_outrun_the_rate() {
+    const SECONDS: u64 = 60;
+    let mut world = World::with_rules(presence_rules(1_000));
+    let clients = Vec::from_iter((0..20).map(|n| world.open_as(&format!("m{n}"), "mallory")));
+    let spender = world.open_as("spender", "mallory");
+    for _ in 0..=NOTIFICATIONS.burst / 1_000 {
+        world.send(
+            &spender,
+            (0..500).flat_map(|_| [join(None, "g"), leave(None, "g")]),
+        );
+        world.commit_all();
+    }
+    for client in &clients {
+        world.send(client, (0..1_000).map(|n| change(n, "g")));
+    }
+    let mut answered = 0;
+    for _ in 0..SECONDS * 10 {
+        for client in &clients {
+            answered += frames_after(&mut world, client, 5).len() as u64;
+        }
+    }
+    let allowed = SECONDS * NOTIFICATIONS.per_second;
+    assert!(
+        (allowed * 8 / 10..=allowed).contains(&answered),
+        "{answered}"
+    );
+}
+
+#[test]
 fn only_changes_that_are_passed_on_have_a_rate() {
     for (rules, name, is_delayed) in [
         (presence_rules(10), "g", true),
-        (presence_rules(10), "g!", true),
         (presence_rules(10), "unwatched", false),
         (event_rules("g", true, true), "g", true),
         (event_rules("g", true, true), "h", false),
@@ -80,6 +104,27 @@ fn only_changes_that_are_passed_on_have_a_rate() {
         let answers = world.round_trip(&mallory, change(BURST, name));
         assert_eq!(answers.is_empty(), is_delayed, "{name}");
     }
+}
+
+#[test]
+fn a_user_above_the_rate_still_publishes_but_no_join_hides_behind_that() {
+    let (mut world, mallory) = over_the_rate();
+    let other = world.open_as("other", &costly_user("m"));
+    assert_eq!(world.round_trip(&other, join(1, "g")), NOTHING);
+    world.send(&mallory, [publish(1_000, "h", "a"), join(1_001, "g1")]);
+    assert_eq!(frames_after(&mut world, &mallory, 0), ["ack 1000"]);
+}
+
+#[test]
+fn a_replay_leaves_no_debt() {
+    let (mut world, mallory) = over_the_rate();
+    world.restart();
+    let mallory = world.resume(&mallory);
+    assert!(
+        world
+            .round_trip(&mallory, join(1_000, "g1"))
+            .contains(&"ack 1000".to_owned())
+    );
 }
 
 #[test]
@@ -105,14 +150,12 @@ fn the_sessions_of_a_user_share_the_rate_and_take_turns() {
     let clients = ["a", "b", "c"].map(|id| world.open_as(id, &costly_user("m")));
     use_burst(&mut world, &clients[0], "g");
     for client in &clients {
-        world.send(client, [join(1_000, "g"), leave(1_001, "g")]);
+        world.send(client, [join(1_000, "g1")]);
     }
-    for ack in ["ack 1000", "ack 1001"] {
-        for client in &clients {
-            assert_eq!(frames_after(&mut world, client, CHANGE_MS), [ack]);
-            for other in &clients {
-                assert_eq!(world.read_frames(other), NOTHING);
-            }
+    for client in &clients {
+        assert_eq!(frames_after(&mut world, client, CHANGE_MS), ["ack 1000"]);
+        for other in &clients {
+            assert_eq!(world.read_frames(other), NOTHING);
         }
     }
 }
@@ -127,11 +170,7 @@ fn a_client_rejoins_10_000_watched_groups_without_waiting_for_the_rate() {
     world.configure(presence_rules(10));
     let alice = world.open("alice");
     world.send(&alice, (0..10_000).map(|n| join(n, &format!("g{n}"))));
-    let mut acks = 0;
-    for _ in 0..1_000 {
-        acks += frames_after(&mut world, &alice, 1).len();
-    }
-    assert_eq!((acks, world.hub.take_stats().throttled), (10_000, 0));
+    assert_eq!(frames_after(&mut world, &alice, 0).len(), 10_000);
 }
 
 fn session_in(id: &str, user: &str, groups: &[impl AsRef<str>]) -> NewSession {
@@ -165,11 +204,11 @@ fn sessions_until_delayed(
 #[test]
 fn the_groups_that_a_session_starts_and_ends_in_count_if_they_are_passed_on() {
     for (rules, name, expected) in [
-        (presence_rules(10), "g", Some(BURST / 2 + 1)),
+        (presence_rules(10), "g", Some(BURST.div_ceil(2))),
         (presence_rules(10), "unwatched", None),
-        (event_rules("g", true, true), "g", Some(BURST / 2 + 1)),
-        (event_rules("g", true, false), "g", Some(BURST + 1)),
-        (event_rules("g", false, true), "g", Some(BURST + 1)),
+        (event_rules("g", true, true), "g", Some(BURST.div_ceil(2))),
+        (event_rules("g", true, false), "g", Some(BURST)),
+        (event_rules("g", false, true), "g", Some(BURST)),
         (Rules::default(), "g", None),
     ] {
         let mut world = World::with_rules(rules);
@@ -186,10 +225,7 @@ fn a_session_that_the_application_closes_is_not_charged_for_leaving() {
         let reason = String::new();
         world.execute(Action::Close { selection, reason }).unwrap();
     };
-    assert_eq!(
-        sessions_until_delayed(&mut world, "g", close),
-        Some(BURST + 1)
-    );
+    assert_eq!(sessions_until_delayed(&mut world, "g", close), Some(BURST));
 }
 
 /// Returns a world in which the costly user is one change over its allowance, and that user's session.
@@ -197,7 +233,6 @@ fn over_the_rate() -> (World, Client) {
     let mut world = World::with_rules(presence_rules(10));
     let mallory = world.open_as("mallory", &costly_user("m"));
     use_burst(&mut world, &mallory, "g");
-    world.open_with(costly_session("last", &["g"]));
     (world, mallory)
 }
 
@@ -227,11 +262,11 @@ fn a_session_that_has_waited_opens_although_others_have_used_the_rate_since() {
     }));
     world.commit_all();
     assert!(world.open_results[&open_id].is_ok());
-    assert_eq!(world.hub.take_stats().throttled, 1);
+    assert_eq!(world.hub.take_stats().paused, 1);
 }
 
 #[test]
-fn the_rate_delays_no_resume_no_other_user_and_no_session_without_watched_groups() {
+fn the_rate_delays_no_resume_no_other_user_and_no_session_without_groups() {
     let (mut world, mallory) = over_the_rate();
     world.close(&mallory, SocketEnd::Lost);
     assert!(
@@ -240,7 +275,7 @@ fn the_rate_delays_no_resume_no_other_user_and_no_session_without_watched_groups
             .is_ok()
     );
     world.open_with(session_in("bob", "bob", &["g"]));
-    world.open_with(costly_session("elsewhere", &["unwatched"]));
+    world.open_with(costly_session("elsewhere", &[]));
 }
 
 #[test]
@@ -251,21 +286,21 @@ fn an_end_is_charged_for_a_limited_number_of_leaves() {
     };
     let mut world = World::with_config(config, usize::MAX);
     world.configure(presence_rules(10));
-    let groups = Vec::from_iter((0..MEMBERSHIP_BURST / 2).map(|n| format!("g{n}")));
+    let groups = Vec::from_iter((0..NOTIFICATIONS.burst / 2).map(|n| format!("g{n}")));
     let first = world.open_with(session_in("first", "ann", &groups));
     world.close_normally(&first);
     world.open_with(session_in("second", "ann", &groups));
-    let delay_ms = 1_000 * LEAVES_PER_END_MAX as u64 / MEMBERSHIPS_PER_SECOND;
+    let delay_ms = (1_000 * 1_000_u64).div_ceil(NOTIFICATIONS.per_second);
     let outcome = world.try_open(session_in("third", "ann", &groups));
     assert_eq!(outcome.err(), Some(OpenError::Delayed { delay_ms }));
 }
 
-/// The number of large batches that fill the pool.
+/// The number of large batches that make the hub busy.
 const BATCHES_MAX: usize = 4;
 
 /// Sends a publish that counts as a large batch.
 fn send_large(world: &mut World, client: &Client, ack_id: u64) {
-    let bytes = BATCHES_WEIGHT_MAX / BATCHES_MAX;
+    let bytes = LOAD_MAX / BATCHES_MAX;
     let message = publish(ack_id, "g", "a");
     client.attachment.outbox.lock().add_requests(1, bytes);
     world.handle(Input::Requests {
@@ -298,12 +333,20 @@ fn in_flight(world: &World) -> Vec<&str> {
     ids
 }
 
+/// Stores and applies the oldest append.
+fn commit_one(world: &mut World) {
+    world.store();
+    world.apply();
+}
+
 #[test]
-fn the_user_with_the_most_bytes_in_flight_waits_and_others_do_not() {
+fn in_a_busy_hub_the_user_with_the_least_debt_goes_first() {
     let (mut world, clients) = flooded();
     let bob = world.try_resume("bob", Subprotocol::JsonReliable).unwrap();
     send_large(&mut world, &bob, 1);
-    assert_eq!(in_flight(&world), ["m0", "m1", "m2", "m3", "bob"]);
+    assert_eq!(in_flight(&world), ["m0", "m1", "m2", "m3"]);
+    commit_one(&mut world);
+    assert_eq!(in_flight(&world), ["m1", "m2", "m3", "bob"]);
     world.commit_all();
     for client in &clients {
         assert_eq!(world.read_frames(client), ["ack 0"]);
@@ -311,20 +354,48 @@ fn the_user_with_the_most_bytes_in_flight_waits_and_others_do_not() {
 }
 
 #[test]
-fn a_flood_of_empty_messages_waits_too() {
+fn a_flood_of_empty_messages_takes_turns_in_small_batches() {
     const MESSAGES: usize = 1_000;
     let mut world = World::new();
-    let clients = (0..100).map(|n| world.open_as(&format!("m{n}"), "mallory"));
-    let clients: Vec<_> = clients.collect();
+    let clients = Vec::from_iter((0..30).map(|n| world.open_as(&format!("m{n}"), "mallory")));
     let bob = world.open_as("bob", "bob");
     for client in &clients {
         world.send(client, (0..MESSAGES).map(|_| publish(None, "g", "")));
     }
+    assert!(world.pending_record_count() * MESSAGE_COST <= LOAD_MAX + QUANTUM);
     world.send(&bob, [publish(1, "g", "a")]);
-    let batches = in_flight(&world);
-    let flooders_max = BATCHES_WEIGHT_MAX.div_ceil(MESSAGES * MESSAGE_WEIGHT);
-    assert!(batches.len() <= flooders_max + 1, "{batches:?}");
-    assert_eq!(batches.last(), Some(&"bob"));
+    let first_count = world.appends.len();
+    commit_one(&mut world);
+    assert_eq!(in_flight(&world)[first_count - 1], "bob");
+    for (_, records) in world.appends.iter().skip(first_count) {
+        assert!(records.len() <= QUANTUM / MESSAGE_COST);
+    }
+    let stored = world.log.len();
+    world.commit_all();
+    assert_eq!(world.log.len() - stored, 29 * MESSAGES + 1);
+}
+
+#[test]
+fn a_settlement_does_not_wait_for_a_turn() {
+    let (mut world, _) = super::workers::world_with(settings(), SubscriptionSettings::default());
+    let worker = world.open_with(worker_session("w"));
+    world.round_trip(&worker, subscribe(1, 1));
+    world.send_from_app(to_group("in"), "job");
+    let clients = Vec::from_iter((0..=BATCHES_MAX).map(|n| world.open(&format!("m{n}"))));
+    for client in &clients {
+        send_large(&mut world, client, 0);
+    }
+    let complete = settle(&world, 2, Outcome::Complete);
+    world.send(&worker, [complete, publish(3, "g", "behind it")]);
+    assert_eq!(in_flight(&world), ["m0", "m1", "m2", "m3", "w"]);
+    assert_eq!(world.appends[BATCHES_MAX].1.len(), 1);
+}
+
+#[test]
+fn batches_in_doubt_hold_nobody_back() {
+    let (mut world, _) = flooded();
+    world.fail(FailureCertainty::Indefinite);
+    assert_eq!(in_flight(&world), ["m1", "m2", "m3", "m4"]);
 }
 
 #[test]
@@ -341,13 +412,31 @@ fn a_batch_ends_when_it_causes_many_deliveries_and_the_next_one_continues() {
         &mallory,
         (0..TRANSACTIONS).map(|n| transaction(n, &messages, None)),
     );
-    let weight = MESSAGES * (MESSAGE_WEIGHT + MEMBERS * DELIVERY_WEIGHT);
-    assert_eq!(world.appends[0].1.len(), BATCH_WEIGHT_MAX.div_ceil(weight));
+    assert_eq!(world.appends[0].1.len(), 4);
     world.commit_all();
     let acks: Vec<_> = (0..TRANSACTIONS).map(|n| format!("ack {n}")).collect();
     assert_eq!(world.read_frames(&mallory), acks);
     let delivered = members[0].attachment.outbox.lock().message_count();
     assert_eq!(delivered, MESSAGES * TRANSACTIONS as usize);
+}
+
+/// No check foresees this cost: the members join while the first publish is being appended.
+#[test]
+fn a_record_that_was_costly_to_apply_makes_the_next_batch_small() {
+    const MEMBERS: usize = 1_000;
+    let mut world = World::new();
+    let mallory = world.open("mallory");
+    for n in 0..MEMBERS {
+        world.request_open(session_in(&format!("m{n}"), "member", &["g"]));
+    }
+    world.send(&mallory, [publish(None, "g", "")]);
+    world.send(&mallory, (0..1_000).map(|_| publish(None, "empty", "")));
+    for _ in 0..=MEMBERS {
+        commit_one(&mut world);
+    }
+    assert!(world.pending_record_count() < 250);
+    commit_one(&mut world);
+    assert!(world.pending_record_count() > 750);
 }
 
 #[test]
@@ -359,19 +448,16 @@ fn while_the_memory_budget_is_exceeded_heavy_batches_are_spaced_out() {
     // Memory that eviction has not freed yet.
     let mut backlog = MemoryCharge::new(&world.budget);
     backlog.set(2 * BUDGET);
-    let flood = || (0..BATCH_WEIGHT_MAX / MESSAGE_WEIGHT / 2).map(|_| publish(None, "g", ""));
-    for _ in 0..2 {
-        world.send(&mallory, flood());
-        world.commit_all();
-    }
-    world.send(&mallory, [publish(1, "g", "a")]);
-    world.send(&bob, [publish(1, "g", "a")]);
-    assert_eq!(in_flight(&world), ["bob"]);
-    drop(backlog);
-    assert_eq!(
-        frames_after(&mut world, &mallory, LASTING_CHARGE_MS),
-        ["ack 1"]
+    world.send(
+        &mallory,
+        (0..2 * LOAD_MAX / MESSAGE_COST).map(|_| publish(None, "g", "")),
     );
+    let stored = world.log.len();
+    world.commit_all();
+    assert!((world.log.len() - stored) * MESSAGE_COST <= LOAD_MAX + QUANTUM);
+    world.send(&bob, [publish(1, "g", "a")]);
+    world.wait_ms(5);
+    assert_eq!(in_flight(&world)[0], "bob");
 }
 
 #[test]
@@ -403,4 +489,98 @@ fn a_failed_batch_makes_room_and_a_session_that_ends_while_it_waits_blocks_nobod
     assert_eq!(in_flight(&world), ["m0", "m1", "m2", "m3"]);
     world.fail(FailureCertainty::Definite);
     assert_eq!(in_flight(&world), ["m1", "m2", "m3", "m5"]);
+}
+
+/// Opens a session with ten wildcard roles, each made of `letters` letters and a different digit.
+fn open_with_wildcard_roles(world: &mut World, id: &str, letters: usize) -> Client {
+    let role = |n| format!("webpubsub.sendToGroups.*{}{n}*", "a".repeat(letters));
+    let client = world.open_with(NewSession {
+        roles: (0..10).map(role).collect(),
+        ..new_session_with_user(id, Subprotocol::JsonReliable, id)
+    });
+    world.read_frames(&client);
+    client
+}
+
+#[test]
+fn costly_checks_get_a_share_of_the_time_also_if_they_refuse_and_whoever_sends_them() {
+    const REQUESTS: u64 = 20;
+    let mut world = World::new();
+    let clients = Vec::from_iter(
+        (0..30).map(|n| open_with_wildcard_roles(&mut world, &format!("c{n}"), 1_000)),
+    );
+    let bystander = world.open("bystander");
+    for client in &clients {
+        // One by one, because small reads must not escape the charge.
+        for n in 0..REQUESTS {
+            world.send(client, [publish(n, &"a".repeat(1_024), "m")]);
+        }
+    }
+    let count_answers = |world: &World| -> usize {
+        clients
+            .iter()
+            .map(|client| world.read_frames(client).len())
+            .sum()
+    };
+    let mut answered = count_answers(&world);
+    assert!(answered < 200, "{answered}");
+    world.send(&bystander, [publish(1, "g", "m")]);
+    let mut waited_ms = 0;
+    while frames_after(&mut world, &bystander, 1).is_empty() {
+        waited_ms += 1;
+    }
+    assert!(waited_ms < 150, "{waited_ms}");
+    while let Some(time) = world.hub.poll_timeout()
+        && answered < 600
+    {
+        world.wait_ms(time.0 - world.now.0);
+        answered += count_answers(&world);
+    }
+    assert_eq!(answered, 600);
+}
+
+#[test]
+fn requests_that_wait_are_executed_in_order_even_if_their_client_has_left() {
+    let mut world = World::new();
+    let name = "a".repeat(1_000) + "9";
+    let alice = open_with_wildcard_roles(&mut world, "alice", 1_000);
+    world.open_in("bob", &[&name]);
+    world.send(
+        &alice,
+        (1..=200).map(|n| publish(n, &name, &format!("m{n}"))),
+    );
+    world.close(&alice, SocketEnd::ClosedNormally);
+    world.commit_all();
+    assert!(world.outbox_of("bob").len() < 200);
+    for _ in 0..50 {
+        world.wait_ms(4);
+        world.commit_all();
+    }
+    assert_eq!(
+        world.outbox_of("bob"),
+        Vec::from_iter((1..=200).map(|n| format!("m{n}")))
+    );
+    assert_eq!(world.hub.session_count(), 1);
+}
+
+#[test]
+fn usual_wildcard_roles_never_pause() {
+    let mut world = World::new();
+    let client = open_with_wildcard_roles(&mut world, "c", 77);
+    world.send(
+        &client,
+        (1..=1_000).map(|n| publish(n, &"a".repeat(100), "m")),
+    );
+    assert_eq!(world.read_frames(&client).len(), 1_000);
+}
+
+#[test]
+fn debts_that_are_paid_are_forgotten() {
+    let mut world = World::with_rules(presence_rules(10));
+    for n in 0..300 {
+        let client = world.open_with(session_in(&format!("c{n}"), &format!("u{n}"), &["g"]));
+        world.close_normally(&client);
+        world.wait_ms(10);
+    }
+    assert!(world.hub.debts.len() < 10);
 }

@@ -1,15 +1,18 @@
 //! A rewind's work is charged before its record is appended, so that many at once hold up only their own user.
 
 use super::*;
+use crate::hub::features::history::check::VISIT_COST;
 use crate::hub::tests::streams::appends::parts;
-use crate::hub::{BATCHES_WEIGHT_MAX, LASTING_CHARGE_MS, VISIT_WEIGHT};
+use crate::hub::{CAUSED_COST, LOAD_MAX};
 use crate::wire::Subprotocol;
 
 const PARTS: usize = 16_384;
-/// The number of rewinds of the long stream that fill the pool.
-const REWINDS_MAX: usize = BATCHES_WEIGHT_MAX / (PARTS * VISIT_WEIGHT);
+/// The number of rewinds of the long stream whose checks make the hub busy.
+const REWINDS_MAX: usize = LOAD_MAX / (PARTS * VISIT_COST);
+/// The time in which the check of one is paid off.
+const REWIND_MS: u64 = 16;
 
-/// Returns a hub in which `g` has a stream of `PARTS` parts, and sessions of one user: enough to fill the pool three times.
+/// Returns a hub in which `g` has a stream of `PARTS` parts, and sessions of one user: enough to make it busy three times.
 fn with_long_stream(rules: Rules) -> (World, Vec<Client>) {
     const PARTS_PER_APPEND: usize = 64;
     let mut world = hub(rules);
@@ -30,24 +33,28 @@ fn answered(world: &mut World, clients: &[Client]) -> usize {
 }
 
 #[test]
-fn the_long_rewinds_of_one_user_take_turns_and_another_user_does_not_wait() {
+fn the_long_rewinds_of_one_user_take_turns_and_another_user_goes_first() {
     for (rules, request) in [
         (keep(1), rewind(1, "g", 1)),
         (keep_and_rewind(1, "1"), join(1, "g")),
     ] {
         let (mut world, clients) = with_long_stream(rules);
-        let bob = world.open_as("bob", "bob");
+        let bob = [world.open_as("bob", "bob")];
         for client in &clients {
             world.send(client, [request.clone()]);
         }
-        assert_eq!(answered(&mut world, &clients), REWINDS_MAX);
-        assert_eq!(world.round_trip(&bob, request).len(), 2);
-        for _ in 0..2 {
-            world.wait_ms(LASTING_CHARGE_MS - 1);
-            assert_eq!(answered(&mut world, &clients), 0);
-            world.wait_ms(1);
-            assert_eq!(answered(&mut world, &clients), REWINDS_MAX);
+        let mut count = answered(&mut world, &clients);
+        assert!((REWINDS_MAX..=REWINDS_MAX + 1).contains(&count), "{count}");
+        world.send(&bob[0], [request]);
+        world.wait_ms(REWIND_MS);
+        assert_eq!(answered(&mut world, &bob), 1);
+        for _ in 0..2 * REWINDS_MAX + 1 {
+            let more = answered(&mut world, &clients);
+            assert!(more <= 2, "{more}");
+            count += more;
+            world.wait_ms(REWIND_MS);
         }
+        assert_eq!(count + answered(&mut world, &clients), clients.len());
     }
 }
 
@@ -62,29 +69,25 @@ fn refused_rewinds_are_charged_too() {
     }
     let requests = (0..10 * REWINDS_MAX as u64).map(|n| rewind(n, "g", at(0)));
     world.send(&clients[0], requests);
-    let mut refusals = 0;
-    for _ in 1..LASTING_CHARGE_MS {
-        world.wait_ms(1);
-        refusals += world.read_frames(&clients[0]).len();
-    }
+    let refusals = world.read_frames(&clients[0]).len();
     assert!(world.appends.is_empty());
-    // The large parts make each rewind a little more than twice as heavy.
+    // The large parts make each rewind a little more than twice as costly.
     assert_eq!(refusals, REWINDS_MAX / 2);
 }
 
 #[test]
-fn new_sessions_that_rewind_are_delayed_while_their_user_fills_the_pool() {
+fn new_sessions_that_rewind_are_delayed_while_their_user_is_above_the_rate() {
     let (mut world, _) = with_long_stream(keep_and_rewind(1, "1"));
     let session = |id: &str, user| NewSession {
         groups: vec![group("g")],
         ..new_session_with_user(id, Subprotocol::JsonReliable, user)
     };
-    for n in 0..REWINDS_MAX {
+    for n in 0..=CAUSED_COST.burst as usize / (PARTS * VISIT_COST) {
         world.open_with(session(&format!("n{n}"), "mallory"));
     }
-    let delay_ms = LASTING_CHARGE_MS;
-    let outcome = world.try_open(session("late", "mallory"));
-    assert_eq!(outcome.err(), Some(OpenError::Delayed { delay_ms }));
+    let Err(OpenError::Delayed { delay_ms }) = world.try_open(session("late", "mallory")) else {
+        panic!("the session is not delayed");
+    };
     world.open_with(session("bob", "bob"));
     world.wait_ms(delay_ms);
     world.open_with(session("late", "mallory"));
