@@ -42,6 +42,8 @@ pub enum FeatureTimer {
     History,
     /// A stream of the application may have been idle for too long.
     IdleStreams,
+    /// The lists of members that this principal has asked for may be sent.
+    Lists(Principal),
     /// The log start may be due to rise.
     LogStart,
     /// An expired message id may be due for removal.

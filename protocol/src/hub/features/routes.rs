@@ -163,6 +163,7 @@ impl Features {
             FeatureTimer::Away(key) => self.presence.away.on_timer(ctx, key),
             FeatureTimer::History => self.history.on_timer(ctx),
             FeatureTimer::IdleStreams => self.streams.end_idle_streams(ctx),
+            FeatureTimer::Lists(principal) => self.presence.on_timer(ctx, principal),
             FeatureTimer::LogStart => self.retention.on_timer(ctx),
             FeatureTimer::MessageIds => self.message_ids.on_timer(ctx),
             FeatureTimer::Paging => self.subscriptions.on_paging_timer(),

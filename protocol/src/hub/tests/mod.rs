@@ -24,6 +24,7 @@ mod ownership_model;
 mod pools;
 mod presence;
 mod presence_events;
+mod presence_floods;
 mod presence_states;
 mod producers;
 mod prompt_leave;

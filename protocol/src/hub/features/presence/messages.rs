@@ -3,7 +3,8 @@
 //!
 //! The messages go into the log in `NotificationsSent` records. At most one such record is in flight, and it
 //! is retried until it is stored, so the messages stay in order. The notifications that arrive meanwhile
-//! share the next record.
+//! share the next record. Rooms take turns, so one with much to send delays the others by one record. A list is charged
+//! to the watcher's principal, and waits while that is above its rate (see `debts`).
 //!
 //! A list of members may already include changes whose own messages follow it. So each message about members
 //! carries an offset, `at`:
@@ -20,7 +21,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::members::{MemberLists, member_json};
 use super::queue::{Entry, Queue};
 use crate::hub::base::proposals::Purpose;
+use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::state::context::LiveContext;
+use crate::hub::state::debts::Caused;
 use crate::log::{
     Body, MemberState, NotificationsSent, Offset, PresenceKind, PresenceMessage, SessionIdentity,
 };
@@ -45,6 +48,8 @@ pub struct MessageSender {
     resume_candidates: BTreeSet<GroupName>,
     /// True while a `NotificationsSent` record that this sender has proposed is in flight.
     is_appending: bool,
+    /// The room that has had the last turn.
+    last_room: Option<GroupName>,
 }
 
 impl MessageSender {
@@ -91,7 +96,7 @@ impl MessageSender {
 
     /// Proposes the next record, unless one is in flight or there is nothing to do. `applied` is the offset
     /// of the last record that has been applied completely.
-    pub fn send(&mut self, ctx: &mut LiveContext, queue: &Queue, applied: Offset) {
+    pub fn send(&mut self, ctx: &mut LiveContext, queue: &mut Queue, applied: Offset) {
         if self.members.is_none() {
             self.members = Some(list_members(ctx));
             self.resume_candidates = ctx.state.presence.iter().cloned().collect();
@@ -105,33 +110,38 @@ impl MessageSender {
         }
     }
 
-    /// Returns a record that resumes a group, or else one for the oldest notifications. Returns `None` if
+    /// Returns a record that resumes a group, or else one for the next notifications. Returns `None` if
     /// there is no such work.
     fn next_record(
         &mut self,
-        ctx: &LiveContext,
-        queue: &Queue,
+        ctx: &mut LiveContext,
+        queue: &mut Queue,
         at: Offset,
     ) -> Option<NotificationsSent> {
         let bytes_max = ctx
             .config
             .response_bytes_max
             .min(ctx.config.outbox.bytes_max / 2);
-        let builder = RecordBuilder {
+        let mut builder = RecordBuilder {
             ctx,
             members: self.members.as_ref()?,
             at,
             bytes_max,
+            deferred: Vec::new(),
         };
         while let Some(group) = self.resume_candidates.pop_first() {
-            if ctx.state.presence.contains(&group)
+            if builder.ctx.state.presence.contains(&group)
                 && let Some(companion) = builder.companion_of(&group)
                 && !builder.exceeds(&group, RESUME_PERCENT)
             {
                 return Some(builder.suspension(group, companion, false));
             }
         }
-        builder.record_for_oldest(queue)
+        let sent = builder.record_in_turn(queue, &mut self.last_room);
+        for number in builder.deferred {
+            queue.defer(number);
+        }
+        sent
     }
 }
 
@@ -151,16 +161,18 @@ fn list_members(ctx: &LiveContext) -> MemberLists {
 }
 
 /// Builds a `NotificationsSent` record.
-struct RecordBuilder<'a> {
-    ctx: &'a LiveContext<'a>,
+struct RecordBuilder<'a, 'hub> {
+    ctx: &'a mut LiveContext<'hub>,
     members: &'a MemberLists,
     /// The offset of the last record that has been applied completely.
     at: Offset,
     /// The maximum size of a message, and of a record with several notifications, in bytes.
     bytes_max: usize,
+    /// The numbers of the notifications that must wait for their principal's rate.
+    deferred: Vec<u64>,
 }
 
-impl RecordBuilder<'_> {
+impl RecordBuilder<'_, '_> {
     /// Returns a group's companion group, or `None` if the group is not watched, or if its name plus the
     /// suffix is too long for a group name.
     fn companion_of(&self, group: &GroupName) -> Option<GroupName> {
@@ -208,19 +220,26 @@ impl RecordBuilder<'_> {
         }
     }
 
-    /// Returns a record that sends the messages for the oldest notifications, and removes those
-    /// notifications. If the oldest one's group has become too large, returns the record that suspends that
-    /// group instead. Returns `None` if the queue is empty, or if the oldest notification's record is only
-    /// partly applied.
-    fn record_for_oldest(&self, queue: &Queue) -> Option<NotificationsSent> {
+    /// Returns a record that sends the messages for the next notifications, starting with the room after `last_room`, and
+    /// removes those notifications. If the first one's group has become too large, returns the record that suspends that
+    /// group instead. Returns `None` if no notification is ready.
+    fn record_in_turn(
+        &mut self,
+        queue: &Queue,
+        last_room: &mut Option<GroupName>,
+    ) -> Option<NotificationsSent> {
         let mut sent = NotificationsSent::default();
         let mut bytes = 0;
         // For each group, the index in `sent.messages` of the message that lists its members. All watchers
         // that need the list become recipients of that one message.
         let mut lists: BTreeMap<&GroupName, usize> = BTreeMap::new();
-        for (_, entry) in queue.iter_from(0).take(NOTIFICATIONS_PER_RECORD_MAX) {
-            if entry.notification.offset > self.at {
+        for (number, entry) in queue.in_turns(last_room.clone()) {
+            if sent.removed_for_watchers.len() == NOTIFICATIONS_PER_RECORD_MAX {
                 break;
+            }
+            // Its record is only partly applied.
+            if entry.notification.offset > self.at {
+                continue;
             }
             let key = entry.notification.key();
             let group = &entry.notification.group;
@@ -253,6 +272,10 @@ impl RecordBuilder<'_> {
             } else {
                 None
             };
+            let needs_new_list = wants_list && companion.is_some() && existing_list.is_none();
+            if needs_new_list && self.defer_if_above_rate(number, entry) {
+                continue;
+            }
             let message = match companion {
                 Some(companion) if existing_list.is_none() => self.message(entry, companion),
                 Some(_) | None => None,
@@ -273,18 +296,29 @@ impl RecordBuilder<'_> {
             } else if let Some(message) = message {
                 if wants_list {
                     lists.insert(group, sent.messages.len());
+                    let caused = Caused::cost(message.json.len());
+                    self.ctx
+                        .debts
+                        .charge_caused(self.ctx.now, entry.principal(), caused);
                 }
                 sent.messages.push(message);
             }
             sent.removed_for_watchers.push(key);
-        }
-        for PresenceMessage { recipients, .. } in &mut sent.messages {
-            // A watcher may have two notifications that ask for the list: one from its join, for example, and
-            // one from a change of rules, after which every watcher gets a new list.
-            recipients.sort_unstable();
-            recipients.dedup();
+            *last_room = Some(group.clone());
         }
         (!sent.removed_for_watchers.is_empty()).then_some(sent)
+    }
+
+    /// Defers a notification, and returns true, if its principal has caused too many bytes.
+    fn defer_if_above_rate(&mut self, number: u64, entry: &Entry) -> bool {
+        let ready_at = self.ctx.debts.records_ready_at(entry.principal());
+        if ready_at <= self.ctx.now {
+            return false;
+        }
+        self.deferred.push(number);
+        let timer = Timer::Feature(FeatureTimer::Lists(entry.principal()));
+        self.ctx.timers.set(ready_at, timer);
+        true
     }
 
     /// Returns the message for a notification, or `None` if it would exceed `bytes_max`.

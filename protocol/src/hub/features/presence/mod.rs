@@ -41,7 +41,7 @@ use crate::log::{
     Audience, Body, ChunkCheckpoint, EventSubject, MemberState, NotificationKey, Offset,
     PresenceKind, PresenceNotification, SessionRecord,
 };
-use crate::session::MemoryBudget;
+use crate::session::{MemoryBudget, Principal};
 use crate::wire::GroupName;
 use away::AwayReporter;
 use events::EventSender;
@@ -64,6 +64,8 @@ pub struct Presence {
     pub away: AwayReporter,
     /// True once the hub has had a notification or a presence rule. Until then, `after_batch` does nothing.
     is_used: bool,
+    /// The offset of the last record that had been applied completely at the last `after_batch`.
+    applied: Option<Offset>,
 }
 
 impl Feature for Presence {
@@ -75,6 +77,7 @@ impl Feature for Presence {
             event_sender: EventSender::default(),
             away: AwayReporter::default(),
             is_used: false,
+            applied: None,
         }
     }
 
@@ -191,7 +194,8 @@ impl Feature for Presence {
     fn after_batch(&mut self, ctx: &mut LiveContext, batch: AppliedBatch) {
         if self.is_used || !ctx.state.rules.current().presence.is_empty() {
             self.away.after_batch(ctx);
-            self.send(ctx, batch.applied);
+            self.applied = batch.applied;
+            self.send(ctx);
         }
     }
 }
@@ -252,7 +256,8 @@ impl Presence {
     /// * If `group` is watched: one for its watchers, unless it is suspended. Suspended or not, the change is
     ///   also entered into its list of members.
     /// * If the session has joined a companion group: one for the session itself, as a new watcher. It will
-    ///   get the list of the watched group's members, or be told that the watched group is suspended.
+    ///   get the list of the watched group's members, or be told that the watched group is suspended. If it
+    ///   leaves before that, the notification is removed.
     ///
     /// Returns true if it has made any.
     fn notify(
@@ -286,6 +291,9 @@ impl Presence {
             if !is_suspended {
                 self.push_for_message(ctx, subject, group, kind, member, members);
             }
+        } else if is_leave && let Some(watched) = watched_by(ctx, group) {
+            self.watcher_queue
+                .remove_list(&subject.identity.connection_id, &watched);
         } else if is_join && let Some(watched) = watched_by(ctx, group) {
             let is_suspended = ctx.hub_state().presence.contains(&watched);
             let kind = if is_suspended {
@@ -351,12 +359,19 @@ impl Presence {
         }
     }
 
-    fn send(&mut self, ctx: &mut LiveContext, applied: Option<Offset>) {
+    /// Sends the lists that have waited for `principal` to be within its rate.
+    pub fn on_timer(&mut self, ctx: &mut LiveContext, principal: Principal) {
+        self.watcher_queue.resume(principal);
+        self.send(ctx);
+    }
+
+    fn send(&mut self, ctx: &mut LiveContext) {
         self.is_used = true;
-        if let Some(applied) = applied
+        if let Some(applied) = self.applied
             && ctx.role.leads(ctx.state)
         {
-            self.message_sender.send(ctx, &self.watcher_queue, applied);
+            self.message_sender
+                .send(ctx, &mut self.watcher_queue, applied);
             self.event_sender.send(ctx, &self.handler_queue);
         }
     }

@@ -1,13 +1,13 @@
 //! A hub's unsent presence notifications for one destination: either companion groups or event handlers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::hub::state::session::Session;
-use crate::log::{NotificationKey, Offset, PresenceNotification, chunk_of};
+use crate::log::{NotificationKey, Offset, PresenceKind, PresenceNotification, chunk_of};
 use crate::session::{Holdings, HubId, Pool, Principal};
-use crate::wire::ConnectionId;
+use crate::wire::{ConnectionId, GroupName};
 
 /// The approximate memory per notification, in bytes, without its group name and its session's identity and
 /// connection state.
@@ -27,6 +27,12 @@ pub struct Queue {
     /// The number under which each notification is stored in `by_number`.
     numbers: BTreeMap<SortKey, u64>,
     next_number: u64,
+    /// The number of the one notification that a watcher has for a room's list.
+    lists: BTreeMap<(ConnectionId, GroupName), u64>,
+    /// The room and number of each notification that is not deferred.
+    by_room: BTreeSet<(GroupName, u64)>,
+    /// The numbers of the notifications that wait for their principal's rate. Some may have been removed since.
+    deferred: BTreeMap<Principal, Vec<u64>>,
     /// The bytes of each principal's notifications.
     holdings: Holdings,
 }
@@ -57,6 +63,9 @@ impl Queue {
             by_number: BTreeMap::new(),
             numbers: BTreeMap::new(),
             next_number: 0,
+            lists: BTreeMap::new(),
+            by_room: BTreeSet::new(),
+            deferred: BTreeMap::new(),
             holdings,
         }
     }
@@ -94,7 +103,7 @@ impl Queue {
     }
 
     /// Adds a notification that already has its index, such as one from a checkpoint. Replaces any
-    /// notification with the same key.
+    /// notification with the same key, and an earlier one that owes its watcher the same list.
     pub fn insert(&mut self, notification: PresenceNotification, members: Option<usize>) {
         let principal = Session::principal_of(&notification.subject.identity);
         self.holdings.add(principal, memory_bytes(&notification));
@@ -102,6 +111,12 @@ impl Queue {
             .numbers
             .insert(sort_key(notification.key()), self.next_number);
         self.remove_entry(replaced);
+        if let Some((watcher, room)) = list_of(&notification) {
+            self.remove_list(&watcher, &room);
+            self.lists.insert((watcher, room), self.next_number);
+        }
+        self.by_room
+            .insert((notification.group.clone(), self.next_number));
         self.by_number.insert(
             self.next_number,
             Entry {
@@ -118,10 +133,58 @@ impl Queue {
         self.remove_entry(number);
     }
 
+    /// Removes the notification that owes `watcher` the list of `room`, if there is one.
+    pub fn remove_list(&mut self, watcher: &ConnectionId, room: &GroupName) {
+        if let Some(number) = self.lists.get(&(watcher.clone(), room.clone()))
+            && let Some(entry) = self.by_number.get(number)
+        {
+            self.remove(&entry.notification.key());
+        }
+    }
+
     fn remove_entry(&mut self, number: Option<u64>) {
-        if let Some(entry) = number.and_then(|number| self.by_number.remove(&number)) {
-            let bytes = memory_bytes(&entry.notification);
-            self.holdings.remove(entry.principal(), bytes);
+        let Some((number, entry)) = number.and_then(|number| self.by_number.remove_entry(&number))
+        else {
+            return;
+        };
+        let bytes = memory_bytes(&entry.notification);
+        self.holdings.remove(entry.principal(), bytes);
+        if let Some(list) = list_of(&entry.notification) {
+            self.lists.remove(&list);
+        }
+        self.by_room.remove(&(entry.notification.group, number));
+    }
+
+    /// Iterates over the notifications that are not deferred, each with its number. It goes room by room, and ends with
+    /// `last_room`.
+    pub fn in_turns(&self, last_room: Option<GroupName>) -> impl Iterator<Item = (u64, &Entry)> {
+        let end = last_room.map(|room| (room, u64::MAX));
+        let start = end.clone().map_or(Bound::Unbounded, Bound::Excluded);
+        let later = self.by_room.range((start, Bound::Unbounded));
+        let earlier = end.into_iter().flat_map(|end| self.by_room.range(..=end));
+        later
+            .chain(earlier)
+            .filter_map(|(_, number)| Some((*number, self.by_number.get(number)?)))
+    }
+
+    /// Leaves a notification out of `in_turns` until `resume` is called for its principal.
+    pub fn defer(&mut self, number: u64) {
+        if let Some(entry) = self.by_number.get(&number) {
+            self.by_room
+                .remove(&(entry.notification.group.clone(), number));
+            self.deferred
+                .entry(entry.principal())
+                .or_default()
+                .push(number);
+        }
+    }
+
+    pub fn resume(&mut self, principal: Principal) {
+        for number in self.deferred.remove(&principal).unwrap_or_default() {
+            if let Some(entry) = self.by_number.get(&number) {
+                self.by_room
+                    .insert((entry.notification.group.clone(), number));
+            }
         }
     }
 
@@ -161,6 +224,18 @@ impl Queue {
             .take_while(move |((other, _), _)| *other == chunk);
         numbers.filter_map(|(_, number)| Some(&self.by_number.get(number)?.notification))
     }
+}
+
+/// Returns the watcher and the room, if the notification is for one watcher: it gets the list, or learns that there is none.
+fn list_of(notification: &PresenceNotification) -> Option<(ConnectionId, GroupName)> {
+    if !matches!(
+        notification.kind,
+        PresenceKind::Present | PresenceKind::Suspended
+    ) {
+        return None;
+    }
+    let watcher = &notification.subject.identity.connection_id;
+    Some((watcher.clone(), notification.group.clone()))
 }
 
 fn sort_key(key: NotificationKey) -> SortKey {

@@ -1,0 +1,134 @@
+//! Small requests for large lists of members.
+
+use super::harness::*;
+use super::presence::{presence_rules, read, session_in};
+use crate::hub::{CAUSED_COST, NewSession};
+use crate::log::Body;
+use crate::wire::Subprotocol;
+
+const LIST_BYTES: usize = 1_040_000;
+
+/// Returns a hub in which the list of the room `g` nearly fills a record.
+fn with_large_room() -> World {
+    let mut world = World::with_rules(presence_rules(1_000));
+    for n in 0..10 {
+        let user = format!("{n}{}", "u".repeat(LIST_BYTES / 10));
+        world.open_with(NewSession {
+            groups: vec![group("g")],
+            ..new_session_with_user(&format!("u{n}"), Subprotocol::JsonReliable, &user)
+        });
+    }
+    world
+}
+
+/// Returns the number of large lists in the log.
+fn lists(world: &World) -> usize {
+    let mut count = 0;
+    for record in &world.log {
+        if let Body::NotificationsSent(sent) = &record.body {
+            count += sent
+                .messages
+                .iter()
+                .filter(|message| message.json.len() > LIST_BYTES)
+                .count();
+        }
+    }
+    count
+}
+
+fn run_for_seconds(world: &mut World, seconds: u64) {
+    for _ in 0..seconds * 100 {
+        world.wait_ms(10);
+        world.commit_all();
+    }
+}
+
+#[test]
+fn a_watcher_that_has_left_gets_no_list() {
+    let mut world = with_large_room();
+    let mallory = world.open_as("mallory", "mallory");
+    world.send(
+        &mallory,
+        (0..1_000).flat_map(|_| [join(None, "g!"), leave(None, "g!")]),
+    );
+    run_for_seconds(&mut world, 60);
+    assert_eq!(lists(&world), 0);
+    world.send(
+        &mallory,
+        (0..1_000).flat_map(|_| [leave(None, "g!"), join(None, "g!")]),
+    );
+    run_for_seconds(&mut world, 60);
+    assert_eq!(lists(&world), 1);
+}
+
+#[test]
+fn a_watcher_that_waits_for_each_list_gets_them_at_the_rate() {
+    const SECONDS: u64 = 10;
+    let mut world = with_large_room();
+    let mallory = world.open_as("mallory", "mallory");
+    let mut requested = 0;
+    for _ in 0..SECONDS * 100 {
+        if lists(&world) == requested {
+            world.send(&mallory, [leave(None, "g!"), join(None, "g!")]);
+            requested += 1;
+        }
+        world.wait_ms(10);
+        world.commit_all();
+    }
+    let allowed = (CAUSED_COST.burst + SECONDS * CAUSED_COST.per_second) as usize / LIST_BYTES;
+    assert!((allowed - 1..=allowed + 1).contains(&lists(&world)));
+}
+
+#[test]
+fn lists_that_wait_for_one_user_delay_neither_changes_nor_other_users_and_all_arrive() {
+    const ROOMS: usize = 20;
+    let mut world = World::with_rules(presence_rules(1_000));
+    let rooms = Vec::from_iter((0..ROOMS).map(|n| format!("g{n}")));
+    let user = "u".repeat(LIST_BYTES);
+    let large = NewSession {
+        groups: rooms.iter().map(|room| group(room)).collect(),
+        ..new_session_with_user("large", Subprotocol::JsonReliable, &user)
+    };
+    world.open_with(large);
+    let mallory = world.open_as("mallory", "mallory");
+    world.send(
+        &mallory,
+        rooms.iter().map(|room| join(None, &format!("{room}!"))),
+    );
+    world.commit_all();
+    assert!(lists(&world) < ROOMS / 2);
+
+    let bob = world.open_with(session_in("bob", "g9!"));
+    world.open_with(session_in("ann", "g9"));
+    assert_eq!(read(&world, &bob), ["present large", "joined ann 2"]);
+    run_for_seconds(&mut world, 10);
+    assert_eq!(lists(&world), ROOMS + 1);
+}
+
+#[test]
+fn rooms_take_turns() {
+    let mut world = World::with_rules(presence_rules(10));
+    let watcher = world.open_with(session_in("w", "gz!"));
+    read(&world, &watcher);
+    let [mallory, ann] = ["mallory", "ann"].map(|id| world.open_as(id, id));
+    world.send(
+        &mallory,
+        (0..2_000).flat_map(|_| [join(None, "g"), leave(None, "g")]),
+    );
+    world.send(&ann, [join(None, "gz")]);
+    world.commit_all();
+    let mut records = world.log.iter().filter_map(|record| {
+        let Body::NotificationsSent(sent) = &record.body else {
+            return None;
+        };
+        Some(
+            sent.messages
+                .iter()
+                .any(|message| message.group == group("gz")),
+        )
+    });
+    // The first record has the watcher's list.
+    records.next();
+    assert!(records.position(|has_ann| has_ann).unwrap() <= 1);
+    assert_eq!(read(&world, &watcher), ["joined ann 1"]);
+}
