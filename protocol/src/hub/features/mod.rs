@@ -48,6 +48,7 @@ use crate::log::Proposer;
 use crate::session::MemoryBudget;
 use hooks::Feature;
 use reports::pending::Reports;
+use streams::end_queue::EndQueue;
 use subscriptions::backpressure::Backpressure;
 
 /// The local state that several features use, and that is therefore in the `LiveContext`.
@@ -57,12 +58,14 @@ pub struct Shared {
     pub reports: Reports,
     /// Checks publishes against the backlog limits of subscriptions.
     pub backpressure: Backpressure,
+    pub stream_ends: EndQueue,
 }
 
 impl Shared {
     pub fn new(config: &HubConfig, budget: &MemoryBudget) -> Self {
         Self {
             reports: Reports::default(),
+            stream_ends: EndQueue::default(),
             backpressure: Backpressure::new(config, budget.application()),
         }
     }

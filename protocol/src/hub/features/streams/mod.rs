@@ -16,6 +16,7 @@
 //! message, and is confirmed by the pong to a later ping.
 
 pub mod append;
+pub mod end_queue;
 pub mod ends;
 pub mod pending;
 pub mod requests;
@@ -32,7 +33,6 @@ use super::HubState;
 use super::hooks::{AppliedBatch, Feature};
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::messages::MessageSource;
-use crate::hub::base::proposals::Purpose;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
 use crate::hub::input::SessionHandle;
@@ -272,6 +272,7 @@ impl StreamEnds {
         };
         if let Some(start_offset) = own_end {
             self.ending.remove(&start_offset);
+            end_queue::on_resolved(ctx, validated.record.key.append.counter);
         }
         let Some(connection_id) = &stream.connection_id else {
             return;
@@ -653,11 +654,5 @@ fn propose_end(ctx: &mut LiveContext, open: &OpenStream, error: StreamError) {
         number: open.next_number,
         change,
     };
-    let body = Body::Message(MessageRecord::Streamed(streamed));
-    let session = open.stream.connection_id.as_ref();
-    if session.is_some_and(|id| ctx.sessions.key_if_held_by(id, ctx.boot).is_some()) {
-        ctx.propose(body, Purpose::Background);
-    } else {
-        ctx.propose_as_leader(body, Purpose::Background);
-    }
+    end_queue::push(ctx, streamed);
 }

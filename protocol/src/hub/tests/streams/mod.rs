@@ -6,7 +6,10 @@ mod cluster;
 mod resumes;
 
 use super::harness::*;
-use crate::hub::{Action, CommandOutcome, ENDED_STREAMS_MAX, NewSession, SocketEnd, StreamStats};
+use crate::hub::{
+    Action, CommandOutcome, ENDED_STREAMS_MAX, NewSession, STREAM_ENDS_IN_FLIGHT_MAX, SocketEnd,
+    StreamStats,
+};
 use crate::log::{
     Audience, Body, FailureCertainty, Permission, Producer, ProducerEpoch, Selection,
 };
@@ -634,4 +637,29 @@ fn a_close_that_overtakes_a_batch_leaves_one_end_for_each_stream() {
         world.read_frames(&bob),
         ["2 s#2 b", "3 t#1 end Cancelled", "4 s#3 end Cancelled"]
     );
+}
+
+#[test]
+fn many_streams_that_end_at_once_are_appended_a_few_at_a_time() {
+    const SESSIONS: usize = 5;
+    for are_sessions_closed in [false, true] {
+        let mut world = World::new();
+        let clients = Vec::from_iter((0..SESSIONS).map(|n| world.open(&format!("c{n}"))));
+        for client in &clients {
+            world.send(client, (0..OPEN_STREAMS_MAX).map(|n| start(&n.to_string())));
+        }
+        world.commit_all();
+        if are_sessions_closed {
+            let selection = Selection::unfiltered(Audience::All);
+            let reason = String::new();
+            world.command(Action::Close { selection, reason });
+            world.store();
+            world.apply();
+        } else {
+            world.wait_ms(IDLE_MS);
+        }
+        assert_eq!(world.pending_record_count(), STREAM_ENDS_IN_FLIGHT_MAX);
+        world.commit_all();
+        assert_eq!(world.hub.open_stream_count(), 0);
+    }
 }
