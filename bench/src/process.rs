@@ -33,6 +33,13 @@ pub enum Server {
     },
 }
 
+/// A gateway's durable store.
+#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Store {
+    Disk,
+    Nats,
+}
+
 /// A server that is ready. Dropping it kills the process.
 pub struct RunningServer {
     child: Child,

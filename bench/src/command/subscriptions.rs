@@ -11,7 +11,7 @@ use crate::endpoint::Endpoint;
 use crate::generator::queue::gateway::{self, Subscription};
 use crate::generator::queue::jetstream::{Consumer, Retention, Stream};
 use crate::generator::queue::{Queue as _, QueuePlan};
-use crate::process::{self, ScratchDirectory};
+use crate::process::{self, ScratchDirectory, Store};
 use crate::procfs::Machine;
 use crate::report::Figures;
 
@@ -48,12 +48,6 @@ pub struct SubscriptionsArgs {
     /// The maximum number of messages that are drained at a time.
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
     messages: u64,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Store {
-    Disk,
-    Nats,
 }
 
 /// Runs the command.
