@@ -70,18 +70,17 @@ pub fn resident_bytes_max(pid: u32) -> Result<u64> {
     )
 }
 
-/// Returns the number of bytes that this process has written to storage.
+/// Returns the number of bytes that a process has written to storage, in whole pages.
 ///
 /// # Errors
 /// Fails if the kernel has no I/O accounting.
-pub fn written_bytes() -> Result<u64> {
-    let account = fs::read_to_string("/proc/self/io").context("cannot read /proc/self/io")?;
+pub fn written_bytes(pid: u32) -> Result<u64> {
+    let file = format!("/proc/{pid}/io");
+    let account = fs::read_to_string(&file).with_context(|| format!("cannot read {file}"))?;
     let bytes = account
         .lines()
         .find_map(|line| line.strip_prefix("write_bytes: "));
-    Ok(bytes
-        .context("/proc/self/io does not say write_bytes")?
-        .parse()?)
+    Ok(bytes.context("no write_bytes")?.parse()?)
 }
 
 /// The machine a figure was taken on.
