@@ -1,61 +1,58 @@
-//! The `floods` command: the effect of floods on the server's memory and on other clients' latency.
+//! The `floods` command: the effect of floods on bystanders, and on the gateway's memory and storage.
 
-use std::io::{self, Write};
+use std::io::{self, Write as _};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
-use clap::ValueEnum as _;
+use anyhow::{Context as _, Result, ensure};
+use oncewire_testkit::nats::Nats;
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::compare::{GatewayArgs, parse_seconds};
-use crate::endpoint::ClientRole;
-use crate::generator::clients::Clients;
-use crate::generator::flood::kind::{Kind, Limit};
-use crate::generator::flood::newcomers::{self, NewcomerStats};
-use crate::generator::flood::witness::{Handler, OTHER_HUB, Witness};
-use crate::generator::flood::{self, FloodStats, subscribers};
-use crate::generator::steady::{SteadyLoad, SteadyPlan};
+use crate::generator::flood::handler::Handler;
+use crate::generator::flood::kind::{KINDS, Kind, Setup};
+use crate::generator::flood::swarm::{Swarm, SwarmStats};
+use crate::generator::flood::witness::{self, Testimony, Witness};
 use crate::message::HUB;
-use crate::process::{self, ScratchDirectory};
-use crate::procfs::{Machine, resident_bytes, resident_bytes_max};
+use crate::process::{self, RunningServer, ScratchDirectory, Store};
+use crate::procfs::{self, Machine};
 use crate::report;
-use crate::stats::Latency;
 
-/// The bystander's publishes per second.
-const RATE: u32 = 200;
-/// No bystander's connect, join or publish should take longer, in milliseconds.
-const TARGET_MS: f64 = 250.0;
-const MIB: f64 = 1024.0 * 1024.0;
-/// The allowance for memory that no limit covers.
-const OVERHEAD_BYTES: u64 = 100 * 1024 * 1024;
+/// The hub that no flood reaches.
+const OTHER_HUB: &str = "other";
+/// The longest acceptable wait of a bystander in the flooded hub and in the other, in milliseconds.
+const SAME_HUB_TARGET_MS: u128 = 500;
+const OTHER_HUB_TARGET_MS: u128 = 250;
+/// The pause between a flood's preparation and its start.
+const SETTLING: Duration = Duration::from_millis(500);
+/// The bystanders alone make the gateway write less than this.
+const QUIET_BYTES_PER_SECOND: f64 = 4e6;
+const MIB: u64 = 1 << 20;
+const TITLES: &str = "\
+| Flood | Same hub: wait, ms | Refused / lost | Other hub: wait, ms | Refused / lost | Peak, MiB | Written, MiB | Seconds | The flood got |
+|---|---|---|---|---|---|---|---|---|";
 
-/// Measure resident memory under floods against the configured limits, and the latency that other clients
-/// see.
+/// Measure what floods do to bystanders, and to the gateway's memory and storage.
 ///
-/// Each kind of flood gets a new gateway with the memory store and small limits, unless the kind says
-/// otherwise. A bystander (a well-behaved client in the same hub) publishes 200 times per second. Its time
-/// from publish to ack is measured before and during the flood. A publish without an ack counts with the time
-/// that it has waited so far. During the flood, a new bystander connects every 50 ms, every fifth one to a
-/// new hub, and publishes once.
+/// Each flood gets a new gateway with history, presence and an event handler. Its limits are the defaults,
+/// except that floods of the memory budget get one of 128 MiB. A flood lasts until the gateway's responses or
+/// metrics show that it has reached its subject, and then for --hold more. Otherwise its row says "not reached".
 ///
-/// A "pool" flood lasts at least 15 s, against a memory budget of 512 MiB with all features on. The handler
-/// takes 2 s for each of its events. The newcomers come to the same hub and to one other. Each joins a watched
-/// room, publishes with an id, streams and invokes. In the end, each hub must still have its earlier session,
-/// history and ids, and have passed on all the newcomers' events and presence messages.
+/// The flooded hub and one other have the same bystanders. One publishes 100 times a second, and another must
+/// get each message. Visitors come one after another: each connects, joins a room, waits until a watcher has
+/// seen that ("presence"), publishes, streams, invokes and leaves. In the end, each hub must still have its
+/// history and ids, have passed on all events, and allow a new subscription and a new hub. "Unchecked" means
+/// that the gateway was too slow for these checks.
 ///
-/// In the table, "idle" is the resident memory before the flood, and "peak" is its maximum (VmHWM). "limits"
-/// is the sum of the configured limits that apply to this flood. "ceiling" is twice that plus 100 MiB, and
-/// the peak must stay below it.
+/// A row has the bystanders' longest wait, in bold above 500 ms in the same hub and 250 ms in the other. Waits and
+/// writes count from the flood's start, and the rest includes its preparation. "Peak" is the gateway's resident
+/// memory. "Written" is the pages that it has written to the disk, or the bytes that it has sent to NATS. That
+/// includes checkpoints, and the bystanders' share, which the flood "none" shows.
 ///
-/// Three lines show the bystander's latency: before, during, and their ratio. The median shows the typical
-/// slowdown, and the noisier maximum shows the longest stall. The server has one core, so a flood that
-/// saturates it delays others by a few milliseconds if scheduling is fair. "load" is the traffic that the
-/// kernel accepted from the generator. Check the response codes too, because a flood that is rejected tests a
-/// different path.
-///
-/// The last lines say what the bystanders have lost, and compare the slowest connect, join and publish with
-/// the target of 250 ms. The JSON on standard output has all figures.
+/// The table goes to standard error, and JSON with the details to standard output.
 #[derive(clap::Args)]
 pub struct FloodsArgs {
     /// The kinds of floods to run [default: all]
@@ -63,13 +60,18 @@ pub struct FloodsArgs {
     kinds: Vec<Kind>,
     #[command(flatten)]
     gateway: GatewayArgs,
-    /// Seconds before the flood, with the bystander alone.
+    /// The gateway's store. NATS is one server on the generator's core: run `tests/run --only nats`, or set
+    /// ONCEWIRE_NATS_SERVER.
+    #[arg(long, value_enum, default_value = "disk")]
+    store: Store,
+    /// Seconds for which a flood goes on after it has reached its subject.
     #[arg(long, default_value = "3", value_parser = parse_seconds, value_name = "SECONDS")]
-    before: Duration,
-    /// Seconds of flood.
-    #[arg(long, default_value = "5", value_parser = parse_seconds, value_name = "SECONDS")]
-    during: Duration,
-    /// The core that the server is pinned to.
+    hold: Duration,
+    /// Seconds that each step may take: one of the preparation, reaching the subject, the writes that
+    /// follow, and the final checks.
+    #[arg(long, default_value = "15", value_parser = parse_seconds, value_name = "SECONDS")]
+    deadline: Duration,
+    /// The core that the gateway is pinned to.
     #[arg(long, default_value_t = 0)]
     server_core: usize,
     /// The core that the flood and the bystanders are pinned to. The flood runs at lower priority.
@@ -80,429 +82,269 @@ pub struct FloodsArgs {
     directory: PathBuf,
 }
 
-#[derive(Serialize)]
-struct Report {
-    benchmark: &'static str,
-    command: String,
-    machine: Machine,
-    before_seconds: f64,
-    during_seconds: f64,
-    floods: Vec<Row>,
-}
-
-/// The results of one flood.
-#[derive(Serialize)]
-struct Row {
-    kind: Kind,
-    limits: Vec<Limit>,
-    limits_bytes: u64,
-    idle_bytes: u64,
-    peak_bytes: u64,
-    is_within_ceiling: bool,
-    before: Latency,
-    during: Latency,
-    /// The duration of the flood.
-    seconds: f64,
-    load: FloodStats,
-    bystanders: Vec<Bystanders>,
-}
-
-/// The effect of one flood on a set of other clients.
-#[derive(Serialize)]
-struct Bystanders {
-    place: Place,
-    losses: Vec<String>,
-    /// Connects during the flood, including those that failed.
-    connect: Latency,
-    /// The slowest join during the flood, if any was made.
-    join_maximum_ms: Option<f64>,
-    /// The slowest publish during the flood, if any was made.
-    publish_maximum_ms: Option<f64>,
-    newcomers_failed: usize,
-    first_newcomer_failure: Option<String>,
-    is_within_target: bool,
-}
-
-/// Where bystanders are, relative to the flood.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-enum Place {
-    AllHubs,
-    SameHub,
-    OtherHub,
-}
-
-impl Bystanders {
-    fn new(place: Place, visits: NewcomerStats) -> Result<Self> {
-        let connect = Latency::of(visits.connects).context("no bystander tried to connect")?;
-        let maximum_ms =
-            |waits: &[Duration]| waits.iter().max().map(|wait| wait.as_secs_f64() * 1e3);
-        let join_maximum_ms = maximum_ms(&visits.joins);
-        let publish_maximum_ms = maximum_ms(&visits.publishes);
-        let maxima = [
-            Some(connect.maximum_ms),
-            join_maximum_ms,
-            publish_maximum_ms,
-        ];
-        let is_fast = maxima.into_iter().flatten().all(|ms| ms < TARGET_MS);
-        Ok(Self {
-            place,
-            is_within_target: is_fast && visits.losses.is_empty() && visits.failures.is_empty(),
-            losses: visits.losses,
-            connect,
-            join_maximum_ms,
-            publish_maximum_ms,
-            newcomers_failed: visits.failures.len(),
-            first_newcomer_failure: visits.failures.into_iter().next(),
-        })
-    }
-
-    fn write(&self, out: &mut impl Write) -> Result<()> {
-        let Self {
-            connect,
-            newcomers_failed,
-            ..
-        } = self;
-        write!(out, "{:<57}", "")?;
-        write_latency(out, "connect", *connect)?;
-        writeln!(
-            out,
-            "  {} newcomers, {newcomers_failed} failed",
-            connect.count
-        )?;
-        for failure in self.losses.iter().chain(&self.first_newcomer_failure) {
-            writeln!(out, "{:<18}a bystander failed: {failure}", "")?;
-        }
-        let place = match self.place {
-            Place::AllHubs => "",
-            Place::SameHub => " in the same hub",
-            Place::OtherHub => " in another hub",
-        };
-        let show = |ms: Option<f64>| ms.map_or("-".to_owned(), |ms| format!("{ms:.0} ms"));
-        Ok(writeln!(
-            out,
-            "{:<18}bystanders{place}: {} losses, connect {:.0} ms, join {}, publish {}, within target {}",
-            "",
-            self.losses.len(),
-            connect.maximum_ms,
-            show(self.join_maximum_ms),
-            show(self.publish_maximum_ms),
-            if self.is_within_target { "yes" } else { "NO" },
-        )?)
-    }
-}
-
 /// Runs the command.
 ///
 /// # Errors
-/// Fails if a gateway can't be started or pinned, if it exits, or if a bystander fails.
+/// Fails after the last flood if one could not be measured, missed its subject, or caused a bystander a refusal
+/// or a loss. A long wait is no failure.
 pub fn run(args: &FloodsArgs) -> Result<()> {
     process::allow_descriptors(12_000)?;
     let machine = Machine::describe()?;
     process::pin(args.generator_core)?;
-    let kinds = if args.kinds.is_empty() {
-        Kind::value_variants()
-    } else {
-        &args.kinds[..]
+    let kinds = match &args.kinds[..] {
+        [] => KINDS,
+        kinds => kinds,
     };
-    let mut floods = Vec::new();
-    for kind in kinds {
-        floods.push(measure(args, *kind).with_context(|| format!("{kind:?}"))?);
-    }
-    // Print all rows at the end, so that the gateways' logs don't interleave with them.
     let mut out = io::stderr();
-    write_titles(&mut out, &machine)?;
-    for row in &floods {
-        row.write(&mut out)?;
+    writeln!(out, "{machine}\n\n{TITLES}")?;
+    let mut floods = Vec::new();
+    let mut failed = Vec::new();
+    for kind in kinds {
+        let name = kind.name;
+        let result = measure(args, kind);
+        if !result.as_ref().is_ok_and(|row| row.has_passed(kind)) {
+            failed.push(name);
+        }
+        match result {
+            Ok(row) => {
+                writeln!(out, "| {name} | {} |", row.cells().join(" | "))?;
+                floods.push(json!({"kind": name, "result": row}));
+            }
+            Err(error) => {
+                writeln!(out, "| {name} | | | | | | | | **failed**: {error:#} |")?;
+                floods.push(json!({"kind": name, "error": format!("{error:#}")}));
+            }
+        }
     }
-    let failed = floods.iter().filter(|row| row.has_failed()).count();
-    report::print_json(&Report {
-        benchmark: "floods",
-        command: report::command_line(),
-        machine,
-        before_seconds: args.before.as_secs_f64(),
-        during_seconds: args.during.as_secs_f64(),
-        floods,
-    })?;
-    anyhow::ensure!(failed == 0, "the bystander failed in {failed} floods");
+    let command = report::command_line();
+    report::print_json(
+        &json!({"benchmark": "floods", "command": command, "machine": machine, "floods": floods}),
+    )?;
+    ensure!(failed.is_empty(), "see the JSON for {}", failed.join(", "));
     Ok(())
 }
 
-fn measure(args: &FloodsArgs, kind: Kind) -> Result<Row> {
-    let scratch = ScratchDirectory::create(&args.directory, "floods")?;
-    let mut settings = kind.configuration();
-    let mut handler = None;
-    if kind.fills_pool() {
-        let (started, features) = Handler::start()?;
-        settings += &features;
-        handler = Some(started);
+fn measure(args: &FloodsArgs, kind: &Kind) -> Result<Row> {
+    let site = Site::start(args, kind.setup)?;
+    let endpoint = &site.gateway.endpoint;
+    let has_watchers = kind.setup == Setup::Watchers;
+    let same_hub = Witness::start(endpoint, &site.handler, HUB, has_watchers)?;
+    let other_hub = Witness::start(endpoint, &site.handler, OTHER_HUB, false)?;
+    let mut swarms = Vec::new();
+    let load = flood(args, kind, &site, [&same_hub, &other_hub], &mut swarms);
+    same_hub.dismiss();
+    other_hub.dismiss();
+    // Without the gateway, every thread that still waits for it ends.
+    drop(site);
+    for swarm in swarms {
+        swarm.stop()?;
     }
-    let mut arguments = vec![scratch.configure(&settings)?];
-    if kind == Kind::UnreadResponses {
-        arguments.push("--demo".to_owned());
-    }
-    if kind.is_on_disk() {
-        arguments.extend(scratch.disk_arguments());
-    }
-    let running = args
-        .gateway
-        .server(&arguments)
-        .start_limited(Some(args.server_core), kind.descriptors_max())?;
-    let endpoint = &running.endpoint;
-    let target = endpoint.client_target_in(HUB, ClientRole::Publish, Some("idle"));
-    let mut idle = Clients::connect(kind.idle_sessions(), endpoint, &target)?;
-
-    let plan = SteadyPlan {
-        hub: HUB,
-        rate: RATE,
-        payload_bytes: 128,
-    };
-    let bystander = SteadyLoad::start(endpoint, plan, Some("bystander"));
-    let subscribers = kind.fills_budget().then(|| subscribers::start(endpoint));
-    // Discard the latencies of the handshake and of the first publishes to a fresh process.
-    wait_idle(&mut idle, Duration::from_secs(1))?;
-    bystander.take_latencies();
-    wait_idle(&mut idle, args.before)?;
-    let before = Latency::of(bystander.take_latencies()).context("before the flood")?;
-    let idle_bytes = resident_bytes(running.pid())?;
-
-    let mut witnesses = Vec::new();
-    if let Some(handler) = &handler {
-        for (place, hub) in [(Place::SameHub, HUB), (Place::OtherHub, OTHER_HUB)] {
-            let witness = Witness::start(endpoint, hub, kind, handler)?;
-            witnesses.push((place, witness));
-        }
-    }
-    let started_at = Instant::now();
-    let flood = flood::start(endpoint, kind);
-    let newcomers = witnesses.is_empty().then(|| newcomers::start(endpoint));
-    wait_idle(&mut idle, args.during.max(kind.duration_min()))?;
-    let mut visits = Vec::new();
-    if let Some(newcomers) = newcomers {
-        visits.push((Place::AllHubs, newcomers.stop()?));
-    }
-    for (place, witness) in witnesses {
-        visits.push((place, witness.stop()?));
-    }
-    let waits = bystander.take_latencies();
-    let load = flood.stop()?;
-    let seconds = started_at.elapsed().as_secs_f64();
-    let peak_bytes = resident_bytes_max(running.pid()).context("the gateway ended")?;
-    let (_, same_hub) = visits.first_mut().context("no bystanders")?;
-    same_hub.publishes.extend(&waits);
-    let during = Latency::of(waits).context("no publish of the bystander was in flight")?;
-    same_hub.note_loss("the publisher's session", bystander.stop());
-    if let Some(subscribers) = subscribers {
-        same_hub.note_loss("a subscriber's session", subscribers.stop());
-    }
-    let mut bystanders = Vec::new();
-    for (place, stats) in visits {
-        bystanders.push(Bystanders::new(place, stats)?);
-    }
-    let limits = kind.limits();
-    let limits_bytes = limits.iter().map(|limit| limit.bytes).sum();
     Ok(Row {
-        kind,
-        limits,
-        limits_bytes,
-        idle_bytes,
-        peak_bytes,
-        is_within_ceiling: peak_bytes <= ceiling(limits_bytes),
-        before,
-        during,
-        seconds,
-        load,
-        bystanders,
+        load: load?,
+        same_hub: same_hub.stop()?,
+        other_hub: other_hub.stop()?,
     })
 }
 
-/// Returns the highest acceptable peak of resident memory.
-fn ceiling(limits_bytes: u64) -> u64 {
-    2 * limits_bytes + OVERHEAD_BYTES
+/// Runs a flood until the witnesses have made their final checks. Adds its swarms to `swarms`, still running.
+fn flood(
+    args: &FloodsArgs,
+    kind: &Kind,
+    site: &Site,
+    witnesses: [&Witness; 2],
+    swarms: &mut Vec<Swarm>,
+) -> Result<Load> {
+    let endpoint = &site.gateway.endpoint;
+    let mut crowds = (kind.crowds)(endpoint);
+    let last = crowds.pop().context("no crowd")?;
+    for crowd in crowds {
+        let swarm = Swarm::start(endpoint, &site.handler, crowd);
+        let is_ready = swarm.await_goal(args.deadline);
+        ensure!(is_ready, "its preparation got only {}", swarm.progress());
+        swarms.push(swarm);
+    }
+    thread::sleep(SETTLING);
+    for witness in witnesses {
+        witness.forget_waits();
+    }
+    let written_before = site.written_bytes()?;
+    let started_at = Instant::now();
+    let swarm = Swarm::start(endpoint, &site.handler, last);
+    let is_reached = swarm.await_goal(args.deadline);
+    if is_reached {
+        hold(args, site, &swarm)?;
+    }
+    let held_until = Instant::now();
+    while witnesses.map(Witness::wind_down).contains(&false) && held_until.elapsed() < args.deadline
+    {
+        thread::sleep(Duration::from_millis(20));
+    }
+    let load = Load {
+        is_reached,
+        seconds: started_at.elapsed().as_secs_f64(),
+        written_bytes: site.written_bytes()? - written_before,
+        peak_bytes: procfs::resident_bytes_max(site.gateway.pid()).context("the gateway ended")?,
+        progress: swarm.progress(),
+        sockets: swarm.stats(),
+    };
+    swarms.push(swarm);
+    Ok(load)
 }
 
-/// Waits for `duration`, while the idle sessions answer pings.
-fn wait_idle(idle: &mut Clients, duration: Duration) -> Result<()> {
-    let until = Instant::now() + duration;
-    while Instant::now() < until {
-        let rest = until.saturating_duration_since(Instant::now());
-        idle.poll(rest.min(Duration::from_millis(200)), |_, _| Ok(()))?;
+/// Lets a flood go on. If it has sent everything, also waits while the gateway is still writing because of it.
+fn hold(args: &FloodsArgs, site: &Site, swarm: &Swarm) -> Result<()> {
+    let started_at = Instant::now();
+    let mut pause = args.hold;
+    while started_at.elapsed() < args.deadline {
+        let parts = swarm.stats().parts;
+        let written_before = site.written_bytes()?;
+        thread::sleep(pause);
+        let rate = (site.written_bytes()? - written_before) as f64 / pause.as_secs_f64();
+        if swarm.stats().parts > parts || rate < QUIET_BYTES_PER_SECOND {
+            break;
+        }
+        pause = Duration::from_secs(1);
     }
     Ok(())
 }
 
-fn write_titles(out: &mut impl Write, machine: &Machine) -> Result<()> {
-    writeln!(
-        out,
-        "\nfloods: resident memory in MiB, a bystander's publish to ack in ms, and the load"
-    )?;
-    writeln!(out, "{machine}")?;
-    Ok(writeln!(
-        out,
-        "{:<18}{:>6}{:>7}{:>8}{:>9}{:>8} {:<7}{:>9}{:>9}{:>9}  load",
-        "", "idle", "peak", "limits", "ceiling", "within", "", "p50", "p99", "max"
-    )?)
+/// A gateway with its store and its event handler. Dropping it kills the processes.
+struct Site {
+    gateway: RunningServer,
+    nats: Option<Nats>,
+    handler: Arc<Handler>,
+    _scratch: ScratchDirectory,
 }
 
-impl Row {
-    fn write(&self, out: &mut impl Write) -> Result<()> {
-        let Self {
-            kind,
-            idle_bytes,
-            peak_bytes,
-            limits_bytes,
-            before,
-            during,
-            load,
-            seconds,
-            ..
-        } = self;
-        let name = kind
-            .to_possible_value()
-            .map(|value| value.get_name().to_owned())
-            .unwrap_or_default();
-        let [idle, peak, limits, ceiling] = [
-            *idle_bytes,
-            *peak_bytes,
-            *limits_bytes,
-            ceiling(*limits_bytes),
-        ]
-        .map(|bytes| (bytes as f64 / MIB).round());
-        let within = if self.is_within_ceiling { "yes" } else { "NO" };
-        write!(
-            out,
-            "{name:<18}{idle:>6}{peak:>7}{limits:>8}{ceiling:>9}{within:>8} "
-        )?;
-        write_latency(out, "before", *before)?;
-        writeln!(
-            out,
-            "  {:.0} {}/s, {:.1} MB/s",
-            load.parts as f64 / seconds,
-            kind.unit(),
-            load.bytes as f64 / 1e6 / seconds
-        )?;
-        write!(out, "{:<57}", "")?;
-        write_latency(out, "during", *during)?;
-        let FloodStats {
-            opened,
-            closed_by_server,
-            connect_failures,
-            refusals,
-            responses,
-            ..
-        } = load;
-        writeln!(
-            out,
-            "  {opened} opened, {closed_by_server} closed by the server, {connect_failures} failed to connect, {refusals} refusals"
-        )?;
-        let [p50, p99, max] = self.ratios();
-        writeln!(
-            out,
-            "{:<57}{:<7}{p50:>9.1}{p99:>9.1}{max:>9.1}  responses {responses:?}",
-            "", "ratio"
-        )?;
-        for bystanders in &self.bystanders {
-            bystanders.write(out)?;
+impl Site {
+    fn start(args: &FloodsArgs, setup: Setup) -> Result<Self> {
+        let scratch = ScratchDirectory::create(&args.directory, "floods")?;
+        let mut settings = "metrics = true\nlog = 'off'\n".to_owned();
+        let mut arguments = scratch.disk_arguments();
+        let mut nats = None;
+        if args.store == Store::Nats {
+            arguments = process::nats_arguments(nats.insert(Nats::start(1)?), "floods", 0);
+            settings += "nats_replicas = 1\n";
         }
-        Ok(())
-    }
-
-    fn has_failed(&self) -> bool {
-        self.bystanders.iter().any(|bystanders| {
-            // Within its hub, a client that invents user names can't be told from many clients.
-            let may_suffer = self.kind == Kind::InventedUsers && bystanders.place == Place::SameHub;
-            let is_harmed = !bystanders.losses.is_empty() || bystanders.newcomers_failed > 0;
-            is_harmed && !may_suffer
+        let mut descriptors_max = None;
+        match setup {
+            Setup::SmallBudget => settings += "message_memory_bytes_max = 134_217_728\n",
+            Setup::FewSessions => settings += "sessions_max = 200\n",
+            Setup::FewDescriptors => descriptors_max = Some(1024),
+            Setup::Demo => arguments.push("--demo".to_owned()),
+            Setup::Default | Setup::Watchers => {}
+        }
+        let handler = Handler::start()?;
+        for hub in [HUB, OTHER_HUB] {
+            settings += &witness::hub_settings(hub, &handler);
+        }
+        arguments.push(scratch.configure(&settings)?);
+        let server = args.gateway.server(&arguments);
+        Ok(Self {
+            gateway: server.start_limited(Some(args.server_core), descriptors_max)?,
+            nats,
+            handler,
+            _scratch: scratch,
         })
     }
 
-    fn ratios(&self) -> [f64; 3] {
-        let figures = |latency: &Latency| [latency.median_ms, latency.p99_ms, latency.maximum_ms];
-        let before = figures(&self.before);
-        let during = figures(&self.during);
-        [0, 1, 2].map(|at| during[at] / before[at])
+    /// Returns the bytes that the gateway has written to its store so far.
+    fn written_bytes(&self) -> Result<u64> {
+        let Some(nats) = &self.nats else {
+            return procfs::written_bytes(self.gateway.pid());
+        };
+        let response = nats.monitor_page(0, "varz")?;
+        let (_, body) = response.split_once("\r\n\r\n").context("no body")?;
+        let counters: Value = serde_json::from_str(body)?;
+        counters["in_bytes"].as_u64().context("no in_bytes")
     }
 }
 
-fn write_latency(out: &mut impl Write, name: &str, latency: Latency) -> Result<()> {
-    let Latency {
-        median_ms,
-        p99_ms,
-        maximum_ms,
-        ..
-    } = latency;
-    Ok(write!(
-        out,
-        "{name:<7}{median_ms:>9.3}{p99_ms:>9.3}{maximum_ms:>9.3}"
-    )?)
+/// The results of one flood.
+#[derive(Default, Serialize)]
+struct Row {
+    same_hub: Testimony,
+    other_hub: Testimony,
+    load: Load,
+}
+
+/// What a flood has achieved.
+#[derive(Default, Serialize)]
+struct Load {
+    is_reached: bool,
+    /// The final count of what its goal asks for.
+    progress: String,
+    seconds: f64,
+    written_bytes: u64,
+    peak_bytes: u64,
+    sockets: SwarmStats,
+}
+
+impl Row {
+    fn has_passed(&self, kind: &Kind) -> bool {
+        let is_unharmed =
+            |hub: &Testimony| hub.refusals.is_empty() && hub.losses.is_empty() && !hub.is_cut_short;
+        let may_suffer = kind.setup == Setup::FewSessions;
+        let is_fair = is_unharmed(&self.other_hub) && (may_suffer || is_unharmed(&self.same_hub));
+        self.load.is_reached && is_fair
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let mut cells = Vec::new();
+        for (hub, target_ms) in [
+            (&self.same_hub, SAME_HUB_TARGET_MS),
+            (&self.other_hub, OTHER_HUB_TARGET_MS),
+        ] {
+            cells.push(match hub.waits_ms.iter().max_by_key(|(_, ms)| **ms) {
+                Some((operation, ms)) if *ms > target_ms => format!("**{ms}** {operation}"),
+                Some((_, ms)) => ms.to_string(),
+                None => "-".to_owned(),
+            });
+            cells.push(match (hub.refusals.len(), hub.losses.len()) {
+                (0, 0) if hub.is_cut_short => "**unchecked**".to_owned(),
+                (0, 0) => "0".to_owned(),
+                (refusals, losses) => format!("**{refusals} / {losses}**"),
+            });
+        }
+        let load = &self.load;
+        cells.push((load.peak_bytes / MIB).to_string());
+        cells.push((load.written_bytes / MIB).to_string());
+        cells.push(format!("{:.1}", load.seconds));
+        let mut outcome = load.progress.clone();
+        if load.sockets.refusals > 0 {
+            outcome += &format!(", {} refused", load.sockets.refusals);
+        }
+        if !load.is_reached {
+            outcome = format!("**not reached** in time: {outcome}");
+        }
+        cells.push(outcome);
+        cells
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn visits(connect_ms: u64) -> NewcomerStats {
-        NewcomerStats {
-            connects: vec![Duration::from_millis(connect_ms)],
-            ..NewcomerStats::default()
-        }
-    }
-
     #[test]
-    fn a_loss_a_failure_or_a_long_wait_misses_the_target() {
-        let meets = |visits| {
-            Bystanders::new(Place::SameHub, visits)
-                .unwrap()
-                .is_within_target
-        };
-        assert!(meets(visits(249)));
-        assert!(!meets(visits(251)));
-        let harms: [fn(&mut NewcomerStats); 4] = [
-            |visits| visits.losses.push("1008".to_owned()),
-            |visits| visits.failures.push("503".to_owned()),
-            |visits| visits.joins.push(Duration::from_secs(1)),
-            |visits| visits.publishes.push(Duration::from_secs(1)),
+    fn a_row_marks_long_waits_harm_and_a_flood_that_missed_its_subject() {
+        let mut row = Row::default();
+        row.load.is_reached = true;
+        row.same_hub.waits_ms = [("join", 3), ("presence", 500)].into();
+        row.other_hub.waits_ms = [("connect", 251), ("join", 3)].into();
+        assert_eq!(row.cells()[..4], ["500", "0", "**251** connect", "0"]);
+        assert!(row.has_passed(&KINDS[0]));
+        let harms: [fn(&mut Row); 4] = [
+            |row| row.same_hub.is_cut_short = true,
+            |row| row.same_hub.losses.push("1008".to_owned()),
+            |row| row.other_hub.refusals.push("503".to_owned()),
+            |row| row.load.is_reached = false,
         ];
         for harm in harms {
-            let mut harmed = visits(1);
-            harm(&mut harmed);
-            assert!(!meets(harmed));
+            let mut row = Row::default();
+            row.load.is_reached = true;
+            harm(&mut row);
+            assert!(!row.has_passed(&KINDS[0]) && row.cells().concat().contains("**"));
         }
-    }
-
-    #[test]
-    fn a_row_compares_latency_with_before_and_peak_memory_with_its_limit() {
-        let latency = |median_ms| Latency {
-            count: 1,
-            median_ms,
-            p99_ms: 4.0,
-            maximum_ms: 10.0,
-        };
-        let row = Row {
-            kind: Kind::SlowBodies,
-            limits: Kind::SlowBodies.limits(),
-            limits_bytes: 50 << 20,
-            idle_bytes: 10 << 20,
-            peak_bytes: 201 << 20,
-            is_within_ceiling: false,
-            before: latency(0.5),
-            during: latency(1.0),
-            seconds: 2.0,
-            load: FloodStats {
-                parts: 10,
-                bytes: 4_000_000,
-                ..FloodStats::default()
-            },
-            bystanders: vec![Bystanders::new(Place::AllHubs, visits(249)).unwrap()],
-        };
-        assert_eq!(ceiling(row.limits_bytes), 200 << 20);
-        assert_eq!(row.ratios(), [2.0, 1.0, 1.0]);
-        let mut out = Vec::new();
-        row.write(&mut out).unwrap();
-        let text = String::from_utf8(out).unwrap();
-        assert!(
-            text.contains("5 pieces/s, 2.0 MB/s") && text.contains(" 201 ") && text.contains("NO"),
-            "{text}"
-        );
     }
 }

@@ -1,50 +1,115 @@
-//! An event handler that echoes each request's body as text, and allows every origin in webhook validation.
+//! The event handler of the flooded gateway. It is slow for the attacker, and notes the events of others.
 
+use std::collections::HashSet;
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use parking_lot::Mutex;
 
+use super::requests::ATTACKER;
 use crate::generator::queue::http::content_length;
 
+/// The number of invocations that the gateway runs at once for a session.
+pub const CALLS_MAX: usize = 16;
+/// The event that is answered at once, with 1 MB.
+pub const LARGE_EVENT: &str = "large";
+/// The event whose concurrent calls are counted.
+pub const SLOW_EVENT: &str = "slow";
+/// The time that each of the attacker's other events takes, even if the gateway hangs up.
+const SLOW_CALL: Duration = Duration::from_secs(2);
 const HEADERS_MAX: usize = 64;
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
-/// Starts the handler, which runs until the process exits, with a thread for each connection. It calls
-/// `on_request` with each request's head before it responds.
-///
-/// # Errors
-/// Fails if it can't listen.
-pub fn start(on_request: impl Fn(&str) + Clone + Send + 'static) -> Result<SocketAddr> {
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let address = listener.local_addr()?;
-    thread::spawn(move || {
-        for socket in listener.incoming().map_while(std::io::Result::ok) {
-            let on_request = on_request.clone();
-            // Errors are ignored here, because the gateway reports a broken connection.
-            thread::spawn(move || drop(echo(socket, on_request)));
-        }
-    });
-    Ok(address)
+/// A running event handler.
+pub struct Handler {
+    pub address: SocketAddr,
+    /// The connection id and name of each event that is not the attacker's.
+    events: Mutex<HashSet<(String, String)>>,
+    /// The calls of [`SLOW_EVENT`] that are running.
+    calls: AtomicUsize,
+    calls_peak: AtomicUsize,
 }
 
-fn echo(mut socket: TcpStream, on_request: impl Fn(&str)) -> Result<()> {
-    socket.set_nodelay(true)?;
-    let mut answer = Vec::new();
-    let mut received = Vec::new();
-    while let Some((head_bytes, body_bytes)) = read_request(&mut socket, &mut received)? {
-        on_request(str::from_utf8(&received[..head_bytes])?);
-        answer.clear();
-        write!(
-            answer,
-            "HTTP/1.1 200 OK\r\nWebHook-Allowed-Origin: *\r\nContent-Type: text/plain\r\nContent-Length: {body_bytes}\r\n\r\n"
-        )?;
-        answer.extend_from_slice(&received[head_bytes..head_bytes + body_bytes]);
-        socket.write_all(&answer)?;
-        received.drain(..head_bytes + body_bytes);
+impl Handler {
+    /// Starts the handler, which listens until the process exits, with a thread for each connection.
+    ///
+    /// # Errors
+    /// Fails if it can't listen.
+    pub fn start() -> Result<Arc<Self>> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let handler = Arc::new(Self {
+            address: listener.local_addr()?,
+            events: Mutex::default(),
+            calls: AtomicUsize::new(0),
+            calls_peak: AtomicUsize::new(0),
+        });
+        let shared = Arc::clone(&handler);
+        thread::spawn(move || {
+            for socket in listener.incoming().map_while(std::io::Result::ok) {
+                let handler = Arc::clone(&shared);
+                // Errors are ignored here, because the gateway reports a broken connection.
+                thread::spawn(move || drop(handler.serve(socket)));
+            }
+        });
+        Ok(handler)
     }
-    Ok(())
+
+    /// Returns true if this event of a bystander has come.
+    pub fn has_event(&self, connection: &str, event: &str) -> bool {
+        let events = self.events.lock();
+        events.contains(&(connection.to_owned(), event.to_owned()))
+    }
+
+    /// Returns the most calls of [`SLOW_EVENT`] that have run at once.
+    pub fn calls_peak(&self) -> usize {
+        self.calls_peak.load(Ordering::Relaxed)
+    }
+
+    fn serve(&self, mut socket: TcpStream) -> Result<()> {
+        socket.set_nodelay(true)?;
+        let mut received = Vec::new();
+        while let Some((head_bytes, body_bytes)) = read_request(&mut socket, &mut received)? {
+            let length = self.handle(str::from_utf8(&received[..head_bytes])?);
+            let response = format!(
+                "HTTP/1.1 200 OK\r\nWebHook-Allowed-Origin: *\r\nContent-Type: text/plain\r\nContent-Length: {length}\r\n\r\n"
+            );
+            socket.write_all((response + &"x".repeat(length)).as_bytes())?;
+            received.drain(..head_bytes + body_bytes);
+        }
+        Ok(())
+    }
+
+    /// Returns the length of the response's body.
+    fn handle(&self, head: &str) -> usize {
+        let event = header(head, "ce-eventName");
+        if event == LARGE_EVENT {
+            return 1_000_000;
+        }
+        if header(head, "ce-userId") != ATTACKER {
+            let connection = header(head, "ce-connectionId");
+            let mut events = self.events.lock();
+            events.insert((connection.to_owned(), event.to_owned()));
+            return 1;
+        }
+        let calls = usize::from(event == SLOW_EVENT);
+        let running = self.calls.fetch_add(calls, Ordering::Relaxed) + calls;
+        self.calls_peak.fetch_max(running, Ordering::Relaxed);
+        thread::sleep(SLOW_CALL);
+        self.calls.fetch_sub(calls, Ordering::Relaxed);
+        1
+    }
+}
+
+/// Returns a header's value, or an empty text.
+fn header<'a>(head: &'a str, name: &str) -> &'a str {
+    let mut headers = head.lines().filter_map(|line| line.split_once(':'));
+    let found = headers.find(|(key, _)| key.eq_ignore_ascii_case(name));
+    found.map_or("", |(_, value)| value.trim())
 }
 
 /// Reads a complete request, and returns the lengths of its head and body. Returns `None` at end of stream.
@@ -75,20 +140,4 @@ fn parse_request(bytes: &[u8]) -> Result<Option<(usize, usize)>> {
         return Ok(None);
     };
     Ok(Some((head_bytes, content_length(request.headers)?)))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::generator::queue::http::Connection;
-
-    #[test]
-    fn the_handler_echoes_the_request_body() {
-        let address = start(|_| {}).unwrap();
-        let endpoint = format!("Endpoint=http://{address};AccessKey=k;");
-        let mut connection = Connection::open(&endpoint.parse().unwrap()).unwrap();
-        for _ in 0..2 {
-            assert_eq!(connection.call("POST", "/", "xxxxx").unwrap(), "xxxxx");
-        }
-    }
 }

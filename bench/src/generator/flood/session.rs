@@ -1,4 +1,4 @@
-//! A bystander's reliable session, which sends one request at a time.
+//! A bystander's reliable session.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -6,11 +6,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
-use super::newcomers::PAUSE;
 use crate::endpoint::Endpoint;
 use crate::generator::clients::{Clients, STALL_TIMEOUT};
 use crate::message::{self, RELIABLE_JSON};
 
+/// The time for which a bystander pauses, or waits in one poll.
+pub const PAUSE: Duration = Duration::from_millis(50);
 /// The key of the only socket.
 const KEY: usize = 0;
 
@@ -53,21 +54,25 @@ impl Session {
         Ok(session)
     }
 
-    /// Sends a request that must succeed, and returns the time until its ack.
-    pub fn perform(&mut self, request: Value) -> Result<Duration> {
-        let sent_at = Instant::now();
+    /// Sends a request that must succeed, and waits for its ack.
+    pub fn perform(&mut self, request: Value) -> Result<()> {
         let ack = self.request(request)?;
         ensure!(ack["success"] == true, "refused: {ack}");
-        Ok(sent_at.elapsed())
+        Ok(())
     }
 
     /// Sends a request under the next ack id, and returns its ack.
-    pub fn request(&mut self, mut request: Value) -> Result<Value> {
-        self.ack_id += 1;
-        let ack_id = self.ack_id;
-        request["ackId"] = ack_id.into();
-        self.send(&request.to_string())?;
+    pub fn request(&mut self, request: Value) -> Result<Value> {
+        let ack_id = self.start_request(request)?;
         self.receive(|message| message["ackId"] == ack_id)
+    }
+
+    /// Sends a request under the next ack id, and returns that id.
+    pub fn start_request(&mut self, mut request: Value) -> Result<u64> {
+        self.ack_id += 1;
+        request["ackId"] = self.ack_id.into();
+        self.send(&request.to_string())?;
+        Ok(self.ack_id)
     }
 
     /// Sends a text frame.

@@ -1,29 +1,30 @@
-//! Bystanders that use each feature while one client fills a shared pool, and check what they have kept.
+//! A witness: the bystanders of one hub, which use each feature during a flood and check what they have kept.
+//!
+//! * A *publisher* sends 100 messages a second, however long its acks take.
+//! * A *resident* must get each of them once and in order. It also watches a room that no flood touches.
+//! * One *visitor* after another connects, joins that room, publishes with an id, streams, invokes and leaves.
 
-use std::collections::HashSet;
-use std::net::SocketAddr;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use oncewire_protocol::log::MESSAGE_ID_KEY;
 use parking_lot::Mutex;
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::handler;
-use super::kind::{self, ATTACKER, CALLS_MAX, Kind};
-use super::newcomers::{NewcomerStats, PAUSE};
-use super::session::Session;
+use super::handler::{CALLS_MAX, Handler};
+use super::requests::{self, LOBBY};
+use super::session::{PAUSE, Session};
 use crate::endpoint::Endpoint;
 use crate::generator::background::Background;
 use crate::generator::queue::http::Connection;
-use crate::message::{EVENT, HUB};
+use crate::generator::steady::{SteadyLoad, SteadyPlan};
+use crate::message::{EVENT, GROUP, HUB, Stamp};
 
-/// The hub that no flood reaches.
-pub const OTHER_HUB: &str = "other";
-/// The metadata key of message ids.
-pub const ID_KEY: &str = "oncewire-message-id";
 /// The group whose history and ids must outlast the flood.
 const KEPT_GROUP: &str = "room.kept";
 const KEPT_MESSAGES: u64 = 20;
@@ -31,200 +32,242 @@ const VISITED_GROUP: &str = "room.visited";
 /// The events that each visitor causes at the handler.
 const VISIT_EVENTS: [&str; 3] = ["joined", "left", "disconnected"];
 /// An event that has not come this long after the last visit counts as lost.
-const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time that the handler takes for each of the attacker's events, even if the gateway hangs up.
-const SLOW_CALL: Duration = Duration::from_secs(2);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(8);
 const AWAY: Duration = Duration::from_secs(3);
 const SLOW_LINK_BYTES_PER_SECOND: f64 = 1e6;
 
-/// The record of the event handler of both hubs.
-#[derive(Default)]
-pub struct Handler {
-    /// The connection id and name of each bystander's event.
-    events: Mutex<HashSet<(String, String)>>,
-    /// The attacker's invocations that are running.
-    calls: AtomicUsize,
-    calls_peak: AtomicUsize,
-}
-
-impl Handler {
-    /// Starts the handler. Returns it with the settings that turn on all features in both hubs.
-    ///
-    /// # Errors
-    /// Fails if it can't listen.
-    pub fn start() -> Result<(Arc<Self>, String)> {
-        let handler = Arc::new(Self::default());
-        let shared = Arc::clone(&handler);
-        let address = handler::start(move |head| shared.handle(head))?;
-        let settings = hub_settings(HUB, address) + &hub_settings(OTHER_HUB, address);
-        Ok((handler, settings))
-    }
-
-    fn handle(&self, head: &str) {
-        let event = header(head, "ce-eventName");
-        if header(head, "ce-userId") != ATTACKER {
-            let connection = header(head, "ce-connectionId");
-            let mut events = self.events.lock();
-            events.insert((connection.to_owned(), event.to_owned()));
-            return;
-        }
-        let calls = usize::from(event == EVENT);
-        let running = self.calls.fetch_add(calls, Ordering::Relaxed) + calls;
-        self.calls_peak.fetch_max(running, Ordering::Relaxed);
-        thread::sleep(SLOW_CALL);
-        self.calls.fetch_sub(calls, Ordering::Relaxed);
-    }
-
-    fn has_event(&self, connection: &str, event: &str) -> bool {
-        let events = self.events.lock();
-        events.contains(&(connection.to_owned(), event.to_owned()))
-    }
-}
-
-/// Names the key of message ids, so that gateways that have no default for it check them too.
-fn hub_settings(hub: &str, handler: SocketAddr) -> String {
+/// Returns the settings that turn on a hub's features. They change no limit.
+pub fn hub_settings(hub: &str, handler: &Handler) -> String {
+    let address = handler.address;
     format!(
         r#"[hubs.{hub}]
-message_id_metadata = "{ID_KEY}"
-[[hubs.{hub}.history]]
-groups = "room.**"
-[[hubs.{hub}.presence]]
-groups = "room.**"
+history = [{{ groups = "room.**" }}, {{ groups = "{LOBBY}" }}]
+presence = [{{ groups = "room.**" }}, {{ groups = "{LOBBY}" }}]
 [[hubs.{hub}.event_handlers]]
-url_template = "http://{handler}/"
+url_template = "http://{address}/"
 user_event_pattern = "*"
 system_events = ["disconnected"]
 group_presence_events = ["joined", "left"]
+group_presence_groups = "room.**"
 "#
     )
 }
 
-/// Returns a header's value, or an empty text.
-fn header<'a>(head: &'a str, name: &str) -> &'a str {
-    let mut headers = head.lines().filter_map(|line| line.split_once(':'));
-    let found = headers.find(|(key, _)| key.eq_ignore_ascii_case(name));
-    found.map_or("", |(_, value)| value.trim())
+/// What a witness has suffered.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct Testimony {
+    /// The longest wait for each kind of operation, including those that failed.
+    pub waits_ms: BTreeMap<&'static str, u128>,
+    /// The errors of connects and requests.
+    pub refusals: Vec<String>,
+    /// What was lost: sessions, messages, history, ids or events.
+    pub losses: Vec<String>,
+    /// True if the gateway was too slow for the final checks, so that losses may have gone unnoticed.
+    pub is_cut_short: bool,
 }
 
-/// The bystanders of one hub: a *resident* that is there before the flood, and a series of *visitors*.
+/// The running bystanders of one hub.
 pub struct Witness {
-    visits: Background<NewcomerStats>,
-    watchers: Vec<Background<()>>,
+    testimony: Notes,
+    thread: Background<()>,
 }
 
 impl Witness {
-    /// Publishes what must outlast the flood, and starts the visits on the cores of the calling thread.
+    /// Publishes what must outlast the flood, and starts the bystanders on the cores of the calling thread. With
+    /// `has_watchers`, two more watch [`requests::long_room`].
     ///
     /// # Errors
     /// The gateway refuses or stalls.
     pub fn start(
         endpoint: &Endpoint,
-        hub: &'static str,
-        kind: Kind,
         handler: &Arc<Handler>,
+        hub: &'static str,
+        has_watchers: bool,
     ) -> Result<Self> {
         let mut resident = Session::open(endpoint, hub, "resident")?;
+        resident.perform(join(GROUP))?;
         resident.perform(watch(VISITED_GROUP))?;
         for number in 0..KEPT_MESSAGES {
             resident.perform(kept_message(number))?;
         }
         let mut watchers = Vec::new();
-        if kind == Kind::WatchedRoom && hub == HUB {
+        if has_watchers {
             watchers.push(start_watcher(endpoint, "slow", read_slowly)?);
             watchers.push(start_watcher(endpoint, "away", go_away)?);
         }
-        let mut visits = Visits {
+        let testimony = Notes::default();
+        let mut bystanders = Bystanders {
             endpoint: endpoint.clone(),
             hub,
             handler: Arc::clone(handler),
             resident,
+            delivered: 0,
             visitors: Vec::new(),
-            stats: NewcomerStats::default(),
+            notes: testimony.clone(),
         };
-        let visits = Background::start(move |is_stopped| {
-            visits.run(is_stopped);
-            Ok(visits.stats)
+        let thread = Background::start(move |is_stopped| {
+            bystanders.run(is_stopped);
+            for watcher in watchers {
+                bystanders.notes.loss("a watcher's session", watcher.stop());
+            }
+            Ok(())
         });
-        Ok(Self { visits, watchers })
+        Ok(Self { testimony, thread })
     }
 
-    /// Ends the visits, and checks what the bystanders have kept. The flood should still be running.
+    /// Forgets the waits so far, but no refusal or loss.
+    pub fn forget_waits(&self) {
+        self.testimony.0.lock().waits_ms.clear();
+    }
+
+    /// Ends the visits, so that the final checks begin. Returns true once those are done.
+    pub fn wind_down(&self) -> bool {
+        self.thread.ask_to_stop()
+    }
+
+    /// Call this before the gateway is killed, so that the errors from then on are not held against it.
+    pub fn dismiss(&self) {
+        self.testimony.0.lock().is_cut_short = !self.wind_down();
+    }
+
+    /// Waits for the witness's thread.
     ///
     /// # Errors
-    /// A thread panicked.
-    pub fn stop(self) -> Result<NewcomerStats> {
-        let mut stats = self.visits.stop()?;
-        for watcher in self.watchers {
-            stats.note_loss("a watcher's session", watcher.stop());
-        }
-        Ok(stats)
+    /// The witness's thread panicked.
+    pub fn stop(self) -> Result<Testimony> {
+        self.thread.stop()?;
+        Ok(self.testimony.0.lock().clone())
     }
 }
 
-struct Visits {
+/// A testimony in the making.
+#[derive(Clone, Default)]
+struct Notes(Arc<Mutex<Testimony>>);
+
+impl Notes {
+    fn wait(&self, operation: &'static str, wait: Duration) {
+        let mut testimony = self.0.lock();
+        let worst = testimony.waits_ms.entry(operation).or_default();
+        *worst = wait.as_millis().max(*worst);
+    }
+
+    fn timed<T>(&self, operation: &'static str, run: impl FnOnce() -> Result<T>) -> Result<T> {
+        let started_at = Instant::now();
+        let result = run();
+        self.wait(operation, started_at.elapsed());
+        result.context(operation)
+    }
+
+    fn refusal(&self, who: &str, result: Result<()>) {
+        let mut testimony = self.0.lock();
+        if let Err(error) = result
+            && !testimony.is_cut_short
+        {
+            testimony.refusals.push(format!("{who}: {error:#}"));
+        }
+    }
+
+    fn loss(&self, what: &str, check: Result<()>) {
+        let mut testimony = self.0.lock();
+        if let Err(error) = check
+            && !testimony.is_cut_short
+        {
+            testimony.losses.push(format!("{what}: {error:#}"));
+        }
+    }
+}
+
+struct Bystanders {
     endpoint: Endpoint,
     hub: &'static str,
     handler: Arc<Handler>,
     resident: Session,
+    /// The number of the publisher's messages that the resident has got.
+    delivered: u64,
     /// The connection ids of the visitors that were served in full.
     visitors: Vec<String>,
-    stats: NewcomerStats,
+    notes: Notes,
 }
 
-impl Visits {
+impl Bystanders {
     fn run(&mut self, is_stopped: &AtomicBool) {
-        while !is_stopped.load(Ordering::Relaxed) {
-            if let Err(error) = self.visit() {
-                self.stats.failures.push(format!("{error:#}"));
-            }
-            if let Err(error) = self.resident.poll(Duration::ZERO) {
-                self.stats.note_loss("the resident's session", Err(error));
-                return;
-            }
+        let notes = self.notes.clone();
+        let plan = SteadyPlan {
+            hub: self.hub,
+            rate: 100,
+            payload_bytes: 128,
+        };
+        let publisher = SteadyLoad::start(&self.endpoint, plan, Some("publisher"));
+        let mut resident = Ok(());
+        let mut number = 0;
+        while resident.is_ok() && !is_stopped.load(Ordering::Relaxed) {
+            number += 1;
+            notes.refusal("a visitor", self.visit(&format!("visitor{number}")));
             thread::sleep(PAUSE);
+            resident = self.check_deliveries(publisher.acknowledged());
+            for wait in publisher.take_latencies() {
+                notes.wait("publish", wait);
+            }
         }
-        let checks = [
-            ("history", self.check_history()),
-            ("message ids", self.check_ids()),
-            ("subscriptions", self.check_subscriptions()),
-            ("presence messages", self.check_presence()),
-            ("events", self.check_events()),
-            ("the handler's limit", self.check_calls()),
-        ];
-        for (name, result) in checks {
-            self.stats.note_loss(name, result);
+        notes.refusal("the publisher", publisher.stop());
+        if resident.is_err() {
+            return notes.loss("the resident's messages", resident);
         }
+        notes.loss("history", self.check_history());
+        notes.loss("message ids", self.check_ids());
+        notes.loss("events", self.check_events());
+        notes.loss("the handler's limit", self.check_calls());
+        notes.refusal("a new subscription", self.create_subscription());
+        notes.refusal("a new hub", self.create_hub());
     }
 
-    fn visit(&mut self) -> Result<()> {
-        let user = format!("visitor{}", self.stats.connects.len());
-        let dialled = Instant::now();
-        let opened = Session::open(&self.endpoint, self.hub, &user);
-        self.stats.connects.push(dialled.elapsed());
-        let mut visitor = opened?;
-        let used = self.use_features(&mut visitor, &user);
+    fn visit(&mut self, user: &str) -> Result<()> {
+        let connect = || Session::open(&self.endpoint, self.hub, user);
+        let mut visitor = self.notes.timed("connect", connect)?;
+        let used = self.use_features(&mut visitor, user);
         let connection = visitor.connection_id.clone();
         let closed = visitor.close();
         used.and(closed)?;
+        self.notes.timed("presence", || {
+            await_presence(&mut self.resident, &connection, "left")
+        })?;
         self.visitors.push(connection);
         Ok(())
     }
 
     fn use_features(&mut self, visitor: &mut Session, user: &str) -> Result<()> {
-        let join = json!({"type": "joinGroup", "group": VISITED_GROUP});
-        let wait = visitor.perform(join).context("a join")?;
-        self.stats.joins.push(wait);
-        let wait = visitor
-            .perform(publish(VISITED_GROUP, user))
-            .context("a publish")?;
-        self.stats.publishes.push(wait);
+        let notes = &self.notes;
+        notes.timed("presence", || {
+            notes.timed("join", || visitor.perform(join(VISITED_GROUP)))?;
+            await_presence(&mut self.resident, &visitor.connection_id, "joined")
+        })?;
+        notes.timed("publish", || {
+            visitor.perform(publish(VISITED_GROUP, user))?;
+            visitor.receive(|message| message["data"] == user)
+        })?;
         let start =
             json!({"type": "sendToGroup", "group": VISITED_GROUP, "stream": {"streamId": user}});
-        visitor.perform(start).context("a stream")?;
+        notes.timed("stream", || visitor.perform(start))?;
         visitor.send(&json!({"type": "streamEnd", "streamId": user}).to_string())?;
-        visitor.send(&kind::invocation(0))?;
-        let response = visitor.receive(|message| message["type"] == "invokeResponse")?;
-        ensure!(response["success"] == true, "an invocation: {response}");
+        let response = notes.timed("invoke", || {
+            visitor.send(&requests::invoke(EVENT, 0))?;
+            visitor.receive(|message| message["type"] == "invokeResponse")
+        })?;
+        ensure!(response["success"] == true, "invoke: {response}");
+        Ok(())
+    }
+
+    /// Checks that the resident gets the first `acknowledged` messages of the publisher, once and in order.
+    fn check_deliveries(&mut self, acknowledged: u64) -> Result<()> {
+        while self.delivered < acknowledged {
+            let receive = || self.resident.receive(|message| message["group"] == GROUP);
+            let message = self.notes.timed("delivery", receive)?;
+            let payload = message["data"].as_str().unwrap_or_default();
+            let stamp = Stamp::parse(payload.as_bytes()).context("no stamp")?;
+            let expected = self.delivered;
+            ensure!(stamp.number == expected, "{stamp:?} is not {expected}");
+            self.delivered += 1;
+        }
         Ok(())
     }
 
@@ -240,26 +283,13 @@ impl Visits {
     }
 
     fn check_ids(&mut self) -> Result<()> {
+        // The retries are pipelined, because each round trip may take long.
         for number in 0..KEPT_MESSAGES {
-            let ack = self.resident.request(kept_message(number))?;
-            ensure!(ack["error"]["name"] == "Duplicate", "a retry got {ack}");
+            self.resident.start_request(kept_message(number))?;
         }
-        Ok(())
-    }
-
-    fn check_subscriptions(&self) -> Result<()> {
-        let path = format!("/api/hubs/{}/subscriptions/jobs", self.hub);
-        Connection::open(&self.endpoint)?.call("PUT", &path, r#"{"groups":["jobs"]}"#)?;
-        Ok(())
-    }
-
-    fn check_presence(&mut self) -> Result<()> {
-        for visitor in &self.visitors {
-            for event in ["joined", "left"] {
-                self.resident.receive(|message| {
-                    message["data"]["connectionId"] == *visitor && message["data"]["event"] == event
-                })?;
-            }
+        for _ in 0..KEPT_MESSAGES {
+            let ack = self.resident.receive(|message| message["type"] == "ack")?;
+            ensure!(ack["error"]["name"] == "Duplicate", "a retry got {ack}");
         }
         Ok(())
     }
@@ -284,25 +314,42 @@ impl Visits {
     }
 
     fn check_calls(&self) -> Result<()> {
-        let peak = self.handler.calls_peak.load(Ordering::Relaxed);
-        ensure!(
-            self.hub != HUB || peak <= CALLS_MAX,
-            "{peak} calls of one client ran at once"
-        );
+        let peak = self.handler.calls_peak();
+        ensure!(peak <= CALLS_MAX, "{peak} calls of one client ran at once");
         Ok(())
+    }
+
+    fn create_subscription(&self) -> Result<()> {
+        let path = format!("/api/hubs/{}/subscriptions/jobs", self.hub);
+        Connection::open(&self.endpoint)?.call("PUT", &path, r#"{"groups":["jobs"]}"#)?;
+        Ok(())
+    }
+
+    fn create_hub(&self) -> Result<()> {
+        Session::open(&self.endpoint, &format!("{}_new", self.hub), "founder")?.close()
     }
 }
 
+fn await_presence(watcher: &mut Session, connection: &str, event: &str) -> Result<Value> {
+    watcher.receive(|message| {
+        message["data"]["connectionId"] == connection && message["data"]["event"] == event
+    })
+}
+
 fn publish(group: &str, id: &str) -> Value {
-    json!({"type": "sendToGroup", "group": group, "dataType": "text", "data": id, "metadata": {ID_KEY: id}})
+    json!({"type": "sendToGroup", "group": group, "dataType": "text", "data": id, "metadata": {MESSAGE_ID_KEY: id}})
 }
 
 fn kept_message(number: u64) -> Value {
     publish(KEPT_GROUP, &format!("kept{number}"))
 }
 
+fn join(group: &str) -> Value {
+    json!({"type": "joinGroup", "group": group})
+}
+
 fn watch(group: &str) -> Value {
-    json!({"type": "joinGroup", "group": format!("{group}!presence")})
+    join(&format!("{group}!presence"))
 }
 
 /// Starts a watcher of the flooded room, which repeats `step`. Its thread fails if it loses its session.
@@ -312,7 +359,7 @@ fn start_watcher(
     step: fn(&mut Session) -> Result<()>,
 ) -> Result<Background<()>> {
     let mut watcher = Session::open(endpoint, HUB, user)?;
-    watcher.perform(watch(&kind::long_room()))?;
+    watcher.perform(watch(&requests::long_room()))?;
     Ok(Background::start(move |is_stopped| {
         while !is_stopped.load(Ordering::Relaxed) {
             step(&mut watcher).context(user)?;
