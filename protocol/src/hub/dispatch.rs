@@ -170,7 +170,7 @@ impl Dispatcher<'_> {
                 Timer::EvictionPause => eviction.end_pause(),
                 // See `after_input`.
                 Timer::Turn => {}
-                Timer::Debt(principal) => requests::serve_delayed(ctx, principal),
+                Timer::Debt(principal) => requests::serve_over_rate(ctx, principal),
                 Timer::RateLimit(key) => {
                     rate_limit::release_throttled(ctx, key);
                     requests::append_next_batch(ctx, key);

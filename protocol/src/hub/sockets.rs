@@ -14,7 +14,6 @@ use super::output::{Attachment, ConnectedEvent, OpenError, Output};
 use super::requests;
 use super::sessions::{end, expiry, rate_limit};
 use super::state::context::{LiveContext, RecordOptions};
-use super::state::debts::Caused;
 use super::state::session::{Phase, Session};
 use super::state::user_limit;
 use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, SessionRecord, TokenExpiry};
@@ -57,14 +56,14 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let principal = Session::principal_of(&identity);
     if !groups.is_empty()
         && !has_waited
-        && let Some(delay_ms) = ctx.debts.delay_ms(ctx.now, principal)
+        && let Some(delay_ms) = ctx.debts.opening_delay_ms(ctx.now, principal)
     {
         return ctx.refuse_open(open_id, OpenError::Delayed { delay_ms });
     }
     let check_cost = Cell::new(0);
     let plan = routes::plan_opening(ctx, rewind, &groups, &check_cost);
     ctx.debts
-        .charge_caused(ctx.now, principal, Caused::cost(check_cost.get()));
+        .charge_opening(ctx.now, principal, check_cost.get());
     let rewind = match plan {
         Ok(plan) => plan,
         Err(error) => return ctx.refuse_open(open_id, OpenError::Rewind(error)),

@@ -193,15 +193,14 @@ fn call_handler(ctx: &mut LiveContext, key: SessionKey, batch: u64, request: Ups
 pub fn serve_turns(ctx: &mut LiveContext) {
     while let Some(key) = ctx.debts.pop_waiting(ctx.now, ctx.timers) {
         end_pause(ctx, key);
-        ctx.debts.end_turn(ctx.now);
     }
 }
 
 /// Continues the sessions that have waited for a principal's rates, as far as those allow.
-pub fn serve_delayed(ctx: &mut LiveContext, principal: Principal) {
+pub fn serve_over_rate(ctx: &mut LiveContext, principal: Principal) {
     let mut count = ctx.debts.on_timer(ctx.now, ctx.timers, principal);
     while count > 0
-        && let Some(key) = ctx.debts.pop_delayed(principal)
+        && let Some(key) = ctx.debts.pop_over_rate(principal)
     {
         count -= usize::from(ctx.sessions.get(key).is_some());
         end_pause(ctx, key);
@@ -213,6 +212,7 @@ fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
         session.requests.is_paused = false;
         append_next_batch(ctx, key);
     }
+    ctx.debts.end_turn(ctx.now);
 }
 
 /// Resolves the request whose record has been read back, according to the fold's verdict:

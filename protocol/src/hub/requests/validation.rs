@@ -36,7 +36,7 @@ pub fn fill(batch: &mut Batch) {
         }
         let permissions = &batch.session.permissions;
         *batch.check_cost.get_mut() +=
-            permissions.match_cost_steps(message, batch.features.streams.applied);
+            permissions.match_cost(message, batch.features.streams.applied);
 
         let slot = match validate(batch, message, arrival.time) {
             Ok(slot) => slot,

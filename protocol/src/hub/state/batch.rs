@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::context::LiveContext;
-use super::debts::{Debts, Grant, MESSAGE_COST, STEP_COST, Waits};
+use super::debts::{Debts, Grant, MESSAGE_COST, Waits, delivery_cost};
 use super::joins::PendingGroups;
 use super::session::Session;
-use super::table::{DELIVERY_STEPS, Group};
+use super::table::Group;
 use crate::hub::base::config::HubConfig;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::messages::MessageSource;
@@ -102,8 +102,8 @@ impl<'a> Batch<'a> {
             check_cost: Cell::new(0),
             event: None,
             close: None,
-            grant,
             price: session.local.fold_cost.take_price(),
+            grant,
             now: ctx.now,
             config: ctx.config,
             epoch: ctx.epoch,
@@ -122,7 +122,7 @@ impl<'a> Batch<'a> {
     pub fn must_wait(&self, request: &Upstream) -> bool {
         let cost = self.slots.cost() + self.check_cost.get();
         !self.slots.is_empty()
-            && (cost >= self.grant.cost_max || Waits::of(request) > self.grant.waited)
+            && (cost >= self.grant.cost_max || Waits::of(request) > self.grant.covers)
     }
 
     /// Fails with `Forbidden` unless the session has `permission` for `group`. `verb` names the action in the error
@@ -205,7 +205,7 @@ impl<'a> Batch<'a> {
                 deliveries += self.members.get(group).map_or(0, |members| members.len());
             }
         }
-        let advance = self.price.max(deliveries * DELIVERY_STEPS * STEP_COST);
+        let advance = self.price.max(delivery_cost(deliveries));
         self.session.local.fold_cost.add_advance(advance);
         self.slots
             .add_cost(messages.max(1) * MESSAGE_COST + advance);
@@ -220,13 +220,13 @@ impl<'a> Batch<'a> {
         if self.slots.has_records() {
             // What took long to check takes long to apply.
             let cost = self.slots.cost() + check_cost;
+            // Eviction needs time, which a flood would not leave it.
+            if self.grant.covers != Waits::Never && self.budget.is_exceeded_by_hub() {
+                check_cost += cost;
+            }
             load = self
                 .debts
                 .charge_batch(self.now, principal, self.grant, cost);
-            // Eviction needs time, which a flood would not leave it.
-            if self.grant.waited != Waits::Never && self.budget.is_exceeded_by_hub() {
-                check_cost += cost;
-            }
         }
         if check_cost >= MESSAGE_COST {
             self.debts.charge_checks(self.now, principal, check_cost);

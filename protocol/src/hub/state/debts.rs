@@ -3,17 +3,19 @@
 //! Each principal is charged for what its requests cause. It then waits in one of two ways:
 //!
 //! * **For its turn.** The hub's load is the cost of its batches in flight and of its recent checks. While that is at
-//!   [`LOAD_MAX`], no batch starts. The waiting principals then take turns with small batches, the one with the least
-//!   debt first, as in deficit round robin.
-//! * **For a rate**, also in an idle hub. The records and notifications that a request causes beyond its own have one for
-//!   each principal. A principal above it can still publish, but its other requests and its new sessions wait.
+//!   [`LOAD_MAX`], new batches wait. The principals then take turns with small batches, the one with the least debt
+//!   first, as in deficit round robin.
+//! * **For a rate**, also in an idle hub. What a principal causes beyond its own records has one. Above it, the
+//!   principal's joins, leaves and new sessions wait.
 //!
-//! Acks and settlements wait for neither. Debts are local: they change neither the fold (R5) nor a session's order (R7).
+//! Acks and settlements wait for neither, unless they are queued behind a request that does. Debts are local: they change
+//! neither the fold (R5) nor a session's order (R7).
 //!
 //! The unit of cost is the time that one byte takes on its way through the log, about 5 ns.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::table::DELIVERY_STEPS;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::{Timer, Timers};
 use crate::log::Time;
@@ -22,17 +24,23 @@ use crate::wire::Upstream;
 
 /// The load at which batches wait: some tens of milliseconds of work.
 pub const LOAD_MAX: usize = 8 << 20;
-/// The cost at which a batch ends while others wait, or while its principal is above a rate.
+/// The cost at which a batch ends if it has waited, or others do.
 pub const QUANTUM: usize = 256 << 10;
 /// The cost of a record or a message, apart from its bytes and deliveries.
 pub const MESSAGE_COST: usize = 1 << 10;
 /// The cost of one step of the fold.
 pub const STEP_COST: usize = 4;
 
+/// Returns the cost of adding a message to this many outboxes.
+#[inline]
+pub fn delivery_cost(recipients: usize) -> usize {
+    recipients * DELIVERY_STEPS * STEP_COST
+}
+
 /// Costs are paid off at this rate. Checks thus get a third of a core at most, which leaves the rest to other hubs.
 pub const WORK: Rate = Rate {
     per_second: 64 << 20,
-    burst: 0,
+    burst: LOAD_MAX as u64,
 };
 /// The rate for [`Caused::cost`].
 pub const CAUSED_COST: Rate = Rate {
@@ -52,7 +60,7 @@ const WORK_DEBT_MS_MAX: u64 = 1_000;
 /// What a principal has caused outside its own batches.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Caused {
-    /// The bytes of further records, or the cost of other work.
+    /// The cost of further records: their bytes and their deliveries.
     pub cost: usize,
     /// The messages about it that go to other clients or to event handlers.
     pub notifications: usize,
@@ -73,7 +81,7 @@ impl Caused {
     }
 }
 
-/// The kinds of request, by what they wait for. A batch that may have one kind may have the earlier ones too.
+/// What a request waits for. A grant for one variant also covers the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Waits {
     Never,
@@ -105,24 +113,22 @@ impl Waits {
 }
 
 /// The permission to begin one batch.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub struct Grant {
-    /// The batch ends before a request of a later kind than this.
-    pub waited: Waits,
+    /// The batch ends before a request that this does not cover.
+    pub covers: Waits,
     /// The batch ends once it has this cost. It always takes its first request.
     pub cost_max: usize,
-    /// True if the session has waited for a rate.
-    was_delayed: bool,
+    /// See `Waiter::rate_share`.
+    rate_share: Option<LoadShare>,
 }
 
-impl Grant {
-    fn new(waited: Waits, cost_max: usize) -> Self {
-        Self {
-            waited,
-            cost_max,
-            was_delayed: false,
-        }
-    }
+/// A session on its way through the queues.
+#[derive(Debug)]
+struct Waiter {
+    key: SessionKey,
+    /// Its part of `Debtor::released`, if it has waited for a rate.
+    rate_share: Option<LoadShare>,
 }
 
 #[derive(Debug, Default)]
@@ -130,12 +136,15 @@ struct Debtor {
     work: Bucket,
     caused_cost: Bucket,
     notifications: Bucket,
+    /// The checks of new sessions, which have no batch to wait with.
+    opening: Bucket,
     /// The sessions that wait for the principal's turn, oldest first.
-    waiting: VecDeque<SessionKey>,
+    waiting: VecDeque<Waiter>,
     /// The sessions that wait for a rate, oldest first.
-    delayed: VecDeque<SessionKey>,
-    /// The load of the batches that have waited for a rate. What they cause is not known yet.
-    delayed_load: Load,
+    over_rate: VecDeque<SessionKey>,
+    /// Counts the sessions that have left `over_rate`, until their batches are resolved. Only then is it known what they
+    /// have caused.
+    released: Load,
 }
 
 impl Debtor {
@@ -146,14 +155,18 @@ impl Debtor {
     }
 
     fn is_within_rates(&self, now: Time) -> bool {
-        self.delayed.is_empty() && self.delayed_load.get() == 0 && self.ready_at() <= now
+        self.over_rate.is_empty() && self.released.get() == 0 && self.ready_at() <= now
     }
 
     fn is_settled(&self, now: Time) -> bool {
-        let buckets = [self.work, self.caused_cost, self.notifications];
-        self.waiting.is_empty()
-            && self.is_within_rates(now)
-            && buckets.iter().all(|bucket| bucket.full_at() <= now)
+        let buckets = [
+            self.work,
+            self.caused_cost,
+            self.notifications,
+            self.opening,
+        ];
+        let is_paid = buckets.iter().all(|bucket| bucket.full_at() <= now);
+        is_paid && self.waiting.is_empty() && self.is_within_rates(now)
     }
 }
 
@@ -174,6 +187,9 @@ pub struct Debts {
     sweep_len: usize,
     /// The cost of the batches in flight.
     in_flight: Load,
+    /// The cost of the batches in flight that have only acks and settlements. It is no part of the load, or a flood of
+    /// those would leave no room for any turn.
+    unqueued: Load,
     /// The cost of checks, which is load until it is paid off.
     checks: Bucket,
     /// The principals that wait for their turn, the next one first.
@@ -181,13 +197,13 @@ pub struct Debts {
     turn_count: u64,
     /// The turn from `pop_waiting` until `end_turn`.
     current_turn: Option<Turn>,
-    /// The session that has just stopped waiting, and what it has waited for.
-    woken: Option<(SessionKey, Waits)>,
+    /// The session that `pop_waiting` or `pop_over_rate` has just returned.
+    woken: Option<Waiter>,
 }
 
 impl Debts {
-    /// Lets a session begin a batch whose first request is `first`. Returns `None` if it must wait until `pop_waiting`
-    /// or `pop_delayed` returns it.
+    /// Lets a session begin a batch whose first request waits for `first`. Returns `None` if the session must wait until
+    /// `pop_waiting` or `pop_over_rate` returns it.
     #[inline]
     pub fn admit(
         &mut self,
@@ -197,44 +213,48 @@ impl Debts {
         principal: Principal,
         first: Waits,
     ) -> Option<Grant> {
-        let woken = self.woken.take();
-        if woken == Some((key, Waits::ForTurnAndRate)) {
-            return Some(Grant {
-                waited: Waits::ForTurnAndRate,
-                cost_max: QUANTUM,
-                was_delayed: true,
-            });
-        }
-        let debtor = self.debtors.get_mut(&principal);
-        let mut waited = Waits::ForTurnAndRate;
-        if let Some(debtor) = debtor
+        let woken = self.woken.take_if(|woken| woken.key == key);
+        let has_turn = woken.is_some() && self.current_turn.is_some();
+        let mut grant = Grant {
+            covers: Waits::ForTurnAndRate,
+            cost_max: QUANTUM,
+            rate_share: woken.and_then(|woken| woken.rate_share),
+        };
+
+        if grant.rate_share.is_none()
+            && let Some(debtor) = self.debtors.get_mut(&principal)
             && !debtor.is_within_rates(now)
         {
             if first == Waits::ForTurnAndRate {
-                if debtor.delayed.is_empty() {
+                if debtor.over_rate.is_empty() {
                     timers.set(debtor.ready_at().max(now), Timer::Debt(principal));
                 }
-                debtor.delayed.push_back(key);
+                debtor.over_rate.push_back(key);
                 return None;
             }
-            waited = Waits::ForTurn;
+            grant.covers = Waits::ForTurn;
         }
 
-        if woken == Some((key, Waits::ForTurn)) {
-            return Some(Grant::new(waited, QUANTUM));
+        if has_turn {
+            return Some(grant);
         }
         let load = self.load(now);
         if self.turns.is_empty() && load < LOAD_MAX {
-            let half_of_room = (LOAD_MAX - load) / 2;
-            return Some(Grant::new(waited, half_of_room.max(QUANTUM)));
+            if grant.rate_share.is_none() {
+                grant.cost_max = QUANTUM.max((LOAD_MAX - load) / 2);
+            }
+            return Some(grant);
         }
         if first == Waits::Never {
-            // These batches shrink with the load, so that a flood of them can't fill the log ahead of everybody else.
-            let cost_max = (2 * LOAD_MAX).saturating_sub(load).clamp(1, QUANTUM);
-            return Some(Grant::new(first, cost_max));
+            // These batches shrink to one request, so that they can't fill the log ahead of everybody else.
+            let room = LOAD_MAX.saturating_sub(self.unqueued.get());
+            grant.covers = Waits::Never;
+            grant.cost_max = room.clamp(1, QUANTUM);
+            return Some(grant);
         }
+        let rate_share = grant.rate_share;
         let waiting = &mut self.debtor(now, principal).waiting;
-        waiting.push_back(key);
+        waiting.push_back(Waiter { key, rate_share });
         if waiting.len() == 1 {
             self.queue_turn(now, principal);
         }
@@ -251,24 +271,24 @@ impl Debts {
             return None;
         }
         if self.load(now) >= LOAD_MAX {
-            let paid_at = self.checks.ready_at(
-                0,
-                Rate {
-                    burst: room,
-                    ..WORK
-                },
-            );
+            let room_for_checks = Rate {
+                burst: room,
+                ..WORK
+            };
+            let paid_at = self.checks.ready_at(0, room_for_checks);
             timers.set(paid_at.max(now.plus_ms(1)), Timer::Turn);
             return None;
         }
-        let key = *self.debtor(now, turn.principal).waiting.front()?;
+        let waiter = self.debtor(now, turn.principal).waiting.front_mut()?;
+        let key = waiter.key;
+        let rate_share = waiter.rate_share.take();
+        self.woken = Some(Waiter { key, rate_share });
         self.current_turn = Some(turn);
-        self.woken = Some((key, Waits::ForTurn));
         Some(key)
     }
 
-    /// Ends the turn that `pop_waiting` has begun. If more of the principal's sessions wait, queues its next turn, which
-    /// is now the later for what it has been charged.
+    /// Follows each session that `pop_waiting` or `pop_over_rate` has returned. If it had a turn, and more of its
+    /// principal's sessions wait, queues the next turn, ranked by the new debt.
     pub fn end_turn(&mut self, now: Time) {
         self.woken = None;
         let Some(turn) = self.current_turn.take() else {
@@ -292,34 +312,51 @@ impl Debts {
         });
     }
 
-    /// Handles the principal's timer. Returns how many of its delayed sessions may begin a batch now: none until the last
-    /// ones are resolved and paid for, and then one, and another for each second of allowance that it has left.
+    /// Handles the principal's timer. Returns how many of its sessions may leave `over_rate` now: none until the last ones
+    /// are resolved and paid for, and then one, and another for each second of allowance that it has left.
     pub fn on_timer(&mut self, now: Time, timers: &mut Timers, principal: Principal) -> usize {
         let debtor = self.debtor(now, principal);
-        if debtor.delayed.is_empty() {
+        if debtor.over_rate.is_empty() {
             return 0;
         }
         let ready_at = debtor.ready_at();
-        timers.set(ready_at.max(now.plus_ms(1)), Timer::Debt(principal));
-        if ready_at > now || debtor.delayed_load.get() > 0 {
+        if ready_at > now {
+            timers.set(ready_at, Timer::Debt(principal));
             return 0;
         }
-        let spare_ms =
-            (now.0 - ready_at.0).min(NOTIFICATIONS.burst * 1_000 / NOTIFICATIONS.per_second);
-        1 + (spare_ms / 1_000) as usize
+        let interval_ms = 1_000 / NOTIFICATIONS.per_second;
+        timers.set(now.plus_ms(interval_ms), Timer::Debt(principal));
+        if debtor.released.get() > 0 {
+            return 0;
+        }
+        let burst_seconds = NOTIFICATIONS.burst / NOTIFICATIONS.per_second;
+        let spare_seconds = (now.0 - ready_at.0) / 1_000;
+        1 + spare_seconds.min(burst_seconds) as usize
     }
 
-    /// Returns the principal's session that has waited longest for a rate.
-    pub fn pop_delayed(&mut self, principal: Principal) -> Option<SessionKey> {
-        let key = self.debtors.get_mut(&principal)?.delayed.pop_front()?;
-        self.woken = Some((key, Waits::ForTurnAndRate));
+    /// Returns the principal's session that has waited longest for a rate. Call `end_turn` as for `pop_waiting`.
+    pub fn pop_over_rate(&mut self, principal: Principal) -> Option<SessionKey> {
+        let debtor = self.debtors.get_mut(&principal)?;
+        let key = debtor.over_rate.pop_front()?;
+        let rate_share = Some(debtor.released.add(1));
+        self.woken = Some(Waiter { key, rate_share });
         Some(key)
     }
 
-    /// Returns the time until the principal is within its rates, in milliseconds, unless it is now.
-    pub fn delay_ms(&self, now: Time, principal: Principal) -> Option<u64> {
-        let ready_at = self.debtors.get(&principal)?.ready_at();
+    /// Returns the time for which a new session of the principal must wait, in milliseconds, if it must.
+    pub fn opening_delay_ms(&self, now: Time, principal: Principal) -> Option<u64> {
+        let debtor = self.debtors.get(&principal)?;
+        let ready_at = debtor.ready_at().max(debtor.opening.ready_at(0, WORK));
         (ready_at > now).then(|| ready_at.0 - now.0)
+    }
+
+    /// Charges the checks of a new session.
+    pub fn charge_opening(&mut self, now: Time, principal: Principal, cost: usize) {
+        if cost > 0 {
+            self.debtor(now, principal)
+                .opening
+                .take(now, cost as u64, WORK);
+        }
     }
 
     /// Returns the time from which further records may be written for the principal. It may be in the past.
@@ -339,18 +376,19 @@ impl Debts {
         grant: Grant,
         cost: usize,
     ) -> [Option<LoadShare>; 2] {
-        let share = self.in_flight.add(cost);
+        let share = if grant.covers == Waits::Never {
+            self.unqueued.add(cost)
+        } else {
+            self.in_flight.add(cost)
+        };
         // Under a small load, the order matters to nobody. This keeps the usual request cheap.
         if self.in_flight.get() >= QUANTUM || !self.turns.is_empty() {
             self.charge_work(now, principal, cost);
         }
-        let delayed = grant
-            .was_delayed
-            .then(|| self.debtor(now, principal).delayed_load.add(cost));
-        [Some(share), delayed]
+        [Some(share), grant.rate_share]
     }
 
-    /// Charges work that is load although no batch in flight has it, such as checks.
+    /// Charges work outside any batch, such as checks. It is load until it is paid off.
     pub fn charge_checks(&mut self, now: Time, principal: Principal, cost: usize) {
         // A single request must not keep the hub waiting for long.
         self.checks.take(now, cost.min(LOAD_MAX / 2) as u64, WORK);
@@ -361,7 +399,7 @@ impl Debts {
     pub fn charge_work(&mut self, now: Time, principal: Principal, cost: usize) {
         let work = &mut self.debtor(now, principal).work;
         work.take(now, cost as u64, WORK);
-        work.fill_by(now.plus_ms(WORK_DEBT_MS_MAX));
+        work.forgive_after(now.plus_ms(WORK_DEBT_MS_MAX));
     }
 
     /// Charges what the principal has caused to its rates.
@@ -380,7 +418,7 @@ impl Debts {
 
     #[inline]
     fn load(&self, now: Time) -> usize {
-        self.in_flight.get() + self.checks.missing(now, WORK) as usize
+        self.in_flight.get() + self.checks.deficit(now, WORK) as usize
     }
 
     fn debtor(&mut self, now: Time, principal: Principal) -> &mut Debtor {

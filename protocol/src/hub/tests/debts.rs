@@ -219,7 +219,7 @@ fn the_groups_that_a_session_starts_and_ends_in_count_if_they_are_passed_on() {
 
 #[test]
 fn a_session_that_the_application_closes_is_not_charged_for_leaving() {
-    let mut world = World::with_rules(presence_rules(10));
+    let mut world = World::with_rules(event_rules("g", true, true));
     let close = |world: &mut World, client: &Client| {
         let selection = Selection::unfiltered(Audience::Connection(client.id.clone()));
         let reason = String::new();
@@ -389,6 +389,40 @@ fn a_settlement_does_not_wait_for_a_turn() {
     world.send(&worker, [complete, publish(3, "g", "behind it")]);
     assert_eq!(in_flight(&world), ["m0", "m1", "m2", "m3", "w"]);
     assert_eq!(world.appends[BATCHES_MAX].1.len(), 1);
+}
+
+#[test]
+fn a_flood_of_acks_leaves_room_for_turns() {
+    let mut world = World::new();
+    let clients = Vec::from_iter((0..100).map(|n| world.open_in(&format!("m{n}"), &["all"])));
+    let bob = world.open_as("bob", "bob");
+    world.send_from_app(to_group("all"), "to acknowledge");
+    for client in &clients {
+        world.read_frames(client);
+        world.send(client, (0..1_000).map(|n| transaction(n, &[], Some(1))));
+    }
+    world.send(&bob, [publish(1, "g", "a")]);
+    let stored = world.log.len();
+    while !in_flight(&world).contains(&"bob") {
+        commit_one(&mut world);
+    }
+    assert!((world.log.len() - stored) * MESSAGE_COST < LOAD_MAX);
+}
+
+#[test]
+fn a_session_that_has_waited_for_the_rate_still_waits_for_its_turn() {
+    let (mut world, mallory) = over_the_rate();
+    let others = Vec::from_iter((0..BATCHES_MAX).map(|n| world.open(&format!("c{n}"))));
+    world.send(&mallory, [join(1_000, "unwatched")]);
+    for client in &others {
+        send_large(&mut world, client, 0);
+    }
+    world.wait_ms(CHANGE_MS);
+    assert_eq!(in_flight(&world), ["c0", "c1", "c2", "c3"]);
+    assert_eq!(
+        frames_after(&mut world, &mallory, 0).pop().unwrap(),
+        "ack 1000"
+    );
 }
 
 #[test]

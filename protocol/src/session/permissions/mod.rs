@@ -174,9 +174,9 @@ impl Permissions {
         self.rules(permission).allows(group)
     }
 
-    /// Returns the worst-case cost of pattern matching for a request, in steps of about 5 nanoseconds. `open`
+    /// Returns the worst-case cost of pattern matching for a request, in units of about 5 nanoseconds. `open`
     /// holds the session's open streams, because a stream's later requests don't name its group.
-    pub(crate) fn match_cost_steps(&self, request: &Upstream, open: &OpenStreamsById) -> usize {
+    pub(crate) fn match_cost(&self, request: &Upstream, open: &OpenStreamsById) -> usize {
         let cost = |patterns: &[GroupPattern], group: &GroupName| -> usize {
             patterns
                 .iter()

@@ -48,7 +48,7 @@ impl Bucket {
     }
 
     /// Returns the tokens that the bucket lacks to be full.
-    pub fn missing(self, now: Time, rate: Rate) -> u64 {
+    pub fn deficit(self, now: Time, rate: Rate) -> u64 {
         let ms = self
             .full_at_ns
             .saturating_sub(now.0.saturating_mul(NS_PER_MS))
@@ -57,7 +57,7 @@ impl Bucket {
     }
 
     /// Forgives the tokens that the bucket would still lack at `time`.
-    pub fn fill_by(&mut self, time: Time) {
+    pub fn forgive_after(&mut self, time: Time) {
         self.full_at_ns = self.full_at_ns.min(time.0.saturating_mul(NS_PER_MS));
     }
 }

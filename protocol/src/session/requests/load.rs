@@ -48,8 +48,8 @@ pub struct FoldCost {
 }
 
 impl FoldCost {
-    /// Begins a batch. Returns the least that each of its records must pay, so that a session with costly records gets
-    /// small batches, whatever makes them costly.
+    /// Begins a batch, and returns the highest cost that was measured since the last one began. Each record of the new batch
+    /// pays at least that. So a session with costly records gets small batches, whatever makes them costly.
     pub fn take_price(&mut self) -> usize {
         self.advance = 0;
         std::mem::take(&mut self.highest) as usize

@@ -239,9 +239,11 @@ impl Presence {
                 notify(&subject, group, kind, session.member_state(group));
             }
         }
-        // The other records that change members are the application's, or those of gateways.
+        // The other records that change members are the application's, or those of gateways. An outage makes all of
+        // a user's sessions go away and come back, which it can't help.
         if let Some(principal) = principal
-            && matches!(ctx.record.body, Body::Session(_))
+            && let Body::Session(record) = &ctx.record.body
+            && !matches!(record, SessionRecord::Away { .. })
         {
             if matches!(record, SessionRecord::Ended { .. }) {
                 caused.notifications = caused.notifications.min(END_NOTIFICATIONS_MAX);

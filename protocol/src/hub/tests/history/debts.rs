@@ -1,9 +1,9 @@
 //! A rewind's work is charged before its record is appended, so that many at once hold up only their own user.
 
 use super::*;
+use crate::hub::LOAD_MAX;
 use crate::hub::features::history::check::VISIT_COST;
 use crate::hub::tests::streams::appends::parts;
-use crate::hub::{CAUSED_COST, LOAD_MAX};
 use crate::wire::Subprotocol;
 
 const PARTS: usize = 16_384;
@@ -82,7 +82,7 @@ fn new_sessions_that_rewind_are_delayed_while_their_user_is_above_the_rate() {
         groups: vec![group("g")],
         ..new_session_with_user(id, Subprotocol::JsonReliable, user)
     };
-    for n in 0..=CAUSED_COST.burst as usize / (PARTS * VISIT_COST) {
+    for n in 0..=REWINDS_MAX {
         world.open_with(session(&format!("n{n}"), "mallory"));
     }
     let Err(OpenError::Delayed { delay_ms }) = world.try_open(session("late", "mallory")) else {
