@@ -1,16 +1,26 @@
 //! Small requests for large lists of members.
 
 use super::harness::*;
-use super::presence::{presence_rules, read, session_in};
+use super::presence::{configured, presence_rules, read, session_in};
 use crate::hub::{CAUSED_COST, NewSession};
 use crate::log::Body;
 use crate::wire::Subprotocol;
 
 const LIST_BYTES: usize = 1_040_000;
 
+/// Returns a hub with presence, whose outboxes have room for many lists.
+fn world() -> World {
+    let mut config = settings();
+    config.outbox.bytes_max = 64 << 20;
+    configured(
+        World::with_config(config, usize::MAX),
+        presence_rules(1_000),
+    )
+}
+
 /// Returns a hub in which the list of the room `g` nearly fills a record.
 fn with_large_room() -> World {
-    let mut world = World::with_rules(presence_rules(1_000));
+    let mut world = world();
     for n in 0..10 {
         let user = format!("{n}{}", "u".repeat(LIST_BYTES / 10));
         world.open_with(NewSession {
@@ -29,7 +39,7 @@ fn lists(world: &World) -> usize {
             count += sent
                 .messages
                 .iter()
-                .filter(|message| message.json.len() > LIST_BYTES)
+                .filter(|message| message.json.len() > LIST_BYTES && !message.recipients.is_empty())
                 .count();
         }
     }
@@ -82,7 +92,7 @@ fn a_watcher_that_waits_for_each_list_gets_them_at_the_rate() {
 #[test]
 fn lists_that_wait_for_one_user_delay_neither_changes_nor_other_users_and_all_arrive() {
     const ROOMS: usize = 20;
-    let mut world = World::with_rules(presence_rules(1_000));
+    let mut world = world();
     let rooms = Vec::from_iter((0..ROOMS).map(|n| format!("g{n}")));
     let user = "u".repeat(LIST_BYTES);
     let large = NewSession {
@@ -131,4 +141,22 @@ fn rooms_take_turns() {
     records.next();
     assert!(records.position(|has_ann| has_ann).unwrap() <= 1);
     assert_eq!(read(&world, &watcher), ["joined ann 1"]);
+}
+
+#[test]
+fn changes_with_many_watchers_go_into_short_records_and_count_for_their_deliveries() {
+    const WATCHERS: usize = 1_000;
+    let mut world = world();
+    for n in 0..WATCHERS {
+        world.open_with(session_in(&format!("w{n}"), "g!"));
+    }
+    let mallory = world.open_as("mallory", "mallory");
+    world.send(
+        &mallory,
+        (0..250).flat_map(|_| [join(None, "g"), leave(None, "g")]),
+    );
+    world.commit_all();
+    let records = ["presence 210", "presence 210", "presence 80"].map(String::from);
+    assert!(world.record_summaries().ends_with(&records));
+    assert_eq!(world.round_trip(&mallory, join(1, "g")), NOTHING);
 }

@@ -3,8 +3,8 @@
 //!
 //! The messages go into the log in `NotificationsSent` records. At most one such record is in flight, and it
 //! is retried until it is stored, so the messages stay in order. The notifications that arrive meanwhile
-//! share the next record. Rooms take turns, so one with much to send delays the others by one record. A list is charged
-//! to the watcher's principal, and waits while that is above its rate (see `debts`).
+//! share the next record. Groups take turns, so one with much to send delays the others by one record. Each message is
+//! charged to the principal that caused it, and a list waits while that is above its rate (see `debts`).
 //!
 //! A list of members may already include changes whose own messages follow it. So each message about members
 //! carries an offset, `at`:
@@ -23,7 +23,7 @@ use super::queue::{Entry, Queue};
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::state::context::LiveContext;
-use crate::hub::state::debts::Caused;
+use crate::hub::state::debts::{Caused, LOAD_MAX, delivery_cost};
 use crate::log::{
     Body, MemberState, NotificationsSent, Offset, PresenceKind, PresenceMessage, SessionIdentity,
 };
@@ -48,8 +48,8 @@ pub struct MessageSender {
     resume_candidates: BTreeSet<GroupName>,
     /// True while a `NotificationsSent` record that this sender has proposed is in flight.
     is_appending: bool,
-    /// The room that has had the last turn.
-    last_room: Option<GroupName>,
+    /// The group that has had the last turn.
+    last_group: Option<GroupName>,
 }
 
 impl MessageSender {
@@ -137,7 +137,7 @@ impl MessageSender {
                 return Some(builder.suspension(group, companion, false));
             }
         }
-        let sent = builder.record_in_turn(queue, &mut self.last_room);
+        let sent = builder.record_in_turn(queue, &mut self.last_group);
         for number in builder.deferred {
             queue.defer(number);
         }
@@ -220,24 +220,27 @@ impl RecordBuilder<'_, '_> {
         }
     }
 
-    /// Returns a record that sends the messages for the next notifications, starting with the room after `last_room`, and
+    /// Returns a record that sends the messages for the next notifications, starting with the group after `last_group`, and
     /// removes those notifications. If the first one's group has become too large, returns the record that suspends that
     /// group instead. Returns `None` if no notification is ready.
     fn record_in_turn(
         &mut self,
         queue: &Queue,
-        last_room: &mut Option<GroupName>,
+        last_group: &mut Option<GroupName>,
     ) -> Option<NotificationsSent> {
         let mut sent = NotificationsSent::default();
         let mut bytes = 0;
+        let mut fold_cost = 0;
         // For each group, the index in `sent.messages` of the message that lists its members. All watchers
         // that need the list become recipients of that one message.
-        let mut lists: BTreeMap<&GroupName, usize> = BTreeMap::new();
-        for (number, entry) in queue.in_turns(last_room.clone()) {
-            if sent.removed_for_watchers.len() == NOTIFICATIONS_PER_RECORD_MAX {
+        let mut list_indices: BTreeMap<&GroupName, usize> = BTreeMap::new();
+        for (number, entry) in queue.in_turns(last_group.clone()) {
+            if sent.removed_for_watchers.len() == NOTIFICATIONS_PER_RECORD_MAX
+                || fold_cost >= LOAD_MAX / 2
+            {
                 break;
             }
-            // Its record is only partly applied.
+            // The record that caused it is only partly applied.
             if entry.notification.offset > self.at {
                 continue;
             }
@@ -268,7 +271,7 @@ impl RecordBuilder<'_, '_> {
 
             let wants_list = kind == PresenceKind::Present;
             let existing_list = if wants_list {
-                lists.get(group).copied()
+                list_indices.get(group).copied()
             } else {
                 None
             };
@@ -295,18 +298,30 @@ impl RecordBuilder<'_, '_> {
                     .push(key.connection_id.clone());
             } else if let Some(message) = message {
                 if wants_list {
-                    lists.insert(group, sent.messages.len());
-                    let caused = Caused::cost(message.json.len());
-                    self.ctx
-                        .debts
-                        .charge_caused(self.ctx.now, entry.principal(), caused);
+                    list_indices.insert(group, sent.messages.len());
                 }
+                fold_cost += self.charge(entry, &message);
                 sent.messages.push(message);
             }
             sent.removed_for_watchers.push(key);
-            *last_room = Some(group.clone());
+            *last_group = Some(group.clone());
         }
         (!sent.removed_for_watchers.is_empty()).then_some(sent)
+    }
+
+    /// Charges the bytes and deliveries of a notification's message to its principal. Returns the cost of the deliveries.
+    fn charge(&mut self, entry: &Entry, message: &PresenceMessage) -> usize {
+        let mut recipients = message.recipients.len();
+        if recipients == 0 {
+            let watchers = self.ctx.sessions.groups().get(&message.companion);
+            recipients = watchers.map_or(0, |watchers| watchers.len());
+        }
+        let cost = delivery_cost(recipients);
+        let caused = Caused::cost(message.json.len() + cost);
+        self.ctx
+            .debts
+            .charge_caused(self.ctx.now, entry.principal(), caused);
+        cost
     }
 
     /// Defers a notification, and returns true, if its principal has caused too many bytes.

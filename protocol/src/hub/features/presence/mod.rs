@@ -363,7 +363,7 @@ impl Presence {
 
     /// Sends the lists that have waited for `principal` to be within its rate.
     pub fn on_timer(&mut self, ctx: &mut LiveContext, principal: Principal) {
-        self.watcher_queue.resume(principal);
+        self.watcher_queue.end_deferral(principal);
         self.send(ctx);
     }
 

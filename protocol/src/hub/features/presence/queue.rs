@@ -11,7 +11,8 @@ use crate::wire::{ConnectionId, GroupName};
 
 /// The approximate memory per notification, in bytes, without its group name and its session's identity and
 /// connection state.
-const ENTRY_BYTES: usize = 2 * (size_of::<Entry>() + size_of::<(SortKey, u64)>());
+const ENTRY_BYTES: usize =
+    2 * (size_of::<Entry>() + size_of::<(SortKey, u64)>() + size_of::<(GroupName, u64)>());
 
 /// The chunk of a notification's session, and the `NotificationKey`. The latter consists of the session's
 /// connection id, the offset of the record that caused the notification, and an index that numbers the
@@ -27,10 +28,10 @@ pub struct Queue {
     /// The number under which each notification is stored in `by_number`.
     numbers: BTreeMap<SortKey, u64>,
     next_number: u64,
-    /// The number of the one notification that a watcher has for a room's list.
-    lists: BTreeMap<(ConnectionId, GroupName), u64>,
-    /// The room and number of each notification that is not deferred.
-    by_room: BTreeSet<(GroupName, u64)>,
+    /// The number of the one notification that a watcher has for a group's list.
+    owed_lists: BTreeMap<(ConnectionId, GroupName), u64>,
+    /// The group and number of each notification that is not deferred.
+    by_group: BTreeSet<(GroupName, u64)>,
     /// The numbers of the notifications that wait for their principal's rate. Some may have been removed since.
     deferred: BTreeMap<Principal, Vec<u64>>,
     /// The bytes of each principal's notifications.
@@ -63,8 +64,8 @@ impl Queue {
             by_number: BTreeMap::new(),
             numbers: BTreeMap::new(),
             next_number: 0,
-            lists: BTreeMap::new(),
-            by_room: BTreeSet::new(),
+            owed_lists: BTreeMap::new(),
+            by_group: BTreeSet::new(),
             deferred: BTreeMap::new(),
             holdings,
         }
@@ -111,11 +112,11 @@ impl Queue {
             .numbers
             .insert(sort_key(notification.key()), self.next_number);
         self.remove_entry(replaced);
-        if let Some((watcher, room)) = list_of(&notification) {
-            self.remove_list(&watcher, &room);
-            self.lists.insert((watcher, room), self.next_number);
+        if let Some((watcher, group)) = list_of(&notification) {
+            self.remove_list(&watcher, &group);
+            self.owed_lists.insert((watcher, group), self.next_number);
         }
-        self.by_room
+        self.by_group
             .insert((notification.group.clone(), self.next_number));
         self.by_number.insert(
             self.next_number,
@@ -133,9 +134,9 @@ impl Queue {
         self.remove_entry(number);
     }
 
-    /// Removes the notification that owes `watcher` the list of `room`, if there is one.
-    pub fn remove_list(&mut self, watcher: &ConnectionId, room: &GroupName) {
-        if let Some(number) = self.lists.get(&(watcher.clone(), room.clone()))
+    /// Removes the notification that owes `watcher` the list of `group`, if there is one.
+    pub fn remove_list(&mut self, watcher: &ConnectionId, group: &GroupName) {
+        if let Some(number) = self.owed_lists.get(&(watcher.clone(), group.clone()))
             && let Some(entry) = self.by_number.get(number)
         {
             self.remove(&entry.notification.key());
@@ -150,27 +151,27 @@ impl Queue {
         let bytes = memory_bytes(&entry.notification);
         self.holdings.remove(entry.principal(), bytes);
         if let Some(list) = list_of(&entry.notification) {
-            self.lists.remove(&list);
+            self.owed_lists.remove(&list);
         }
-        self.by_room.remove(&(entry.notification.group, number));
+        self.by_group.remove(&(entry.notification.group, number));
     }
 
-    /// Iterates over the notifications that are not deferred, each with its number. It goes room by room, and ends with
-    /// `last_room`.
-    pub fn in_turns(&self, last_room: Option<GroupName>) -> impl Iterator<Item = (u64, &Entry)> {
-        let end = last_room.map(|room| (room, u64::MAX));
+    /// Iterates over the notifications that are not deferred, each with its number. It goes group by group, and ends with
+    /// `last_group`.
+    pub fn in_turns(&self, last_group: Option<GroupName>) -> impl Iterator<Item = (u64, &Entry)> {
+        let end = last_group.map(|group| (group, u64::MAX));
         let start = end.clone().map_or(Bound::Unbounded, Bound::Excluded);
-        let later = self.by_room.range((start, Bound::Unbounded));
-        let earlier = end.into_iter().flat_map(|end| self.by_room.range(..=end));
+        let later = self.by_group.range((start, Bound::Unbounded));
+        let earlier = end.into_iter().flat_map(|end| self.by_group.range(..=end));
         later
             .chain(earlier)
             .filter_map(|(_, number)| Some((*number, self.by_number.get(number)?)))
     }
 
-    /// Leaves a notification out of `in_turns` until `resume` is called for its principal.
+    /// Leaves a notification out of `in_turns` until `end_deferral` is called for its principal.
     pub fn defer(&mut self, number: u64) {
         if let Some(entry) = self.by_number.get(&number) {
-            self.by_room
+            self.by_group
                 .remove(&(entry.notification.group.clone(), number));
             self.deferred
                 .entry(entry.principal())
@@ -179,10 +180,10 @@ impl Queue {
         }
     }
 
-    pub fn resume(&mut self, principal: Principal) {
+    pub fn end_deferral(&mut self, principal: Principal) {
         for number in self.deferred.remove(&principal).unwrap_or_default() {
             if let Some(entry) = self.by_number.get(&number) {
-                self.by_room
+                self.by_group
                     .insert((entry.notification.group.clone(), number));
             }
         }
@@ -226,7 +227,7 @@ impl Queue {
     }
 }
 
-/// Returns the watcher and the room, if the notification is for one watcher: it gets the list, or learns that there is none.
+/// Returns the watcher and the group, if the notification is for one watcher: it gets the list, or learns that there is none.
 fn list_of(notification: &PresenceNotification) -> Option<(ConnectionId, GroupName)> {
     if !matches!(
         notification.kind,
