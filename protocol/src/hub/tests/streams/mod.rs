@@ -7,7 +7,7 @@ mod resumes;
 
 use super::harness::*;
 use crate::hub::{
-    Action, CommandOutcome, ENDED_STREAMS_MAX, NewSession, STREAM_ENDS_IN_FLIGHT_MAX, SocketEnd,
+    Action, CommandOutcome, ENDED_STREAMS_MAX, MESSAGE_COST, NewSession, QUANTUM, SocketEnd,
     StreamStats,
 };
 use crate::log::{
@@ -658,8 +658,29 @@ fn many_streams_that_end_at_once_are_appended_a_few_at_a_time() {
         } else {
             world.wait_ms(IDLE_MS);
         }
-        assert_eq!(world.pending_record_count(), STREAM_ENDS_IN_FLIGHT_MAX);
+        assert_eq!(world.pending_record_count(), QUANTUM / MESSAGE_COST);
         world.commit_all();
         assert_eq!(world.hub.open_stream_count(), 0);
     }
+}
+
+#[test]
+fn the_end_of_a_stream_does_not_wait_for_those_of_another_user() {
+    let mut world = World::new();
+    for n in 0..10 {
+        let client = world.open_as(&format!("m{n}"), "mallory");
+        world.send(
+            &client,
+            (0..OPEN_STREAMS_MAX).map(|n| start(&n.to_string())),
+        );
+    }
+    let bob = world.open_as("bob", "bob");
+    world.wait_ms(1);
+    world.round_trip(&bob, start("s"));
+    world.wait_ms(IDLE_MS);
+    for _ in 0..QUANTUM / MESSAGE_COST + 2 {
+        world.store();
+        world.apply();
+    }
+    assert_eq!(world.read_frames(&bob).len(), 1);
 }
