@@ -1,5 +1,5 @@
-//! Says which features get each event that concerns only a few of them. The rest of the hub reports such events here, and
-//! names no feature. What many features follow has a hook instead: see `hooks`.
+//! Says which features get each event that concerns only a few of them. What many features follow has a hook instead: see
+//! `hooks`. Only the checks of requests and commands, the queries and the repair call features directly.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -261,7 +261,7 @@ pub fn on_moved_away(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Returns true while a session that has moved must not be released (R7).
-pub fn is_busy(session: &Session) -> bool {
+pub fn blocks_release(session: &Session) -> bool {
     invocations::is_running(session)
 }
 
@@ -295,7 +295,7 @@ pub fn start_unordered(ctx: &mut LiveContext, key: SessionKey) {
     invocations::start_waiting(ctx, key);
 }
 
-/// Called when the event handler has answered such a request.
+/// Called when the event handler has answered an invocation.
 pub fn on_call_done(
     ctx: &mut LiveContext,
     call: CallId,
@@ -328,7 +328,7 @@ pub fn complete_ack(response: &mut Downstream, session: &Session, epoch: &LogEpo
 }
 
 /// Returns false if a response that was made before the append must not be sent now that its batch is resolved.
-pub fn is_still_valid(state: &HubState, session: &Session, response: &Downstream) -> bool {
+pub fn is_response_current(state: &HubState, session: &Session, response: &Downstream) -> bool {
     streams::is_still_valid(state.streams.of(&session.identity.connection_id), response)
 }
 

@@ -138,7 +138,10 @@ fn prepare_batch(ctx: &mut LiveContext, key: SessionKey) -> Option<Grant> {
 fn release_if_moved(ctx: &mut LiveContext, key: SessionKey) {
     let session = &ctx.sessions[key];
     let ownership = session.ownership;
-    if ownership.is_owned_by(ctx.boot) && ownership.holder.is_some() && !routes::is_busy(session) {
+    if ownership.is_owned_by(ctx.boot)
+        && ownership.holder.is_some()
+        && !routes::blocks_release(session)
+    {
         ctx.handoffs.queue_release(key, ownership.attach_offset);
     }
 }
@@ -318,7 +321,7 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
         outbox.resolve_requests(1, resolved.bytes);
         if let Some(response) = resolved.stream_response
             && !is_unconfirmed
-            && routes::is_still_valid(ctx.state, session, &response)
+            && routes::is_response_current(ctx.state, session, &response)
         {
             ctx.wakers.extend(outbox.reply(*response));
         }
