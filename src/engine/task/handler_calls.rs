@@ -5,7 +5,7 @@
 //!
 //! Each queue has one backoff, so that a handler that is down gets only a few rounds of attempts. Retries
 //! always wait for it. A first attempt waits for it only if the latest attempt failed, and the queue is long.
-//! A principal that has clearly fewer notifications than another goes ahead of it.
+//! A principal that the queue's pool admits goes ahead of the larger ones that it refuses.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;

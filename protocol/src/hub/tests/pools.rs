@@ -119,9 +119,10 @@ fn unsent_presence_messages_are_charged_to_the_user_who_joined() {
     }
     // Many users, each with less than Mallory, hold the rest of the pool.
     let pool = flooded.budget.hub_state();
+    let share = (pool.capacity() - pool.used()).div_ceil(1_024);
     let _others: Vec<Charge> = (0..1_024)
         .map(|user| flooded.budget.account(Principal(user)))
-        .map(|account| pool.charge(account, pool.capacity() / 1_024))
+        .map(|account| pool.charge(account, share))
         .collect();
     commit_only_batch(&mut flooded, &mallory, vec![join(1, "g")]);
     assert_eq!(flooded.read_frames(&mallory), ["ack 1 InternalServerError"]);

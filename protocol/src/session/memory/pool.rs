@@ -1,8 +1,7 @@
 //! Pools: bounded resources that several parties share, such as memory, sessions or calls in flight (R9).
 //!
-//! Each entry of a pool is charged to the [`Account`] that caused it, until the entry is released. One account
-//! may fill the pool. A full pool refuses its largest holders, and serves the others from a reserve of half its
-//! capacity. The pool's user decides what a refusal means: an error, a wait, or the loss of an own entry.
+//! Each entry of a pool is charged to the [`Account`] that caused it, until the entry is released. The pool's user
+//! decides what a refusal means: an error, a wait, or the loss of an own entry.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,11 +11,21 @@ use parking_lot::Mutex;
 use super::account::{Account, HubId, Principal};
 use super::ranking::Ranking;
 
-/// A holder is clearly smaller than another if it has less than this fraction of the other's amount, or if the
-/// difference exceeds this fraction of the capacity. So holders of about equal size get no reserve.
-const CLEAR_DIVISOR: usize = 16;
-
 /// A bounded resource, and the amount of it that each account holds. The unit is up to the pool's user.
+///
+/// # Who is admitted
+///
+/// An account is admitted if the pool would then hold at most its capacity, plus a third of the largest hub's lead
+/// over the account's hub, plus a third of the largest account's lead over the account. A lead counts only up to the
+/// capacity, and the part of the greater lead beyond that is left out of what the pool holds.
+///
+/// # What follows from that
+///
+/// * One account may fill the pool. Nobody leads it, so it is then refused, and so are accounts of equal size.
+/// * The less an account and its hub hold, the later it is refused. Invented user names hide a flood among the
+///   accounts, but not among the hubs.
+/// * A flood that has overshot the capacity through [`Pool::charge`] takes nothing more from the others.
+/// * Admissions bring an account to at most the capacity, a hub to four thirds of it, and the pool to twice as much.
 #[derive(Debug)]
 pub struct Pool {
     capacity: usize,
@@ -81,32 +90,17 @@ impl Pool {
         }
     }
 
+    /// Applies the rule in the documentation of [`Pool`].
     fn decide(&self, holders: &Holders, capacity: usize, account: Account, amount: usize) -> bool {
         let used = self.used().saturating_add(amount);
         if used <= capacity {
             return true;
         }
-        let hub_amount = holders.hubs.get((), account.hub).saturating_add(amount);
-        let own_amount = holders.accounts.get((), account).saturating_add(amount);
-        let largest_hub = holders.hubs.largest(()).map_or(0, |(_, sum)| sum);
-        let Some((other, other_amount)) = holders.accounts.largest(()) else {
-            return false;
-        };
-        // A hub of many small principals can't point to a principal elsewhere that has less than half as much.
-        let is_other_to_blame = other.hub == account.hub || other_amount > hub_amount / 2;
-        let largest = if is_clearly_smaller(hub_amount, largest_hub, capacity) {
-            largest_hub
-        } else if is_other_to_blame && is_clearly_smaller(own_amount, other_amount, capacity) {
-            other_amount
-        } else {
-            return false;
-        };
-        // The largest holder may have passed the capacity with what was in flight when the pool filled up, or
-        // as a hub whose smaller principals were served. That must not use up the reserve.
-        let used = used - largest.saturating_sub(capacity);
-        // Each holder leaves a part of the reserve to those that are smaller still.
-        let left_to_others = own_amount / 4 + hub_amount.min(capacity) / CLEAR_DIVISOR;
-        used + left_to_others <= capacity + capacity / 2
+        let hub_lead = lead_over(&holders.hubs, account.hub, amount);
+        let account_lead = lead_over(&holders.accounts, account, amount);
+        let reserve = (hub_lead.min(capacity) + account_lead.min(capacity)).div_ceil(3);
+        let overshoot = hub_lead.max(account_lead).saturating_sub(capacity);
+        used - overshoot <= capacity.saturating_add(reserve)
     }
 
     pub(super) fn update(&self, account: Account, from: usize, to: usize) {
@@ -123,9 +117,11 @@ impl Pool {
     }
 }
 
-fn is_clearly_smaller(amount: usize, other: usize, capacity: usize) -> bool {
-    amount.saturating_mul(CLEAR_DIVISOR) < other
-        || amount.saturating_add(capacity / CLEAR_DIVISOR) < other
+/// Returns how much more the largest holder has than `holder` would have with `amount` more, or else 0.
+fn lead_over<K: Copy + Ord>(ranking: &Ranking<(), K>, holder: K, amount: usize) -> usize {
+    let largest = ranking.largest(()).map_or(0, |(_, sum)| sum);
+    let own = ranking.get((), holder).saturating_add(amount);
+    largest.saturating_sub(own)
 }
 
 /// An amount of a pool that one account holds until this is dropped.
@@ -233,6 +229,9 @@ impl Drop for Holdings {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
 
     fn account(hub: u64, principal: u64) -> Account {
@@ -304,7 +303,7 @@ mod tests {
         for hub in 3..100 {
             held.extend(fill(&pool, one(hub, 1)));
         }
-        assert_eq!(pool.used(), 15_000);
+        assert_eq!(pool.used(), 10_000 + 2 * 10_000 / 3);
     }
 
     #[test]
@@ -313,6 +312,98 @@ mod tests {
         let _flood = pool.charge(account(1, 1), 9_000);
         assert!(pool.admits(account(1, 2), 100) && pool.admits(account(2, 2), 100));
         assert!(!pool.admits(account(1, 1), 1));
+    }
+
+    #[test]
+    fn a_flood_under_one_name_and_invented_ones_leaves_room_to_other_hubs() {
+        let pool = Pool::new(240);
+        let mut held = fill(&pool, one(1, 1));
+        held.extend(fill(&pool, invented(1)));
+        assert_eq!(pool.used(), 320);
+        assert!(pool.admits(account(2, 1), 60));
+        for hub in 2..200 {
+            held.extend(fill(&pool, one(hub, 1).take(1)));
+        }
+        assert!((470..=480).contains(&pool.used()), "{}", pool.used());
+    }
+
+    #[test]
+    fn a_hub_that_has_overshot_under_invented_names_does_not_use_up_the_reserve() {
+        let pool = Pool::new(100);
+        let _flood = Vec::from_iter(invented(1).take(900).map(|name| pool.charge(name, 1)));
+        assert!(pool.admits(account(2, 1), 15) && !pool.admits(account(1, 1), 1));
+    }
+
+    /// Returns the sum of the charges whose accounts `is_counted` selects.
+    fn sum(held: &[Charge], is_counted: impl Fn(Account) -> bool) -> usize {
+        let counted = held.iter().filter(|charge| is_counted(charge.account()));
+        counted.map(Charge::amount).sum()
+    }
+
+    /// Returns the amounts of the largest hub and of the largest account.
+    fn largest(held: &[Charge]) -> (usize, usize) {
+        let (mut hub, mut account) = (0, 0);
+        for holder in held.iter().map(Charge::account) {
+            hub = hub.max(sum(held, |other| other.hub == holder.hub));
+            account = account.max(sum(held, |other| other == holder));
+        }
+        (hub, account)
+    }
+
+    /// The two sentences of [`Pool`], for the last of `held` as if it had been admitted.
+    fn is_last_admitted(held: &[Charge], capacity: usize) -> bool {
+        let (last, earlier) = held.split_last().unwrap();
+        let asker = last.account();
+        let (largest_hub, largest_account) = largest(earlier);
+        let leads = [
+            largest_hub.saturating_sub(sum(held, |other| other.hub == asker.hub)),
+            largest_account.saturating_sub(sum(held, |other| other == asker)),
+        ];
+        let left_out = leads[0].max(leads[1]).saturating_sub(capacity);
+        let thirds: usize = leads.iter().map(|lead| capacity.min(*lead)).sum();
+        sum(held, |_| true) - left_out <= capacity + thirds.div_ceil(3)
+    }
+
+    /// Most requests come from a few accounts, so that leads grow.
+    fn any_account() -> impl Strategy<Value = Account> {
+        let number = || prop_oneof![Just(0), 0u64..6];
+        (number(), number()).prop_map(|(hub, principal)| account(hub, principal))
+    }
+
+    proptest! {
+        // The sums stay below 256, where a ranking is exact.
+        #[test]
+        fn the_pool_admits_whom_its_documentation_names(
+            capacity in 1usize..60,
+            requests in vec((any_account(), 0usize..7), 0..40),
+        ) {
+            let pool = Pool::new(capacity);
+            let mut held = Vec::new();
+            for (account, amount) in requests {
+                let is_admitted = pool.admits(account, amount);
+                held.push(pool.charge(account, amount));
+                prop_assert_eq!(is_admitted, is_last_admitted(&held, capacity));
+            }
+        }
+
+        #[test]
+        fn admissions_stay_within_the_documented_bounds(
+            capacity in 1usize..30,
+            steps in vec((any_account(), 1usize..4, 0usize..100), 0..150),
+        ) {
+            let pool = Pool::new(capacity);
+            let mut held = Vec::new();
+            for (account, amount, released) in steps {
+                held.extend(pool.try_charge(account, amount));
+                let (largest_hub, largest_account) = largest(&held);
+                prop_assert!(largest_account <= capacity);
+                prop_assert!(largest_hub <= (4 * capacity).div_ceil(3));
+                prop_assert!(pool.used() <= 2 * capacity);
+                if released < held.len() {
+                    held.swap_remove(released);
+                }
+            }
+        }
     }
 
     #[test]
