@@ -8,7 +8,7 @@ use super::harness::*;
 use crate::hub::sessions::eviction::USAGE_SCAN_STEPS_MAX;
 use crate::hub::{Action, CommandOutcome, HubConfig, Input, NewSession, OpenError};
 use crate::log::{Audience, Selection};
-use crate::session::{HubId, MemoryBudget, OutboxLimits, tagged_connection_id};
+use crate::session::{HubId, MemoryBudget, MemoryCharge, OutboxLimits, tagged_connection_id};
 use crate::wire::{HubName, Subprotocol};
 
 const BUDGET_BYTES: usize = 1_000_000;
@@ -243,6 +243,23 @@ fn a_user_that_fills_the_budget_with_groups_does_not_lock_out_others() {
             .iter()
             .all(|user| *user == "mallory")
     );
+}
+
+#[test]
+fn a_fan_out_past_the_hard_limit_refuses_only_the_user_with_the_many_sessions() {
+    let (budget, [mut world]) = hubs();
+    for n in 0..100 {
+        let name = "g".repeat(1_000);
+        world.open_with(member(&format!("m{n}"), "mallory", &name));
+    }
+    // The outboxes of a fan-out, which eviction has not freed yet.
+    let mut outboxes = MemoryCharge::new(&world.budget);
+    outboxes.set(2 * BUDGET_BYTES);
+    let refused = world.try_open(member("more", "mallory", "own"));
+    assert_eq!(refused.err(), Some(OpenError::AtCapacity));
+    let bystander = world.open_as("b", "bystander");
+    assert_eq!(world.round_trip(&bystander, join(1, "g")), ["ack 1"]);
+    assert!(budget.used_bytes() >= 2 * BUDGET_BYTES);
 }
 
 #[test]

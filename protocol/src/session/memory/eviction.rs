@@ -56,7 +56,7 @@ impl Thresholds {
 
     /// Returns the hard limit, 1.5 times the budget. Above it:
     ///
-    /// * No memory can be reserved for new session state.
+    /// * The pool of session state counts as full, so it refuses its largest holder.
     /// * In a cluster, a gateway evicts its own sessions even if other gateways' sessions are larger. It
     ///   keeps copies of those sessions but may not end them (R5). Below the hard limit, it relies on their
     ///   gateways to evict them.

@@ -237,16 +237,19 @@ impl MemoryBudget {
     }
 
     /// Returns true if an account may add this many bytes of session state. Session state is a [`Pool`] of the
-    /// budget's size. Also, all memory in use must stay within the hard limit, 1.5 times the budget, unless this hub
-    /// is too small to be the cause.
+    /// budget's size. While all memory in use exceeds the hard limit, 1.5 times the budget, the pool counts as full,
+    /// unless this hub is too small to be the cause.
     pub fn can_reserve(&self, account: Account, bytes: usize) -> bool {
         let state = &self.process.session_state;
         let thresholds = self.thresholds();
         let committed = self.root().used_bytes() + state.used() + thresholds.partial_bytes;
         let hub_bytes = (self.used_bytes() + self.state_bytes()).saturating_add(bytes);
         let is_small_hub = hub_bytes <= thresholds.budget_bytes / SMALL_HUB_DIVISOR;
-        (is_small_hub || committed.saturating_add(bytes) <= thresholds.hard_limit())
-            && state.admits_within(thresholds.budget_bytes, account, bytes)
+        let mut capacity = thresholds.budget_bytes;
+        if !is_small_hub && committed.saturating_add(bytes) > thresholds.hard_limit() {
+            capacity = capacity.min(state.used());
+        }
+        state.admits_within(capacity, account, bytes)
     }
 
     /// Returns true if the process is over its budget, and this hub's messages take more than half of it.
@@ -675,7 +678,7 @@ mod tests {
     }
 
     #[test]
-    fn past_the_hard_limit_only_small_hubs_can_reserve() {
+    fn past_the_hard_limit_a_small_hub_can_still_reserve() {
         const BUDGET: usize = 1 << 20;
         let root = Arc::new(MemoryBudget::new(BUDGET));
         let hub = |name| root.for_hub(HubId::of(&HubName::new(name).unwrap()));
