@@ -23,6 +23,7 @@ mod ledger;
 mod partial_messages;
 mod pool;
 mod ranking;
+mod waiters;
 
 pub use account::{Account, HubId, Principal, tagged_connection_id};
 pub use eviction::{EvictionCandidate, EvictionParticipant, EvictionWork, UsageReport};

@@ -3,13 +3,15 @@
 //! Each entry of a pool is charged to the [`Account`] that caused it, until the entry is released. The pool's user
 //! decides what a refusal means: an error, a wait, or the loss of an own entry.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::account::{Account, HubId, Principal};
 use super::ranking::Ranking;
+use super::waiters::{Place, Waiter, Waiters};
 
 /// A bounded resource, and the amount of it that each account holds. The unit is up to the pool's user.
 ///
@@ -38,6 +40,8 @@ pub struct Pool {
 struct Holders {
     hubs: Ranking<(), HubId>,
     accounts: Ranking<(), Account>,
+    /// The pool refuses the first waiter of each hub, so it is full while anybody waits.
+    waiters: Waiters,
 }
 
 impl Pool {
@@ -90,6 +94,35 @@ impl Pool {
         }
     }
 
+    /// Waits until the pool admits `account` to one more unit, and then charges all of `amount`. So no amount is
+    /// too large to get its turn.
+    ///
+    /// Each release serves the first waiter of every hub that the pool then admits, those of smaller hubs first.
+    /// Within a hub the accounts take turns, each in the order of its calls. The caller must limit how many wait.
+    ///
+    /// # Cancel safety
+    /// Dropping the future gives up its place, and passes on anything that it has been given.
+    pub async fn acquire(self: &Arc<Self>, account: Account, amount: usize) -> Charge {
+        let mut charge = self.charge(account, 0);
+        let place = {
+            let mut holders = self.holders.lock();
+            if self.decide(&holders, self.capacity, account, 1) {
+                self.update_locked(&mut holders, account, 0, amount);
+                charge.amount = amount;
+                return charge;
+            }
+            holders.waiters.push(account, amount)
+        };
+        let guard = PlaceGuard {
+            place,
+            charge: &mut charge,
+            amount,
+        };
+        poll_fn(|context| self.holders.lock().waiters.poll_removed(place, context)).await;
+        drop(guard);
+        charge
+    }
+
     /// Applies the rule in the documentation of [`Pool`].
     fn decide(&self, holders: &Holders, capacity: usize, account: Account, amount: usize) -> bool {
         let used = self.used().saturating_add(amount);
@@ -104,9 +137,39 @@ impl Pool {
     }
 
     pub(super) fn update(&self, account: Account, from: usize, to: usize) {
-        if from != to {
-            self.update_locked(&mut self.holders.lock(), account, from, to);
+        if from == to {
+            return;
         }
+        let mut holders = self.holders.lock();
+        self.update_locked(&mut holders, account, from, to);
+        if to < from && !holders.waiters.is_empty() {
+            self.serve_waiters(holders);
+        }
+    }
+
+    /// Charges the waiters that the pool admits now, and wakes them once it is unlocked.
+    #[cold]
+    fn serve_waiters(&self, mut holders: MutexGuard<'_, Holders>) {
+        let mut wakers = Vec::new();
+        while let Some(waiter) = self.take_admitted_waiter(&mut holders) {
+            self.update_locked(&mut holders, waiter.account, 0, waiter.amount);
+            wakers.push(waiter.waker);
+        }
+        drop(holders);
+        for waker in wakers {
+            waker.wake();
+        }
+    }
+
+    fn take_admitted_waiter(&self, holders: &mut Holders) -> Option<Waiter> {
+        let (&place, _) = holders
+            .waiters
+            .firsts()
+            .filter(|(_, waiter)| self.decide(holders, self.capacity, waiter.account, 1))
+            .min_by_key(|(place, waiter)| {
+                (holders.hubs.get((), waiter.account.hub), place.number)
+            })?;
+        holders.waiters.remove(place)
     }
 
     fn update_locked(&self, holders: &mut Holders, account: Account, from: usize, to: usize) {
@@ -122,6 +185,26 @@ fn lead_over<K: Copy + Ord>(ranking: &Ranking<(), K>, holder: K, amount: usize) 
     let largest = ranking.largest(()).map_or(0, |(_, sum)| sum);
     let own = ranking.get((), holder).saturating_add(amount);
     largest.saturating_sub(own)
+}
+
+/// A place among a pool's waiters. When it is dropped, `charge` takes over `amount` if the place has been served.
+struct PlaceGuard<'a> {
+    place: Place,
+    charge: &'a mut Charge,
+    amount: usize,
+}
+
+impl Drop for PlaceGuard<'_> {
+    fn drop(&mut self) {
+        let pool = &self.charge.pool;
+        let mut holders = pool.holders.lock();
+        if holders.waiters.remove(self.place).is_some() {
+            // The pool may admit the waiter that was behind this one.
+            pool.serve_waiters(holders);
+        } else {
+            self.charge.amount = self.amount;
+        }
+    }
 }
 
 /// An amount of a pool that one account holds until this is dropped.
@@ -229,6 +312,10 @@ impl Drop for Holdings {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::Pin;
+    use std::sync::atomic::AtomicBool;
+    use std::task::{Context, Poll, Wake, Waker};
+
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -403,6 +490,119 @@ mod tests {
                     held.swap_remove(released);
                 }
             }
+        }
+    }
+
+    /// A call of `acquire` for one unit, which is polled only when it has been woken.
+    struct Call {
+        account: Account,
+        future: Pin<Box<dyn Future<Output = Charge>>>,
+        is_woken: Arc<WakeFlag>,
+        charge: Option<Charge>,
+    }
+
+    struct WakeFlag(AtomicBool);
+
+    impl Wake for WakeFlag {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    impl Call {
+        fn start(pool: &Arc<Pool>, account: Account) -> Self {
+            let pool = Arc::clone(pool);
+            let mut call = Self {
+                account,
+                future: Box::pin(async move { pool.acquire(account, 1).await }),
+                is_woken: Arc::new(WakeFlag(AtomicBool::new(true))),
+                charge: None,
+            };
+            call.is_served();
+            call
+        }
+
+        fn is_served(&mut self) -> bool {
+            if self.is_woken.0.swap(false, Ordering::Relaxed) {
+                let waker = Waker::from(Arc::clone(&self.is_woken));
+                let mut context = Context::from_waker(&waker);
+                if let Poll::Ready(charge) = self.future.as_mut().poll(&mut context) {
+                    self.charge = Some(charge);
+                }
+            }
+            self.charge.is_some()
+        }
+    }
+
+    #[test]
+    fn the_accounts_of_a_hub_take_turns_each_in_the_order_of_its_calls() {
+        let pool = Pool::new(1);
+        let principals = [1, 1, 1, 1, 1, 2, 2];
+        let calls = principals.map(|principal| Call::start(&pool, account(1, principal)));
+        let mut calls = Vec::from_iter(calls.into_iter().enumerate());
+        let mut order = Vec::new();
+        while let Some(index) = calls.iter_mut().position(|(_, call)| call.is_served()) {
+            assert_eq!(pool.used(), 1);
+            order.push(calls.remove(index).0);
+        }
+        assert_eq!(order, [0, 1, 2, 5, 3, 6, 4]);
+    }
+
+    #[test]
+    fn a_waiter_is_not_held_up_by_that_of_a_larger_hub() {
+        let pool = Pool::new(4);
+        let _stalled = fill(&pool, one(1, 1));
+        let mut refused = Call::start(&pool, account(1, 1));
+        let reserve = fill(&pool, (2..).map(|hub| account(hub, 1)));
+        let mut bystander = Call::start(&pool, account(99, 1));
+        assert!(!bystander.is_served());
+        drop(reserve);
+        assert!(bystander.is_served() && !refused.is_served());
+    }
+
+    #[test]
+    fn a_cancelled_waiter_passes_on_its_place_and_what_it_was_given() {
+        let pool = Pool::new(1);
+        let [holder, waiting, given, mut last] =
+            [(); 4].map(|()| Call::start(&pool, account(1, 1)));
+        drop(waiting);
+        drop(holder);
+        assert!(!last.is_served());
+        drop(given);
+        assert!(last.is_served());
+        drop(last);
+        assert_eq!(pool.used(), 0);
+    }
+
+    proptest! {
+        #[test]
+        fn no_wakeup_is_lost_whichever_calls_end(
+            capacity in 1usize..8,
+            steps in vec((any_account(), 0usize..30), 0..80),
+        ) {
+            let pool = Pool::new(capacity);
+            let mut calls = Vec::new();
+            for (account, ended) in steps {
+                calls.push(Call::start(&pool, account));
+                if ended < calls.len() {
+                    calls.remove(ended);
+                }
+                let mut served = 0;
+                let mut is_any_refused = std::collections::BTreeMap::new();
+                for call in &mut calls {
+                    if call.is_served() {
+                        served += 1;
+                    } else {
+                        let is_refused = !pool.admits(call.account, 1);
+                        *is_any_refused.entry(call.account.hub).or_insert(false) |= is_refused;
+                    }
+                }
+                prop_assert_eq!(pool.used(), served);
+                prop_assert!(served <= 2 * capacity);
+                prop_assert!(is_any_refused.values().all(|is_refused| *is_refused));
+            }
+            drop(calls);
+            prop_assert!(pool.used() == 0 && pool.holders.lock().waiters.is_empty());
         }
     }
 
