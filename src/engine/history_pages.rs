@@ -73,7 +73,7 @@ impl Engine {
 
 /// Serves the scan that `reader` has planned, which begins at `from`.
 async fn scan_past_holes(
-    permit: &ScanPermit<'_>,
+    permit: &ScanPermit,
     hub: &HubHandle,
     mut from: Offset,
     reader: &mut PageReader,

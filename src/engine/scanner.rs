@@ -12,7 +12,6 @@ use oncewire_protocol::log::{Offset, PageId, Record};
 use oncewire_protocol::session::{Account, Charge, HubId, Pool};
 use oncewire_protocol::wire::HubName;
 use prometheus_client::metrics::counter::Counter;
-use tokio::sync::{Mutex, Notify};
 use tokio::time::timeout;
 
 use crate::store::{LogReader, StoreError, StoreErrorCause};
@@ -48,15 +47,11 @@ pub enum ScanError {
 pub(super) struct Scanner {
     shared: Arc<Shared>,
     account: Account,
-    /// Orders the hub's waiting scans. Only the first asks the pool, so a long queue gives a hub no advantage.
-    queue: Mutex<()>,
 }
 
 /// What the scanners of all hubs share.
 struct Shared {
     scans: Arc<Pool>,
-    /// Notified when a permit is dropped.
-    released: Notify,
     failure_throttle: LogThrottle,
     counters: ScanCounters,
 }
@@ -79,9 +74,8 @@ impl From<&Counters> for ScanCounters {
 
 /// A permit to run any number of scans, one at a time. It counts against `GATEWAY_SCANS_MAX` until it is
 /// dropped.
-pub(super) struct ScanPermit<'a> {
-    charge: Charge,
-    released: &'a Notify,
+pub(super) struct ScanPermit {
+    _charge: Charge,
 }
 
 impl Scanner {
@@ -89,14 +83,12 @@ impl Scanner {
     pub(super) fn new(counters: ScanCounters) -> Self {
         let shared = Shared {
             scans: Pool::new(GATEWAY_SCANS_MAX),
-            released: Notify::new(),
             failure_throttle: LogThrottle::new("old records of a log could not be read", ""),
             counters,
         };
         Self {
             shared: Arc::new(shared),
             account: Account::application(HubId::default()),
-            queue: Mutex::default(),
         }
     }
 
@@ -105,21 +97,13 @@ impl Scanner {
         Arc::new(Self {
             shared: Arc::clone(&self.shared),
             account: Account::application(HubId::of(hub)),
-            queue: Mutex::default(),
         })
     }
 
     /// Waits until the pool admits another scan of the hub.
-    pub(super) async fn acquire(&self) -> ScanPermit<'_> {
-        let _first_in_queue = self.queue.lock().await;
-        let released = &self.shared.released;
-        loop {
-            let next_release = released.notified();
-            if let Some(charge) = self.shared.scans.try_charge(self.account, 1) {
-                return ScanPermit { charge, released };
-            }
-            next_release.await;
-        }
+    pub(super) async fn acquire(&self) -> ScanPermit {
+        let _charge = self.shared.scans.acquire(self.account, 1).await;
+        ScanPermit { _charge }
     }
 
     /// Serves `read` to its end, under one permit. A source that is missing or damaged is no error: `read` is
@@ -191,7 +175,7 @@ impl Scanner {
     }
 }
 
-impl ScanPermit<'_> {
+impl ScanPermit {
     /// Passes the records from offset `from` on to `read`, until `read` returns false. The scan does not stop
     /// by itself at the end of the log: it fails with `NoResponse` if no more records arrive.
     pub(super) async fn scan(
@@ -218,13 +202,6 @@ impl ScanPermit<'_> {
             tokio::task::yield_now().await;
         }
         Err(ScanError::NoResponse)
-    }
-}
-
-impl Drop for ScanPermit<'_> {
-    fn drop(&mut self) {
-        self.charge.set(0);
-        self.released.notify_waiters();
     }
 }
 
