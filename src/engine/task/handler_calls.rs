@@ -22,12 +22,15 @@ use oncewire_protocol::wire::HubName;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::replies::{LARGE_REPLY_BYTES_MIN, LargeReply, Replies};
 use crate::engine::{EventHandlers, account_of};
 
 /// The maximum number of notifications in flight from one queue, besides those that its pool admits to the
 /// reserve. The rest wait without a task.
 pub(crate) const NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX: usize = 128;
+/// The size of a hub's replies in flight at which their largest holder waits, in bytes.
+pub(crate) const REPLIES_BYTES_MAX: usize = 8 << 20;
+/// Smaller replies never wait, in bytes.
+const LARGE_REPLY_BYTES_MIN: usize = 4 << 10;
 /// The first backoff after a failed notification. It doubles whenever an attempt fails after the previous
 /// backoff has passed.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -44,7 +47,12 @@ pub(super) struct HandlerCalls {
     /// Presence events have their own queue because they may go to another handler than `disconnected`
     /// events. The backoff for one handler then does not delay the other.
     presence_events: NotificationQueue<PresenceNotification>,
-    pub replies: Replies,
+    /// The large replies that are being appended. The hub appends a reply as soon as it gets it, and a handler can
+    /// answer faster than the store writes. To the hub, a reply that waits looks like a slower handler.
+    replies: Arc<Pool>,
+    /// The charges of the replies that the hub has got in this turn. Each append of the turn must keep them until it
+    /// has finished, and the turn's end must clear them.
+    pub reply_charges: Vec<Arc<Charge>>,
     /// Results of finished tasks. Each task sends only one, so the number of tasks limits the length of this
     /// unbounded channel.
     results_rx: mpsc::UnboundedReceiver<CallResult>,
@@ -53,10 +61,8 @@ pub(super) struct HandlerCalls {
 
 /// The result of a call's task.
 pub(super) enum CallResult {
-    /// The handler's response to a client's event or invocation.
-    UserEvent(CallId, Result<HandlerResponse, EventError>),
-    /// Like `UserEvent`, for a response that may have to wait.
-    LargeReply(Box<LargeReply>),
+    /// The handler's response to a client's event or invocation, and the charge for its reply if that is large.
+    UserEvent(CallId, Result<HandlerResponse, EventError>, Option<Charge>),
     /// An attempt to send a `disconnected` event has ended. The `bool` is false if the event must be retried.
     Disconnected(Box<Pending<Disconnected>>, bool),
     /// Like `Disconnected`, for a presence event.
@@ -75,18 +81,16 @@ impl HandlerCalls {
             config_changes,
             disconnected: NotificationQueue::new(),
             presence_events: NotificationQueue::new(),
-            replies: Replies::new(),
+            replies: Pool::new(REPLIES_BYTES_MAX),
+            reply_charges: Vec::new(),
             results_rx,
             results_tx,
         }
     }
 
-    /// Waits until a task has finished, a reply has room, or a backoff has passed so that a notification can start.
+    /// Waits until a task has finished, or a backoff has passed so that a notification can start.
     /// Appends up to `count_max` results to `results`.
     pub(super) async fn wait(&mut self, results: &mut Vec<CallResult>, count_max: usize) {
-        if self.replies.is_ready() {
-            return;
-        }
         let retry_times = [
             self.disconnected.retry_at(),
             self.presence_events.retry_at(),
@@ -132,17 +136,14 @@ impl HandlerCalls {
             results.push(result);
         }
         let mut inputs = Vec::new();
-        while let Some(input) = self.replies.pop_waiting() {
-            inputs.push(input);
-        }
         let mut notified_ids = Vec::new();
         let mut presence_keys = Vec::new();
         for result in results.drain(..) {
             match result {
-                CallResult::UserEvent(call, response) => {
+                CallResult::UserEvent(call, response, charge) => {
+                    self.reply_charges.extend(charge.map(Arc::new));
                     inputs.push(Input::CallDone { call, response });
                 }
-                CallResult::LargeReply(reply) => inputs.extend(self.replies.push(*reply)),
                 CallResult::Disconnected(event, is_done) => {
                     if let Some(event) = self.disconnected.finish(*event, is_done) {
                         notified_ids.push(event.subject.identity.connection_id);
@@ -168,6 +169,7 @@ impl HandlerCalls {
     pub(super) fn send_user_event(&self, call: CallId, event: UserEvent) {
         let account = account_of(&self.hub, &event.subject);
         let handlers = Arc::clone(&self.handlers);
+        let replies = Arc::clone(&self.replies);
         let response = AssertUnwindSafe(self.handlers.user_event(&self.hub, event)).catch_unwind();
         let results_tx = self.results_tx.clone();
         tokio::spawn(async move {
@@ -178,19 +180,13 @@ impl HandlerCalls {
                 .ok()
                 .and_then(|response| response.reply.as_ref());
             let bytes = reply.map_or(0, |reply| reply.payload.content_bytes(&reply.metadata));
-            let result = match result {
-                Ok(response) if bytes >= LARGE_REPLY_BYTES_MIN => {
-                    CallResult::LargeReply(Box::new(LargeReply {
-                        call,
-                        response,
-                        account,
-                        bytes,
-                        _memory: handlers.charge_response(account, bytes),
-                    }))
-                }
-                result => CallResult::UserEvent(call, result),
-            };
-            let _ = results_tx.send(result);
+            let mut charge = None;
+            if bytes >= LARGE_REPLY_BYTES_MIN {
+                // The memory for handlers' responses limits how many replies can wait.
+                let _memory = handlers.charge_response(account, bytes);
+                charge = Some(replies.acquire(account, bytes).await);
+            }
+            let _ = results_tx.send(CallResult::UserEvent(call, result, charge));
         });
     }
 

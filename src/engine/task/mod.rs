@@ -13,7 +13,6 @@
 mod backlog_io;
 pub(super) mod handler_calls;
 mod metrics;
-pub(super) mod replies;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -377,7 +376,7 @@ impl HubTask {
             self.drain_if_requested(now);
             self.driver.run_due_work(now);
             self.execute_outputs()?;
-            self.calls.replies.end_turn();
+            self.calls.reply_charges.clear();
             self.run_ready_queries();
             self.driver.end_turn();
             let stats = self.driver.take_stats();
@@ -664,7 +663,7 @@ impl HubTask {
         if let Some(outcome) = outcome {
             self.on_append_done(now, (append_id, timing, outcome));
         } else {
-            let charges = self.calls.replies.charges();
+            let charges = self.calls.reply_charges.clone();
             let done = append.map(move |outcome| {
                 drop(charges);
                 (append_id, timing, outcome)

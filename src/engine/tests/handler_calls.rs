@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::*;
 use crate::engine::task::handler_calls::NOTIFICATIONS_IN_FLIGHT_PER_QUEUE_MAX;
-use crate::engine::task::replies::REPLIES_BYTES_MAX;
+use crate::engine::task::handler_calls::REPLIES_BYTES_MAX;
 use crate::engine::{ConnectError, ConnectRequest, ConnectResponse, EventHandlers};
 
 /// Long enough for any step on a busy machine.
