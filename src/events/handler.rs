@@ -9,7 +9,6 @@ use axum::http::header::{AUTHORIZATION, COOKIE};
 use axum::http::{HeaderValue, Method, Request, Uri};
 use oncewire_protocol::session::{Account, Charge, HubId, Pool};
 use oncewire_protocol::wire::HubName;
-use tokio::sync::Semaphore;
 
 use super::WebhookConfigError;
 use super::compression::decompress;
@@ -26,7 +25,7 @@ use crate::traces::SpanIds;
 
 /// The event name in the URL of the validation request, which asks a handler for permission to send events.
 const VALIDATION_EVENT: &str = "validate";
-/// The maximum number of `connected` notifications in flight to one handler. Notifications have their own
+/// The capacity of one handler's pool of `connected` notifications in flight. Notifications have their own
 /// limits so that they don't delay events that clients wait for.
 const CONNECTED_IN_FLIGHT_MAX: usize = 128;
 /// The capacity of one handler's pool of `connected` notifications that are waiting or in flight.
@@ -56,8 +55,8 @@ pub(super) struct Handler {
     requests: Arc<Pool>,
     /// Counts the `connected` notifications that are waiting or in flight.
     pending_connected: Arc<Pool>,
-    /// Limits the `connected` notifications in flight.
-    connected_permits: Semaphore,
+    /// Counts the `connected` notifications in flight.
+    connected_in_flight: Arc<Pool>,
     /// Limits the warnings about failed events.
     failure_throttle: LogThrottle,
 }
@@ -118,7 +117,7 @@ impl Handler {
             timeout: Duration::from_secs(settings.timeout_seconds),
             requests: Pool::new(context.requests_max),
             pending_connected: Pool::new(CONNECTED_PENDING_MAX),
-            connected_permits: Semaphore::new(CONNECTED_IN_FLIGHT_MAX),
+            connected_in_flight: Pool::new(CONNECTED_IN_FLIGHT_MAX),
             failure_throttle,
         })
     }
@@ -189,19 +188,9 @@ impl Handler {
             })
     }
 
-    /// Waits for a concurrency permit, and sends a `connected` notification with the configured retries. It
-    /// does not wait behind the notifications of a principal that has clearly more of them.
+    /// Waits for its turn, and sends a `connected` notification with the configured retries.
     pub(super) async fn notify_connected(&self, event: &Event<'_>) {
-        let may_overtake = self.connected_permits.available_permits() == 0
-            && self
-                .pending_connected
-                .admits_within(CONNECTED_IN_FLIGHT_MAX, event.account(), 0);
-        let _permit = if may_overtake {
-            None
-        } else {
-            // The semaphore is never closed.
-            self.connected_permits.acquire().await.ok()
-        };
+        let _charge = self.connected_in_flight.acquire(event.account(), 1).await;
         self.notify(event, &self.retry_delays).await;
     }
 
