@@ -3,7 +3,6 @@
 
 use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use oncewire_protocol::session::{Account, Charge, Pool};
 use url::Url;
@@ -15,14 +14,13 @@ use crate::engine::SpareDescriptors;
 const CAPACITY_MIN_DIVISOR: usize = 64;
 /// The pool's capacity is at most the descriptor limit divided by this.
 const CAPACITY_MAX_DIVISOR: usize = 4;
-/// The interval at which a waiting notification asks the pool again.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The pool of connections in use. Its capacity is half of the descriptors that sockets and hubs leave,
 /// because a pool can reach twice its capacity.
 pub(super) struct Connections {
     pool: Arc<Pool>,
     capacity_min: usize,
+    capacity_max: usize,
     /// Unset until the gateway serves clients.
     pub spare: OnceLock<SpareDescriptors>,
 }
@@ -32,9 +30,11 @@ impl Connections {
     pub(super) fn new(descriptors_max: Option<u64>) -> Self {
         let max = descriptors_max.and_then(|max| usize::try_from(max).ok());
         let max = max.unwrap_or(usize::MAX);
+        let capacity_min = max.div_ceil(CAPACITY_MIN_DIVISOR);
         Self {
-            pool: Pool::new(max / CAPACITY_MAX_DIVISOR),
-            capacity_min: max.div_ceil(CAPACITY_MIN_DIVISOR),
+            pool: Pool::new(capacity_min),
+            capacity_min,
+            capacity_max: max / CAPACITY_MAX_DIVISOR,
             spare: OnceLock::new(),
         }
     }
@@ -61,26 +61,25 @@ impl Connections {
 
     /// Charges `account` for a connection, or returns `None` if the pool refuses that.
     pub(super) fn try_reserve(&self, account: Account) -> Option<Charge> {
-        // The first test avoids the locks that `capacity` takes.
-        let is_admitted = self.pool.used() < self.capacity_min
-            || self.pool.admits_within(self.capacity(), account, 1);
-        is_admitted.then(|| self.pool.charge(account, 1))
+        self.update_capacity();
+        self.pool.try_charge(account, 1)
     }
 
     /// Waits until the pool admits a connection for `account`, and charges it.
     pub(super) async fn reserve(&self, account: Account) -> Charge {
-        loop {
-            if let Some(connection) = self.try_reserve(account) {
-                return connection;
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
+        self.update_capacity();
+        self.pool.acquire(account, 1).await
     }
 
-    fn capacity(&self) -> usize {
+    fn update_capacity(&self) {
+        // Counting the spare descriptors takes locks, and any capacity admits this much.
+        if self.pool.used() < self.capacity_min {
+            return;
+        }
         let spare = self.spare.get().map_or(usize::MAX, |spare| spare());
         let half = spare.saturating_add(self.pool.used()) / 2;
-        half.min(self.pool.capacity()).max(self.capacity_min)
+        let capacity = half.min(self.capacity_max).max(self.capacity_min);
+        self.pool.set_capacity(capacity);
     }
 }
 

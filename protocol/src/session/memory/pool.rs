@@ -30,7 +30,7 @@ use super::waiters::{Place, Waiter, Waiters};
 /// * Admissions bring an account to at most the capacity, a hub to four thirds of it, and the pool to twice as much.
 #[derive(Debug)]
 pub struct Pool {
-    capacity: usize,
+    capacity: AtomicUsize,
     /// Changes only while `holders` is locked.
     used: AtomicUsize,
     holders: Mutex<Holders>,
@@ -48,15 +48,23 @@ impl Pool {
     /// Creates an empty pool.
     pub fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self {
-            capacity,
+            capacity: AtomicUsize::new(capacity),
             used: AtomicUsize::new(0),
             holders: Mutex::default(),
         })
     }
 
     /// Returns the amount at which the pool is full.
+    #[inline]
     pub fn capacity(&self) -> usize {
-        self.capacity
+        self.capacity.load(Ordering::Relaxed)
+    }
+
+    /// Changes the capacity, and serves the waiters that the pool then admits.
+    pub fn set_capacity(&self, capacity: usize) {
+        if self.capacity.swap(capacity, Ordering::Relaxed) < capacity {
+            self.serve_waiters(self.holders.lock());
+        }
     }
 
     /// Returns the amount that all accounts hold together.
@@ -68,7 +76,7 @@ impl Pool {
     /// Returns true if `account` may take `amount` more.
     #[inline]
     pub fn admits(&self, account: Account, amount: usize) -> bool {
-        self.admits_within(self.capacity, account, amount)
+        self.admits_within(self.capacity(), account, amount)
     }
 
     /// Like `admits`, as if the pool had this `capacity`.
@@ -106,7 +114,7 @@ impl Pool {
         let mut charge = self.charge(account, 0);
         let place = {
             let mut holders = self.holders.lock();
-            if self.decide(&holders, self.capacity, account, 1) {
+            if self.decide(&holders, self.capacity(), account, 1) {
                 self.update_locked(&mut holders, account, 0, amount);
                 charge.amount = amount;
                 return charge;
@@ -165,7 +173,7 @@ impl Pool {
         let (&place, _) = holders
             .waiters
             .firsts()
-            .filter(|(_, waiter)| self.decide(holders, self.capacity, waiter.account, 1))
+            .filter(|(_, waiter)| self.decide(holders, self.capacity(), waiter.account, 1))
             .min_by_key(|(place, waiter)| {
                 (holders.hubs.get((), waiter.account.hub), place.number)
             })?;
@@ -239,7 +247,7 @@ impl Charge {
     pub fn try_add(&mut self, amount: usize) -> bool {
         let pool = &self.pool;
         let mut holders = pool.holders.lock();
-        if !pool.decide(&holders, pool.capacity, self.account, amount) {
+        if !pool.decide(&holders, pool.capacity(), self.account, amount) {
             return false;
         }
         pool.update_locked(&mut holders, self.account, 0, amount);
@@ -558,6 +566,14 @@ mod tests {
         assert!(!bystander.is_served());
         drop(reserve);
         assert!(bystander.is_served() && !refused.is_served());
+    }
+
+    #[test]
+    fn a_higher_capacity_serves_waiters() {
+        let pool = Pool::new(1);
+        let mut calls = [(); 3].map(|()| Call::start(&pool, account(1, 1)));
+        pool.set_capacity(2);
+        assert_eq!(calls.each_mut().map(Call::is_served), [true, true, false]);
     }
 
     #[test]
