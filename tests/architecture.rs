@@ -145,7 +145,6 @@ const MODULE_ORDERS: &[(&str, &str, &[&str])] = &[
             "origin",
             "tls",
             "admission",
-            "turns",
             "socket",
             "sse",
             "listener",

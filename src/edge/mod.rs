@@ -43,7 +43,6 @@ mod shared;
 mod socket;
 mod sse;
 mod tls;
-mod turns;
 mod unsupported;
 mod upgrade;
 

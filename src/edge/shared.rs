@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::session;
+use oncewire_protocol::session::{self, Account};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::admission::{Admission, SocketBudget, SocketRegistry};
 use super::refusal::RefusalReporter;
 use super::socket::{FaultInjector, PartialMessages};
-use super::turns::Turns;
 use crate::auth::ReconnectionTokens;
 use crate::config::Config;
-use crate::engine::Engine;
+use crate::engine::{Engine, Turns};
 use crate::identity::Authenticator;
 
 /// The capacity of the pool of `disconnected` events for sessions that a handler accepted but that never
@@ -45,8 +44,9 @@ pub(super) struct Shared {
     pub sockets: Arc<SocketRegistry>,
     /// Accounts for the memory of client messages that have arrived only in part.
     pub partial_messages: Arc<PartialMessages>,
-    /// The new sessions that wait for the rate for changes of membership.
-    pub turns: Turns,
+    /// The new sessions that wait for the rate for changes of membership, one at a time for each account. The
+    /// socket limit bounds them, because each has a socket slot.
+    pub turns: Turns<Account>,
     /// Logs and counts refused upgrades.
     pub refusals: RefusalReporter,
     /// Tracks the tasks that shutdown waits for.
@@ -81,7 +81,7 @@ impl Shared {
             sockets,
             partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
             disconnect_events: session::Pool::new(DISCONNECT_EVENTS_MAX),
-            turns: Turns::default(),
+            turns: Turns::new(1, usize::MAX),
             refusals: RefusalReporter::new(counters),
             tasks: TaskTracker::new(),
             shutdown_token: CancellationToken::new(),

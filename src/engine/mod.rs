@@ -42,6 +42,7 @@ mod streams;
 mod subscription_warnings;
 mod subscriptions;
 mod task;
+mod turns;
 mod unavailable;
 mod write_queue;
 
@@ -72,6 +73,7 @@ pub use stats::{
     USER_BYTES_SHOWN_MAX,
 };
 pub use subscriptions::PullError;
+pub use turns::{Turn, Turns};
 pub use unavailable::{GATEWAY_SET_HEADER, HubUnavailable};
 pub use write_queue::{QueuedSocket, WriteQueue};
 

@@ -35,9 +35,8 @@ use crate::auth::TokenError;
 use crate::edge::admission::{SocketOwner, SocketSlot};
 use crate::edge::refusal::Refusal;
 use crate::edge::shared::Shared;
-use crate::edge::turns::Turn;
 use crate::engine::{
-    self, AttachedSocket, ConnectError, ConnectResponse, HubHandle, NewSession, Principal,
+    self, AttachedSocket, ConnectError, ConnectResponse, HubHandle, NewSession, Principal, Turn,
     client_network,
 };
 
@@ -267,7 +266,8 @@ impl PendingSession {
     pub(super) async fn take_turn(&self) -> Result<Turn, Refusal> {
         let NewSessionParams { hub, user_id, .. } = &self.params;
         let account = Account::of(hub, user_id.as_ref(), &self.connection_id);
-        self.wait_for(self.shared.turns.take(account)).await
+        let turn = self.wait_for(self.shared.turns.take(account)).await?;
+        turn.ok_or(Refusal::Unavailable)
     }
 
     /// Awaits `step`. Fails if the client is evicted at the socket limit first, or the gateway stops.

@@ -11,12 +11,11 @@ use std::time::{Duration, Instant};
 
 use oncewire_protocol::log::{Audience, Selection};
 use oncewire_protocol::wire::HubName;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::close::Keep;
 use super::open_hubs::{EvictionCandidate, is_within_fair_share};
 use super::{Entry, HubRegistry, Phase, Transition};
-use crate::engine::{Action, Engine, HubHandle, HubUnavailable, Principal};
+use crate::engine::{Action, Engine, HubHandle, HubUnavailable, Principal, Turn};
 use crate::telemetry::Eviction;
 
 /// The `Retry-After` value, in seconds, for a request that is refused because of a limit on hubs.
@@ -45,7 +44,7 @@ impl Engine {
         principal: Principal,
         reserve_descriptors: impl FnOnce(usize) -> Result<(), E>,
     ) -> Result<HubHandle, E> {
-        let _start_permit = self.acquire_start_permit(name, principal).await?;
+        let _turn = self.take_turn_to_start(name, principal).await?;
         let descriptors = self.ensure_hub_capacity(name, principal).await?;
         reserve_descriptors(descriptors)?;
         Ok(self.get_or_create_hub_for(name, principal).await?)
@@ -53,24 +52,24 @@ impl Engine {
 
     /// Waits until `principal` may start another hub. Returns `None` if the hub needs no opening: it is
     /// running, is already changing state (such as opening or closing), or has failed permanently. Hold the
-    /// permit until [`Engine::get_or_create_hub_for`] has returned.
+    /// turn until [`Engine::get_or_create_hub_for`] has returned.
     ///
     /// # Errors
     /// [`HubUnavailable::Starting`] if too many clients of the principal are waiting.
-    async fn acquire_start_permit(
+    async fn take_turn_to_start(
         &self,
         name: &HubName,
         principal: Principal,
-    ) -> Result<Option<OwnedSemaphorePermit>, HubUnavailable> {
-        let semaphore = {
-            let mut hubs = self.0.hubs.lock();
+    ) -> Result<Option<Turn>, HubUnavailable> {
+        let starts = {
+            let hubs = self.0.hubs.lock();
             if !hubs.needs_opening(name) {
                 return Ok(None);
             }
-            hubs.start_permits.semaphore_for(principal)
+            Arc::clone(&hubs.starts)
         };
-        let semaphore = semaphore.ok_or(HubUnavailable::Starting)?;
-        Ok(semaphore.acquire_owned().await.ok())
+        let turn = starts.take(principal).await;
+        turn.ok_or(HubUnavailable::Starting).map(Some)
     }
 
     /// Records that `principal` uses a hub, so that the hub counts towards that principal's fair share of the

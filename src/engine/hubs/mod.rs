@@ -38,7 +38,6 @@ mod lookup;
 mod open_hubs;
 mod restore;
 mod start;
-mod start_permits;
 
 pub use capacity::TOO_MANY_HUBS_RETRY_SECONDS;
 pub use close::{HUBS_PER_SWEEP_MAX, HubRetention};
@@ -55,11 +54,17 @@ use oncewire_protocol::log::BootId;
 use oncewire_protocol::wire::HubName;
 
 use super::stats::{HubTotals, LiveCounts};
-use super::{Engine, HubCounts, HubHandle, HubUnavailable, ObservedRules, Principal};
+use super::{Engine, HubCounts, HubHandle, HubUnavailable, ObservedRules, Principal, Turns};
 use crate::config::Config;
 use crate::telemetry::LogThrottle;
 use open_hubs::OpenHubs;
-use start_permits::StartPermits;
+
+/// The most hubs that one principal starts at the same time. A start takes milliseconds of CPU and several disk syncs,
+/// so a hundred at once would stall every other client.
+const STARTS_MAX: usize = 4;
+/// The most clients of one principal that start a hub or wait to do so. Each has an unfinished handshake, and one
+/// principal must not use up the listener's limit on those.
+const STARTING_CLIENTS_MAX: usize = 512;
 
 /// The registry of all known hubs.
 pub(super) struct HubRegistry {
@@ -73,7 +78,7 @@ pub(super) struct HubRegistry {
     /// room is made for it before its start.
     start_queue: Arc<tokio::sync::Mutex<()>>,
     /// Limits the number of hubs that one principal starts at a time.
-    start_permits: StartPermits,
+    starts: Arc<Turns<Principal>>,
     /// Limits the rate of warnings about evicted hubs.
     eviction_throttle: LogThrottle,
     /// Set at shutdown. No hub is started after that.
@@ -87,7 +92,7 @@ impl HubRegistry {
             open: OpenHubs::new(config, descriptor_limit()),
             hubs_max: config.hubs_max.unwrap_or(usize::MAX),
             start_queue: Arc::default(),
-            start_permits: StartPermits::default(),
+            starts: Arc::new(Turns::new(STARTS_MAX, STARTING_CLIENTS_MAX)),
             eviction_throttle: LogThrottle::new("hubs evicted at the limit on open hubs", ""),
             is_shutting_down: false,
         }
