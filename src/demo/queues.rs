@@ -2,12 +2,13 @@
 //! name, so that the workers of one visitor never get the job of another.
 
 use oncewire_protocol::log::{SubscriptionSettings, SubscriptionStart};
+use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::{HubName, SubscriptionName};
 use tokio::sync::Mutex;
 
 use super::error::DemoError;
 use super::{HUB, QUEUES_MAX};
-use crate::engine::{self, Action, Engine, Principal};
+use crate::engine::{self, Action, Engine};
 
 /// A queue's name is `demo-queue-EXPIRY-RANDOM`, with the expiry in Unix seconds. So every gateway of a
 /// cluster, and the next process, can tell which subscriptions are the page's, and when to delete them.
@@ -43,7 +44,7 @@ impl Queues {
     pub(super) async fn create(&self) -> Result<SubscriptionName, DemoError> {
         let _guard = self.creation_lock.lock().await;
         let hub_name = HubName::new(HUB).map_err(unavailable)?;
-        let principal = Principal::new(None, None);
+        let principal = Principal::APPLICATION;
         let opened = self.engine.open_hub_for(&hub_name, principal, |_| Ok(()));
         let hub = opened
             .await

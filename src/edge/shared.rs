@@ -1,12 +1,14 @@
 //! The state that all connections share.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use oncewire_protocol::session::{self, Account};
+use oncewire_protocol::session::{self, Account, HubId, Principal};
+use oncewire_protocol::wire::{HubName, UserId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::admission::{Admission, SocketBudget, SocketRegistry};
+use super::admission::{Admission, SocketBudget, SocketRegistry, client_network};
 use super::refusal::RefusalReporter;
 use super::socket::{FaultInjector, PartialMessages};
 use crate::auth::ReconnectionTokens;
@@ -87,6 +89,30 @@ impl Shared {
             shutdown_token: CancellationToken::new(),
             edge,
         })
+    }
+
+    /// Returns the account that pays for a client's socket and hub. `peer` counts only if there is no `user`.
+    pub fn account_of(
+        &self,
+        hub: &HubName,
+        user: Option<&UserId>,
+        peer: Option<SocketAddr>,
+    ) -> Account {
+        let principal = match (user, peer) {
+            (Some(user), _) => Principal::user(user),
+            (None, Some(peer)) => Principal::address(self.address_tag(peer)),
+            (None, None) => Principal::ANONYMOUS,
+        };
+        Account {
+            hub: HubId::of(hub),
+            principal,
+        }
+    }
+
+    /// Returns the tag that stands for the network of a client.
+    pub fn address_tag(&self, peer: SocketAddr) -> u32 {
+        let network = client_network(peer.ip());
+        self.edge.reconnection_tokens.address_tag(network)
     }
 
     /// Spawns a task that is cancelled at shutdown.

@@ -34,7 +34,6 @@ mod handle;
 mod history_pages;
 mod hubs;
 mod lag;
-mod principal;
 mod rules;
 mod scanner;
 mod stats;
@@ -65,7 +64,6 @@ pub use oncewire_protocol::hub::{
     Action, CommandError, CommandOutcome, ConnectedEvent, EventError, HandlerResponse,
     MEMBERSHIPS_PER_REQUEST_MAX, NewSession, UserEvent,
 };
-pub use principal::{Principal, client_network};
 pub use rules::{ObservedRules, RulesChange, RulesDifference};
 pub use scanner::ScanError;
 pub use stats::{

@@ -48,7 +48,7 @@ use axum::http::header::{CONTENT_TYPE, HOST, HeaderName};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
-use oncewire_protocol::session::{Account, Charge, HubId, Pool};
+use oncewire_protocol::session::{Account, Charge, HubId, Pool, Principal};
 use oncewire_protocol::wire::{HubName, UserId};
 use parking_lot::Mutex;
 use url::Url;
@@ -57,7 +57,7 @@ use crate::auth::{
     ContinuationTokens, RestAudience, TokenError, TokenRefusalReporter, bearer_token,
 };
 use crate::config::{Config, RequestIdWindow, Scheme};
-use crate::engine::{self, CommandTarget, Engine, Principal};
+use crate::engine::{self, CommandTarget, Engine};
 use crate::identity::{Authenticator, Caller};
 use crate::telemetry::{LogThrottle, RequestAbort, RestRefusal};
 use crate::traces::SpanIds;
@@ -351,7 +351,10 @@ impl RestApi {
     ) -> Result<CommandTarget, RestError> {
         match self.engine.command_target(&call.hub).await? {
             CommandTarget::NoHub if should_create() => {
-                let principal = Principal::new(caller.user().map(UserId::new).as_ref(), None);
+                let principal = match caller.user() {
+                    Some(user) => Principal::user(&UserId::new(user)),
+                    None => Principal::APPLICATION,
+                };
                 self.engine
                     .open_hub_for(&call.hub, principal, |_| Ok(()))
                     .await

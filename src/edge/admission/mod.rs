@@ -29,7 +29,7 @@ mod registry;
 mod rejections;
 
 use std::collections::HashMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -38,11 +38,11 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::config::{AddressRange, Config};
-use crate::engine::{client_network, descriptor_limit};
+use crate::engine::descriptor_limit;
 use crate::telemetry::Counters;
 pub(super) use crate::telemetry::Rejection;
 pub(super) use pool::{Pool, PoolHandle, Stage, StageVisitId, UpgradingGuard};
-pub(super) use registry::{SocketOwner, SocketRegistry, SocketSlot};
+pub(super) use registry::{SocketRegistry, SocketSlot};
 use rejections::RejectionReporter;
 
 /// The number of descriptors set aside for the process itself: the standard streams (3), the runtime and its
@@ -348,6 +348,18 @@ impl Admission {
         self.other_descriptors
             .store(open_count.saturating_sub(connections), Ordering::Relaxed);
         open_count.max(connections)
+    }
+}
+
+/// Returns the address under which a client is counted. For IPv6 that is its /64 network, because a client
+/// can choose the rest.
+pub(super) fn client_network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V4(address) => address.into(),
+        IpAddr::V6(address) => {
+            let [a, b, c, d, ..] = address.segments();
+            Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0).into()
+        }
     }
 }
 

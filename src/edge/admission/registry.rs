@@ -9,13 +9,12 @@
 //! An address is the same client in all hubs. So its sockets in all hubs together also rank like a hub.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use oncewire_protocol::cluster::EvacuationScope;
-use oncewire_protocol::session::{CloseRequest, HubId, SharedOutbox};
-use oncewire_protocol::wire::{Close, HubName, UserId};
+use oncewire_protocol::session::{Account, CloseRequest, HubId, Principal, SharedOutbox};
+use oncewire_protocol::wire::Close;
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::time::{Instant, sleep};
@@ -23,7 +22,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::ranked_groups::RankedGroups;
 use super::{Permit, SocketBudget};
-use crate::engine::Principal;
 use crate::telemetry::{Counters, Eviction, LogThrottle};
 
 /// The time for which a drain may postpone closing a socket, so that its requests in flight get their acks.
@@ -39,25 +37,6 @@ pub struct SocketRegistry {
     counters: Arc<Counters>,
     /// Limits how often the warning about evictions is logged.
     eviction_throttle: LogThrottle,
-}
-
-/// The hub and principal that a socket is charged to.
-#[derive(Clone, Copy)]
-pub struct SocketOwner {
-    hub: HubId,
-    principal: Principal,
-    is_anonymous: bool,
-}
-
-impl SocketOwner {
-    /// Returns the owner of a client's socket. `peer` counts only if there is no `user`.
-    pub fn new(hub: &HubName, user: Option<&UserId>, peer: Option<SocketAddr>) -> Self {
-        Self {
-            hub: HubId::of(hub),
-            principal: Principal::new(user, peer),
-            is_anonymous: user.is_none(),
-        }
-    }
 }
 
 #[derive(Default)]
@@ -84,7 +63,7 @@ struct State {
 struct Entry {
     /// The slot's owner, and the value of `last_sequence` when it was charged. `None` if it is charged to
     /// nobody.
-    charge: Option<(SocketOwner, u64)>,
+    charge: Option<(Account, u64)>,
     /// True if the registry was full when `reserve` created the slot. `SocketSlot::confirm` then evicts
     /// another socket if the registry is still over its limit.
     is_over_limit: bool,
@@ -118,7 +97,7 @@ impl State {
 
     /// Removes a slot's earlier charge, if any, and charges the slot to `owner`. The slot is left charged to
     /// nobody if `owner` is `None` or the slot was evicted.
-    fn charge(&mut self, key: DefaultKey, owner: Option<SocketOwner>) {
+    fn charge(&mut self, key: DefaultKey, owner: Option<Account>) {
         let Some(entry) = self.slots.get_mut(key) else {
             return;
         };
@@ -135,7 +114,7 @@ impl State {
             self.change_hub(owner.hub, |slots| {
                 slots.insert(owner.principal, sequence, key)
             });
-            if owner.is_anonymous {
+            if owner.principal.is_anonymous() {
                 self.by_address.insert(owner.principal, sequence, key);
             }
         }
@@ -174,7 +153,7 @@ impl State {
 
     /// Selects the slot to evict for `owner`, as if that had `extra` more slots. Returns it like
     /// `largest_above`.
-    fn victim_for(&self, owner: SocketOwner, extra: usize) -> Option<(usize, DefaultKey)> {
+    fn victim_for(&self, owner: Account, extra: usize) -> Option<(usize, DefaultKey)> {
         let hub_slots = self
             .by_principal
             .get(&owner.hub)
@@ -206,7 +185,7 @@ impl SocketRegistry {
     /// If the registry is full, the reservation exceeds the limit for now. No socket is evicted before
     /// [`SocketSlot::confirm`], because the application's `connect` event handler may still refuse the
     /// client.
-    pub fn reserve(self: &Arc<Self>, owner: SocketOwner) -> Option<SocketSlot> {
+    pub fn reserve(self: &Arc<Self>, owner: Account) -> Option<SocketSlot> {
         let max = self.sockets_max();
         let mut state = self.state.lock();
         let is_over_limit = state.used_slots() >= max;
@@ -420,7 +399,7 @@ impl SocketSlot {
     /// Each eviction counts `hub_descriptors` as further slots of `owner`.
     ///
     /// Returns false if too few sockets can be evicted, or if this slot was evicted itself.
-    pub fn confirm(&mut self, owner: SocketOwner, hub_descriptors: usize) -> bool {
+    pub fn confirm(&mut self, owner: Account, hub_descriptors: usize) -> bool {
         let Some((used_slots, is_over_limit)) = self.charge(owner) else {
             return false;
         };
@@ -445,7 +424,7 @@ impl SocketSlot {
     /// Only if the sockets exceed their descriptor budget by more than `SocketBudget::resume_reserve` is one
     /// evicted. Returns false if that is needed but none can be evicted for `owner`, or if this slot was
     /// evicted itself.
-    pub fn confirm_resume(&mut self, owner: SocketOwner) -> bool {
+    pub fn confirm_resume(&mut self, owner: Account) -> bool {
         let Some((used_slots, _)) = self.charge(owner) else {
             return false;
         };
@@ -460,7 +439,7 @@ impl SocketSlot {
 
     /// Charges this slot to `owner`. Returns the number of slots in use and [`Entry::is_over_limit`], or `None`
     /// if this slot was evicted.
-    fn charge(&self, owner: SocketOwner) -> Option<(usize, bool)> {
+    fn charge(&self, owner: Account) -> Option<(usize, bool)> {
         let mut state = self.sockets.state.lock();
         let is_over_limit = state
             .slots
@@ -540,7 +519,7 @@ mod tests {
     use oncewire_protocol::session::{
         AttachId, Outbox, OutboxLimits, RequestLimits, TransmitStatus,
     };
-    use oncewire_protocol::wire::Subprotocol;
+    use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol, UserId};
 
     use super::*;
 
@@ -566,19 +545,23 @@ mod tests {
         (Arc::new(Mutex::new(outbox)), epoch)
     }
 
-    fn owner(hub: &str, user: Option<&str>) -> SocketOwner {
+    fn owner(hub: &str, user: Option<&str>) -> Account {
         let hub = HubName::new(hub).unwrap();
-        SocketOwner::new(&hub, user.map(UserId::new).as_ref(), None)
+        Account::of(
+            &hub,
+            user.map(UserId::new).as_ref(),
+            &ConnectionId::new("c"),
+        )
     }
 
-    fn user(name: &str) -> SocketOwner {
+    fn user(name: &str) -> Account {
         owner("chat", Some(name))
     }
 
     /// Admits a socket for each of `owner_of(0)`, `owner_of(1)` and so on, until one is refused.
     fn flood(
         sockets: &Arc<SocketRegistry>,
-        owner_of: impl Fn(usize) -> SocketOwner,
+        owner_of: impl Fn(usize) -> Account,
     ) -> Vec<SocketSlot> {
         let admit = |owner| {
             let mut slot = sockets.reserve(owner)?;

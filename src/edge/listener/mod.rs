@@ -18,10 +18,9 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::admission::{Admission, Capacity, Pool, Rejection};
+use super::admission::{Admission, Capacity, Pool, Rejection, client_network};
 use super::tls::Acceptor;
 use crate::config::Config;
-use crate::engine::client_network;
 use crate::telemetry::LogThrottle;
 use connection::Connection;
 pub(super) use timeouts::TimeoutStream;

@@ -32,12 +32,11 @@ use super::AttachedClient;
 use super::connect_event::{build_connect_event, select_subprotocol};
 use super::request::{NewSessionParams, SubprotocolSelection, offered_subprotocols};
 use crate::auth::TokenError;
-use crate::edge::admission::{SocketOwner, SocketSlot};
+use crate::edge::admission::SocketSlot;
 use crate::edge::refusal::Refusal;
 use crate::edge::shared::Shared;
 use crate::engine::{
-    self, AttachedSocket, ConnectError, ConnectResponse, HubHandle, NewSession, Principal, Turn,
-    client_network,
+    self, AttachedSocket, ConnectError, ConnectResponse, HubHandle, NewSession, Turn,
 };
 
 /// The time to keep waiting for the `connect` handler after the client has disconnected, so that a handler
@@ -101,7 +100,7 @@ impl PendingSession {
         selection: SubprotocolSelection,
         peer: Option<SocketAddr>,
     ) -> Result<Self, Refusal> {
-        let owner = SocketOwner::new(&params.hub, params.user_id.as_ref(), peer);
+        let owner = shared.account_of(&params.hub, params.user_id.as_ref(), peer);
         let slot = shared.sockets.reserve(owner).ok_or(Refusal::SocketLimit)?;
         // Only check the hub here. It is created with the session, so a refused client leaves no empty hub.
         shared.edge.engine.check_admission(&params.hub).await?;
@@ -110,11 +109,7 @@ impl PendingSession {
             // Without a user, the session's memory is charged to the client's address, so the connection id
             // carries a tag derived from that address.
             Some(peer) if params.user_id.is_none() => {
-                let tag = shared
-                    .edge
-                    .reconnection_tokens
-                    .address_tag(client_network(peer.ip()));
-                tagged_connection_id(uuid.as_u128(), tag)
+                tagged_connection_id(uuid.as_u128(), shared.address_tag(peer))
             }
             _ => ConnectionId::new(uuid.simple().encode_lower(&mut Uuid::encode_buffer())),
         };
@@ -342,8 +337,7 @@ impl PendingSession {
     async fn open_hub(&mut self) -> Result<HubHandle, Refusal> {
         let NewSessionParams { hub, user_id, .. } = &self.params;
         // Compute the principal again, because the handler may have named another user.
-        let principal = Principal::new(user_id.as_ref(), self.peer);
-        let owner = SocketOwner::new(hub, user_id.as_ref(), self.peer);
+        let owner = self.shared.account_of(hub, user_id.as_ref(), self.peer);
         let reserve_descriptors = |hub_descriptors| {
             if !self.slot.confirm(owner, hub_descriptors) {
                 return Err(Refusal::SocketLimit);
@@ -357,7 +351,7 @@ impl PendingSession {
         };
         let engine = &self.shared.edge.engine;
         engine
-            .open_hub_for(hub, principal, reserve_descriptors)
+            .open_hub_for(hub, owner.principal, reserve_descriptors)
             .await
     }
 

@@ -13,9 +13,8 @@ use oncewire_protocol::wire::ReconnectionToken;
 use super::request::{ResumeParams, SubprotocolSelection};
 use super::{AttachedClient, Handshake, Outcome};
 use crate::auth::ReconnectionError;
-use crate::edge::admission::SocketOwner;
 use crate::edge::refusal::Refusal;
-use crate::engine::{self, Principal};
+use crate::engine;
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
 /// Resumes a session and counts the result. A client in a reconnect loop, which keeps resuming without
@@ -151,11 +150,11 @@ async fn try_resume(
         .await
     {
         Ok(socket) => {
-            let principal = Principal::new(socket.user_id(), request_info.peer);
-            if !slot.confirm_resume(SocketOwner::new(hub, socket.user_id(), request_info.peer)) {
+            let owner = shared.account_of(hub, socket.user_id(), request_info.peer);
+            if !slot.confirm_resume(owner) {
                 return Err(Refusal::SocketLimit);
             }
-            edge.engine.charge_hub(hub, principal);
+            edge.engine.charge_hub(hub, owner.principal);
             let hub = handle.name().clone();
             let connection_id = id.clone();
             let selection = selection.clone();

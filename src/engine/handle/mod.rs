@@ -16,14 +16,14 @@ use oncewire_protocol::hub::{
     Hub, Input, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
 };
 use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind, Time};
-use oncewire_protocol::session::Account;
+use oncewire_protocol::session::{Account, Principal};
 use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol, UserId};
 use tokio::sync::oneshot;
 
 use super::scanner::Scanner;
 use super::stats::LiveCounts;
 use super::task::{AttachReply, HubMessage, Inbox, Query};
-use super::{CommandError, HubClock, NewSession, Principal, WriteQueue};
+use super::{CommandError, HubClock, NewSession, WriteQueue};
 use crate::store::Log;
 
 /// The number of times that a new session tries to evict an older one of its user. One attempt may not be
@@ -209,8 +209,7 @@ impl HubHandle {
     }
 
     /// Returns the principals of all sessions. Returns `None` if the hub has stopped or has more than
-    /// `LIST_PAGE_MAX` sessions. Also returns `None` if a session has no user, because its principal is then
-    /// the client's address, which is not stored.
+    /// `LIST_PAGE_MAX` sessions.
     pub(super) async fn principals(&self) -> Option<Vec<Principal>> {
         let page = self.query(|hub| hub.list_sessions(None, None)).await.ok()?;
         if page.next_cursor.is_some() {
@@ -218,8 +217,8 @@ impl HubHandle {
         }
         let mut principals = Vec::new();
         for session in &page.rows {
-            let user_id = session.user_id.as_ref()?;
-            principals.push(Principal::new(Some(user_id), None));
+            let user_id = session.user_id.as_ref();
+            principals.push(Principal::of(user_id, &session.connection_id));
         }
         Some(principals)
     }

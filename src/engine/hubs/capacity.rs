@@ -10,12 +10,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use oncewire_protocol::log::{Audience, Selection};
+use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::HubName;
 
 use super::close::Keep;
 use super::open_hubs::{EvictionCandidate, is_within_fair_share};
 use super::{Entry, HubRegistry, Phase, Transition};
-use crate::engine::{Action, Engine, HubHandle, HubUnavailable, Principal, Turn};
+use crate::engine::{Action, Engine, HubHandle, HubUnavailable, Turn};
 use crate::telemetry::Eviction;
 
 /// The `Retry-After` value, in seconds, for a request that is refused because of a limit on hubs.

@@ -2,10 +2,11 @@
 
 use std::time::Instant;
 
+use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::HubName;
 
 use super::{Entry, Phase, Transition};
-use crate::engine::{CommandTarget, Engine, HubHandle, HubUnavailable, Principal};
+use crate::engine::{CommandTarget, Engine, HubHandle, HubUnavailable};
 
 /// The purpose of a hub lookup, which decides whether the hub is started or created.
 #[derive(Clone, Copy, PartialEq, Eq)]

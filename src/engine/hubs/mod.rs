@@ -51,10 +51,11 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
 use oncewire_protocol::log::BootId;
+use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::HubName;
 
 use super::stats::{HubTotals, LiveCounts};
-use super::{Engine, HubCounts, HubHandle, HubUnavailable, ObservedRules, Principal, Turns};
+use super::{Engine, HubCounts, HubHandle, HubUnavailable, ObservedRules, Turns};
 use crate::config::Config;
 use crate::telemetry::LogThrottle;
 use open_hubs::OpenHubs;

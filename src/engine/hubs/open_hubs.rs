@@ -11,13 +11,13 @@
 //! `OpenHubs::select_victim` has the exact rules.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
 
+use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::HubName;
 
 use crate::config::{Config, Store};
-use crate::engine::Principal;
 
 /// The file descriptors of an open hub on disk: its directory, metadata, high-water mark and active segment,
 /// and two for sealed segments and files that are being created.
@@ -54,7 +54,7 @@ pub(super) struct OpenHubs {
     /// The principals that use each hub, or `None` for a hub that is charged to nobody.
     principals: HashMap<HubName, Option<Vec<Principal>>>,
     /// The number of open hubs that are charged to each principal.
-    hubs_per_principal: HashMap<Principal, usize>,
+    hubs_per_principal: BTreeMap<Principal, usize>,
 }
 
 /// The state of an open hub that could be closed now.
@@ -91,7 +91,7 @@ impl OpenHubs {
             max: max.max(1),
             descriptors_per_hub,
             principals: HashMap::new(),
-            hubs_per_principal: HashMap::new(),
+            hubs_per_principal: BTreeMap::new(),
         }
     }
 
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     fn user(name: &str) -> Principal {
-        Principal::new(Some(&UserId::new(name)), None)
+        Principal::user(&UserId::new(name))
     }
 
     fn hub(name: &str, number: usize) -> HubName {

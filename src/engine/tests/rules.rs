@@ -1,6 +1,7 @@
 //! The rules of a single gateway's hubs, and hubs with lasting state.
 
 use oncewire_protocol::log::{Audience, Body, Producer, Rewind, Selection, Sent, TransactionItem};
+use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 use tempfile::TempDir;
 
@@ -418,7 +419,7 @@ async fn a_hub_in_memory_with_ids_is_not_evicted() {
     assert!(!is_duplicate(&engine).await);
     for number in 0..300 {
         let name = format!("other{number}");
-        let principal = Principal::new(Some(&oncewire_protocol::wire::UserId::new(&name)), None);
+        let principal = Principal::user(&oncewire_protocol::wire::UserId::new(&name));
         let name = HubName::new(&name).unwrap();
         engine
             .open_hub_for(&name, principal, |_| Ok::<_, HubUnavailable>(()))

@@ -1,4 +1,4 @@
-//! The accounts that memory is charged to: one for each principal in each hub.
+//! The accounts that shared resources are charged to: one for each principal in each hub.
 //!
 //! A generated connection id ends in an address tag: a 32-bit number that stands for the client's network
 //! address.
@@ -51,7 +51,8 @@ impl HubId {
     }
 }
 
-/// The party that pays for a session's memory: its user, or else the address that it was opened from.
+/// The party that pays for a session's memory, socket, calls and hub: its user, or else the address that it was
+/// opened from.
 ///
 /// The address is represented by a tag in the connection id (see [`tagged_connection_id`]). The principal is
 /// therefore a function of the log: it is the same after a restart, after a resume from elsewhere, and on
@@ -70,7 +71,7 @@ impl Principal {
     pub fn of(user_id: Option<&UserId>, connection_id: &ConnectionId) -> Self {
         match user_id {
             Some(user_id) => Self::user(user_id),
-            None => address_tag(connection_id).map_or(Self::ANONYMOUS, |tag| Self(tag.into())),
+            None => address_tag(connection_id).map_or(Self::ANONYMOUS, Self::address),
         }
     }
 
@@ -89,6 +90,16 @@ impl Principal {
     /// Returns the principal of all sessions of a user, in any hub.
     pub fn user(user_id: &UserId) -> Self {
         Self(xxh3_64(user_id.as_str().as_bytes()))
+    }
+
+    /// Returns the principal of the clients without a user whose address has this tag.
+    pub fn address(tag: u32) -> Self {
+        Self(tag.into())
+    }
+
+    /// Returns true if the principal stands for clients without a user.
+    pub fn is_anonymous(self) -> bool {
+        self == Self::ANONYMOUS || u32::try_from(self.0).is_ok()
     }
 }
 
@@ -125,7 +136,11 @@ mod tests {
             Principal::of(None, &first),
             Principal::of(None, &other_address)
         );
+        assert_eq!(Principal::of(None, &first), Principal::address(7));
         let ada = UserId::new("ada");
+        assert!(
+            Principal::address(u32::MAX).is_anonymous() && !Principal::user(&ada).is_anonymous()
+        );
         assert_eq!(
             Principal::of(Some(&ada), &first),
             Principal::of(Some(&ada), &other_address)

@@ -539,7 +539,7 @@ async fn the_slot_of_a_client_that_left_is_freed_without_a_handler_response() {
         call = events.next_call() => call,
         _ = handler_call => unreachable!("nobody has answered"),
     };
-    let owner = SocketOwner::new(&HubName::new("asked").unwrap(), None, None);
+    let owner = shared.account_of(&HubName::new("asked").unwrap(), None, None);
     assert!(
         shared.sockets.reserve(owner).is_none(),
         "the handler may still answer"
