@@ -24,9 +24,9 @@
 //! authenticate and then replace one of those sockets.
 
 mod pool;
-mod ranked_groups;
 mod registry;
 mod rejections;
+mod slots;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};

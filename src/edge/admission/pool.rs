@@ -41,7 +41,7 @@ use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::Notify;
 
 use super::Rejection;
-use super::ranked_groups::RankedGroups;
+use super::slots::RankedSlots;
 
 /// The state of a connection in the pool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -140,7 +140,7 @@ struct State {
 struct ClassSlots {
     used: usize,
     /// The evictable connections, by address and in the order in which they entered their stage.
-    evictable: RankedGroups<IpAddr, DefaultKey>,
+    evictable: RankedSlots<(), IpAddr>,
 }
 
 /// The pool's record of one connection.
@@ -196,7 +196,7 @@ impl State {
         if let Some(class) = stage.class() {
             let slots = self.slots(class);
             slots.used -= 1;
-            slots.evictable.remove(address, sequence);
+            slots.evictable.remove((), address, sequence);
         }
     }
 
@@ -205,7 +205,7 @@ impl State {
             let slots = self.slots(class);
             slots.used += 1;
             if stage.is_evictable() {
-                slots.evictable.insert(address, sequence, key);
+                slots.evictable.insert((), address, sequence, key);
             }
         }
     }
@@ -218,7 +218,7 @@ impl State {
     /// Finds the address with the most evictable connections in `class`, and evicts the oldest of them.
     /// Returns false if none is evictable.
     fn evict_oldest(&mut self, class: LimitClass, reason: Rejection) -> bool {
-        let Some((_, key)) = self.slots(class).evictable.largest() else {
+        let Some((_, key)) = self.slots(class).evictable.largest(()) else {
             return false;
         };
         if let Some(entry) = self.entries.remove(key) {
@@ -310,7 +310,7 @@ impl Pool {
     pub fn evict_oldest(&self) -> bool {
         let reason = Rejection::EvictedForDescriptors;
         let mut state = self.state.lock();
-        let largest = |slots: &ClassSlots| slots.evictable.largest().map(|(count, _)| count);
+        let largest = |slots: &ClassSlots| slots.evictable.largest(()).map(|(count, _)| count);
         if largest(&state.http_connections) > largest(&state.handshakes) {
             return state.evict_oldest(LimitClass::Http, reason);
         }

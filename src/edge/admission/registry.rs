@@ -7,20 +7,22 @@
 //! sockets than the new socket's would have, or else the new socket is refused.
 //!
 //! An address is the same client in all hubs. So its sockets in all hubs together also rank like a hub.
+//!
+//! These are the two leads of a [`Pool`](oncewire_protocol::session::Pool), but a lead costs its holder a socket and
+//! earns no reserve: the system grants no descriptor beyond the limit, and a socket may never end by itself.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use oncewire_protocol::cluster::EvacuationScope;
-use oncewire_protocol::session::{Account, CloseRequest, HubId, Principal, SharedOutbox};
+use oncewire_protocol::session::{Account, CloseRequest, HubId, Principal, Ranking, SharedOutbox};
 use oncewire_protocol::wire::Close;
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::ranked_groups::RankedGroups;
+use super::slots::RankedSlots;
 use super::{Permit, SocketBudget};
 use crate::telemetry::{Counters, Eviction, LogThrottle};
 
@@ -43,12 +45,12 @@ pub struct SocketRegistry {
 struct State {
     /// The occupied slots, including those of sockets that are still in the handshake.
     slots: SlotMap<DefaultKey, Entry>,
-    /// The hubs that have slots, ordered by their number.
-    hub_ranking: BTreeSet<(usize, HubId)>,
-    /// The slots of each principal in each hub that has any, oldest first.
-    by_principal: BTreeMap<HubId, RankedGroups<Principal, DefaultKey>>,
+    /// The number of slots of each hub.
+    hubs: Ranking<(), HubId>,
+    /// The slots of each hub's principals.
+    by_principal: RankedSlots<HubId, Principal>,
     /// The slots of the clients without a user, in all hubs.
-    by_address: RankedGroups<Principal, DefaultKey>,
+    by_address: RankedSlots<(), Principal>,
     /// The number of evicted sockets that have not closed yet.
     evicting_count: usize,
     /// A counter that increases whenever a slot is charged. Its values order the slots in `by_principal` by
@@ -104,67 +106,45 @@ impl State {
         self.last_sequence += 1;
         let owner = owner.filter(|_| !entry.is_evicted);
         let charge = owner.map(|owner| (owner, self.last_sequence));
-        if let Some((previous, sequence)) = std::mem::replace(&mut entry.charge, charge) {
-            self.by_address.remove(previous.principal, sequence);
-            self.change_hub(previous.hub, |slots| {
-                slots.remove(previous.principal, sequence)
-            });
+        let previous = std::mem::replace(&mut entry.charge, charge);
+        if let Some((Account { hub, principal }, sequence)) = previous {
+            self.hubs.update((), hub, 1, 0);
+            self.by_principal.remove(hub, principal, sequence);
+            self.by_address.remove((), principal, sequence);
         }
-        if let Some((owner, sequence)) = charge {
-            self.change_hub(owner.hub, |slots| {
-                slots.insert(owner.principal, sequence, key)
-            });
-            if owner.principal.is_anonymous() {
-                self.by_address.insert(owner.principal, sequence, key);
+        if let Some((Account { hub, principal }, sequence)) = charge {
+            self.hubs.update((), hub, 0, 1);
+            self.by_principal.insert(hub, principal, sequence, key);
+            if principal.is_anonymous() {
+                self.by_address.insert((), principal, sequence, key);
             }
-        }
-    }
-
-    /// Changes the slots of a hub, and updates its rank.
-    fn change_hub(
-        &mut self,
-        hub: HubId,
-        change: impl FnOnce(&mut RankedGroups<Principal, DefaultKey>),
-    ) {
-        let slots = self.by_principal.entry(hub).or_default();
-        self.hub_ranking.remove(&(slots.len(), hub));
-        change(slots);
-        if slots.len() > 0 {
-            self.hub_ranking.insert((slots.len(), hub));
-        } else {
-            self.by_principal.remove(&hub);
         }
     }
 
     /// If the largest hub or address has more than `count` slots, returns the number of slots of its largest
     /// principal, and the oldest of them.
     fn largest_above(&self, count: usize) -> Option<(usize, DefaultKey)> {
-        let &(hub_slots, hub) = self.hub_ranking.last()?;
-        if let Some((slots, key)) = self.by_address.largest()
+        let (hub, hub_slots) = self.hubs.largest(())?;
+        if let Some((slots, key)) = self.by_address.largest(())
             && slots >= hub_slots
         {
             return (slots > count).then_some((slots, key));
         }
-        if hub_slots <= count {
-            return None;
-        }
-        self.by_principal.get(&hub)?.largest()
+        self.by_principal.largest(hub).filter(|_| hub_slots > count)
     }
 
     /// Selects the slot to evict for `owner`, as if that had `extra` more slots. Returns it like
     /// `largest_above`.
     fn victim_for(&self, owner: Account, extra: usize) -> Option<(usize, DefaultKey)> {
-        let hub_slots = self
-            .by_principal
-            .get(&owner.hub)
-            .map_or(0, RankedGroups::len);
-        let address_slots = self.by_address.count(owner.principal);
+        let Account { hub, principal } = owner;
+        let hub_slots = self.hubs.get((), hub);
+        let address_slots = self.by_address.count((), principal);
         if let Some(victim) = self.largest_above(hub_slots.max(address_slots) + extra) {
             return Some(victim);
         }
-        let principals = self.by_principal.get(&owner.hub)?;
-        let own_slots = principals.count(owner.principal) + extra;
-        principals.largest().filter(|(slots, _)| *slots > own_slots)
+        let own_slots = self.by_principal.count(hub, principal) + extra;
+        let largest = self.by_principal.largest(hub);
+        largest.filter(|(slots, _)| *slots > own_slots)
     }
 }
 

@@ -9,12 +9,15 @@
 //! If a principal may not take a free slot, a hub has to close first: one without sessions, or one whose
 //! principals all hold more hubs than the requesting principal would after opening its hub.
 //! `OpenHubs::select_victim` has the exact rules.
+//!
+//! This is not a [`Pool`](oncewire_protocol::session::Pool), whose entries have one holder each. Closing a hub ends the
+//! sessions of all its principals, so the smallest of them must decide, or a flood could take a bystander's hub with it.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::time::Instant;
 
-use oncewire_protocol::session::Principal;
+use oncewire_protocol::session::{Principal, Ranking};
 use oncewire_protocol::wire::HubName;
 
 use crate::config::{Config, Store};
@@ -54,7 +57,7 @@ pub(super) struct OpenHubs {
     /// The principals that use each hub, or `None` for a hub that is charged to nobody.
     principals: HashMap<HubName, Option<Vec<Principal>>>,
     /// The number of open hubs that are charged to each principal.
-    hubs_per_principal: BTreeMap<Principal, usize>,
+    hubs_per_principal: Ranking<(), Principal>,
 }
 
 /// The state of an open hub that could be closed now.
@@ -91,7 +94,7 @@ impl OpenHubs {
             max: max.max(1),
             descriptors_per_hub,
             principals: HashMap::new(),
-            hubs_per_principal: BTreeMap::new(),
+            hubs_per_principal: Ranking::default(),
         }
     }
 
@@ -137,7 +140,7 @@ impl OpenHubs {
             Some(Some(principals)) if principals.contains(&principal) => {}
             Some(Some(principals)) if principals.len() < PRINCIPALS_PER_HUB_MAX => {
                 principals.push(principal);
-                *self.hubs_per_principal.entry(principal).or_default() += 1;
+                self.hubs_per_principal.update((), principal, 0, 1);
             }
             _ => self.mark_uncharged(hub),
         }
@@ -150,13 +153,7 @@ impl OpenHubs {
             return;
         };
         for principal in principals {
-            let Some(count) = self.hubs_per_principal.get_mut(&principal) else {
-                continue;
-            };
-            *count -= 1;
-            if *count == 0 {
-                self.hubs_per_principal.remove(&principal);
-            }
+            self.hubs_per_principal.update((), principal, 1, 0);
         }
     }
 
@@ -219,10 +216,7 @@ impl OpenHubs {
     }
 
     fn hub_count_of(&self, principal: Option<Principal>) -> usize {
-        principal
-            .and_then(|principal| self.hubs_per_principal.get(&principal))
-            .copied()
-            .unwrap_or(0)
+        principal.map_or(0, |principal| self.hubs_per_principal.get((), principal))
     }
 }
 
@@ -330,6 +324,6 @@ mod tests {
         for hub in hubs.names().cloned().collect::<Vec<_>>() {
             hubs.remove(&hub);
         }
-        assert!(hubs.hubs_per_principal.is_empty() && hubs.descriptors() == 0);
+        assert!(hubs.hubs_per_principal.largest(()).is_none() && hubs.descriptors() == 0);
     }
 }

@@ -1,4 +1,7 @@
 //! Memory usage by hub and by principal, and the selection of the account that has to give memory back.
+//!
+//! A [`Pool`](super::Pool) only decides about the account that asks. Taking memory back needs a victim, and two more
+//! rankings to find it: of a principal's hubs, and of a hub's principals. A pool's every charge would pay for those.
 
 use std::ops::AddAssign;
 
