@@ -68,7 +68,7 @@ pub use tls::{CertificateError, SELF_SIGNED_CERTIFICATE_FILE, Tls, TlsError};
 
 use crate::config::Config;
 use crate::telemetry::{Counters, RequestAbort};
-use admission::Pool;
+use admission::ConnectionTable;
 use listener::{Listener, ListenerKind};
 use shared::Shared;
 
@@ -171,7 +171,7 @@ async fn evacuate(shared: Arc<Shared>) {
 }
 
 /// Serves `router` (health checks, metrics and the like) on the admin listener until the future is dropped.
-/// The listener has its own connection pool, so it keeps responding when the public listeners are flooded.
+/// The listener has its own connection table, so it keeps responding when the public listeners are flooded.
 pub async fn serve_admin(
     config: Arc<Config>,
     admission: Arc<Admission>,
@@ -188,9 +188,9 @@ pub async fn serve_admin(
         &counters,
         || None,
     );
-    let pool = Pool::new(ADMIN_CONNECTIONS_MAX, ADMIN_CONNECTIONS_MAX);
+    let table = ConnectionTable::new(ADMIN_CONNECTIONS_MAX, ADMIN_CONNECTIONS_MAX);
     let listener = Listener {
-        pool,
+        table,
         ..Listener::new(ListenerKind::Admin, &config, &admission, router)
     };
     let _cancel_on_drop = listener.shutdown_token.clone().drop_guard();

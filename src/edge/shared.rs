@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use oncewire_protocol::session::{self, Account, HubId, Principal};
+use oncewire_protocol::session::{Account, HubId, Pool, Principal};
 use oncewire_protocol::wire::{HubName, UserId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -41,7 +41,7 @@ pub(super) struct Shared {
     /// Limits the concurrent `disconnected` events for sessions that never opened. If the application's
     /// `connect` event handler accepts a session that then fails to open, the application is told so with
     /// such an event. An event that the pool refuses is dropped.
-    pub disconnect_events: Arc<session::Pool>,
+    pub disconnect_events: Arc<Pool>,
     /// The open sockets, so that they can be counted, limited and closed.
     pub sockets: Arc<SocketRegistry>,
     /// Accounts for the memory of client messages that have arrived only in part.
@@ -82,7 +82,7 @@ impl Shared {
             admission,
             sockets,
             partial_messages: PartialMessages::new(Arc::clone(edge.engine.memory_budget())),
-            disconnect_events: session::Pool::new(DISCONNECT_EVENTS_MAX),
+            disconnect_events: Pool::new(DISCONNECT_EVENTS_MAX),
             turns: Turns::new(1, usize::MAX),
             refusals: RefusalReporter::new(counters),
             tasks: TaskTracker::new(),

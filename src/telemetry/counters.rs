@@ -300,10 +300,10 @@ label_values! {
     /// it.
     #[derive(thiserror::Error)]
     Rejection {
-        /// The connection was waiting for its client, and its listener's pool of HTTP connections needed the
+        /// The connection was waiting for its client, and its listener's table of HTTP connections needed the
         /// slot for another connection.
         #[error("the connection was idle and was evicted at the connection limit")]
-        EvictedAtPoolLimit = "idle_at_connection_limit",
+        EvictedAtConnectionLimit = "idle_at_connection_limit",
         /// The connection was waiting for its client, and file descriptors were running out.
         #[error("the connection was idle and was evicted at the open file limit")]
         EvictedForDescriptors = "idle_at_descriptor_limit",

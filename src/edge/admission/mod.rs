@@ -1,12 +1,12 @@
 //! Admission control: decides which connections the gateway accepts, and which it closes when it is full.
 //!
 //! [`Admission`] limits the connections of the whole process by file descriptors and by client address. A
-//! connection then counts against its listener's [`Pool`] for as long as it speaks HTTP, and against the
+//! connection then counts against its listener's [`ConnectionTable`] for as long as it speaks HTTP, and against the
 //! [`SocketRegistry`] once it is a WebSocket.
 //!
 //! At a limit, the client with the most connections loses one, so that one client can't lock out the others.
-//! A pool closes only evictable connections: those that are waiting for their client, such as idle ones.
-//! The pool picks the address that has the most of them. The registry picks the hub that has the most
+//! A table closes only evictable connections: those that are waiting for their client, such as idle ones.
+//! The table picks the address that has the most of them. The registry picks the hub that has the most
 //! sockets, and then its largest principal.
 //!
 //! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
@@ -23,10 +23,10 @@
 //! even if one principal's sockets fill the budget, health checks are answered, and a new client can
 //! authenticate and then replace one of those sockets.
 
-mod pool;
 mod registry;
 mod rejections;
 mod slots;
+mod table;
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -41,9 +41,9 @@ use crate::config::{AddressRange, Config};
 use crate::engine::descriptor_limit;
 use crate::telemetry::Counters;
 pub(super) use crate::telemetry::Rejection;
-pub(super) use pool::{Pool, PoolHandle, Stage, StageVisitId, UpgradingGuard};
 pub(super) use registry::{SocketRegistry, SocketSlot};
 use rejections::RejectionReporter;
+pub(super) use table::{ConnectionTable, Stage, StageHandle, StageVisitId, UpgradingGuard};
 
 /// The number of descriptors set aside for the process itself: the standard streams (3), the runtime and its
 /// signals (6), the listeners with a spare descriptor (4), and the store's lock, journal and control socket (4).
@@ -83,9 +83,9 @@ pub struct Admission {
     counted_at: Mutex<Option<Instant>>,
     /// Enforces `connections_per_address_max`, if that is set.
     address_limiter: Option<AddressLimiter>,
-    /// The listeners' pools. When descriptors run short, their evictable connections are closed first.
-    pools: Mutex<Vec<Weak<Pool>>>,
-    /// The WebSockets. When descriptors run short, a WebSocket is evicted only if no pool has an evictable
+    /// The listeners' tables. When descriptors run short, their evictable connections are closed first.
+    tables: Mutex<Vec<Weak<ConnectionTable>>>,
+    /// The WebSockets. When descriptors run short, a WebSocket is evicted only if no table has an evictable
     /// connection.
     sockets: OnceLock<Weak<SocketRegistry>>,
     /// Notified when a connection ends.
@@ -172,7 +172,7 @@ impl Admission {
             other_descriptors: AtomicU64::new(0),
             counted_at: Mutex::default(),
             address_limiter,
-            pools: Mutex::default(),
+            tables: Mutex::default(),
             sockets: OnceLock::new(),
             connection_ended: Notify::new(),
             rejections: RejectionReporter::new(counters),
@@ -184,9 +184,9 @@ impl Admission {
         self.rejections.report(reason, peer);
     }
 
-    /// Registers a listener's pool.
-    pub(super) fn register_pool(&self, pool: &Arc<Pool>) {
-        self.pools.lock().push(Arc::downgrade(pool));
+    /// Registers a listener's table.
+    pub(super) fn register_table(&self, table: &Arc<ConnectionTable>) {
+        self.tables.lock().push(Arc::downgrade(table));
     }
 
     /// Registers the sockets of the process.
@@ -265,7 +265,7 @@ impl Admission {
 
     /// Evicts connections until enough descriptors are free to admit new sessions. Each eviction takes:
     ///
-    /// * an evictable connection from a pool, if there is one;
+    /// * an evictable connection from a table, if there is one;
     /// * otherwise a socket of the largest holder, provided that its principal's sockets take more than an
     ///   eighth of the descriptor limit.
     ///
@@ -277,11 +277,11 @@ impl Admission {
         let free_descriptors =
             max.saturating_sub(self.used_descriptors(max)) + self.evicting_count();
         let shortfall = (resume_threshold(max) + 1).saturating_sub(free_descriptors);
-        let mut pools = self.pools();
-        pools.sort_by_key(|pool| std::cmp::Reverse(pool.evictable_count()));
+        let mut tables = self.tables();
+        tables.sort_by_key(|table| std::cmp::Reverse(table.evictable_count()));
         let eviction_threshold = usize::try_from(max / 8).unwrap_or(usize::MAX);
         for _ in 0..shortfall {
-            if pools.iter().any(|pool| pool.evict_oldest()) {
+            if tables.iter().any(|table| table.evict_oldest()) {
                 continue;
             }
             let Some(sockets) = self.sockets() else {
@@ -298,16 +298,20 @@ impl Admission {
         self.sockets.get()?.upgrade()
     }
 
-    fn pools(&self) -> Vec<Arc<Pool>> {
-        self.pools.lock().iter().filter_map(Weak::upgrade).collect()
+    fn tables(&self) -> Vec<Arc<ConnectionTable>> {
+        self.tables
+            .lock()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .collect()
     }
 
     /// Returns the number of evicted connections that are about to release their descriptors.
     fn evicting_count(&self) -> u64 {
         let evicted = self.sockets().map_or(0, |sockets| sockets.evicting_count());
-        self.pools()
+        self.tables()
             .iter()
-            .map(|pool| pool.evicting_count())
+            .map(|table| table.evicting_count())
             .sum::<u64>()
             + evicted as u64
     }

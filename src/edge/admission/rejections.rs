@@ -11,7 +11,7 @@ use crate::telemetry::{Counters, LogThrottle, Rejection};
 /// has a `LogThrottle`, which limits how often it is logged.
 pub(super) struct RejectionReporter {
     counters: Arc<Counters>,
-    pool_limit_throttle: LogThrottle,
+    connection_limit_throttle: LogThrottle,
     address_limit_throttle: LogThrottle,
     descriptors_throttle: LogThrottle,
     http_limit_throttle: LogThrottle,
@@ -23,7 +23,7 @@ impl RejectionReporter {
         let throttle = |description| LogThrottle::new(description, "");
         Self {
             counters,
-            pool_limit_throttle: throttle("closing idle connections at the connection limit"),
+            connection_limit_throttle: throttle("closing idle connections at the connection limit"),
             address_limit_throttle: throttle(
                 "rejecting connections at connections_per_address_max",
             ),
@@ -40,8 +40,8 @@ impl RejectionReporter {
         tracing::debug!(%peer, %reason, "connection rejected");
         self.counters.connections_rejected.inc(reason);
         let (throttle, warning) = match reason {
-            Rejection::EvictedAtPoolLimit => (
-                &self.pool_limit_throttle,
+            Rejection::EvictedAtConnectionLimit => (
+                &self.connection_limit_throttle,
                 "closing idle connections: http_connections_max is reached, or twice as many are in their handshake",
             ),
             Rejection::AddressLimit => (

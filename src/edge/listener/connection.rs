@@ -28,7 +28,7 @@ use tower::ServiceExt;
 use super::timeouts::{AsTcpStream, TimeoutStream, Timeouts};
 use super::{Listener, watch_body};
 use crate::config::Scheme;
-use crate::edge::admission::{Capacity, Permit, PoolHandle, Rejection, Stage};
+use crate::edge::admission::{Capacity, Permit, Rejection, Stage, StageHandle};
 use crate::edge::query::Query;
 use crate::edge::tls::{Acceptor, ClientCertificate};
 use crate::edge::{origin, proxy, sse};
@@ -50,10 +50,10 @@ pub(super) struct Connection {
     pub peer: SocketAddr,
     /// Counts the connection against the limits on file descriptors and on connections per address.
     pub permit: Permit,
-    /// The connection's entry in its listener's pool, the set of connections that are not WebSockets yet.
-    /// The pool tracks each one's stage, such as idle or handling a request. To make room, it may evict
+    /// The connection's entry in its listener's table, the set of connections that are not WebSockets yet.
+    /// The table tracks each one's stage, such as idle or handling a request. To make room, it may evict
     /// (close) those that wait for their client.
-    pub pool_handle: Arc<PoolHandle>,
+    pub stage_handle: Arc<StageHandle>,
     /// Whether enough file descriptors were free when the connection was accepted. Unless this is
     /// `Available`, the connection may only resume a session. Always `Available` on the admin listener.
     pub capacity: Capacity,
@@ -112,7 +112,7 @@ impl Connection {
                 Ok(output) => return Some(output),
                 Err(_) => self.report_rejection(Rejection::HeaderTimeout),
             },
-            () = self.pool_handle.evicted() => self.report_eviction(),
+            () = self.stage_handle.evicted() => self.report_eviction(),
             () = self.listener.shutdown_token.cancelled() => {}
         }
         None
@@ -160,7 +160,7 @@ impl Connection {
         S: AsyncRead + AsyncWrite + AsTcpStream + Unpin + Send + 'static,
     {
         let timeouts = Timeouts::new(&self.listener.config);
-        let stream = TimeoutStream::new(stream, Arc::clone(&self.pool_handle), timeouts);
+        let stream = TimeoutStream::new(stream, Arc::clone(&self.stage_handle), timeouts);
         let service = service_fn(|mut request: Request<Incoming>| {
             request.extensions_mut().insert(scheme);
             if let Some(certificate) = &certificate {
@@ -185,9 +185,9 @@ impl Connection {
         );
         let result = tokio::select! {
             result = connection.as_mut() => result,
-            () = self.pool_handle.evicted() => return self.report_eviction(),
+            () = self.stage_handle.evicted() => return self.report_eviction(),
             () = self.listener.shutdown_token.cancelled() => {
-                if self.pool_handle.stage() == Stage::AwaitingRequest {
+                if self.stage_handle.stage() == Stage::AwaitingRequest {
                     // The first request has not arrived, so no response is owed.
                     return;
                 }
@@ -195,7 +195,7 @@ impl Connection {
                 connection.await
             }
         };
-        if let Some(reason) = self.pool_handle.close_reason() {
+        if let Some(reason) = self.stage_handle.close_reason() {
             self.report_rejection(reason);
         } else if let Err(error) = result {
             tracing::debug!(%error, "connection failed");
@@ -210,12 +210,12 @@ impl Connection {
     }
 
     fn report_eviction(&self) {
-        if let Some(reason) = self.pool_handle.close_reason() {
+        if let Some(reason) = self.stage_handle.close_reason() {
             self.report_rejection(reason);
         }
     }
 
-    /// Checks and routes one request, and updates the connection's stage in the pool. The response gets
+    /// Checks and routes one request, and updates the connection's stage in the table. The response gets
     /// `Connection: close` if the connection has been evicted, or finds no room under `http_connections_max`.
     /// A 503 without a `Retry-After` gets the default one. A reader of Server-Sent Events never gets a 503,
     /// whether it comes from here, from the client endpoint, or from a gateway that is starting.
@@ -239,7 +239,7 @@ impl Connection {
             Ok(permit) => self.route(request, client, permit).await,
         };
         if response.status() != StatusCode::SWITCHING_PROTOCOLS
-            && !self.pool_handle.on_response_ready()
+            && !self.stage_handle.on_response_ready()
         {
             response
                 .headers_mut()
@@ -256,7 +256,7 @@ impl Connection {
         }
         Ok(response.map(|body| ResponseBody {
             body,
-            pool_handle: Arc::clone(&self.pool_handle),
+            stage_handle: Arc::clone(&self.stage_handle),
         }))
     }
 
@@ -282,7 +282,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Records the request in the pool and passes it to the router. Evicts other connections if file
+    /// Records the request in the table and passes it to the router. Evicts other connections if file
     /// descriptors are short.
     ///
     /// A request other than an upgrade is rejected instead if this connection has been evicted, or if
@@ -300,11 +300,11 @@ impl Connection {
         if sse::is_route(request.uri()) || request.headers().contains_key(UPGRADE) {
             request
                 .extensions_mut()
-                .insert(Arc::clone(&self.pool_handle));
-            if let Some(guard) = self.pool_handle.start_upgrade() {
+                .insert(Arc::clone(&self.stage_handle));
+            if let Some(guard) = self.stage_handle.start_upgrade() {
                 request.extensions_mut().insert(Arc::new(guard));
             }
-        } else if !self.pool_handle.start_request() {
+        } else if !self.stage_handle.start_request() {
             self.report_rejection(Rejection::HttpConnectionLimit);
             return rejection_response(Rejection::HttpConnectionLimit);
         }
@@ -313,9 +313,9 @@ impl Connection {
         if self.listener.admission.capacity() != Capacity::Available {
             self.listener.admission.free_capacity();
         }
-        let pool_handle = Arc::clone(&self.pool_handle);
+        let stage_handle = Arc::clone(&self.stage_handle);
         let request = request
-            .map(|body| watch_body(Body::new(body), move || pool_handle.start_reading_body()));
+            .map(|body| watch_body(Body::new(body), move || stage_handle.start_reading_body()));
         let Ok(response) = self.listener.router.clone().oneshot(request).await;
         response
     }
@@ -374,7 +374,7 @@ fn rejection_response(reason: Rejection) -> Response {
 /// A response body that marks its connection as idle when dropped.
 struct ResponseBody {
     body: Body,
-    pool_handle: Arc<PoolHandle>,
+    stage_handle: Arc<StageHandle>,
 }
 
 impl hyper::body::Body for ResponseBody {
@@ -399,7 +399,7 @@ impl hyper::body::Body for ResponseBody {
 
 impl Drop for ResponseBody {
     fn drop(&mut self) {
-        self.pool_handle.mark_idle();
+        self.stage_handle.mark_idle();
     }
 }
 

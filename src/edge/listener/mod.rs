@@ -18,7 +18,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::admission::{Admission, Capacity, Pool, Rejection, client_network};
+use super::admission::{Admission, Capacity, ConnectionTable, Rejection, client_network};
 use super::tls::Acceptor;
 use crate::config::Config;
 use crate::telemetry::LogThrottle;
@@ -88,9 +88,9 @@ pub(super) struct Listener {
     pub config: Arc<Config>,
     pub router: Router,
     pub admission: Arc<Admission>,
-    /// The connections that are not WebSockets yet. The pool limits their number. At the limit it evicts
+    /// The connections that are not WebSockets yet. The table limits their number. At the limit it evicts
     /// connections that are waiting for their client.
-    pub pool: Arc<Pool>,
+    pub table: Arc<ConnectionTable>,
     /// Tracks the tasks of the connections.
     pub tasks: TaskTracker,
     /// When cancelled, stops the accept loop and closes each HTTP connection after its current request.
@@ -98,7 +98,7 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Creates a plain HTTP listener whose pool has the limits of `config`.
+    /// Creates a plain HTTP listener whose table has the limits of `config`.
     pub fn new(
         kind: ListenerKind,
         config: &Arc<Config>,
@@ -111,7 +111,7 @@ impl Listener {
             config: Arc::clone(config),
             router,
             admission: Arc::clone(admission),
-            pool: Pool::new(config.handshakes_max(), config.http_connections_max),
+            table: ConnectionTable::new(config.handshakes_max(), config.http_connections_max),
             tasks: TaskTracker::new(),
             shutdown_token: CancellationToken::new(),
         }
@@ -119,11 +119,11 @@ impl Listener {
 
     /// Accepts connections on `tcp` until `shutdown_token` is cancelled.
     ///
-    /// At the pool's limit, each new connection evicts one that is waiting for its client. If none can be
+    /// At the table's limit, each new connection evicts one that is waiting for its client. If none can be
     /// evicted, new connections wait in order and are not refused.
     pub async fn run(self, tcp: TcpListener) {
         let listener = Arc::new(self);
-        listener.admission.register_pool(&listener.pool);
+        listener.admission.register_table(&listener.table);
         listener
             .shutdown_token
             .run_until_cancelled(listener.accept_loop(tcp))
@@ -161,7 +161,7 @@ impl Listener {
         }
     }
 
-    /// Admits an accepted connection, unless its address is at its limit. If file descriptors or pool slots
+    /// Admits an accepted connection, unless its address is at its limit. If file descriptors or table slots
     /// are short, evicts other connections or waits. Calls `log_failure` whenever it has to wait for
     /// descriptors.
     async fn admit(
@@ -194,12 +194,12 @@ impl Listener {
         } else {
             Capacity::Available
         };
-        let pool_handle = self.pool.insert(client_network(peer.ip())).await;
+        let stage_handle = self.table.insert(client_network(peer.ip())).await;
         Ok(Connection {
             listener: Arc::clone(self),
             peer,
             permit,
-            pool_handle,
+            stage_handle,
             capacity,
         })
     }

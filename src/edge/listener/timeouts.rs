@@ -1,7 +1,7 @@
 //! Header, idle and write timeouts for a connection before its WebSocket upgrade.
 //!
 //! The timeout that applies depends on the connection's stage, such as reading a request head or being
-//! idle. The stage is kept in the listener's pool, which tracks all connections that are not WebSockets
+//! idle. The stage is kept in the listener's table, which tracks all connections that are not WebSockets
 //! yet.
 
 use std::io::{self, IoSlice};
@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::config::Config;
-use crate::edge::admission::{PoolHandle, Rejection, Stage, StageVisitId};
+use crate::edge::admission::{Rejection, Stage, StageHandle, StageVisitId};
 use crate::edge::tls;
 
 /// The kernel send buffer size for HTTP responses, in bytes, which limits the memory held for a client that
@@ -79,8 +79,8 @@ impl AsTcpStream for tls::Stream {
 /// A stream wrapper that enforces the timeouts. An expired timeout yields a `TimedOut` error with the reason.
 pub struct TimeoutStream<S> {
     stream: S,
-    /// The connection's entry in the pool, which holds its stage.
-    pool_handle: Arc<PoolHandle>,
+    /// The connection's entry in the table, which holds its stage.
+    stage_handle: Arc<StageHandle>,
     timeouts: Timeouts,
     /// The read timer, and the `StageVisitId` for which it was started. The `StageVisitId` changes each time
     /// the connection enters a stage, even the same one again, and the timer then restarts.
@@ -92,10 +92,10 @@ pub struct TimeoutStream<S> {
 }
 
 impl<S> TimeoutStream<S> {
-    pub(super) fn new(stream: S, pool_handle: Arc<PoolHandle>, timeouts: Timeouts) -> Self {
+    pub(super) fn new(stream: S, stage_handle: Arc<StageHandle>, timeouts: Timeouts) -> Self {
         Self {
             stream,
-            pool_handle,
+            stage_handle,
             timeouts,
             read_timer: None,
             write_timer: None,
@@ -103,17 +103,17 @@ impl<S> TimeoutStream<S> {
         }
     }
 
-    /// Returns the underlying stream and its pool handle.
-    pub fn into_parts(self) -> (S, Arc<PoolHandle>) {
-        (self.stream, self.pool_handle)
+    /// Returns the underlying stream and its stage handle.
+    pub fn into_parts(self) -> (S, Arc<StageHandle>) {
+        (self.stream, self.stage_handle)
     }
 
     /// Polls the read timeout after a read has returned `Pending`.
     fn poll_read_timeout(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
         // Register the waker even if this stage has no timeout. The connection may become idle while no data
         // arrives, and the task must then be polled again to start the idle timer.
-        self.pool_handle.wake_when_idle(context.waker());
-        let stage_visit = self.pool_handle.stage_visit();
+        self.stage_handle.wake_when_idle(context.waker());
+        let stage_visit = self.stage_handle.stage_visit();
         let Some((timeout, reason)) = self.timeouts.read_timeout(stage_visit.stage()) else {
             return Poll::Pending;
         };
@@ -126,17 +126,17 @@ impl<S> TimeoutStream<S> {
             sleep.as_mut().reset(deadline());
         }
         ready!(sleep.as_mut().poll(context));
-        Poll::Ready(timeout_error(&self.pool_handle, reason))
+        Poll::Ready(timeout_error(&self.stage_handle, reason))
     }
 
-    /// Tells the pool whether the write is blocked, and starts or cancels the write timeout accordingly.
+    /// Tells the table whether the write is blocked, and starts or cancels the write timeout accordingly.
     /// Returns `result`, or an error once the timeout has expired.
     fn after_write<T>(
         &mut self,
         context: &mut Context<'_>,
         result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        self.pool_handle.set_stalled(result.is_pending());
+        self.stage_handle.set_stalled(result.is_pending());
         if result.is_ready() {
             self.write_timer = None;
             return result;
@@ -146,7 +146,7 @@ impl<S> TimeoutStream<S> {
             .write_timer
             .get_or_insert_with(|| Box::pin(sleep_until(Instant::now() + timeout)));
         ready!(sleep.as_mut().poll(context));
-        let error = timeout_error(&self.pool_handle, Rejection::WriteTimeout);
+        let error = timeout_error(&self.stage_handle, Rejection::WriteTimeout);
         Poll::Ready(Err(error))
     }
 }
@@ -158,7 +158,7 @@ impl<S: AsTcpStream> TimeoutStream<S> {
     /// No limit is set then, and the WebSocket keeps the kernel's default buffer.
     fn before_write(&mut self) {
         if !self.is_send_buffer_limited
-            && matches!(self.pool_handle.stage(), Stage::Handling | Stage::Idle)
+            && matches!(self.stage_handle.stage(), Stage::Handling | Stage::Idle)
         {
             self.is_send_buffer_limited = true;
             if let Err(error) =
@@ -170,10 +170,10 @@ impl<S: AsTcpStream> TimeoutStream<S> {
     }
 }
 
-/// Returns a timeout error. Also stores the reason in `pool_handle`, because hyper does not propagate every
+/// Returns a timeout error. Also stores the reason in `stage_handle`, because hyper does not propagate every
 /// I/O error.
-fn timeout_error(pool_handle: &PoolHandle, reason: Rejection) -> io::Error {
-    pool_handle.set_close_reason(reason);
+fn timeout_error(stage_handle: &StageHandle, reason: Rejection) -> io::Error {
+    stage_handle.set_close_reason(reason);
     io::Error::new(io::ErrorKind::TimedOut, reason)
 }
 
@@ -188,7 +188,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
         match Pin::new(&mut this.stream).poll_read(context, buffer) {
             Poll::Ready(result) => {
                 if buffer.filled().len() > filled_before {
-                    this.pool_handle.on_bytes_received();
+                    this.stage_handle.on_bytes_received();
                 }
                 Poll::Ready(result)
             }

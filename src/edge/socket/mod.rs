@@ -32,7 +32,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
-use super::admission::{PoolHandle, SocketSlot};
+use super::admission::{SocketSlot, StageHandle};
 use super::tls;
 use crate::engine::{self, QueuedSocket as _};
 use faults::FaultSocket;
@@ -159,17 +159,17 @@ impl SocketSetup<'_> {
 ///
 /// The client is not authenticated, so its connection must not keep other clients from connecting. The wait
 /// therefore ends early if the listener needs room for another connection. It signals that through
-/// `pool_handle`, this connection's entry in the listener's pool of open connections.
-pub(super) async fn refuse_resume(stream: Stream, pool_handle: &PoolHandle) {
+/// `stage_handle`, this connection's entry in the listener's table of open connections.
+pub(super) async fn refuse_resume(stream: Stream, stage_handle: &StageHandle) {
     match stream {
-        Stream::Plain(stream) => refuse_resume_on(stream, pool_handle).await,
-        Stream::Tls(stream) => refuse_resume_on(*stream, pool_handle).await,
+        Stream::Plain(stream) => refuse_resume_on(stream, stage_handle).await,
+        Stream::Tls(stream) => refuse_resume_on(*stream, stage_handle).await,
     }
 }
 
 async fn refuse_resume_on(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    pool_handle: &PoolHandle,
+    stage_handle: &StageHandle,
 ) {
     let close = async {
         stream
@@ -179,8 +179,8 @@ async fn refuse_resume_on(
         inbound::drain(&mut stream).await
     };
     let evicted = async {
-        if pool_handle.start_closing() {
-            pool_handle.evicted().await;
+        if stage_handle.start_closing() {
+            stage_handle.evicted().await;
         }
     };
     tokio::select! {

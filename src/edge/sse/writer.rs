@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 
-use crate::edge::admission::{PoolHandle, SocketSlot};
+use crate::edge::admission::{SocketSlot, StageHandle};
 use crate::engine::AttachedSocket;
 use crate::telemetry::{Counters, LabelValue as _, SocketEnd};
 
@@ -38,7 +38,7 @@ pub struct EventWriter {
     pub start: ReaderStart,
     /// The time without events after which a comment is sent.
     pub heartbeat_interval: Duration,
-    pub pool_handle: Arc<PoolHandle>,
+    pub stage_handle: Arc<StageHandle>,
     pub counters: Arc<Counters>,
 }
 
@@ -48,7 +48,7 @@ impl EventWriter {
         let (chunks, mut receiver) = mpsc::channel(1);
         let output = Output {
             chunks,
-            pool_handle: Arc::clone(&self.pool_handle),
+            stage_handle: Arc::clone(&self.stage_handle),
         };
         slot.spawn_task(|slot| {
             let task = tasks.spawn(self.run(output, slot)).abort_handle();
@@ -147,13 +147,13 @@ impl EventWriter {
 struct Output {
     /// `None` ends the response.
     chunks: mpsc::Sender<Option<Bytes>>,
-    pool_handle: Arc<PoolHandle>,
+    stage_handle: Arc<StageHandle>,
 }
 
 impl Drop for Output {
     fn drop(&mut self) {
         if !self.chunks.is_closed() {
-            self.pool_handle.cut();
+            self.stage_handle.cut();
         }
     }
 }

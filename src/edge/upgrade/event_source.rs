@@ -15,7 +15,7 @@ use oncewire_protocol::wire::{GroupName, Subprotocol};
 use super::new_session::GroupReader;
 use super::request::{SubprotocolSelection, access_token, authenticate};
 use super::{AttachedClient, Handshake, describe};
-use crate::edge::admission::PoolHandle;
+use crate::edge::admission::StageHandle;
 use crate::edge::origin::{may_be_rebound, may_upgrade};
 use crate::edge::query::Query;
 use crate::edge::refusal::Refusal;
@@ -101,9 +101,9 @@ async fn accept(
     let start = async { socket.reader_start().await.ok_or(Refusal::Unavailable) };
     let mut start = handshake.with_deadline(start).await?;
     start.is_complete &= !has_gap;
-    let pool_handle: Option<Arc<PoolHandle>> = head.extensions.remove();
-    let pool_handle = pool_handle.ok_or(Refusal::Unavailable)?;
-    pool_handle.start_streaming();
+    let stage_handle: Option<Arc<StageHandle>> = head.extensions.remove();
+    let stage_handle = stage_handle.ok_or(Refusal::Unavailable)?;
+    stage_handle.start_streaming();
     slot.mark_open(&socket.attachment().outbox, handshake.permit.take());
     let ping_seconds = handshake.config.hub(hub.as_str()).websocket_ping_seconds;
     let writer = sse::EventWriter {
@@ -111,7 +111,7 @@ async fn accept(
         group,
         start,
         heartbeat_interval: Duration::from_secs(ping_seconds),
-        pool_handle,
+        stage_handle,
         counters: Arc::clone(shared.edge.engine.counters()),
     };
     Ok(sse::event_stream(writer.spawn(slot, &shared.tasks)))

@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use super::admission::{Permit, PoolHandle, SocketSlot, UpgradingGuard};
+use super::admission::{Permit, SocketSlot, StageHandle, UpgradingGuard};
 use super::listener::TimeoutStream;
 use super::query::Query;
 use super::refusal::{Refusal, RequestInfo};
@@ -153,14 +153,14 @@ struct Handshake {
     request_info: RequestInfo,
     /// The time at which the handshake times out.
     deadline: Instant,
-    /// The TCP connection's slot in the listener's limited pool of pending handshakes, the connections that
+    /// The TCP connection's slot in the listener's limited table of pending handshakes, the connections that
     /// have yet to complete their upgrade. `None` in two cases:
     ///
     /// - `without_limits` has given the slot up for a long wait: for the `connect` handler, or before a
     ///   delayed session or resume.
     /// - The connection has served earlier requests, so it counts against the limit on HTTP connections and
     ///   has no such slot.
-    pool_slot: Option<Arc<UpgradingGuard>>,
+    handshake_slot: Option<Arc<UpgradingGuard>>,
     /// Keeps the TCP connection counted against the limits on file descriptors and on connections per
     /// address. It is handed on to the socket.
     permit: Option<Permit>,
@@ -172,7 +172,7 @@ impl Handshake {
         let config = shared.edge.engine.current_config().get();
         Self {
             deadline: Instant::now() + config.request_timeout(),
-            pool_slot: head.extensions.remove(),
+            handshake_slot: head.extensions.remove(),
             permit: head.extensions.remove(),
             shared: Arc::clone(shared),
             config,
@@ -295,8 +295,8 @@ impl Handshake {
                     delay
                 }
             };
-            if let Some(pool_handle) = head.extensions.get::<Arc<PoolHandle>>() {
-                pool_handle.start_delay();
+            if let Some(stage_handle) = head.extensions.get::<Arc<StageHandle>>() {
+                stage_handle.start_delay();
             }
             if turn.is_none() {
                 turn = Some(self.without_limits(session.take_turn()).await?);
@@ -320,7 +320,7 @@ impl Handshake {
     /// Awaits a `step` that may take long, without a timeout. From now on, the connection no longer counts
     /// against the limit on pending handshakes. The handshake timeout restarts when the step is done.
     async fn without_limits<T>(&mut self, step: impl Future<Output = T>) -> T {
-        self.pool_slot = None;
+        self.handshake_slot = None;
         let output = step.await;
         self.deadline = Instant::now() + self.config.request_timeout();
         output
@@ -343,25 +343,25 @@ impl Handshake {
             config,
             request_info: RequestInfo { peer, .. },
             deadline,
-            pool_slot,
+            handshake_slot,
             permit,
         } = self;
         let Ok(Ok(upgraded)) = timeout_at(deadline, on_upgrade).await else {
             return tracing::debug!("the upgrade was not completed");
         };
-        let Some((stream, pool_handle, read_ahead)) = unwrap_upgraded(upgraded) else {
+        let Some((stream, stage_handle, read_ahead)) = unwrap_upgraded(upgraded) else {
             return tracing::error!("an upgraded connection has an unexpected stream type");
         };
         let Outcome::Attached(client) = outcome else {
-            socket::refuse_resume(stream, &pool_handle).await;
-            if let Some(reason) = pool_handle.close_reason()
+            socket::refuse_resume(stream, &stage_handle).await;
+            if let Some(reason) = stage_handle.close_reason()
                 && let Some(peer) = peer
             {
                 shared.admission.report_rejection(reason, peer);
             }
             return;
         };
-        drop((pool_slot, pool_handle));
+        drop((handshake_slot, stage_handle));
         let AttachedClient {
             hub,
             connection_id,
@@ -402,23 +402,23 @@ impl Handshake {
     }
 }
 
-/// Returns the underlying stream, its entry in the listener's pool of open HTTP connections, and the bytes
+/// Returns the underlying stream, its entry in the listener's table of open HTTP connections, and the bytes
 /// that were received after the upgrade request. Returns `None` if the stream has an unexpected type.
-fn unwrap_upgraded(upgraded: Upgraded) -> Option<(socket::Stream, Arc<PoolHandle>, Bytes)> {
+fn unwrap_upgraded(upgraded: Upgraded) -> Option<(socket::Stream, Arc<StageHandle>, Bytes)> {
     let upgraded = match upgraded.downcast::<TokioIo<TimeoutStream<TcpStream>>>() {
         Ok(plain) => {
-            let (stream, pool_handle) = plain.io.into_inner().into_parts();
-            return Some((socket::Stream::Plain(stream), pool_handle, plain.read_buf));
+            let (stream, stage_handle) = plain.io.into_inner().into_parts();
+            return Some((socket::Stream::Plain(stream), stage_handle, plain.read_buf));
         }
         Err(upgraded) => upgraded,
     };
     let encrypted = upgraded
         .downcast::<TokioIo<TimeoutStream<tls::Stream>>>()
         .ok()?;
-    let (stream, pool_handle) = encrypted.io.into_inner().into_parts();
+    let (stream, stage_handle) = encrypted.io.into_inner().into_parts();
     Some((
         socket::Stream::Tls(Box::new(stream)),
-        pool_handle,
+        stage_handle,
         encrypted.read_buf,
     ))
 }

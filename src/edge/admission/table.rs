@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!                    upgrade request             HTTP 101
-//! AwaitingRequest ---------------------> Upgrading ---> (a WebSocket, which leaves the pool)
+//! AwaitingRequest ---------------------> Upgrading ---> (a WebSocket, which leaves the table)
 //!    |                                      |
 //!    | other request                        | the upgrade has to wait, or is refused
 //!    v                 error response       v
@@ -15,7 +15,7 @@
 //!    +----------------> Idle ---------------------> ReadingHead
 //! ```
 //!
-//! An `Exempt` upgrade that succeeds also gets HTTP 101 and leaves the pool, which the diagram omits.
+//! An `Exempt` upgrade that succeeds also gets HTTP 101 and leaves the table, which the diagram omits.
 //!
 //! There are four more stages. A response of Server-Sent Events is `Streaming`. A connection whose resume was
 //! refused with a close frame is `Closing` until its client closes too. `Handling` becomes `ReadingBody` while it
@@ -26,9 +26,11 @@
 //! counts against a limit occupies one of its slots.
 //!
 //! A connection is evictable while it waits for its client, but never while it waits for the gateway. At a
-//! limit, the pool evicts (closes) the oldest evictable connection of the address that has the most evictable
+//! limit, the table evicts (closes) the oldest evictable connection of the address that has the most evictable
 //! ones. The oldest is the one that has been in its current stage the longest. If none is evictable, a new
 //! connection waits at the handshake limit, and a request gets 503 at the HTTP connection limit.
+//!
+//! This is not a pool: before authentication a connection has no account, only an address.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,7 +45,7 @@ use tokio::sync::Notify;
 use super::Rejection;
 use super::slots::RankedSlots;
 
-/// The state of a connection in the pool.
+/// The state of a connection in the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// Waiting for the head (request line and headers) of the first request.
@@ -115,7 +117,7 @@ impl Stage {
 }
 
 /// The connections of one listener that have not become WebSockets.
-pub struct Pool {
+pub struct ConnectionTable {
     handshakes_max: usize,
     http_connections_max: usize,
     state: Mutex<State>,
@@ -143,21 +145,21 @@ struct ClassSlots {
     evictable: RankedSlots<(), IpAddr>,
 }
 
-/// The pool's record of one connection.
+/// The table's record of one connection.
 struct Entry {
     address: IpAddr,
     stage: Stage,
-    /// The pool's sequence number when the connection entered this stage.
+    /// The table's sequence number when the connection entered this stage.
     sequence: u64,
     signals: Arc<Signals>,
 }
 
-/// The part of an entry that its connection can access without locking the pool.
+/// The part of an entry that its connection can access without locking the table.
 #[derive(Default)]
 struct Signals {
     /// The connection's current stage and sequence number, encoded as in `StageVisitId`.
     stage_visit: AtomicU64,
-    /// Notified when the pool evicts the connection.
+    /// Notified when the table evicts the connection.
     evicted: Notify,
     /// Wakes the task that reads from the connection when the connection becomes idle, so that the task
     /// starts the idle timeout.
@@ -231,8 +233,8 @@ impl State {
     }
 }
 
-impl Pool {
-    /// Creates an empty pool with limits for pending handshakes and for HTTP connections.
+impl ConnectionTable {
+    /// Creates an empty table with limits for pending handshakes and for HTTP connections.
     pub fn new(handshakes_max: usize, http_connections_max: usize) -> Arc<Self> {
         Arc::new(Self {
             handshakes_max,
@@ -242,19 +244,19 @@ impl Pool {
         })
     }
 
-    /// Adds an accepted connection from `address` to the pool. At the handshake limit, evicts another
+    /// Adds an accepted connection from `address` to the table. At the handshake limit, evicts another
     /// connection, or waits for a slot if none is evictable.
-    pub async fn insert(self: &Arc<Self>, address: IpAddr) -> Arc<PoolHandle> {
+    pub async fn insert(self: &Arc<Self>, address: IpAddr) -> Arc<StageHandle> {
         loop {
-            if let Some(pool_handle) = self.try_insert(address) {
-                return pool_handle;
+            if let Some(stage_handle) = self.try_insert(address) {
+                return stage_handle;
             }
             // `Notify` stores a permit, so a notification sent before this wait is not lost.
             self.slot_freed.notified().await;
         }
     }
 
-    fn try_insert(self: &Arc<Self>, address: IpAddr) -> Option<Arc<PoolHandle>> {
+    fn try_insert(self: &Arc<Self>, address: IpAddr) -> Option<Arc<StageHandle>> {
         let mut state = self.state.lock();
         if !self.ensure_capacity(&mut state, LimitClass::Handshake) {
             return None;
@@ -273,8 +275,8 @@ impl Pool {
         };
         let key = state.entries.insert(entry);
         state.occupy_slot(key, address, Stage::AwaitingRequest, sequence);
-        Some(Arc::new(PoolHandle {
-            pool: Arc::clone(self),
+        Some(Arc::new(StageHandle {
+            table: Arc::clone(self),
             key,
             signals,
         }))
@@ -287,7 +289,8 @@ impl Pool {
             LimitClass::Handshake => self.handshakes_max,
             LimitClass::Http => self.http_connections_max,
         };
-        state.slots(class).used < max || state.evict_oldest(class, Rejection::EvictedAtPoolLimit)
+        state.slots(class).used < max
+            || state.evict_oldest(class, Rejection::EvictedAtConnectionLimit)
     }
 
     /// Returns the number of evicted connections that have not closed yet.
@@ -322,21 +325,21 @@ impl Pool {
     }
 }
 
-/// A connection's handle to its pool entry. Dropping it removes the entry.
-pub struct PoolHandle {
-    pool: Arc<Pool>,
+/// A connection's handle to its table entry. Dropping it removes the entry.
+pub struct StageHandle {
+    table: Arc<ConnectionTable>,
     key: DefaultKey,
     signals: Arc<Signals>,
 }
 
 /// A guard for the `Upgrading` stage. If the connection is still in that stage, dropping the guard moves it
 /// to `Exempt`, which frees its slot.
-pub struct UpgradingGuard(Arc<PoolHandle>);
+pub struct UpgradingGuard(Arc<StageHandle>);
 
 /// A guard for the `ReadingBody` stage. Dropping it moves the connection back to `Handling`.
-pub struct ReadingBodyGuard(Arc<PoolHandle>);
+pub struct ReadingBodyGuard(Arc<StageHandle>);
 
-impl PoolHandle {
+impl StageHandle {
     /// Returns the connection's current stage, and which visit to that stage this is.
     pub fn stage_visit(&self) -> StageVisitId {
         StageVisitId(self.signals.stage_visit.load(Ordering::Relaxed))
@@ -347,7 +350,7 @@ impl PoolHandle {
         self.stage_visit().stage()
     }
 
-    /// Completes when the pool evicts this connection.
+    /// Completes when the table evicts this connection.
     pub async fn evicted(&self) {
         self.signals.evicted.notified().await;
     }
@@ -459,13 +462,13 @@ impl PoolHandle {
     /// not, another connection may be evicted to free a slot. Returns false if no slot can be freed, or if
     /// this connection was evicted.
     fn set_stage(&self, to: Stage) -> bool {
-        let mut state = self.pool.state.lock();
+        let mut state = self.table.state.lock();
         let Some(from) = state.entries.get(self.key).map(|entry| entry.stage) else {
             return false;
         };
         if let Some(class) = to.class()
             && from.class() != Some(class)
-            && !self.pool.ensure_capacity(&mut state, class)
+            && !self.table.ensure_capacity(&mut state, class)
         {
             return false;
         }
@@ -486,20 +489,20 @@ impl PoolHandle {
         true
     }
 
-    /// Wakes a waiting `Pool::insert` if the move from stage `from` to stage `to` freed a handshake slot, or
-    /// left an evictable connection in it. `to` is `None` if the connection has left the pool.
+    /// Wakes a waiting `ConnectionTable::insert` if the move from stage `from` to stage `to` freed a handshake slot, or
+    /// left an evictable connection in it. `to` is `None` if the connection has left the table.
     fn notify_if_slot_freed(&self, from: Stage, to: Option<Stage>) {
         let is_handshake = |stage: Stage| stage.class() == Some(LimitClass::Handshake);
         // An evictable connection counts as a free slot, because `insert` can evict it.
         if is_handshake(from) && !to.is_some_and(|to| is_handshake(to) && !to.is_evictable()) {
-            self.pool.slot_freed.notify_one();
+            self.table.slot_freed.notify_one();
         }
     }
 }
 
-impl Drop for PoolHandle {
+impl Drop for StageHandle {
     fn drop(&mut self) {
-        let mut state = self.pool.state.lock();
+        let mut state = self.table.state.lock();
         let Some(entry) = state.entries.remove(self.key) else {
             // An evicted connection has already released its slot.
             state.evicting_count -= 1;
@@ -535,41 +538,41 @@ mod tests {
 
     const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn insert(pool: &Arc<Pool>) -> Option<Arc<PoolHandle>> {
-        pool.insert(ADDRESS).now_or_never()
+    fn insert(table: &Arc<ConnectionTable>) -> Option<Arc<StageHandle>> {
+        table.insert(ADDRESS).now_or_never()
     }
 
-    fn is_evicted(pool_handle: &PoolHandle) -> bool {
-        pool_handle.evicted().now_or_never().is_some()
+    fn is_evicted(stage_handle: &StageHandle) -> bool {
+        stage_handle.evicted().now_or_never().is_some()
     }
 
     #[test]
     fn at_the_limit_the_connection_waiting_longest_for_its_client_is_evicted() {
-        let pool = Pool::new(2, 10);
-        let first = insert(&pool).unwrap();
-        let second = insert(&pool).unwrap();
-        let third = insert(&pool).unwrap();
+        let table = ConnectionTable::new(2, 10);
+        let first = insert(&table).unwrap();
+        let second = insert(&table).unwrap();
+        let third = insert(&table).unwrap();
         assert!(is_evicted(&first) && !is_evicted(&second));
         assert!(
             !first.start_request(),
             "whoever has been sent away gets no place back"
         );
         drop(second);
-        let _fourth = insert(&pool).unwrap();
+        let _fourth = insert(&table).unwrap();
         assert!(!is_evicted(&third), "there was a free place");
     }
 
     #[test]
     fn an_upgrading_connection_is_not_evicted_and_new_connections_wait() {
-        let pool = Pool::new(2, 10);
-        let first = insert(&pool).unwrap();
+        let table = ConnectionTable::new(2, 10);
+        let first = insert(&table).unwrap();
         let upgrading = first.start_upgrade().unwrap();
-        let second = insert(&pool).unwrap();
-        let third = insert(&pool).unwrap();
+        let second = insert(&table).unwrap();
+        let third = insert(&table).unwrap();
         assert!(is_evicted(&second) && !is_evicted(&first));
         drop(second);
         let other = third.start_upgrade().unwrap();
-        let mut waiting = Box::pin(pool.insert(ADDRESS));
+        let mut waiting = Box::pin(table.insert(ADDRESS));
         assert!(waiting.as_mut().now_or_never().is_none());
         drop(upgrading);
         assert!(
@@ -581,8 +584,8 @@ mod tests {
 
     #[test]
     fn a_new_request_evicts_an_idle_connection_but_not_a_busy_one() {
-        let pool = Pool::new(10, 2);
-        let [first, second, third, fourth] = std::array::from_fn(|_| insert(&pool).unwrap());
+        let table = ConnectionTable::new(10, 2);
+        let [first, second, third, fourth] = std::array::from_fn(|_| insert(&table).unwrap());
         assert!(first.start_request() && second.start_request());
         assert!(!third.start_request(), "both are being answered");
         assert!(!is_evicted(&first) && !is_evicted(&second));
@@ -597,8 +600,8 @@ mod tests {
 
     #[test]
     fn a_refused_upgrade_is_kept_alive_if_there_is_capacity() {
-        let pool = Pool::new(10, 1);
-        let [first, second] = std::array::from_fn(|_| insert(&pool).unwrap());
+        let table = ConnectionTable::new(10, 1);
+        let [first, second] = std::array::from_fn(|_| insert(&table).unwrap());
         drop(first.start_upgrade());
         assert_eq!(first.stage(), Stage::Exempt);
         assert!(first.on_response_ready());
@@ -612,18 +615,18 @@ mod tests {
 
     #[test]
     fn a_flood_from_one_address_does_not_evict_a_slow_client_of_another() {
-        let pool = Pool::new(3, 1);
-        let slow = pool.insert([192, 0, 2, 1].into()).now_or_never().unwrap();
-        let flood: Vec<_> = (0..10).map(|_| insert(&pool).unwrap()).collect();
+        let table = ConnectionTable::new(3, 1);
+        let slow = table.insert([192, 0, 2, 1].into()).now_or_never().unwrap();
+        let flood: Vec<_> = (0..10).map(|_| insert(&table).unwrap()).collect();
         assert!(!is_evicted(&slow) && is_evicted(&flood[7]) && !is_evicted(&flood[8]));
     }
 
     #[test]
     fn a_waiting_connection_evicts_a_resume_once_it_is_refused() {
-        let pool = Pool::new(1, 1);
-        let refused = insert(&pool).unwrap();
+        let table = ConnectionTable::new(1, 1);
+        let refused = insert(&table).unwrap();
         let _upgrading = refused.start_upgrade();
-        let mut waiting = Box::pin(pool.insert(ADDRESS));
+        let mut waiting = Box::pin(table.insert(ADDRESS));
         assert!(waiting.as_mut().now_or_never().is_none());
         assert!(refused.start_closing());
         assert!(waiting.now_or_never().is_some() && is_evicted(&refused));
@@ -631,8 +634,8 @@ mod tests {
 
     #[test]
     fn a_client_that_does_not_read_its_response_can_be_evicted() {
-        let pool = Pool::new(10, 1);
-        let [stalled, other] = std::array::from_fn(|_| insert(&pool).unwrap());
+        let table = ConnectionTable::new(10, 1);
+        let [stalled, other] = std::array::from_fn(|_| insert(&table).unwrap());
         assert!(stalled.start_request());
         stalled.set_stalled(true);
         stalled.set_stalled(false);
@@ -643,8 +646,8 @@ mod tests {
 
     #[test]
     fn a_request_can_be_evicted_only_while_it_waits_for_its_body() {
-        let pool = Pool::new(10, 1);
-        let [slow, other] = std::array::from_fn(|_| insert(&pool).unwrap());
+        let table = ConnectionTable::new(10, 1);
+        let [slow, other] = std::array::from_fn(|_| insert(&table).unwrap());
         assert!(slow.start_request());
         drop(Arc::clone(&slow).start_reading_body());
         assert!(!other.start_request());
@@ -654,18 +657,18 @@ mod tests {
 
     #[test]
     fn two_visits_to_the_same_stage_are_distinct() {
-        let pool = Pool::new(1, 1);
-        let pool_handle = insert(&pool).unwrap();
-        assert!(pool_handle.start_request());
-        pool_handle.mark_idle();
-        let first = pool_handle.stage_visit();
-        assert!(pool_handle.start_request());
-        pool_handle.mark_idle();
+        let table = ConnectionTable::new(1, 1);
+        let stage_handle = insert(&table).unwrap();
+        assert!(stage_handle.start_request());
+        stage_handle.mark_idle();
+        let first = stage_handle.stage_visit();
+        assert!(stage_handle.start_request());
+        stage_handle.mark_idle();
         assert_eq!(
-            (first.stage(), pool_handle.stage()),
+            (first.stage(), stage_handle.stage()),
             (Stage::Idle, Stage::Idle)
         );
-        assert_ne!(first, pool_handle.stage_visit());
+        assert_ne!(first, stage_handle.stage_visit());
         for (number, stage) in Stage::ALL.into_iter().enumerate() {
             assert_eq!(stage as usize, number);
         }
@@ -673,23 +676,23 @@ mod tests {
 
     #[test]
     fn when_descriptors_are_short_connections_without_a_request_are_evicted_first() {
-        let pool = Pool::new(10, 10);
-        let [idle, first, busy] = std::array::from_fn(|_| insert(&pool).unwrap());
+        let table = ConnectionTable::new(10, 10);
+        let [idle, first, busy] = std::array::from_fn(|_| insert(&table).unwrap());
         assert!(idle.start_request() && busy.start_request());
         idle.mark_idle();
-        assert_eq!(pool.evictable_count(), 2);
-        assert!(pool.evict_oldest());
+        assert_eq!(table.evictable_count(), 2);
+        assert!(table.evict_oldest());
         assert!(is_evicted(&first) && !is_evicted(&idle));
-        assert!(pool.evict_oldest());
+        assert!(table.evict_oldest());
         assert!(is_evicted(&idle));
-        assert!(!pool.evict_oldest() && !is_evicted(&busy));
-        assert_eq!(pool.evicting_count(), 2);
+        assert!(!table.evict_oldest() && !is_evicted(&busy));
+        assert_eq!(table.evicting_count(), 2);
         drop((idle, first, busy));
         assert_eq!(
             (
-                pool.evictable_count(),
-                pool.evicting_count(),
-                pool.state.lock().entries.len()
+                table.evictable_count(),
+                table.evicting_count(),
+                table.state.lock().entries.len()
             ),
             (0, 0, 0)
         );
