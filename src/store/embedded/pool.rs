@@ -61,9 +61,9 @@ impl<T> Queue<T> {
 pub type Job = Box<dyn FnOnce() + Send>;
 
 /// A queue of jobs that several threads share.
-pub type Pool = Queue<Job>;
+pub type ThreadPool = Queue<Job>;
 
-impl Pool {
+impl ThreadPool {
     pub fn spawn(&self, job: impl FnOnce() + Send + 'static) {
         self.push(Box::new(job));
     }

@@ -34,7 +34,7 @@ use super::directory::{DataDirectory, JOURNAL_FILES};
 use super::disk::{Disk, DiskFile, remove_if_present};
 use super::errors::IoResultExt;
 use super::frames::{END_MARK_BYTES, FrameBuffer, FrameWriter, Syncer};
-use super::pool::Pool;
+use super::pool::ThreadPool;
 use super::space::{Priority, SpaceTracker};
 use crate::store::StoreError;
 use crate::store::error::Result;
@@ -124,7 +124,7 @@ impl Journal {
 
     /// Makes batches durable that have been written to their segments. Each comes with its segment's syncer.
     /// Returns false if the journal can't take them now. `pool` recycles the files that are full.
-    pub fn commit(self: &Arc<Self>, batches: &[(&Entry, &Arc<Syncer>)], pool: &Pool) -> bool {
+    pub fn commit(self: &Arc<Self>, batches: &[(&Entry, &Arc<Syncer>)], pool: &ThreadPool) -> bool {
         let capacity = batches.iter().map(|(entry, _)| entry.encoded_bytes()).sum();
         let mut buffer = FrameBuffer::new(1, capacity);
         if buffer.stored_bytes() + capacity as u64 > self.len_max() {

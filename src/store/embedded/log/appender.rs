@@ -19,7 +19,7 @@ use super::files::LogFiles;
 use super::tail_buffer::TailBuffer;
 use crate::store::embedded::frames::{Frame, FrameBuffer, Syncer};
 use crate::store::embedded::journal::Entry;
-use crate::store::embedded::pool::{Pool, Queue};
+use crate::store::embedded::pool::{Queue, ThreadPool};
 use crate::store::embedded::record_batch;
 use crate::store::embedded::segments::ActiveSegment;
 use crate::store::embedded::space::{Claim, Priority, SpaceTracker};
@@ -68,8 +68,8 @@ impl Default for SegmentLimits {
 pub struct WorkQueues {
     /// The turns that wait for the committer.
     pub turns: Queue<Turn>,
-    pub append_pool: Pool,
-    pub background_pool: Arc<Pool>,
+    pub append_pool: ThreadPool,
+    pub background_pool: Arc<ThreadPool>,
     blocking_pool: BlockingPool,
 }
 

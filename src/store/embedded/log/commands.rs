@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::{Condvar, Mutex};
 
 use crate::store::StoreErrorCause;
-use crate::store::embedded::pool::{Job, Pool, contain_panic};
+use crate::store::embedded::pool::{Job, ThreadPool, contain_panic};
 use crate::store::error::{Result, definite};
 
 /// Maximum number of commands that wait in one log's queue.
@@ -15,7 +15,7 @@ pub const COMMANDS_MAX: usize = 1024;
 
 /// The commands of one log.
 pub struct CommandQueue {
-    pool: Arc<Pool>,
+    pool: Arc<ThreadPool>,
     state: Mutex<State>,
     became_idle: Condvar,
 }
@@ -29,7 +29,7 @@ struct State {
 }
 
 impl CommandQueue {
-    pub fn new(pool: Arc<Pool>) -> Arc<Self> {
+    pub fn new(pool: Arc<ThreadPool>) -> Arc<Self> {
         Arc::new(Self {
             pool,
             state: Mutex::default(),

@@ -2,7 +2,7 @@
 //! `crashes.rs` to find reliably.
 
 use super::super::journal::{Entry, FILE_BYTES_MAX, StoredJournal};
-use super::super::pool::Pool;
+use super::super::pool::ThreadPool;
 use super::faulty_disk::{Faults, FaultyDisk};
 use super::page_cache::Survival;
 use super::*;
@@ -183,7 +183,7 @@ fn a_power_failure_while_the_journal_grows_or_shrinks_does_not_damage_it() {
             let space = Arc::new(SpaceTracker::new(Arc::new(disk.clone()), root.path()));
             let journal = Journal::open(&directory, &space, FILE_BYTES_MAX).unwrap();
             let journal = Arc::new(journal.unwrap());
-            let pool = Pool::default();
+            let pool = ThreadPool::default();
             request_growth(&journal, &pool);
             disk.set_faults(stop_after(steps));
             pool.close();
@@ -203,7 +203,7 @@ fn a_power_failure_while_the_journal_grows_or_shrinks_does_not_damage_it() {
 }
 
 /// Offers a new journal more than its files can take.
-fn request_growth(journal: &Arc<Journal>, pool: &Pool) {
+fn request_growth(journal: &Arc<Journal>, pool: &ThreadPool) {
     let entry = Entry {
         hub: chat(),
         base: Offset(0),
