@@ -226,6 +226,9 @@
 //! The cost of a request does not grow with state that the request does not touch, such as the session's
 //! other groups, the number of sessions or hubs, or the amount of retained data. Work that must visit many
 //! items runs in short batches, and other requests are served between the batches.
+//!
+//! A request is charged to its principal for what it causes. In a busy hub, the principal with the most debt goes last.
+//! Debt is local, and only delays.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
