@@ -26,8 +26,9 @@ use super::waiters::{Place, Waiter, Waiters};
 /// * One account may fill the pool. Nobody leads it, so it is then refused, and so are accounts of equal size.
 /// * The less an account and its hub hold, the later it is refused. Invented user names hide a flood among the
 ///   accounts, but not among the hubs.
-/// * A flood that has overshot the capacity through [`Pool::charge`] takes nothing more from the others.
-/// * Admissions bring an account to at most the capacity, a hub to four thirds of it, and the pool to twice as much.
+/// * A flood that overshoots the capacity through [`Pool::charge`] can't use up the reserve of the others.
+/// * Apart from such overshoot, and one amount of [`Pool::acquire`], admissions bring an account to at most the
+///   capacity, a hub to four thirds of it, and the pool to twice as much.
 #[derive(Debug)]
 pub struct Pool {
     capacity: AtomicUsize,
@@ -105,7 +106,7 @@ impl Pool {
     /// Waits until the pool admits `account` to one more unit, and then charges all of `amount`. So no amount is
     /// too large to get its turn.
     ///
-    /// Each release serves the first waiter of every hub that the pool then admits, those of smaller hubs first.
+    /// Each release serves the waiters that the pool then admits, those of smaller hubs first.
     /// Within a hub the accounts take turns, each in the order of its calls. The caller must limit how many wait.
     ///
     /// # Cancel safety
@@ -170,13 +171,21 @@ impl Pool {
     }
 
     fn take_admitted_waiter(&self, holders: &mut Holders) -> Option<Waiter> {
-        let (&place, _) = holders
-            .waiters
-            .firsts()
-            .filter(|(_, waiter)| self.decide(holders, self.capacity(), waiter.account, 1))
-            .min_by_key(|(place, waiter)| {
-                (holders.hubs.get((), waiter.account.hub), place.number)
-            })?;
+        let mut admitted = Vec::new();
+        for front in holders.waiters.fronts() {
+            for (&place, waiter) in front {
+                let account = waiter.account;
+                if self.decide(holders, self.capacity(), account, 1) {
+                    admitted.push((holders.hubs.get((), account.hub), place.number, place));
+                    break;
+                }
+                // If the pool refuses an account that holds nothing, it refuses all of that hub.
+                if holders.accounts.get((), account) == 0 {
+                    break;
+                }
+            }
+        }
+        let (.., place) = admitted.into_iter().min()?;
         holders.waiters.remove(place)
     }
 
@@ -563,6 +572,18 @@ mod tests {
         let mut refused = Call::start(&pool, account(1, 1));
         let reserve = fill(&pool, (2..).map(|hub| account(hub, 1)));
         let mut bystander = Call::start(&pool, account(99, 1));
+        assert!(!bystander.is_served());
+        drop(reserve);
+        assert!(bystander.is_served() && !refused.is_served());
+    }
+
+    #[test]
+    fn a_waiter_is_not_held_up_by_that_of_a_larger_account() {
+        let pool = Pool::new(4);
+        let _stalled = fill(&pool, one(1, 1));
+        let mut refused = Call::start(&pool, account(1, 1));
+        let reserve = fill(&pool, (2..).map(|principal| account(1, principal)));
+        let mut bystander = Call::start(&pool, account(1, 99));
         assert!(!bystander.is_served());
         drop(reserve);
         assert!(bystander.is_served() && !refused.is_served());

@@ -79,6 +79,15 @@ impl Waiters {
         Poll::Pending
     }
 
+    /// Iterates over the front of each hub's line: its first two rounds, which have every account that has not been served
+    /// since the first waiter came.
+    pub fn fronts(&self) -> impl Iterator<Item = impl Iterator<Item = (&Place, &Waiter)>> {
+        self.firsts().map(|(first, _)| {
+            self.by_place
+                .range(*first..start_of(first.hub, first.round + 2))
+        })
+    }
+
     /// Iterates over the first waiter of each hub.
     pub fn firsts(&self) -> impl Iterator<Item = (&Place, &Waiter)> {
         std::iter::successors(self.by_place.first_key_value(), |(first, _)| {
