@@ -55,6 +55,8 @@ pub enum FeatureTimer {
     Ping(SessionKey),
     /// The time for which a pull waits for messages has run out.
     Pull(CommandId),
+    /// The stored responses that a session has asked for again may be sent.
+    Replays(SessionKey),
     /// The hub's next `Report` record is due. It logs facts that only this gateway has seen, such as the
     /// requests that a pong has confirmed.
     Report,

@@ -169,6 +169,7 @@ impl Features {
             FeatureTimer::Paging => self.subscriptions.on_paging_timer(),
             FeatureTimer::Ping(key) => retry_guard::on_timer(ctx, key),
             FeatureTimer::Pull(id) => self.subscriptions.pulls.end_wait(ctx, id),
+            FeatureTimer::Replays(key) => invocations::on_timer(ctx, key),
             FeatureTimer::Report => reports::on_timer(ctx),
             FeatureTimer::Streams(key) => self.streams.on_timer(ctx, key),
             FeatureTimer::Subscription(id) => self.subscriptions.on_leader_timer(id),

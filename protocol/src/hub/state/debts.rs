@@ -60,7 +60,7 @@ const WORK_DEBT_MS_MAX: u64 = 1_000;
 /// What a principal has caused outside its own batches.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Caused {
-    /// The cost of further records: their bytes and their deliveries.
+    /// The bytes and deliveries of further records, and the bytes of responses that are sent again.
     pub cost: usize,
     /// The messages about it that go to other clients or to event handlers.
     pub notifications: usize,
@@ -359,8 +359,8 @@ impl Debts {
         }
     }
 
-    /// Returns the time from which further records may be written for the principal. It may be in the past.
-    pub fn records_ready_at(&self, principal: Principal) -> Time {
+    /// Returns the time from which the principal may cause further cost. It may be in the past.
+    pub fn caused_ready_at(&self, principal: Principal) -> Time {
         let debtor = self.debtors.get(&principal);
         debtor.map_or(Time(0), |debtor| {
             debtor.caused_cost.ready_at(0, CAUSED_COST)

@@ -578,3 +578,19 @@ fn a_lagging_gateway_does_not_send_an_old_response_to_an_unconfirmed_socket() {
     cluster.commit_all();
     assert_eq!(cluster[A].read_frames(&alice), ["replay i r"]);
 }
+
+#[test]
+fn large_responses_are_replayed_at_a_rate_and_all_arrive() {
+    const REPLAYS: usize = 20;
+    let (mut world, alice) = world();
+    call(&mut world, &alice, "i", &"r".repeat(1 << 20));
+    world.send(&alice, (0..REPLAYS).map(|_| invoke("i", "a")));
+    let mut replayed = world.read_frames(&alice).len();
+    assert_eq!(replayed as u64, (crate::hub::CAUSED_COST.burst >> 20) + 1);
+    while replayed < REPLAYS {
+        world.wait_ms(500);
+        assert_eq!(world.read_frames(&alice).len(), 1);
+        replayed += 1;
+    }
+    assert_eq!(pending_requests(&alice), 0);
+}

@@ -31,9 +31,11 @@ use super::reports;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::base::proposals::{FeaturePurpose, Purpose};
+use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::input::{CallId, CallKind, EventError, HandlerResponse};
 use crate::hub::output::{Output, UserEvent};
 use crate::hub::state::context::{ApplyContext, LiveContext};
+use crate::hub::state::debts::Caused;
 use crate::hub::state::session::Session;
 use crate::log::{AckKey, Body, EventId, Fingerprint, HandlerReply, Invoked, WebhookRecord};
 use crate::session::{Request, WaitingInvocations};
@@ -98,6 +100,15 @@ pub fn start_waiting(ctx: &mut LiveContext, key: SessionKey) {
     }
 }
 
+/// Continues the invocations whose stored responses have waited for the principal's rate.
+pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
+    if ctx.sessions.get(key).is_some() {
+        let queue = waiting(ctx, key);
+        queue.unchecked = queue.requests.len();
+        start_waiting(ctx, key);
+    }
+}
+
 /// Returns true if a handler call or an `Invoked` record of the session is in flight.
 pub fn is_running(session: &Session) -> bool {
     let invocations = session.features.invocations.as_ref();
@@ -113,9 +124,8 @@ fn waiting<'a>(ctx: &'a mut LiveContext, key: SessionKey) -> &'a mut WaitingInvo
 /// * The same invocation is in flight: the request will get that invocation's response too.
 /// * A different invocation has used the id: answers with an error.
 /// * The invocation has been executed: answers with the stored response, or with an error if the response was
-///   not kept.
-/// * `RUNNING_INVOCATIONS_MAX` invocations are in flight: returns the request, which must wait. All other
-///   cases return `None`.
+///   not kept. The response is charged to the principal. Above its rate, returns the request, which must wait.
+/// * `RUNNING_INVOCATIONS_MAX` invocations are in flight: returns the request too. All other cases return `None`.
 /// * Otherwise calls the handler.
 fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Request> {
     let Upstream::Invoke {
@@ -145,10 +155,22 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
         Some(_) => InvocationStatus::Mismatch,
         None => invocations.look_up(id),
     };
+    if let InvocationStatus::Answered(Some(body)) = &status {
+        let principal = session.principal();
+        let ready_at = ctx.debts.caused_ready_at(principal);
+        if ready_at > ctx.now {
+            ctx.timers
+                .set(ready_at, Timer::Feature(FeatureTimer::Replays(key)));
+            return Some(request);
+        }
+        ctx.debts
+            .charge_caused(ctx.now, principal, Caused::cost(body.content_bytes()));
+    }
     if !matches!(status, InvocationStatus::New) {
         answer(ctx, key, request.bytes, invocation_id, &status, true);
         return None;
     }
+    let invocations = session.features.invocations.get_or_insert_default();
     if invocations.running.len() + invocations.abandoned_calls >= RUNNING_INVOCATIONS_MAX {
         return Some(request);
     }

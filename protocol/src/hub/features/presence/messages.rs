@@ -326,7 +326,7 @@ impl RecordBuilder<'_, '_> {
 
     /// Defers a notification, and returns true, if its principal has caused too many bytes.
     fn defer_if_above_rate(&mut self, number: u64, entry: &Entry) -> bool {
-        let ready_at = self.ctx.debts.records_ready_at(entry.principal());
+        let ready_at = self.ctx.debts.caused_ready_at(entry.principal());
         if ready_at <= self.ctx.now {
             return false;
         }
