@@ -26,7 +26,7 @@ pub struct BatchBuilder {
     ack_ids: BTreeSet<AckId>,
     /// The arrival of the first request.
     arrival: Arrival,
-    /// The bytes of the requests that have records, plus what the hub has added.
+    /// The bytes of the requests from the first record on, plus what the hub has added.
     cost: usize,
     cost_max: usize,
     /// The size of the requests on the wire, in bytes.
@@ -95,8 +95,11 @@ impl BatchBuilder {
     pub fn push(&mut self, slot: Slot, bytes: usize) {
         if let Slot::Append { record, .. } = &slot {
             self.is_closed = ends_batch(&record.body);
-            self.cost += bytes;
             self.records.push(Arc::clone(record));
+        }
+        // A request without a record of its own may be a stream's part that an earlier record has.
+        if self.has_records() {
+            self.cost += bytes;
         }
         self.bytes += bytes;
         self.slots.push_back((slot, bytes));
