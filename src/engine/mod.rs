@@ -73,7 +73,7 @@ pub use stats::{
 pub use subscriptions::PullError;
 pub use turns::{Turn, Turns};
 pub use unavailable::{GATEWAY_SET_HEADER, HubUnavailable};
-pub use write_queue::{QueuedSocket, WriteQueue};
+pub use write_queue::{Lane, QueuedSocket, WriteQueue};
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

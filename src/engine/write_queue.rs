@@ -3,13 +3,19 @@
 //! Waking a task for each socket would cost more than the rest of a delivery. So the sockets wait in a queue, and at
 //! most one loop for each worker thread empties it. A loop is a task that ends when the queue is empty. The hub never
 //! waits for a write.
+//!
+//! Principals take turns, so a fan-out to one user's many sockets does not delay the others. Large messages make a loop
+//! yield early, so that they don't delay other hubs. The queue is then *behind*, and the hub holds back the principals that
+//! are in debt. Their publishes would otherwise outrun the writes.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
+use oncewire_protocol::session::Principal;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 use tokio::task::{coop, yield_now};
 
 /// The most sockets that a loop takes from the queue at once.
@@ -17,50 +23,89 @@ const BATCH_SOCKETS_MAX: usize = 16;
 /// The number of sockets after which a loop yields to other tasks. With far fewer, a fast publisher could fill the
 /// outboxes faster than they are written.
 const SOCKETS_PER_YIELD: usize = 128;
+/// The bytes after which a loop yields early: some tens of milliseconds of work.
+const BYTES_PER_YIELD: usize = 32 << 20;
+/// Principals are spread over this many lanes, which take turns. That is cheaper than a queue for each.
+const LANES: usize = 64;
+
+/// The part of a [`WriteQueue`] in which a socket waits.
+#[derive(Debug, Clone, Copy)]
+pub struct Lane(u8);
+
+impl Lane {
+    /// Returns the lane of all sockets of `principal`.
+    pub fn of(principal: Principal) -> Self {
+        Self(principal.index_below(LANES) as u8)
+    }
+}
 
 /// A socket that can wait in a [`WriteQueue`].
 pub trait QueuedSocket: Send + Sync {
-    /// Writes a limited amount without blocking. A socket that has more to write queues itself again.
-    fn write(self: Arc<Self>);
+    /// Writes a limited amount without blocking. A socket that has more to write queues itself again. Returns
+    /// about the number of bytes.
+    fn write(self: Arc<Self>) -> usize;
 
     /// Drops the connection without a close frame.
     fn abort(&self);
 }
 
-/// A first-in, first-out queue of sockets to write to. It has no limit of its own, so a socket must not be pushed
-/// while it is already queued.
+/// A queue of sockets to write to, first in, first out within each lane. It has no limit of its own, so a socket must not
+/// be pushed while it is already queued.
 pub struct WriteQueue {
     runtime: Handle,
     loops_max: usize,
     state: Mutex<State>,
+    /// The number of loops that have last yielded early.
+    loops_behind: watch::Sender<usize>,
 }
 
-#[derive(Default)]
 struct State {
-    sockets: VecDeque<Arc<dyn QueuedSocket>>,
-    /// The number of running loops. It is at least 1 while `sockets` is not empty.
+    lanes: [VecDeque<Arc<dyn QueuedSocket>>; LANES],
+    /// The lanes that have sockets, the next one first.
+    turns: VecDeque<Lane>,
+    /// The number of sockets in all lanes.
+    len: usize,
+    /// The number of running loops. It is at least 1 while a socket waits.
     loops: usize,
 }
 
 impl WriteQueue {
     /// Creates a queue whose loops run on `runtime`.
     pub fn new(runtime: Handle) -> Arc<Self> {
+        let state = State {
+            lanes: std::array::from_fn(|_| VecDeque::new()),
+            turns: VecDeque::new(),
+            len: 0,
+            loops: 0,
+        };
         Arc::new(Self {
             loops_max: runtime.metrics().num_workers(),
             runtime,
-            state: Mutex::default(),
+            state: Mutex::new(state),
+            loops_behind: watch::Sender::new(0),
         })
     }
 
+    /// Returns a number that is above 0 while the queue is behind.
+    pub fn loops_behind(&self) -> watch::Receiver<usize> {
+        self.loops_behind.subscribe()
+    }
+
     /// Queues a socket. It is never written to on the caller's stack, so the caller may hold the lock of its outbox.
-    pub fn push(self: &Arc<Self>, socket: Arc<dyn QueuedSocket>) {
-        let mut state = self.state.lock();
-        state.sockets.push_back(socket);
+    pub fn push(self: &Arc<Self>, lane: Lane, socket: Arc<dyn QueuedSocket>) {
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        let sockets = &mut state.lanes[usize::from(lane.0)];
+        if sockets.is_empty() {
+            state.turns.push_back(lane);
+        }
+        sockets.push_back(socket);
+        state.len += 1;
         if state.loops == self.loops_max {
             return;
         }
         state.loops += 1;
-        drop(state);
+        drop(guard);
         // Opt out of tokio's cooperative budget: once it is spent, every further socket would appear blocked.
         self.runtime
             .spawn(coop::unconstrained(Arc::clone(self).run_loop()));
@@ -69,30 +114,59 @@ impl WriteQueue {
     async fn run_loop(self: Arc<Self>) {
         let mut batch = Vec::new();
         let mut sockets_since_yield = 0;
+        let mut bytes_since_yield = 0;
+        let mut is_behind = false;
         while self.take_batch(&mut batch) {
-            sockets_since_yield += batch.len();
             for socket in batch.drain(..) {
                 // A panic in one socket's write must not stop the writes of the whole hub.
-                if catch_unwind(AssertUnwindSafe(|| Arc::clone(&socket).write())).is_err() {
-                    socket.abort();
+                match catch_unwind(AssertUnwindSafe(|| Arc::clone(&socket).write())) {
+                    Ok(bytes) => bytes_since_yield += bytes,
+                    Err(_) => socket.abort(),
+                }
+                sockets_since_yield += 1;
+                if sockets_since_yield >= SOCKETS_PER_YIELD || bytes_since_yield >= BYTES_PER_YIELD
+                {
+                    self.set_behind(&mut is_behind, bytes_since_yield >= BYTES_PER_YIELD);
+                    sockets_since_yield = 0;
+                    bytes_since_yield = 0;
+                    yield_now().await;
                 }
             }
-            if sockets_since_yield >= SOCKETS_PER_YIELD {
-                sockets_since_yield = 0;
-                yield_now().await;
-            }
         }
+        self.set_behind(&mut is_behind, false);
     }
 
-    /// Moves one loop's share of the oldest sockets to `batch`. Returns false if there are none, and the loop must end.
+    /// Changes whether one loop is behind.
+    fn set_behind(&self, current: &mut bool, is_behind: bool) {
+        if is_behind && !*current {
+            self.loops_behind.send_modify(|count| *count += 1);
+        } else if !is_behind && *current {
+            self.loops_behind.send_modify(|count| *count -= 1);
+        }
+        *current = is_behind;
+    }
+
+    /// Moves one loop's share of the sockets to `batch`, from the lanes whose turn it is. Returns false if there are none,
+    /// and the loop must end.
     fn take_batch(&self, batch: &mut Vec<Arc<dyn QueuedSocket>>) -> bool {
-        let mut state = self.state.lock();
-        if state.sockets.is_empty() {
+        let mut guard = self.state.lock();
+        let state = &mut *guard;
+        if state.len == 0 {
             state.loops -= 1;
             return false;
         }
-        let share = state.sockets.len().div_ceil(self.loops_max);
-        batch.extend(state.sockets.drain(..share.min(BATCH_SOCKETS_MAX)));
+        let share = state.len.div_ceil(self.loops_max).min(BATCH_SOCKETS_MAX);
+        while batch.len() < share
+            && let Some(lane) = state.turns.pop_front()
+        {
+            let sockets = &mut state.lanes[usize::from(lane.0)];
+            let count = sockets.len().min(share - batch.len());
+            batch.extend(sockets.drain(..count));
+            if !sockets.is_empty() {
+                state.turns.push_back(lane);
+            }
+        }
+        state.len -= batch.len();
         true
     }
 }
@@ -108,6 +182,7 @@ mod tests {
     /// A socket that runs a function in place of a write, and then reports its number.
     struct FakeSocket {
         number: usize,
+        bytes: usize,
         on_write: Box<dyn Fn() + Send + Sync>,
         events: mpsc::UnboundedSender<Event>,
     }
@@ -119,9 +194,10 @@ mod tests {
     }
 
     impl QueuedSocket for FakeSocket {
-        fn write(self: Arc<Self>) {
+        fn write(self: Arc<Self>) -> usize {
             (self.on_write)();
             self.events.send(Event::Written(self.number)).unwrap();
+            self.bytes
         }
 
         fn abort(&self) {
@@ -134,13 +210,27 @@ mod tests {
         count: usize,
         on_write: impl Fn() + Clone + Send + Sync + 'static,
     ) -> mpsc::UnboundedReceiver<Event> {
+        push_to(queue, Lane(0), count, 0, on_write)
+    }
+
+    fn push_to(
+        queue: &Arc<WriteQueue>,
+        lane: Lane,
+        count: usize,
+        bytes: usize,
+        on_write: impl Fn() + Clone + Send + Sync + 'static,
+    ) -> mpsc::UnboundedReceiver<Event> {
         let (events, receiver) = mpsc::unbounded_channel();
         for number in 0..count {
-            queue.push(Arc::new(FakeSocket {
-                number,
-                on_write: Box::new(on_write.clone()),
-                events: events.clone(),
-            }));
+            queue.push(
+                lane,
+                Arc::new(FakeSocket {
+                    number,
+                    bytes,
+                    on_write: Box::new(on_write.clone()),
+                    events: events.clone(),
+                }),
+            );
         }
         receiver
     }
@@ -160,6 +250,32 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn the_many_sockets_of_one_principal_do_not_delay_that_of_another() {
+        let queue = WriteQueue::new(Handle::current());
+        let flooder = push_to(&queue, Lane(0), 10_000, 0, || {});
+        let mut bystander = push_to(&queue, Lane(1), 1, 0, || {});
+        bystander.recv().await.unwrap();
+        assert!(flooder.len() <= 2 * SOCKETS_PER_YIELD);
+    }
+
+    #[tokio::test]
+    async fn large_writes_let_other_tasks_run_early_and_put_the_queue_behind_until_they_are_done() {
+        let queue = WriteQueue::new(Handle::current());
+        let mut behind = queue.loops_behind();
+        let events = push_to(
+            &queue,
+            Lane(0),
+            SOCKETS_PER_YIELD,
+            BYTES_PER_YIELD / 2,
+            || {},
+        );
+        behind.wait_for(|loops| *loops > 0).await.unwrap();
+        assert!(events.len() <= 4);
+        behind.wait_for(|loops| *loops == 0).await.unwrap();
+        assert_eq!(events.len(), SOCKETS_PER_YIELD);
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
     async fn all_worker_threads_write_at_once_with_one_loop_each() {
         let queue = WriteQueue::new(Handle::current());
@@ -169,7 +285,7 @@ mod tests {
         let mut blocking = push_sockets(&queue, 3, move || {
             in_write.wait();
         });
-        while !queue.state.lock().sockets.is_empty() {
+        while queue.state.lock().len > 0 {
             yield_now().await;
         }
         let mut waiting = push_sockets(&queue, 1, || {});

@@ -115,6 +115,8 @@ pub enum Input {
     /// Sets whether the gateway is isolated from its cluster. No session expires during isolation, because
     /// clients may be unable to resume. Afterwards every session's retention period restarts.
     SetIsolated(bool),
+    /// True while large messages keep the sockets' writers behind. Principals in debt then begin no batch.
+    SetWritersBehind(bool),
     /// The deadline from [`Hub::poll_timeout`](super::Hub::poll_timeout) has passed.
     Timeout,
 }

@@ -232,6 +232,7 @@ impl Hub {
                 expiry.set_isolated(ctx, is_isolated);
                 features.set_isolated(ctx, is_isolated);
             }
+            Input::SetWritersBehind(are_behind) => ctx.debts.are_writers_behind = are_behind,
             Input::Timeout => dispatcher.fire_timers(),
             Input::Pong(..)
             | Input::Pull(_)

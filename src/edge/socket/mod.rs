@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use futures_util::future::join;
 use oncewire_protocol::driver::socket::{CLOSE_WAIT_MS, Link, SocketWriter, frames};
+use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{Close, ConnectionId, Encoding, HubName};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -34,7 +35,7 @@ use tokio_util::task::TaskTracker;
 
 use super::admission::{SocketSlot, StageHandle};
 use super::tls;
-use crate::engine::{self, QueuedSocket as _};
+use crate::engine::{self, Lane, QueuedSocket as _};
 use faults::FaultSocket;
 pub use faults::{Fault, FaultInjector, SocketFilter};
 pub(super) use partial_messages::PartialMessages;
@@ -141,7 +142,8 @@ impl SocketSetup<'_> {
         let ping_interval = Duration::from_secs(settings.ping_seconds);
         let driver = SocketWriter::new(socket.attachment().clone(), link.clone());
         let queue = Arc::clone(socket.write_queue());
-        let writer = Writer::new(stream, driver, socket.clock().clone(), queue);
+        let lane = Lane::of(Principal::of(socket.user_id(), &info.connection_id));
+        let writer = Writer::new(stream, driver, socket.clock().clone(), queue, lane);
         let writer_guard = link.writer_guard();
         let read_half = ReadHalf(Arc::clone(&writer));
         let reader = Reader::new(read_half, read_ahead, socket, link, info, settings);
@@ -285,6 +287,7 @@ mod tests {
             driver,
             socket.clock().clone(),
             Arc::clone(socket.write_queue()),
+            Lane::of(Principal::ANONYMOUS),
         );
         let slot = SocketRegistry::new(None).reserve_for_resume().unwrap();
         let partial_messages = PartialMessages::new(Arc::clone(engine.memory_budget()));

@@ -27,7 +27,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::CLOSE_TIMEOUT;
 use crate::edge::admission::SocketSlot;
-use crate::engine::{HubClock, QueuedSocket, WriteQueue};
+use crate::engine::{HubClock, Lane, QueuedSocket, WriteQueue};
 
 thread_local! {
     /// Write buffers shared by all sockets of a thread.
@@ -37,6 +37,7 @@ thread_local! {
 /// Owns a socket's connection, and writes pending frames and pings to it.
 pub(super) struct Writer<S> {
     queue: Arc<WriteQueue>,
+    lane: Lane,
     /// Set while the writer is in `queue`.
     is_queued: AtomicBool,
     /// The hub's clock, against which a message's time-to-live is checked.
@@ -78,6 +79,7 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
         driver: SocketWriter,
         clock: HubClock,
         queue: Arc<WriteQueue>,
+        lane: Lane,
     ) -> Arc<Self> {
         let state = State {
             phase: Phase::Open(Io(stream), driver),
@@ -86,6 +88,7 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
         };
         Arc::new(Self {
             queue,
+            lane,
             is_queued: AtomicBool::new(false),
             clock,
             state: Mutex::new(state),
@@ -167,18 +170,18 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Wake for Writer<S> {
 
     fn wake_by_ref(self: &Arc<Self>) {
         if !self.is_queued.swap(true, Ordering::AcqRel) {
-            self.queue.push(Arc::<Self>::clone(self));
+            self.queue.push(self.lane, Arc::<Self>::clone(self));
         }
     }
 }
 
 impl<S: AsyncWrite + Unpin + Send + 'static> QueuedSocket for Writer<S> {
-    fn write(self: Arc<Self>) {
+    fn write(self: Arc<Self>) -> usize {
         let mut state = self.state.lock();
         // Unlike a store, a swap acquires. So this write sees the changes of every waker that found the flag set.
         self.is_queued.swap(false, Ordering::AcqRel);
         let Phase::Open(io, driver) = &mut state.phase else {
-            return;
+            return 0;
         };
         let waker = Waker::from(Arc::clone(&self));
         let mut context = Context::from_waker(&waker);
@@ -186,9 +189,11 @@ impl<S: AsyncWrite + Unpin + Send + 'static> QueuedSocket for Writer<S> {
         // Taken and not borrowed, so that a panic leaves no bytes behind for another client.
         let mut scratch = SCRATCH.take().unwrap_or_default();
         let ended = driver.poll(&now, io, &mut scratch, &mut context);
+        let bytes = std::mem::take(&mut scratch.copied_bytes);
         SCRATCH.set(Some(scratch));
         if let Poll::Ready(close_mode) = ended {
-            return state.end(close_mode);
+            state.end(close_mode);
+            return bytes;
         }
         let deadline = driver.poll_timeout();
         state.timer = None;
@@ -201,6 +206,7 @@ impl<S: AsyncWrite + Unpin + Send + 'static> QueuedSocket for Writer<S> {
             }
             state.timer = Some(timer);
         }
+        bytes
     }
 
     fn abort(&self) {
@@ -321,6 +327,7 @@ mod tests {
                 driver,
                 HubClock::for_test(),
                 WriteQueue::new(Handle::current()),
+                Lane::of(oncewire_protocol::session::Principal::ANONYMOUS),
             ),
             link,
             outbox,

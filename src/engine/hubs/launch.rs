@@ -14,7 +14,7 @@ use crate::engine::cluster::Node;
 use crate::engine::handle::HandleState;
 use crate::engine::scanner::Scanner;
 use crate::engine::task::{HubMessage, HubTask, SpawnedTask, StartEvent};
-use crate::engine::{Engine, HubClock, HubHandle, HubUnavailable, WriteQueue, hub_config, restore};
+use crate::engine::{Engine, HubClock, HubHandle, HubUnavailable, hub_config, restore};
 use crate::store::{Log, StoreError, StoreErrorCause};
 
 /// The maximum number of attempts to restore and fold a shared log. The hub's leader may replace the
@@ -264,7 +264,7 @@ impl ReplayedHub {
             name: self.name,
             epoch,
             clock: self.clock,
-            write_queue: WriteQueue::new(tokio::runtime::Handle::current()),
+            write_queue: self.task.write_queue,
             is_persistent: self.log.is_persistent(),
             log: self.log,
             scanner: self.scanner,

@@ -39,7 +39,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::compactor::Compactor;
 use super::fatal::FatalErrors;
 use super::stats::{HubReplay, LiveCounts, SessionEndReporter};
-use super::{Engine, FatalError, HubClock, HubUnavailable};
+use super::{Engine, FatalError, HubClock, HubUnavailable, WriteQueue};
 use crate::config::Config;
 use crate::store::{Log, RecordPage, StoreError, StoreErrorCause, Tail};
 use crate::telemetry::LogThrottle;
@@ -140,6 +140,7 @@ type AppendDone = (AppendId, TimedAppend, Result<(), StoreError>);
 pub(super) struct SpawnedTask {
     pub inbox: Inbox,
     pub counts: Arc<LiveCounts>,
+    pub write_queue: Arc<WriteQueue>,
     /// Set while the hub runs without its rules.
     pub awaits_rules: Arc<AtomicBool>,
     start_events: mpsc::UnboundedReceiver<Result<StartEvent, StoreError>>,
@@ -175,13 +176,15 @@ pub(super) struct HubTask {
     calls: HandlerCalls,
     /// The reloadable configuration, from which the rate limits are taken.
     config: watch::Receiver<Arc<Config>>,
+    /// Above 0 while the hub's `WriteQueue` is behind.
+    loops_behind: watch::Receiver<usize>,
     tail: Tail,
     inbox: mpsc::Receiver<HubMessage>,
     backlog_io: BacklogIo,
     /// The checkpoint write in flight, if any.
     checkpoint_write: Option<BoxFuture<'static, Result<(), StoreError>>>,
-    /// Starts a turn when the storage pressure, the known damage or the event handlers change. All are rare, so
-    /// they are merged in a `SelectAll`, which does not poll them in every turn.
+    /// Starts a turn when the storage pressure, the known damage, the event handlers or `loops_behind` change. All are
+    /// rare, so they are merged in a `SelectAll`, which does not poll them in every turn.
     wakeups: SelectAll<BoxStream<'static, ()>>,
     fatal_errors: FatalErrors,
     metrics: HubMetrics,
@@ -238,6 +241,7 @@ impl HubTask {
         let mut config = engine.current_config().subscribe();
         // Make the hub receive the initial rate limits as a change.
         config.mark_changed();
+        let write_queue = WriteQueue::new(tokio::runtime::Handle::current());
         let task = Self {
             driver: HubDriver::new(hub, replay.start, replay.end, log.is_persistent()),
             name: name.clone(),
@@ -251,6 +255,7 @@ impl HubTask {
             replay: engine.0.replay_progress.register(replay.start, replay.end),
             calls: HandlerCalls::new(name.clone(), Arc::clone(engine.event_handlers())),
             config,
+            loops_behind: write_queue.loops_behind(),
             tail: log.tail(replay.start),
             inbox: inbox_rx,
             backlog_io: BacklogIo {
@@ -264,6 +269,7 @@ impl HubTask {
             wakeups: stream::select_all([
                 pressure_changes,
                 changes(log.damage()),
+                changes(write_queue.loops_behind()),
                 changes(engine.event_handlers().config_changes()),
             ]),
             fatal_errors: engine.0.fatal_errors.clone(),
@@ -286,6 +292,7 @@ impl HubTask {
         let spawned = SpawnedTask {
             inbox,
             counts: Arc::clone(&counts),
+            write_queue,
             awaits_rules: Arc::clone(&task.awaits_rules),
             start_events,
         };
@@ -364,6 +371,7 @@ impl HubTask {
                 messages.push(message);
             }
             self.apply_rate_limits();
+            self.report_writers();
             let now = self.clock.now();
             for message in messages.drain(..) {
                 self.handle_message(now, message);
@@ -461,6 +469,14 @@ impl HubTask {
                 .borrow_and_update()
                 .rate_limits(self.name.as_str());
             self.handle(Input::SetRateLimits(Box::new(limits)));
+        }
+    }
+
+    /// Tells the hub when its write queue falls behind or catches up.
+    fn report_writers(&mut self) {
+        if self.loops_behind.has_changed().unwrap_or(false) {
+            let are_behind = *self.loops_behind.borrow_and_update() > 0;
+            self.handle(Input::SetWritersBehind(are_behind));
         }
     }
 

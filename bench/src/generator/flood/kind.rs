@@ -94,6 +94,17 @@ pub const KINDS: &[Kind] = &[
         },
     ),
     Kind::new(
+        "large-fan-out",
+        "One user pipelines publishes of 1 MB to 1,000 sessions of its own",
+        |endpoint| {
+            let mut members = Crowd::clients(1_000, member(endpoint, Some(ATTACKER)));
+            members.ack_interval = Duration::from_secs(1);
+            let publisher = Crowd::clients(1, attacker(endpoint))
+                .requesting(ENDLESS, 4, |id| requests::publish(GROUP, 1_000_000, id));
+            vec![members, publisher.until_acks(3)]
+        },
+    ),
+    Kind::new(
         "rewinds",
         "A client pipelines 3,000 rewinds of a stream of 50,000 parts",
         |endpoint| {

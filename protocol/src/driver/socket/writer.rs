@@ -69,6 +69,8 @@ pub struct Scratch {
     sent: Vec<SentItem>,
     /// The size limit of one write, in bytes. The last message may exceed it.
     write_bytes_max: usize,
+    /// The bytes that writers have put into the buffer, as a measure of their work. The caller may reset it.
+    pub copied_bytes: usize,
 }
 
 impl Default for Scratch {
@@ -84,6 +86,7 @@ impl Scratch {
             out: BytesMut::new(),
             sent: Vec::new(),
             write_bytes_max,
+            copied_bytes: 0,
         }
     }
 }
@@ -266,6 +269,7 @@ impl SocketWriter {
         }
         if !self.partial.has_remaining() {
             let step = self.poll_new_frames(now, io, scratch, context);
+            scratch.copied_bytes += scratch.out.len();
             scratch.out.clear();
             scratch.sent.clear();
             if scratch.out.capacity() > SCRATCH_BYTES_MAX {
@@ -311,6 +315,7 @@ impl SocketWriter {
             out,
             sent,
             write_bytes_max,
+            ..
         } = scratch;
         if std::mem::take(&mut self.is_ping_due) {
             frames::write_ping(out);

@@ -153,6 +153,7 @@ impl Features {
             | Input::DeclareGone(_)
             | Input::Resign(_)
             | Input::SetIsolated(_)
+            | Input::SetWritersBehind(_)
             | Input::Timeout => {}
         }
     }

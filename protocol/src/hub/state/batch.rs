@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::context::LiveContext;
-use super::debts::{Debts, Grant, MESSAGE_COST, Waits, delivery_cost};
+use super::debts::{Debts, Grant, MESSAGE_COST, WRITTEN_BYTES_PER_COST, Waits, delivery_cost};
 use super::joins::PendingGroups;
 use super::session::Session;
 use super::table::Group;
@@ -194,16 +194,25 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Adds a record's cost to the batch: its messages, and an advance for applying it.
+    /// Adds a record's cost to the batch: its messages, an advance for applying it, and the bytes that the members get.
     #[inline]
     fn pay_for(&mut self, body: &Body) {
         let mut messages = 0;
         let mut deliveries = 0;
+        let mut largest_group = 0;
         if let Some(source) = MessageSource::published_by(body) {
             for (_, group) in source.group_parts() {
+                let members = self.members.get(group).map_or(0, |members| members.len());
                 messages += 1;
-                deliveries += self.members.get(group).map_or(0, |members| members.len());
+                deliveries += members;
+                largest_group = largest_group.max(members);
             }
+        }
+        if largest_group > 0
+            && let Some((_, bytes)) = body.published()
+        {
+            self.slots
+                .add_cost(bytes * largest_group / WRITTEN_BYTES_PER_COST);
         }
         let advance = self.price.max(delivery_cost(deliveries));
         self.session.local.fold_cost.add_advance(advance);

@@ -4,7 +4,7 @@
 //!
 //! * **For its turn.** The hub's load is the cost of its batches in flight and of its recent checks. While that is at
 //!   [`LOAD_MAX`], new batches wait. The principals then take turns with small batches, the one with the least debt
-//!   first, as in deficit round robin.
+//!   first, as in deficit round robin. While the sockets' writers are behind, only those without debt get one.
 //! * **For a rate**, also in an idle hub. What a principal causes beyond its own records has one. Above it, the
 //!   principal's joins, leaves and new sessions wait.
 //!
@@ -30,6 +30,9 @@ pub const QUANTUM: usize = 256 << 10;
 pub const MESSAGE_COST: usize = 1 << 10;
 /// The cost of one step of the fold.
 pub const STEP_COST: usize = 4;
+
+/// The bytes that can be written to a socket for one unit of cost.
+pub const WRITTEN_BYTES_PER_COST: usize = 16;
 
 /// Returns the cost of adding a message to this many outboxes.
 #[inline]
@@ -199,6 +202,8 @@ pub struct Debts {
     current_turn: Option<Turn>,
     /// The session that `pop_waiting` or `pop_over_rate` has just returned.
     woken: Option<Waiter>,
+    /// While this is true, a principal gets its turn only once its work is paid off.
+    pub are_writers_behind: bool,
 }
 
 impl Debts {
@@ -239,7 +244,7 @@ impl Debts {
             return Some(grant);
         }
         let load = self.load(now);
-        if self.turns.is_empty() && load < LOAD_MAX {
+        if self.turns.is_empty() && load < LOAD_MAX && !self.are_writers_behind {
             if grant.rate_share.is_none() {
                 grant.cost_max = QUANTUM.max((LOAD_MAX - load) / 2);
             }
@@ -277,6 +282,10 @@ impl Debts {
             };
             let paid_at = self.checks.ready_at(0, room_for_checks);
             timers.set(paid_at.max(now.plus_ms(1)), Timer::Turn);
+            return None;
+        }
+        if self.are_writers_behind && turn.paid_at > now {
+            timers.set(turn.paid_at, Timer::Turn);
             return None;
         }
         let waiter = self.debtor(now, turn.principal).waiting.front_mut()?;

@@ -426,6 +426,27 @@ fn a_session_that_has_waited_for_the_rate_still_waits_for_its_turn() {
 }
 
 #[test]
+fn while_the_writers_are_behind_only_the_user_who_has_sent_them_so_much_waits() {
+    let mut world = World::new();
+    for n in 0..100 {
+        world.open_in(&format!("m{n}"), &["g"]);
+    }
+    let [mallory, bob] = ["mallory", "bob"].map(|id| world.open_as(id, id));
+    let large = "x".repeat(1 << 20);
+    assert_eq!(
+        world.round_trip(&mallory, publish(1, "g", &large)),
+        ["ack 1"]
+    );
+    world.handle(Input::SetWritersBehind(true));
+    assert_eq!(world.round_trip(&mallory, publish(2, "g", &large)), NOTHING);
+    assert_eq!(world.round_trip(&bob, publish(1, "g", "a")), ["ack 1"]);
+    assert_eq!(frames_after(&mut world, &mallory, 100), ["ack 2"]);
+    assert_eq!(world.round_trip(&mallory, publish(3, "g", "a")), NOTHING);
+    world.handle(Input::SetWritersBehind(false));
+    assert_eq!(frames_after(&mut world, &mallory, 0), ["ack 3"]);
+}
+
+#[test]
 fn batches_in_doubt_hold_nobody_back() {
     let (mut world, _) = flooded();
     world.fail(FailureCertainty::Indefinite);

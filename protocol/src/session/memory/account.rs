@@ -87,6 +87,11 @@ impl Principal {
         }
     }
 
+    /// Returns a number below `count`, by which principals can be spread evenly.
+    pub fn index_below(self, count: usize) -> usize {
+        (self.0 % count as u64) as usize
+    }
+
     /// Returns the principal of all sessions of a user, in any hub.
     pub fn user(user_id: &UserId) -> Self {
         Self(xxh3_64(user_id.as_str().as_bytes()))
