@@ -107,6 +107,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replaces `DRAIN_TIMEOUT` in a cluster. It is longer to allow for a NATS leader election.
 const CLUSTER_DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The most sockets of one lane that continue to read in one round of the runtime.
+const BUSY_READERS_PER_LANE_MAX: usize = 4;
+
 /// Owns and runs all hubs of a process. Cheap to clone.
 #[derive(Clone)]
 pub struct Engine(Arc<EngineState>);
@@ -143,6 +146,8 @@ pub(crate) struct EngineState {
     /// The same for the hubs whose logs are in memory.
     memory_backlogs: Arc<Pool>,
     pulls: Pulls,
+    /// See [`Engine::yield_in_turn`].
+    busy_readers: Turns<Lane>,
     /// Decodes the checkpoints of the hubs that start.
     restore_pool: BlockingPool,
     replay_progress: Arc<ReplayProgress>,
@@ -228,6 +233,7 @@ impl Engine {
             hub_scanner: Scanner::new(ScanCounters::from(&*options.counters)),
             stored_backlogs: Pool::new(usize::MAX),
             memory_backlogs: Pool::new(usize::MAX),
+            busy_readers: Turns::new(BUSY_READERS_PER_LANE_MAX, usize::MAX),
             restore_pool: BlockingPool::default(),
             replay_progress: Arc::default(),
             storage: Arc::default(),
@@ -240,6 +246,13 @@ impl Engine {
             start_failure_throttle: LogThrottle::new("hubs could not be started", ""),
             page_setup_throttle: LogThrottle::new("the storage for pages could not be set up", ""),
         }))
+    }
+
+    /// Yields to other tasks, for a socket that has more to read. Only a few sockets of a lane do so at once, and the
+    /// others wait. The runtime gives each task the same share, so a user with 500 busy sockets would otherwise get 500.
+    pub async fn yield_in_turn(&self, lane: Lane) {
+        let _turn = self.0.busy_readers.take(lane).await;
+        tokio::task::yield_now().await;
     }
 
     /// Returns the current configuration, which the whole gateway shares.

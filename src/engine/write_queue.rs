@@ -28,8 +28,8 @@ const BYTES_PER_YIELD: usize = 32 << 20;
 /// Principals are spread over this many lanes, which take turns. That is cheaper than a queue for each.
 const LANES: usize = 64;
 
-/// The part of a [`WriteQueue`] in which a socket waits.
-#[derive(Debug, Clone, Copy)]
+/// The sockets of some principals, which together get one turn to write or to read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lane(u8);
 
 impl Lane {

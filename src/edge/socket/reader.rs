@@ -17,7 +17,7 @@ use oncewire_protocol::driver::socket::{
     Link, NotifyOrder, PeerClose, ReadBatch, ReadEnd, SocketReader,
 };
 use oncewire_protocol::hub::SocketEnd;
-use oncewire_protocol::session::PartialCharge;
+use oncewire_protocol::session::{PartialCharge, Principal};
 use oncewire_protocol::wire::{Close, DecodeError, FrameKind, unshare};
 use tokio::io::AsyncRead;
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ use super::end_report;
 use super::inbound::{FrameLimits, FrameReader, InboundBuffer, drain, frame_reader};
 use super::partial_messages::PARTIAL_MESSAGE_BYTES_MIN;
 use super::{CLOSE_TIMEOUT, Settings, SocketInfo, unless_aborted};
-use crate::engine;
+use crate::engine::{self, Lane};
 
 /// The initial size of a socket's read buffer. It grows for larger messages.
 const READ_BUFFER_BYTES: usize = 512;
@@ -139,18 +139,23 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         if batch.end.is_some() {
             return batch.end;
         }
-        if let Some(parser) = &self.parser
-            && (parser.partial_charge.is_some() || parser.has_more_frames)
-        {
-            // When the memory budget aborts another socket's partial message, the memory is freed only
-            // once that socket's task runs. Yielding keeps this socket from buffering more than one read
-            // meanwhile. It also keeps a client that sends many small frames from starving the others.
-            tokio::task::yield_now().await;
+        if self.parser.is_some() && !self.yield_in_turn().await {
+            return Some(self.interruption_reason());
         }
         if !self.wait_until_readable().await {
             return Some(self.interruption_reason());
         }
         None
+    }
+
+    /// Lets other tasks run before more of this socket's input is handled. Returns false if reading is interrupted.
+    ///
+    /// That keeps a client that sends many small frames from starving the others. And when the memory budget aborts
+    /// another socket's partial message, the memory is freed only once that socket's task runs.
+    async fn yield_in_turn(&self) -> bool {
+        let principal = Principal::of(self.socket.user_id(), &self.info.connection_id);
+        let yielding = pin!(self.info.engine.yield_in_turn(Lane::of(principal)));
+        unless_aborted(&self.link, yielding).await.is_some()
     }
 
     /// Returns true if a message of `bytes` bytes is too large for the store, whose own limit can be below

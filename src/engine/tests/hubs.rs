@@ -751,3 +751,37 @@ async fn an_interrupted_start_from_a_backup_finishes_the_remaining_hubs() {
         assert_eq!(resumed.err(), Some(OpenError::Refused), "{name}");
     }
 }
+
+#[tokio::test]
+async fn the_busy_sockets_of_one_user_get_a_few_turns_in_a_round_however_many_they_are() {
+    use crate::engine::{BUSY_READERS_PER_LANE_MAX, Lane};
+    use oncewire_protocol::session::Principal;
+
+    const ROUNDS: usize = 10;
+    let engine = Engine::new(
+        Arc::default(),
+        Arc::new(crate::store::MemoryStore::default()),
+        BootId(1),
+    );
+    let (reads, read_rx) = tokio::sync::mpsc::unbounded_channel();
+    for _ in 0..500 {
+        let engine = engine.clone();
+        let reads = reads.clone();
+        tokio::spawn(async move {
+            loop {
+                engine.yield_in_turn(Lane::of(Principal::ANONYMOUS)).await;
+                reads.send(()).unwrap();
+            }
+        });
+    }
+    let bystander = tokio::spawn(async move {
+        engine.yield_in_turn(Lane::of(Principal::APPLICATION)).await;
+        let before = read_rx.len();
+        for _ in 0..ROUNDS {
+            engine.yield_in_turn(Lane::of(Principal::APPLICATION)).await;
+        }
+        (read_rx.len() - before, read_rx)
+    });
+    let (reads, _) = bystander.await.unwrap();
+    assert!(reads <= 10 * ROUNDS * BUSY_READERS_PER_LANE_MAX, "{reads}");
+}
