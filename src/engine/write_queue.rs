@@ -5,8 +5,8 @@
 //! waits for a write.
 //!
 //! Principals take turns, so a fan-out to one user's many sockets does not delay the others. Large messages make a loop
-//! yield early, so that they don't delay other hubs. The queue is then *behind*, and the hub holds back the principals that
-//! are in debt. Their publishes would otherwise outrun the writes.
+//! yield early, so that they don't delay other hubs. If that goes on, the queue is *behind*, and the hub holds back
+//! the principals that are in debt. Their publishes would otherwise outrun the writes.
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -23,8 +23,10 @@ const BATCH_SOCKETS_MAX: usize = 16;
 /// The number of sockets after which a loop yields to other tasks. With far fewer, a fast publisher could fill the
 /// outboxes faster than they are written.
 const SOCKETS_PER_YIELD: usize = 128;
-/// The bytes after which a loop yields early: some tens of milliseconds of work.
-const BYTES_PER_YIELD: usize = 32 << 20;
+/// The bytes after which a loop yields early: some milliseconds of work.
+const BYTES_PER_YIELD: usize = 4 << 20;
+/// A loop is behind if `SOCKETS_PER_YIELD` sockets take this many bytes.
+const BEHIND_BYTES: usize = 32 << 20;
 /// Principals are spread over this many lanes, which take turns. That is cheaper than a queue for each.
 const LANES: usize = 64;
 
@@ -55,7 +57,7 @@ pub struct WriteQueue {
     runtime: Handle,
     loops_max: usize,
     state: Mutex<State>,
-    /// The number of loops that have last yielded early.
+    /// The number of loops that are behind.
     loops_behind: watch::Sender<usize>,
 }
 
@@ -113,24 +115,26 @@ impl WriteQueue {
 
     async fn run_loop(self: Arc<Self>) {
         let mut batch = Vec::new();
-        let mut sockets_since_yield = 0;
+        let mut round_sockets = 0;
+        let mut round_bytes = 0;
         let mut bytes_since_yield = 0;
         let mut is_behind = false;
         while self.take_batch(&mut batch) {
             for socket in batch.drain(..) {
-                // A panic in one socket's write must not stop the writes of the whole hub.
-                match catch_unwind(AssertUnwindSafe(|| Arc::clone(&socket).write())) {
-                    Ok(bytes) => bytes_since_yield += bytes,
-                    Err(_) => socket.abort(),
+                let bytes = write(&socket);
+                round_sockets += 1;
+                round_bytes += bytes;
+                bytes_since_yield += bytes;
+                if round_sockets < SOCKETS_PER_YIELD && bytes_since_yield < BYTES_PER_YIELD {
+                    continue;
                 }
-                sockets_since_yield += 1;
-                if sockets_since_yield >= SOCKETS_PER_YIELD || bytes_since_yield >= BYTES_PER_YIELD
-                {
-                    self.set_behind(&mut is_behind, bytes_since_yield >= BYTES_PER_YIELD);
-                    sockets_since_yield = 0;
-                    bytes_since_yield = 0;
-                    yield_now().await;
+                if round_sockets == SOCKETS_PER_YIELD || round_bytes >= BEHIND_BYTES {
+                    self.set_behind(&mut is_behind, round_bytes >= BEHIND_BYTES);
+                    round_sockets = 0;
+                    round_bytes = 0;
                 }
+                bytes_since_yield = 0;
+                yield_now().await;
             }
         }
         self.set_behind(&mut is_behind, false);
@@ -169,6 +173,15 @@ impl WriteQueue {
         state.len -= batch.len();
         true
     }
+}
+
+/// Writes to a socket, and returns about the number of bytes. A panic there must not stop the writes of the whole hub.
+fn write(socket: &Arc<dyn QueuedSocket>) -> usize {
+    let written = catch_unwind(AssertUnwindSafe(|| Arc::clone(socket).write()));
+    if written.is_err() {
+        socket.abort();
+    }
+    written.unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -263,13 +276,7 @@ mod tests {
     async fn large_writes_let_other_tasks_run_early_and_put_the_queue_behind_until_they_are_done() {
         let queue = WriteQueue::new(Handle::current());
         let mut behind = queue.loops_behind();
-        let events = push_to(
-            &queue,
-            Lane(0),
-            SOCKETS_PER_YIELD,
-            BYTES_PER_YIELD / 2,
-            || {},
-        );
+        let events = push_to(&queue, Lane(0), SOCKETS_PER_YIELD, BEHIND_BYTES / 2, || {});
         behind.wait_for(|loops| *loops > 0).await.unwrap();
         assert!(events.len() <= 4);
         behind.wait_for(|loops| *loops == 0).await.unwrap();

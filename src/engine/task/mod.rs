@@ -52,6 +52,8 @@ use metrics::{HubMetrics, TimedAppend};
 pub(super) const INBOX_INPUTS_MAX: usize = 1024;
 /// The maximum number of inputs taken from the inbox in one turn, before the sockets' writers are woken.
 pub(super) const TURN_INPUTS_MAX: usize = 256;
+/// After a turn of this length, the task lets others run. In milliseconds.
+const LONG_TURN_MS: u64 = 2;
 
 /// The sending side of a hub's inbox. The hub ends when all senders are dropped.
 pub(super) type Inbox = mpsc::Sender<HubMessage>;
@@ -340,9 +342,12 @@ impl HubTask {
         loop {
             let timeout = self.time_to_next_turn();
             let needs_turn = self.driver.needs_turn();
+            let mut started_at = None;
             tokio::select! {
                 biased;
-                Some(page) = self.tail.next(), if self.driver.accepts_records() => self.apply_page(self.clock.now(), page?),
+                Some(page) = self.tail.next(), if self.driver.accepts_records() => {
+                    self.apply_page(*started_at.insert(self.clock.now()), page?);
+                }
                 Some(result) = self.appends.next() => self.on_append_done(self.clock.now(), result),
                 Some(outcome) = OptionFuture::from(self.checkpoint_write.as_mut()) => self.on_checkpoint_written(outcome),
                 received = self.inbox.recv_many(&mut messages, TURN_INPUTS_MAX) => {
@@ -399,6 +404,10 @@ impl HubTask {
             }
             if self.stopped_tx.is_some() || self.is_gone {
                 return Ok(());
+            }
+            // A hub that always has input would otherwise keep its thread for many turns.
+            if self.clock.now() >= started_at.unwrap_or(now).plus_ms(LONG_TURN_MS) {
+                tokio::task::yield_now().await;
             }
         }
     }
