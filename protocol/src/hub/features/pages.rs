@@ -8,11 +8,9 @@ use bytes::Bytes;
 
 use super::HubState;
 use super::history::pages::Page;
-use super::rules::HubRules;
-use super::state::{State as _, StoredState};
 use crate::log::{
-    BootId, CheckpointError, CheckpointKey, HistoryItem, HistoryMessage, HubCheckpoint, MessageRef,
-    Offset, REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, Time,
+    CheckpointError, CheckpointKey, HistoryItem, HistoryMessage, HubCheckpoint, MessageRef, Offset,
+    REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, Time,
     decode_history_page, decode_requests, encode_requests,
 };
 use crate::wire::{GroupName, Sender};
@@ -193,13 +191,12 @@ impl StoredPages {
 
     /// Makes `hub` list only intact pages of history, and of those only the messages from before the offset `end` that
     /// fit together. Returns the number of pages that are lost.
-    pub fn relist_history(&self, hub: &mut HubCheckpoint, end: Offset, boot: BootId) -> u64 {
-        let rules = HubRules::restore(&StoredState {
-            hub,
-            pages: self,
-            boot,
-        })
-        .unwrap_or_default();
+    pub fn relist_history(
+        &self,
+        hub: &mut HubCheckpoint,
+        end: Offset,
+        has_history: impl Fn(&GroupName) -> bool,
+    ) -> u64 {
         let mut newest: BTreeMap<&GroupName, MessageRef> = BTreeMap::new();
         let mut streams = BTreeSet::new();
         let mut lost = 0;
@@ -215,7 +212,7 @@ impl StoredPages {
                 if removed[index / 8] & bit == 0
                     && let Some((group, kept)) = message_of(item.as_ref())
                     && kept.message_ref.offset < end
-                    && rules.history_rule(group.as_str()).is_some()
+                    && has_history(group)
                     && newest.get(group) < Some(&kept.message_ref)
                     && (kept.is_counted() || streams.contains(&kept.stream))
                 {

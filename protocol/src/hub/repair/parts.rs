@@ -6,13 +6,14 @@ use bytes::Bytes;
 
 use super::{RepairError, RepairReport};
 use crate::hub::checkpoint::definitions::save_definitions;
-use crate::hub::features::HubState;
 use crate::hub::features::pages::StoredPages;
-use crate::hub::features::state::StoredState;
+use crate::hub::features::state::{State as _, StoredState};
+use crate::hub::features::{HubRules, HubState};
 use crate::log::{
     BootId, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey, DefinitionsCheckpoint,
     HubCheckpoint, Offset, Time,
 };
+use crate::wire::GroupName;
 
 /// The intact parts of a checkpoint that hold hub-wide state.
 #[derive(Debug)]
@@ -133,9 +134,16 @@ impl StoredParts {
         report.lost_ids = self
             .pages
             .renumber_requests(&mut hub, end, applied.is_some());
-        report.lost_history_pages = self.pages.relist_history(&mut hub, end, boot);
+        let rules = HubRules::restore(&self.stored(&hub, boot)).unwrap_or_default();
+        let has_history = |group: &GroupName| rules.history_rule(group.as_str()).is_some();
+        report.lost_history_pages = self.pages.relist_history(&mut hub, end, has_history);
         self.restore(applied, &hub, boot)
             .ok_or(RepairError::Inconsistent)
+    }
+
+    fn stored<'a>(&'a self, hub: &'a HubCheckpoint, boot: BootId) -> StoredState<'a> {
+        let pages = &self.pages;
+        StoredState { hub, pages, boot }
     }
 
     fn restore(
@@ -144,8 +152,7 @@ impl StoredParts {
         hub: &HubCheckpoint,
         boot: BootId,
     ) -> Option<HubState> {
-        let pages = &self.pages;
-        HubState::restore(applied, &StoredState { hub, pages, boot })
+        HubState::restore(applied, &self.stored(hub, boot))
     }
 
     fn guess_hub_part(&mut self, now: Time) -> HubCheckpoint {
