@@ -161,7 +161,6 @@ const HUB_IMPL_FILES: &[&str] = &[
     "protocol/src/hub/checkpoint/mod.rs",
     "protocol/src/hub/inspect/list.rs",
     "protocol/src/hub/inspect/query.rs",
-    "protocol/src/hub/inspect/reader.rs",
     "protocol/src/hub/machine.rs",
 ];
 

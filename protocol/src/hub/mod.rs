@@ -75,7 +75,6 @@ pub use input::{
     ResumeRequest, SessionHandle, SocketEnd,
 };
 pub use inspect::list::{ClientState, LIST_PAGE_MAX, Page, SessionSummary};
-pub use inspect::reader::ReaderStart;
 pub use machine::Hub;
 pub use output::{
     Attachment, CommandError, CommandOutcome, ConnectedEvent, OpenError, Output, PullResult,

@@ -2,4 +2,3 @@
 
 pub mod list;
 mod query;
-pub mod reader;

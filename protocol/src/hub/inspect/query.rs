@@ -1,12 +1,13 @@
 //! Answers the driver's and the application's questions about a hub's current state.
 
 use crate::hub::base::holder_counts::HolderCounts;
-use crate::hub::base::ids::CommandId;
+use crate::hub::base::ids::{CommandId, SessionKey};
 use crate::hub::base::proposals::Purpose;
 use crate::hub::features::audit;
 use crate::hub::features::dedup::requests::Lookup;
 use crate::hub::features::history::buffers::{HistorySize, HistoryView};
 use crate::hub::features::history::listing::{PageError, PageReader};
+use crate::hub::features::history::reader::{self, ReaderStart};
 use crate::hub::features::rules::RulesStatus;
 use crate::hub::features::streams::append::{AppendError, AppendStep, StreamAppend};
 use crate::hub::features::subscriptions::listing::Backlogs;
@@ -62,6 +63,16 @@ impl Hub {
     /// no history rule.
     pub fn history(&self, group: &GroupName, now: Time) -> Option<HistoryView<'_>> {
         self.state.history_view(group, now.max(self.state.time()))
+    }
+
+    /// Returns the start of a new session with one group, or `None` if it has ended. Call it before anything is taken
+    /// from the session's outbox.
+    pub fn reader_start(&self, key: SessionKey) -> Option<ReaderStart> {
+        Some(reader::start_of(
+            self.sessions.get(key)?,
+            &self.state,
+            self.epoch,
+        ))
     }
 
     /// Returns the next step of the application's request to append to a stream. `now` is the hub's time.

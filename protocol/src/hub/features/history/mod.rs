@@ -7,6 +7,7 @@
 //! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
 //!   sessions share one copy of each message.
 //! * `listing`: reads pages of a group's messages for the application, from its buffer and the retained log.
+//! * `reader`: tells a reader of events where its messages begin.
 //! * `whole_streams`: the rules on streams that rewinds and listings share.
 //! * `positions`: adds positions and the outcomes of rewinds to acks and other responses.
 
@@ -16,6 +17,7 @@ pub mod check;
 pub mod listing;
 pub mod pages;
 pub mod positions;
+pub mod reader;
 pub mod receipts;
 pub mod requests;
 pub mod rewind;

@@ -1,0 +1,66 @@
+//! Tells the driver where the messages of a new session begin, so that its client can continue in another session.
+
+use crate::hub::features::HubState;
+use crate::hub::state::session::Session;
+use crate::log::{LogEpoch, MessageRef, Offset};
+use crate::session::SharedMessage;
+use crate::wire::Sender;
+
+/// The start of what a new session with one group receives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReaderStart {
+    /// The epoch of the hub's log.
+    pub epoch: LogEpoch,
+    /// The session gets the group's messages after this place, including those of its rewind.
+    pub after: MessageRef,
+    /// False if messages that the rewind asked for may be missing.
+    pub is_complete: bool,
+}
+
+/// Returns the start of a new session with one group.
+pub fn start_of(session: &Session, state: &HubState, epoch: LogEpoch) -> ReaderStart {
+    let opened = session.opened_offset;
+    let receipts = session.features.receipts.as_ref();
+    let rewind = receipts.and_then(|receipts| receipts.join_without_ack_at(opened)?.rewind);
+    let outbox = session.outbox.lock();
+    let after = match outbox.first_unacknowledged() {
+        Some((_, first)) if first.message_ref().offset < opened => place_before(state, first),
+        _ => MessageRef::at(opened),
+    };
+    ReaderStart {
+        epoch,
+        after,
+        is_complete: rewind.is_none_or(|rewind| rewind.is_complete),
+    }
+}
+
+/// Returns the place right before a rewound message. If its first part has just left the history, returns the start
+/// of the log, from which a rewind is refused.
+fn place_before(state: &HubState, rewound: &SharedMessage) -> MessageRef {
+    let Some(first) = first_part(state, rewound) else {
+        return MessageRef::at(Offset(0));
+    };
+    match first.part.checked_sub(1) {
+        Some(part) => MessageRef { part, ..first },
+        None => MessageRef::before(first.offset),
+    }
+}
+
+/// Returns the place of a rewound message, or of its first part if it is joined.
+fn first_part(state: &HubState, rewound: &SharedMessage) -> Option<MessageRef> {
+    let place = rewound.message_ref();
+    if !place.is_joined() {
+        return Some(place);
+    }
+    let Sender::Group { group, .. } = &rewound.message().sender else {
+        return None;
+    };
+    let joined = rewound.message().stream()?;
+    let view = state.history_view(group, state.time())?;
+    let newest_first = view.messages().rev();
+    let mut earlier = newest_first.skip_while(|kept| kept.message_ref != place.last_part());
+    let stream = earlier.next()?.stream;
+    let parts = earlier.filter(|kept| kept.stream == stream);
+    let first = parts.take(joined.parts.saturating_sub(1) as usize).last()?;
+    Some(first.message_ref)
+}
