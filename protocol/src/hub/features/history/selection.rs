@@ -136,20 +136,20 @@ fn select_in_group<'a>(
         if kept.stream.is_some() {
             *visited += kept.message.payload.bytes.len() / JOINED_BYTES_PER_VISIT;
         }
-        let found = Found::for_rewind(kept, time);
-        counter.add(&found);
+        counter.add(&Found::for_rewind(kept, time));
         // A browser that reconnects can't ask for the rest later, so only the plan's limits apply to its event id.
         if counter.count() > REWIND_MESSAGES_MAX && !matches!(start, RewindStart::AfterMessage(_)) {
             is_complete = false;
             break;
         }
-        candidates.push((&**kept, found));
+        candidates.push(&**kept);
     }
 
     let mut messages = Vec::new();
     let mut filter = Filter::from_oldest(usize::MAX);
     let is_continued = may_split && is_complete;
-    for (kept, found) in candidates.into_iter().rev() {
+    for kept in candidates.into_iter().rev() {
+        let found = Found::for_rewind(kept, time);
         if filter.passes(&found) || (is_continued && !found.is_expired) {
             messages.push(kept);
         }

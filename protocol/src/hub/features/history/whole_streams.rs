@@ -240,8 +240,10 @@ impl fmt::Display for Filter {
 }
 
 /// A bounded multiset. In a listing, two sessions of one user may have streams with the same keys.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 struct PartKeys {
+    /// The key that was added last. It is usually the next to be removed, so a long stream never touches `counts`.
+    newest: Option<PartKey>,
     counts: BTreeMap<PartKey, usize>,
     len: usize,
     len_max: usize,
@@ -250,6 +252,7 @@ struct PartKeys {
 impl PartKeys {
     fn new(len_max: usize) -> Self {
         Self {
+            newest: None,
             counts: BTreeMap::new(),
             len: 0,
             len_max,
@@ -257,7 +260,7 @@ impl PartKeys {
     }
 
     fn contains(&self, key: PartKey) -> bool {
-        self.counts.contains_key(&key)
+        self.newest == Some(key) || self.counts.contains_key(&key)
     }
 
     /// Adds a key, if one is given. Returns false if there is no room for it.
@@ -268,7 +271,9 @@ impl PartKeys {
         if self.len >= self.len_max {
             return false;
         }
-        *self.counts.entry(key).or_default() += 1;
+        if let Some(older) = self.newest.replace(key) {
+            *self.counts.entry(older).or_default() += 1;
+        }
         self.len += 1;
         true
     }
@@ -278,6 +283,11 @@ impl PartKeys {
         let Some(key) = key else {
             return false;
         };
+        if self.newest == Some(key) {
+            self.newest = None;
+            self.len -= 1;
+            return true;
+        }
         let Some(count) = self.counts.remove(&key) else {
             return false;
         };
@@ -286,6 +296,15 @@ impl PartKeys {
         }
         self.len -= 1;
         true
+    }
+
+    fn sorted(&self) -> Vec<PartKey> {
+        let mut keys = Vec::from_iter(self.newest);
+        for (key, count) in &self.counts {
+            keys.extend(std::iter::repeat_n(key, *count));
+        }
+        keys.sort_unstable();
+        keys
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -300,12 +319,18 @@ impl PartKeys {
     }
 }
 
+impl PartialEq for PartKeys {
+    fn eq(&self, other: &Self) -> bool {
+        self.len_max == other.len_max && self.sorted() == other.sorted()
+    }
+}
+
+impl Eq for PartKeys {}
+
 impl fmt::Display for PartKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (key, count) in &self.counts {
-            for _ in 0..*count {
-                write!(f, "{key:x}.")?;
-            }
+        for key in self.sorted() {
+            write!(f, "{key:x}.")?;
         }
         Ok(())
     }
