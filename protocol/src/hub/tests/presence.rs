@@ -380,6 +380,22 @@ fn a_group_is_suspended_once_above_its_limit_and_resumed_with_a_list_below_it() 
 }
 
 #[test]
+fn new_watchers_learn_that_a_group_is_suspended_even_if_the_rules_change_first() {
+    let (mut world, _) = watched_world(1);
+    for id in ["a", "b", "c", "d"] {
+        world.open_in(id, &["g"]);
+    }
+    let watchers = ["first", "second"].map(|id| world.open(id));
+    for watcher in &watchers {
+        world.send(watcher, [join(1, "g!")]);
+    }
+    world.configure(presence_rules(2));
+    for watcher in &watchers {
+        assert_eq!(read(&world, watcher), ["suspended 4"]);
+    }
+}
+
+#[test]
 fn a_group_that_shrinks_just_before_a_crash_is_resumed_by_the_next_boot() {
     let (mut world, _) = watched_world(1);
     let [a, _] = ["a", "b"].map(|id| world.open_in(id, &["g"]));

@@ -339,6 +339,10 @@ impl Presence {
         let Some(watched) = watched_by(ctx, companion) else {
             return;
         };
+        // A suspended group has no list, and the notification would replace the one that tells a new watcher so.
+        if ctx.hub_state().presence.contains(&watched) {
+            return;
+        }
         let watchers = ctx.sessions.keys_in(&Audience::Group(companion.clone()));
         for subject in watchers
             .iter()
