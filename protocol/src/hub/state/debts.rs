@@ -45,12 +45,12 @@ pub const WORK: Rate = Rate {
     per_second: 64 << 20,
     burst: LOAD_MAX as u64,
 };
-/// The rate for [`Caused::cost`].
+/// The rate for `Caused::cost`.
 pub const CAUSED_COST: Rate = Rate {
     per_second: 2 << 20,
     burst: 8 << 20,
 };
-/// The rate for [`Caused::notifications`]. A burst and nearly a minute at this rate fit into a watcher's default outbox.
+/// The rate for `Caused::notifications`. A burst and nearly a minute at this rate fit into a watcher's default outbox.
 pub const NOTIFICATIONS: Rate = Rate {
     per_second: 150,
     burst: 20_000,
