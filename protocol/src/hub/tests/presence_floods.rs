@@ -144,6 +144,22 @@ fn rooms_take_turns() {
 }
 
 #[test]
+fn changes_that_share_a_record_stay_in_order_across_rooms() {
+    let mut world = World::with_rules(presence_rules(10));
+    let watcher = world.open_with(NewSession {
+        groups: vec![group("g!"), group("gz!")],
+        ..new_session("w")
+    });
+    let ann = world.open_as("ann", "ann");
+    world.round_trip(&ann, join(1, "g"));
+    read(&world, &watcher);
+    // It is the turn of `gz`.
+    world.send(&ann, [leave(None, "g"), join(None, "gz")]);
+    world.commit_all();
+    assert_eq!(read(&world, &watcher), ["left ann 0", "joined ann 1"]);
+}
+
+#[test]
 fn changes_with_many_watchers_go_into_short_records_and_count_for_their_deliveries() {
     const WATCHERS: usize = 1_000;
     let mut world = world();

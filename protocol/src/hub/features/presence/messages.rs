@@ -231,9 +231,11 @@ impl RecordBuilder<'_, '_> {
         let mut sent = NotificationsSent::default();
         let mut bytes = 0;
         let mut fold_cost = 0;
-        // For each group, the index in `sent.messages` of the message that lists its members. All watchers
-        // that need the list become recipients of that one message.
-        let mut list_indices: BTreeMap<&GroupName, usize> = BTreeMap::new();
+        // By the number of their notifications. The turns decide which go into the record, but not their order in it.
+        let mut messages: BTreeMap<u64, PresenceMessage> = BTreeMap::new();
+        // For each group, the number of the message that lists its members. All watchers that need the list become
+        // recipients of that one message.
+        let mut list_numbers: BTreeMap<&GroupName, u64> = BTreeMap::new();
         for (number, entry) in queue.in_turns(last_group.clone()) {
             if sent.removed_for_watchers.len() == NOTIFICATIONS_PER_RECORD_MAX
                 || fold_cost >= LOAD_MAX / 2
@@ -271,7 +273,9 @@ impl RecordBuilder<'_, '_> {
 
             let wants_list = kind == PresenceKind::Present;
             let existing_list = if wants_list {
-                list_indices.get(group).copied()
+                list_numbers
+                    .get(group)
+                    .and_then(|list| messages.get_mut(list))
             } else {
                 None
             };
@@ -292,20 +296,19 @@ impl RecordBuilder<'_, '_> {
                 break;
             }
 
-            if let Some(index) = existing_list {
-                sent.messages[index]
-                    .recipients
-                    .push(key.connection_id.clone());
+            if let Some(list) = existing_list {
+                list.recipients.push(key.connection_id.clone());
             } else if let Some(message) = message {
                 if wants_list {
-                    list_indices.insert(group, sent.messages.len());
+                    list_numbers.insert(group, number);
                 }
                 fold_cost += self.charge(entry, &message);
-                sent.messages.push(message);
+                messages.insert(number, message);
             }
             sent.removed_for_watchers.push(key);
             *last_group = Some(group.clone());
         }
+        sent.messages = messages.into_values().collect();
         (!sent.removed_for_watchers.is_empty()).then_some(sent)
     }
 
