@@ -130,7 +130,10 @@ impl State {
         {
             return (slots > count).then_some((slots, key));
         }
-        self.by_principal.largest(hub).filter(|_| hub_slots > count)
+        if hub_slots <= count {
+            return None;
+        }
+        self.by_principal.largest(hub)
     }
 
     /// Selects the slot to evict for `owner`, as if that had `extra` more slots. Returns it like

@@ -60,7 +60,11 @@ pub fn release_throttled(ctx: &mut LiveContext, key: SessionKey) -> Backlog {
     };
     let is_next =
         requests.is_empty() && ownership.is_held_and_owned_by(ctx.boot) && !is_unconfirmed;
-    let next_arrival = throttle.oldest_arrival().filter(|_| is_next);
+    let next_arrival = if is_next {
+        throttle.oldest_arrival()
+    } else {
+        None
+    };
     let is_retry = features.recognise_retries(next_arrival, &ctx.state.rules);
     let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
     let rates = (ctx.rate_limits, &mut *ctx.user_rates, retention_ms);
