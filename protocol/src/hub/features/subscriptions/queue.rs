@@ -480,7 +480,7 @@ impl Subscription {
         }
         match settlement.outcome {
             Outcome::Complete => {
-                self.release(lease.origin, &lease.message);
+                self.free(lease.origin, &lease.message);
                 self.counts.completed += 1;
             }
             Outcome::Abandon => self.abandon(lease, settlement.delay_seconds, time),
@@ -508,7 +508,7 @@ impl Subscription {
         let Some(bytes) = NonZeroU16::new(Item::reason_bytes(text)) else {
             return;
         };
-        self.release_reason(message);
+        self.free_reason(message);
         self.backlog
             .add_reason(place, bytes.get().into(), sealed_at);
         message.reason = Some(ReasonRef {
@@ -524,7 +524,7 @@ impl Subscription {
             if let Some(message) = self.delayed.remove(place) {
                 self.bury(place, message, DeathCause::Expired, time);
             } else if let Some(message) = self.dead.remove(place) {
-                self.release(place, &message);
+                self.free(place, &message);
                 self.counts.skipped += 1;
             }
         }
@@ -569,7 +569,7 @@ impl Subscription {
     /// Removes a dead letter, because a copy of it is put at the end of the queue.
     pub(super) fn remove_replayed(&mut self, place: MessageRef) {
         if let Some(message) = self.dead.remove(place) {
-            self.release(place, &message);
+            self.free(place, &message);
             self.counts.replayed += 1;
         }
     }
@@ -581,11 +581,11 @@ impl Subscription {
             PurgeTarget::State(MessageState::Leased) => self.drop_leases(|_| true),
             PurgeTarget::State(MessageState::Delayed) => {
                 let delayed = std::mem::take(&mut self.delayed);
-                self.release_all(&delayed)
+                self.free_all(&delayed)
             }
             PurgeTarget::State(MessageState::Dead) => {
                 let dead = std::mem::take(&mut self.dead);
-                self.release_all(&dead)
+                self.free_all(&dead)
             }
             PurgeTarget::Lost(losses) => self.give_up(losses),
         };
@@ -668,7 +668,7 @@ impl Subscription {
         for place in missing {
             let parked = self.delayed.remove(place).or(self.dead.remove(place));
             if let Some(message) = parked {
-                self.release_reason(&message);
+                self.free_reason(&message);
             }
         }
 
@@ -688,7 +688,7 @@ impl Subscription {
     fn drop_leases(&mut self, is_dropped: impl Fn(&Lease) -> bool) -> u64 {
         let leases = self.end_leases(is_dropped);
         for lease in &leases {
-            self.release(lease.origin, &lease.message);
+            self.free(lease.origin, &lease.message);
         }
         leases.len() as u64
     }
@@ -709,20 +709,20 @@ impl Subscription {
         ended
     }
 
-    fn release_all(&mut self, messages: &Parked) -> u64 {
+    fn free_all(&mut self, messages: &Parked) -> u64 {
         for (place, message) in messages.by_place() {
-            self.release(*place, message);
+            self.free(*place, message);
         }
         messages.len() as u64
     }
 
     /// Frees the stored items of a message that has ended.
-    fn release(&mut self, place: MessageRef, message: &OpenMessage) {
+    fn free(&mut self, place: MessageRef, message: &OpenMessage) {
         self.backlog.release(place, message.bytes);
-        self.release_reason(message);
+        self.free_reason(message);
     }
 
-    fn release_reason(&mut self, message: &OpenMessage) {
+    fn free_reason(&mut self, message: &OpenMessage) {
         if let Some(reason) = message.reason {
             self.backlog
                 .release(reason.place(), reason.bytes.get().into());
