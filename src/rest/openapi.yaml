@@ -1821,9 +1821,9 @@ components:
       maxLength: 1024
     Outcome:
       type: string
-      enum: [complete, abandon, deadLetter, renew]
+      enum: [complete, abandon, release, deadLetter, renew]
     Delay:
-      description: For `abandon`, the seconds until the next attempt. Without it, `backoffSeconds` applies.
+      description: The seconds until the next delivery. The default is `backoffSeconds` for `abandon`, and 1 for `release`.
       type: integer
       nullable: true
       minimum: 0
@@ -1881,8 +1881,8 @@ components:
       type: object
       required:
         [name, groups, ackWaitSeconds, deliveriesMax, backoffSeconds, outstandingMax, retentionSeconds, backlogBytesMax, position,
-         waiting, outstanding, leased, delayed, dead, lost, oldestWaitingSeconds, stalled, completed, redelivered, deadLettered,
-         replayed, skipped, workers, backlogBytes]
+         waiting, outstanding, leased, delayed, dead, lost, oldestWaitingSeconds, stalled, completed, redelivered, released,
+         deadLettered, replayed, skipped, workers, backlogBytes]
       properties:
         name: { type: string }
         groups: { type: array, items: { type: string } }
@@ -1903,7 +1903,8 @@ components:
         oldestWaitingSeconds: { type: integer, description: "The age of the oldest waiting message, or 0 if none waits." }
         stalled: { type: boolean, description: "No further message is started, because too many are delayed or dead." }
         completed: { type: integer }
-        redelivered: { type: integer, description: Deliveries after a message's first. }
+        redelivered: { type: integer, description: Attempts after a message's first. }
+        released: { type: integer, description: "Leases that a worker released, which count as no attempt." }
         deadLettered: { type: integer, description: All messages that have died. }
         replayed: { type: integer, description: Dead letters that were replayed. }
         skipped: { type: integer, description: "Messages that were purged, given up as lost, or dead for `retentionSeconds`." }

@@ -134,7 +134,7 @@ fn parse_settlement(json: &[u8], in_path: Option<&SubscriptionName>) -> Result<S
         delivery: DeliveryId::parse(&delivery)
             .ok_or("delivery must be the id of a delivery, as :pull returns it")?,
         outcome: Outcome::from_wire(&outcome)
-            .ok_or("outcome must be complete, abandon, deadLetter or renew")?,
+            .ok_or("outcome must be complete, abandon, release, deadLetter or renew")?,
         delay_seconds,
         reason,
     })

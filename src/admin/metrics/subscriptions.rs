@@ -143,9 +143,12 @@ impl SubscriptionMetrics {
         });
         counter(
             "redelivered",
-            "Deliveries after a message's first",
+            "Attempts after a message's first",
             |status| status.counts.redelivered,
         );
+        counter("released", "Leases that a worker released", |status| {
+            status.counts.released
+        });
         counter("leases_expired", "Leases that ran out", |status| {
             status.counts.expired_leases
         });

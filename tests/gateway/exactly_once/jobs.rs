@@ -6,7 +6,7 @@ use super::client::{Client, with};
 use super::deployment::Deployment;
 use super::rest_streams::{append, call, cancel, expect_messages, parts, response_after_acks};
 use super::streams::{end, exchange, part, start};
-use super::workers::{create, subscribe, wait_for, worker_token};
+use super::workers::{create, settle, subscribe, wait_for, worker_token};
 use crate::support::*;
 
 /// Creates the subscription with one job, and returns a member of the group that gets the answer.
@@ -144,6 +144,29 @@ async fn fail_attempts(deployment: &mut Deployment) {
         "s 2 true: ",
     ];
     expect_messages(&mut member, &expected).await;
+}
+
+on_every_store!(a_released_job_keeps_its_attempt, release_jobs);
+
+async fn release_jobs(deployment: &mut Deployment) {
+    let _member = ask(deployment).await;
+    let first = json!({"delivery": pull(deployment).await, "outcome": "release"});
+    let path = "subscriptions/jobs/:settle";
+    for (delay_seconds, status) in [(43_201, 400), (0, 204), (0, 409)] {
+        let body = with(first.clone(), "delaySeconds", delay_seconds);
+        assert_eq!(call(deployment, "POST", path, &body).await.status, status);
+    }
+    deployment.site.crash().await;
+
+    let mut worker = deployment.open(&worker_token()).await;
+    worker.expect(subscribe(1, 1), "ok").await;
+    let second = worker.message().await;
+    let release = |ack_id| with(settle(ack_id, &second, "release"), "delaySeconds", 0);
+    worker.expect(release(2), "ok").await;
+    let third = worker.message().await;
+    assert_eq!(third["delivery"]["attempt"], 1);
+    worker.expect(release(3), "Stale").await;
+    wait_for(deployment, "released", 2).await;
 }
 
 on_every_store!(a_cancelled_answer_completes_its_job, cancel_answer);

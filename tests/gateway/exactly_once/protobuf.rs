@@ -93,7 +93,14 @@ fn encode_field(number: u8, name: &str, value: &Value) -> Vec<u8> {
         (4, "noEcho"),
         (5, "ttlSeconds"),
     ];
-    const OUTCOMES: [&str; 5] = ["none", "complete", "abandon", "deadLetter", "renew"];
+    const OUTCOMES: [&str; 6] = [
+        "none",
+        "complete",
+        "abandon",
+        "deadLetter",
+        "renew",
+        "release",
+    ];
     match (name, value) {
         (_, Value::Null) => Vec::new(),
         (_, Value::Bool(flag)) => integer(number, u64::from(*flag)),

@@ -271,6 +271,7 @@ paths! {
     LeaseExpired = "lease expired",
     Completed = "message completed",
     Abandoned = "message abandoned",
+    JobReleased = "message released",
     SettlementStale = "transaction ignored: a lease is not current",
     DeadLettered = "message settled as a dead letter",
     RetentionEnded = "message of a subscription outlived its retention",

@@ -15,7 +15,7 @@ pub struct Delivery {
     /// The id with which the worker settles this delivery: `EPOCH.NUMBER.PART.LEASE`. The first three
     /// components are the upper 64 bits of the log's epoch, the number of the message's record, and the
     /// message's index in that record. They are the same for all attempts of one message, so they can serve
-    /// as an idempotency key. The last component distinguishes the attempts.
+    /// as an idempotency key. The last component distinguishes the deliveries.
     ///
     /// A record's number is not the message's `revision`. It is the offset plus a shift that each start takes
     /// from the clock, so it rises along the log, and does not repeat after an old copy of the log is put
@@ -25,7 +25,7 @@ pub struct Delivery {
     /// The subscription's name.
     #[n(1)]
     pub subscription: String,
-    /// The number of times that the message has been delivered, including this time.
+    /// The number of the attempt, from 1. After a release, the next delivery has the same number.
     #[n(2)]
     pub attempt: u32,
     /// The time for which the lease lasts unless it is renewed, in seconds.
@@ -42,8 +42,8 @@ pub struct Settle {
     pub delivery: String,
     /// The outcome of the delivery.
     pub outcome: Outcome,
-    /// The time until an abandoned message is delivered again, in seconds. If `None`, the subscription's
-    /// backoff applies.
+    /// The time until an abandoned or released message is delivered again, in seconds. If `None`, an abandoned
+    /// message waits for the subscription's backoff, and a released one for a second.
     pub delay_seconds: Option<u32>,
     /// Why the attempt failed, for operators. The message keeps the last reason that it was given. A request
     /// is refused if this is longer than [`REASON_BYTES_MAX`](super::limits::REASON_BYTES_MAX).
@@ -67,11 +67,20 @@ pub enum Outcome {
     /// The worker needs more time. The lease starts again.
     #[n(3)]
     Renew,
+    /// The worker gives the message back. It is delivered again after a delay, and the attempt does not count.
+    #[n(4)]
+    Release,
 }
 
 impl Outcome {
     /// All outcomes.
-    pub const ALL: [Self; 4] = [Self::Complete, Self::Abandon, Self::DeadLetter, Self::Renew];
+    pub const ALL: [Self; 5] = [
+        Self::Complete,
+        Self::Abandon,
+        Self::DeadLetter,
+        Self::Renew,
+        Self::Release,
+    ];
 
     /// Returns the name as it appears in JSON.
     pub const fn as_str(self) -> &'static str {
@@ -80,6 +89,7 @@ impl Outcome {
             Self::Abandon => "abandon",
             Self::DeadLetter => "deadLetter",
             Self::Renew => "renew",
+            Self::Release => "release",
         }
     }
 

@@ -258,7 +258,7 @@ fn invalid_items_and_settlements_are_refused() {
     for (frame, property) in [
         (&b"\xca\x3e\x05\x12\x03\x0a\x01g"[..], "data"),
         (b"\xca\x3e\x08\x22\x06\x0a\x01s\x12\x01d", "outcome"),
-        (b"\xca\x3e\x0a\x22\x08\x0a\x01s\x12\x01d\x18\x05", "outcome"),
+        (b"\xca\x3e\x0a\x22\x08\x0a\x01s\x12\x01d\x18\x06", "outcome"),
     ] {
         assert_eq!(
             decode(Encoding::Protobuf, frame),

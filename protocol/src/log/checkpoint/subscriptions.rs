@@ -110,7 +110,7 @@ pub struct OpenMessage {
     /// The size with which it counts against `backlog_bytes_max`.
     #[n(3)]
     pub bytes: u32,
-    /// The number of deliveries so far.
+    /// The number of deliveries so far, without those that were released.
     #[n(4)]
     pub attempts: u8,
     /// True if one of its leases has run out.
@@ -219,8 +219,8 @@ pub struct Worker {
     /// The producer epoch under which the worker settles. The worker is removed when that is fenced.
     #[n(6)]
     pub producer: Option<ProducerEpoch>,
-    /// The time at which a lease of the session ran out, unless one has been renewed or completed since. The
-    /// worker may be frozen.
+    /// The time at which a lease of the session ran out, unless one has been renewed, completed or released
+    /// since. The worker may be frozen.
     #[n(7)]
     pub unresponsive_since: Option<Time>,
 }
@@ -235,7 +235,7 @@ pub struct SubscriptionCounts {
     /// Deliveries to workers, including redeliveries.
     #[n(1)]
     pub delivered: u64,
-    /// Deliveries other than a message's first.
+    /// Deliveries for an attempt other than a message's first.
     #[n(2)]
     pub redelivered: u64,
     /// Messages that a worker has completed.
@@ -253,4 +253,7 @@ pub struct SubscriptionCounts {
     /// Dead letters that were replayed.
     #[n(7)]
     pub replayed: u64,
+    /// Leases that a worker has released.
+    #[cbor(n(8), default)]
+    pub released: u64,
 }

@@ -106,7 +106,7 @@ pub struct SubscriptionSettings {
     /// The duration of a lease, in seconds.
     #[n(1)]
     pub ack_wait_seconds: u32,
-    /// The number of times that a message is delivered before it becomes a dead letter.
+    /// The number of attempts after which a message becomes a dead letter. A released one does not count.
     #[n(2)]
     pub deliveries_max: u32,
     /// The delay after the first, second and each further failed attempt, in seconds. The last entry applies
@@ -327,7 +327,8 @@ pub struct Settlement {
     /// The outcome.
     #[n(2)]
     pub outcome: Outcome,
-    /// For `Abandon`, the delay before the next attempt in seconds. If `None`, the backoff applies.
+    /// For `Abandon` and `Release`, the delay before the next delivery in seconds. If `None`, the backoff applies to
+    /// the former, and one second to the latter.
     #[n(3)]
     pub delay_seconds: Option<u32>,
     /// The worker's explanation, for operators. It replaces the message's earlier reason.

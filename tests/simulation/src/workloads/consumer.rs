@@ -254,7 +254,8 @@ impl Consumer {
             } else {
                 0
             } {
-                0..50 => Outcome::Complete,
+                0..42 => Outcome::Complete,
+                42..50 => Outcome::Release,
                 50..70 => Outcome::Abandon,
                 70..78 => Outcome::DeadLetter,
                 78..94 => Outcome::Renew,
@@ -271,7 +272,8 @@ impl Consumer {
                 subscription: job.subscription.clone(),
                 delivery: job.delivery,
                 outcome,
-                delay_seconds: delay_seconds.filter(|_| outcome == Outcome::Abandon),
+                delay_seconds: delay_seconds
+                    .filter(|_| matches!(outcome, Outcome::Abandon | Outcome::Release)),
                 reason: world.random.permille(500).then(|| world.fresh_marker()),
             });
             if outcome == Outcome::Renew || (is_faulty && world.random.permille(50)) {

@@ -240,6 +240,7 @@ fn settle(entry: schema::Settle) -> Result<Settle, DecodeError> {
         schema::settle::Outcome::Abandon => Outcome::Abandon,
         schema::settle::Outcome::DeadLetter => Outcome::DeadLetter,
         schema::settle::Outcome::Renew => Outcome::Renew,
+        schema::settle::Outcome::Release => Outcome::Release,
         // `outcome()` also returns this for an unknown enum value.
         schema::settle::Outcome::None => return Err(DecodeError::Property("outcome")),
     };

@@ -410,6 +410,7 @@ fn settle(settle: &Settle, ack_id: Option<AckId>) -> schema::Settle {
         Outcome::Abandon => schema::settle::Outcome::Abandon,
         Outcome::DeadLetter => schema::settle::Outcome::DeadLetter,
         Outcome::Renew => schema::settle::Outcome::Renew,
+        Outcome::Release => schema::settle::Outcome::Release,
     };
     schema::Settle {
         subscription,

@@ -289,6 +289,7 @@ pub mod settle {
         Abandon = 2,
         DeadLetter = 3,
         Renew = 4,
+        Release = 5,
     }
     impl Outcome {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -302,6 +303,7 @@ pub mod settle {
                 Self::Abandon => "ABANDON",
                 Self::DeadLetter => "DEAD_LETTER",
                 Self::Renew => "RENEW",
+                Self::Release => "RELEASE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -312,6 +314,7 @@ pub mod settle {
                 "ABANDON" => Some(Self::Abandon),
                 "DEAD_LETTER" => Some(Self::DeadLetter),
                 "RENEW" => Some(Self::Renew),
+                "RELEASE" => Some(Self::Release),
                 _ => None,
             }
         }

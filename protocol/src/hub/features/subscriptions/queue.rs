@@ -5,7 +5,7 @@
 //! waiting ------------> leased ----------> completed
 //!  ^  |                 ^  |  \
 //!  |  |        Assigned |  |   `- deadLetter, or the last attempt fails --.
-//!  |  |                 |  v abandon, or the lease runs out               |
+//!  |  |                 |  v abandon, release, or the lease runs out      |
 //!  |  |                delayed                                            |
 //!  |  |                    | retention                                    v     retention
 //!  |  `---- retention -----+-------------------------------------------> dead ------------> skipped
@@ -13,8 +13,8 @@
 //!  `------------------------------- Replayed -----------------------------'
 //! ```
 //!
-//! `complete`, `abandon` and `deadLetter` are a worker's settlements. The leader ends leases and retention
-//! with an `Advanced` record. A purge skips messages in any state.
+//! `complete`, `abandon`, `release` and `deadLetter` are a worker's settlements. The leader ends leases and
+//! retention with an `Advanced` record. A purge skips messages in any state.
 //!
 //! Leased, delayed and dead messages are called open, and each has a small entry here. Waiting messages are
 //! only counted, by the [`Backlog`].
@@ -40,6 +40,8 @@ use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName, WorkerName
 pub const OPEN_MESSAGES_MAX: usize = 100_000;
 /// The number of delayed and dead messages that a subscription may have even if memory is short.
 const PARKED_MESSAGES_RESERVED: usize = 1_000;
+/// The delay of a released message whose settlement names none, in seconds. Changing it needs a new record version.
+const RELEASE_DELAY_SECONDS: u32 = 1;
 
 /// The approximate memory of a subscription without its patterns, messages and workers, in bytes.
 const SUBSCRIPTION_BYTES: usize = 1_024;
@@ -470,7 +472,10 @@ impl Subscription {
             self.ended_leases.push(settlement.delivery.key);
         }
         // An abandonment proves nothing, because the gateway makes one when a job's stream times out.
-        if matches!(settlement.outcome, Outcome::Renew | Outcome::Complete) {
+        if matches!(
+            settlement.outcome,
+            Outcome::Renew | Outcome::Complete | Outcome::Release
+        ) {
             self.workers.mark_responsive(&lease);
         }
         if let Some(text) = &settlement.reason
@@ -484,6 +489,7 @@ impl Subscription {
                 self.counts.completed += 1;
             }
             Outcome::Abandon => self.abandon(lease, settlement.delay_seconds, time),
+            Outcome::Release => self.release(lease, settlement.delay_seconds, time),
             Outcome::DeadLetter => {
                 self.bury(lease.origin, lease.message, DeathCause::Rejected, time)
             }
@@ -556,6 +562,16 @@ impl Subscription {
         let delay = delay_seconds.unwrap_or_else(|| self.settings.backoff_after(attempts));
         message.time = time.plus_seconds(delay.into());
         self.delayed.insert(lease.origin, message);
+    }
+
+    /// Ends a lease without counting its attempt. The message is due again `delay_seconds` after `time`.
+    fn release(&mut self, lease: Lease, delay_seconds: Option<u32>, time: Time) {
+        let mut message = lease.message;
+        let delay = delay_seconds.unwrap_or(RELEASE_DELAY_SECONDS);
+        message.attempts = message.attempts.saturating_sub(1);
+        message.time = time.plus_seconds(delay.into());
+        self.delayed.insert(lease.origin, message);
+        self.counts.released += 1;
     }
 
     /// Makes a message a dead letter.

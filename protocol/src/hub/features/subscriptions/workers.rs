@@ -155,7 +155,7 @@ impl Workers {
         }
     }
 
-    /// Notes that `lease` has been renewed or completed.
+    /// Notes that `lease` has been renewed, completed or released.
     pub fn mark_responsive(&mut self, lease: &Lease) {
         if let Some(id) = &lease.connection_id
             && self.unresponsive.remove(id)

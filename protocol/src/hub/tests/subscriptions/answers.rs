@@ -99,9 +99,10 @@ fn a_frozen_worker_publishes_nothing_into_the_next_attempt_with_the_same_id() {
 
 #[test]
 fn a_stream_is_stale_however_its_lease_ends() {
-    let causes: [fn(&Job) -> Action; 5] = [
+    let causes: [fn(&Job) -> Action; 6] = [
         |job| job.settle(Outcome::Complete),
         |job| job.settle(Outcome::Abandon),
+        |job| job.settle(Outcome::Release),
         |job| job.settle(Outcome::DeadLetter),
         |_| purge(MessageState::Leased),
         |_| Action::delete_subscription(name("q")),
@@ -209,6 +210,34 @@ fn a_session_opens_the_next_attempt_with_the_same_id_at_once() {
     let (mut world, page, first, worker) = answering_in_session();
     world.execute(first.settle(Outcome::Abandon)).unwrap();
     let second = world.pull_one("q");
+    assert_eq!(
+        world.round_trip(&worker, first.start()),
+        ["closed s Stale"; 2]
+    );
+    assert_eq!(
+        exchange(
+            &mut world,
+            &worker,
+            [second.start(), part("s", 1, "x"), end("s")]
+        ),
+        ["next s 1", "next s 2", "closed s"]
+    );
+    assert_eq!(
+        world.read_frames(&page),
+        ["2 s#2 end Stale", "3 s#1 x", "4 s#2 end"]
+    );
+}
+
+#[test]
+fn after_a_release_only_the_new_lease_writes_although_its_attempt_is_the_same() {
+    let (mut world, page, first, worker) = answering_in_session();
+    let mut release = first.settlement(Outcome::Release);
+    release.delay_seconds = Some(0);
+    world
+        .execute(Action::transact(Vec::new(), vec![release]))
+        .unwrap();
+    let second = world.pull_one("q");
+    assert_eq!(second.attempt(), first.attempt());
     assert_eq!(
         world.round_trip(&worker, first.start()),
         ["closed s Stale"; 2]

@@ -305,10 +305,11 @@ fn a_worker_whose_lease_ran_out_gets_the_retries_that_no_other_can_take() {
 }
 
 #[test]
-fn a_worker_is_avoided_until_it_renews_or_completes_a_lease() {
+fn a_worker_is_avoided_until_it_renews_completes_or_releases_a_lease() {
     for (outcome, retries) in [
         (Outcome::Renew, 1),
         (Outcome::Complete, 1),
+        (Outcome::Release, 1),
         (Outcome::DeadLetter, 0),
     ] {
         let mut world = with_deliveries_max(5);
@@ -320,6 +321,7 @@ fn a_worker_is_avoided_until_it_renews_or_completes_a_lease() {
         let retry = world.jobs_of(&slow)[1].settle(outcome);
         world.execute(retry).unwrap();
         world.execute(purge(MessageState::Leased)).unwrap();
+        world.execute(purge(MessageState::Delayed)).unwrap();
 
         // This lease runs out at a pull, while it is the turn of `slow`.
         world.start_pull("q", 1);

@@ -40,6 +40,49 @@ fn a_failed_attempt_is_repeated_after_its_backoff_until_the_message_is_dead() {
 }
 
 #[test]
+fn a_release_uses_up_no_attempt_and_only_retention_ends_its_repeats() {
+    let mut world = world_with(SubscriptionSettings {
+        deliveries_max: 1,
+        backoff_seconds: vec![30],
+        retention_seconds: 60,
+        outstanding_max: 1,
+        ..over("g")
+    });
+    world.publish_to("g", "a");
+    world.publish_to("g", "behind");
+    let mut job = world.pull_one("q");
+    for (delay_seconds, delay_ms) in [(None, 1_000), (Some(7), 7_000), (None, 1_000)] {
+        let release = Settlement {
+            delay_seconds,
+            ..job.settlement(Outcome::Release)
+        };
+        world
+            .execute(Action::transact(Vec::new(), vec![release]))
+            .unwrap();
+        world.restart_from_checkpoint();
+        world.pass_ms(delay_ms - 1);
+        assert!(world.pull("q", 1).is_empty());
+        world.pass_ms(1);
+        let next = world.pull_one("q");
+        assert_eq!((next.key(), next.attempt()), (job.key(), 1));
+        for outcome in Outcome::ALL {
+            assert_eq!(world.execute(job.settle(outcome)), STALE);
+        }
+        job = next;
+    }
+    let counts = world.status("q").counts;
+    assert_eq!((counts.released, counts.redelivered), (3, 0));
+
+    while world.status("q").dead == 0 {
+        world.execute(job.settle(Outcome::Release)).unwrap();
+        world.pass_ms(1_000);
+        job = world.pull("q", 1).pop().unwrap_or(job);
+    }
+    let dead = world.list(MessageState::Dead)[0].open.unwrap();
+    assert_eq!((dead.cause, dead.attempts), (Some(DeathCause::Expired), 0));
+}
+
+#[test]
 fn a_worker_that_was_overtaken_publishes_nothing() {
     let mut world = world_with(over("g"));
     let watcher = world.open_in("watcher", &["out"]);

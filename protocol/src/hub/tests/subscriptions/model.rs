@@ -35,12 +35,7 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let outcome = select(vec![
-        Outcome::Complete,
-        Outcome::Abandon,
-        Outcome::DeadLetter,
-        Outcome::Renew,
-    ]);
+    let outcome = select(Outcome::ALL.to_vec());
     let sizes = select(vec![0, 0, 0, 0, 100_000, 300_000]);
     prop_oneof![
         8 => (1..4_usize, sizes).prop_map(|(count, bytes)| Step::Publish(count, bytes)),
@@ -204,8 +199,10 @@ impl Model {
         let result = self
             .world
             .execute(Action::transact(Vec::new(), vec![settlement]));
+        let latest = self.jobs.iter().rfind(|(other, _)| other == index);
+        let is_latest = latest.is_some_and(|(_, other)| other.0.delivery() == job.0.delivery());
         let task = &mut self.tasks[*index];
-        if task.attempts != job.attempt() || task.state != Some(Leased) {
+        if !is_latest || task.state != Some(Leased) {
             assert_eq!(result, STALE);
             return;
         }
@@ -219,6 +216,10 @@ impl Model {
             Outcome::DeadLetter => task.enter(Dead, now),
             Outcome::Renew => task.enter(Leased, now.plus_ms(ACK_WAIT_MS)),
             Outcome::Abandon => task.fail(self.settings.deliveries_max, delay_seconds, now),
+            Outcome::Release => {
+                task.attempts -= 1;
+                task.enter(Delayed, now.plus_seconds(delay_seconds.unwrap_or(1).into()));
+            }
         }
     }
 

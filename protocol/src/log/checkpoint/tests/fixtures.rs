@@ -280,6 +280,7 @@ pub(super) fn subscription() -> SubscriptionCheckpoint {
             skipped: 6,
             expired_leases: 7,
             replayed: 8,
+            released: 9,
         },
         backlog: backlog(),
         leases: [(DeliveryId { key, lease: 6 }, lease)].into(),

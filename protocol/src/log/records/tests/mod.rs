@@ -117,6 +117,7 @@ fn stored_numbers_never_change() {
         Outcome::Abandon,
         Outcome::DeadLetter,
         Outcome::Renew,
+        Outcome::Release,
     ]);
     assert_numbered_in_order(&[
         Refusal::UnknownConnection,

@@ -236,12 +236,7 @@ fn backlog_records() -> Vec<(&'static str, SubscriptionRecord)> {
 /// Generates the records of subscriptions, and settlements.
 pub(super) fn body() -> impl Strategy<Value = Body> {
     let records = prop_oneof![any_change(), any_delivery(), any_backlog_record()];
-    let outcome = select(vec![
-        Outcome::Complete,
-        Outcome::Abandon,
-        Outcome::DeadLetter,
-        Outcome::Renew,
-    ]);
+    let outcome = select(Outcome::ALL.to_vec());
     let settlement = (
         any_key(),
         outcome,

@@ -334,6 +334,7 @@ fn format_details(subscription: &SubscriptionReport) -> String {
         ("stalled", format_stalled(subscription)),
         ("completed", count(subscription.completed)),
         ("redelivered", count(subscription.redelivered)),
+        ("released", count(subscription.released)),
         ("dead-lettered", count(subscription.dead_lettered)),
         ("replayed", count(subscription.replayed)),
         ("skipped", count(subscription.skipped)),

@@ -406,8 +406,10 @@ impl Subscriptions {
                     .is_some_and(|lease| lease.id == settlement.delivery)
             })
             .ok_or("a transaction settles a lease twice")?;
-        if matches!(settlement.outcome, Outcome::Renew | Outcome::Complete)
-            && let Some(worker) = stored.lessee_among(&mut queue.workers)
+        if matches!(
+            settlement.outcome,
+            Outcome::Renew | Outcome::Complete | Outcome::Release
+        ) && let Some(worker) = stored.lessee_among(&mut queue.workers)
         {
             worker.unresponsive_since = None;
         }
@@ -433,6 +435,15 @@ impl Subscriptions {
                     time,
                 );
                 self.paths.push(Path::Abandoned);
+            }
+            Outcome::Release => {
+                let delay_seconds = settlement.delay_seconds.unwrap_or(1);
+                stored.attempts -= 1;
+                stored.state = State::Delayed {
+                    until: time.plus_seconds(delay_seconds.into()),
+                };
+                queue.counts.released += 1;
+                self.paths.push(Path::JobReleased);
             }
             Outcome::DeadLetter => {
                 stored.die(DeathCause::Rejected, &mut queue.counts, time);
