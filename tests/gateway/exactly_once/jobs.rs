@@ -60,23 +60,27 @@ on_every_store!(a_frozen_worker_gives_no_second_answer, freeze_workers);
 async fn freeze_workers(deployment: &mut Deployment) {
     let mut member = ask(deployment).await;
 
-    // Each worker's last part renews its lease for only a second.
-    let first = pull(deployment).await;
-    let opening = under(&first, parts(1, &["a"]));
-    assert_eq!(append(deployment, "s", &opening).await, "200 2");
+    // On a slow machine, so short a lease can run out before the parts are stored.
     set_lease_seconds(deployment, 1).await;
-    let body = under(&first, parts(2, &["b"]));
-    assert_eq!(append(deployment, "s", &body).await, "200 3");
+    let first = loop {
+        let delivery = pull(deployment).await;
+        let body = under(&delivery, parts(1, &["a", "b"]));
+        match append(deployment, "s", &body).await.as_str() {
+            "200 3" => break delivery,
+            "409 Error.Delivery.Stale Stale" => {}
+            _ => expect_messages(&mut member, &["s 1 true Stale: "]).await,
+        }
+    };
     expect_messages(&mut member, &["s 1: a", "s 2: b", "s 3 true Stale: "]).await;
 
     set_lease_seconds(deployment, 3600).await;
     let second = pull(deployment).await;
     let mut writer = write_first_part(deployment, &second).await;
-    set_lease_seconds(deployment, 1).await;
-    writer.send(part("s", 2)).await;
+    exchange(&mut writer, part("s", 2), &["streamAck s 3"]).await;
+    let release = json!({"delivery": second, "outcome": "release", "delaySeconds": 0});
+    call(deployment, "POST", "subscriptions/jobs/:settle", &release).await;
     expect_messages(&mut member, &["s 1: 1", "s 2: 2", "s 3 true Stale: "]).await;
 
-    set_lease_seconds(deployment, 3600).await;
     let third = pull(deployment).await;
     let body = under(&third, parts(1, &["x"]));
     assert_eq!(append(deployment, "s", &body).await, "200 2");
@@ -88,7 +92,7 @@ async fn freeze_workers(deployment: &mut Deployment) {
         "409 Error.Delivery.Stale 3 Stale"
     );
     assert_eq!(
-        append(deployment, "other", &opening).await,
+        append(deployment, "other", &under(&first, parts(1, &["a"]))).await,
         "409 Error.Delivery.Stale Stale"
     );
     writer.send(part("s", 3)).await;

@@ -166,6 +166,9 @@ pub struct Lease {
     /// The worker's name, if it has given one.
     #[n(4)]
     pub worker: Option<WorkerName>,
+    /// The time for which the lease was given, and for which each renewal starts it again, in seconds.
+    #[cbor(n(5), default)]
+    pub wait_seconds: u32,
 }
 
 /// The way in which a message became a dead letter.

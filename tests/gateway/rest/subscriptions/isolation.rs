@@ -606,17 +606,17 @@ async fn a_job_that_kills_its_worker_dies_alone() {
     const ATTEMPTS: u32 = 3;
     let (site, api) = start("").await;
     let settings = |seconds: u32| json!({"groups": ["in"], "ackWaitSeconds": seconds, "deliveriesMax": ATTEMPTS, "backoffSeconds": [0]});
-    api.create("jobs", settings(LONG_ACK_WAIT_SECONDS)).await;
+    api.create("jobs", settings(1)).await;
     api.publish("in", &["poison"]).await;
     api.publish("in", &["good"; 20]).await;
-    for _ in 0..ATTEMPTS {
-        let held = work_until_poisoned(&site, &api).await;
-        // Only the leases of a dead worker are shortened, so that no other runs out on a slow machine.
-        api.put("jobs", settings(1)).await;
-        api.settle_all(&held, json!({"outcome": "renew"})).await;
+    // The first workers pull, so that even on a slow machine each of them costs a job only one attempt.
+    for _ in 1..ATTEMPTS {
+        with_timeout(async { while api.pull("jobs", 8).await.is_empty() {} }).await;
         api.wait_for("jobs", json!({"leased": 0})).await;
-        api.put("jobs", settings(LONG_ACK_WAIT_SECONDS)).await;
     }
+    api.put("jobs", settings(LONG_ACK_WAIT_SECONDS)).await;
+    let held = work_until_poisoned(&site, &api).await;
+    api.settle_all(&held, json!({"outcome": "abandon"})).await;
     api.expect("jobs", json!({"deadLettered": 1})).await;
 
     while api.get("jobs").await["completed"] != 20 {

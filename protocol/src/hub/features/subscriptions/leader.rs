@@ -34,8 +34,8 @@ const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The memory that the buffers of a hub's subscriptions share equally, in bytes.
 const HUB_BUFFER_BYTES_MAX: usize = 8 << 20;
 /// The maximum grace period, in seconds: the time in which no lease expires after a gateway has become the
-/// leader, or after an outage. A subscription's grace period is its ack wait, up to this maximum. Workers
-/// need that time to reconnect and renew their leases.
+/// leader, or after an outage. A subscription's grace period is the length of its leases, up to this maximum.
+/// Workers need that time to reconnect and renew their leases.
 pub const EXPIRY_GRACE_SECONDS_MAX: u32 = 30;
 /// The time between two attempts to read a lost extent, in milliseconds. An operator may have put it back.
 const RECHECK_MS: u64 = 30_000;
@@ -478,8 +478,7 @@ impl Leader {
         }
 
         let grace = subscription
-            .settings()
-            .ack_wait_seconds
+            .longest_wait_seconds()
             .min(EXPIRY_GRACE_SECONDS_MAX);
         let grace_end = if is_isolated {
             Time(u64::MAX)

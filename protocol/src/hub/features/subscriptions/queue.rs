@@ -234,6 +234,12 @@ impl Subscription {
         (self.settings.outstanding_max as usize).saturating_sub(self.leases.len())
     }
 
+    /// Returns the length of the longest lease, in seconds, including those that are still to be given.
+    pub fn longest_wait_seconds(&self) -> u32 {
+        let waits = self.leases.values().map(|lease| lease.wait_seconds);
+        waits.fold(self.settings.ack_wait_seconds, u32::max)
+    }
+
     /// Returns the number of further messages that may be opened.
     pub fn open_room(&self) -> usize {
         OPEN_MESSAGES_MAX.saturating_sub(self.leases.len() + self.parked_count())
@@ -370,6 +376,7 @@ impl Subscription {
                 is_exclusive,
                 connection_id: lessee.connection_id.clone(),
                 worker: lessee.name.clone(),
+                wait_seconds: assigned.wait_seconds,
             };
             self.workers.add_lease(&lease);
             self.leases
@@ -494,7 +501,7 @@ impl Subscription {
                 self.bury(lease.origin, lease.message, DeathCause::Rejected, time)
             }
             Outcome::Renew => {
-                lease.message.time = time.plus_seconds(self.settings.ack_wait_seconds.into());
+                lease.message.time = time.plus_seconds(lease.wait_seconds.into());
                 self.workers.add_lease(&lease);
                 self.leases.insert(settlement.delivery, lease);
             }

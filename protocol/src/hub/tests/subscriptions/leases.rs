@@ -83,6 +83,30 @@ fn a_release_uses_up_no_attempt_and_only_retention_ends_its_repeats() {
 }
 
 #[test]
+fn a_lease_keeps_the_length_with_which_it_was_given() {
+    for ack_wait_seconds in [2, 20] {
+        let mut world = world_with(over("g"));
+        world.publish_to("g", "a");
+        let job = world.pull_one("q");
+        let changed = SubscriptionSettings {
+            ack_wait_seconds,
+            ..over("g")
+        };
+        world
+            .execute(put("q", changed, SubscriptionStart::New))
+            .unwrap();
+        world.restart_from_checkpoint();
+        for _ in 0..3 {
+            world.pass_ms(ACK_WAIT_MS - 1);
+            world.execute(job.settle(Outcome::Renew)).unwrap();
+        }
+        world.pass_ms(ACK_WAIT_MS);
+        let next = world.pull_one("q");
+        assert_eq!(next.0.delivery().unwrap().wait_seconds, ack_wait_seconds);
+    }
+}
+
+#[test]
 fn a_worker_that_was_overtaken_publishes_nothing() {
     let mut world = world_with(over("g"));
     let watcher = world.open_in("watcher", &["out"]);

@@ -259,6 +259,7 @@ pub(super) fn subscription() -> SubscriptionCheckpoint {
         origin: place(5),
         message: open(None),
         is_exclusive: true,
+        wait_seconds: 30,
         connection_id: Some(ConnectionId::new("c")),
         worker: Some(WorkerName::new("w").unwrap()),
     };

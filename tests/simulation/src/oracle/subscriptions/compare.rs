@@ -184,6 +184,7 @@ impl Stored {
             is_exclusive: lease.is_exclusive,
             connection_id: lease.worker.connection_id.clone(),
             worker: lease.worker.name.clone(),
+            wait_seconds: lease.wait_seconds,
         };
         Some((lease.id, reported))
     }

@@ -74,6 +74,7 @@ impl Subscriptions {
                 worker,
                 until: time.plus_seconds(assigned.wait_seconds.into()),
                 is_exclusive,
+                wait_seconds: assigned.wait_seconds,
             };
             queue.grant(queued, lease);
         }

@@ -451,7 +451,7 @@ impl Subscriptions {
             }
             Outcome::Renew => {
                 if let State::Leased(lease) = &mut stored.state {
-                    lease.until = time.plus_seconds(queue.settings.ack_wait_seconds.into());
+                    lease.until = time.plus_seconds(lease.wait_seconds.into());
                 }
                 self.paths.push(Path::LeaseRenewed);
             }

@@ -72,6 +72,7 @@ pub(super) struct Lease {
     pub worker: Worker,
     pub until: Time,
     pub is_exclusive: bool,
+    pub wait_seconds: u32,
 }
 
 /// The last reason that a worker has given for a message.
