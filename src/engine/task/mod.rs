@@ -42,7 +42,7 @@ use super::stats::{HubReplay, LiveCounts, SessionEndReporter};
 use super::{Engine, FatalError, HubClock, HubUnavailable, WriteQueue};
 use crate::config::Config;
 use crate::store::{Log, RecordPage, StoreError, StoreErrorCause, Tail};
-use crate::telemetry::LogThrottle;
+use crate::telemetry::{KeyedLogThrottle, LogThrottle};
 use crate::traces::{self, MessageTracer, SpanIds};
 use backlog_io::BacklogIo;
 use handler_calls::HandlerCalls;
@@ -194,6 +194,8 @@ pub(super) struct HubTask {
     page_failure_throttle: LogThrottle,
     evicted_ids_throttle: LogThrottle,
     dropped_presence_throttle: LogThrottle,
+    /// The log throttles for dead letters, by hub and subscription.
+    dead_letter_throttle: KeyedLogThrottle<String>,
     /// The log throttle for `disconnected` events that are dropped because too many are pending.
     notifications_full_throttle: LogThrottle,
     /// The appends in flight.
@@ -280,6 +282,7 @@ impl HubTask {
             page_failure_throttle: throttle("pages could not be written or deleted"),
             evicted_ids_throttle: throttle("message ids were forgotten early"),
             dropped_presence_throttle: throttle("presence events were dropped"),
+            dead_letter_throttle: KeyedLogThrottle::new("jobs became dead letters"),
             notifications_full_throttle: LogThrottle::new("`disconnected` events were dropped", ""),
             appends: FuturesUnordered::new(),
             pending_opens: HashMap::new(),
@@ -441,6 +444,20 @@ impl HubTask {
                 "message ids are evicted before they expire, so a late retry is published again: raise \
                  message_id_messages_max"
             );
+        }
+        for (subscription, cause) in &stats.deaths {
+            let subject = format!("subscription {subscription} of hub {}", self.name);
+            if self
+                .dead_letter_throttle
+                .should_log(&subject, Instant::now())
+            {
+                tracing::warn!(
+                    hub = %self.name,
+                    %subscription,
+                    cause = cause.as_str(),
+                    "a job became a dead letter: list them with `oncewire subscription messages --state dead`"
+                );
+            }
         }
     }
 

@@ -4,9 +4,9 @@
 //! needs no atomic operation. The fold does not depend on the counters.
 
 use super::verdict::{IgnoreReason, Verdict};
-use crate::log::{AckRecord, Body, MessageRecord, StreamChange, Streamed};
+use crate::log::{AckRecord, Body, DeathCause, MessageRecord, StreamChange, Streamed};
 use crate::session::Rejection;
-use crate::wire::{Downstream, ErrorName};
+use crate::wire::{Downstream, ErrorName, SubscriptionName};
 
 /// A count of messages and their total size.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -120,6 +120,8 @@ pub struct Stats {
     pub history_evicted: u64,
     /// The starts, parts and ends of streams whose records took effect.
     pub streams: StreamStats,
+    /// The subscriptions that have new dead letters, each with the cause of one. A name may be repeated.
+    pub deaths: Vec<(SubscriptionName, DeathCause)>,
 }
 
 impl Stats {

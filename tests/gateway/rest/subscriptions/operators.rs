@@ -370,3 +370,28 @@ async fn invalid_requests_get_an_error_that_names_their_fault_and_change_nothing
     );
     assert_eq!(unchanging_status().await, before);
 }
+
+#[tokio::test]
+async fn the_log_warns_once_of_the_dead_letters_of_each_subscription() {
+    let gateway = GatewayProcess::start(None, &[]).await;
+    let api = Api::new([gateway.address]);
+    for name in ["first", "second"] {
+        api.create(name, json!({"groups": [name], "deliveriesMax": 1}))
+            .await;
+        api.publish(name, &["a", "b", "c"]).await;
+        for message in api.take(name, 3).await {
+            assert_eq!(api.settle(&message, "abandon").await, "204");
+        }
+    }
+    let (_, log) = gateway.stop().await;
+    let warnings = Vec::from_iter(
+        log.lines()
+            .filter(|line| line.contains("a job became a dead letter")),
+    );
+    assert_eq!(warnings.len(), 2, "{log}");
+    for (line, name) in warnings.into_iter().zip(["first", "second"]) {
+        for word in ["WARN", name, "deliveriesMax"] {
+            assert!(line.contains(word), "{line}");
+        }
+    }
+}

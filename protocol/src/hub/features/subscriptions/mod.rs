@@ -150,6 +150,8 @@ impl Feature for SubscriptionUpkeep {
     #[inline]
     fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         sockets::on_resolved(ctx, validated);
+        let deaths = &ctx.state.subscriptions.last_record().deaths;
+        ctx.stats.deaths.extend(deaths.iter().cloned());
     }
 
     /// Does the leader's work that has become due.

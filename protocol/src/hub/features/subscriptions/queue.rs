@@ -107,6 +107,8 @@ pub struct Subscription {
     pub(super) workers: Workers,
     /// The messages whose leases the current record has ended, until `Subscriptions` takes them.
     pub(super) ended_leases: Vec<MessageKey>,
+    /// The cause of the last death in the current record, until `Subscriptions` takes it.
+    pub(super) last_death: Option<DeathCause>,
 }
 
 /// Returns the memory that a subscription reserves, in bytes. The amount covers `outstanding_max` leases, so
@@ -161,6 +163,7 @@ impl Subscription {
             dead: Parked::restore(stored.dead),
             workers,
             ended_leases: Vec::new(),
+            last_death: None,
         }
     }
 
@@ -587,6 +590,7 @@ impl Subscription {
         message.cause = Some(cause);
         self.dead.insert(place, message);
         self.counts.dead_lettered += 1;
+        self.last_death = Some(cause);
     }
 
     /// Removes a dead letter, because a copy of it is put at the end of the queue.

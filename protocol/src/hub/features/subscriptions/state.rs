@@ -12,10 +12,11 @@ use crate::hub::features::HubState;
 use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::log::{
-    Body, BootId, ClusterRecord, DeliveryId, Extent, HubCheckpoint, MessageKey, MessageRecord,
-    MessageRef, NewPage, Offset, Paged, PurgeTarget, Replayed, Settlement, SubscriptionChange,
-    SubscriptionDefinition, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
-    SubscriptionStart, SubscriptionsCheckpoint, Time, Transaction, Worker, WorkerChange,
+    Body, BootId, ClusterRecord, DeathCause, DeliveryId, Extent, HubCheckpoint, MessageKey,
+    MessageRecord, MessageRef, NewPage, Offset, Paged, PurgeTarget, Replayed, Settlement,
+    SubscriptionChange, SubscriptionDefinition, SubscriptionError, SubscriptionRecord,
+    SubscriptionSettings, SubscriptionStart, SubscriptionsCheckpoint, Time, Transaction, Worker,
+    WorkerChange,
 };
 use crate::session::Rejection;
 use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName};
@@ -68,6 +69,8 @@ pub struct RecordEffects {
     pub dismissed: Vec<Dismissal>,
     /// The messages whose leases the record has ended, in any way.
     pub ended_leases: Vec<(SubscriptionName, MessageKey)>,
+    /// The subscriptions in which the record has made dead letters, each with the cause of one.
+    pub deaths: Vec<(SubscriptionName, DeathCause)>,
     /// For a purge or a replay, the number of its messages.
     pub message_count: Option<u64>,
 }
@@ -87,6 +90,7 @@ impl RecordEffects {
         self.lessees.clear();
         self.dismissed.clear();
         self.ended_leases.clear();
+        self.deaths.clear();
         self.message_count = None;
     }
 
@@ -647,6 +651,9 @@ impl Subscriptions {
         let name = subscription.name().clone();
         for key in subscription.ended_leases.drain(..) {
             self.last_record.ended_leases.push((name.clone(), key));
+        }
+        if let Some(cause) = subscription.last_death.take() {
+            self.last_record.deaths.push((name, cause));
         }
         Some(result)
     }

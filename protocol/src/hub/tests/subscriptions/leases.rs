@@ -107,6 +107,26 @@ fn a_lease_keeps_the_length_with_which_it_was_given() {
 }
 
 #[test]
+fn a_death_is_reported_once_with_its_cause() {
+    let mut world = world_with(SubscriptionSettings {
+        deliveries_max: 1,
+        ..over("g")
+    });
+    world.publish_numbers(0..2, 0);
+    let jobs = world.pull("q", 2);
+    world.execute(jobs[0].settle(Outcome::DeadLetter)).unwrap();
+    world.pass_ms(ACK_WAIT_MS);
+    world.publish_to("g", "a");
+    let causes = [DeathCause::Rejected, DeathCause::DeliveriesExceeded];
+    assert_eq!(
+        world.hub.take_stats().deaths,
+        causes.map(|cause| (name("q"), cause))
+    );
+    world.restart();
+    assert_eq!(world.hub.take_stats().deaths, []);
+}
+
+#[test]
 fn a_worker_that_was_overtaken_publishes_nothing() {
     let mut world = world_with(over("g"));
     let watcher = world.open_in("watcher", &["out"]);
