@@ -104,7 +104,8 @@ pub fn execute(ctx: &mut LiveContext, features: &mut Features, command: Command)
         ctx.shared
             .backpressure
             .admission(ctx.state, ctx.proposer, ctx.config)
-        && let Err((subscription, limit)) = admission.admit(&body, true)
+        && let known = ctx.state.known_messages(&body, producer, ctx.now)
+        && let Err((subscription, limit)) = admission.admit(&body, known, true)
     {
         let full = BacklogFull {
             created: subscription.created(),
@@ -290,8 +291,14 @@ pub fn on_resolved(
     features: &mut Features,
     command: CommandId,
     record: &Record,
-    outcome: CommandResult,
+    mut outcome: CommandResult,
 ) {
+    // As for a single send, a repeat is a duplicate, even if a new message would be refused.
+    if let Err(CommandError::ProducerFenced | CommandError::Unavailable) = outcome
+        && ctx.state.is_stored_transaction(record, ctx.now)
+    {
+        outcome = Ok(CommandOutcome::Duplicate);
+    }
     respond(ctx, command, outcome);
     for (duplicate, producer) in record
         .key

@@ -191,7 +191,7 @@ impl HubState {
             each_state!(type S => S::on_ignored(self, &entry, reason));
             return Verdict::Ignored(reason);
         }
-        let left_out = self.known_messages(record);
+        let left_out = self.known_messages(&record.body, record.producer, self.time());
         let mut left_out_bytes = 0;
         if !left_out.is_empty() {
             let stored_bytes = record.encoded_bytes();

@@ -269,7 +269,9 @@ fn check_backlogs(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result
     let Some(backlogs) = &mut batch.features.backlogs else {
         return Ok(());
     };
-    let Err((subscription, limit)) = backlogs.admit(body, ack.is_some()) else {
+    let producer = batch.session.producer();
+    let known = batch.state.known_messages(body, producer, batch.now);
+    let Err((subscription, limit)) = backlogs.admit(body, known, ack.is_some()) else {
         return Ok(());
     };
     let error = limit.to_ack_error(subscription.name());

@@ -154,6 +154,26 @@ fn duplicates_are_recognised_first() {
 }
 
 #[test]
+fn the_known_messages_of_a_transaction_need_no_room() {
+    let (mut world, ann) = with_backlog_max(1);
+    world.configure(id_rules(300, 1_000));
+    let request = |ack_id, second_group: &str| {
+        let mut request = transaction_with_ids(ack_id, &[("m", "a"), ("", "b")]);
+        if let Upstream::Transaction { messages, .. } = &mut request {
+            messages[0].group = group("in");
+            messages[1].group = group(second_group);
+        }
+        request
+    };
+    assert_eq!(acks(&mut world, &ann, [request(1, "other")]), ["ack 1"]);
+    assert_eq!(
+        acks(&mut world, &ann, [request(2, "other"), request(3, "in")]),
+        ["ack 2", "ack 3 TooManyRequests"]
+    );
+    assert_eq!(status(&world).waiting, 1);
+}
+
+#[test]
 fn a_publish_without_ack_id_and_the_output_of_a_completion_are_exempt() {
     let (mut world, ann) = with_backlog_max(1);
     acks(

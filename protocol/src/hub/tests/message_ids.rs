@@ -658,6 +658,16 @@ fn the_ids_in_a_transaction_of_the_application_are_checked_too() {
         );
     }
     assert_eq!(world.outbox_of("bob"), ["a", "c"]);
+
+    // A store that refuses the record matters only to a transaction with something new.
+    for (second, expected) in [
+        (("n", "c"), Ok(CommandOutcome::Duplicate)),
+        (("o", "d"), Err(CommandError::Unavailable)),
+    ] {
+        let command = world.command(transact(&[("m", "a"), second]));
+        world.fail(crate::log::FailureCertainty::Definite);
+        assert_eq!(world.command_results[&command], expected);
+    }
 }
 
 #[test]

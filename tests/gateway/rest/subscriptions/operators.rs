@@ -395,3 +395,24 @@ async fn the_log_warns_once_of_the_dead_letters_of_each_subscription() {
         }
     }
 }
+
+#[tokio::test]
+async fn neither_a_full_backlog_nor_a_fence_refuses_a_transaction_that_is_stored() {
+    let (_gateway, api) = start_with_jobs(|_| {}).await;
+    api.patch("jobs", json!({"backlogMax": 1})).await;
+    let fence = async || api.call("POST", "producers/p/:fence", &Value::Null).await;
+    let epoch = fence().await.json()["producer"].clone();
+    let transact = async |id: &str, group: &str| {
+        let message = json!({"group": group, "data": 1, "metadata": {"oncewire-message-id": id}});
+        let request = api.request("POST", ":transaction", &json!({"messages": [message]}));
+        outcome(&request.header("x-oncewire-producer", epoch.as_str().unwrap())).await
+    };
+    for _ in 0..2 {
+        assert_eq!(transact("m", "in").await, "202");
+    }
+    assert!(transact("n", "in").await.starts_with("429"));
+    fence().await;
+    assert_eq!(transact("m", "in").await, "202 duplicate");
+    assert_eq!(transact("n", "other").await, "409 Error.Producer.Fenced");
+    api.expect("jobs", json!({"waiting": 1})).await;
+}

@@ -285,17 +285,31 @@ impl MessageIds {
 }
 
 impl HubState {
-    /// Returns the messages to leave out of `record`, which takes effect, because their ids are known.
+    /// Returns the messages to leave out of `body`, if it is a transaction, because their ids are known at `now`.
     #[inline]
-    pub fn known_messages(&self, record: &Record) -> PartSet {
-        if is_transaction(&record.body)
-            && let Some((rules, messages)) = identify(self, &record.body, record.producer)
+    pub fn known_messages(
+        &self,
+        body: &Body,
+        producer: Option<ProducerEpoch>,
+        now: Time,
+    ) -> PartSet {
+        if is_transaction(body)
+            && let Some((rules, messages)) = identify(self, body, producer)
         {
-            let ids = &self.message_ids;
-            let known = ids.find_known(&record.body, &messages, rules, self.time());
+            let time = now.max(self.time());
+            let known = self.message_ids.find_known(body, &messages, rules, time);
             return known.unwrap_or_default();
         }
         PartSet::default()
+    }
+
+    /// Returns true if `record` is a transaction that settles nothing, and whose messages are all known at `now`.
+    pub fn is_stored_transaction(&self, record: &Record, now: Time) -> bool {
+        let Body::Message(MessageRecord::Transaction(transaction)) = &record.body else {
+            return false;
+        };
+        let known = self.known_messages(&record.body, record.producer, now);
+        transaction.settlements.is_empty() && known.len() == transaction.items.len()
     }
 
     /// Returns the offset of the record that first published the single message in `body`, if the message has

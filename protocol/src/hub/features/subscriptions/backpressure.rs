@@ -24,7 +24,9 @@ use crate::hub::base::config::HubConfig;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::base::space::{OwedPages, SpaceUse, page_bytes};
 use crate::hub::features::HubState;
-use crate::log::{Body, MessageRecord, Offset, Proposer, ReserveClass, SubscriptionRecord};
+use crate::log::{
+    Body, MessageRecord, Offset, PartSet, Proposer, ReserveClass, SubscriptionRecord,
+};
 use crate::session::{Account, Charge};
 use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};
 
@@ -261,8 +263,9 @@ impl Backpressure {
 
 impl<'a> Admission<'a, '_> {
     /// Checks a record that is otherwise ready to be appended, and counts its messages if it is admitted. The
-    /// error names the subscription and the limit that it has reached. There are two exemptions:
+    /// error names the subscription and the limit that it has reached. There are three exemptions:
     ///
+    /// * The `known` messages of a transaction are not counted, because the fold leaves them out.
     /// * If `has_ack_id` is false, `backlog_max` does not apply, because the sender would not learn of the
     ///   refusal.
     /// * A transaction is exempt from the limits of each subscription in which it completes a delivery.
@@ -271,6 +274,7 @@ impl<'a> Admission<'a, '_> {
     pub fn admit(
         &mut self,
         body: &Body,
+        known: PartSet,
         has_ack_id: bool,
     ) -> Result<(), (&'a Subscription, BacklogLimit)> {
         let Some(source) = MessageSource::published_by(body) else {
@@ -279,6 +283,9 @@ impl<'a> Admission<'a, '_> {
         let earlier_count = self.backpressure.admitted.len();
         let mut last_subscription = None;
         for (part, group) in source.queued_parts() {
+            if known.contains(part) {
+                continue;
+            }
             for subscription in self.subscriptions.matching(group) {
                 if let Some(limit) = self.reached_limit(subscription, has_ack_id)
                     && !completes(body, subscription)
