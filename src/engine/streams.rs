@@ -29,10 +29,7 @@ impl HubHandle {
         let mut has_caught_up = false;
         let mut rounds_without_progress = 0;
         while rounds_without_progress < ROUNDS_WITHOUT_PROGRESS_MAX {
-            let append = Arc::clone(&append);
-            let now = self.now();
-            let step = self.query(move |hub| hub.plan_append(&append, now)).await?;
-            let (action, expected) = match step {
+            let (action, expected) = match self.plan_append(&append).await? {
                 Ok(AppendStep::Execute { action, expected }) => (action, expected),
                 Ok(AppendStep::Done { expected }) => return Ok(Ok(expected)),
                 Err(error) if has_caught_up => return Ok(Err(error)),
@@ -52,11 +49,27 @@ impl HubHandle {
                 continue;
             }
             outcome?;
-            if let Some(expected) = expected {
-                return Ok(Ok(expected));
+            let Some(expected) = expected else {
+                rounds_without_progress = 0;
+                continue;
+            };
+            // A writer that only opens its stream must learn if a pending cancel has ended it.
+            if expected == 1
+                && let Err(error @ AppendError::Ended { .. }) = self.plan_append(&append).await?
+            {
+                return Ok(Err(error));
             }
-            rounds_without_progress = 0;
+            return Ok(Ok(expected));
         }
         Err(CommandError::Unavailable)
+    }
+
+    async fn plan_append(
+        &self,
+        append: &Arc<StreamAppend>,
+    ) -> Result<Result<AppendStep, AppendError>, CommandError> {
+        let append = Arc::clone(append);
+        let now = self.now();
+        self.query(move |hub| hub.plan_append(&append, now)).await
     }
 }

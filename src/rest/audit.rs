@@ -35,7 +35,7 @@ impl RequestAudit {
             OperationKind::Send => ("send", &["filter", "excluded"]),
             OperationKind::Transaction => ("transaction", &[]),
             OperationKind::AppendToStream => ("append_to_stream", &[]),
-            OperationKind::CancelStream => ("cancel_stream", &[]),
+            OperationKind::CancelStream => ("cancel_stream", &["pendingSeconds"]),
             OperationKind::Pull => ("pull", &["max", "worker"]),
             OperationKind::Settle => ("settle", &[]),
             OperationKind::Audit

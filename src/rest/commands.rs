@@ -21,6 +21,8 @@ pub(super) struct ActionOutcome {
     pub(super) is_duplicate: bool,
     /// True if the action created a subscription.
     pub(super) is_created: bool,
+    /// True if the action is a cancel that waits for its stream.
+    is_pending: bool,
     /// For `:fence`, which starts a new producer epoch: that epoch's id, in the form of a position.
     new_epoch: Option<Position>,
     /// The position of the action's record, if the action published a message that the hub keeps, as history
@@ -74,6 +76,7 @@ pub(super) async fn execute(
         CommandOutcome::Executed
         | CommandOutcome::Counted(_)
         | CommandOutcome::Duplicate
+        | CommandOutcome::Pending { .. }
         | CommandOutcome::Created { .. } => (None, None, None),
         CommandOutcome::NewEpoch { serial, .. } => (Some(serial), None, None),
         CommandOutcome::Positioned {
@@ -101,6 +104,7 @@ pub(super) async fn execute(
     Ok(Ok(ActionOutcome {
         is_duplicate,
         is_created,
+        is_pending: matches!(outcome, CommandOutcome::Pending { .. }),
         new_epoch,
         position,
         rewind,
@@ -135,6 +139,7 @@ pub(super) fn build_response(
             let epoch = format!("{}@{position}", request.call.producer()?);
             Json(json!({ "producer": epoch })).into_response()
         }
+        None if outcome.is_pending => StatusCode::ACCEPTED.into_response(),
         None => request.call.operation.success_status.into_response(),
     };
     let headers = response.headers_mut();

@@ -21,7 +21,7 @@
 //!   outcome. A retry gets the original response, even after a crash if the store is durable.
 //! * `:replay` and `:purge` are recorded without their number of messages. A retry gets 0, and is marked as a
 //!   duplicate.
-//! * `:append` is not recorded: its stream recognizes a retry. Nor is a `:cancel` that finds no stream.
+//! * `:append` is not recorded: its stream recognizes a retry. Nor is a `:cancel` that gets 404.
 //! * An invalid request is not recorded. A retry fails validation again.
 //! * `:generateToken` is not recorded. It uses the first-sent time as the token's time of issue, so a retry
 //!   gets the same token.

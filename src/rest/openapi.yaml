@@ -720,7 +720,15 @@ paths:
       summary: End the group's open streams with this id, and complete their jobs
       description: A retry with the same request id gets the first success.
       x-right: group/send/action
+      parameters:
+        - name: pendingSeconds
+          in: query
+          description: >-
+            If no such stream is open, cancel the next one that opens within this time. Nothing is kept for a stream that is
+            known to be complete or cancelled.
+          schema: { type: integer, minimum: 0, maximum: 86400, default: 0 }
       responses:
+        "202": { description: No such stream is open. The cancel waits for the next one. }
         "204": { $ref: "#/components/responses/Done" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }

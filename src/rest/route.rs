@@ -162,7 +162,7 @@ const OPERATIONS: &[Operation] = &operations! {
     POST   ":generateToken"                                    GenerateToken        GenerateToken       OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
     POST   ":transaction"                                      Transaction          SendOrSettle        ACCEPTED   [];
     POST   "groups/{group}/streams/{streamId}/:append"         AppendToStream       GroupSend           OK         [];
-    POST   "groups/{group}/streams/{streamId}/:cancel"         CancelStream         GroupSend           NO_CONTENT [];
+    POST   "groups/{group}/streams/{streamId}/:cancel"         CancelStream         GroupSend           NO_CONTENT ["pendingSeconds"];
     POST   "producers/{name}/:fence"                           FenceProducer        ProducerWrite       OK         [];
     DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite       NO_CONTENT [];
     GET    "audit"                                             Audit                HubRead             OK         ["connectionId"];

@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use oncewire_protocol::hub::StreamAppend;
 use oncewire_protocol::log::{DeliveryId, ProducerEpoch};
-use oncewire_protocol::wire::limits::STREAM_IDLE_MS_RANGE;
+use oncewire_protocol::wire::limits::{CANCEL_PENDING_SECONDS_MAX, STREAM_IDLE_MS_RANGE};
 use oncewire_protocol::wire::{
     ErrorName, Metadata, Payload, StreamError, StreamLease, SubscriptionName, decode_json_content,
 };
@@ -97,14 +97,19 @@ pub(super) async fn append(
     Ok(Json(json!({ "expected": expected })).into_response())
 }
 
-/// Ends the group's open streams that have the id in the path. Fails with 404 if there is none.
+/// Ends the group's open streams that have the id in the path. If there is none, the cancel is kept for
+/// `pendingSeconds`, or else fails with 404.
 pub(super) async fn cancel(api: &RestApi, request: &Request) -> Result<Response, RestError> {
     let call = &request.call;
     let not_found = || RestError::not_found("Error.Stream.NotExisted", "Stream");
-    let CommandTarget::Hub(_hub) = api.engine.command_target(&call.hub).await? else {
+    let pending_seconds = request
+        .query
+        .number("pendingSeconds", 0..=CANCEL_PENDING_SECONDS_MAX)?
+        .unwrap_or(0);
+    let action = Action::cancel_streams(call.group()?, call.stream_id()?, pending_seconds);
+    let CommandTarget::Hub(_hub) = api.find_hub(request, || pending_seconds > 0).await? else {
         return Err(not_found());
     };
-    let action = Action::cancel_streams(call.group()?, call.stream_id()?);
     match execute(api, request, action, &[]).await? {
         Err(CommandError::Outdated) => Err(not_found()),
         outcome => build_response(request, outcome),

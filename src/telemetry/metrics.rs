@@ -87,6 +87,8 @@ metrics! {
     transactions: Counter = Counter::default() => "transactions",
     /// Streams that have started and not ended.
     streams_open: Gauge = Gauge::default() => "streams_open",
+    /// Cancels that are kept until their stream opens.
+    stream_cancels_pending: Gauge = Gauge::default() => "stream_cancels_pending",
     /// Streams that clients have started.
     streams_started: Counter = Counter::default() => "streams_started",
     /// Parts that were published in streams. Parts that a client sends again are not counted.

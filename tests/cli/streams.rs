@@ -106,6 +106,18 @@ fn a_cancel_stops_the_command_while_its_input_is_idle() {
 }
 
 #[test]
+fn a_pending_cancel_stops_the_command_before_any_input() {
+    let dev = Dev::start(&[]);
+    dev.post("groups/g/streams/s/:cancel?pendingSeconds=600", "");
+    let (sender, _input) = start_stream(&dev, "s");
+    let (code, said) = sender.end();
+    assert!(
+        code == Some(1) && said.contains("Cancelled"),
+        "{code:?}: {said}"
+    );
+}
+
+#[test]
 fn options_that_have_no_effect_on_a_stream_are_errors() {
     for options in [
         &["hello"][..],

@@ -251,7 +251,8 @@ impl Client {
     ///
     /// # Errors
     /// Also fails if this client has an open stream with that id. After a lost socket, it may fail for the id of a
-    /// stream that has just ended.
+    /// stream that has just ended. Fails with the name [`Cancelled`](crate::ErrorName::Cancelled) if a cancel was
+    /// waiting for this id, so open the stream before you ask for its content.
     pub async fn open_stream_as(
         &self,
         id: &str,

@@ -186,6 +186,11 @@ pub fn outcome_of(ctx: &LiveContext, validated: &ValidatedRecord) -> CommandResu
         Verdict::TakesEffect if has_created(ctx, offset) => Ok(CommandOutcome::Created {
             is_duplicate: false,
         }),
+        Verdict::TakesEffect if is_pending_cancel(ctx, body, offset) => {
+            Ok(CommandOutcome::Pending {
+                is_duplicate: false,
+            })
+        }
         Verdict::TakesEffect
             if let Some(count) = ctx.state.subscriptions.last_record().message_count =>
         {
@@ -203,6 +208,24 @@ fn has_created(ctx: &LiveContext, offset: Offset) -> bool {
     ctx.state
         .subscriptions()
         .is_some_and(|subscriptions| subscriptions.by_id(offset).is_some())
+}
+
+/// Returns true if `body`, which has taken effect at `offset`, is a cancel that has ended no stream itself.
+fn is_pending_cancel(ctx: &LiveContext, body: &Body, offset: Offset) -> bool {
+    let Body::Command(CommandRecord::StreamsCancelled {
+        group,
+        id,
+        pending_seconds,
+    }) = body
+    else {
+        return false;
+    };
+    let finished_at = ctx
+        .state
+        .streams
+        .cancels
+        .finished_at(group, id, ctx.state.time());
+    *pending_seconds > 0 && finished_at != Some(offset)
 }
 
 fn starts_epoch(producer: &Producer) -> bool {
@@ -233,6 +256,9 @@ fn duplicate_outcome(
             }
         }
         Some(offset) if has_created(ctx, offset) => CommandOutcome::Created { is_duplicate: true },
+        Some(offset) if is_pending_cancel(ctx, body, offset) => {
+            CommandOutcome::Pending { is_duplicate: true }
+        }
         Some(offset) => positions::outcome(ctx, body, offset).as_duplicate(),
         None => CommandOutcome::Duplicate,
     }

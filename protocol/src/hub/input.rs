@@ -305,10 +305,15 @@ impl Action {
         Self::Append(Body::Message(MessageRecord::Transaction(transaction)))
     }
 
-    /// Ends a group's open streams that have this id, and completes the jobs that they answer. Fails with
-    /// `CommandError::Outdated` if there is none.
-    pub fn cancel_streams(group: GroupName, id: StreamId) -> Self {
-        Self::Append(Body::Command(CommandRecord::StreamsCancelled { group, id }))
+    /// Ends a group's open streams that have this id, and completes the jobs that they answer. If there is none, the
+    /// cancel waits `pending_seconds` for the next one, and the outcome is `CommandOutcome::Pending`. Fails with
+    /// `CommandError::Outdated` instead if that time is 0, or the stream is known to be complete or cancelled.
+    pub fn cancel_streams(group: GroupName, id: StreamId, pending_seconds: u32) -> Self {
+        Self::Append(Body::Command(CommandRecord::StreamsCancelled {
+            group,
+            id,
+            pending_seconds,
+        }))
     }
 
     /// Removes sessions from `groups`, or from all their groups if that list is empty.

@@ -206,6 +206,11 @@ pub enum CommandOutcome {
         /// True if the command was a duplicate of the one that created the subscription.
         is_duplicate: bool,
     },
+    /// The command is a cancel that has found no open stream, and was kept for the next one.
+    Pending {
+        /// True if the command was a duplicate of the one that was kept.
+        is_duplicate: bool,
+    },
     /// The command repeated an earlier one and changed nothing.
     Duplicate,
     /// A producer has a new epoch.
@@ -237,6 +242,7 @@ impl CommandOutcome {
         match self {
             Self::Executed | Self::Counted(_) | Self::Duplicate => Self::Duplicate,
             Self::Created { .. } => Self::Created { is_duplicate: true },
+            Self::Pending { .. } => Self::Pending { is_duplicate: true },
             Self::NewEpoch { serial, .. } => Self::NewEpoch {
                 serial,
                 is_duplicate: true,

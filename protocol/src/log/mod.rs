@@ -75,9 +75,10 @@ pub use records::{
     ProducerEpoch, ProducerName, Published, Publisher, PurgeTarget, Purged, QueuedMessage,
     RECORD_VERSION, Record, RecordError, Refusal, Release, RememberedStream, Replayed, Report,
     RequestDigest, RequestParts, ReserveClass, RewindPlan, RewindStart, Rules, Selection, Sent,
-    SessionIdentity, SessionRecord, Settlement, SettlementError, Stream, StreamChange, StreamOwner,
-    Streamed, SubscriptionChange, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
-    SubscriptionStart, TokenExpiry, Transaction, TransactionItem, WebhookRecord, WorkerChange,
+    SessionIdentity, SessionRecord, Settlement, SettlementError, Stream, StreamChange, StreamMark,
+    StreamOwner, Streamed, SubscriptionChange, SubscriptionError, SubscriptionRecord,
+    SubscriptionSettings, SubscriptionStart, TokenExpiry, Transaction, TransactionItem,
+    WebhookRecord, WorkerChange,
 };
 pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 

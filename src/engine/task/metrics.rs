@@ -27,6 +27,8 @@ pub(super) struct HubMetrics {
     presence_events: usize,
     /// This hub's share of the gauge of open streams.
     open_streams: usize,
+    /// This hub's share of the gauge of pending cancels.
+    pending_cancels: usize,
 }
 
 /// The start time and size of an append in flight.
@@ -50,6 +52,7 @@ impl HubMetrics {
             queued_records: 0,
             presence_events: 0,
             open_streams: 0,
+            pending_cancels: 0,
         }
     }
 
@@ -115,7 +118,11 @@ impl HubMetrics {
 
     /// Updates the gauges and counts that describe the hub's state.
     pub(super) fn observe(&mut self, hub: &Hub) {
-        self.set_shares(hub.pending_presence_events(), hub.open_stream_count());
+        self.set_shares(
+            hub.pending_presence_events(),
+            hub.open_stream_count(),
+            hub.pending_cancel_count(),
+        );
         let counts = &self.counts;
         if let Some(applied) = hub.applied_offset() {
             counts.progress.set_applied(applied);
@@ -132,8 +139,8 @@ impl HubMetrics {
         }
     }
 
-    /// Sets this hub's shares of the gauges of pending presence events and of open streams.
-    fn set_shares(&mut self, events: usize, streams: usize) {
+    /// Sets this hub's shares of the gauges of pending presence events, open streams and pending cancels.
+    fn set_shares(&mut self, events: usize, streams: usize, cancels: usize) {
         let metrics = &self.counters.metrics;
         set_share(
             &metrics.presence_events_pending,
@@ -141,6 +148,11 @@ impl HubMetrics {
             events,
         );
         set_share(&metrics.streams_open, &mut self.open_streams, streams);
+        set_share(
+            &metrics.stream_cancels_pending,
+            &mut self.pending_cancels,
+            cancels,
+        );
     }
 
     /// Adds the statistics that the hub collected during a turn to the metrics.
@@ -212,7 +224,7 @@ impl HubMetrics {
 
 impl Drop for HubMetrics {
     fn drop(&mut self) {
-        self.set_shares(0, 0);
+        self.set_shares(0, 0, 0);
     }
 }
 

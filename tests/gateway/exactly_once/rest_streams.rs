@@ -162,3 +162,37 @@ async fn cancel_streams(deployment: &mut Deployment) {
     expect_messages(&mut member, &["s 2 true Cancelled: "; 2]).await;
     assert_eq!(append(deployment, "t", &parts(2, &["c"])).await, "200 3");
 }
+
+on_every_store!(a_pending_cancel_ends_a_stream_as_it_opens, cancel_early);
+
+async fn cancel_early(deployment: &mut Deployment) {
+    let cancel = async |deployment: &Deployment, id: &str, request_id: &str| {
+        let path = format!("groups/g/streams/{id}/:cancel?pendingSeconds=86400");
+        let configure = |request: HttpRequest| request.header("x-ms-client-request-id", request_id);
+        deployment.rest("POST", &path, configure).await.status
+    };
+    // The first creates the hub.
+    for id in ["s", "t"] {
+        assert_eq!(cancel(deployment, id, id).await, 202);
+    }
+    deployment.site.crash().await;
+    let mut member = deployment.open(&Token::user("member").group("g")).await;
+    let mut writer = deployment.open(&Token::user("model")).await;
+    exchange(&mut writer, start("s"), &["streamClosed s Cancelled"]).await;
+    assert_eq!(
+        append(deployment, "t", &json!({"from": 1})).await,
+        "409 Error.Stream.Ended 1 Cancelled"
+    );
+    expect_messages(
+        &mut member,
+        &["s 1 true Cancelled: ", "t 1 true Cancelled: "],
+    )
+    .await;
+    assert_eq!(cancel(deployment, "s", "s").await, 202);
+    assert_eq!(cancel(deployment, "s", "late").await, 404);
+
+    assert_eq!(append(deployment, "u", &json!({"from": 1})).await, "200 1");
+    for _ in 0..2 {
+        assert_eq!(cancel(deployment, "u", "open").await, 204);
+    }
+}

@@ -1,6 +1,7 @@
 //! The requests and responses of `:append`. `exactly_once` tests streams on every store.
 
 use super::*;
+use crate::gateway::diagnostics::{LoggedGateway, wait_for_metric_at};
 
 fn append(gateway: &Gateway, body: &Value) -> HttpRequest {
     rest_request(gateway, "POST", "groups/g/streams/s/:append")
@@ -102,4 +103,15 @@ async fn a_fenced_producer_appends_nothing() {
     assert_eq!(outcome(&part(2)).await, "409 Error.Producer.Fenced");
     let keepalive = append(&gateway, &json!({})).send().await;
     assert_eq!(keepalive.json(), json!({"expected": 2}));
+}
+
+#[tokio::test]
+async fn a_cancel_may_wait_for_up_to_a_day_and_is_counted_meanwhile() {
+    let gateway = LoggedGateway::start("").await;
+    for (seconds, status) in [("0", 404), ("86401", 400), ("-1", 400), ("86400", 202)] {
+        let path = format!("groups/g/streams/s/:cancel?pendingSeconds={seconds}");
+        let response = request_at(gateway.address(), "POST", &path).send().await;
+        assert_eq!(response.status, status, "{seconds}");
+    }
+    wait_for_metric_at(gateway.address(), "oncewire_stream_cancels_pending 1").await;
 }

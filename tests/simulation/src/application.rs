@@ -351,6 +351,7 @@ impl World {
             Ok(
                 CommandOutcome::Counted(_)
                 | CommandOutcome::Created { .. }
+                | CommandOutcome::Pending { .. }
                 | CommandOutcome::NewEpoch { .. }
                 | CommandOutcome::Positioned { .. },
             ) => {}

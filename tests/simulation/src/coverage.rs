@@ -243,6 +243,7 @@ paths! {
     AppendStale = "append to a stream refused: no lease",
     JobAnswered = "job completed by its stream",
     JobStopped = "job completed by the cancellation of its stream",
+    StreamStoppedAtStart = "stream cancelled as it opened",
     StreamLostLease = "stream ended: its lease is gone",
     // Presence.
     PresenceSuspended = "presence suspended",

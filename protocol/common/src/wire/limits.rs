@@ -45,6 +45,8 @@ pub const STREAM_IDLE_MS_DEFAULT: u32 = 300_000;
 /// The maximum length of the message, and of the code, of the error with which a publisher ends a stream, in
 /// bytes. Longer texts are truncated.
 pub const STREAM_ERROR_BYTES_MAX: usize = 1024;
+/// The longest time for which a cancel may wait for its stream to open, in seconds: a day.
+pub const CANCEL_PENDING_SECONDS_MAX: u32 = 86_400;
 /// The maximum number of messages in a transaction.
 pub const TRANSACTION_MESSAGES_MAX: usize = 100;
 /// The maximum number of deliveries that a transaction settles.

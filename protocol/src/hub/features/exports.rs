@@ -18,6 +18,7 @@ pub use super::retry_guard::session::UNCONFIRMED_MAX;
 pub use super::rules::{RulesStatus, WantedRules};
 pub use super::streams::STREAM_PING_INTERVAL_MS;
 pub use super::streams::append::{AppendError, AppendStep, StreamAppend};
+pub use super::streams::cancels::{FINISHED_STREAMS_MAX, PENDING_CANCELS_MAX};
 pub use super::streams::ends::REMEMBERED_STREAMS_BYTES_MAX;
 pub use super::streams::session::ENDED_STREAMS_MAX;
 pub use super::subscriptions::EXTENT_BYTES;

@@ -206,6 +206,11 @@ impl Hub {
         self.state.streams.len()
     }
 
+    /// Returns the number of cancels that wait for their streams to open.
+    pub fn pending_cancel_count(&self) -> usize {
+        self.state.streams.cancels.pending_count()
+    }
+
     /// Returns the delivery audit's counts of published messages and duplicate requests. They include the
     /// duplicates that this gateway has answered without a record, and has not yet logged in a `Report` record.
     pub fn audit_hub(&self) -> PublishCounts {

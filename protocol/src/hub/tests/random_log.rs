@@ -226,7 +226,11 @@ fn stream_body(name: &str, step: &StreamStep, n: u64) -> Body {
         }
         StreamStep::Cancel => {
             let group = group(name);
-            return Body::Command(CommandRecord::StreamsCancelled { group, id });
+            return Body::Command(CommandRecord::StreamsCancelled {
+                group,
+                id,
+                pending_seconds: 0,
+            });
         }
     };
     let stream = Arc::new(Stream {

@@ -10,7 +10,7 @@ use super::{
 use crate::cbor;
 use crate::log::records::decode_record_version;
 use crate::log::{
-    BootId, NodeName, Offset, OpenStream, ProducerEpoch, RememberedStream, Rules, Time,
+    BootId, NodeName, Offset, OpenStream, ProducerEpoch, RememberedStream, Rules, StreamMark, Time,
 };
 use crate::wire::GroupName;
 
@@ -75,6 +75,12 @@ pub struct HubCheckpoint {
     /// The last resignation of a leader, if there has been one.
     #[n(16)]
     pub resignation: Option<Resignation>,
+    /// The cancels that wait for their streams to open, sorted by name.
+    #[cbor(n(17), default)]
+    pub pending_cancels: Vec<StreamMark>,
+    /// The streams that were recently completed or cancelled, sorted by name.
+    #[cbor(n(18), default)]
+    pub finished_streams: Vec<StreamMark>,
 }
 
 impl HubCheckpoint {

@@ -52,7 +52,7 @@ pub enum CommandRecord {
     #[n(3)]
     Refused(#[n(0)] Refusal),
     /// The application cancels a group's open streams that have an id, and completes the jobs that they answer.
-    /// The record is ignored if there is no such stream.
+    /// If there is no such stream, the record is ignored, unless the hub keeps it for the next one.
     #[n(4)]
     StreamsCancelled {
         /// The group.
@@ -61,6 +61,10 @@ pub enum CommandRecord {
         /// The streams' id.
         #[n(1)]
         id: StreamId,
+        /// The time for which the cancel waits for its stream to open, in seconds. It does not wait if this is 0,
+        /// or if the stream is known to be complete or cancelled.
+        #[cbor(n(2), default)]
+        pending_seconds: u32,
     },
 }
 
@@ -85,7 +89,9 @@ impl CommandRecord {
             Self::Closed {
                 selection, reason, ..
             } => selection.size().add_text(reason),
-            Self::StreamsCancelled { group, id } => Size::of(group.as_str()).add_text(id.as_str()),
+            Self::StreamsCancelled { group, id, .. } => {
+                Size::of(group.as_str()).add_text(id.as_str())
+            }
             Self::Refused(_) => Size::default(),
         }
     }

@@ -72,8 +72,8 @@ pub use selection::{Audience, Selection};
 pub use send::{Published, Sent};
 pub use session::{EndReason, Opened, Permission, SessionRecord, TokenExpiry};
 pub use stream::{
-    EndedStream, OpenStream, OpenStreamsById, RememberedStream, Stream, StreamChange, StreamOwner,
-    Streamed,
+    EndedStream, OpenStream, OpenStreamsById, RememberedStream, Stream, StreamChange, StreamMark,
+    StreamOwner, Streamed,
 };
 pub use subscription::{
     Advanced, AgedMessage, Assigned, DELAY_SECONDS_MAX, DeliveryId, Settlement, SettlementError,

@@ -133,6 +133,12 @@ impl OpenStream {
         since.plus_ms(self.stream.options.idle_timeout_ms.into())
     }
 
+    /// Returns false if the stream was cancelled before its first part. Its writer then gets no `StreamAck`, which
+    /// it would take for permission to begin.
+    pub fn is_acknowledged(&self) -> bool {
+        self.next_number > 1 || self.closing != Some(ErrorName::Cancelled)
+    }
+
     /// Returns the error with which the stream is about to end, if it is closing.
     pub fn closing_error(&self) -> Option<StreamError> {
         let name = self.closing?;
@@ -168,6 +174,20 @@ pub struct RememberedStream {
     /// The error that ended the stream, or `None` if it is complete.
     #[n(5)]
     pub error: Option<StreamError>,
+}
+
+/// What a hub remembers about a stream id in a group: a cancel that waits for the stream, or that the stream is over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct StreamMark {
+    /// The hashes of the group and of the id.
+    #[n(0)]
+    pub name: [u64; 2],
+    /// The offset of the record that made the mark.
+    #[n(1)]
+    pub offset: Offset,
+    /// The fold's time at which the mark is forgotten.
+    #[n(2)]
+    pub expires_at: Time,
 }
 
 /// The open streams of one owner.
@@ -253,6 +273,12 @@ impl Streamed {
     /// Returns true if the record ends its stream.
     pub fn is_end(&self) -> bool {
         matches!(self.change, StreamChange::End { .. })
+    }
+
+    /// Returns true if the record ends its stream as `Cancelled`.
+    pub fn is_cancelled_end(&self) -> bool {
+        self.error()
+            .is_some_and(|error| error.name == ErrorName::Cancelled)
     }
 
     /// Returns the error with which the record ends its stream, if any.

@@ -614,9 +614,9 @@ impl Oracle {
                 }),
                 _,
             ) => self.join(offset, selection, groups, rewind.as_deref(), false),
-            (Body::Command(CommandRecord::StreamsCancelled { group, id }), _) => {
+            (Body::Command(cancel @ CommandRecord::StreamsCancelled { .. }), _) => {
                 let jobs = &mut self.subscriptions;
-                self.streams.cancel(group, id, (offset, self.time), jobs)?;
+                self.streams.cancel(cancel, (offset, self.time), jobs)?;
             }
             (Body::Command(CommandRecord::Removed { selection, groups }), _) => {
                 let stays = |group: &GroupName| !groups.is_empty() && !groups.contains(group);
@@ -629,10 +629,13 @@ impl Oracle {
             }
             (
                 Body::Cluster(ClusterRecord::Booted {
-                    ends_all_sessions, ..
+                    ends_all_sessions,
+                    downtime_ms,
+                    ..
                 }),
                 _,
             ) => {
+                self.streams.add_downtime(*downtime_ms);
                 for session in self.sessions.values_mut() {
                     let survives = !*ends_all_sessions && session.subprotocol.is_reliable();
                     session.set_holder(offset, survives.then_some(boot));

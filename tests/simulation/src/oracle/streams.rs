@@ -1,13 +1,14 @@
 //! The oracle's streams: each one that was ever started, with its parts and its end.
 //!
 //! The application's streams are remembered for longer than a world lasts, so their ids are never free again.
+//! Pending cancels last as long.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use oncewire_protocol::log::{
-    self, Body, DeliveryId, MessageRef, Offset, Record, Settlement, StreamChange, Streamed,
-    SubscriptionRecord, Time,
+    self, Body, CommandRecord, DeliveryId, MessageRef, Offset, Record, Settlement, StreamChange,
+    Streamed, SubscriptionRecord, Time,
 };
 use oncewire_protocol::wire::{
     ConnectionId, ErrorName, GroupName, Metadata, Outcome, StreamId, StreamLease, SubscriptionName,
@@ -33,6 +34,10 @@ pub struct Streams {
     pub open: BTreeMap<(Owner, StreamId), Stream>,
     /// A session may use an id again, so each has a list, oldest first.
     pub ended: BTreeMap<(Owner, StreamId), Vec<Stream>>,
+    /// The cancels that wait for their streams.
+    pending: BTreeSet<(GroupName, StreamId)>,
+    /// The hub's time until which the last stream with an id is known to be complete or cancelled.
+    finished: BTreeMap<(GroupName, StreamId), Time>,
     /// The coverage paths that have been taken, and have not been counted yet.
     pub paths: Vec<Path>,
 }
@@ -51,6 +56,8 @@ pub struct Stream {
     /// The time from which its idle timeout counts at the earliest.
     active_at: Time,
     pub parts: Vec<Bytes>,
+    /// The time for which it is known once it is complete or cancelled, in seconds.
+    known_seconds: u64,
     /// The error with which it must end, once it has been cancelled or has lost its lease.
     pub closing: Option<ErrorName>,
     /// The hub's time at its end, and the error if it did not end normally.
@@ -135,9 +142,24 @@ impl Streams {
             started_at: time,
             active_at: record.time,
             parts: Vec::new(),
+            known_seconds: match stream.connection_id {
+                Some(_) => 300,
+                None => stream.remember_seconds.into(),
+            },
             closing: None,
             end: None,
         });
+        let name = (open.group.clone(), stream.id.clone());
+        if streamed.change == StreamChange::Start {
+            self.finished.remove(&name);
+            if self.pending.remove(&name) {
+                self.paths.push(Path::StreamStoppedAtStart);
+                self.finished
+                    .insert(name, time.plus_seconds(open.known_seconds));
+                open.closing = Some(ErrorName::Cancelled);
+                return open.settle(Outcome::Complete, offset, time, jobs);
+            }
+        }
         let parts = streamed.parts();
         open.parts
             .extend(parts.iter().map(|part| part.bytes.clone()));
@@ -157,6 +179,10 @@ impl Streams {
             .extend(open.check_end(streamed, record.time, has_writer)?);
         let outcome = error.map_or(Outcome::Complete, |_| Outcome::Abandon);
         open.settle(outcome, offset, time, jobs)?;
+        if error.is_none() {
+            self.finished
+                .insert(name, time.plus_seconds(open.known_seconds));
+        }
         open.end = Some((time, error));
         let ended = self.open.remove(&key);
         self.ended.entry(key).or_default().extend(ended);
@@ -166,18 +192,38 @@ impl Streams {
     /// Applies the application's cancellation at `offset` and the hub's `time`.
     pub fn cancel(
         &mut self,
-        group: &GroupName,
-        id: &StreamId,
+        record: &CommandRecord,
         (offset, time): (Offset, Time),
         jobs: &mut Subscriptions,
     ) -> Check {
+        let CommandRecord::StreamsCancelled {
+            group,
+            id,
+            pending_seconds,
+        } = record
+        else {
+            return Ok(());
+        };
+        let name = (group.clone(), id.clone());
         for ((_, own_id), open) in &mut self.open {
             if own_id == id && open.group == *group && open.closing.is_none() {
                 open.closing = Some(ErrorName::Cancelled);
                 open.settle(Outcome::Complete, offset, time, jobs)?;
+                self.finished
+                    .insert(name.clone(), time.plus_seconds(open.known_seconds));
             }
         }
+        if *pending_seconds > 0 && self.finished.get(&name).is_none_or(|until| *until <= time) {
+            self.pending.insert(name);
+        }
         Ok(())
+    }
+
+    /// Notes that the hub was down for `ms`, in which it forgets nothing.
+    pub fn add_downtime(&mut self, ms: u64) {
+        for until in self.finished.values_mut() {
+            *until = until.plus_ms(ms);
+        }
     }
 
     /// Closes the streams whose leases have ended.

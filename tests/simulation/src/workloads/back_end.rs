@@ -21,7 +21,7 @@ impl Workload for BackEnd {
         }
         let has_room = self.writers.count() < WRITERS_MAX;
         match world.random.below(100) {
-            0..30 if has_room => self.writers.begin(world),
+            0..30 if has_room => self.writers.begin(link, world),
             30..40 if has_room => self.writers.begin_impostor(link, world),
             40..46 => cancel_stream(link, world),
             _ => {}

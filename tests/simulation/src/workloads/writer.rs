@@ -63,8 +63,9 @@ impl Writers {
     }
 
     /// Begins a stream of the application that answers no job.
-    pub fn begin(&mut self, world: &mut World) {
+    pub fn begin(&mut self, link: &Link, world: &mut World) {
         let script = Script::draw(world);
+        script.cancel_sometimes(link, world);
         self.all.push(script.clone());
         self.active.push(Writer::new(script));
     }
@@ -112,6 +113,7 @@ impl Writers {
             Some(id) => Owner::Session(id),
             None => Owner::Application(options.group.clone(), options.lease.clone()),
         };
+        script.cancel_sometimes(link, world);
         // On a socket, the parts of an earlier attempt would be taken for this one's.
         self.active
             .retain(|other| other.script.owner != script.owner || other.script.id != script.id);
@@ -204,6 +206,15 @@ impl Script {
             options,
             part_count: random.pick(&[0, 1, 4, 12]),
             error: random.permille(150).then(error),
+        }
+    }
+
+    /// May send a cancel that races with the stream's start.
+    fn cancel_sometimes(&self, link: &Link, world: &mut World) {
+        if world.random.permille(60) {
+            let group = self.options.group.clone();
+            let action = Action::cancel_streams(group, self.id.clone(), REMEMBER_SECONDS);
+            link.send_command(world, action);
         }
     }
 
@@ -455,7 +466,8 @@ pub fn cancel_stream(link: &Link, world: &mut World) {
     let open = &world.hubs[link.hub].oracle.streams.open;
     let index = world.random.index(open.len().max(1));
     if let Some(((_, id), stream)) = open.iter().nth(index) {
-        let action = Action::cancel_streams(stream.group.clone(), id.clone());
+        let pending_seconds = world.random.pick(&[0, REMEMBER_SECONDS]);
+        let action = Action::cancel_streams(stream.group.clone(), id.clone(), pending_seconds);
         link.send_command(world, action);
     }
 }

@@ -16,6 +16,7 @@
 //! message, and is confirmed by the pong to a later ping.
 
 pub mod append;
+pub mod cancels;
 pub mod end_queue;
 pub mod ends;
 pub mod pending;
@@ -250,7 +251,7 @@ impl StreamEnds {
     ///   the stream.
     /// * If the record is an end that this gateway decided on, and was ignored although the stream is still
     ///   open, checks again whether the stream must end.
-    /// * If a start took effect, sends the publisher a `StreamAck`.
+    /// * If a start took effect, sends the publisher a `StreamAck`, unless it was cancelled as it opened.
     /// * If an end took effect, sends a `StreamAck` if one is still owed and the stream has not failed. Then
     ///   reports the end.
     fn after_streamed(
@@ -319,7 +320,10 @@ impl StreamEnds {
             StreamChange::Parts(_) => {}
             StreamChange::Start => {
                 run_due_work(ctx, key);
-                reply(ctx, key, ack());
+                let open = ctx.state.streams.get(stream);
+                if open.is_some_and(OpenStream::is_acknowledged) {
+                    reply(ctx, key, ack());
+                }
             }
             StreamChange::End { .. } => {
                 let Session {
@@ -332,7 +336,8 @@ impl StreamEnds {
                 if ownership.is_held_by(ctx.boot) {
                     streams.on_ended_here(&progress, ctx.now);
                 }
-                if progress.owes_ack && progress.failure.is_none() {
+                let was_never_open = *number == 1 && streamed.is_cancelled_end();
+                if progress.owes_ack && progress.failure.is_none() && !was_never_open {
                     reply(ctx, key, ack());
                 }
                 run_due_work(ctx, key);

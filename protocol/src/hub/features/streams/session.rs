@@ -257,6 +257,7 @@ impl SessionStreams {
             if std::mem::take(&mut progress.owes_ack)
                 && progress.failure.is_none()
                 && let Some(stream) = open.get(id)
+                && stream.is_acknowledged()
             {
                 send(stream_ack(stream));
             }

@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use super::cancels::Cancels;
 use super::ends::{RememberedStreams, part_hash};
 use crate::hub::base::verdict::IgnoreReason;
 use crate::hub::features::HubState;
@@ -42,6 +43,7 @@ pub struct OpenStreams {
     /// The bytes of each principal's streams.
     holdings: Holdings,
     pub(super) ends: RememberedStreams,
+    pub cancels: Cancels,
 }
 
 /// Finds streams by a property that several may share.
@@ -87,10 +89,14 @@ impl State for OpenStreams {
         let open = self.by_owner.values().flat_map(BTreeMap::values);
         checkpoint.open_streams = open.cloned().collect();
         checkpoint.stream_ends = self.ends.to_checkpoint();
+        self.cancels.save(checkpoint);
     }
 
     fn restore(stored: &StoredState) -> Option<Self> {
-        let mut streams = Self::default();
+        let mut streams = Self {
+            cancels: Cancels::restore(stored.hub),
+            ..Self::default()
+        };
         for open in &stored.hub.open_streams {
             streams.insert(open.clone());
         }
@@ -124,10 +130,17 @@ impl State for OpenStreams {
             }
             return check_step(state, streamed).map_err(IgnoreReason::Rejected);
         }
-        if let Body::Command(CommandRecord::StreamsCancelled { group, id }) = body
+        if let Body::Command(CommandRecord::StreamsCancelled {
+            group,
+            id,
+            pending_seconds,
+        }) = body
             && streams.cancellable(group, id).is_empty()
         {
-            return Err(IgnoreReason::ConditionFailed);
+            let finished_at = streams.cancels.finished_at(group, id, state.time());
+            if *pending_seconds == 0 || finished_at.is_some() {
+                return Err(IgnoreReason::ConditionFailed);
+            }
         }
         // An attempt's stream must end before the next attempt begins.
         if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = body
@@ -147,17 +160,31 @@ impl State for OpenStreams {
             if let Some(lease) = streamed.stream.lease() {
                 state.settle_lease(lease, streamed.outcome(), entry.offset);
             }
-        } else if let Body::Command(CommandRecord::StreamsCancelled { group, id }) = body {
-            for stream in state.streams.cancellable(group, id) {
-                state.streams.close(&key_of(&stream), ErrorName::Cancelled);
-                if let Some(lease) = stream.lease() {
-                    state.settle_lease(lease, Outcome::Complete, entry.offset);
-                }
+            if streamed.change == StreamChange::Start
+                && state.streams.cancels.on_start(&streamed.stream, time)
+            {
+                cancel(state, &streamed.stream, entry.offset);
+            }
+        } else if let Body::Command(CommandRecord::StreamsCancelled {
+            group,
+            id,
+            pending_seconds,
+        }) = body
+        {
+            let streams = state.streams.cancellable(group, id);
+            if streams.is_empty() {
+                let cancels = &mut state.streams.cancels;
+                cancels.add(group, id, *pending_seconds, entry.offset, time);
+            }
+            for stream in streams {
+                cancel(state, &stream, entry.offset);
             }
         } else if let Body::Ack(AckRecord::Report(_)) = body {
             state.streams.ends.remove_expired(time);
+            state.streams.cancels.remove_expired(time);
         } else if let Some(downtime_ms) = entry.downtime_ms() {
             state.streams.ends.add_downtime(downtime_ms);
+            state.streams.cancels.add_downtime(downtime_ms);
         }
         if !state.streams.by_job.is_empty() {
             // All open streams of a job are from the attempt that has just ended.
@@ -171,7 +198,17 @@ impl State for OpenStreams {
     }
 
     fn application_bytes(&self) -> usize {
-        self.ends.memory_bytes()
+        self.ends.memory_bytes() + self.cancels.memory_bytes()
+    }
+}
+
+/// Cancels an open stream by the record at `offset`, and completes the job that it answers.
+fn cancel(state: &mut HubState, stream: &Stream, offset: Offset) {
+    let time = state.time();
+    state.streams.close(&key_of(stream), ErrorName::Cancelled);
+    state.streams.cancels.on_finish(stream, offset, time);
+    if let Some(lease) = stream.lease() {
+        state.settle_lease(lease, Outcome::Complete, offset);
     }
 }
 
@@ -213,9 +250,11 @@ impl OpenStreams {
         self.len
     }
 
-    /// Returns true if the application has an open stream, or one whose end is remembered at `now`.
+    /// Returns true if the application has an open stream, or a remembered end or a pending cancel at `now`.
     pub fn outlasts(&self, now: Time) -> bool {
-        self.of_application().next().is_some() || self.ends.outlasts(now)
+        self.of_application().next().is_some()
+            || self.ends.outlasts(now)
+            || self.cancels.outlasts(now)
     }
 
     /// Returns the open streams of one session.
@@ -325,6 +364,10 @@ impl OpenStreams {
         {
             self.remove(&key_of(stream));
         }
+        // A lost stream may have used up a pending cancel, so that must not cost this one its parts.
+        if is_first_part || streamed.change == StreamChange::Start {
+            self.cancels.on_start(stream, time);
+        }
         if is_first_part && self.get(stream).is_none() && self.ends.find(stream, time).is_none() {
             self.start(stream, offset, time);
         }
@@ -374,6 +417,9 @@ impl OpenStreams {
                 }
             }
             StreamChange::End { error, .. } => {
+                if error.is_none() {
+                    self.cancels.on_finish(stream, offset, time);
+                }
                 if let Some(open) = self.remove(&key_of(stream))
                     && stream.connection_id.is_none()
                 {

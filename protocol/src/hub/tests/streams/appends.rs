@@ -56,7 +56,12 @@ pub fn named(id: &str, append: StreamAppend) -> StreamAppend {
 }
 
 pub fn cancel() -> Action {
-    Action::cancel_streams(group("g"), StreamId::new("s"))
+    cancel_for(0)
+}
+
+/// Returns a cancel that waits up to `pending_seconds` for the stream `s` of the group `g`.
+pub fn cancel_for(pending_seconds: u32) -> Action {
+    Action::cancel_streams(group("g"), StreamId::new("s"), pending_seconds)
 }
 
 /// Returns the error with which the stream of a refused request has ended, or `None` if it is complete.

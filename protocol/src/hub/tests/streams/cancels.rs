@@ -1,10 +1,16 @@
 //! The application cancels streams, however they were opened and however fast their writers are.
 
-use super::appends::{cancel, end_of, last_parts, named, parts};
+use super::appends::{cancel, cancel_for, end_of, failure, last_parts, named, parts};
 use super::*;
-use crate::hub::CommandError;
+use crate::hub::features::streams::cancels::Cancels;
+use crate::hub::output::CommandResult;
+use crate::hub::{CommandError, FINISHED_STREAMS_MAX, PENDING_CANCELS_MAX};
+use crate::log::{HubCheckpoint, Offset, Stream, Time};
 
 const CANCELLED: Option<ErrorName> = Some(ErrorName::Cancelled);
+const PENDING: CommandResult = Ok(CommandOutcome::Pending {
+    is_duplicate: false,
+});
 
 #[test]
 fn a_cancel_ends_all_of_the_groups_streams_with_its_id_and_no_other() {
@@ -88,4 +94,161 @@ fn a_cancel_that_precedes_an_idle_timeout_in_the_log_names_the_end() {
     assert_eq!(world.appends.len(), 2);
     world.commit_all();
     assert_eq!(world.read_frames(&bob), ["1 s#1 a", "2 s#2 end Cancelled"]);
+}
+
+#[test]
+fn a_pending_cancel_ends_the_next_stream_as_it_opens_and_no_other() {
+    let (mut world, alice, bob) = world();
+    assert_eq!(world.execute(cancel_for(60)), PENDING);
+    assert!(world.hub.has_lasting_state(world.now));
+    let elsewhere = start_with("s", None, |options| options.group = group("other"));
+    let carol = world.open("carol");
+    assert_eq!(world.round_trip(&carol, elsewhere), ["next s 1"]);
+    assert_eq!(world.round_trip(&alice, start("t")), ["next t 1"]);
+
+    // Neither the start, nor its repeat, nor a part is acknowledged.
+    let requests = [start("s"), start("s"), part("s", 1, "a"), end("s")];
+    assert_eq!(
+        exchange(&mut world, &alice, requests),
+        ["closed s Cancelled"]
+    );
+    assert_eq!(world.read_frames(&bob), ["1 s#1 end Cancelled"]);
+    assert_eq!(world.append(&last_parts(1, "x")), Ok(2));
+}
+
+#[test]
+fn a_pending_cancel_survives_restarts_until_its_time_ends() {
+    for restart in [World::restart, World::restart_from_checkpoint] {
+        for (wait_ms, is_cancelled) in [(59_999, true), (60_000, false)] {
+            let mut world = World::new();
+            assert_eq!(world.execute(cancel_for(60)), PENDING);
+            assert_eq!(world.execute(cancel_for(1)), PENDING);
+            restart(&mut world);
+            wait_and_commit(&mut world, wait_ms);
+            assert_eq!(world.hub.has_lasting_state(world.now), is_cancelled);
+            assert_eq!(world.append(&parts(1, "a")).is_err(), is_cancelled);
+            assert_eq!(world.hub.pending_cancel_count(), 0);
+        }
+    }
+}
+
+#[test]
+fn nothing_is_kept_for_a_stream_that_is_known_to_be_complete_or_cancelled() {
+    type Finish = fn(&mut World, &Client);
+    let cases: [(Finish, bool); 6] = [
+        (
+            |world, alice| _ = exchange(world, alice, [start("s"), end("s")]),
+            false,
+        ),
+        (|world, _| _ = world.append(&last_parts(1, "a")), false),
+        (
+            |world, alice| {
+                world.round_trip(alice, start("s"));
+                assert_eq!(world.execute(cancel_for(60)), Ok(CommandOutcome::Executed));
+            },
+            false,
+        ),
+        (
+            |world, alice| {
+                world.execute(cancel_for(60)).unwrap();
+                world.round_trip(alice, start("s"));
+            },
+            false,
+        ),
+        (
+            |world, alice| {
+                exchange(world, alice, [start("s"), end("s")]);
+                world.append(&parts(1, "again")).unwrap();
+                world.append(&failure("no")).unwrap();
+            },
+            true,
+        ),
+        (
+            |world, alice| {
+                exchange(world, alice, [start("s"), end("s")]);
+                wait_and_commit(world, 300_000);
+            },
+            true,
+        ),
+    ];
+    for (index, (finish, is_kept)) in cases.into_iter().enumerate() {
+        let (mut world, alice, _) = world();
+        finish(&mut world, &alice);
+        world.restart_from_checkpoint();
+        let expected = if is_kept {
+            PENDING
+        } else {
+            Err(CommandError::Outdated)
+        };
+        assert_eq!(world.execute(cancel_for(60)), expected, "case {index}");
+        assert_eq!(world.hub.pending_cancel_count(), usize::from(is_kept));
+    }
+}
+
+#[test]
+fn the_retry_of_a_cancel_gets_its_first_outcome_and_keeps_nothing() {
+    let (mut world, alice, _) = world();
+    let retry = |world: &mut World, id| world.execute_with(cancel_for(60), request_key(id), None);
+    assert_eq!(retry(&mut world, 1), PENDING);
+    world.round_trip(&alice, start("s"));
+    assert_eq!(
+        retry(&mut world, 1),
+        Ok(CommandOutcome::Pending { is_duplicate: true })
+    );
+    world.append(&parts(1, "a")).unwrap();
+    assert_eq!(retry(&mut world, 2), Ok(CommandOutcome::Executed));
+    assert_eq!(retry(&mut world, 2), Ok(CommandOutcome::Duplicate));
+    assert_eq!(world.hub.pending_cancel_count(), 0);
+}
+
+fn stream_in(name: &str, number: usize) -> Stream {
+    Stream {
+        connection_id: None,
+        user_id: None,
+        id: StreamId::new(&number.to_string()),
+        options: StreamOptions::new(group(name)),
+        remember_seconds: 60,
+    }
+}
+
+#[test]
+fn above_the_limit_the_group_with_the_most_loses_its_oldest_pending_cancel() {
+    let half = PENDING_CANCELS_MAX / 2;
+    let mut streams = vec![stream_in("quiet", 0)];
+    streams.extend((0..half - 1).map(|number| stream_in("older", number)));
+    streams.extend((0..half).map(|number| stream_in("larger", number)));
+    streams.extend((1..3).map(|number| stream_in("quiet", number)));
+    let mut cancels = Cancels::default();
+    for (stream, offset) in streams.iter().zip(0..) {
+        if offset == PENDING_CANCELS_MAX as u64 {
+            let mut checkpoint = HubCheckpoint::default();
+            cancels.save(&mut checkpoint);
+            cancels = Cancels::restore(&checkpoint);
+        }
+        cancels.add(
+            &stream.options.group,
+            &stream.id,
+            60,
+            Offset(offset),
+            Time(0),
+        );
+    }
+    assert_eq!(cancels.pending_count(), PENDING_CANCELS_MAX);
+    streams.retain(|stream| !cancels.on_start(stream, Time(0)));
+    // After the first, two groups have equally many.
+    assert_eq!(streams, [stream_in("older", 0), stream_in("larger", 0)]);
+}
+
+#[test]
+fn above_the_limit_the_first_finished_stream_is_forgotten() {
+    let mut cancels = Cancels::default();
+    for number in 0..=FINISHED_STREAMS_MAX {
+        cancels.on_finish(&stream_in("g", number), Offset(0), Time(number as u64));
+    }
+    let is_known = |id| {
+        cancels
+            .finished_at(&group("g"), &StreamId::new(id), Time(0))
+            .is_some()
+    };
+    assert_eq!(["0", "1"].map(is_known), [false, true]);
 }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::hub::tests::cluster::C;
 use crate::hub::tests::streams::appends::{
-    cancel, end_of, failure, keepalive, last_parts, named, parts,
+    cancel, cancel_for, end_of, failure, keepalive, last_parts, named, parts,
 };
 use crate::hub::tests::streams::{abort, end, exchange, part, request, start_with};
 use crate::hub::{AppendError, StreamAppend};
@@ -203,6 +203,23 @@ fn a_cancel_completes_the_job_in_the_same_record() {
         assert_eq!(world.read_frames(&page), ["2 s#2 end Cancelled"]);
         assert!(world.pull("q", 1).is_empty());
     }
+}
+
+#[test]
+fn a_cancel_between_two_attempts_completes_the_job_when_its_next_stream_opens() {
+    let (mut world, page, first) = answering();
+    world.command(first.settle(Outcome::Abandon));
+    world.execute(cancel_for(60)).unwrap();
+    let stale = first.answer(parts(1, "late"));
+    assert_eq!(end_of(world.append(&stale)), Some(ErrorName::Stale));
+    let second = world.pull_one("q");
+    let result = world.append(&second.answer(parts(1, "x")));
+    assert_eq!(end_of(result), Some(ErrorName::Cancelled));
+    assert_eq!(world.status("q").counts.completed, 1);
+    assert_eq!(
+        world.read_frames(&page),
+        ["2 s#2 end Stale", "3 s#1 end Cancelled"]
+    );
 }
 
 #[test]

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::hub::checkpoint::definitions::save_definitions;
-use crate::hub::tests::streams::appends::{end_of, last_parts, parts};
+use crate::hub::tests::streams::appends::{cancel_for, end_of, last_parts, parts};
 use crate::hub::tests::streams::{end, exchange, part, start};
 use crate::hub::{AppendStep, Repair, RepairError, RepairReport, StoredParts, StreamAppend};
 use crate::log::{
@@ -494,6 +494,31 @@ fn a_job_keeps_its_key_if_a_start_is_lost() {
     let key = world.pull_one("q").key();
     world.repair(&records([hole])).unwrap();
     assert_eq!(world.pull_one("q").key(), key);
+}
+
+#[test]
+fn a_pending_cancel_outlasts_a_repair() {
+    let mut world = with_history_and_ids();
+    world.execute(cancel_for(60)).unwrap();
+    let lost = world.publish_filler();
+    world.repair(&records([lost])).unwrap();
+    assert_eq!(
+        end_of(world.append(&parts(1, "a"))),
+        Some(ErrorName::Cancelled)
+    );
+}
+
+#[test]
+fn a_pending_cancel_whose_stream_is_lost_costs_a_later_stream_no_part() {
+    let mut world = with_history_and_ids();
+    let alice = world.open("alice");
+    world.execute(cancel_for(60)).unwrap();
+    let first = world.log_end();
+    world.round_trip(&alice, start("s"));
+    let lost = (first.0..world.log_end().0).map(Offset);
+    world.append(&last_parts(1, "a")).unwrap();
+    world.repair(&records(lost)).unwrap();
+    assert_eq!(world.history_of("g"), ["a", ""]);
 }
 
 #[test]

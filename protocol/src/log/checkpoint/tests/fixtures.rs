@@ -9,7 +9,7 @@ use crate::log::tests::check;
 use crate::log::{
     DeliveryId, EndedStream, Extent, ExtentId, MemberState, MessageKey, OpenStream, PageId,
     PartSet, PresenceKind, PresenceNotification, ProducerEpoch, Refusal, RememberedStream,
-    RequestDigest, Rules, Stream, SubscriptionSettings, TokenExpiry,
+    RequestDigest, Rules, Stream, StreamMark, SubscriptionSettings, TokenExpiry,
 };
 use crate::wire::{
     Delivery, ErrorName, MessageDetail, Metadata, RewindOutcome, StreamError, StreamId,
@@ -212,6 +212,16 @@ pub(super) fn hub() -> HubCheckpoint {
             part_hashes: vec![7, 8, 9],
         }],
         resignation: None,
+        pending_cancels: vec![StreamMark {
+            name: [1, 2],
+            offset: Offset(3),
+            expires_at: Time(4),
+        }],
+        finished_streams: vec![StreamMark {
+            name: [5, 6],
+            offset: Offset(7),
+            expires_at: Time(8),
+        }],
         stream_ends: vec![RememberedStream {
             key: [1, 2],
             expires_at: Time(3),

@@ -305,6 +305,8 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             open_streams: Vec::new(),
             stream_ends: Vec::new(),
             resignation: None,
+            pending_cancels: Vec::new(),
+            finished_streams: Vec::new(),
             rules: Default::default(),
         },
     )

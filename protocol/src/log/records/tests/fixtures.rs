@@ -836,6 +836,7 @@ fn stream_records() -> Vec<(&'static str, Record)> {
     let cancelled = Body::Command(CommandRecord::StreamsCancelled {
         group: group_name("g"),
         id: StreamId::new("s"),
+        pending_seconds: 3_600,
     });
     let step = |number, change| {
         fixture_record(
