@@ -236,6 +236,11 @@ mod tests {
             Err(InvalidResponse::Body)
         );
         assert_eq!(reply("text/plain", b"\xFF"), Err(InvalidResponse::Body));
+        let too_deep = format!("{}{}", "[".repeat(64), "]".repeat(64));
+        assert_eq!(
+            reply("application/json", too_deep.as_bytes()),
+            Err(InvalidResponse::Body)
+        );
     }
 
     #[test]

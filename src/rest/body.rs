@@ -18,6 +18,7 @@ use mime::Mime;
 use oncewire_protocol::filter::Filter;
 use oncewire_protocol::log::MESSAGE_ID_KEY;
 use oncewire_protocol::session::{Account, HubId, MemoryBudget, PartialCharge};
+use oncewire_protocol::wire::limits::JSON_DEPTH_MAX;
 use oncewire_protocol::wire::{
     GroupName, HubName, Metadata, MetadataBuilder, Payload, PayloadKind,
 };
@@ -82,7 +83,8 @@ impl MediaType {
             }),
             Self::Text(charset) => Payload::text(to_utf8(charset, body)?).ok_or_else(invalid_text),
             Self::Json(charset) => {
-                Payload::json(json_to_utf8(charset, body)?).ok_or_else(invalid_json)
+                let json = json_to_utf8(charset, body)?;
+                Payload::json(json).ok_or_else(invalid_payload)
             }
         }
     }
@@ -113,6 +115,13 @@ fn invalid_text() -> RestError {
 
 fn invalid_json() -> RestError {
     RestError::bad_request("Request", "The request body is not a valid JSON.")
+}
+
+fn invalid_payload() -> RestError {
+    let depth_max = JSON_DEPTH_MAX - 1;
+    let message =
+        format!("The request body is not a valid JSON, or has more than {depth_max} levels.");
+    RestError::bad_request("Request", message)
 }
 
 /// Returns true if a header value is empty or only whitespace.

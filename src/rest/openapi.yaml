@@ -1286,7 +1286,7 @@ components:
         text/plain:
           schema: { type: string }
         application/json:
-          schema: {}
+          schema: { description: Any JSON with at most 63 levels. }
         application/octet-stream:
           schema: { type: string, format: binary }
     Transaction:

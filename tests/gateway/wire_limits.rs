@@ -15,7 +15,7 @@ const METADATA_VALUE_BYTES_MAX: usize = 1024;
 const METADATA_BYTES_MAX: usize = 8192;
 const TTL_SECONDS_MAX: u64 = 300;
 const OPERATION_ID_BYTES_MAX: usize = 1024;
-const JSON_DEPTH_MAX: usize = 128;
+const JSON_DEPTH_MAX: usize = 64;
 const REQUEST_HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// Returns metadata whose keys and values total exactly `bytes` bytes.

@@ -19,7 +19,7 @@ const GROUP_LENGTH_MAX = 1_024;
 const ID_BYTES_MAX = 1_024;
 const TTL_SECONDS_MAX = 300;
 const METADATA_BYTES_MAX = 8_192;
-const JSON_DEPTH_MAX = 128;
+const JSON_DEPTH_MAX = 64;
 const UINT32_MAX = 2 ** 32 - 1;
 
 const NAME = /^[A-Za-z][\w.-]{0,127}$/;

@@ -506,7 +506,7 @@ async function features(t, deployment, application, protocol) {
         ["g", { json: NaN }],
         ["g", { text: 1 }],
         ["g", { text: "a", json: 1 }],
-        ["g", { json: nested(128) }],
+        ["g", { json: nested(64) }],
         ["g", { text: "x".repeat(1024 * 1024) }],
         ["g", text, { ttlSeconds: 301 }],
         ["g", text, { ttlSeconds: 0.5 }],
@@ -546,7 +546,7 @@ async function features(t, deployment, application, protocol) {
       );
       await client.publish(
         "g".repeat(1_024),
-        { json: nested(127) },
+        { json: nested(63) },
         { metadata: { a: "x".repeat(1_024) } },
       );
       await client.publish("g", { json: "\ud800" });

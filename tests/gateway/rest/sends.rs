@@ -355,3 +355,23 @@ async fn a_message_is_kept_for_a_detached_client_until_its_ttl_ends() {
         .await;
     }
 }
+
+#[tokio::test]
+async fn no_way_in_takes_json_that_is_too_deep_for_the_frame() {
+    let gateway = Gateway::start().await;
+    for (depth, is_accepted) in [(64, false), (63, true)] {
+        let data = format!("{}{}", "[".repeat(depth), "]".repeat(depth));
+        let transaction = format!(r#"{{"messages":[{{"group":"g","data":{data}}}]}}"#);
+        let parts = format!(r#"{{"from":1,"parts":[{{"data":{data}}}]}}"#);
+        for (path, body, success) in [
+            ("groups/g/:send", data, 202),
+            (":transaction", transaction, 202),
+            ("groups/g/streams/s/:append", parts, 200),
+        ] {
+            let request =
+                rest_request(&gateway, "POST", path).header("content-type", "application/json");
+            let status = request.body(body).send().await.status;
+            assert_eq!(status, if is_accepted { success } else { 400 }, "{path}");
+        }
+    }
+}

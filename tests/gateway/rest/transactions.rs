@@ -72,7 +72,7 @@ async fn bad_input_is_refused_and_nothing_is_published() {
         json!([null, null, null]),
         json!({"all": true}),
         json!({"all": true, "data": null}),
-        json!({"all": true, "data": nested(128)}),
+        json!({"all": true, "data": nested(64)}),
         json!({"all": true, "data": 1, "dataType": "text"}),
         json!({"all": true, "data": "!", "dataType": "binary"}),
         json!({"all": true, "data": 1, "dataType": "xml"}),
@@ -143,7 +143,7 @@ async fn bad_input_is_refused_and_nothing_is_published() {
         413
     );
     client.expect_quiet().await;
-    let deepest = json!({"messages": [{"user": "nobody", "data": nested(127)}]});
+    let deepest = json!({"messages": [{"user": "nobody", "data": nested(63)}]});
     assert_eq!(
         outcome(&transaction_request(gateway.address(), &deepest)).await,
         "202"

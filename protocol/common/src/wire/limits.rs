@@ -60,8 +60,8 @@ pub const CREDIT_DEFAULT: u32 = 1;
 /// The default for the configurable maximum size of a client's message, in bytes, over all its frames.
 pub const WEBSOCKET_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum nesting depth of a JSON message, including the message object itself. The gateway could handle
-/// any depth, but clients receive payloads verbatim and their parsers could not.
-pub const JSON_DEPTH_MAX: usize = 128;
+/// any depth, but clients receive payloads verbatim and their parsers could not. That of .NET fails above 64.
+pub const JSON_DEPTH_MAX: usize = 64;
 /// The maximum length of a close reason, in bytes (RFC 6455: 125 minus 2 for the code).
 pub const CLOSE_REASON_BYTES_MAX: usize = 123;
 /// The maximum number of permission entries, each of which allows or denies one named group, per session and
