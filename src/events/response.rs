@@ -53,16 +53,10 @@ pub(super) fn parse_user_event_response(
 ) -> Result<HandlerResponse, InvalidResponse> {
     let HttpResponse { headers, body, .. } = response;
     let metadata = parse_metadata(&headers)?;
-    let payload = if !body.is_empty() {
-        Some(parse_payload(&headers, body)?)
-    } else if metadata.is_empty() {
-        None
-    } else {
-        Some(Payload {
-            kind: PayloadKind::Text,
-            bytes: Bytes::new(),
-        })
-    };
+    let mut payload = parse_payload(&headers, body)?;
+    if !metadata.is_empty() {
+        payload.get_or_insert(Payload::empty_text());
+    }
     let reply = payload.map(|payload| HandlerReply { payload, metadata });
     Ok(HandlerResponse {
         reply,
@@ -102,31 +96,40 @@ fn parse_metadata(headers: &HeaderMap) -> Result<Metadata, InvalidResponse> {
 }
 
 /// Converts a body to a message payload according to its content type. Without a content type, the payload is
-/// binary.
-fn parse_payload(headers: &HeaderMap, body: Bytes) -> Result<Payload, InvalidResponse> {
+/// binary. Returns `None` for an empty body, and for JSON `null`, which no message may have.
+fn parse_payload(headers: &HeaderMap, body: Bytes) -> Result<Option<Payload>, InvalidResponse> {
+    if body.is_empty() {
+        return Ok(None);
+    }
+    let payload = match payload_kind(headers)? {
+        PayloadKind::Json => {
+            let json = strip_bom(body);
+            if json.trim_ascii() == b"null" {
+                return Ok(None);
+            }
+            Payload::json(json)
+        }
+        PayloadKind::Text => Payload::text(body),
+        kind @ (PayloadKind::Binary | PayloadKind::Any) => Some(Payload { kind, bytes: body }),
+    };
+    payload.map(Some).ok_or(InvalidResponse::Body)
+}
+
+fn payload_kind(headers: &HeaderMap) -> Result<PayloadKind, InvalidResponse> {
     // Treat an empty header as absent.
     let value = headers
         .get(CONTENT_TYPE)
         .filter(|value| !value.as_bytes().trim_ascii().is_empty());
     let Some(value) = value else {
-        return Ok(Payload {
-            kind: PayloadKind::Binary,
-            bytes: body,
-        });
+        return Ok(PayloadKind::Binary);
     };
     let value = value.to_str().map_err(|_| InvalidResponse::ContentType)?;
     let media_type = value.split(';').next().unwrap_or_default().trim();
     match media_type.to_ascii_lowercase().as_str() {
-        "application/json" => Payload::json(strip_bom(body)).ok_or(InvalidResponse::Body),
-        "text/plain" => Payload::text(body).ok_or(InvalidResponse::Body),
-        "application/octet-stream" => Ok(Payload {
-            kind: PayloadKind::Binary,
-            bytes: body,
-        }),
-        "application/x-protobuf" => Ok(Payload {
-            kind: PayloadKind::Any,
-            bytes: body,
-        }),
+        "application/json" => Ok(PayloadKind::Json),
+        "text/plain" => Ok(PayloadKind::Text),
+        "application/octet-stream" => Ok(PayloadKind::Binary),
+        "application/x-protobuf" => Ok(PayloadKind::Any),
         _ => Err(InvalidResponse::ContentType),
     }
 }
@@ -252,6 +255,13 @@ mod tests {
                 "{content_type}"
             );
         }
+    }
+
+    #[test]
+    fn json_null_produces_no_reply() {
+        let handled = parse(&[("content-type", "application/json")], b"null\n");
+        assert_eq!(handled, Ok(HandlerResponse::default()));
+        assert!(reply("text/plain", b"null").is_ok());
     }
 
     #[test]

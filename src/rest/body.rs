@@ -119,8 +119,9 @@ fn invalid_json() -> RestError {
 
 fn invalid_payload() -> RestError {
     let depth_max = JSON_DEPTH_MAX - 1;
-    let message =
-        format!("The request body is not a valid JSON, or has more than {depth_max} levels.");
+    let message = format!(
+        "The request body is not a valid JSON, is null, or has more than {depth_max} levels."
+    );
     RestError::bad_request("Request", message)
 }
 
@@ -604,10 +605,18 @@ mod tests {
             bytes(MediaType::Json(UTF_8), b" {\"n\": 1.0} "),
             Ok(b" {\"n\": 1.0} ".to_vec())
         );
-        for good in [&b"\"hi\""[..], b"1", b"null", b"[]"] {
+        for good in [&b"\"hi\""[..], b"1", b"[null]", b"[]"] {
             assert_eq!(bytes(MediaType::Json(UTF_8), good), Ok(good.to_vec()));
         }
-        for bad in [&b""[..], b"{", b"{} {}", b"\"\xff\"", b"nul"] {
+        for bad in [
+            &b""[..],
+            b"{",
+            b"{} {}",
+            b"\"\xff\"",
+            b"nul",
+            b"null",
+            b" null\n",
+        ] {
             assert_eq!(bytes(MediaType::Json(UTF_8), bad), Err(400));
         }
         assert_eq!(bytes(MediaType::Text(UTF_8), b""), Ok(vec![]));

@@ -1286,7 +1286,7 @@ components:
         text/plain:
           schema: { type: string }
         application/json:
-          schema: { description: Any JSON with at most 63 levels. }
+          schema: { description: "Any JSON but `null`, with at most 63 levels." }
         application/octet-stream:
           schema: { type: string, format: binary }
     Transaction:
@@ -1928,7 +1928,7 @@ components:
         connection: { $ref: "#/components/schemas/Id" }
         all: { type: boolean, enum: [true], description: Sends to all connections. }
         dataType: { type: string, enum: [json, text, binary, protobuf], default: json }
-        data: { description: "By `dataType`: any JSON, a string, or base64. For `null`, `dataType` must be given as `json`. Required unless there is `metadata`." }
+        data: { description: "By `dataType`: any JSON but `null`, a string, or base64. Required unless there is `metadata`." }
         metadata:
           description: A message with a known `oncewire-message-id` is left out. If its content differs, the transaction gets 409.
           type: object

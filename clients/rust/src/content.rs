@@ -96,7 +96,7 @@ impl Content {
         if !is_valid {
             return Err(Error::invalid(
                 "data",
-                "it does not have its data type, or is nested too deeply",
+                "it does not have its data type, is null, or is nested too deeply",
             ));
         }
         let mut entries = self.metadata;

@@ -74,9 +74,9 @@ async fn each_kind_of_client_gets_each_kind_of_data() {
         ),
         (
             &["application/json"],
-            "null",
-            json!({"dataType": "json", "data": null}),
-            RawFrame::text("null"),
+            "[null]",
+            json!({"dataType": "json", "data": [null]}),
+            RawFrame::text("[null]"),
             4,
         ),
         (

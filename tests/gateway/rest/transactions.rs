@@ -72,6 +72,7 @@ async fn bad_input_is_refused_and_nothing_is_published() {
         json!([null, null, null]),
         json!({"all": true}),
         json!({"all": true, "data": null}),
+        json!({"all": true, "dataType": "json", "data": null}),
         json!({"all": true, "data": nested(64)}),
         json!({"all": true, "data": 1, "dataType": "text"}),
         json!({"all": true, "data": "!", "dataType": "binary"}),

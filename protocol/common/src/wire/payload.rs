@@ -36,17 +36,17 @@ pub struct Payload {
     /// The data type of `bytes`.
     #[n(0)]
     pub kind: PayloadKind,
-    /// The content: valid UTF-8 for `Text`, and valid JSON for `Json`. Only the application may send JSON
-    /// `null`.
+    /// The content: valid UTF-8 for `Text`, and valid JSON for `Json`. JSON `null` is refused on
+    /// every way in.
     #[cbor(n(1), with = "cbor::bytes")]
     pub bytes: Bytes,
 }
 
 impl Payload {
     /// Creates a JSON payload from the application's text, kept verbatim. Returns `None` if the text is not
-    /// JSON or is nested too deeply for a message.
+    /// JSON, is `null`, or is nested too deeply for a message.
     pub fn json(text: Bytes) -> Option<Self> {
-        super::json::is_document(&text).then_some(Self {
+        super::json::is_payload(&text).then_some(Self {
             kind: PayloadKind::Json,
             bytes: text,
         })

@@ -236,25 +236,7 @@ fn publish(
 pub fn decode_json_content(message: &Bytes) -> Result<(Payload, Metadata, u16), DecodeError> {
     let mut object = Object::default();
     object.parse(message)?;
-    // The function `content` refuses a JSON payload of `null`, because clients may not publish one. But this
-    // function decodes the application's messages, and the application may. So handle that payload here.
-    let is_null = object.text(Property::Data) == Some("null")
-        && object
-            .string(Property::DataType)?
-            .and_then(|name| kind_from_name(&name))
-            == Some(PayloadKind::Json);
-    let (payload, metadata) = if is_null {
-        let payload = Payload {
-            kind: PayloadKind::Json,
-            bytes: Bytes::from_static(b"null"),
-        };
-        (
-            payload,
-            object.metadata(Property::Metadata)?.unwrap_or_default(),
-        )
-    } else {
-        content(message, &object)?
-    };
+    let (payload, metadata) = content(message, &object)?;
     Ok((payload, metadata, ttl_seconds(&object)?))
 }
 

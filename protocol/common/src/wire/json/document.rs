@@ -4,14 +4,14 @@ use serde_json::value::RawValue;
 
 use crate::wire::limits::JSON_DEPTH_MAX;
 
-/// Returns true if a client may publish `text` as JSON. It must pass `is_document` and must not be `null`,
+/// Returns true if `text` may be published as JSON. It must pass `is_document` and must not be `null`,
 /// because the official JavaScript client drops a message with that payload on arrival.
 pub(in crate::wire) fn is_payload(text: &[u8]) -> bool {
     is_document(text) && text.trim_ascii() != b"null"
 }
 
 /// Returns true if `text` is valid JSON and shallow enough to be embedded in a message.
-pub(in crate::wire) fn is_document(text: &[u8]) -> bool {
+fn is_document(text: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(text) else {
         return false;
     };

@@ -155,9 +155,8 @@ fn parse_payload(data_type: DataType, data: &str) -> Result<Payload, &'static st
             kind: PayloadKind::Text,
             bytes: data.to_owned().into(),
         }),
-        DataType::Json => {
-            Payload::json(data.trim().to_owned().into()).ok_or("the data is not valid JSON")
-        }
+        DataType::Json => Payload::json(data.trim().to_owned().into())
+            .ok_or("the data is not valid JSON, is null, or is nested too deeply"),
         DataType::Binary => {
             let bytes = BASE64_STANDARD
                 .decode(data.trim())
