@@ -82,6 +82,10 @@ fn parse_metadata(headers: &HeaderMap) -> Result<Metadata, InvalidResponse> {
         let Some(key) = name.as_str().strip_prefix(METADATA_PREFIX) else {
             continue;
         };
+        // Azure's emulator ignores a header that has only the prefix.
+        if key.is_empty() {
+            continue;
+        }
         let value = headers
             .get_all(name)
             .iter()
@@ -292,16 +296,25 @@ mod tests {
     }
 
     #[test]
+    fn a_metadata_header_without_a_key_is_ignored() {
+        let bare = ("X-WebPubSub-Metadata-", "ignored");
+        assert_eq!(parse(&[bare], b""), Ok(HandlerResponse::default()));
+        let lines = [
+            ("X-WebPubSub-Metadata-K", "1"),
+            ("X-WebPubSub-Metadata-K", "2"),
+            bare,
+        ];
+        let reply = parse(&lines, b"x").unwrap().reply.unwrap();
+        assert_eq!(reply.metadata.iter().collect::<Vec<_>>(), [("k", "2")]);
+    }
+
+    #[test]
     fn metadata_limits_are_enforced() {
         let key = format!("{METADATA_PREFIX}{}", "k".repeat(256));
         let value = "v".repeat(1024);
         assert!(parse(&[(&key, &value)], b"").is_ok());
         assert_eq!(
             parse(&[(&format!("{key}k"), "v")], b""),
-            Err(InvalidResponse::Metadata(MetadataError::Key))
-        );
-        assert_eq!(
-            parse(&[(METADATA_PREFIX, "v")], b""),
             Err(InvalidResponse::Metadata(MetadataError::Key))
         );
         let long = format!("{value}v");
