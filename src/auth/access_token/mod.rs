@@ -27,10 +27,10 @@ pub const CLOCK_SKEW_SECONDS: u64 = 300;
 /// claims.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientClaims {
-    /// The `sub` claim, or the `nameidentifier` claim if `sub` is absent or empty. A number is converted to
-    /// text. Never empty, and never contains control characters.
+    /// The `sub` claim, or if that is absent or empty, `nameid` or its long form `nameidentifier`. A number is
+    /// converted to text. Never empty, and never contains control characters.
     pub user_id: Option<String>,
-    /// The `role` claim, in token order. Not validated: unknown roles have no effect.
+    /// The `role` claim and then its long form, in token order. Not validated: unknown roles have no effect.
     pub roles: Vec<String>,
     /// The `webpubsub.group` claim: the groups that the session joins when it opens. The names are not
     /// validated.
@@ -167,17 +167,16 @@ impl AccessKeys {
         let accepts = |aud: &str| audience.accepts(aud);
         let (claims, _) =
             self.verify_claims(token, accepts, || audience.expected(), now_unix_seconds)?;
-        let is_non_empty = |user: &String| !user.is_empty();
-        let user_id = claims
-            .sub
-            .filter(is_non_empty)
-            .or(claims.name_identifier.filter(is_non_empty));
+        let users = [claims.sub, claims.nameid, claims.name_identifier];
+        let user_id = users.into_iter().flatten().find(|user| !user.is_empty());
         if user_id.as_deref().is_some_and(has_control_chars) {
             return Err(TokenError::BadUser);
         }
+        let mut roles = OneOrMany::into_vec(claims.role);
+        roles.extend(OneOrMany::into_vec(claims.long_role));
         Ok(ClientClaims {
             user_id,
-            roles: OneOrMany::into_vec(claims.role),
+            roles,
             groups: OneOrMany::into_vec(claims.group),
         })
     }
@@ -372,9 +371,13 @@ struct ReceivedClaims {
     #[serde(default, deserialize_with = "string_or_number")]
     sub: Option<String>,
     #[serde(default, deserialize_with = "string_or_number")]
+    nameid: Option<String>,
+    #[serde(default, deserialize_with = "string_or_number")]
     #[serde(rename = "http://schemas.xmlsoap.org/ws/2005/05/identity/claims/nameidentifier")]
     name_identifier: Option<String>,
     role: Option<OneOrMany>,
+    #[serde(rename = "http://schemas.microsoft.com/ws/2008/06/identity/claims/role")]
+    long_role: Option<OneOrMany>,
     #[serde(rename = "webpubsub.group")]
     group: Option<OneOrMany>,
 }

@@ -288,6 +288,12 @@ fn aud_must_name_this_endpoint_and_hub() {
 #[test]
 fn the_user_comes_from_sub_or_else_from_nameidentifier() {
     let user = |changes| verify_claims(changes).map(|claims| claims.user_id);
+    assert_eq!(user(json!({"nameid": "di"})), Ok(Some("di".into())));
+    assert_eq!(user(json!({"nameid": "d\ni"})), Err(TokenError::BadUser));
+    assert_eq!(
+        user(json!({"sub": "ann", "nameid": 7})),
+        Ok(Some("ann".into()))
+    );
     assert_eq!(user(json!({"sub": "ann"})), Ok(Some("ann".into())));
     assert_eq!(
         user(json!({NAME_IDENTIFIER: "bob"})),
@@ -353,6 +359,17 @@ fn signing_refuses_a_user_id_with_control_characters() {
             "{user:?}"
         );
     }
+}
+
+#[test]
+fn roles_also_come_from_the_long_claim_of_dotnet() {
+    const LONG_ROLE: &str = "http://schemas.microsoft.com/ws/2008/06/identity/claims/role";
+    let roles = |changes| verify_claims(changes).unwrap().roles;
+    assert_eq!(roles(json!({LONG_ROLE: "a"})), ["a"]);
+    assert_eq!(
+        roles(json!({"role": "a", LONG_ROLE: ["b", "c"]})),
+        ["a", "b", "c"]
+    );
 }
 
 #[test]
