@@ -45,6 +45,14 @@ pub enum Input {
         /// The way in which the socket ended.
         end: SocketEnd,
     },
+    /// The client's close frame has a reason. If that frame ends the session, the application is told the reason.
+    /// This input is ignored after the socket's `SocketClosed`.
+    CloseReason {
+        /// The session and socket concerned.
+        session: SessionHandle,
+        /// The text in the close frame.
+        reason: Box<str>,
+    },
     /// A command from the application; answered by [`Output::CommandDone`](super::Output::CommandDone).
     Command(Box<Command>),
     /// The application asks for a subscription's next messages; answered by

@@ -203,6 +203,9 @@ impl Hub {
                 requests::receive(ctx, eviction, session, requests)
             }
             Input::SocketClosed { session, end } => sockets::on_closed(ctx, session, end),
+            Input::CloseReason { session, reason } => {
+                sockets::on_close_reason(ctx, session, reason)
+            }
             Input::Command(command) => commands::execute(ctx, features, *command),
             Input::Records(records) => {
                 self.scheduler.push(records);

@@ -299,6 +299,7 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
 /// attached since. If the session's end has already been decided, its socket is only detached or closed.
 pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     let SessionHandle { key, attach_id } = handle;
+    let close_reason = ctx.shared.close_reasons.remove(&key);
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
     };
@@ -345,9 +346,20 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
         SocketEnd::Violation(_) => EndReason::ProtocolViolation,
     };
     session.phase = Phase::Finishing(reason);
+    if let Some(text) = close_reason {
+        ctx.shared.close_reasons.insert(key, text);
+    }
     routes::on_socket_ended(ctx, key);
     requests::end_if_awaiting_call(ctx, key);
     requests::append_next_batch(ctx, key);
+}
+
+/// Keeps the reason in a socket's close frame for [`on_closed`].
+pub fn on_close_reason(ctx: &mut LiveContext, handle: SessionHandle, reason: Box<str>) {
+    let session = ctx.sessions.get(handle.key);
+    if session.is_some_and(|session| session.outbox.lock().is_current(handle.attach_id)) {
+        ctx.shared.close_reasons.insert(handle.key, reason);
+    }
 }
 
 /// Updates a session that has lost its socket and may be resumed:

@@ -302,6 +302,13 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             }
             Message::Frame(_) => return,
             Message::Close(frame) => {
+                // A reply to the gateway's close frame only echoes its reason.
+                if let Some(frame) = &frame
+                    && !frame.reason.is_empty()
+                    && self.link.gateway_close_cause().is_none()
+                {
+                    self.socket.report_close_reason(frame.reason.as_str());
+                }
                 batch.end = Some(match frame {
                     Some(frame) if is_substitute_close_frame(&frame) => {
                         ReadEnd::Violation(Close::BROKEN_FRAMING)

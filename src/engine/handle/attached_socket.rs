@@ -130,6 +130,14 @@ impl AttachedSocket {
         self.report_end(end).await;
     }
 
+    /// Passes on the reason in the client's close frame, without waiting. If the hub's inbox is full, the socket's
+    /// end may overtake it, and the application is then told no reason.
+    pub fn report_close_reason(&self, reason: &str) {
+        let session = self.attachment.session;
+        let reason = reason.into();
+        send_from_drop(&self.inbox, Input::CloseReason { session, reason });
+    }
+
     /// Like [`close`](Self::close), but keeps the handle, so that the caller can correct `end` later. For
     /// example, `Closed` may be followed by `ClosedWithoutCode` once the close handshake is complete.
     pub async fn report_end(&self, end: SocketEnd) {

@@ -42,11 +42,13 @@ pub fn apply_session_record(
         SessionRecord::Ended {
             reason,
             disconnected_number,
+            close_reason,
             ..
         } => {
             let cause = EndCause::Decided {
                 reason: *reason,
                 event_number: *disconnected_number,
+                close_reason: close_reason.clone(),
             };
             if let Some(key) = ctx.session {
                 ctx.end_session(key, cause);

@@ -40,9 +40,11 @@ pub mod webhooks;
 
 pub use rules::HubRules;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::base::config::HubConfig;
+use super::base::ids::SessionKey;
 use super::base::log_state::LogState;
 use crate::log::Proposer;
 use crate::session::MemoryBudget;
@@ -59,6 +61,9 @@ pub struct Shared {
     /// Checks publishes against the backlog limits of subscriptions.
     pub backpressure: Backpressure,
     pub stream_ends: EndQueue,
+    /// The reasons in clients' close frames, until their sessions' ends are proposed. They are here so that an idle
+    /// session needs no room for one.
+    pub close_reasons: BTreeMap<SessionKey, Box<str>>,
 }
 
 impl Shared {
@@ -66,6 +71,7 @@ impl Shared {
         Self {
             reports: Reports::default(),
             stream_ends: EndQueue::default(),
+            close_reasons: BTreeMap::new(),
             backpressure: Backpressure::new(config, budget.application()),
         }
     }

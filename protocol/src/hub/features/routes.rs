@@ -141,6 +141,7 @@ impl Features {
             | Input::Resume(_)
             | Input::Requests { .. }
             | Input::SocketClosed { .. }
+            | Input::CloseReason { .. }
             | Input::Command(_)
             | Input::Records(_)
             | Input::Continue

@@ -286,7 +286,11 @@ fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
         EndCause::Decided {
             reason,
             event_number,
-        } => ((*event_number)?, reason_text(*reason)),
+            close_reason,
+        } => (
+            (*event_number)?,
+            close_reason.as_deref().unwrap_or(reason_text(*reason)),
+        ),
         EndCause::Closed { message, notify } => (notify.then_some(last_number)?, message.as_str()),
         EndCause::BootGone { notify } => {
             (notify.then_some(last_number)?, "The gateway was restarted.")

@@ -116,11 +116,13 @@ pub fn propose_end(
     // Without the ack floor, an audit that replays the log would count the last acknowledged messages as
     // unacknowledged.
     let sequence_ack = outbox.lock().ack_floor();
+    let close_reason = ctx.shared.close_reasons.remove(&key);
     let body = Body::Session(SessionRecord::Ended {
         connection_id,
         reason,
         disconnected_number,
         attach_offset,
+        close_reason: close_reason.filter(|_| reason == EndReason::ClientClosed),
     });
     ctx.propose_with(
         body,
@@ -166,6 +168,7 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
         notifier,
         ..
     } = ended;
+    ctx.shared.close_reasons.remove(&key);
     let mut outbox = session.outbox.lock();
     let (reason, should_report) = match cause {
         EndCause::Decided { reason, .. } => (Some(reason), ctx.role.is_live_as(notifier)),

@@ -283,6 +283,8 @@ pub enum EndCause {
     Decided {
         reason: EndReason,
         event_number: Option<u64>,
+        /// The reason in the client's close frame.
+        close_reason: Option<Box<str>>,
     },
     /// The application closed it. The client receives `message`.
     Closed { message: String, notify: bool },

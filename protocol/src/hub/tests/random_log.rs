@@ -494,6 +494,7 @@ impl LogWriter {
                         reason,
                         disconnected_number: disconnected,
                         attach_offset: None,
+                        close_reason: None,
                     }),
                 )
             }

@@ -532,6 +532,31 @@ fn a_failed_event_closes_a_raw_client_with_1011() {
 }
 
 #[test]
+fn the_application_gets_the_reason_of_the_close_frame_that_ends_the_session() {
+    let mut world = World::with_disconnected_handler();
+    let alice = world.open("alice");
+    world.handle(Input::CloseReason {
+        session: alice.attachment.session,
+        reason: "bye".into(),
+    });
+    world.close_normally(&alice);
+    assert_eq!(world.take_disconnected().reason, "bye");
+
+    let bob = world.open("bob");
+    world.handle(Input::CloseReason {
+        session: bob.attachment.session,
+        reason: "back soon".into(),
+    });
+    world.close(&bob, SocketEnd::Closed);
+    world.wait_ms(3_600_000);
+    world.commit_all();
+    assert_eq!(
+        world.take_disconnected().reason,
+        "The connection recovery timeout expired."
+    );
+}
+
+#[test]
 fn a_closed_session_ends_without_waiting_for_its_handler_call() {
     for (subprotocol, end) in [
         (Subprotocol::Raw, SocketEnd::Lost),

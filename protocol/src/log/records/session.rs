@@ -88,6 +88,9 @@ pub enum SessionRecord {
         /// that resume reaches the log first, the session must not end.
         #[n(3)]
         attach_offset: Option<Offset>,
+        /// The reason in the close frame with which the client has ended the session, if it gave one.
+        #[n(4)]
+        close_reason: Option<Box<str>>,
     },
     /// A member of a watched group has been without a socket for a while, or has one again.
     #[n(6)]
@@ -161,9 +164,13 @@ impl SessionRecord {
                 group,
                 ..
             } => Size::of(connection_id.as_str()).add_text(group.as_str()),
-            Self::Ended { connection_id, .. } | Self::Away { connection_id, .. } => {
-                Size::of(connection_id.as_str())
-            }
+            Self::Ended {
+                connection_id,
+                close_reason,
+                ..
+            } => Size::of(connection_id.as_str())
+                .add_text(close_reason.as_deref().unwrap_or_default()),
+            Self::Away { connection_id, .. } => Size::of(connection_id.as_str()),
         }
     }
 }

@@ -147,6 +147,13 @@ test("the session of an unreliable or raw client ends with its socket (10)", asy
   assert.equal(application.of("chat").length, 6);
 });
 
+test("the disconnected event has the reason in the client's close frame", async (t) => {
+  const client = await connectJson(t);
+  client.socket.close(1000, "bye");
+  const [disconnected] = await application.seen("chat", 1, "disconnected");
+  assert.equal(disconnected.reason, "bye");
+});
+
 test("close code 1000 ends the session, and other codes leave it resumable (10)", async (t) => {
   const client = await connectJson(t);
   await client.close(4000);

@@ -220,6 +220,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 reason: EndReason::Expired,
                 disconnected_number: None,
                 attach_offset: None,
+                close_reason: None,
             })),
         ),
     ]
@@ -368,6 +369,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
                 reason: EndReason::Expired,
                 disconnected_number: Some(3),
                 attach_offset: None,
+                close_reason: None,
             })),
         ),
         (
@@ -467,6 +469,7 @@ fn node_records() -> Vec<(&'static str, Record)> {
         reason: EndReason::Expired,
         disconnected_number: None,
         attach_offset: Some(Offset(300)),
+        close_reason: None,
     });
     let status = crate::log::NodeStatus {
         version: "1".to_owned(),

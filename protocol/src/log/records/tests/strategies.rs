@@ -247,16 +247,18 @@ fn body() -> impl Strategy<Value = Body> {
             connection_id(),
             reason(),
             option::of(any::<u64>()),
-            option::of(any::<u64>())
+            option::of(any::<u64>()),
+            any::<Option<Box<str>>>()
         )
             .prop_map(
-                |(connection_id, reason, disconnected_number, attach_offset)| {
+                |(connection_id, reason, disconnected_number, attach_offset, close_reason)| {
                     let attach_offset = attach_offset.map(Offset);
                     Body::Session(SessionRecord::Ended {
                         connection_id,
                         reason,
                         disconnected_number,
                         attach_offset,
+                        close_reason,
                     })
                 }
             ),
