@@ -13,6 +13,7 @@ use crate::support::{Token, scaled_count, with_timeout};
 
 scenarios!(
     jobs_are_completed_abandoned_and_dead_lettered,
+    a_worker_that_stops_releases_the_jobs_that_it_has_not_taken,
     a_lease_is_renewed_and_its_loss_cancels_the_job,
     a_job_whose_lease_ran_out_in_the_outbox_is_not_handed_over,
     a_worker_subscribes_again_after_a_resume_and_in_a_new_session,
@@ -35,13 +36,18 @@ async fn create(hub: &Hub, settings: Value) {
         .await;
 }
 
-async fn wait_for_completions(hub: &Hub, count: u64) {
+/// Waits until the subscription `jobs` meets a condition, and returns it.
+async fn status_once(hub: &Hub, condition: impl Fn(&Value) -> bool) -> Value {
     with_timeout(async {
-        while hub.rest("GET", "subscriptions/jobs", "").await["completed"] != count {
+        loop {
+            let status = hub.rest("GET", "subscriptions/jobs", "").await;
+            if condition(&status) {
+                return status;
+            }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })
-    .await;
+    .await
 }
 
 /// Returns the only message of `jobs` that is in `state`.
@@ -88,6 +94,13 @@ async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
     with_timeout(job.abandon(Some(Duration::ZERO)))
         .await
         .unwrap();
+    let job = with_timeout(jobs.next()).await.unwrap();
+    with_timeout(job.release(Some(Duration::ZERO)))
+        .await
+        .unwrap();
+    let job = with_timeout(jobs.next()).await.unwrap();
+    let release = client.transaction().release(&job, Some(Duration::ZERO));
+    with_timeout(release.commit()).await.unwrap();
     drop(with_timeout(jobs.next()).await.unwrap());
     let job = with_timeout(jobs.next()).await.unwrap();
     assert_eq!((job.key(), job.attempt()), (&*key, 3));
@@ -128,6 +141,20 @@ async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
         (job.message().text(), job.attempt()),
         (Some("for the next worker"), 1)
     );
+}
+
+async fn a_worker_that_stops_releases_the_jobs_that_it_has_not_taken(hub: &mut Hub) {
+    create(hub, json!({"deliveriesMax": 1})).await;
+    let client = hub.bystander(&["in"]).await;
+    let jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
+    hub.publish("in", ["unseen"]).await;
+    status_once(hub, |status| status["leased"] != 0).await;
+    // The job has arrived once a later message has.
+    hub.publish("in", ["end"]).await;
+    texts_until_end(&client).await;
+    drop(jobs);
+    status_once(hub, |status| status["released"] != 0).await;
+    assert_eq!(hub.rest("GET", "subscriptions/jobs", "").await["dead"], 0);
 }
 
 /// On an overloaded machine a renewal can be too late. So this counts renewals, and takes the job again if so.
@@ -363,7 +390,7 @@ async fn killed_workers_publish_one_output_for_each_job(hub: &mut Hub) {
         worker.kill().await;
     }
     let _worker = hub.spawn("worker");
-    wait_for_completions(hub, rounds * 10).await;
+    status_once(hub, |status| status["completed"] == rounds * 10).await;
     hub.publish("out", ["end"]).await;
     let mut outputs = texts_until_end(&observer).await;
     outputs.sort_by_key(|text| text.parse::<u64>().unwrap());

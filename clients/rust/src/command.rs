@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use oncewire_common::wire::{
-    self, AckId, Delivery, GroupName, InvokeResponse, Payload, RewindOutcome, StreamError,
+    self, AckId, Delivery, GroupName, InvokeResponse, Outcome, Payload, RewindOutcome, StreamError,
     StreamId, StreamOptions, Upstream,
 };
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
@@ -63,9 +63,9 @@ pub(crate) enum Command {
         jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
         reply: Reply<()>,
     },
-    /// Abandons the job with this delivery id, which the application has dropped. Does nothing if the job is
-    /// settled or its lease is lost.
-    AbandonJob(String),
+    /// Abandons or releases the job with this delivery id, which the application has dropped. Does nothing if
+    /// the job is settled or its lease is lost.
+    ReturnJob(String, Outcome),
     /// From now on, applies the presence messages of this companion group to a roster, the list of the
     /// watched group's members. This does not join the companion group.
     Watch(GroupName, watch::Sender<Roster>, Reply<()>),

@@ -16,7 +16,7 @@ use crate::message::Message;
 /// One worker of a durable subscription, from [`Client::subscribe`](crate::Client::subscribe).
 ///
 /// It subscribes again after each resume and in each new session, until the gateway ends or refuses it.
-/// Dropping it unsubscribes, and abandons the jobs that have arrived but that `next` has not returned yet.
+/// Dropping it unsubscribes, and releases the jobs that have arrived but that `next` has not returned yet.
 #[derive(Debug)]
 pub struct Subscription {
     leases: mpsc::UnboundedReceiver<Result<Lease, Error>>,
@@ -85,10 +85,11 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         self.leases.close();
-        // Unsubscribe first, or the abandoned jobs could be assigned to this worker again.
+        // Unsubscribe first, or the released jobs could be assigned to this worker again.
         self.handle.send(Command::RemoveDropped);
         while let Ok(Ok(lease)) = self.leases.try_recv() {
-            self.handle.send(Command::AbandonJob(lease.delivery.id));
+            self.handle
+                .send(Command::ReturnJob(lease.delivery.id, Outcome::Release));
         }
     }
 }
@@ -136,7 +137,7 @@ impl Job {
         &self.message
     }
 
-    /// Returns the number of this delivery of the message, from 1.
+    /// Returns the number of this attempt, from 1. After a release, the next delivery has the same number.
     pub fn attempt(&self) -> u32 {
         self.delivery.attempt
     }
@@ -178,8 +179,8 @@ impl Job {
         }
     }
 
-    /// Sets the reason that is sent when this job is abandoned or dead-lettered by one of its methods or in a
-    /// transaction. Operators see the last reason with the message. It is cut to 1,024 bytes.
+    /// Sets the reason that is sent when this job is abandoned, released or dead-lettered by one of its methods or
+    /// in a transaction. Operators see the last reason with the message. It is cut to 1,024 bytes.
     #[must_use = "a job that is dropped is abandoned without a reason"]
     pub fn with_reason(mut self, reason: impl Display) -> Self {
         let mut reason = reason.to_string();
@@ -204,6 +205,15 @@ impl Job {
     /// Fails with the name [`Stale`](crate::ErrorName::Stale) if the lease was lost.
     pub async fn abandon(self, delay: Option<Duration>) -> Result<(), Error> {
         self.settle(Outcome::Abandon, delay).await
+    }
+
+    /// Like [`Job::abandon`], but the attempt does not count, and `None` means a delay of one second. Use it when
+    /// the worker stops, or has to wait for another service.
+    ///
+    /// # Errors
+    /// Fails with the name [`Stale`](crate::ErrorName::Stale) if the lease was lost.
+    pub async fn release(self, delay: Option<Duration>) -> Result<(), Error> {
+        self.settle(Outcome::Release, delay).await
     }
 
     /// Makes the message a dead letter, without further attempts. It stays in its subscription, where an
@@ -247,8 +257,9 @@ impl Job {
 impl Drop for Job {
     /// Abandons the job. The driver ignores the command if the job is settled or its lease is lost.
     fn drop(&mut self) {
+        let id = std::mem::take(&mut self.delivery.id);
         self.message
             .handle
-            .send(Command::AbandonJob(std::mem::take(&mut self.delivery.id)));
+            .send(Command::ReturnJob(id, Outcome::Abandon));
     }
 }

@@ -63,6 +63,11 @@ impl<'a> Transaction<'a> {
         self.settle(job.settlement(Outcome::Abandon, delay))
     }
 
+    /// Releases a job, as [`Job::release`] does.
+    pub fn release(self, job: &'a Job, delay: Option<Duration>) -> Self {
+        self.settle(job.settlement(Outcome::Release, delay))
+    }
+
     /// Dead-letters a job, as [`Job::dead_letter`] does.
     pub fn dead_letter(self, job: &'a Job) -> Self {
         self.settle(job.settlement(Outcome::DeadLetter, None))

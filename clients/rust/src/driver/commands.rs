@@ -50,7 +50,9 @@ impl Driver {
                 self.workers
                     .subscribe(session, name, credit, worker_name, jobs, reply);
             }
-            Command::AbandonJob(delivery) => self.workers.abandon(session, &delivery),
+            Command::ReturnJob(delivery, outcome) => {
+                self.workers.give_back(session, &delivery, outcome)
+            }
             Command::Watch(group, roster, reply) => {
                 self.inbox.allows_unread = true;
                 session.reply(reply, self.watchers.add(group, roster))

@@ -40,8 +40,8 @@ pub(super) enum Origin {
     Subscribe,
     /// The renewal of a job's lease.
     Renew,
-    /// The client's own request to leave, unsubscribe or abandon, after the application has dropped the
-    /// object that stood for the membership, the subscription or the lease. Also a request to abandon a job
+    /// The client's own request to leave, unsubscribe, abandon or release, after the application has dropped
+    /// the object that stood for the membership, the subscription or the lease. Also a request to abandon a job
     /// of an earlier process. Its outcome is ignored.
     Cleanup,
 }

@@ -245,7 +245,7 @@ impl Workers {
     /// Handles the outcome of a renewal:
     ///
     /// * A success schedules the next renewal. If the job was withheld, it is passed to its worker, or
-    ///   abandoned if the worker is gone.
+    ///   released if the worker is gone.
     /// * A refusal cancels the job, unless it is the temporary `InternalServerError`.
     /// * After any other error, the renewal is repeated.
     pub fn on_renewed(
@@ -273,7 +273,9 @@ impl Workers {
                 lease.timer = timer;
                 match self.workers.get(&lease.delivery.subscription) {
                     Some(worker) => hand_over(session, worker, lease),
-                    None if lease.withheld.is_some() => return self.abandon(session, id),
+                    None if lease.withheld.is_some() => {
+                        return self.give_back(session, id, Outcome::Release);
+                    }
                     None => {}
                 }
                 self.schedule(timer);
@@ -325,13 +327,10 @@ impl Workers {
         }
     }
 
-    /// Abandons a job that the application has dropped without settling it.
-    pub fn abandon(&mut self, session: &mut Session, id: &str) {
+    /// Abandons or releases a job that the application will not settle.
+    pub fn give_back(&mut self, session: &mut Session, id: &str, outcome: Outcome) {
         if let Some(lease) = self.leases.remove(id) {
-            session.submit(
-                settle_request(&lease.delivery, Outcome::Abandon),
-                Origin::Cleanup,
-            );
+            session.submit(settle_request(&lease.delivery, outcome), Origin::Cleanup);
         }
     }
 
@@ -357,7 +356,7 @@ impl Workers {
 
     /// Does nothing before `next_deadline`. From then on:
     ///
-    /// * abandons each job that was sent to a `Subscription` which the application had already dropped;
+    /// * releases each job that was sent to a `Subscription` which the application had already dropped;
     /// * renews the leases that are due;
     /// * forgets each job that no worker has claimed before its lease ran out.
     pub fn fire_timers(&mut self, session: &mut Session) {
@@ -369,7 +368,7 @@ impl Workers {
             // The application dropped its `Subscription` before the job reached it.
             Timer::RenewAt(_) if lease.is_settled.is_closed() => {
                 session.submit(
-                    settle_request(&lease.delivery, Outcome::Abandon),
+                    settle_request(&lease.delivery, Outcome::Release),
                     Origin::Cleanup,
                 );
                 false
