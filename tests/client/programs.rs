@@ -31,6 +31,7 @@ pub fn run(program: &str, protocol: Protocol) {
             "consumer" => consume(builder, argument).await,
             "transformer" => transform(builder).await,
             "worker" => work(builder, argument).await,
+            "fragile" => work_until_fatal(builder).await,
             _ => panic!("no such program"),
         }
     });
@@ -133,5 +134,20 @@ async fn work(builder: Builder, pause_at: &str) {
                 "{error}"
             );
         }
+    }
+}
+
+/// Completes each job of the subscription `jobs` in turn, but hangs at the job `fatal`.
+async fn work_until_fatal(builder: Builder) {
+    let client = builder.connect().await.unwrap();
+    let mut jobs = client.subscribe("jobs", 8).await.unwrap();
+    loop {
+        let job = jobs.next().await.unwrap();
+        if job.message().text() == Some("fatal") {
+            // The other jobs of its record arrive before the answer to a later request.
+            client.join("nowhere").await.unwrap();
+            reach("fatal", "fatal");
+        }
+        job.complete().await.unwrap();
     }
 }

@@ -22,6 +22,7 @@ scenarios!(
     a_worker_that_never_reads_messages_lives,
     slow_consumer,
     a_restarted_worker_hands_its_jobs_back,
+    a_job_that_kills_a_worker_with_a_store_takes_no_other_with_it,
     killed_workers_publish_one_output_for_each_job,
 );
 
@@ -370,6 +371,36 @@ async fn a_restarted_worker_hands_its_jobs_back(hub: &mut Hub) {
         let mut worker = hub.spawn("worker working");
         worker.wait_for(&format!("attempt {attempt}")).await;
         worker.kill().await;
+    }
+}
+
+async fn a_job_that_kills_a_worker_with_a_store_takes_no_other_with_it(hub: &mut Hub) {
+    loop {
+        create(hub, json!({"deliveriesMax": 2, "ackWaitSeconds": 2})).await;
+        hub.publish("in", ["fatal", "1", "2", "3"]).await;
+        let mut worker = hub.spawn("fragile");
+        worker.wait_for("fatal").await;
+        worker.kill().await;
+        // On a slow machine, the leases can run out before the kill.
+        if status_once(hub, |status| status["workers"] == 0).await["redelivered"] == 0 {
+            break;
+        }
+        hub.rest("DELETE", "subscriptions/jobs", "").await;
+    }
+
+    // Only the first leases are short, so that a slow machine costs no job its last attempt.
+    let longer = json!({"ackWaitSeconds": 600}).to_string();
+    hub.rest("PATCH", "subscriptions/jobs", &longer).await;
+    loop {
+        let mut worker = hub.spawn("fragile");
+        let is_finished = |status: &Value| status["waiting"] == 0 && status["outstanding"] == 0;
+        tokio::select! {
+            () = worker.wait_for("fatal") => worker.kill().await,
+            status = status_once(hub, is_finished) => {
+                assert_eq!([&status["dead"], &status["completed"]], [1, 3]);
+                return;
+            }
+        }
     }
 }
 

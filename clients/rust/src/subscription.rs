@@ -97,8 +97,8 @@ impl Drop for Subscription {
 /// A message of a subscription, leased to this worker.
 ///
 /// The client renews the lease until the job is settled, so a job that hangs needs a timeout of its own.
-/// Dropping a job abandons it. After a crash, the next process that uses the client's store abandons the jobs
-/// that were not settled.
+/// Dropping a job abandons it. After a crash, the leases run out. But if there was only one job, the next process
+/// that uses the client's store abandons it at once.
 ///
 /// A message may be processed more than once. Its effects still happen only once if they are in the
 /// [`Transaction`](crate::Transaction) that completes it, or are saved together with [`Job::key`].

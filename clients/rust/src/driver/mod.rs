@@ -157,7 +157,7 @@ impl Driver {
             watchers: Watchers::new(snapshot.watched),
             invocations: Invocations::default(),
             streams: Streams::default(),
-            workers: Workers::restore(&mut session, snapshot.jobs),
+            workers: Workers::restore(&mut session, snapshot.jobs, snapshot.last_job),
             session,
             store: setup.store,
             write: None,
@@ -298,6 +298,7 @@ impl Driver {
             groups: self.groups.stored(self.inbox.has_unprocessed_messages()),
             watched: self.watchers.stored(),
             jobs: self.workers.stored(),
+            last_job: self.workers.last_job,
             state: self.inbox.state.clone(),
             has_passed_messages: self.inbox.has_passed_messages(&self.session),
         };
@@ -418,6 +419,7 @@ impl Driver {
         }
         self.session.outstanding.clear();
         self.inbox.on_session_lost(&mut self.session, reason);
+        self.workers.on_session_lost();
         self.groups = Groups::new(Default::default());
         self.watchers = Watchers::new(Vec::new());
     }

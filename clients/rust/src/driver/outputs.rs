@@ -236,6 +236,7 @@ impl Driver {
         self.inbox.on_session_lost(session, &error);
         self.groups.on_session_lost();
         self.watchers.on_session_lost();
+        self.workers.on_session_lost();
         session.is_dirty = true;
         session.emit(Event::SessionLost {
             connection_id,

@@ -29,6 +29,8 @@ pub(crate) struct Snapshot {
     pub(super) watched: Vec<GroupName>,
     /// Maps the delivery id of each unsettled job to the name of its subscription.
     pub(super) jobs: BTreeMap<String, String>,
+    /// The sequence id of the session's last job.
+    pub(super) last_job: u64,
     /// The application's own state.
     pub state: Option<Bytes>,
     /// True if messages that were acknowledged unread have been neither read nor reported as dropped.
@@ -66,6 +68,8 @@ struct Stored {
     jobs: BTreeMap<String, String>,
     #[prost(bool, tag = 11)]
     has_passed_messages: bool,
+    #[prost(uint64, tag = 12)]
+    last_job: u64,
     /// The format's version. This field has the highest tag, and so is written last. A value that was cut
     /// short lacks it.
     #[prost(uint32, tag = 100)]
@@ -103,6 +107,7 @@ impl Snapshot {
             watched: self.watched.iter().map(GroupName::to_string).collect(),
             state: self.state,
             jobs: self.jobs,
+            last_job: self.last_job,
             has_passed_messages: self.has_passed_messages,
             version: FORMAT_VERSION,
         };
@@ -155,6 +160,7 @@ impl Snapshot {
                 .map(|name| GroupName::new(name).ok())
                 .collect::<Option<_>>()?,
             jobs: stored.jobs,
+            last_job: stored.last_job,
             state: stored.state,
             has_passed_messages: stored.has_passed_messages,
         })
@@ -188,6 +194,7 @@ mod tests {
             groups: [(group.clone(), Group::default())].into(),
             watched: vec![group],
             jobs: [("delivery".into(), "subscription".into())].into(),
+            last_job: 43,
             state: Some("state".into()),
             has_passed_messages: true,
         }

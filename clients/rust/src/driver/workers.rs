@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use oncewire_common::client::ClientTime;
-use oncewire_common::wire::{AckId, Delivery, ErrorName, Outcome, Settle, Upstream};
+use oncewire_common::wire::{AckId, Delivery, ErrorName, Outcome, SequenceId, Settle, Upstream};
 use tokio::sync::{mpsc, watch};
 
 use super::session::{Origin, Session};
@@ -62,14 +62,25 @@ pub(super) struct Workers {
     leases: BTreeMap<String, HeldLease>,
     /// No timer is due before this time.
     next_deadline: Option<ClientTime>,
+    /// The sequence id of the session's last job. It is in the store before the application gets that job.
+    pub last_job: SequenceId,
 }
 
 impl Workers {
-    /// Returns an empty `Workers`, and abandons the `jobs` that an earlier process has left (see `stored`),
-    /// so that they need not wait for their leases to run out. If that process had saved a request to settle
-    /// a job, the request is resent first, so abandoning that job has no effect.
-    pub fn restore(session: &mut Session, jobs: BTreeMap<String, String>) -> Self {
-        for (delivery, subscription) in jobs {
+    /// Continues after an earlier process, which has left `jobs` (see `stored`), and whose last job had the sequence
+    /// id `last_job`.
+    ///
+    /// Any of those jobs may have killed that process. The gateway finds out which only if their leases run out: it
+    /// then gives each its last attempt alone. A single job can harm no other, so that is abandoned at once. If a
+    /// request to settle it was saved, the request is resent first, so abandoning it has no effect.
+    pub fn restore(
+        session: &mut Session,
+        mut jobs: BTreeMap<String, String>,
+        last_job: SequenceId,
+    ) -> Self {
+        if let Some((delivery, subscription)) = jobs.pop_first()
+            && jobs.is_empty()
+        {
             let settle = Settle {
                 subscription,
                 delivery,
@@ -85,7 +96,10 @@ impl Workers {
                 Origin::Cleanup,
             );
         }
-        Self::default()
+        Self {
+            last_job,
+            ..Self::default()
+        }
     }
 
     /// Returns the jobs to save in the client's store: a map from delivery id to subscription name.
@@ -147,6 +161,11 @@ impl Workers {
             worker.ack_id = None;
             worker.is_subscribed = false;
         }
+    }
+
+    /// Notes that sequence ids start again.
+    pub fn on_session_lost(&mut self) {
+        self.last_job = 0;
     }
 
     /// Subscribes all workers again on a new socket. Each request gets a new ack id, or the gateway would
@@ -212,8 +231,13 @@ impl Workers {
     }
 
     /// Starts to track a new job's lease. The job goes to the application if its worker is subscribed on the
-    /// current socket, and is withheld otherwise.
+    /// current socket, and is withheld otherwise. A job that an earlier process has received is dropped.
     pub fn on_delivery(&mut self, session: &mut Session, received: Received, delivery: Delivery) {
+        let sequence_id = received.watermark.sequence_id;
+        if sequence_id <= self.last_job {
+            return;
+        }
+        self.last_job = sequence_id;
         let (is_settled, receiver) = watch::channel(false);
         let job = Lease {
             received,
