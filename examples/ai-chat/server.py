@@ -43,7 +43,7 @@ User = Annotated[str, Depends(current_user)]
 
 
 def own_answer(user: User, answerId: Annotated[str, Body(embed=True, max_length=120)]) -> str:
-    if not answerId.startswith(f"{user}:"):
+    if answerId.rpartition(":")[0] != user:
         raise HTTPException(403, "This is not your answer.")
     return answerId
 
