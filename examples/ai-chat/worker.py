@@ -15,22 +15,37 @@ def user_turn(question):
     return {"role": "user", "content": f"{name}: {question['message']['parts'][0]['text']}"}
 
 
+def questions_before(history, question):
+    logged = [entry["data"] for entry in history if entry["dataType"] == "json" and "stream" not in entry]
+    if question in logged:
+        logged = logged[: logged.index(question)]
+    asked = []
+    for data in [*logged, question]:
+        if data["type"] != "question":
+            continue
+        # An edited question replaces its turn, and that user's later ones.
+        own = [earlier for earlier in asked if earlier["userId"] == data["userId"]]
+        ids = [earlier["message"]["id"] for earlier in own]
+        if data["message"]["id"] in ids:
+            replaced = own[ids.index(data["message"]["id"]) :]
+            asked = [earlier for earlier in asked if earlier not in replaced]
+        asked.append(data)
+    return asked[:-1]
+
+
 def conversation(history, question):
     answers = stream_texts(history)
     turns = [{"role": "system", "content": "You are the assistant in a group chat."}]
-    for data in (entry["data"] for entry in history if entry["dataType"] == "json"):
-        if data == question:
-            break
-        if data["type"] == "question" and answers.get(data["answerId"]):
-            turns += [user_turn(data), {"role": "assistant", "content": answers[data["answerId"]]}]
+    for earlier in questions_before(history, question):
+        if answer := answers.get(earlier["answerId"]):
+            turns += [user_turn(earlier), {"role": "assistant", "content": answer}]
     return [*turns, user_turn(question)]
 
 
 async def tokens(question):
     history = (await hub.history(ROOM))["value"]
-    if any(entry["data"] == {"type": "stop", "answerId": question["answerId"]} for entry in history):
-        return
-    messages = conversation(history, question)
+    from_server = [entry for entry in history if "fromUserId" not in entry]
+    messages = conversation(from_server, question)
     async with await openai.chat.completions.create(model=MODEL, messages=messages, stream=True) as chunks:
         async for chunk in chunks:
             if chunk.choices:
