@@ -2,7 +2,7 @@
 under asyncio.
 """
 
-from ._blocking import Hub, Job
+from ._blocking import Hub
 from ._errors import (
     Compacted,
     LeaseLost,
@@ -16,7 +16,7 @@ from ._errors import (
     Unavailable,
 )
 from ._hub import AsyncHub, SubscriptionSettings
-from ._job import AsyncJob
+from ._job import AsyncJob, Job
 from ._message import Message, stream_texts
 
 __all__ = [

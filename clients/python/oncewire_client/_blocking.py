@@ -1,22 +1,19 @@
-"""The blocking forms. Their methods take their signatures and their documentation from
-the `async` ones.
-"""
+"""The blocking form of a hub."""
 
-import asyncio
 import functools
-import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+import math
+from collections.abc import Callable, Iterator
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from ._hub import AsyncHub
-from ._job import AsyncJob, JobFields
-from ._threads import block_on, in_new_thread
-from ._worker import Fatal, Worker, exit_on_sigterm
+from ._handlers import Handler, Hook, ThreadWorker
+from ._hub import MessageState, Operations
+from ._rest import Listing, Rest
+from ._threads import blocking, run_blocking
+from ._transport import BlockingTransport
+from ._worker import GRACE_SECONDS, Options
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-WRONG_HANDLER = "Hub.work needs a plain `def` handler without `yield`. For an `async def`, use AsyncHub.work"
 
 
 def _direct(
@@ -31,52 +28,10 @@ def _direct(
     return call
 
 
-def _blocking(
-    method: Callable[Concatenate[Any, P], Awaitable[T]],
-) -> Callable[Concatenate[Any, P], T]:
-    """Turns an `async` method into one that waits for the result."""
-
-    @functools.wraps(method)
-    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return block_on(lambda: method(self._async, *args, **kwargs))
-
-    return call
-
-
-def _iterating(
-    method: Callable[Concatenate[Any, P], AsyncIterator[T]],
-) -> Callable[Concatenate[Any, P], Iterator[T]]:
-    """Turns an `async` generator method into a plain one."""
-
-    @functools.wraps(method)
-    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        items = method(self._async, *args, **kwargs)
-        while True:
-            try:
-                yield block_on(items.__anext__)
-            except StopAsyncIteration:
-                return
-
-    return call
-
-
-class Job(JobFields):
-    """The blocking form of `AsyncJob`."""
-
-    def __init__(self, job: AsyncJob) -> None:
-        super().__init__(job._message)
-        self._async = job
-        self.cancelled = job._lease.cancelled
-        """A `threading.Event`. It is set when the lease is lost, the worker stops or the job's stream is cancelled."""
-
-    complete = _blocking(AsyncJob.complete)
-    abandon = _blocking(AsyncJob.abandon)
-    dead_letter = _blocking(AsyncJob.dead_letter)
-    stream = _blocking(AsyncJob.stream)
-
-
 class Hub:
-    """The blocking form of `AsyncHub`. Threads can share it, and it works after a fork."""
+    """The blocking form of `AsyncHub`. A call is plain HTTP in the caller's thread,
+    without an event loop. Threads and greenlets can share it, and it works after a fork.
+    """
 
     def __init__(
         self,
@@ -85,54 +40,59 @@ class Hub:
         *,
         retry_seconds: float = 60,
     ) -> None:
-        self._async = AsyncHub(name, connection_string, retry_seconds=retry_seconds)
+        self._rest = Rest(name, connection_string, retry_seconds, BlockingTransport())
+        self._async = Operations(self._rest)
 
-    client_url = _direct(AsyncHub.client_url)
-    publish = _blocking(AsyncHub.publish)
-    transaction = _blocking(AsyncHub.transaction)
-    history = _blocking(AsyncHub.history)
-    history_after = _iterating(AsyncHub.history_after)
-    stream = _blocking(AsyncHub.stream)
-    cancel_stream = _blocking(AsyncHub.cancel_stream)
-    put_subscription = _blocking(AsyncHub.put_subscription)
-    update_subscription = _blocking(AsyncHub.update_subscription)
-    get_subscription = _blocking(AsyncHub.get_subscription)
-    list_subscriptions = _blocking(AsyncHub.list_subscriptions)
-    delete_subscription = _blocking(AsyncHub.delete_subscription)
-    subscription_messages = _iterating(AsyncHub.subscription_messages)
-    replay = _blocking(AsyncHub.replay)
-    purge = _blocking(AsyncHub.purge)
-    request = _blocking(AsyncHub.request)
-    close = _blocking(AsyncHub.close)
+    client_url = _direct(Operations.client_url)
+    publish = blocking(Operations.publish)
+    transaction = blocking(Operations.transaction)
+    history = blocking(Operations.history)
+    stream = blocking(Operations.stream)
+    cancel_stream = blocking(Operations.cancel_stream)
+    put_subscription = blocking(Operations.put_subscription)
+    update_subscription = blocking(Operations.update_subscription)
+    get_subscription = blocking(Operations.get_subscription)
+    list_subscriptions = blocking(Operations.list_subscriptions)
+    delete_subscription = blocking(Operations.delete_subscription)
+    replay = blocking(Operations.replay)
+    purge = blocking(Operations.purge)
+    request = blocking(Operations.request)
+    close = blocking(Operations.close)
+
+    def history_after(
+        self, group: str, position: str | None = None
+    ) -> Iterator[dict[str, Any]]:
+        """Yields a group's messages after a position, as `AsyncHub.history_after` does."""
+        return _messages(self._async._history_listing(group, position))
+
+    def subscription_messages(
+        self, name: str, state: MessageState
+    ) -> Iterator[dict[str, Any]]:
+        """Yields the messages in one state, as `AsyncHub.subscription_messages` does."""
+        return _messages(self._async._subscription_listing(name, state))
 
     def work(
         self,
         subscription: str,
-        handler: Callable[[Job], object],
+        handler: Handler,
         *,
         concurrency: int = 1,
         name: str | None = None,
+        around: Hook | None = None,
+        grace_seconds: float = GRACE_SECONDS,
+        renew_for_seconds: float = math.inf,
     ) -> None:
-        """Works as `AsyncHub.work` does, with a new thread for each job. Ctrl-C,
+        """Works as `AsyncHub.work` does, in up to `concurrency` reused threads. Ctrl-C,
         SIGTERM or `close` stops it.
 
         A thread can't be cancelled. Instead, `job.cancelled` is set, and the job's
         methods raise LeaseLost. The handler counts towards `concurrency` until it
-        returns. A worker that stops waits up to 5 seconds for it.
+        returns. After the grace time, this call waits up to 3 seconds for it.
         """
-        if not callable(handler) or inspect.iscoroutinefunction(handler):
-            raise TypeError(WRONG_HANDLER)
-        worker = Worker(
-            self._async._rest,
-            subscription,
-            functools.partial(_handle_in_thread, handler),
-            concurrency,
-            name,
+        options = Options(
+            subscription, concurrency, name, grace_seconds, renew_for_seconds
         )
-        with exit_on_sigterm():
-            failure = block_on(lambda: self._async._run(worker))
-        if failure is not None:
-            raise failure
+        run_blocking(ThreadWorker(self._rest, options, handler, around).run())
 
     def __enter__(self) -> Self:
         return self
@@ -141,26 +101,6 @@ class Hub:
         self.close()
 
 
-async def _handle_in_thread(handler: Callable[[Job], object], job: AsyncJob) -> None:
-    def handle() -> None:
-        try:
-            result = handler(Job(job))
-        except Exception:
-            raise
-        except BaseException as error:  # noqa: BLE001
-            raise Fatal(error) from None
-        # The body of such a handler has not run, so its job must not be completed.
-        if (
-            inspect.isawaitable(result)
-            or inspect.isgenerator(result)
-            or inspect.isasyncgen(result)
-        ):
-            raise Fatal(TypeError(WRONG_HANDLER))
-
-    thread = in_new_thread(handle)
-    try:
-        await asyncio.wait([thread])
-    finally:
-        # The thread outlives a cancellation, and keeps its place among the worker's
-        # jobs.
-        await thread
+def _messages(listing: Listing) -> Iterator[dict[str, Any]]:
+    while page := run_blocking(listing.next_page()):
+        yield from page["value"]

@@ -1,26 +1,20 @@
-"""The operations on a hub, for asyncio."""
+"""The operations on a hub, and their form for asyncio."""
 
-import asyncio
-import os
-import sys
+import math
 import uuid
-from collections.abc import (
-    AsyncIterator,
-    Awaitable,
-    Callable,
-    Iterable,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from datetime import datetime
+from http import HTTPStatus
 from typing import Any, Literal, Self, TypedDict, Unpack
 
 from ._errors import NotFound
-from ._job import AsyncJob
+from ._feeder import Source
+from ._handlers import AsyncHandler, AsyncHook, TaskWorker
 from ._message import Message, encode_message, encode_send, from_json
-from ._rest import Rest, parse_endpoint, request_identity, segment
-from ._stream import Chunks, StreamWriter, stream_path
-from ._worker import Worker, exit_on_sigterm
+from ._rest import Listing, Rest, parse_endpoint, request_identity, segment
+from ._stream import StreamWriter, stream_path
+from ._transport import AsyncTransport
+from ._worker import GRACE_SECONDS, Options, Worker
 
 MessageState = Literal["waiting", "leased", "delayed", "dead"]
 
@@ -39,28 +33,11 @@ class SubscriptionSettings(TypedDict, total=False):
     backlog_bytes_max: int
 
 
-class AsyncHub:
-    """A client for one hub's REST API, for asyncio. It connects at its first request,
-    so it can be a global.
+class Operations:
+    """What `Hub` and `AsyncHub` share. It awaits nothing but its transport."""
 
-    The connection string, `Endpoint=…;AccessKey=…;`, is read from ONCEWIRE_CONNECT
-    unless it is given. A call is retried for `retry_seconds`, which may be `math.inf`,
-    and takes effect at most once. It raises Refused, Unavailable or OutcomeUnknown.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        connection_string: str | None = None,
-        *,
-        retry_seconds: float = 60,
-    ) -> None:
-        if not retry_seconds >= 0:
-            raise ValueError("retry_seconds must be 0 or more")
-        if connection_string is None:
-            connection_string = os.environ.get("ONCEWIRE_CONNECT", "")
-        self._rest = Rest(name, connection_string, retry_seconds)
-        self._workers: dict[Worker, asyncio.Event] = {}
+    def __init__(self, rest: Rest) -> None:
+        self._rest = rest
 
     def client_url(
         self,
@@ -155,30 +132,18 @@ class AsyncHub:
         no history.
         """
         query = {"last": last, "before": before} if before else {"last": last}
-        listing: dict[str, Any] = {}
+        listing = Listing(self._rest, f"groups/{segment(group)}/messages", query)
+        last_page: dict[str, Any] = {}
         messages = []
-        async for page in self._rest.pages(f"groups/{segment(group)}/messages", query):
+        while page := await listing.next_page():
             messages += page["value"]
-            listing = page
-        return {**listing, "value": messages}
-
-    async def history_after(
-        self, group: str, position: str | None = None
-    ) -> AsyncIterator[dict[str, Any]]:
-        """Yields a group's messages after a position, such as the `end` of `history`,
-        or else all that are kept.
-
-        They are the gateway's JSON, oldest first. Raises Compacted if some may be gone.
-        """
-        query = {} if position is None else {"from": position}
-        async for page in self._rest.pages(f"groups/{segment(group)}/messages", query):
-            for message in page["value"]:
-                yield message
+            last_page = page
+        return {**last_page, "value": messages}
 
     async def stream(
         self,
         group: str,
-        chunks: Chunks,
+        chunks: Source,
         *,
         stream_id: str | None = None,
         metadata: Mapping[str, str] | None = None,
@@ -190,21 +155,29 @@ class AsyncHub:
         the stream is aborted and the exception propagates. The iterator is closed in
         every case; a blocking one only once its `next` has returned. The default
         `stream_id` is random. Raises StreamEnded if the id was used before.
-        """
-        writer = StreamWriter(
-            self._rest, group, str(uuid.uuid4()) if stream_id is None else stream_id
-        )
-        return await writer.write(chunks, metadata)
 
-    async def cancel_stream(self, group: str, stream_id: str) -> bool:
-        """Stops a stream, and completes its job. Returns False if it is not open: it
-        has ended, or its job still waits.
+        `chunks` may also be a function that returns the iterable. It is called once the
+        stream is open, and never if the stream was cancelled before.
         """
+        if stream_id is None:
+            stream_id = str(uuid.uuid4())
+        return await StreamWriter(self._rest, group, stream_id, metadata).write(chunks)
+
+    async def cancel_stream(
+        self, group: str, stream_id: str, *, pending_seconds: int = 3600
+    ) -> bool:
+        """Stops a stream, and completes its job. Returns False if it is not open.
+
+        If it has yet to open, the hub remembers this for `pending_seconds`, up to a
+        day, and cancels it as it opens.
+        """
+        path = f"{stream_path(group, stream_id)}/:cancel"
+        query = {"pendingSeconds": pending_seconds} if pending_seconds else {}
         try:
-            await self._rest.send("POST", f"{stream_path(group, stream_id)}/:cancel")
+            response = await self._rest.send("POST", path, query=query)
         except NotFound:
             return False
-        return True
+        return response.status_code != HTTPStatus.ACCEPTED
 
     async def put_subscription(
         self,
@@ -247,18 +220,6 @@ class AsyncHub:
         """Deletes a subscription with its messages, if it exists."""
         await self._rest.send("DELETE", _subscription_path(name))
 
-    async def subscription_messages(
-        self, name: str, state: MessageState
-    ) -> AsyncIterator[dict[str, Any]]:
-        """Yields the messages in one state as the gateway's JSON, with `key`,
-        `attempts` and `reason`. It leases nothing.
-        """
-        async for page in self._rest.pages(
-            f"{_subscription_path(name)}/messages", {"state": state}
-        ):
-            for message in page["value"]:
-                yield message
-
     async def replay(self, name: str, keys: Iterable[str] | None = None) -> int:
         """Queues the dead letters with these keys again, or all. Returns their number,
         or 0 if the first response was lost.
@@ -286,57 +247,104 @@ class AsyncHub:
         response = await self._rest.send(method.upper(), path.removeprefix("/"), body)
         return from_json(response.content) if response.content else None
 
+    async def close(self) -> None:
+        """Stops the workers, waits for them, and closes the connections. A later call
+        opens new ones.
+        """
+        await Worker.stop_all(self._rest)
+        await self._rest.transport.close()
+
+    def _history_listing(self, group: str, position: str | None) -> Listing:
+        query = {} if position is None else {"from": position}
+        return Listing(self._rest, f"groups/{segment(group)}/messages", query)
+
+    def _subscription_listing(self, name: str, state: MessageState) -> Listing:
+        path = f"{_subscription_path(name)}/messages"
+        return Listing(self._rest, path, {"state": state})
+
+    async def _object(self, method: str, path: str, body: Any = None) -> dict[str, Any]:
+        return dict((await self._rest.send(method, path, body)).json())
+
+
+class AsyncHub(Operations):
+    """A client for one hub's REST API, for asyncio. It connects at its first request,
+    so it can be a global.
+
+    The connection string, `Endpoint=…;AccessKey=…;`, is read from ONCEWIRE_CONNECT
+    unless it is given. A call is retried for `retry_seconds`, which may be `math.inf`,
+    and takes effect at most once. It raises Refused, Unavailable or OutcomeUnknown.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        connection_string: str | None = None,
+        *,
+        retry_seconds: float = 60,
+    ) -> None:
+        super().__init__(Rest(name, connection_string, retry_seconds, AsyncTransport()))
+
+    async def history_after(
+        self, group: str, position: str | None = None
+    ) -> AsyncIterator[dict[str, Any]]:
+        """Yields a group's messages after a position, such as the `end` of `history`,
+        or else all that are kept.
+
+        They are the gateway's JSON, oldest first. Raises Compacted if some may be gone.
+        """
+        listing = self._history_listing(group, position)
+        while page := await listing.next_page():
+            for message in page["value"]:
+                yield message
+
+    async def subscription_messages(
+        self, name: str, state: MessageState
+    ) -> AsyncIterator[dict[str, Any]]:
+        """Yields the messages in one state as the gateway's JSON, with `key`,
+        `attempts` and `reason`. It leases nothing.
+        """
+        listing = self._subscription_listing(name, state)
+        while page := await listing.next_page():
+            for message in page["value"]:
+                yield message
+
     async def work(
         self,
         subscription: str,
-        handler: Callable[[AsyncJob], Awaitable[object]],
+        handler: AsyncHandler,
         *,
         concurrency: int = 1,
         name: str | None = None,
+        around: AsyncHook | None = None,
+        grace_seconds: float = GRACE_SECONDS,
+        renew_for_seconds: float = math.inf,
     ) -> None:
         """Calls `handler` for each job of a subscription, up to `concurrency` at a
-        time. Operators see `name` with its leases.
+        time, inside the context manager `around(job)`. Operators see `name` with its
+        leases.
 
         A job is completed when the handler returns, and abandoned when it raises. Its
-        lease is renewed meanwhile, and the handler is cancelled if the lease is lost.
-        The worker outlasts outages, but raises a refusal, such as NotFound.
+        lease is renewed meanwhile, even if the event loop is blocked. The handler is
+        cancelled if the lease is lost, or at the first renewal after
+        `renew_for_seconds`. The worker outlasts outages, but raises a refusal, such as
+        NotFound.
 
-        Cancelling this call or closing the hub cancels the handlers, and abandons their
-        jobs at once. So does SIGTERM, which raises SystemExit unless the program has
-        its own handler.
+        Cancelling this call or closing the hub stops the worker. So does SIGTERM, which
+        then raises SystemExit, unless the program has its own handler. The worker
+        releases the jobs that it has not begun, and gives the others `grace_seconds`. A
+        second signal or cancellation ends that time. A handler that still runs is then
+        cancelled, and its job is abandoned once it has stopped or the process exits.
         """
-        loop = asyncio.get_running_loop()
-        with exit_on_sigterm(lambda: loop.call_soon_threadsafe(sys.exit)):
-            failure = await self._run(
-                Worker(self._rest, subscription, handler, concurrency, name)
-            )
-        if failure is not None:
-            raise failure
-
-    async def close(self) -> None:
-        """Stops the workers, and closes the connections. A later call opens new ones."""
-        workers = dict(self._workers)
-        for worker in workers:
-            worker.stop()
-        for ended in workers.values():
-            await ended.wait()
-        await self._rest.close()
+        options = Options(
+            subscription, concurrency, name, grace_seconds, renew_for_seconds
+        )
+        await TaskWorker(self._rest, options, handler, around).run()
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
-
-    async def _run(self, worker: Worker) -> BaseException | None:
-        self._workers[worker] = asyncio.Event()
-        try:
-            return await worker.run()
-        finally:
-            self._workers.pop(worker).set()
-
-    async def _object(self, method: str, path: str, body: Any = None) -> dict[str, Any]:
-        return dict((await self._rest.send(method, path, body)).json())
 
 
 def _subscription_path(name: str) -> str:

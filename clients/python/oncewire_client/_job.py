@@ -1,125 +1,15 @@
 """A message that a worker holds under a lease."""
 
-import asyncio
-import contextlib
-import enum
 import math
-import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from ._errors import STALE_CODE, LeaseLost, Refused
-from ._message import MESSAGE_ID_KEY, Message, decode_data, encode_message
-from ._rest import RESPONSE_SECONDS_MAX, Rest, segment
-from ._stream import Chunks, StreamWriter
-
-# The gateway refuses a longer reason.
-REASON_BYTES_MAX = 1024
-RENEWALS_PER_LEASE = 3
-
-
-class State(enum.Enum):
-    """The state of a lease.
-
-    HELD <--> SETTLING --> SETTLED
-      |          |
-      `--> LOST <'
-
-    SETTLING lasts for a request, or for a whole stream. If that fails without ending
-    the lease, the job is HELD again.
-    """
-
-    HELD = enum.auto()
-    SETTLING = enum.auto()
-    SETTLED = enum.auto()
-    LOST = enum.auto()
-
-
-class Lease:
-    """Renews and settles one delivery. It retries without a limit, because a lease
-    outlasts an outage of the gateway.
-    """
-
-    def __init__(self, rest: Rest, delivery: Mapping[str, Any]) -> None:
-        self.rest = rest
-        self.fields = {
-            "subscription": delivery["subscription"],
-            "delivery": delivery["id"],
-        }
-        self.state = State.HELD
-        self.cancelled = threading.Event()
-        # True if the failure of the job's stream has abandoned it.
-        self.is_aborted = False
-        self._seconds: int = delivery["waitSeconds"]
-        self._path = f"subscriptions/{segment(delivery['subscription'])}/:settle"
-
-    async def renew_until_lost(self) -> None:
-        interval = self._seconds / RENEWALS_PER_LEASE
-        # A renewal that gets no response must be repeated while the lease lasts.
-        timeout = min(max(interval, 1), RESPONSE_SECONDS_MAX)
-        body = {**self.fields, "outcome": "renew"}
-        while self.state is not State.LOST:
-            await asyncio.sleep(interval)
-            if self.state is State.SETTLED:
-                continue
-            try:
-                await self.rest.send(
-                    "POST",
-                    self._path,
-                    body,
-                    may_repeat=True,
-                    retry_seconds=math.inf,
-                    response_seconds=timeout,
-                )
-            except Refused as error:
-                # During a settlement, the lease may have ended by that very settlement.
-                # Only its response can tell.
-                if error.code is not None and self.state is State.HELD:
-                    self.lose()
-
-    @contextlib.contextmanager
-    def settling(self) -> Iterator[None]:
-        """Wraps the requests that settle the job. The job is settled if the block ends
-        without an exception.
-        """
-        self.raise_if_lost()
-        if self.state is not State.HELD:
-            raise RuntimeError(
-                "a job is settled once, and its stream settles it too: publish a result before the iterator ends"
-            )
-        self.state = State.SETTLING
-        try:
-            yield
-        except LeaseLost:
-            self.lose()
-            raise
-        else:
-            self.state = State.SETTLED
-        finally:
-            if self.state is State.SETTLING:
-                self.state = State.HELD
-
-    async def settle(
-        self, outcome: str, reason: str | None = None, delay_seconds: int | None = None
-    ) -> None:
-        body = {**self.fields, "outcome": outcome}
-        if reason:
-            body["reason"] = reason.encode(errors="replace")[:REASON_BYTES_MAX].decode(
-                errors="ignore"
-            )
-        if delay_seconds is not None:
-            body["delaySeconds"] = delay_seconds
-        await self.rest.send("POST", self._path, body, retry_seconds=math.inf)
-
-    def raise_if_lost(self) -> None:
-        if self.state is State.LOST:
-            raise LeaseLost(
-                409, {"code": STALE_CODE, "message": "The lease has ended."}
-            )
-
-    def lose(self) -> None:
-        self.state = State.LOST
-        self.cancelled.set()
+from ._feeder import Source
+from ._lease import Lease
+from ._message import MESSAGE_ID_KEY, Message, decode_data
+from ._rest import Rest
+from ._stream import StreamWriter
+from ._threads import blocking
 
 
 class JobFields:
@@ -146,21 +36,14 @@ class AsyncJob(JobFields):
     settled.
     """
 
-    def __init__(self, message: Mapping[str, Any], lease: Lease) -> None:
+    def __init__(self, message: Mapping[str, Any], lease: Lease, rest: Rest) -> None:
         super().__init__(message)
-        self._message = message
         self._lease = lease
+        self._rest = rest
 
     async def complete(self, *outputs: Message) -> None:
         """Completes the job and publishes up to 100 outputs, all or nothing."""
-        body = {
-            "messages": [encode_message(output) for output in outputs],
-            "settle": [{**self._lease.fields, "outcome": "complete"}],
-        }
-        with self._lease.settling():
-            await self._lease.rest.send(
-                "POST", ":transaction", body, retry_seconds=math.inf
-            )
+        await self._settle(":transaction", self._lease.completion(outputs))
 
     async def abandon(
         self, reason: str | None = None, *, delay_seconds: int | None = None
@@ -168,18 +51,27 @@ class AsyncJob(JobFields):
         """Gives the job back, for another attempt after the delay or the subscription's
         backoff.
         """
-        with self._lease.settling():
-            await self._lease.settle("abandon", reason, delay_seconds)
+        body = self._lease.settlement("abandon", reason, delay_seconds)
+        await self._settle(self._lease.path, body)
+
+    async def release(
+        self, reason: str | None = None, *, delay_seconds: int | None = None
+    ) -> None:
+        """Gives the job back without using up an attempt, for example when a provider
+        answers 429. The delay is 1 second by default, and up to 12 hours.
+        """
+        body = self._lease.settlement("release", reason, delay_seconds)
+        await self._settle(self._lease.path, body)
 
     async def dead_letter(self, reason: str | None = None) -> None:
         """Makes the job a dead letter, because another attempt would not help."""
-        with self._lease.settling():
-            await self._lease.settle("deadLetter", reason)
+        body = self._lease.settlement("deadLetter", reason)
+        await self._settle(self._lease.path, body)
 
     async def stream(
         self,
         group: str,
-        chunks: Chunks,
+        chunks: Source,
         *,
         stream_id: str | None = None,
         metadata: Mapping[str, str] | None = None,
@@ -187,19 +79,40 @@ class AsyncJob(JobFields):
         """Writes the job's answer, as the hub's `stream` does. At most one stream of a
         job ends complete.
 
-        The job is completed if this returns: with True for a complete stream, or with
-        False for a cancelled one. If the iterator raises, the job is abandoned. The
-        default `stream_id` is the job's `key`.
+        The job is settled if this returns: with True for a complete stream, or with
+        False for a cancelled one. If the iterator raises, the job is abandoned. It may
+        also call `release`, `abandon` or `dead_letter`, and then the result is False.
+        The default `stream_id` is the job's `key`.
         """
-        writer = StreamWriter(
-            self._lease.rest,
-            group,
-            self.key if stream_id is None else stream_id,
-            self._lease,
-        )
-        try:
-            with self._lease.settling():
-                return await writer.write(chunks, metadata)
-        finally:
-            if self._lease.is_aborted:
-                self._lease.state = State.SETTLED
+        if stream_id is None:
+            stream_id = self.key
+        writer = StreamWriter(self._rest, group, stream_id, metadata, self._lease)
+        return await writer.write(chunks)
+
+    async def _settle(self, path: str, body: dict[str, Any]) -> None:
+        self._lease.raise_if_taken()
+        with self._lease.settling():
+            # A lease outlasts any outage of the gateway.
+            await self._rest.send(
+                "POST",
+                path,
+                body,
+                retry_seconds=math.inf,
+                give_up=self._lease.is_revoked,
+            )
+
+
+class Job(JobFields):
+    """The blocking form of `AsyncJob`."""
+
+    def __init__(self, message: Mapping[str, Any], lease: Lease, rest: Rest) -> None:
+        super().__init__(message)
+        self._async = AsyncJob(message, lease, rest)
+        self.cancelled = lease.cancelled
+        """A `threading.Event`. It is set when the job is taken from the handler, or its stream is cancelled."""
+
+    complete = blocking(AsyncJob.complete)
+    abandon = blocking(AsyncJob.abandon)
+    release = blocking(AsyncJob.release)
+    dead_letter = blocking(AsyncJob.dead_letter)
+    stream = blocking(AsyncJob.stream)

@@ -1,13 +1,14 @@
 """Signs, sends and retries the requests to one hub."""
 
-import asyncio
+import copy
 import email.utils
+import os
 import random
 import re
 import time
 import urllib.parse
 import uuid
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from typing import Any
 
@@ -16,14 +17,13 @@ import jwt
 
 from ._errors import OutcomeUnknown, Refused, Unavailable, refusal
 from ._message import from_json, to_json
+from ._transport import Transport
 
-# Longer than a pull, which waits for up to 20 seconds.
 RESPONSE_SECONDS_MAX = 30.0
 CONNECT_SECONDS_MAX = 5.0
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 1.0
 TOKEN_SECONDS = 60
-IDLE_CONNECTIONS_MAX = 20
 # These failures come before the request's first byte.
 NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 # The gateway gives these statuses without knowing what became of an earlier attempt.
@@ -31,14 +31,28 @@ INCONCLUSIVE_STATUSES = (401, 403, 412, 421)
 
 
 class Rest:
-    """The HTTP transport that a hub shares with its workers and streams."""
+    """The connection to a hub's REST API, which its jobs and streams share."""
 
-    def __init__(self, hub: str, connection_string: str, retry_seconds: float) -> None:
+    def __init__(
+        self,
+        hub: str,
+        connection_string: str | None,
+        retry_seconds: float,
+        transport: Transport,
+    ) -> None:
+        if not retry_seconds >= 0:
+            raise ValueError("retry_seconds must be 0 or more")
+        if connection_string is None:
+            connection_string = os.environ.get("ONCEWIRE_CONNECT", "")
         self.endpoint, self._key = _parse_connection_string(connection_string)
         self.hub = segment(hub)
+        self.transport = transport
         self._retry_seconds = retry_seconds
-        # A connection belongs to the event loop that opened it.
-        self._clients: dict[asyncio.AbstractEventLoop, httpx.AsyncClient] = {}
+
+    def with_transport(self, transport: Transport) -> "Rest":
+        rest = copy.copy(self)
+        rest.transport = transport
+        return rest
 
     def sign(self, claims: Mapping[str, Any], seconds: float) -> str:
         now = int(time.time())
@@ -57,10 +71,11 @@ class Rest:
         may_repeat: bool = False,
         identity: dict[str, str] | None = None,
         retry_seconds: float | None = None,
+        give_up: Callable[[], bool] = lambda: False,
         response_seconds: float = RESPONSE_SECONDS_MAX,
     ) -> httpx.Response:
-        """Retries until the request succeeds or is refused, or `retry_seconds` have
-        passed. `Refused` means that no attempt ran.
+        """Retries until the request succeeds or is refused, `retry_seconds` have
+        passed, or `give_up` returns True. `Refused` means that no attempt ran.
 
         It takes effect at most once, unless `may_repeat` says that a second time does
         no harm. `path` is below the hub. `identity` comes from `request_identity`, and
@@ -110,29 +125,17 @@ class Rest:
             if may_have_run and not may_repeat:
                 is_in_doubt = True
             remaining = deadline - time.monotonic()
-            if remaining <= 0:
+            if remaining <= 0 or not await self._pause(min(pause, remaining), give_up):
                 failure = OutcomeUnknown if is_in_doubt else Unavailable
                 raise failure(f"{method} {url}: {problem}")
-            await asyncio.sleep(min(pause, remaining))
             backoff = min(2 * backoff, BACKOFF_SECONDS_MAX)
 
-    async def pages(
-        self, path: str, query: Mapping[str, Any]
-    ) -> AsyncIterator[dict[str, Any]]:
-        """Yields the pages of a listing, without their `nextLink`."""
-        while True:
-            page = from_json((await self.send("GET", path, query=query)).content)
-            link = page.pop("nextLink", None)
-            yield page
-            if link is None:
-                return
-            # The link has the gateway's public address, which this process may be
-            # unable to reach.
-            query = httpx.URL(link).params
-
-    async def close(self) -> None:
-        if client := self._clients.pop(asyncio.get_running_loop(), None):
-            await client.aclose()
+    async def _pause(self, seconds: float, give_up: Callable[[], bool]) -> bool:
+        """Returns False if the caller has given up, even during a long Retry-After."""
+        while seconds > 0 and not give_up():
+            await self.transport.sleep(min(seconds, BACKOFF_SECONDS_MAX))
+            seconds -= BACKOFF_SECONDS_MAX
+        return not give_up()
 
     async def _attempt(
         self,
@@ -151,23 +154,32 @@ class Rest:
         timeout = httpx.Timeout(
             response_seconds, connect=min(response_seconds, CONNECT_SECONDS_MAX)
         )
-        return await self._client().request(
+        return await self.transport.request(
             method, url, content=content, headers=headers, timeout=timeout
         )
 
-    def _client(self) -> httpx.AsyncClient:
-        loop = asyncio.get_running_loop()
-        if loop not in self._clients:
-            for other in list(self._clients):
-                if other.is_closed():
-                    self._clients.pop(other, None)
-            # Each call uses one connection. With a limit, a renewal could have to wait
-            # behind pulls.
-            limits = httpx.Limits(
-                max_connections=None, max_keepalive_connections=IDLE_CONNECTIONS_MAX
-            )
-            self._clients[loop] = httpx.AsyncClient(limits=limits)
-        return self._clients[loop]
+
+class Listing:
+    """The pages of a listing. An `async` generator would attach itself to an event loop
+    that happens to run in the thread of a blocking caller.
+    """
+
+    def __init__(self, rest: Rest, path: str, query: Mapping[str, Any]) -> None:
+        self._rest = rest
+        self._path = path
+        self._query: Mapping[str, Any] | None = query
+
+    async def next_page(self) -> dict[str, Any] | None:
+        """Returns a page without its `nextLink`, or None after the last."""
+        if self._query is None:
+            return None
+        response = await self._rest.send("GET", self._path, query=self._query)
+        page: dict[str, Any] = from_json(response.content)
+        link = page.pop("nextLink", None)
+        # The link has the gateway's public address, which this process may be unable to
+        # reach.
+        self._query = None if link is None else httpx.URL(link).params
+        return page
 
 
 def segment(name: str) -> str:

@@ -1,162 +1,126 @@
-"""Runs coroutines from blocking code, and blocking code from coroutines.
+"""Threads, and waiting for them.
 
-The blocking classes have no logic of their own. They run the `async` ones on an event
-loop in a background thread, which also keeps leases and streams alive while the
-application's threads are blocked.
+A host may fork, or apply gevent's patches, after it has imported this package. So no
+thread starts at import time, and each primitive is looked up when it is needed.
 """
 
 import asyncio
-import concurrent.futures
 import contextlib
 import contextvars
-import os
+import functools
+import logging
 import queue
 import threading
-from collections.abc import Awaitable, Callable
-from typing import TypeVar
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from typing import Any, Concatenate, ParamSpec, TypeVar
 
+P = ParamSpec("P")
 T = TypeVar("T")
-# What the thread that waits in `block_on` is to run: at most one callback, which reads
-# a stream's iterator. None ends the wait.
-Callbacks = queue.SimpleQueue[Callable[[], None] | None]
 
-_caller: contextvars.ContextVar[Callbacks] = contextvars.ContextVar("caller")
-_lock = threading.Lock()
-_loop: asyncio.AbstractEventLoop | None = None
-_loop_thread: threading.Thread | None = None
+log = logging.getLogger("oncewire_client")
 
 
-def block_on(start: Callable[[], Awaitable[T]]) -> T:
-    """Runs `start()` on the background loop, and waits for it. An interruption, such as
-    Ctrl-C, cancels it and waits for that.
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine that never suspends, like a plain function. It needs no event
+    loop, and disturbs none that runs in this thread.
+
+    This is how the blocking classes share the code of the `async` ones: on a
+    `BlockingTransport`, each `await` blocks instead.
     """
-    if threading.current_thread() is _loop_thread:
-        raise RuntimeError(
-            "a blocking call inside an async iterator would never return: use AsyncHub there"
-        )
-    loop = _background_loop()
-    callbacks: Callbacks = queue.SimpleQueue()
-    ended = threading.Event()
-    task: asyncio.Future[T] | None = None
-
-    async def run() -> T:
-        _caller.set(callbacks)
-        return await start()
-
-    def begin() -> None:
-        nonlocal task
-        task = loop.create_task(run())
-        task.add_done_callback(end)
-
-    def end(_: object) -> None:
-        ended.set()
-        callbacks.put(None)
-
-    def cancel() -> None:
-        if task is None:
-            ended.set()
-        else:
-            task.cancel()
-
     try:
-        loop.call_soon_threadsafe(begin)
-        while callback := callbacks.get():
-            callback()
-    except BaseException:
-        loop.call_soon_threadsafe(cancel)
-        ended.wait()
-        raise
-    assert task is not None
-    return task.result()
+        coroutine.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    coroutine.close()
+    raise RuntimeError("a blocking call has tried to suspend")
 
 
-def in_new_thread(function: Callable[[], T]) -> asyncio.Future[T]:
-    """Runs `function` in a daemon thread, because an executor's thread would keep the
-    process from exiting.
+def blocking(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Any, P], T]:
+    """Turns an `async` method into a plain one, with the same signature and
+    documentation. It is called on the object's `_async`.
     """
-    callback, future = _with_future(function)
+
+    @functools.wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return run_blocking(method(self._async, *args, **kwargs))
+
+    return call
+
+
+def pending() -> Future[Any]:
+    """Returns a future that a waiter can't cancel. Both a thread and a task can wait
+    for it.
+    """
+    future: Future[Any] = Future()
+    future.set_running_or_notify_cancel()
+    return future
+
+
+async def wait_in_loop(future: Future[None], seconds: float | None = None) -> None:
+    """Returns when the future is done, or after `seconds`."""
+    if future.done():
+        return
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await asyncio.wrap_future(future)
+
+
+def in_thread(function: Callable[[], T]) -> Future[T]:
+    """Runs `function` in a new daemon thread, with the caller's context variables."""
+    future: Future[T] = pending()
+
+    def call() -> None:
+        try:
+            future.set_result(function())
+        except BaseException as error:  # noqa: BLE001
+            future.set_exception(error)
+
+    context = contextvars.copy_context()
     threading.Thread(
-        target=contextvars.copy_context().run,
-        args=[callback],
-        name="oncewire",
-        daemon=True,
+        target=context.run, args=[call], name="oncewire", daemon=True
     ).start()
     return future
 
 
-def in_callers_thread(function: Callable[[], T]) -> asyncio.Future[T]:
-    """Runs `function` in the thread that waits in `block_on`, as a database cursor
-    requires. Without one, it starts a thread.
+class Pool:
+    """Up to `size` reused threads, which start when they are needed.
+
+    They are daemons. Those of a ThreadPoolExecutor are not, so one stuck call would
+    keep the process from exiting.
     """
-    callbacks = _caller.get(None)
-    if callbacks is None or threading.current_thread() is not _loop_thread:
-        return in_new_thread(function)
-    callback, future = _with_future(function)
-    callbacks.put(callback)
-    return future
 
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._calls: queue.SimpleQueue[Callable[[], object] | None] = (
+            queue.SimpleQueue()
+        )
+        self._lock = threading.Lock()
+        self._threads = 0
+        self._unfinished = 0
 
-def _with_future(
-    function: Callable[[], T],
-) -> tuple[Callable[[], None], asyncio.Future[T]]:
-    """Returns a callback that runs `function` in any thread, and the future of its
-    result.
-    """
-    future: concurrent.futures.Future[T] = concurrent.futures.Future()
-    future.set_running_or_notify_cancel()
+    def submit(self, call: Callable[[], object]) -> None:
+        with self._lock:
+            self._unfinished += 1
+            if self._threads < min(self._unfinished, self._size):
+                in_thread(self._serve)
+                self._threads += 1
+        self._calls.put(call)
 
-    def callback() -> None:
-        try:
-            future.set_result(function())
-        except StopIteration as error:
-            future.set_exception(as_ordinary_error(error))
-        except Exception as error:  # noqa: BLE001
-            future.set_exception(error)
-        except BaseException as error:
-            future.set_exception(as_ordinary_error(error))
-            raise
+    def close(self) -> None:
+        """Lets the threads end after the calls that were submitted."""
+        with self._lock:
+            for _ in range(self._threads):
+                self._calls.put(None)
 
-    return callback, asyncio.wrap_future(future)
-
-
-def as_ordinary_error(error: BaseException) -> RuntimeError:
-    """An asyncio future refuses StopIteration, and SystemExit would stop the event
-    loop.
-    """
-    wrapper = RuntimeError(f"the application raised {type(error).__name__}")
-    wrapper.__cause__ = error
-    return wrapper
-
-
-def _background_loop() -> asyncio.AbstractEventLoop:
-    global _loop, _loop_thread
-    with _lock:
-        if _loop is None:
-            _loop = asyncio.new_event_loop()
-            _loop_thread = threading.Thread(
-                target=_keep_running, args=[_loop], name="oncewire-loop", daemon=True
-            )
-            _loop_thread.start()
-        return _loop
-
-
-def _keep_running(loop: asyncio.AbstractEventLoop) -> None:
-    """An async iterator that calls `sys.exit` stops the loop, for which all blocking
-    calls wait.
-    """
-    while True:
-        with contextlib.suppress(SystemExit, KeyboardInterrupt):
-            loop.run_forever()
-
-
-def _forget_parents_loop() -> None:
-    """A forked child has no copy of the loop's thread, and may have inherited the lock
-    while it was held.
-    """
-    global _lock, _loop
-    _lock = threading.Lock()
-    _loop = None
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_parents_loop)
+    def _serve(self) -> None:
+        while call := self._calls.get():
+            try:
+                call()
+            except Exception:
+                log.exception("A worker's thread has failed")
+            with self._lock:
+                self._unfinished -= 1

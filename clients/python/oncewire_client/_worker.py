@@ -1,291 +1,440 @@
-"""Pulls jobs, runs a handler for each, and settles what the handler leaves unsettled."""
+"""Pulls jobs, keeps their leases, and settles what their handlers leave unsettled.
 
+A worker does this in threads of its own, also for `AsyncHub`, so that no handler can
+hold up a renewal. One thread pulls. Another, the *supervisor*, looks at each attempt at
+every tick, and gives the requests that are due to pools.
+
+    working --stop--> grace time --its end, or a second signal--> cleanup --> ended
+
+A worker has ended once its jobs are settled, or the cleanup time is over. If a handler
+still runs then, the supervisor keeps its lease until it stops or the process exits.
+"""
+
+import abc
 import asyncio
 import contextlib
-import inspect
+import contextvars
+import enum
 import logging
+import math
 import os
-import signal
 import socket
-import sys
 import threading
-from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, NamedTuple
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any, NoReturn
 
 from ._errors import LeaseLost, OncewireError, Refused, Unavailable
-from ._job import AsyncJob, Lease, State
+from ._lease import Lease, State
 from ._message import from_json
+from ._process import process
 from ._rest import Rest, segment
+from ._threads import Pool, in_thread, run_blocking
+from ._transport import BlockingTransport
 
 # The gateway's limits.
 PULL_MESSAGES_MAX = 100
 CONCURRENCY_MAX = 1000
 NAME_BYTES_MAX = 128
+# A worker that stops waits for its last pull. If it hung up, a job could be leased to
+# nobody, and lose an attempt. So this is how long an idle worker may take to stop.
+PULL_SECONDS = 2
 # The time between two warnings while the gateway is away.
 OUTAGE_WARNING_SECONDS = 5.0
-# How long a worker that stops waits for the gateway and for its handlers.
-SHUTDOWN_SECONDS_MAX = 5.0
-# The gateway needs a moment to notice that a pull has ended. Until then, it could lease
-# an abandoned job to that pull.
-RELEASE_DELAY_SECONDS = 1
-# The time between two cancellations of a pull that has not ended.
-CANCEL_RETRY_SECONDS = 0.1
+# A signal handler can't safely take a lock to wake a thread. So stopping only sets
+# attributes, which are read this often.
+TICK_SECONDS = 0.1
+GRACE_SECONDS = 25
+# How long `work` waits for the handlers that it has cancelled after the grace time.
+CLEANUP_SECONDS = 3.0
+# A job that a stop has interrupted has not failed, so it skips the backoff.
+STOPPED_DELAY_SECONDS = 1
+REQUEST_THREADS_MAX = 32
+
+STOPPED = "The worker has stopped."
+OVERDUE = "The job has run for longer than renew_for_seconds."
 
 log = logging.getLogger("oncewire_client")
 
-
-class Fatal(Exception):
-    """Raised by a handler to stop the worker with `error`. A SystemExit itself would
-    stop the event loop.
-    """
-
-    def __init__(self, error: BaseException) -> None:
-        self.error = error
+# The worker whose handler is running.
+_current: contextvars.ContextVar["Worker"] = contextvars.ContextVar("worker")
 
 
-class _Attempt(NamedTuple):
-    handler: asyncio.Task[BaseException | None]
-    supervisor: asyncio.Task[None]
+@dataclass(frozen=True)
+class Options:
+    """The arguments of `work` that are the same for both hubs."""
 
+    subscription: str
+    concurrency: int
+    name: str | None
+    grace_seconds: float
+    renew_for_seconds: float
 
-class Worker:
-    """Takes the jobs of one subscription. Each attempt has two tasks: its handler, and
-    a supervisor that keeps the lease.
-    """
-
-    def __init__(
-        self,
-        rest: Rest,
-        subscription: str,
-        handler: Callable[[AsyncJob], Awaitable[object]],
-        concurrency: int,
-        name: str | None,
-    ) -> None:
-        if not callable(handler):
-            raise TypeError("the handler must be a function that takes a job")
-        if not isinstance(concurrency, int) or not 1 <= concurrency <= CONCURRENCY_MAX:
+    def __post_init__(self) -> None:
+        is_integer = isinstance(self.concurrency, int)
+        if not is_integer or not 1 <= self.concurrency <= CONCURRENCY_MAX:
             raise ValueError(
                 f"concurrency must be an integer from 1 to {CONCURRENCY_MAX}"
             )
-        self._rest = rest
-        self._subscription = segment(subscription)
-        self._handler = handler
-        self._concurrency = concurrency
-        self._name = (
-            f"{socket.gethostname()}-{os.getpid()}"[-NAME_BYTES_MAX:]
-            if name is None
-            else name
-        )
-        self._attempts: dict[Lease, _Attempt] = {}
-        self._has_room = asyncio.Event()
-        self._stopped = asyncio.Event()
-        self._failure: BaseException | None = None
+        if not self.grace_seconds >= 0:
+            raise ValueError("grace_seconds must be 0 or more")
+        if not self.renew_for_seconds >= 0:
+            raise ValueError("renew_for_seconds must be 0 or more")
 
-    async def run(self) -> BaseException | None:
-        """Works until it is cancelled or stopped. Returns the error that has stopped
-        it, if any.
+
+class Phase(enum.Enum):
+    """WAITING --> RUNNING --> OVER. An attempt that is released skips RUNNING."""
+
+    WAITING = enum.auto()
+    RUNNING = enum.auto()
+    OVER = enum.auto()
+
+
+class Attempt:
+    """One delivery, from its pull to its settlement."""
+
+    def __init__(self, message: dict[str, Any], renew_for_seconds: float) -> None:
+        self.message = message
+        self.lease = Lease(message["delivery"])
+        self.renew_until = time.monotonic() + renew_for_seconds
+        self.phase = Phase.WAITING
+        # Cancels the handler, if that is possible. It is called once, from any thread.
+        self.cancel: Callable[[], object] | None = None
+        self._lock = threading.Lock()
+
+    def advance(self, old: Phase, new: Phase) -> bool:
+        """Returns False if another thread has ended the old phase first."""
+        with self._lock:
+            if self.phase is not old:
+                return False
+            self.phase = new
+            return True
+
+    def __str__(self) -> str:
+        delivery = self.message["delivery"]
+        key = delivery["id"].rpartition(".")[0]
+        return (
+            f"Attempt {delivery['attempt']} of job {key} in {delivery['subscription']}"
+        )
+
+
+class Worker(abc.ABC):
+    """Takes the jobs of one subscription. A subclass runs the handlers."""
+
+    def __init__(self, hub_rest: Rest, options: Options) -> None:
+        self.hub_rest = hub_rest
+        self._rest = hub_rest.with_transport(BlockingTransport())
+        self._options = options
+        self._pull_path = f"subscriptions/{segment(options.subscription)}/:pull"
+        self._name = options.name
+        if self._name is None:
+            self._name = f"{socket.gethostname()}-{os.getpid()}"[-NAME_BYTES_MAX:]
+        self._context = contextvars.copy_context()
+        self._context.run(_current.set, self)
+        self._attempts: set[Attempt] = set()
+        self._has_room = threading.Event()
+        # They are apart, so that a renewal never waits behind settlements.
+        self._renewals = Pool(REQUEST_THREADS_MAX)
+        self._settlements = Pool(REQUEST_THREADS_MAX)
+        self._grace_ends_at: float | None = None
+        self._interruptions = 0
+        self._failure: BaseException | None = None
+        self._has_ended = False
+
+    async def run(self) -> None:
+        """Works until it has ended, and raises what has stopped it. It suspends only if
+        the hub's transport does.
         """
-        puller = asyncio.create_task(self._pull_jobs())
+        process.add(self)
+        is_listening = process.listen()
         try:
-            await self._stopped.wait()
+            in_thread(self._supervise)
+            await self._wait()
         finally:
-            await self._shut_down(puller)
-        return self._failure
+            self.stop()
+            must_exit = is_listening and process.unlisten()
+        if self._failure is not None:
+            raise self._failure
+        if must_exit:
+            await self._exit()
 
     def stop(self, failure: BaseException | None = None) -> None:
-        if not self._stopped.is_set():
+        """Begins the grace time."""
+        if self._failure is None:
             self._failure = failure
-            self._stopped.set()
+        if self._grace_ends_at is None:
+            self._grace_ends_at = time.monotonic() + self._options.grace_seconds
 
-    async def _pull_jobs(self) -> None:
+    def interrupt(self) -> None:
+        """The first call begins the grace time, and the second ends it."""
+        self._interruptions += 1
+        self.stop()
+        if self._interruptions > 1 and not self._is_past_grace():
+            self._grace_ends_at = time.monotonic()
+
+    def give_back_all(self, deadline: float) -> None:
+        """Ends the leases before the process exits. It can start no thread by then."""
+        self.stop()
+        for attempt in self._attempts.copy():
+            lease = attempt.lease
+            seconds = deadline - time.monotonic()
+            if attempt.advance(Phase.WAITING, Phase.OVER):
+                body = lease.settlement("release")
+            elif attempt.advance(Phase.RUNNING, Phase.OVER):
+                lease.revoke(STOPPED)
+                # The handler may run until the process is gone.
+                delay = math.ceil(seconds) + STOPPED_DELAY_SECONDS
+                body = lease.settlement("abandon", STOPPED, delay)
+            else:
+                continue
+            if seconds > 0 and not lease.has_ended:
+                sending = self._rest.send(
+                    "POST",
+                    lease.path,
+                    body,
+                    retry_seconds=seconds,
+                    response_seconds=seconds,
+                )
+                # If this fails, the lease has ended, or will run out.
+                with contextlib.suppress(OncewireError):
+                    run_blocking(sending)
+            self._remove(attempt)
+        while self._attempts and time.monotonic() < deadline:
+            time.sleep(TICK_SECONDS)
+
+    @staticmethod
+    async def stop_all(hub_rest: Rest) -> None:
+        """Stops the workers of a hub, and waits until they have ended."""
+        workers = [each for each in process.workers() if each.hub_rest is hub_rest]
+        for worker in workers:
+            worker.stop()
+        # A handler would wait for itself.
+        if _current.get(None) in workers:
+            return
+        while not all(worker._has_ended for worker in workers):
+            await hub_rest.transport.sleep(TICK_SECONDS)
+
+    @abc.abstractmethod
+    def _launch(self, attempt: Attempt) -> None:
+        """Has the handler called elsewhere, between `_begin` and `_finish`."""
+
+    @abc.abstractmethod
+    async def _exit(self) -> NoReturn:
+        """Unwinds the program after SIGTERM."""
+
+    def _begin(self, attempt: Attempt) -> bool:
+        """Returns False if the handler must not be called."""
+        if self._is_stopping():
+            return False
+        return attempt.advance(Phase.WAITING, Phase.RUNNING)
+
+    def _finish(self, attempt: Attempt, error: BaseException | None) -> None:
+        """Takes the news that a handler has stopped."""
+        # A handler that was cancelled may have returned with its work undone.
+        revocation = attempt.lease.revocation
+        if attempt.advance(Phase.RUNNING, Phase.OVER):
+            self._settlements.submit(lambda: self._settle(attempt, error, revocation))
+
+    def _fail(self, attempt: Attempt, failure: BaseException) -> None:
+        """Stops the worker because of a handler, such as one that calls `sys.exit`."""
+        self.stop(failure)
+        attempt.lease.revoke(STOPPED)
+
+    def _is_stopping(self) -> bool:
+        return self._grace_ends_at is not None
+
+    def _is_past_grace(self, by_seconds: float = 0) -> bool:
+        end = self._grace_ends_at
+        return end is not None and time.monotonic() >= end + by_seconds
+
+    async def _wait(self) -> None:
+        """Waits for the worker's end. Ctrl-C, a task's cancellation, and whatever else
+        is raised here, interrupts the worker, and is raised again after its end.
+        """
+        interruption = None
+        while not self._may_return():
+            try:
+                await self._pause()
+            except GeneratorExit:
+                raise
+            except BaseException as error:
+                if self._interruptions > 1:
+                    raise
+                interruption = error
+                self.interrupt()
+        if interruption is not None:
+            raise interruption
+
+    async def _pause(self) -> None:
+        await self.hub_rest.transport.sleep(TICK_SECONDS)
+
+    def _may_return(self) -> bool:
+        if not self._has_ended:
+            return False
+        if not self._interruptions:
+            return True
+        # The program is about to unwind, which would cut its other workers short.
+        interrupted = [each for each in process.workers() if each._interruptions]
+        return all(worker._has_ended for worker in interrupted)
+
+    def _supervise(self) -> None:
         try:
-            while not self._stopped.is_set():
-                room = self._concurrency - len(self._attempts)
+            pulling = in_thread(self._pull_jobs)
+            while not pulling.done() or self._attempts:
+                time.sleep(TICK_SECONDS)
+                self._tick()
+        except BaseException as error:  # noqa: BLE001
+            self.stop(error)
+        finally:
+            self._has_ended = True
+            self._has_room.set()
+            process.remove(self)
+            self._close()
+
+    def _tick(self) -> None:
+        for attempt in self._attempts.copy():
+            self._check(attempt)
+        if self._is_stopping():
+            self._has_room.set()
+        if self._is_past_grace(CLEANUP_SECONDS):
+            self._has_ended = True
+
+    def _close(self) -> None:
+        self._renewals.close()
+        self._settlements.close()
+        run_blocking(self._rest.transport.close())
+
+    def _check(self, attempt: Attempt) -> None:
+        lease = attempt.lease
+        is_due = lease.take_due_renewal()
+        # A job that has not begun by its first renewal waits for a blocked event loop.
+        is_unwanted = is_due or self._is_stopping()
+        if is_unwanted and attempt.advance(Phase.WAITING, Phase.OVER):
+            self._settlements.submit(lambda: self._release(attempt))
+        is_running = attempt.phase is Phase.RUNNING
+        if is_due and is_running and time.monotonic() >= attempt.renew_until:
+            log.warning("%s has run for longer than renew_for_seconds", attempt)
+            lease.revoke(OVERDUE)
+        elif is_due:
+            self._renewals.submit(lambda: self._renew(lease))
+        if is_running and self._is_past_grace():
+            lease.revoke(STOPPED)
+        if attempt.cancel and (lease.is_revoked() or lease.state is State.LOST):
+            attempt.cancel()
+            attempt.cancel = None
+
+    def _pull_jobs(self) -> None:
+        try:
+            while not self._is_stopping():
+                self._has_room.clear()
+                room = self._options.concurrency - len(self._attempts)
                 if room == 0:
-                    self._has_room.clear()
-                    await self._has_room.wait()
+                    self._has_room.wait()
                     continue
-                for message in await self._pull(room):
-                    self._start(message)
-        except Exception as error:  # noqa: BLE001
+                limit = self._options.renew_for_seconds
+                attempts = [Attempt(message, limit) for message in self._pull(room)]
+                self._attempts.update(attempts)
+                for attempt in attempts:
+                    self._launch(attempt)
+        except BaseException as error:  # noqa: BLE001
             self.stop(error)
 
-    async def _pull(self, room: int) -> list[dict[str, Any]]:
-        path = f"subscriptions/{self._subscription}/:pull"
-        query = {"max": min(room, PULL_MESSAGES_MAX), "worker": self._name}
+    def _pull(self, room: int) -> list[dict[str, Any]]:
+        pulling = self._rest.send(
+            "POST",
+            self._pull_path,
+            query={
+                "max": min(room, PULL_MESSAGES_MAX),
+                "waitSeconds": PULL_SECONDS,
+                "worker": self._name,
+            },
+            may_repeat=True,
+            retry_seconds=OUTAGE_WARNING_SECONDS,
+            give_up=self._is_stopping,
+        )
         try:
-            response = await self._rest.send(
-                "POST",
-                path,
-                query=query,
-                may_repeat=True,
-                retry_seconds=OUTAGE_WARNING_SECONDS,
-            )
+            response = run_blocking(pulling)
         except Unavailable as error:
-            log.warning(
-                "The worker of %s waits for the gateway: %s", self._subscription, error
-            )
+            self._warn_of_outage(error)
             return []
         except Refused as error:
             if error.code is not None:
                 raise
             # Some proxies respond with 404 while the gateway behind them restarts.
-            log.warning(
-                "The worker of %s waits for the gateway: %s", self._subscription, error
-            )
-            await asyncio.sleep(OUTAGE_WARNING_SECONDS)
+            self._warn_of_outage(error)
+            self._has_room.wait(OUTAGE_WARNING_SECONDS)
             return []
         messages: list[dict[str, Any]] = from_json(response.content)["value"]
         return messages
 
-    def _start(self, message: dict[str, Any]) -> None:
-        lease = Lease(self._rest, message["delivery"])
-        job = AsyncJob(message, lease)
-        handler = asyncio.create_task(self._call_handler(job))
-        self._attempts[lease] = _Attempt(
-            handler, asyncio.create_task(self._supervise(job, lease, handler))
-        )
-
-    async def _call_handler(self, job: AsyncJob) -> BaseException | None:
-        """Returns the handler's exception, if any."""
-        try:
-            result = self._handler(job)
-            if not inspect.isawaitable(result):
-                raise Fatal(
-                    TypeError(
-                        "AsyncHub.work needs an `async def` handler without `yield`. For a plain one, use Hub.work"
-                    )
-                )
-            await result
-        except Exception as error:  # noqa: BLE001
-            return error
-        return None
-
-    async def _supervise(
-        self, job: AsyncJob, lease: Lease, handler: asyncio.Task[BaseException | None]
-    ) -> None:
-        """Renews the lease, and then settles. If this is cancelled, the attempt is left
-        to `_shut_down`.
-        """
-        renewer = asyncio.create_task(lease.renew_until_lost())
-        try:
-            await asyncio.wait([handler, renewer], return_when=asyncio.FIRST_COMPLETED)
-            if not handler.done():
-                handler.cancel()
-                await asyncio.wait([handler])
-            error = _error_of(handler)
-            if isinstance(error, Fatal):
-                self.stop(error.error)
-                return
-            await self._settle(job, lease, error)
-        finally:
-            renewer.cancel()
-        del self._attempts[lease]
-        self._has_room.set()
-
-    async def _settle(
-        self, job: AsyncJob, lease: Lease, error: BaseException | None
-    ) -> None:
-        """Settles a job that its handler has left unsettled, and logs what went wrong."""
-        attempt = f"Attempt {job.attempt} of job {job.key} in {self._subscription}"
-        is_due_to_loss = lease.state is State.LOST and isinstance(
-            error, LeaseLost | asyncio.CancelledError
-        )
-        if error is not None and lease.state is State.SETTLED and not lease.is_aborted:
-            log.error(
-                "%s was already settled when its handler failed",
-                attempt,
-                exc_info=error,
+    def _warn_of_outage(self, error: OncewireError) -> None:
+        if not self._is_stopping():
+            subscription = self._options.subscription
+            log.warning(
+                "The worker of %s waits for the gateway: %s", subscription, error
             )
-        elif error is not None and not is_due_to_loss:
-            log.error("%s failed", attempt, exc_info=error)
+
+    def _renew(self, lease: Lease) -> None:
+        # It gives up only if the lease has ended meanwhile.
+        with contextlib.suppress(Unavailable):
+            run_blocking(lease.renew(self._rest))
+
+    def _release(self, attempt: Attempt) -> None:
+        lease = attempt.lease
+        with self._concluding(attempt):
+            self._send_if_held(lease, lease.path, lease.settlement("release"))
+
+    def _settle(
+        self, attempt: Attempt, error: BaseException | None, revocation: str | None
+    ) -> None:
+        lease = attempt.lease
+        with self._concluding(attempt):
+            _log_failure(attempt, error)
+            if error is None and revocation is None:
+                self._send_if_held(lease, ":transaction", lease.completion())
+                return
+            reason = revocation or str(error) or type(error).__name__
+            delay = STOPPED_DELAY_SECONDS if revocation == STOPPED else None
+            body = lease.settlement("abandon", reason, delay)
+            self._send_if_held(lease, lease.path, body)
+
+    def _send_if_held(self, lease: Lease, path: str, body: dict[str, Any]) -> None:
+        if lease.state is State.HELD:
+            with lease.settling():
+                run_blocking(
+                    self._rest.send("POST", path, body, retry_seconds=math.inf)
+                )
+
+    @contextlib.contextmanager
+    def _concluding(self, attempt: Attempt) -> Iterator[None]:
+        """Wraps an attempt's last request. Logs what went wrong, and makes room."""
+        lease = attempt.lease
         try:
-            if lease.state is State.HELD and error is None:
-                await job.complete()
-            elif lease.state is State.HELD:
-                await job.abandon(str(error) or type(error).__name__)
+            yield
         except LeaseLost:
             pass
         except Exception:
             log.exception("%s could not be settled", attempt)
         if lease.state is State.LOST:
-            log.warning("%s has lost its lease", attempt)
+            log.warning("%s has lost its lease: %s", attempt, lease.loss())
+        self._remove(attempt)
 
-    async def _shut_down(self, puller: asyncio.Task[None]) -> None:
-        self._stopped.set()
-        # End the pull first, or it could take the jobs that are abandoned here. httpx
-        # can miss a cancellation while it connects.
-        if puller.cancelling():
-            await asyncio.wait([puller], timeout=CANCEL_RETRY_SECONDS)
-        while not puller.done():
-            puller.cancel()
-            await asyncio.wait([puller], timeout=CANCEL_RETRY_SECONDS)
-        tasks: list[asyncio.Task[Any]] = []
-        for lease, (handler, supervisor) in self._attempts.items():
-            supervisor.cancel()
-            tasks += [handler, supervisor]
-            # A handler that has settled its job may finish, because no other attempt
-            # would do the rest.
-            if lease.state is State.SETTLED:
-                continue
-            if lease.state is not State.LOST:
-                # A handler that was cancelled may have returned with its work undone.
-                is_done = (
-                    handler.done()
-                    and not handler.cancelling()
-                    and _error_of(handler) is None
-                )
-                tasks.append(asyncio.create_task(_release(lease, is_done)))
-                lease.lose()
-            # When asyncio.run ends, it cancels every task. A second cancellation would
-            # interrupt the handler's cleanup.
-            if not handler.cancelling():
-                handler.cancel()
-        try:
-            if tasks:
-                await asyncio.wait(tasks, timeout=SHUTDOWN_SECONDS_MAX)
-        finally:
-            for task in tasks:
-                task.cancel()
+    def _remove(self, attempt: Attempt) -> None:
+        self._attempts.discard(attempt)
+        self._has_room.set()
 
 
-def _error_of(handler: asyncio.Task[BaseException | None]) -> BaseException | None:
-    if handler.cancelled():
-        return asyncio.CancelledError()
-    return handler.exception() or handler.result()
-
-
-async def _release(lease: Lease, is_done: bool) -> None:
-    # If this fails, the lease has ended, or will run out.
-    with contextlib.suppress(OncewireError):
-        if is_done:
-            await lease.settle("complete")
-        else:
-            await lease.settle(
-                "abandon",
-                "The worker has stopped.",
-                delay_seconds=RELEASE_DELAY_SECONDS,
-            )
-
-
-@contextlib.contextmanager
-def exit_on_sigterm(leave: Callable[[], object] = sys.exit) -> Iterator[None]:
-    """Lets SIGTERM unwind the program, which it would otherwise end on the spot. A
-    program's own handler stays.
-    """
-    if (
-        threading.current_thread() is not threading.main_thread()
-        or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
-    ):
-        yield
+def _log_failure(attempt: Attempt, error: BaseException | None) -> None:
+    if error is None:
         return
-
-    def on_signal(*_: object) -> None:
-        leave()
-
-    signal.signal(signal.SIGTERM, on_signal)
-    try:
-        yield
-    finally:
-        if signal.getsignal(signal.SIGTERM) is on_signal:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    lease = attempt.lease
+    is_taken = lease.state is State.LOST or lease.is_revoked()
+    if is_taken and isinstance(error, LeaseLost | asyncio.CancelledError):
+        return
+    if lease.state is State.SETTLED and not lease.is_aborted:
+        log.error(
+            "%s was already settled when its handler failed", attempt, exc_info=error
+        )
+    else:
+        log.error("%s failed", attempt, exc_info=error)

@@ -6,8 +6,10 @@ import socket
 import sys
 import tomllib
 
+import postgres
+import psycopg
 import pytest
-from oncewire_client import Hub
+from oncewire_client import Hub, Message
 from support import BINARY, PACKAGE, REPOSITORY, attempts_in, data_in, until
 
 
@@ -88,7 +90,63 @@ def test_the_clients_page(reader):
         until(hub.list_subscriptions)
         hub.publish("questions", {"id": "a", "text": "why not"})
         until(lambda: attempts_in(hub, "answers") == [("WHY NOT ", "complete")])
+    # The next test runs this one.
+    reader.block("python", "django")
     assert reader.untested == []
+
+
+@pytest.fixture
+def database():
+    try:
+        postgres.find_programs()
+    except SystemExit:
+        pytest.skip("Django's connection pool: PostgreSQL is not installed")
+    with postgres.temporary_server() as url:
+        yield url
+
+
+DJANGO_SETTINGS = """
+DATABASES = {{"default": {{
+    "ENGINE": "django.db.backends.postgresql",
+    "HOST": "{host}",
+    "PORT": "{port}",
+    "USER": "{user}",
+    "NAME": "{dbname}",
+    "OPTIONS": {{"pool": True}},
+}}}}
+"""
+DJANGO_JOBS = """
+from django.db import connection
+
+def send_invoice(job):
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO invoices VALUES (%s)", [job.data])
+"""
+
+
+@pytest.mark.parametrize("reader", ["docs/clients/oncewire-python.md"], indirect=True)
+def test_djangos_hook_shares_a_pool_of_four_connections_among_more_threads(
+    reader, database, gateway, admin, run, tmp_path
+):
+    reader.paste("worker.py", "django")
+    (tmp_path / "shop").mkdir()
+    settings = DJANGO_SETTINGS.format(**psycopg.conninfo.conninfo_to_dict(database))
+    (tmp_path / "shop/settings.py").write_text(settings)
+    (tmp_path / "shop/jobs.py").write_text(DJANGO_JOBS)
+    admin.put_subscription("invoices", ["orders"], deliveries_max=1)
+    for start in (0, 75):
+        admin.transaction(Message("orders", start + number) for number in range(75))
+    with psycopg.connect(database, autocommit=True) as connection:
+        connection.execute("CREATE TABLE invoices (number integer)")
+        run(
+            sys.executable,
+            "worker.py",
+            DJANGO_SETTINGS_MODULE="shop.settings",
+            ONCEWIRE_CONNECT=gateway.connection_string,
+        )
+        until(lambda: admin.get_subscription("invoices")["completed"] == 150)
+        rows = connection.execute("SELECT number FROM invoices ORDER BY number")
+        assert [number for (number,) in rows] == list(range(150))
 
 
 @pytest.mark.parametrize("reader", ["docs/tutorials/job-queue.md"], indirect=True)

@@ -207,6 +207,10 @@ def test_bad_arguments_are_errors(hub):
         (ValueError, lambda: hub.cancel_stream("room.1", "..")),
         (TypeError, lambda: hub.stream("room.1", "text")),
         (ValueError, lambda: hub.work("jobs", print, concurrency=0)),
+        (ValueError, lambda: hub.work("jobs", print, grace_seconds=-1)),
+        (ValueError, lambda: hub.work("jobs", print, renew_for_seconds=math.nan)),
+        (TypeError, lambda: hub.work("jobs", print, around="hook")),
+        (TypeError, lambda: hub.stream("room.2", lambda: "text")),
         (NotFound, lambda: hub.work("jobs", print)),
     ]:
         with pytest.raises(error):

@@ -1,6 +1,7 @@
 """Streams without a job. test_worker.py has those under a lease."""
 
 import asyncio
+import base64
 import itertools
 import sqlite3
 import threading
@@ -240,3 +241,67 @@ def test_stream_texts_never_adds_one_users_parts_to_anothers_text():
             part("ada", 2, "b"),
         ]
     ) == {"a": "ab"}
+
+
+@pytest.fixture(params=["function", "async function"])
+def function(request):
+    """Turns a function into the test's kind of function."""
+
+    def as_async(plain):
+        async def call():
+            return plain()
+
+        return call
+
+    return as_async if request.param == "async function" else lambda plain: plain
+
+
+def test_a_function_is_called_once_its_stream_is_open(hub, admin, function, source):
+    def stop():
+        assert admin.cancel_stream("answers", "b", pending_seconds=0) is True
+        return source(word for word in ["too late"])
+
+    def fail():
+        raise KeyError("a secret")
+
+    ask = function(lambda: source(word for word in ["one", " two"]))
+    assert hub.stream("answers", ask, stream_id="a") is True
+    assert hub.stream("answers", function(stop), stream_id="b") is False
+    with pytest.raises(KeyError):
+        hub.stream("answers", function(fail))
+    assert attempts_in(admin, "answers") == [
+        ("one two", "complete"),
+        ("", "Cancelled"),
+        ("", "UserError"),
+    ]
+
+
+def test_a_stop_before_its_stream_is_remembered_and_no_model_is_asked(connect, proxy):
+    asked = []
+    hub = connect(proxy.connection_string)
+    assert hub.cancel_stream("answers", "a") is False
+    assert "pendingSeconds=3600 " in proxy.requests[0]
+    assert hub.stream("answers", lambda: asked.append("a"), stream_id="a") is False
+    assert asked == []
+    assert hub.cancel_stream("answers", "b", pending_seconds=0) is False
+    assert hub.stream("answers", ["two"], stream_id="b") is True
+    assert attempts_in(hub, "answers") == [("", "Cancelled"), ("two", "complete")]
+
+
+def test_no_cut_changes_text_or_bytes(hub, admin):
+    def halves():
+        yield "a\ud83d"
+        # The other half comes in a later request.
+        until(lambda: attempts_in(admin, "answers"))
+        yield from (None, "", "\ude00\ufeff", "\ud83d", "\ude00")
+
+    hub.stream("answers", halves())
+    assert attempts_in(admin, "answers") == [("a😀\ufeff😀", "complete")]
+    encoded = "é😀".encode()
+    hub.stream("room.1", [bytes([byte]) for byte in encoded])
+    parts = [
+        base64.b64decode(message["data"])
+        for message in admin.history_after("room.1")
+        if message["dataType"] == "binary"
+    ]
+    assert b"".join(parts) == encoded

@@ -1,6 +1,9 @@
 """Workers in processes of their own, which are killed, frozen and stopped."""
 
 import asyncio
+import collections
+import contextlib
+import json
 import math
 import signal
 import sys
@@ -10,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import worker as script
 from oncewire_client import AsyncHub, Hub, Message, stream_texts
-from support import PATIENCE_SECONDS, attempts_in, data_in, until
+from support import PACKAGE, PATIENCE_SECONDS, attempts_in, data_in, until
 
 HALF = "".join(script.WORDS[:1000])
 WHOLE = "".join(script.WORDS)
@@ -27,12 +30,12 @@ def subscription(admin):
 
 @pytest.fixture
 def start(form, gateway, run):
-    def start(via=gateway, concurrency=1):
+    def start(via=gateway, **options):
         return run(
             sys.executable,
             script.__file__,
             form,
-            str(concurrency),
+            json.dumps(options),
             ONCEWIRE_CONNECT=via.connection_string,
         )
 
@@ -100,10 +103,10 @@ def test_a_handler_is_cancelled_when_its_lease_is_lost(admin, start):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_worker_that_stops_abandons_its_jobs_at_once(admin, start, number):
+def test_jobs_that_outlast_the_grace_time_are_abandoned(admin, start, number):
     admin.update_subscription("jobs", backoff_seconds=[3600])
     admin.transaction([Message("jobs", "hold"), Message("jobs", "answer")])
-    worker = start(concurrency=3)
+    worker = start(concurrency=3, grace_seconds=0.2)
     wait_for_half(admin)
     worker.signal(number)
     assert worker.wait() == (0 if number == signal.SIGTERM else -signal.SIGINT)
@@ -116,7 +119,7 @@ def test_a_worker_that_stops_abandons_its_jobs_at_once(admin, start, number):
 
 def test_a_handler_that_returns_because_it_is_stopped_completes_nothing(admin, start):
     admin.publish("jobs", "quit")
-    worker = start()
+    worker = start(grace_seconds=0)
     worker.printed("quit 1: started")
     worker.signal(signal.SIGTERM)
     assert worker.wait() == 0
@@ -219,7 +222,7 @@ def test_closing_a_hub_stops_its_worker(admin, gateway):
 
     admin.publish("jobs", b"\xff")
     with ThreadPoolExecutor() as threads, Hub("chat", gateway.connection_string) as hub:
-        working = threads.submit(hub.work, "jobs", handle)
+        working = threads.submit(hub.work, "jobs", handle, grace_seconds=0)
         assert started.wait(PATIENCE_SECONDS)
     assert working.result() is None
     status = admin.get_subscription("jobs")
@@ -248,7 +251,7 @@ def test_an_iterator_that_returns_because_its_worker_stops_completes_nothing(
     )
     admin.publish("jobs", 1)
     with ThreadPoolExecutor() as threads, Hub("chat", proxy.connection_string) as hub:
-        threads.submit(hub.work, "jobs", handle)
+        threads.submit(hub.work, "jobs", handle, grace_seconds=0)
         until(lambda: attempts_in(admin, "answers") == [("half", None)])
     assert admin.get_subscription("jobs")["completed"] == 0
     assert ("half", "complete") not in attempts_in(admin, "answers")
@@ -297,3 +300,253 @@ def test_a_handler_whose_body_would_not_run_completes_nothing(admin, gateway):
     with pytest.raises(TypeError):
         asyncio.run(AsyncHub("chat", gateway.connection_string).work("jobs", generator))
     assert admin.get_subscription("jobs")["completed"] == 0
+
+
+def settlements_pass(proxy, count):
+    """Waits for this many further renewals."""
+    sent = len(proxy.requests)
+    until(lambda: sum(":settle" in line for line in proxy.requests[sent:]) >= count)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_worker_that_stops_renews_and_completes_its_job_and_takes_no_other(
+    admin, proxy, start, tmp_path, number
+):
+    admin.update_subscription(
+        "jobs", ack_wait_seconds=SHORT_LEASE_SECONDS, deliveries_max=1
+    )
+    admin.transaction([Message("jobs", "hold"), Message("jobs", "next")])
+    worker = start(proxy, grace_seconds=3600)
+    worker.printed("hold 1: started")
+    worker.signal(number)
+    settlements_pass(proxy, 4)
+    (tmp_path / "go").touch()
+    assert worker.wait() == (0 if number == signal.SIGTERM else -signal.SIGINT)
+    status = admin.get_subscription("jobs")
+    assert (status["completed"], status["waiting"], status["dead"]) == (1, 1, 0)
+    assert "next 1: started" not in worker.lines
+
+
+def test_a_job_that_arrives_after_the_stop_is_released(admin, proxy, start):
+    admin.update_subscription("jobs", deliveries_max=1)
+    admin.publish("jobs", "next")
+    is_leased = threading.Event()
+    is_stopped = threading.Event()
+
+    def delay(_):
+        is_leased.set()
+        is_stopped.wait(PATIENCE_SECONDS)
+
+    proxy.loses = delay
+    worker = start(proxy)
+    assert is_leased.wait(PATIENCE_SECONDS)
+    worker.signal(signal.SIGUSR1)
+    worker.printed("has had SIGTERM")
+    is_stopped.set()
+    assert worker.wait() == 0
+    assert worker.lines == ["has had SIGTERM"]
+    assert admin.get_subscription("jobs")["released"] == 1
+    start().printed("next 1: returned")
+
+
+def test_a_second_signal_ends_the_grace_time(admin, start):
+    admin.update_subscription("jobs", deliveries_max=1)
+    admin.publish("jobs", "linger")
+    worker = start(grace_seconds=3600)
+    worker.printed("linger 1: started")
+    worker.signal(signal.SIGUSR1)
+    worker.printed("has had SIGTERM")
+    worker.signal(signal.SIGTERM)
+    worker.printed("linger 1: cleans up")
+    # The handler does not stop by itself, so the job is abandoned as the process exits.
+    assert worker.wait() == 0
+    [job] = until(lambda: list(admin.subscription_messages("jobs", "dead")))
+    assert (job["attempts"], job["reason"]) == (1, "The worker has stopped.")
+
+
+def test_a_handler_that_outlives_its_worker_keeps_its_lease_until_it_stops(
+    admin, proxy
+):
+    may_return = threading.Event()
+    started = threading.Event()
+
+    def handle(job):
+        started.set()
+        may_return.wait(PATIENCE_SECONDS)
+
+    admin.update_subscription(
+        "jobs", ack_wait_seconds=SHORT_LEASE_SECONDS, deliveries_max=1
+    )
+    admin.publish("jobs", 1)
+    with ThreadPoolExecutor() as threads, Hub("chat", proxy.connection_string) as hub:
+        threads.submit(hub.work, "jobs", handle, grace_seconds=0)
+        assert started.wait(PATIENCE_SECONDS)
+    settlements_pass(proxy, 2)
+    assert admin.get_subscription("jobs")["leased"] == 1
+    may_return.set()
+    [job] = until(lambda: list(admin.subscription_messages("jobs", "dead")))
+    assert job["reason"] == "The worker has stopped."
+
+
+SEVERAL_WORKERS = {
+    "blocking": """
+hub = Hub("chat")
+threading.Thread(target=hub.work, args=["others", worker.handle], daemon=True).start()
+hub.work("jobs", worker.handle)
+""",
+    "async": """
+async def main():
+    hub = AsyncHub("chat")
+    await asyncio.gather(*(hub.work(name, worker.handle_async) for name in ["jobs", "others"]))
+asyncio.run(main())
+""",
+}
+
+
+def test_sigterm_waits_for_all_workers_of_a_process(admin, form, proxy, run, tmp_path):
+    admin.put_subscription("others", ["others"], ack_wait_seconds=SHORT_LEASE_SECONDS)
+    admin.transaction([Message("jobs", "next"), Message("others", "hold")])
+    imports = f"""
+import asyncio, sys, threading
+sys.path.append({str(PACKAGE / "tests")!r})
+import worker
+from oncewire_client import AsyncHub, Hub
+"""
+    program = run(
+        sys.executable,
+        "-c",
+        imports + SEVERAL_WORKERS[form],
+        ONCEWIRE_CONNECT=proxy.connection_string,
+    )
+    program.printed("hold 1: started")
+    program.printed("next 1: returned")
+    program.signal(signal.SIGTERM)
+    # By then, the idle worker has ended.
+    settlements_pass(proxy, 4)
+    (tmp_path / "go").touch()
+    assert program.wait() == 0
+    assert admin.get_subscription("others")["completed"] == 1
+    assert len(program.lines) == 4
+
+
+def test_a_handler_can_close_its_own_hub(admin):
+    admin.transaction([Message("jobs", 1), Message("jobs", 2)])
+    admin.work("jobs", lambda job: admin.close())
+    status = admin.get_subscription("jobs")
+    assert (status["completed"], status["waiting"]) == (1, 1)
+
+
+def test_a_handlers_children_die_of_sigterm(admin, start):
+    admin.publish("jobs", "fork")
+    start().printed("fork 1: returned")
+    count_reaches(admin, "completed", 1)
+
+
+def test_a_release_uses_no_attempt_even_from_inside_a_stream(admin, start):
+    admin.update_subscription("jobs", deliveries_max=1)
+    admin.transaction([Message("jobs", "busy"), Message("jobs", "busy answer")])
+    worker = start()
+    worker.printed("busy answer 1: stream returned False")
+    status = count_reaches(admin, "released", 2)
+    assert (status["delayed"], status["dead"], status["completed"]) == (2, 0, 0)
+    assert [end for _, end in attempts_in(admin, "answers")] == ["Stale"]
+    assert not [line for line in worker.lines if "Attempt" in line]
+
+
+def test_a_job_that_hangs_goes_to_another_worker_after_renew_for_seconds(admin, start):
+    admin.update_subscription("jobs", ack_wait_seconds=SHORT_LEASE_SECONDS)
+    admin.publish("jobs", "linger")
+    worker = start(renew_for_seconds=0.5)
+    worker.printed("linger 1: cleans up")
+    start().printed("linger 2: returned")
+    count_reaches(admin, "completed", 1)
+    worker.printed("longer than renew_for_seconds")
+
+
+@pytest.mark.parametrize("form", ["async"])
+def test_a_blocked_event_loop_is_logged_and_costs_no_attempt(
+    admin, proxy, start, tmp_path
+):
+    admin.update_subscription(
+        "jobs", ack_wait_seconds=SHORT_LEASE_SECONDS, deliveries_max=1
+    )
+    admin.transaction([Message("jobs", "block"), Message("jobs", "next")])
+    worker = start(proxy, concurrency=2)
+    worker.printed("The event loop has been blocked")
+    worker.printed(", in block")
+    # The job that can't begin is offered to other workers.
+    until(lambda: admin.get_subscription("jobs")["released"] >= 2)
+    settlements_pass(proxy, 2)
+    (tmp_path / "go").touch()
+    assert count_reaches(admin, "completed", 2)["dead"] == 0
+    assert worker.lines.count("next 1: started") == 1
+
+
+def test_a_lease_that_gevents_blocked_loop_has_lost_says_so(admin, gateway, run):
+    admin.update_subscription("jobs", ack_wait_seconds=1)
+    admin.publish("jobs", 1)
+    program = """
+from time import sleep as block
+from gevent import monkey
+monkey.patch_all()
+from oncewire_client import Hub
+Hub("chat").work("jobs", lambda job: block(2))
+"""
+    worker = run(
+        sys.executable, "-c", program, ONCEWIRE_CONNECT=gateway.connection_string
+    )
+    worker.printed("event loop was blocked")
+
+
+def test_handlers_run_in_reused_threads_inside_the_hook(admin):
+    events = collections.defaultdict(list)
+    threads = set()
+
+    @contextlib.contextmanager
+    def hook(job):
+        events[job.data].append("enter")
+        yield
+        events[job.data].append("exit")
+        if job.data == 0:
+            raise ValueError("the commit failed")
+
+    def handle(job):
+        events[job.data].append("handle")
+        threads.add(threading.current_thread())
+
+    admin.update_subscription("jobs", deliveries_max=1)
+    admin.transaction(Message("jobs", number) for number in range(20))
+    with ThreadPoolExecutor() as pool, admin:
+        pool.submit(admin.work, "jobs", handle, concurrency=2, around=hook)
+        count_reaches(admin, "completed", 19)
+        count_reaches(admin, "dead", 1)
+    assert list(events.values()) == [["enter", "handle", "exit"]] * 20
+    assert len(threads) <= 2
+
+
+def test_an_async_hook_wraps_each_job_and_a_cancelled_worker_finishes_it(
+    admin, gateway
+):
+    events = []
+
+    @contextlib.asynccontextmanager
+    async def hook(job):
+        events.append("enter")
+        yield
+        events.append("exit")
+
+    async def main():
+        async def handle(job):
+            working.cancel()
+            await hub.publish("room.1", "goes on")
+            events.append("handle")
+
+        async with AsyncHub("chat", gateway.connection_string) as hub:
+            working = asyncio.create_task(hub.work("jobs", handle, around=hook))
+            await asyncio.wait([working])
+            assert working.cancelled()
+
+    admin.publish("jobs", 1)
+    asyncio.run(main())
+    assert events == ["enter", "handle", "exit"]
+    assert admin.get_subscription("jobs")["completed"] == 1

@@ -1,9 +1,20 @@
 """Checked by mypy, and never run. Each `type: ignore` marks a mistake that mypy must find."""
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, assert_type
 
 from oncewire_client import AsyncHub, AsyncJob, Hub, Job, Message
+
+
+@contextmanager
+def hook(job: Job) -> Iterator[None]:
+    yield
+
+
+@asynccontextmanager
+async def async_hook(job: AsyncJob) -> AsyncIterator[None]:
+    yield
 
 
 def blocking(hub: Hub) -> None:
@@ -18,7 +29,9 @@ def blocking(hub: Hub) -> None:
     hub.put_subscription("jobs", ["jobs"], ack_wait_seconds=5)
     hub.put_subscription("jobs", ["jobs"], ack_wait_seconds="5")  # type: ignore[arg-type]
     hub.purge("jobs", "gone")  # type: ignore[arg-type]
-    hub.work("jobs", handle)
+    hub.work("jobs", handle, around=hook)
+    hub.work("jobs", handle, around=async_hook)  # type: ignore[arg-type]
+    hub.stream("answers", lambda: ["a"])
 
 
 async def awaited(hub: AsyncHub) -> None:
@@ -26,5 +39,5 @@ async def awaited(hub: AsyncHub) -> None:
         assert_type(await job.stream("answers", ["a"]), bool)
 
     assert_type(await hub.publish("jobs", 1), bool)
-    await hub.work("jobs", handle)
+    await hub.work("jobs", handle, around=async_hook)
     await hub.work("jobs", lambda job: None)  # type: ignore[arg-type, return-value]

@@ -1,11 +1,14 @@
-"""A worker for test_worker.py. Arguments: its form, and its concurrency. A job's data says what the handler does.
+"""A worker for test_worker.py. Arguments: its form, and the options of `work` as JSON. A job's data says what the handler does.
 
 A handler that is *held* waits in its first attempt until the file `go` exists.
 """
 
 import asyncio
 import contextlib
+import json
+import multiprocessing
 import os
+import signal
 import sys
 import time
 from pathlib import Path
@@ -21,6 +24,31 @@ def say(job, event):
 
 def is_held(job):
     return job.attempt == 1 and not Path("go").exists()
+
+
+def sleep_in_child():
+    Path("asleep").touch()
+    time.sleep(3600)
+
+
+def use_child_processes():
+    """Both end their children with SIGTERM, and wait for them."""
+    forking = multiprocessing.get_context("fork")
+    with forking.Pool(1) as pool:
+        pool.apply_async(sleep_in_child)
+        while not Path("asleep").exists():
+            time.sleep(0.02)
+    for _ in range(10):
+        child = forking.Process(target=time.sleep, args=[3600])
+        child.start()
+        child.terminate()
+        child.join()
+
+
+def block(job):
+    """Waits without a way to be cancelled."""
+    while is_held(job):
+        time.sleep(0.02)
 
 
 def handle(job):
@@ -39,6 +67,10 @@ def handle(job):
             yield from WORDS[1000:]
         finally:
             say(job, "closed")
+
+    def unless_busy():
+        yield "half"
+        job.release("429", delay_seconds=3600)
 
     say(job, "started")
     match job.data:
@@ -63,6 +95,18 @@ def handle(job):
             sys.exit(3)
         case "hold" | "quit":
             hold()
+        case "block":
+            block(job)
+        case "linger":
+            hold()
+            say(job, "cleans up")
+            block(job)
+        case "fork":
+            use_child_processes()
+        case "busy":
+            job.release("429", delay_seconds=3600)
+        case "busy answer":
+            say(job, f"stream returned {job.stream('answers', unless_busy)}")
     say(job, "cancelled" if job.cancelled.is_set() else "returned")
 
 
@@ -84,6 +128,10 @@ async def handle_async(job):
         finally:
             await asyncio.sleep(0.01)
             say(job, "closed")
+
+    async def unless_busy():
+        yield "half"
+        await job.release("429", delay_seconds=3600)
 
     say(job, "started")
     try:
@@ -111,20 +159,38 @@ async def handle_async(job):
             case "quit":
                 with contextlib.suppress(asyncio.CancelledError):
                     await hold()
+            case "block":
+                block(job)
+            case "linger":
+                with contextlib.suppress(asyncio.CancelledError):
+                    await hold()
+                say(job, "cleans up")
+                await hold()
+            case "fork":
+                use_child_processes()
+            case "busy":
+                await job.release("429", delay_seconds=3600)
+            case "busy answer":
+                say(job, f"stream returned {await job.stream('answers', unless_busy)}")
     except asyncio.CancelledError:
         say(job, "cancelled")
         raise
     say(job, "returned")
 
 
+def terminate(*_):
+    """Tells the test when the signal has been handled."""
+    signal.raise_signal(signal.SIGTERM)
+    os.write(1, b"has had SIGTERM\n")
+
+
 if __name__ == "__main__":
-    form, concurrency = sys.argv[1], int(sys.argv[2])
+    signal.signal(signal.SIGUSR1, terminate)
+    form, options = sys.argv[1], json.loads(sys.argv[2])
     # A worker must outlast an outage whatever `retry_seconds` says.
     if form == "blocking":
-        Hub("chat", retry_seconds=0).work("jobs", handle, concurrency=concurrency)
+        Hub("chat", retry_seconds=0).work("jobs", handle, **options)
     else:
         asyncio.run(
-            AsyncHub("chat", retry_seconds=0).work(
-                "jobs", handle_async, concurrency=concurrency
-            )
+            AsyncHub("chat", retry_seconds=0).work("jobs", handle_async, **options)
         )

@@ -1,0 +1,191 @@
+"""The two kinds of worker: one runs its handlers in threads, and one in tasks."""
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import sys
+import threading
+import traceback
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import NoReturn
+
+from ._job import AsyncJob, Job
+from ._rest import Rest
+from ._threads import Pool
+from ._worker import STOPPED, TICK_SECONDS, Attempt, Options, Worker
+
+Handler = Callable[[Job], object]
+Hook = Callable[[Job], AbstractContextManager[object]]
+AsyncHandler = Callable[[AsyncJob], Awaitable[object]]
+AsyncHook = Callable[[AsyncJob], AbstractAsyncContextManager[object]]
+
+NEEDS_PLAIN = "Hub.work needs a plain `def` handler without `yield`. For an `async def`, use AsyncHub.work"
+NEEDS_ASYNC = "AsyncHub.work needs an `async def` handler without `yield`. For a plain one, use Hub.work"
+NEEDS_HOOK = "around must be a function that takes a job, and returns a context manager: an async one for AsyncHub"
+
+log = logging.getLogger("oncewire_client")
+
+
+class ThreadWorker(Worker):
+    """Runs the handlers in up to `concurrency` reused threads."""
+
+    def __init__(
+        self, rest: Rest, options: Options, handler: Handler, around: Hook | None
+    ) -> None:
+        if not callable(handler) or inspect.iscoroutinefunction(handler):
+            raise TypeError(NEEDS_PLAIN)
+        if around is not None and not callable(around):
+            raise TypeError(NEEDS_HOOK)
+        super().__init__(rest, options)
+        self._handler = handler
+        self._around: Hook = around or contextlib.nullcontext
+        self._threads = Pool(options.concurrency)
+
+    def _launch(self, attempt: Attempt) -> None:
+        self._threads.submit(lambda: self._context.copy().run(self._handle, attempt))
+
+    async def _exit(self) -> NoReturn:
+        sys.exit()
+
+    def _close(self) -> None:
+        self._threads.close()
+        super()._close()
+
+    def _handle(self, attempt: Attempt) -> None:
+        if not self._begin(attempt):
+            return
+        error = None
+        try:
+            self._call(attempt)
+        except Exception as raised:  # noqa: BLE001
+            error = raised
+        except BaseException as raised:  # noqa: BLE001
+            self._fail(attempt, raised)
+        self._finish(attempt, error)
+
+    def _call(self, attempt: Attempt) -> None:
+        job = Job(attempt.message, attempt.lease, self.hub_rest)
+        hook = self._around(job)
+        if not isinstance(hook, AbstractContextManager):
+            return self._fail(attempt, TypeError(NEEDS_HOOK))
+        with hook:
+            result = self._handler(job)
+            # The body of such a handler has not run, so its job must not be completed.
+            if (
+                inspect.isawaitable(result)
+                or inspect.isgenerator(result)
+                or inspect.isasyncgen(result)
+            ):
+                self._fail(attempt, TypeError(NEEDS_PLAIN))
+
+
+class TaskWorker(Worker):
+    """Runs each handler in a task of the event loop in which it was created."""
+
+    def __init__(
+        self,
+        rest: Rest,
+        options: Options,
+        handler: AsyncHandler,
+        around: AsyncHook | None,
+    ) -> None:
+        if not callable(handler):
+            raise TypeError(NEEDS_ASYNC)
+        if around is not None and not callable(around):
+            raise TypeError(NEEDS_HOOK)
+        super().__init__(rest, options)
+        self._handler = handler
+        self._around: AsyncHook = around or contextlib.nullcontext
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.get_ident()
+        self._caller = asyncio.current_task()
+        # An event loop has only weak references to its tasks.
+        self._tasks: set[asyncio.Task[None]] = set()
+        # The supervisor's ticks since the loop last ran. Unlike a clock, they don't
+        # blame the loop for a frozen process.
+        self._blocked_ticks = 0
+        self._has_reported_block = False
+
+    def _launch(self, attempt: Attempt) -> None:
+        def create_task() -> None:
+            task = self._loop.create_task(self._handle(attempt))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+        self._loop.call_soon_threadsafe(create_task, context=self._context.copy())
+
+    async def _exit(self) -> NoReturn:
+        # Raised in a task, SystemExit would reach its parent during the cleanup of
+        # `asyncio.run`, and cut that short.
+        self._loop.call_soon(sys.exit)
+        while True:
+            await self._pause()
+
+    async def _pause(self) -> None:
+        self._blocked_ticks = 0
+        self._has_reported_block = False
+        await super()._pause()
+
+    def _tick(self) -> None:
+        super()._tick()
+        self._blocked_ticks += 1
+        if self._has_reported_block or self._has_ended:
+            return
+        seconds = self._blocked_ticks * TICK_SECONDS
+        if any(seconds > each.lease.slack_seconds for each in self._attempts.copy()):
+            self._has_reported_block = True
+            frame = sys._current_frames().get(self._loop_thread)
+            log.error(
+                "The event loop has been blocked for %.1f s. The leases are renewed, but no other handler can run. It is at:\n%s",
+                seconds,
+                "".join(traceback.format_stack(frame, limit=5)) if frame else "",
+            )
+
+    async def _handle(self, attempt: Attempt) -> None:
+        if not self._begin(attempt):
+            return
+        task = asyncio.current_task()
+        assert task is not None
+        attempt.cancel = lambda: self._cancel(task)
+        error = None
+        try:
+            await self._call(attempt)
+        except (Exception, asyncio.CancelledError) as raised:  # noqa: BLE001
+            error = raised
+        except KeyboardInterrupt:
+            # This is the second Ctrl-C, which is meant for `asyncio.run`.
+            attempt.lease.revoke(STOPPED)
+            raise
+        except BaseException as raised:  # noqa: BLE001
+            self._fail(attempt, raised)
+        finally:
+            if self._is_torn_down(task):
+                attempt.lease.revoke(STOPPED)
+            self._finish(attempt, error)
+
+    async def _call(self, attempt: Attempt) -> None:
+        job = AsyncJob(attempt.message, attempt.lease, self.hub_rest)
+        hook = self._around(job)
+        if not isinstance(hook, AbstractAsyncContextManager):
+            return self._fail(attempt, TypeError(NEEDS_HOOK))
+        async with hook:
+            result = self._handler(job)
+            if not inspect.isawaitable(result):
+                return self._fail(attempt, TypeError(NEEDS_ASYNC))
+            await result
+
+    def _cancel(self, task: asyncio.Task[None]) -> None:
+        def cancel() -> None:
+            # A second cancellation would interrupt the handler's cleanup.
+            if not self._is_torn_down(task):
+                task.cancel()
+
+        # The loop may be closed.
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(cancel)
+
+    def _is_torn_down(self, task: asyncio.Task[None]) -> bool:
+        """When `asyncio.run` ends, it cancels every task, without a grace time."""
+        return bool(task.cancelling() and self._caller and self._caller.cancelling())

@@ -1,0 +1,143 @@
+"""The two ways to wait for the network and for time: blocking, and under asyncio."""
+
+import asyncio
+import concurrent.futures
+import contextlib
+import os
+import socket
+import threading
+import time
+from collections.abc import Hashable
+from concurrent.futures import Future
+from typing import Any, Protocol
+
+import httpx
+
+from ._threads import wait_in_loop
+
+IDLE_CONNECTIONS_MAX = 20
+
+
+class Transport(Protocol):
+    """Code that awaits only these methods serves both `Hub` and `AsyncHub`."""
+
+    async def request(
+        self, method: str, url: httpx.URL, **options: Any
+    ) -> httpx.Response:
+        """Makes one attempt, with the options and the errors of httpx."""
+
+    async def sleep(self, seconds: float) -> None: ...
+
+    async def wait(self, future: Future[None], seconds: float) -> None:
+        """Returns when the future is done, or after `seconds`."""
+
+    async def close(self) -> None:
+        """Closes the connections. A later request opens a new one."""
+
+
+class AsyncTransport:
+    """Serves any number of event loops."""
+
+    def __init__(self) -> None:
+        # A connection belongs to the event loop that opened it.
+        self._clients: dict[asyncio.AbstractEventLoop, httpx.AsyncClient] = {}
+
+    async def request(
+        self, method: str, url: httpx.URL, **options: Any
+    ) -> httpx.Response:
+        return await self._client().request(method, url, **options)
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def wait(self, future: Future[None], seconds: float) -> None:
+        await wait_in_loop(future, seconds)
+
+    async def close(self) -> None:
+        if client := self._clients.pop(asyncio.get_running_loop(), None):
+            await client.aclose()
+
+    def _client(self) -> httpx.AsyncClient:
+        loop = asyncio.get_running_loop()
+        if loop not in self._clients:
+            for other in list(self._clients):
+                if other.is_closed():
+                    self._clients.pop(other, None)
+            # Each call uses one connection. With a limit, a job's completion could have
+            # to wait behind publishes that a full backlog holds up.
+            limits = httpx.Limits(
+                max_connections=None, max_keepalive_connections=IDLE_CONNECTIONS_MAX
+            )
+            self._clients[loop] = httpx.AsyncClient(limits=limits)
+        return self._clients[loop]
+
+
+class BlockingTransport:
+    """Its coroutines block, and never suspend. It has no thread and no lock, so it is
+    safe across a fork, and in a signal handler.
+    """
+
+    def __init__(self) -> None:
+        self._connections: dict[Hashable, _Connections] = {}
+
+    async def request(
+        self, method: str, url: httpx.URL, **options: Any
+    ) -> httpx.Response:
+        owner = _socket_owner()
+        connections = self._connections.get(owner)
+        if connections is None:
+            connections = self._connections.setdefault(owner, _Connections())
+        client = connections.take()
+        try:
+            return client.request(method, url, **options)
+        finally:
+            connections.put_back(client)
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251
+
+    async def wait(self, future: Future[None], seconds: float) -> None:
+        concurrent.futures.wait([future], seconds)
+
+    async def close(self) -> None:
+        if connections := self._connections.pop(_socket_owner(), None):
+            connections.close()
+
+
+class _Connections:
+    """Each connection is a client that serves one request at a time. In a shared
+    client, one thread can close a connection that another has just taken, and so lose
+    the response to a pull.
+    """
+
+    def __init__(self) -> None:
+        self._tls = httpx.create_ssl_context()
+        self._idle: list[httpx.Client] = []
+        self._is_closed = False
+
+    def take(self) -> httpx.Client:
+        with contextlib.suppress(IndexError):
+            return self._idle.pop()
+        return httpx.Client(verify=self._tls)
+
+    def put_back(self, client: httpx.Client) -> None:
+        if self._is_closed or len(self._idle) >= IDLE_CONNECTIONS_MAX:
+            client.close()
+        else:
+            self._idle.append(client)
+
+    def close(self) -> None:
+        self._is_closed = True
+        while self._idle:
+            self.take().close()
+
+
+def _socket_owner() -> Hashable:
+    """Identifies the callers that may use each other's sockets.
+
+    A forked child must not use its parent's, and uWSGI forks without telling Python. A
+    socket from before gevent's patches would block all greenlets, and one of gevent's
+    works only in its native thread.
+    """
+    is_patched = socket.socket.__module__ != "socket"
+    return os.getpid(), threading.get_native_id() if is_patched else None
