@@ -11,6 +11,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import rolling_deploy
 import worker as script
 from oncewire_client import AsyncHub, Hub, Message, stream_texts
 from support import PACKAGE, PATIENCE_SECONDS, attempts_in, data_in, until
@@ -550,3 +551,9 @@ def test_an_async_hook_wraps_each_job_and_a_cancelled_worker_finishes_it(
     asyncio.run(main())
     assert events == ["enter", "handle", "exit"]
     assert admin.get_subscription("jobs")["completed"] == 1
+
+
+def test_a_rolling_deploy_starts_no_job_twice(gateway, tmp_path):
+    rolling_deploy.run(
+        gateway, tmp_path, jobs=120, deploys=1, job_seconds_max=1, lease_seconds=3600
+    )
