@@ -103,9 +103,7 @@ class TaskWorker(Worker):
         self._caller = asyncio.current_task()
         # An event loop has only weak references to its tasks.
         self._tasks: set[asyncio.Task[None]] = set()
-        # The supervisor's ticks since the loop last ran. Unlike a clock, they don't
-        # blame the loop for a frozen process.
-        self._blocked_ticks = 0
+        self._loop_has_run = True
         self._has_reported_block = False
 
     def _launch(self, attempt: Attempt) -> None:
@@ -121,25 +119,33 @@ class TaskWorker(Worker):
         # `asyncio.run`, and cut that short.
         self._loop.call_soon(sys.exit)
         while True:
-            await self._pause()
-
-    async def _pause(self) -> None:
-        self._blocked_ticks = 0
-        self._has_reported_block = False
-        await super()._pause()
+            await asyncio.sleep(TICK_SECONDS)
 
     def _tick(self) -> None:
+        self._watch_loop()
         super()._tick()
-        self._blocked_ticks += 1
-        if self._has_reported_block or self._has_ended:
+
+    def _watch_loop(self) -> None:
+        """Counts ticks, because a clock would blame the loop for a frozen process."""
+
+        def answer() -> None:
+            self._loop_has_run = True
+
+        if self._loop_has_run:
+            self._loop_has_run = False
+            self._blocked_seconds = 0
+            self._has_reported_block = False
+            self._call_in_loop(answer)
             return
-        seconds = self._blocked_ticks * TICK_SECONDS
-        if any(seconds > each.lease.slack_seconds for each in self._attempts.copy()):
+        self._blocked_seconds += TICK_SECONDS
+        leases = [attempt.lease for attempt in self._attempts.copy()]
+        is_harmful = any(self._blocked_seconds > lease.interval for lease in leases)
+        if is_harmful and not self._has_reported_block:
             self._has_reported_block = True
             frame = sys._current_frames().get(self._loop_thread)
-            log.error(
-                "The event loop has been blocked for %.1f s. The leases are renewed, but no other handler can run. It is at:\n%s",
-                seconds,
+            log.warning(
+                "The event loop has been blocked for %.1f s, so renewals have stopped. It is at:\n%s",
+                self._blocked_seconds,
                 "".join(traceback.format_stack(frame, limit=5)) if frame else "",
             )
 
@@ -182,9 +188,12 @@ class TaskWorker(Worker):
             if not self._is_torn_down(task):
                 task.cancel()
 
+        self._call_in_loop(cancel)
+
+    def _call_in_loop(self, callback: Callable[[], None]) -> None:
         # The loop may be closed.
         with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(cancel)
+            self._loop.call_soon_threadsafe(callback)
 
     def _is_torn_down(self, task: asyncio.Task[None]) -> bool:
         """When `asyncio.run` ends, it cancels every task, without a grace time."""

@@ -324,7 +324,7 @@ class AsyncHub(Operations):
         leases.
 
         A job is completed when the handler returns, and abandoned when it raises. Its
-        lease is renewed meanwhile, even if the event loop is blocked. The handler is
+        lease is renewed meanwhile, unless the event loop is blocked. The handler is
         cancelled if the lease is lost, or at the first renewal after
         `renew_for_seconds`. The worker outlasts outages, but raises a refusal, such as
         NotFound.

@@ -46,6 +46,8 @@ class Lease:
         }
         self.path = f"subscriptions/{segment(delivery['subscription'])}/:settle"
         self.seconds: int = delivery["waitSeconds"]
+        # The seconds between two renewals.
+        self.interval = self.seconds / RENEWALS_PER_LEASE
         self.state = State.HELD
         self.cancelled = threading.Event()
         # Why the worker has taken the job from its handler, which can then no longer
@@ -55,19 +57,13 @@ class Lease:
         self.is_aborted = False
         self._lock = threading.Lock()
         self._is_streaming = False
-        self._interval: float = self.seconds / RENEWALS_PER_LEASE
         self._checked_at = time.monotonic()
-        self._renew_at = self._checked_at + self._interval
+        self._renew_at = self._checked_at + self.interval
         self._longest_pause = 0.0
 
     @property
     def has_ended(self) -> bool:
         return self.state in (State.SETTLED, State.LOST)
-
-    @property
-    def slack_seconds(self) -> float:
-        """How late a renewal may be."""
-        return self.seconds - self._interval
 
     def is_revoked(self) -> bool:
         return self.revocation is not None
@@ -98,7 +94,7 @@ class Lease:
                 retry_seconds=math.inf,
                 give_up=lambda: self.has_ended,
                 # A renewal that gets no response must be repeated in time.
-                response_seconds=min(max(self._interval, 1), RESPONSE_SECONDS_MAX),
+                response_seconds=min(max(self.interval, 1), RESPONSE_SECONDS_MAX),
             )
         except Refused as error:
             # A settlement or a stream may itself have ended the lease. Only its
@@ -107,7 +103,7 @@ class Lease:
                 if error.code and self.state is State.HELD and not self._is_streaming:
                     self._lose()
         finally:
-            self._renew_at = started + self._interval
+            self._renew_at = started + self.interval
 
     def settlement(
         self, outcome: str, reason: str | None = None, delay_seconds: int | None = None
@@ -176,10 +172,10 @@ class Lease:
         """Returns the error for a lease that is lost or revoked, with the likely cause."""
         message = self.revocation or "The lease has ended."
         pause = max(self._longest_pause, time.monotonic() - self._checked_at)
-        if pause > self.slack_seconds:
+        if pause > self.seconds - self.interval:
             message += (
-                f" Nothing could renew it for {pause:.1f} s: the process was frozen,"
-                " gevent's event loop was blocked, or an extension held the GIL."
+                f" It was not renewed for {pause:.1f} s, because the event loop was"
+                " blocked, the process was frozen, or an extension held the GIL."
             )
         return LeaseLost(409, {"code": STALE_CODE, "message": message})
 

@@ -1,8 +1,9 @@
 """Pulls jobs, keeps their leases, and settles what their handlers leave unsettled.
 
-A worker does this in threads of its own, also for `AsyncHub`, so that no handler can
-hold up a renewal. One thread pulls. Another, the *supervisor*, looks at each attempt at
-every tick, and gives the requests that are due to pools.
+A worker does this in threads of its own, also for `AsyncHub`, so that it can give its
+jobs back whatever becomes of the event loop. One thread pulls. Another, the
+*supervisor*, looks at each attempt at every tick, and gives the requests that are due
+to pools.
 
     working --stop--> grace time --its end, or a second signal--> cleanup --> ended
 
@@ -51,6 +52,8 @@ CLEANUP_SECONDS = 3.0
 # A job that a stop has interrupted has not failed, so it skips the backoff.
 STOPPED_DELAY_SECONDS = 1
 REQUEST_THREADS_MAX = 32
+# A worker takes no jobs while its event loop is blocked for longer.
+BLOCKED_SECONDS_MAX = 1.0
 
 STOPPED = "The worker has stopped."
 OVERDUE = "The job has run for longer than renew_for_seconds."
@@ -141,6 +144,8 @@ class Worker(abc.ABC):
         self._interruptions = 0
         self._failure: BaseException | None = None
         self._has_ended = False
+        # How long the event loop of the handlers, if they have one, has not run.
+        self._blocked_seconds = 0.0
 
     async def run(self) -> None:
         """Works until it has ended, and raises what has stopped it. It suspends only if
@@ -255,7 +260,7 @@ class Worker(abc.ABC):
         interruption = None
         while not self._may_return():
             try:
-                await self._pause()
+                await self.hub_rest.transport.sleep(TICK_SECONDS)
             except GeneratorExit:
                 raise
             except BaseException as error:
@@ -265,9 +270,6 @@ class Worker(abc.ABC):
                 self.interrupt()
         if interruption is not None:
             raise interruption
-
-    async def _pause(self) -> None:
-        await self.hub_rest.transport.sleep(TICK_SECONDS)
 
     def _may_return(self) -> bool:
         if not self._has_ended:
@@ -307,12 +309,13 @@ class Worker(abc.ABC):
 
     def _check(self, attempt: Attempt) -> None:
         lease = attempt.lease
-        is_due = lease.take_due_renewal()
-        # A job that has not begun by its first renewal waits for a blocked event loop.
-        is_unwanted = is_due or self._is_stopping()
+        is_blocked = self._blocked_seconds > lease.interval
+        is_unwanted = is_blocked or self._is_stopping()
         if is_unwanted and attempt.advance(Phase.WAITING, Phase.OVER):
             self._settlements.submit(lambda: self._release(attempt))
         is_running = attempt.phase is Phase.RUNNING
+        # A loop may be blocked for ever, and its jobs must then go to other workers.
+        is_due = not (is_blocked and is_running) and lease.take_due_renewal()
         if is_due and is_running and time.monotonic() >= attempt.renew_until:
             log.warning("%s has run for longer than renew_for_seconds", attempt)
             lease.revoke(OVERDUE)
@@ -327,6 +330,9 @@ class Worker(abc.ABC):
     def _pull_jobs(self) -> None:
         try:
             while not self._is_stopping():
+                if self._blocked_seconds > BLOCKED_SECONDS_MAX:
+                    time.sleep(TICK_SECONDS)
+                    continue
                 self._has_room.clear()
                 room = self._options.concurrency - len(self._attempts)
                 if room == 0:

@@ -465,21 +465,20 @@ def test_a_job_that_hangs_goes_to_another_worker_after_renew_for_seconds(admin, 
 
 
 @pytest.mark.parametrize("form", ["async"])
-def test_a_blocked_event_loop_is_logged_and_costs_no_attempt(
-    admin, proxy, start, tmp_path
+def test_a_blocked_event_loop_is_named_and_costs_only_the_jobs_that_have_begun(
+    admin, start, tmp_path
 ):
     admin.update_subscription(
         "jobs", ack_wait_seconds=SHORT_LEASE_SECONDS, deliveries_max=1
     )
     admin.transaction([Message("jobs", "block"), Message("jobs", "next")])
-    worker = start(proxy, concurrency=2)
+    worker = start(concurrency=2)
     worker.printed("The event loop has been blocked")
     worker.printed(", in block")
-    # The job that can't begin is offered to other workers.
-    until(lambda: admin.get_subscription("jobs")["released"] >= 2)
-    settlements_pass(proxy, 2)
+    assert count_reaches(admin, "dead", 1)["released"] >= 1
     (tmp_path / "go").touch()
-    assert count_reaches(admin, "completed", 2)["dead"] == 0
+    worker.printed("because the event loop was blocked")
+    assert count_reaches(admin, "completed", 1)["dead"] == 1
     assert worker.lines.count("next 1: started") == 1
 
 
