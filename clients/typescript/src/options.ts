@@ -2,14 +2,10 @@
 import type { Downstream, Metadata, Upstream } from "./frames.js";
 import type { Rejoined } from "./membership.js";
 import type { Backlog, Message } from "./inbox.js";
+import type { AbandonOptions, DeadLetterOptions, Job } from "./lease.js";
 import type { Payload } from "./payload.js";
 import type { Store } from "./store.js";
 import type { StreamWriter } from "./streams.js";
-import type {
-  AbandonOptions,
-  DeadLetterOptions,
-  Job,
-} from "./subscriptions.js";
 
 export interface ClientOptions {
   /**

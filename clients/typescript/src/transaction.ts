@@ -1,13 +1,9 @@
 /** Collects the parts of a transaction. */
 import type { Upstream } from "./frames.js";
 import type { Message } from "./inbox.js";
+import type { AbandonOptions, Job, Lease } from "./lease.js";
 import type { Transaction } from "./options.js";
-import type {
-  AbandonOptions,
-  Job,
-  Lease,
-  Subscriptions,
-} from "./subscriptions.js";
+import type { Subscriptions } from "./subscriptions.js";
 import type { Translator } from "./translator.js";
 
 export interface Draft {
