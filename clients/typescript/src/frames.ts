@@ -24,7 +24,7 @@ export interface Publish extends Content {
 export interface Settlement {
   subscription: string;
   delivery: string;
-  outcome: "complete" | "abandon" | "deadLetter" | "renew";
+  outcome: "complete" | "abandon" | "deadLetter" | "renew" | "release";
   delaySeconds?: number;
   reason?: string;
 }

@@ -5,7 +5,12 @@ export type { Metadata, StreamPosition } from "./frames.js";
 export type { Group } from "./group.js";
 export type { JoinOptions, Rejoined } from "./membership.js";
 export type { Backlog, Envelope, GroupMessage, Message } from "./inbox.js";
-export type { AbandonOptions, DeadLetterOptions, Job } from "./lease.js";
+export type {
+  AbandonOptions,
+  DeadLetterOptions,
+  Job,
+  ReleaseOptions,
+} from "./lease.js";
 export type * from "./options.js";
 export type { Payload } from "./payload.js";
 export type { Member, Presence } from "./presence.js";

@@ -29,6 +29,11 @@ export interface AbandonOptions extends DeadLetterOptions {
   delaySeconds?: number;
 }
 
+export interface ReleaseOptions extends DeadLetterOptions {
+  /** The time until the message is delivered again, up to 12 hours. Default: 1. */
+  delaySeconds?: number;
+}
+
 /**
  * A message of a subscription, leased to this client. Settle it with one of its
  * methods, or in a transaction. They reject with the code `Stale` if the lease
@@ -36,7 +41,7 @@ export interface AbandonOptions extends DeadLetterOptions {
  */
 export interface Job extends Envelope {
   readonly subscription: string;
-  /** The number of this delivery of the message, from 1. */
+  /** The number of this attempt, from 1. After a release, it is the same. */
   readonly attempt: number;
   /**
    * The same for every attempt at this message. Store it with effects outside
@@ -54,6 +59,11 @@ export interface Job extends Envelope {
    * becomes a dead letter.
    */
   abandon(options?: AbandonOptions): Promise<void>;
+  /**
+   * Gives the message back without using up an attempt, such as when a provider
+   * answers 429. Only the subscription's retention ends repeated releases.
+   */
+  release(options?: ReleaseOptions): Promise<void>;
   /**
    * Makes the message a dead letter. It stays in its subscription, where an
    * operator can look at it, replay it or purge it.
@@ -106,6 +116,7 @@ export class Lease {
       signal: this.#abort.signal,
       complete: () => settle("complete"),
       abandon: (options) => settle("abandon", options),
+      release: (options) => settle("release", options),
       deadLetter: (options) => settle("deadLetter", options),
     };
   }

@@ -2,7 +2,12 @@
 import type { Downstream, Metadata, Upstream } from "./frames.js";
 import type { Rejoined } from "./membership.js";
 import type { Backlog, Message } from "./inbox.js";
-import type { AbandonOptions, DeadLetterOptions, Job } from "./lease.js";
+import type {
+  AbandonOptions,
+  DeadLetterOptions,
+  Job,
+  ReleaseOptions,
+} from "./lease.js";
 import type { Payload } from "./payload.js";
 import type { Store } from "./store.js";
 import type { StreamWriter } from "./streams.js";
@@ -165,6 +170,7 @@ export interface Transaction {
   processed(message: Message): void;
   complete(job: Job): void;
   abandon(job: Job, options?: AbandonOptions): void;
+  release(job: Job, options?: ReleaseOptions): void;
   deadLetter(job: Job, options?: DeadLetterOptions): void;
 }
 

@@ -74,7 +74,7 @@ const ITEM: Schema = {
   4: boolean("noEcho"),
   5: integer("ttlSeconds"),
 };
-const OUTCOMES = ["", "complete", "abandon", "deadLetter", "renew"];
+const OUTCOMES = ["", "complete", "abandon", "deadLetter", "renew", "release"];
 const SETTLE: Schema = {
   1: subscription,
   2: string("delivery"),

@@ -25,7 +25,7 @@ export function newDraft(
   };
   function settle(
     job: Job,
-    outcome: "complete" | "abandon" | "deadLetter",
+    outcome: "complete" | "abandon" | "release" | "deadLetter",
     options?: AbandonOptions,
   ): void {
     const lease = subscriptions.leaseOf(job);
@@ -44,6 +44,7 @@ export function newDraft(
     },
     complete: (job) => settle(job, "complete"),
     abandon: (job, options) => settle(job, "abandon", options),
+    release: (job, options) => settle(job, "release", options),
     deadLetter: (job, options) => settle(job, "deadLetter", options),
   };
   return { draft, transaction };

@@ -18,6 +18,7 @@ import { isAny } from "./protobuf.js";
 const GROUP_LENGTH_MAX = 1_024;
 const ID_BYTES_MAX = 1_024;
 const TTL_SECONDS_MAX = 300;
+const RELEASE_SECONDS_MAX = 43_200;
 const METADATA_BYTES_MAX = 8_192;
 const JSON_DEPTH_MAX = 64;
 const UINT32_MAX = 2 ** 32 - 1;
@@ -88,8 +89,9 @@ function checkPublish({ group, metadata, noEcho, ttlSeconds }: Publish): void {
   );
 }
 
-function checkSettlement({ delaySeconds }: Settlement): void {
-  checkInteger("delaySeconds", delaySeconds, UINT32_MAX);
+function checkSettlement({ outcome, delaySeconds }: Settlement): void {
+  const max = outcome === "release" ? RELEASE_SECONDS_MAX : UINT32_MAX;
+  checkInteger("delaySeconds", delaySeconds, max);
 }
 
 function checkPayload({ dataType, data }: Content): void {
