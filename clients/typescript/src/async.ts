@@ -92,26 +92,21 @@ export class Queue<T> {
    * Resolves to `undefined` once the queue has ended and is empty, or `signal`
    * is aborted.
    */
-  async take(signal: AbortSignal): Promise<T | undefined> {
-    if (signal.aborted) return undefined;
+  async take(signal?: AbortSignal): Promise<T | undefined> {
+    if (signal?.aborted) return undefined;
     if (this.#items.length > 0 || this.#isEnded) return this.#items.shift();
     return new Promise((resolve) => {
       const reader = (item: T | undefined) => {
-        signal.removeEventListener("abort", cancel);
+        signal?.removeEventListener("abort", cancel);
         resolve(item);
       };
       const cancel = () => {
         this.#readers.splice(this.#readers.indexOf(reader), 1);
         reader(undefined);
       };
-      signal.addEventListener("abort", cancel);
+      signal?.addEventListener("abort", cancel);
       this.#readers.push(reader);
     });
-  }
-
-  /** Removes and returns all items. */
-  clear(): T[] {
-    return this.#items.splice(0);
   }
 
   end(): void {

@@ -43,6 +43,7 @@ import {
   ORPHANS_KEY,
 } from "./inbox.js";
 import { Journal } from "./journal.js";
+import { checkGrace, GRACE_SECONDS } from "./lease.js";
 import type { JoinOptions } from "./membership.js";
 import type * as Api from "./options.js";
 import type { Payload } from "./payload.js";
@@ -69,6 +70,7 @@ import {
   Translator,
 } from "./translator.js";
 import { Urls } from "./urls.js";
+import { type JobHandler, work, type WorkOptions } from "./work.js";
 
 /**
  * A client whose session survives dropped sockets, restarts of the gateway and,
@@ -181,7 +183,7 @@ export class OncewireClient {
     this.#streams = new Streams(journal, this.#requests, (frame) =>
       this.#sendOnce(frame),
     );
-    this.#subscriptions = new Subscriptions(journal, this.#requests);
+    this.#subscriptions = new Subscriptions(journal, this.#requests, onError);
   }
 
   get status(): Api.Status {
@@ -262,11 +264,17 @@ export class OncewireClient {
   }
 
   /**
-   * Stops the client, abandons its jobs and ends the session. Outstanding
-   * requests are rejected and forgotten, so wait for them first.
+   * Lets running jobs end within their grace time, releases the others, stops
+   * the client and ends the session. Outstanding requests are rejected and
+   * forgotten, so wait for them first.
    */
-  close(): Promise<void> {
-    return this.#stop(false);
+  close(options: Api.CloseOptions = {}): Promise<void> {
+    const { graceSeconds = GRACE_SECONDS } = options;
+    checkGrace(graceSeconds);
+    const isPrompt = isPage() && options.graceSeconds === undefined;
+    if (isPrompt || !this.#subscriptions.hasBegunJobs) return this.#stop(false);
+    const finished = this.#subscriptions.finishJobs(graceSeconds);
+    return finished.then(() => this.#stop(false));
   }
 
   /**
@@ -474,7 +482,7 @@ export class OncewireClient {
     } = options;
     const lease = job && this.#subscriptions.leaseOf(job);
     const stream = { streamId: id, idleTimeoutMs, ...lease?.names };
-    const writer = await this.#streams.open(
+    const opening = this.#streams.open(
       {
         type: "sendToGroup",
         group,
@@ -486,13 +494,8 @@ export class OncewireClient {
       id,
       state,
     );
-    if (lease) {
-      writer.closed.then(
-        () => lease.end(),
-        (error) => lease.end(error),
-      );
-    }
-    return writer;
+    lease?.streamBy(opening);
+    return opening;
   }
 
   /**
@@ -514,8 +517,23 @@ export class OncewireClient {
   }
 
   /**
-   * Becomes a worker of a durable subscription. Each job's lease is renewed
-   * until the job is settled.
+   * Runs `handler` for the jobs of a durable subscription, until SIGTERM,
+   * SIGINT, `options.signal` or `close` stops it. Resolves when all handlers
+   * have stopped, and rejects as the iteration of `subscribe` does.
+   */
+  async work(
+    name: string,
+    handler: JobHandler,
+    options: WorkOptions = {},
+  ): Promise<void> {
+    this.#checkRunning();
+    this.#allowUnread();
+    await work(this.#subscriptions, name, handler, options);
+  }
+
+  /**
+   * Like `work`, but you run and settle the jobs, and handle signals. Each job's
+   * lease is renewed until the job is settled.
    */
   subscribe(name: string, options: SubscribeOptions = {}): Subscription {
     this.#checkRunning();
@@ -643,7 +661,7 @@ export class OncewireClient {
       if (canAbandon) {
         await within(
           this.#settings.responseTimeoutMs,
-          this.#subscriptions.abandonAll(error),
+          this.#subscriptions.giveAllBack(error),
         );
       }
       const disconnected = this.#disconnect(keep);

@@ -19,3 +19,4 @@ export { type Changes, memoryStore, type Store } from "./store.js";
 export { StreamReader, type StreamText } from "./stream_reader.js";
 export type { StreamWriter } from "./streams.js";
 export type { SubscribeOptions, Subscription } from "./subscriptions.js";
+export type { JobHandler, WorkOptions } from "./work.js";

@@ -1,6 +1,6 @@
 /** A job, and the lease that keeps it from going to other workers. */
-import { ignore } from "./async.js";
-import { RefusedError, SessionLostError } from "./errors.js";
+import { deferred, ignore, within } from "./async.js";
+import { ClosedError, RefusedError, SessionLostError } from "./errors.js";
 import type { MessageFrame, Response, Settlement, Upstream } from "./frames.js";
 import type { Envelope } from "./inbox.js";
 import type { Requests } from "./requests.js";
@@ -12,6 +12,21 @@ import type { Requests } from "./requests.js";
 const RENEWALS_PER_LEASE = 3;
 
 const REASON_BYTES_MAX = 1_024;
+
+/** How long running jobs may go on once their worker is told to stop. */
+export const GRACE_SECONDS = 25;
+
+/**
+ * How long a worker that stops waits for a cancelled handler, or for the
+ * gateway. Twice this and the default grace time fit into the 30 s after which
+ * Kubernetes kills a process.
+ */
+export const STOP_MS = 2_000;
+
+/** How often a lease checks that the event loop runs. */
+const PULSE_MS = 250;
+
+const BLOCKED = "the event loop was blocked";
 
 export interface DeadLetterOptions {
   /**
@@ -49,8 +64,8 @@ export interface Job extends Envelope {
    */
   readonly key: string;
   /**
-   * Aborted when the lease is known to have ended, or the client stops. Another
-   * worker will get the message.
+   * Aborted when the lease is known to have ended, or the grace time of a worker
+   * that stops is over.
    */
   readonly signal: AbortSignal;
   complete(): Promise<void>;
@@ -73,30 +88,40 @@ export interface Job extends Envelope {
 
 export type Delivery = NonNullable<MessageFrame["delivery"]>;
 
+interface LeaseOwner {
+  onError(error: unknown): void;
+  onEnd(): void;
+}
+
 export class Lease {
   readonly job: Job;
   /** Resolves when the job may be given out, unless its signal is aborted. */
-  checked: Promise<unknown>;
+  checked: Promise<unknown> = Promise.resolve();
+  /** What the job was given to. Absent while it has not begun. */
+  holder: "loop" | "handler" | undefined;
   readonly #delivery: Delivery;
   readonly #requests: Requests;
-  readonly #onEnd: () => void;
+  readonly #owner: LeaseOwner;
   readonly #abort = new AbortController();
+  readonly #cancelled = deferred();
+  readonly #finished = deferred();
+  readonly #ended = deferred();
   #timer: ReturnType<typeof setTimeout> | undefined;
+  #pulse: Pulse | undefined;
   #renewUntil = 0;
-  #isSettling = false;
+  #settling: Promise<void> | undefined;
   #hasEnded = false;
+  #hasReported = false;
 
   constructor(
     envelope: Envelope,
     delivery: Delivery,
-    recorded: Promise<void>,
     requests: Requests,
-    onEnd: () => void,
+    owner: LeaseOwner,
   ) {
     this.#delivery = delivery;
     this.#requests = requests;
-    this.#onEnd = onEnd;
-    this.checked = recorded.catch(ignore);
+    this.#owner = owner;
     const settle = async (
       outcome: Settlement["outcome"],
       options?: AbandonOptions,
@@ -129,6 +154,21 @@ export class Lease {
     };
   }
 
+  /** True until the job is being settled, or the lease is no longer renewed. */
+  get isOpen(): boolean {
+    return !this.#settling && !this.#hasEnded;
+  }
+
+  /** Resolves when `isOpen` becomes false. */
+  get finished(): Promise<void> {
+    return this.#finished.promise;
+  }
+
+  /** Resolves when the lease is no longer renewed. */
+  get ended(): Promise<void> {
+    return this.#ended.promise;
+  }
+
   settlement(
     outcome: Settlement["outcome"],
     { delaySeconds, reason }: AbandonOptions = {},
@@ -142,29 +182,73 @@ export class Lease {
    */
   keep(isFresh: boolean, renewForSeconds: number): void {
     this.#renewUntil = performance.now() + renewForSeconds * 1_000;
+    if (this.#hasEnded) return;
+    this.#pulse = new Pulse();
     if (isFresh) this.#schedule();
-    else this.checked = Promise.all([this.checked, this.#renew()]);
+    else this.checked = this.#renew();
   }
 
   /**
    * Follows the request that settles this lease. Renewals go on meanwhile,
    * because backpressure can hold up a transaction.
    */
-  async settleBy(outcome: Promise<Response>): Promise<void> {
-    this.#isSettling = true;
-    try {
-      await outcome;
-    } catch (error) {
-      if (!this.#hasEnded && isStale(error)) this.end(error);
-      throw error;
-    } finally {
-      this.end();
-    }
+  settleBy(outcome: Promise<Response>): Promise<void> {
+    this.#finished.resolve();
+    this.#settling = outcome.then(
+      () => this.end(),
+      (error) => {
+        this.#explain(error);
+        this.end(!this.#hasEnded && isStale(error) ? error : undefined);
+        throw error;
+      },
+    );
+    return this.#settling;
+  }
+
+  /** Follows the opening of a stream, whose end settles this lease. */
+  streamBy(opening: Promise<{ closed: Promise<void> }>): void {
+    opening.then(
+      ({ closed }) =>
+        closed.then(
+          () => this.end(),
+          (error) => this.end(error),
+        ),
+      (error) => {
+        // After any other refusal, the job can still be settled.
+        if (isStale(error) || error.code === "Cancelled") this.end(error);
+      },
+    );
+  }
+
+  /**
+   * Abandons a job that has begun, and releases any other, unless it is being
+   * settled. It never rejects.
+   */
+  async giveBack(delaySeconds = 0): Promise<void> {
+    if (this.#settling) return this.#settling.then(ignore, ignore);
+    const settle = this.holder ? this.job.abandon : this.job.release;
+    await settle({ delaySeconds }).catch(ignore);
+  }
+
+  /**
+   * Waits for the answer to the job's settlement. Without a gateway none comes,
+   * so it waits only briefly once the job is cancelled.
+   */
+  async settled(): Promise<void> {
+    await Promise.race([this.ended, this.#cancelled.promise]);
+    await within(STOP_MS, this.ended);
+  }
+
+  /** Emits the job's first error, of which later ones are consequences. */
+  report(error: unknown): void {
+    if (!this.#hasReported) this.#owner.onError(error);
+    this.#hasReported = true;
   }
 
   /** Tells the application to stop working on the job. */
   cancel(reason: unknown): void {
     this.#abort.abort(reason);
+    this.#cancelled.resolve();
   }
 
   /**
@@ -173,8 +257,7 @@ export class Lease {
    */
   letRunOut(): void {
     if (this.#hasEnded) return;
-    this.#hasEnded = true;
-    clearTimeout(this.#timer);
+    this.#stopRenewing();
     this.#timer = setTimeout(
       () => this.end(),
       Math.min(this.#delivery.waitSeconds * 1_000, 2 ** 31 - 1),
@@ -183,10 +266,35 @@ export class Lease {
 
   /** Stops renewing. With a reason, it also cancels the job. */
   end(reason?: unknown): void {
+    this.#stopRenewing();
+    this.#owner.onEnd();
+    this.#explain(reason);
+    if (reason) this.cancel(reason);
+  }
+
+  #stopRenewing(): void {
     this.#hasEnded = true;
     clearTimeout(this.#timer);
-    this.#onEnd();
-    if (reason) this.cancel(reason);
+    this.#pulse?.stop();
+    this.#finished.resolve();
+    this.#ended.resolve();
+  }
+
+  /**
+   * Adds the cause to a `Stale` that follows a blocked event loop. It changes
+   * the error itself, which also reaches the application through streams and
+   * transactions.
+   */
+  #explain(error: unknown): void {
+    const { waitSeconds } = this.#delivery;
+    const seconds = (this.#pulse?.longestGapMs ?? 0) / 1_000;
+    // A shorter block leaves time for the next renewal.
+    if (!isStale(error) || seconds < waitSeconds / 2) return;
+    const { message } = error;
+    if (message.includes(BLOCKED)) return;
+    error.message = `${message} (${BLOCKED} for ${seconds.toFixed(1)} s, so the lease of ${waitSeconds} s could not be renewed; move that work to a worker thread, or raise ackWaitSeconds)`;
+    error.stack = error.stack?.replace(message, error.message);
+    this.report(error);
   }
 
   #schedule(): void {
@@ -212,25 +320,85 @@ export class Lease {
     while (!this.#hasEnded) {
       try {
         const frame: Upstream = { type: "settle", ...this.settlement("renew") };
+        const sentAt = performance.now();
         const { duplicate } = await this.#requests.submit(frame, {
           isUrgent: true,
           scope: "process",
         }).result.promise;
         // A duplicate was executed before the socket dropped, which may be long
         // ago.
-        if (!duplicate) return this.#schedule();
+        if (duplicate) continue;
+        this.#pulse?.forgetBefore(sentAt);
+        return this.#schedule();
       } catch (error) {
         // A lease outlives its session. A renewal that follows the job's own
         // settlement is refused, which means nothing.
         if (error instanceof SessionLostError) continue;
-        if (!this.#isSettling) this.end(error);
+        if (!this.#settling) this.end(error);
         return;
       }
     }
   }
 }
 
-function isStale(error: unknown): boolean {
+/**
+ * Gives jobs their grace time, and then cancels them. Returns false if
+ * `stopped` has not resolved shortly after that.
+ */
+export async function drain(
+  leases: Iterable<Lease>,
+  stopped: Promise<unknown>,
+  graceSeconds: number,
+): Promise<boolean> {
+  const hasStopped = stopped.then(() => true);
+  if (await within(graceSeconds * 1_000, hasStopped)) return true;
+  const error = new ClosedError("the worker has stopped");
+  for (const lease of leases) lease.cancel(error);
+  return (await within(STOP_MS, hasStopped)) ?? false;
+}
+
+/** Throws a `TypeError` unless `seconds` can be a grace time. */
+export function checkGrace(seconds: number): void {
+  if (typeof seconds !== "number" || !(seconds >= 0)) {
+    throw new TypeError("graceSeconds must be a number, 0 or more");
+  }
+}
+
+/** Measures for how long the event loop does not run. */
+class Pulse {
+  #timer: ReturnType<typeof setInterval> | undefined;
+  #lastAt = performance.now();
+  #longest = { ms: 0, endedAt: 0 };
+
+  constructor() {
+    this.#timer = setInterval(() => this.#beat(), PULSE_MS);
+  }
+
+  get longestGapMs(): number {
+    this.#beat();
+    return this.#longest.ms;
+  }
+
+  forgetBefore(time: number): void {
+    if (this.#longest.endedAt <= time) this.#longest.ms = 0;
+  }
+
+  stop(): void {
+    this.#beat();
+    clearInterval(this.#timer);
+    this.#timer = undefined;
+  }
+
+  #beat(): void {
+    if (this.#timer === undefined) return;
+    const now = performance.now();
+    const ms = now - this.#lastAt;
+    if (ms > this.#longest.ms) this.#longest = { ms, endedAt: now };
+    this.#lastAt = now;
+  }
+}
+
+function isStale(error: unknown): error is RefusedError {
   return error instanceof RefusedError && error.code === "Stale";
 }
 

@@ -106,6 +106,14 @@ export interface StreamOptions extends MessageOptions, StateOption {
   job?: Job;
 }
 
+export interface CloseOptions {
+  /**
+   * How long running jobs may go on before their signals are aborted. Another
+   * call can shorten it. Default: 25, but a page abandons its jobs at once.
+   */
+  graceSeconds?: number;
+}
+
 export interface InvokeOptions extends StateOption {
   /**
    * Within a session, the handler runs once for an id, and a repeat gets the
@@ -281,8 +289,9 @@ export interface ClientEvents {
    */
   backlog: Backlog;
   /**
-   * The store, `getUrl` or a listener has failed, and the client carries on.
-   * Without a listener, it goes to the console.
+   * The store, `getUrl`, a listener or a job's handler has failed, or a blocked
+   * event loop has cost a lease. The client carries on. Without a listener, it
+   * goes to the console.
    */
   error: Error;
   /** For debugging and visualisation. Tokens are left out. */

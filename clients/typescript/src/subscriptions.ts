@@ -1,13 +1,24 @@
 /** Workers on durable subscriptions. */
 import { cancellable, deferred, ignore, Queue } from "./async.js";
-import { RefusedError } from "./errors.js";
+import { ClosedError, RefusedError } from "./errors.js";
 import type { ErrorDetail, Response, Upstream } from "./frames.js";
 import type { Envelope } from "./inbox.js";
 import type { Journal, Stored } from "./journal.js";
-import { type Delivery, type Job, Lease } from "./lease.js";
+import { type Delivery, drain, type Job, Lease } from "./lease.js";
 import type { Requests } from "./requests.js";
 
 const KEY_PREFIX = "lease/";
+
+/**
+ * A client that closes can't learn when a loop stops working on its job. The
+ * next attempt waits this long, so that the process can exit first.
+ */
+const LOOP_EXIT_SECONDS = 30;
+
+interface StoredLease {
+  subscription: string;
+  hasBegun?: boolean;
+}
 
 export interface SubscribeOptions {
   /** How many unsettled jobs this client may have. Default: 1. */
@@ -26,7 +37,7 @@ export interface SubscribeOptions {
 
 /**
  * The jobs of a subscription. Leaving the iteration early unsubscribes,
- * abandons the jobs that it has not given out, and stops renewing the one that
+ * releases the jobs that it has not given out, and stops renewing the one that
  * it gave out last.
  *
  * The iteration throws a `RefusedError` if the gateway refuses the worker, at
@@ -38,7 +49,8 @@ export interface Subscription extends AsyncIterable<Job> {
   /** Resolves when the gateway has first accepted this worker. */
   readonly ready: Promise<void>;
   /**
-   * Asks for no more jobs. The iteration ends after those that have arrived.
+   * Ends the iteration, and releases the jobs that it has not given out. The
+   * others are renewed until they are settled.
    */
   close(): Promise<void>;
 }
@@ -47,11 +59,14 @@ interface WorkerOwner {
   isAttached(): boolean;
   /** The gateway has refused a `subscribe` that it accepted before. */
   onRevoked(error: RefusedError): void;
-  onEnd(): void;
+  /** Resolves when the store knows that the job has begun. */
+  onBegin(lease: Lease): Promise<unknown>;
+  /** Resolves when the jobs that have not begun are released. */
+  onEnd(): Promise<unknown>;
 }
 
 /** This client's part in one subscription, across sockets. */
-class Worker {
+export class Worker {
   readonly #frame: Upstream & { type: "subscribe" };
   readonly #renewForSeconds: number;
   readonly #requests: Requests;
@@ -64,7 +79,7 @@ class Worker {
    */
   #isSubscribed = false;
   #wasAccepted = false;
-  #hasEnded = false;
+  #ending: Promise<unknown> | undefined;
   #failure: RefusedError | undefined;
   #closing: Promise<void> | undefined;
 
@@ -110,23 +125,40 @@ class Worker {
     this.#leases.push(lease);
   }
 
+  /**
+   * Waits for a job, and gives it to `holder`. Returns `undefined` once the
+   * worker is closed or `signal` is aborted, and throws if the gateway has ended
+   * the worker.
+   */
+  async next(
+    holder: Lease["holder"],
+    signal?: AbortSignal,
+  ): Promise<Lease | undefined> {
+    const isOver = () => this.#closing || this.#ending || signal?.aborted;
+    while (!isOver()) {
+      const lease = await this.#leases.take(signal);
+      if (!lease) break;
+      await lease.checked;
+      if (lease.isOpen) await this.#owner.onBegin(lease);
+      if (!lease.isOpen || isOver()) continue;
+      lease.holder = holder;
+      return lease;
+    }
+    if (this.#failure) throw this.#failure;
+    return undefined;
+  }
+
   async *jobs(signal: AbortSignal): AsyncGenerator<Job, void> {
     let lease: Lease | undefined;
     try {
       for (;;) {
-        lease = await this.#leases.take(signal);
-        if (!lease) break;
-        await lease.checked;
-        if (!lease.job.signal.aborted) yield lease.job;
+        lease = await this.next("loop", signal);
+        if (!lease) return;
+        yield lease.job;
       }
-      if (this.#failure) throw this.#failure;
     } finally {
       lease?.letRunOut();
       await this.close();
-      const left = this.#leases.clear();
-      await Promise.allSettled(
-        left.map(({ job }) => job.abandon({ delaySeconds: 0 })),
-      );
     }
   }
 
@@ -136,16 +168,16 @@ class Worker {
     if (this.#isSubscribed) this.#fail(error);
   }
 
-  /** Unsubscribes, and then ends. */
+  /** Gives out no more jobs, unsubscribes, and then ends. It never rejects. */
   close(): Promise<void> {
+    this.#leases.end();
     this.#closing ??= this.#unsubscribe();
     return this.#closing;
   }
 
   end(error?: Error): void {
-    if (this.#hasEnded) return;
-    this.#hasEnded = true;
-    this.#owner.onEnd();
+    if (this.#ending) return;
+    this.#ending = this.#owner.onEnd();
     if (error) this.#ready.reject(error);
     else this.#ready.resolve();
     this.#leases.end();
@@ -158,13 +190,14 @@ class Worker {
   }
 
   async #unsubscribe(): Promise<void> {
-    if (this.#owner.isAttached() && !this.#hasEnded) {
+    if (this.#owner.isAttached() && !this.#ending) {
       const { subscription } = this.#frame;
       // A worker also ends with its socket, so no failure of this request
       // matters.
       await this.#request({ type: "unsubscribe", subscription }).catch(ignore);
     }
     this.end();
+    await this.#ending;
   }
 
   #request(frame: Upstream, onSuccess?: () => void): Promise<Response> {
@@ -180,7 +213,10 @@ class Worker {
 export class Subscriptions {
   readonly #journal: Journal;
   readonly #requests: Requests;
+  readonly #onError: (error: Error) => void;
   readonly #workers = new Map<string, Worker>();
+  /** The subscriptions whose workers have ended. */
+  readonly #left = new Set<string>();
   /** The leases that have not ended. The credit limits their number. */
   readonly #leases = new Set<Lease>();
   readonly #leaseOf = new WeakMap<Job, Lease>();
@@ -190,23 +226,39 @@ export class Subscriptions {
    */
   #unclaimed: Lease[] = [];
   #isAttached = false;
-  #closingBy: Error | undefined;
+  #isClosing = false;
   #isClosed = false;
 
-  constructor(journal: Journal, requests: Requests) {
+  constructor(
+    journal: Journal,
+    requests: Requests,
+    onError: (error: Error) => void,
+  ) {
     this.#journal = journal;
     this.#requests = requests;
+    this.#onError = onError;
   }
 
   /**
-   * Abandons the jobs that the previous client left, which would otherwise use
+   * Gives back the jobs that the previous client left, which would otherwise use
    * up the credit until their leases run out. A settlement that it has stored
    * goes first, and this one is then refused.
+   *
+   * If several had begun, any of them may have killed that client. Their leases
+   * must run out, because only then does the gateway give each job its last
+   * attempt alone.
    */
   restore(stored: Stored): void {
-    for (const [delivery, subscription] of stored.list<string>(KEY_PREFIX)) {
+    const leases = stored.list<StoredLease>(KEY_PREFIX);
+    const begun = leases.filter(([, { hasBegun }]) => hasBegun);
+    for (const [delivery, { subscription, hasBegun }] of leases) {
+      if (hasBegun && begun.length > 1) {
+        this.#forget(delivery);
+        continue;
+      }
+      const outcome = hasBegun ? "abandon" : "release";
       const { result } = this.#requests.submit(
-        { type: "settle", subscription, delivery, outcome: "abandon" },
+        { type: "settle", subscription, delivery, outcome },
         { isUrgent: true, scope: "process" },
       );
       void result.promise.catch(ignore).then(() => this.#forget(delivery));
@@ -214,6 +266,17 @@ export class Subscriptions {
   }
 
   subscribe(name: string, options: SubscribeOptions): Subscription {
+    const worker = this.addWorker(name, options);
+    return {
+      ready: worker.ready,
+      close: () => worker.close(),
+      [Symbol.asyncIterator]: () =>
+        cancellable((signal) => worker.jobs(signal)),
+    };
+  }
+
+  addWorker(name: string, options: SubscribeOptions): Worker {
+    if (this.#isClosing) throw new ClosedError("the client is closing");
     if (this.#workers.has(name)) {
       throw new TypeError(`this client is already subscribed to ${name}`);
     }
@@ -228,18 +291,17 @@ export class Subscriptions {
     const worker = new Worker(frame, renewForSeconds, this.#requests, {
       isAttached: () => this.#isAttached,
       onRevoked: (error) => this.#cancelJobs(name, error),
-      onEnd: () => this.#workers.delete(name),
+      onBegin: (lease) => {
+        this.#store(lease, true);
+        return this.#journal.flush().catch(ignore);
+      },
+      onEnd: () => this.#removeWorker(name),
     });
 
     this.#workers.set(name, worker);
     for (const lease of this.#unclaimed.splice(0)) this.#route(lease);
     if (this.#isAttached) worker.subscribe();
-    return {
-      ready: worker.ready,
-      close: () => worker.close(),
-      [Symbol.asyncIterator]: () =>
-        cancellable((signal) => worker.jobs(signal)),
-    };
+    return worker;
   }
 
   /**
@@ -249,20 +311,16 @@ export class Subscriptions {
    * dead letter.
    */
   onDelivery(envelope: Envelope, delivery: Delivery): void {
-    this.#journal.set(KEY_PREFIX + delivery.id, delivery.subscription);
-    const lease: Lease = new Lease(
-      envelope,
-      delivery,
-      this.#journal.flush(),
-      this.#requests,
-      () => {
+    const lease: Lease = new Lease(envelope, delivery, this.#requests, {
+      onError: this.#onError,
+      onEnd: () => {
         if (this.#leases.delete(lease)) this.#forget(delivery.id);
       },
-    );
+    });
+    this.#store(lease, false);
     this.#leases.add(lease);
     this.#leaseOf.set(lease.job, lease);
-    if (this.#closingBy) lease.cancel(this.#closingBy);
-    else this.#route(lease);
+    this.#route(lease);
   }
 
   /**
@@ -296,21 +354,39 @@ export class Subscriptions {
     return this.#workers.size + this.#leases.size > 0;
   }
 
+  /** True if the application works on a job, or its settlement is under way. */
+  get hasBegunJobs(): boolean {
+    return this.#begun().length > 0;
+  }
+
+  /**
+   * Takes no more jobs, and gives those that have begun their grace time. It
+   * waits beyond that for handlers, whose jobs must not be abandoned while they
+   * run.
+   */
+  async finishJobs(graceSeconds: number): Promise<void> {
+    void this.#closeWorkers();
+    const begun = this.#begun();
+    const ended = Promise.all(begun.map((lease) => lease.ended));
+    if (await drain(begun, ended, graceSeconds)) return;
+    for (const lease of begun) {
+      if (lease.holder === "handler") await lease.finished;
+    }
+    for (const lease of begun) {
+      if (lease.isOpen) void lease.giveBack(LOOP_EXIT_SECONDS);
+    }
+  }
+
   /**
    * Cancels all jobs, and gives them back. The workers go first, or the gateway
    * would lease the jobs to them again.
    */
-  async abandonAll(error: Error): Promise<void> {
-    this.#closingBy = error;
-    const unsubscribed = [...this.#workers.values()].map((worker) =>
-      worker.close(),
-    );
+  async giveAllBack(error: Error): Promise<void> {
+    const unsubscribed = this.#closeWorkers();
     for (const lease of this.#leases) lease.cancel(error);
-    await Promise.all(unsubscribed);
+    await unsubscribed;
     while (this.#leases.size > 0 && !this.#isClosed) {
-      await Promise.allSettled(
-        [...this.#leases].map(({ job }) => job.abandon({ delaySeconds: 0 })),
-      );
+      await Promise.all([...this.#leases].map((lease) => lease.giveBack()));
     }
   }
 
@@ -331,13 +407,40 @@ export class Subscriptions {
     }
   }
 
+  #begun(): Lease[] {
+    return [...this.#leases].filter((lease) => lease.holder);
+  }
+
+  #closeWorkers(): Promise<unknown> {
+    this.#isClosing = true;
+    const workers = [...this.#workers.values()];
+    return Promise.all(workers.map((worker) => worker.close()));
+  }
+
+  async #removeWorker(name: string): Promise<void> {
+    this.#workers.delete(name);
+    this.#left.add(name);
+    if (this.#isClosed) return;
+    const waiting = [...this.#leases].filter(
+      ({ job, holder }) => job.subscription === name && !holder,
+    );
+    await Promise.all(waiting.map((lease) => lease.giveBack()));
+  }
+
+  #store({ names }: Lease, hasBegun: boolean): void {
+    const stored: StoredLease = { subscription: names.subscription, hasBegun };
+    this.#journal.set(KEY_PREFIX + names.delivery, stored);
+  }
+
   #forget(delivery: string): void {
     if (!this.#isClosed) this.#journal.set(KEY_PREFIX + delivery, undefined);
   }
 
   #route(lease: Lease): void {
-    const worker = this.#workers.get(lease.job.subscription);
+    const { subscription } = lease.job;
+    const worker = this.#workers.get(subscription);
     if (worker) worker.take(lease);
+    else if (this.#left.has(subscription)) void lease.giveBack();
     else this.#unclaimed.push(lease);
   }
 }

@@ -1,0 +1,148 @@
+/** Runs a handler for each job, and stops without costing a job an attempt. */
+import { stopOnSignals } from "#signals";
+
+import { deferred, within } from "./async.js";
+import {
+  checkGrace,
+  drain,
+  GRACE_SECONDS,
+  type Job,
+  type Lease,
+  STOP_MS,
+} from "./lease.js";
+import type { Stoppable } from "./signals.js";
+import type {
+  SubscribeOptions,
+  Subscriptions,
+  Worker,
+} from "./subscriptions.js";
+
+/** The gateway's limit for a worker's credit. */
+const CONCURRENCY_MAX = 1_000;
+
+/** A job that is abandoned as the process exits waits this long. */
+const EXIT_SECONDS = 1;
+
+/**
+ * Unless it settles the job itself, the job is completed when it returns. It is
+ * abandoned if the handler throws, or `job.signal` was aborted.
+ */
+export type JobHandler = (job: Job) => unknown;
+
+export interface WorkOptions extends Omit<SubscribeOptions, "credit"> {
+  /** How many handlers run at a time, up to 1,000. Default: 1. */
+  concurrency?: number;
+  /**
+   * How long running jobs may go on once the worker is told to stop. Then
+   * `job.signal` is aborted. A second SIGTERM or SIGINT ends this time.
+   * Default: 25.
+   */
+  graceSeconds?: number;
+  /**
+   * Tells the worker to stop. With it, the worker leaves the process and its
+   * signals alone.
+   */
+  signal?: AbortSignal;
+}
+
+/** See `OncewireClient.work`. */
+export async function work(
+  subscriptions: Subscriptions,
+  name: string,
+  handler: JobHandler,
+  options: WorkOptions,
+): Promise<void> {
+  const {
+    concurrency = 1,
+    graceSeconds = GRACE_SECONDS,
+    signal,
+    ...rest
+  } = options;
+  checkGrace(graceSeconds);
+  if (typeof handler !== "function") {
+    throw new TypeError("the handler must be a function that takes a job");
+  }
+  if (!(concurrency >= 1 && concurrency <= CONCURRENCY_MAX)) {
+    throw new TypeError(`concurrency must be from 1 to ${CONCURRENCY_MAX}`);
+  }
+  if (signal?.aborted) return;
+
+  const worker = subscriptions.addWorker(name, {
+    ...rest,
+    credit: concurrency,
+  });
+  const runner = new Runner(worker, handler, graceSeconds);
+  const stop = () => void runner.stop();
+  signal?.addEventListener("abort", stop);
+  const ignoreSignals = signal ? undefined : stopOnSignals(runner);
+  try {
+    await runner.run(concurrency);
+  } finally {
+    signal?.removeEventListener("abort", stop);
+    ignoreSignals?.();
+  }
+}
+
+class Runner implements Stoppable {
+  readonly #worker: Worker;
+  readonly #handler: JobHandler;
+  readonly #running = new Set<Lease>();
+  readonly #stopped = deferred();
+  #graceSeconds: number;
+
+  constructor(worker: Worker, handler: JobHandler, graceSeconds: number) {
+    this.#worker = worker;
+    this.#handler = handler;
+    this.#graceSeconds = graceSeconds;
+  }
+
+  async run(concurrency: number): Promise<void> {
+    const lanes = Array.from({ length: concurrency }, () => this.#runLane());
+    const results = await Promise.allSettled(lanes);
+    await within(STOP_MS, this.#worker.close());
+    this.#stopped.resolve();
+    for (const result of results) {
+      if (result.status === "rejected") throw result.reason;
+    }
+  }
+
+  stop(): Promise<boolean> {
+    const seconds = this.#graceSeconds;
+    this.#graceSeconds = 0;
+    void this.#worker.close();
+    return drain(this.#running, this.#stopped.promise, seconds);
+  }
+
+  abandon(): Promise<unknown> {
+    void this.#worker.close();
+    const leases = [...this.#running];
+    const settled = leases.map((lease) => lease.giveBack(EXIT_SECONDS));
+    return within(STOP_MS, Promise.all(settled));
+  }
+
+  async #runLane(): Promise<void> {
+    for (;;) {
+      const lease = await this.#worker.next("handler");
+      if (!lease) return;
+      this.#running.add(lease);
+      await this.#runJob(lease);
+      await lease.settled();
+      this.#running.delete(lease);
+    }
+  }
+
+  /** Calls the handler, and begins to settle the job if that has not. */
+  async #runJob(lease: Lease): Promise<void> {
+    const { job } = lease;
+    const report = (error: unknown) => lease.report(error);
+    try {
+      await this.#handler(job);
+      if (job.signal.aborted) throw job.signal.reason;
+    } catch (reason) {
+      if (!job.signal.aborted) report(reason);
+      if (lease.isOpen) job.abandon({ reason }).catch(report);
+      return;
+    }
+    if (lease.isOpen) job.complete().catch(report);
+  }
+}
