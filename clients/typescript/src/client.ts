@@ -56,6 +56,8 @@ import {
 } from "./requests.js";
 import { Session } from "./session.js";
 import { type Settings, settingsOf } from "./settings.js";
+import { pump } from "./stream_pump.js";
+import type { StreamSource } from "./stream_source.js";
 import { Streams, type StreamWriter } from "./streams.js";
 import {
   type SubscribeOptions,
@@ -463,7 +465,20 @@ export class OncewireClient {
   }
 
   /**
-   * Starts a stream in a group, and resolves when the hub has stored the start.
+   * Writes a whole stream. Resolves to true if it is complete, and to false if
+   * it was cancelled. If the source throws, it aborts the stream and rejects.
+   */
+  stream(
+    group: string,
+    source: StreamSource,
+    options: Api.StreamOptions = {},
+  ): Promise<boolean> {
+    return pump(this, group, source, options);
+  }
+
+  /**
+   * Starts a stream in a group, and resolves when it is open. Rejects with the
+   * code `Cancelled` if it was stopped before it began.
    */
   async openStream(
     group: string,
@@ -828,6 +843,7 @@ export class OncewireClient {
     this.#hasLostOrphans = false;
     this.#acknowledge(this.#inbox.storedId);
     this.#requests.attach();
+    this.#streams.attach();
   }
 
   #onSocketEnd({ code, reason, status }: SocketEnd): void {

@@ -17,6 +17,7 @@ export type { Member, Presence } from "./presence.js";
 export { sessionStore } from "./session_store.js";
 export { type Changes, memoryStore, type Store } from "./store.js";
 export { StreamReader, type StreamText } from "./stream_reader.js";
+export type { StreamSource } from "./stream_source.js";
 export type { StreamWriter } from "./streams.js";
 export type { SubscribeOptions, Subscription } from "./subscriptions.js";
 export type { JobHandler, WorkOptions } from "./work.js";

@@ -4,7 +4,7 @@
  */
 import { type Deferred, deferred, ignore, optional } from "./async.js";
 import { ClosedError, RefusedError } from "./errors.js";
-import type { Response, StreamFrame, Upstream } from "./frames.js";
+import type { Content, Response, StreamFrame, Upstream } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
 import { type Payload, toContent } from "./payload.js";
 import {
@@ -13,6 +13,7 @@ import {
   startedStreamOf,
   streamIdOf,
 } from "./requests.js";
+import { splitHalf } from "./stream_source.js";
 
 const KEY_PREFIX = "stream/";
 
@@ -31,7 +32,8 @@ export interface StreamWriter {
   readonly closed: Promise<void>;
   /**
    * Resolves when the hub has stored the part. Waiting is optional: if a part
-   * fails, so does `end`.
+   * fails, so does `end`. If a text ends within a surrogate pair, that character
+   * goes with the next text.
    */
   write(data: Payload, options?: { state?: unknown }): Promise<void>;
   /** Restarts the idle timeout, if there is a socket. */
@@ -49,6 +51,17 @@ interface StoredStream {
   group: string;
   nextPart: number;
   isEnding?: boolean;
+  /** The first half of a surrogate pair, which waits for the next text. */
+  half?: string;
+}
+
+/**
+ * A stream that is not known to be open. The ack of its start does not say so,
+ * because a stream can be cancelled as it opens. Only a `streamAck` does.
+ */
+interface Opening {
+  start: Upstream;
+  opened: Deferred<void>;
 }
 
 export class Streams {
@@ -61,6 +74,7 @@ export class Streams {
    * may be about an earlier stream.
    */
   readonly #starting = new Set<string>();
+  readonly #opening = new Map<string, Opening>();
 
   constructor(
     journal: Journal,
@@ -101,8 +115,18 @@ export class Streams {
     });
     this.#starting.add(id);
     const writer = this.#writer(id, stream);
+    const opened = deferred();
+    this.#opening.set(id, { start: frame, opened });
     await result.promise;
+    await Promise.race([opened.promise, writer.closed]);
     return writer;
+  }
+
+  /** Asks again about the streams whose answer was lost with a socket. */
+  attach(): void {
+    for (const [id, { start }] of this.#opening) {
+      if (!this.#starting.has(id)) this.#send(start);
+    }
   }
 
   onOutcome({ frame }: Request, { error, duplicate }: Response): void {
@@ -111,15 +135,21 @@ export class Streams {
     this.#starting.delete(id);
     if (error) {
       this.#close(id, new RefusedError(error.name, error.message ?? ""));
-    }
-    // If the stream has ended since an earlier socket started it, the report
-    // was ignored. This brings another.
-    else if (duplicate) {
+    } else if (this.#opening.has(id)) {
+      // A repeated start is answered with the stream's state.
+      this.#send(frame);
+    } else if (duplicate) {
+      // If the stream has ended since an earlier socket started it, the report
+      // was ignored. This brings another.
       this.#send({ type: "streamData", streamId: id });
     }
   }
 
   onFrame(frame: StreamFrame): void {
+    if (frame.type === "streamAck") {
+      this.#opening.get(frame.streamId)?.opened.resolve();
+      this.#opening.delete(frame.streamId);
+    }
     if (this.#starting.has(frame.streamId)) return;
     const requests = this.#requests.filter(
       (request) => streamIdOf(request) === frame.streamId,
@@ -161,36 +191,44 @@ export class Streams {
     if (!closed) return;
     this.#open.delete(id);
     this.#starting.delete(id);
+    this.#opening.delete(id);
     this.#journal.set(KEY_PREFIX + id, undefined);
     this.#requests.failAll(({ frame }) => streamIdOf(frame) === id, error);
     if (error) closed.reject(error);
     else closed.resolve();
   }
 
-  #writer(
-    id: string,
-    { group, nextPart, isEnding }: StoredStream,
-  ): StreamWriter {
+  #writer(id: string, stream: StoredStream): StreamWriter {
     const closed = deferred();
     this.#open.set(id, closed);
-    const isWritable = () => !isEnding && this.#open.get(id) === closed;
+    const isWritable = () => !stream.isEnding && this.#open.get(id) === closed;
     const submit = (frame: Upstream, after: StoredStream, state?: unknown) => {
       const { result } = this.#requests.submit(frame, {
         state,
         onAdmit: () => this.#journal.set(KEY_PREFIX + id, after),
       });
-      nextPart = after.nextPart;
-      isEnding = after.isEnding;
+      stream = after;
       return result.promise;
+    };
+    const submitPart = (content: Content, half?: string, state?: unknown) => {
+      const { nextPart } = stream;
+      const frame: Upstream = {
+        type: "streamData",
+        streamId: id,
+        streamSequenceId: nextPart,
+        ...content,
+      };
+      return submit(frame, { ...stream, nextPart: nextPart + 1, half }, state);
     };
     const end = async (error?: {
       message?: string;
       userErrorCode?: string;
     }) => {
       if (isWritable()) {
+        if (stream.half) submitPart({ dataType: "text", data: stream.half });
         submit(
           { type: "streamEnd", streamId: id, error },
-          { group, nextPart, isEnding: true },
+          { ...stream, isEnding: true },
         );
       }
       await closed.promise;
@@ -202,13 +240,12 @@ export class Streams {
       }
       let stored;
       try {
-        const frame: Upstream = {
-          type: "streamData",
-          streamId: id,
-          streamSequenceId: nextPart,
-          ...toContent(data),
-        };
-        stored = submit(frame, { group, nextPart: nextPart + 1 }, state);
+        const content = toContent(data);
+        let { half = "" } = stream;
+        if (content.dataType === "text") {
+          [content.data, half] = splitHalf(half + content.data);
+        }
+        stored = submitPart(content, half, state);
       } catch (error) {
         // The caller need not be waiting, and the stream must not look complete
         // without this part.
@@ -219,9 +256,9 @@ export class Streams {
     };
     return {
       id,
-      group,
+      group: stream.group,
       get nextPart() {
-        return nextPart;
+        return stream.nextPart;
       },
       closed: closed.promise,
       write: (data, { state } = {}) => optional(write(data, state)),

@@ -139,10 +139,15 @@ class Runner implements Stoppable {
       await this.#handler(job);
       if (job.signal.aborted) throw job.signal.reason;
     } catch (reason) {
-      if (!job.signal.aborted) report(reason);
+      if (!isCausedBy(job.signal, reason)) report(reason);
       if (lease.isOpen) job.abandon({ reason }).catch(report);
       return;
     }
     if (lease.isOpen) job.complete().catch(report);
   }
+}
+
+function isCausedBy(signal: AbortSignal, error: any): boolean {
+  if (!signal.aborted) return false;
+  return error === signal.reason || error?.name === "AbortError";
 }

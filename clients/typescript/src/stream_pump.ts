@@ -1,0 +1,88 @@
+/** Writes a whole source to a stream. */
+import { ignore } from "./async.js";
+import { RefusedError } from "./errors.js";
+import type { StreamOptions } from "./options.js";
+import {
+  checkSource,
+  discard,
+  partsOf,
+  type StreamSource,
+} from "./stream_source.js";
+import type { StreamWriter } from "./streams.js";
+
+const IDLE_TIMEOUT_DEFAULT_MS = 300_000;
+const KEEPALIVES_PER_TIMEOUT = 3;
+
+/** Members see this instead of the error's text, which may hold secrets. */
+const ABORT_MESSAGE = "The writer failed.";
+
+interface Client {
+  openStream(group: string, options: StreamOptions): Promise<StreamWriter>;
+  capacity(): Promise<void>;
+}
+
+/** See `OncewireClient.stream`. */
+export async function pump(
+  client: Client,
+  group: string,
+  source: StreamSource,
+  options: StreamOptions,
+): Promise<boolean> {
+  checkSource(source);
+  let writer: StreamWriter;
+  try {
+    writer = await client.openStream(group, options);
+  } catch (error) {
+    discard(source);
+    if (isCancelled(error)) return false;
+    throw error;
+  }
+
+  const abort = new AbortController();
+  const jobSignal = options.job?.signal;
+  const onJobEnd = () => abort.abort(jobSignal?.reason);
+  if (jobSignal?.aborted) onJobEnd();
+  jobSignal?.addEventListener("abort", onJobEnd);
+  writer.closed.catch((error) => abort.abort(error));
+  const { idleTimeoutMs = IDLE_TIMEOUT_DEFAULT_MS } = options;
+  const keepalives = setInterval(
+    () => writer.keepAlive(),
+    idleTimeoutMs / KEEPALIVES_PER_TIMEOUT,
+  );
+  try {
+    await writeAll(client, writer, source, abort);
+    // The source may have ended only because of the signal.
+    if (abort.signal.aborted) throw abort.signal.reason;
+    await writer.end();
+    return true;
+  } catch (error) {
+    if (isCancelled(abort.signal.reason)) return false;
+    // A job that is cancelled is settled by whoever runs it, once that has
+    // stopped.
+    if (abort.signal.aborted) throw error;
+    abort.abort(error);
+    await writer.abort({ message: ABORT_MESSAGE }).catch(ignore);
+    throw error;
+  } finally {
+    clearInterval(keepalives);
+    jobSignal?.removeEventListener("abort", onJobEnd);
+  }
+}
+
+async function writeAll(
+  client: Client,
+  writer: StreamWriter,
+  source: StreamSource,
+  abort: AbortController,
+): Promise<void> {
+  const { signal } = abort;
+  if (signal.aborted) return discard(source);
+  for await (const part of partsOf(source, signal)) {
+    writer.write(part).catch((error) => abort.abort(error));
+    await client.capacity();
+  }
+}
+
+function isCancelled(error: unknown): boolean {
+  return error instanceof RefusedError && error.code === "Cancelled";
+}
