@@ -4,7 +4,7 @@ import path from "node:path";
 
 import { memoryStore, OutstandingLimitError } from "oncewire-client";
 
-import { callRest, fetchRest } from "../../../tests/sdk/js/support/service.js";
+import { callRest } from "../../../tests/sdk/js/support/service.js";
 import {
   connect,
   DOWN,
@@ -16,6 +16,7 @@ import {
   PROTOCOLS,
   publishAll,
   run,
+  subscriptionsOf,
 } from "./support/scene.js";
 import {
   temporaryDirectory,
@@ -30,40 +31,10 @@ const KILLS = IS_FULL_SIZE ? 20 : 2;
 onEachDeployment("subscriptions", async (t, deployment) => {
   const [first, last] = [deployment.gateways[0], deployment.gateways.at(-1)];
   const producer = await connect(t, first);
-  const status = (name) => rest("GET", name);
-  let count = 0;
-
-  async function rest(method, path, json) {
-    const { status, body } = await fetchRest(
-      first,
-      method,
-      `chat/subscriptions/${path}`,
-      { json },
-    );
-    assert.ok(
-      status < 300,
-      `${method} ${path}: ${status} ${JSON.stringify(body)}`,
-    );
-    return body;
-  }
-
-  /** Creates a subscription to the group of the same name. Its leases don't run out unless the test asks for that. */
-  async function create(settings) {
-    const name = `queue-${++count}`;
-    await rest("PUT", name, {
-      groups: [name],
-      ackWaitSeconds: 3_600,
-      backoffSeconds: [0],
-      ...settings,
-    });
-    return name;
-  }
+  const { create, rest, status, messages } = subscriptionsOf(first);
 
   const jobsOf = (client, name, options) =>
     client.subscribe(name, options)[Symbol.asyncIterator]();
-
-  const messages = async (name, state) =>
-    (await rest("GET", `${name}/messages?state=${state}`)).value;
 
   /** Ends a lease behind its worker's back. */
   function takeAway(client, name) {

@@ -1,11 +1,22 @@
 /** The applications that the tests kill. Arguments: a role, and its settings as JSON. `crash` names where it kills itself. */
 import { appendFileSync, existsSync, readFileSync } from "node:fs";
 
-import { fileStore, OncewireClient } from "oncewire-client";
+import { fileStore, memoryStore, OncewireClient } from "oncewire-client";
+
+import { sleep, until } from "../../../../tests/sdk/js/support/waiting.js";
 
 const [role, json] = process.argv.slice(2);
-const { url, directory, group, output, ledger, count, crash, ...options } =
-  JSON.parse(json);
+const {
+  url,
+  directory,
+  group,
+  output,
+  ledger,
+  count,
+  crash,
+  work,
+  ...options
+} = JSON.parse(json);
 
 function reach(point) {
   if (point === crash) process.kill(process.pid, "SIGKILL");
@@ -102,6 +113,42 @@ const roles = {
         if (error.code !== "Stale") throw error;
       });
     }
+  },
+
+  /** Takes jobs with `work.credit` in a loop, or with `work.concurrency` in handlers. */
+  async poisoned() {
+    const { client } = await start();
+    const handle = async (job) => {
+      // All jobs are on hand before the first kills the process.
+      await until("the signal to go on", () => existsSync(ledger));
+      reach(`job ${job.data.json}`);
+      await sleep(100);
+    };
+    if (work.concurrency) return client.work(group, handle, work);
+    for await (const job of client.subscribe(group, work)) {
+      await handle(job);
+      await job.complete().catch(() => {});
+    }
+  },
+
+  /**
+   * A job runs until the file `ledger` exists. With `work.obeys`, it also ends when it is cancelled. With `work.hostListens`,
+   * the application has a listener of its own for SIGTERM.
+   */
+  async stoppable() {
+    const { obeys, hostListens, keepsClient, ...workOptions } = work;
+    const { client } = await start({ store: memoryStore() });
+    if (hostListens) process.once("SIGTERM", () => console.log("host"));
+    const handle = async ({ data, signal }) => {
+      console.log(`began ${data.json}`);
+      signal.addEventListener("abort", () => console.log("cancelled"));
+      const isOver = () => existsSync(ledger) || (obeys && signal.aborted);
+      await until("the job's end", isOver);
+    };
+    client.on("frame", ({ frame }) => console.log(frame.outcome ?? frame.type));
+    await client.work(group, handle, workOptions);
+    console.log("stopped");
+    if (!keepsClient) await client.close();
   },
 
   async owner() {

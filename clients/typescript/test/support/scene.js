@@ -1,4 +1,5 @@
 /** Gateways, clients and application processes for the tests. The gateways come from the harness of the SDK tests. */
+import assert from "node:assert/strict";
 import { mkdtemp, rm } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
@@ -12,7 +13,10 @@ import {
   DEPLOYMENTS,
 } from "../../../../tests/sdk/js/support/deployment.js";
 import { startCommand } from "../../../../tests/sdk/js/support/processes.js";
-import { serviceOf } from "../../../../tests/sdk/js/support/service.js";
+import {
+  fetchRest,
+  serviceOf,
+} from "../../../../tests/sdk/js/support/service.js";
 import * as waiting from "../../../../tests/sdk/js/support/waiting.js";
 
 export { IS_FULL_SIZE } from "../../../../tests/sdk/js/support/deployment.js";
@@ -86,7 +90,7 @@ export function clientOf(t, via, { claims, ...options } = {}) {
     client.events.frame
       .map(({ frame }) => frame)
       .filter((frame) => frame.type === type);
-  t.after(() => client.close());
+  t.after(() => client.close({ graceSeconds: 0 }));
   return client;
 }
 
@@ -119,6 +123,41 @@ export async function observe(t, via, group) {
     return messages.flatMap(({ data }) => data.json ?? []);
   };
   return Object.assign(all, { messages });
+}
+
+/** The REST operations on a gateway's subscriptions. */
+export function subscriptionsOf(gateway) {
+  let count = 0;
+  async function rest(method, path, json) {
+    const { status, body } = await fetchRest(
+      gateway,
+      method,
+      `chat/subscriptions/${path}`,
+      { json },
+    );
+    assert.ok(
+      status < 300,
+      `${method} ${path}: ${status} ${JSON.stringify(body)}`,
+    );
+    return body;
+  }
+
+  /** Creates a subscription to the group of the same name. Its leases don't run out unless the test asks for that. */
+  async function create(settings) {
+    const name = `queue-${++count}`;
+    await rest("PUT", name, {
+      groups: [name],
+      ackWaitSeconds: 3_600,
+      backoffSeconds: [0],
+      ...settings,
+    });
+    return name;
+  }
+
+  const status = (name) => rest("GET", name);
+  const messages = async (name, state) =>
+    (await rest("GET", `${name}/messages?state=${state}`)).value;
+  return { create, rest, status, messages };
 }
 
 /** Returns the numbers from 1 to `count`. */
@@ -187,5 +226,6 @@ export function run(t, role, settings) {
     if (signal !== "SIGKILL")
       throw new Error(`the ${role} ended by itself:\n${lines.join("\n")}`);
   };
-  return { child, lines, kill, printed, crashed };
+  const exited = () => within(`the exit of the ${role}`, ended);
+  return { child, lines, kill, printed, crashed, exited };
 }

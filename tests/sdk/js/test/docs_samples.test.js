@@ -741,7 +741,7 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
     hello: "lobby",
     producer: "producer-session",
     consumer: "consumer-session",
-    worker: "subscribe(",
+    worker: "client.work(",
     tour: "room.streams()",
   };
   for (const [name, word] of Object.entries(samples))

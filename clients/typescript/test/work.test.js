@@ -1,0 +1,317 @@
+/** Workers that are stopped, crash or block, and `work`. */
+import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
+import { writeFile } from "node:fs/promises";
+import path from "node:path";
+import { test } from "node:test";
+
+import { runDeploys } from "./deploy/deploys.js";
+import {
+  CONFIG,
+  connect,
+  Deployment,
+  next,
+  numbers,
+  PROTOCOLS,
+  publishAll,
+  run,
+  subscriptionsOf,
+  temporaryDirectory,
+  until,
+  urlOf,
+  within,
+} from "./support/scene.js";
+
+const jobsOf = (subscription) => subscription[Symbol.asyncIterator]();
+
+test("a rolling deploy starts no job twice, and uses up no attempt", async (t) => {
+  t.diagnostic(await runDeploys(t, { jobs: 60, deploys: 1, jobMsMax: 500 }));
+});
+
+test("workers", { concurrency: 4 }, async (t) => {
+  const { gateways } = await Deployment.start(t, 1, { toml: CONFIG });
+  const [gateway] = gateways;
+  const { create, rest, status, messages } = subscriptionsOf(gateway);
+  const producer = await connect(t, gateway);
+  const tests = [];
+  const add = (name, body) => tests.push(t.test(name, body));
+
+  async function queueOf(values, settings) {
+    const name = await create(settings);
+    await publishAll(producer, name, values);
+    return name;
+  }
+
+  /** Returns the number and the attempt of the job that another worker gets next. */
+  async function nextOfAnother(t, name) {
+    const client = await connect(t, gateway);
+    const job = await next(jobsOf(client.subscribe(name)));
+    await job.complete();
+    return [job.data.json, job.attempt];
+  }
+
+  async function settingsOf(t, group, work) {
+    const folder = await temporaryDirectory(t);
+    const [directory, ledger] = ["store", "go"].map((name) =>
+      path.join(folder, name),
+    );
+    return { url: await urlOf(gateway), directory, ledger, group, work };
+  }
+
+  /** Starts a process that has begun the first of two jobs, and sends it SIGTERM. */
+  async function terminate(t, work) {
+    const name = await queueOf([1, 2]);
+    const settings = await settingsOf(t, name, work);
+    const worker = run(t, "stoppable", settings);
+    await worker.printed("began 1");
+    worker.child.kill("SIGTERM");
+    await worker.printed("unsubscribe");
+    return { name, worker, endJob: () => writeFile(settings.ledger, "") };
+  }
+
+  for (const protocol of PROTOCOLS) {
+    add(`a release uses up no attempt, in ${protocol}`, async (t) => {
+      const name = await queueOf([1], { deliveriesMax: 1 });
+      const client = await connect(t, gateway, { protocol });
+      const jobs = jobsOf(client.subscribe(name));
+      const first = await next(jobs);
+      await assert.rejects(first.release({ delaySeconds: 43_201 }), {
+        code: "BadRequest",
+      });
+      await first.release({ delaySeconds: 0, reason: "429" });
+      const second = await next(jobs);
+      await client.transaction((transaction) =>
+        transaction.release(second, { delaySeconds: 0 }),
+      );
+      const third = await next(jobs);
+      assert.deepEqual([third.key, third.attempt], [first.key, 1]);
+      await third.complete();
+      assert.equal((await status(name)).released, 2);
+    });
+  }
+
+  add(
+    "work completes a job whose handler returns, and abandons one whose handler throws",
+    async (t) => {
+      const name = await queueOf(numbers(3), { deliveriesMax: 1 });
+      const client = await connect(t, gateway);
+      const stop = new AbortController();
+      let begun = 0;
+      const handler = async (job) => {
+        begun++;
+        await until("three handlers at once", () => begun === 3);
+        stop.abort();
+        if (job.data.json === 2) throw new Error("no disk");
+        if (job.data.json === 3) await job.deadLetter({ reason: "unwanted" });
+      };
+      await within(
+        "the worker's end",
+        client.work(name, handler, { concurrency: 3, signal: stop.signal }),
+      );
+      const reasons = (await messages(name, "dead")).map(
+        ({ reason }) => reason,
+      );
+      assert.deepEqual(reasons.sort(), ["Error: no disk", "unwanted"]);
+      assert.equal((await status(name)).completed, 1);
+      assert.deepEqual(client.events.error.map(String), ["Error: no disk"]);
+      await assert.rejects(client.work("missing", handler), {
+        code: "NotFound",
+      });
+      await assert.rejects(
+        client.work(name, handler, { graceSeconds: -1 }),
+        TypeError,
+      );
+    },
+  );
+
+  add(
+    "on SIGTERM, the running job is completed, no other begins, and the process ends",
+    async (t) => {
+      const { name, worker, endJob } = await terminate(t, {
+        graceSeconds: 600,
+        keepsClient: true,
+      });
+      await endJob();
+      assert.equal((await worker.exited()).code, 143);
+      assert.ok(worker.lines.includes("complete"));
+      assert.ok(!worker.lines.includes("began 2"));
+      assert.deepEqual(await nextOfAnother(t, name), [2, 1]);
+    },
+  );
+
+  add("a second signal ends the grace time", async (t) => {
+    const { name, worker } = await terminate(t, {
+      graceSeconds: 600,
+      obeys: true,
+    });
+    worker.child.kill("SIGINT");
+    await worker.exited();
+    assert.ok(worker.lines.includes("abandon"));
+    assert.equal((await status(name)).completed, 0);
+  });
+
+  add(
+    "a job that ignores its cancellation is abandoned as the process exits",
+    async (t) => {
+      const { name, worker } = await terminate(t, { graceSeconds: 0 });
+      assert.equal((await worker.exited()).code, 143);
+      await until(
+        "the abandonment",
+        async () => (await messages(name, "leased")).length === 0,
+      );
+    },
+  );
+
+  add(
+    "if the application listens too, the process is left to it, and the job until its handler stops",
+    async (t) => {
+      const name = await queueOf([1], {
+        ackWaitSeconds: 3,
+        deliveriesMax: 100,
+      });
+      const settings = await settingsOf(t, name, {
+        graceSeconds: 0,
+        hostListens: true,
+      });
+      const worker = run(t, "stoppable", settings);
+      await worker.printed("began 1");
+      worker.child.kill("SIGTERM");
+      await worker.printed("host");
+      await worker.printed("cancelled");
+      const since = () => worker.lines.slice(worker.lines.indexOf("cancelled"));
+      const renewals = () => since().filter((line) => line === "renew").length;
+      // On an overloaded machine, the lease can run out.
+      await until(
+        "three renewals",
+        async () => renewals() >= 3 || (await status(name)).outstanding === 0,
+      );
+      assert.ok(!worker.lines.includes("abandon"));
+      await writeFile(settings.ledger, "");
+      assert.equal((await worker.exited()).code, 0);
+    },
+  );
+
+  add(
+    "close lets a loop finish its job, and releases those that wait",
+    async (t) => {
+      const name = await queueOf(numbers(2), { deliveriesMax: 1 });
+      const client = await connect(t, gateway);
+      const jobs = jobsOf(client.subscribe(name, { credit: 2 }));
+      const job = await next(jobs);
+      await until("both jobs", () => client.frames("message").length === 2);
+      const closed = client.close({ graceSeconds: 600 });
+      assert.equal(job.signal.aborted, false);
+      assert.deepEqual(await nextOfAnother(t, name), [2, 1]);
+      assert.equal(await next(jobs), undefined);
+      await client.transaction((transaction) => {
+        transaction.publish(`${name}-output`, job.data);
+        transaction.complete(job);
+      });
+      await within("the close", closed);
+      assert.equal((await status(name)).completed, 2);
+    },
+  );
+
+  add(
+    "close delays the job of a loop that outlasts the grace time",
+    async (t) => {
+      const [name, client] = [await queueOf([1]), await connect(t, gateway)];
+      const job = await next(jobsOf(client.subscribe(name)));
+      const closed = client.close({ graceSeconds: 600 });
+      await within(
+        "the close",
+        Promise.all([closed, client.close({ graceSeconds: 0 })]),
+      );
+      assert.equal(job.signal.reason.name, "ClosedError");
+      const settled = client
+        .frames("settle")
+        .map(({ outcome, delaySeconds }) => [outcome, delaySeconds]);
+      assert.deepEqual(settled, [["abandon", 30]]);
+    },
+  );
+
+  for (const [work, ackWaitSeconds] of [
+    [{ credit: 8 }, 3_600],
+    [{ concurrency: 8 }, 3],
+  ]) {
+    add(
+      `a job that kills its worker takes no other with it, with ${Object.keys(work)}`,
+      async (t) => {
+        const name = await queueOf(numbers(8), {
+          deliveriesMax: 3,
+          ackWaitSeconds,
+        });
+        const settings = {
+          ...(await settingsOf(t, name, work)),
+          crash: "job 1",
+        };
+        let crashes = 0;
+        let worker = run(t, "poisoned", settings);
+        await until(
+          "all leases",
+          async () => (await status(name)).outstanding === 8,
+        );
+        await writeFile(settings.ledger, "");
+        await until("the end of all jobs", async () => {
+          if (worker.child.signalCode) {
+            // On a slow machine, a last attempt must not run out.
+            if (++crashes === 2)
+              await rest("PATCH", name, { ackWaitSeconds: 3_600 });
+            worker = run(t, "poisoned", settings);
+          }
+          const { completed, deadLettered } = await status(name);
+          return completed + deadLettered === 8;
+        });
+        assert.deepEqual(
+          (await messages(name, "dead")).map(({ data }) => data),
+          [1],
+        );
+      },
+    );
+  }
+
+  await Promise.all(tests);
+
+  await t.test(
+    "the error names an event loop that was blocked for longer than the lease",
+    async (t) => {
+      const ways = {
+        complete: (job) => job.complete(),
+        transaction: (job) => client.transaction((one) => one.complete(job)),
+        stream: (job) => client.stream("answers", ["a"], { job }),
+        signal: async ({ signal }) => {
+          await until("the cancellation", () => signal.aborted);
+          throw signal.reason;
+        },
+      };
+      const client = await connect(t, gateway);
+      const name = await queueOf(numbers(4), {
+        ackWaitSeconds: 2,
+        deliveriesMax: 1,
+      });
+      const iterator = jobsOf(client.subscribe(name, { credit: 4 }));
+      const jobs = await Promise.all(numbers(4).map(() => next(iterator)));
+      blockUntilDead(gateway, name, jobs.length);
+      const blocked =
+        /^Stale: .*the event loop was blocked for [\d.]+ s, so the lease of 2 s/;
+      await Promise.all(
+        Object.values(ways).map((way, index) =>
+          assert.rejects(way(jobs[index]), { code: "Stale", message: blocked }),
+        ),
+      );
+      assert.equal(client.events.error.length, jobs.length);
+      assert.match(client.events.error[0].stack, /event loop was blocked/);
+    },
+  );
+});
+
+/** Blocks the event loop for 2 s, and then until the subscription has `count` dead letters. */
+function blockUntilDead({ endpoint }, name, count) {
+  const support = new URL("support/scene.js", import.meta.url);
+  const script = `
+    import { subscriptionsOf, until } from "${support}";
+    const { status } = subscriptionsOf({ endpoint: "${endpoint}" });
+    await new Promise((resolve) => setTimeout(resolve, 2_000));
+    await until("the dead letters", async () => (await status("${name}")).deadLettered === ${count});`;
+  execFileSync(process.execPath, ["--input-type=module", "--eval", script]);
+}
