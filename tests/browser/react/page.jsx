@@ -1,5 +1,6 @@
 /** Renders the hooks that a test names, in StrictMode, and puts their latest results into `results`. */
 import { useChat } from "@ai-sdk/react";
+import { DefaultChatTransport } from "ai";
 import { sessionStore } from "oncewire-client";
 import { OncewireChatTransport, useOncewireChat } from "oncewire-client/ai";
 import {
@@ -14,12 +15,14 @@ import { flushSync } from "react-dom";
 import { createRoot } from "react-dom/client";
 
 const fetchHistory = (before) => fetch(`/api/history?before=${before}`);
+const sdkTransport = new DefaultChatTransport({ api: "/api/sdk" });
 const textOf = ({ parts }) => parts.map(({ text }) => text).join("");
 
 Object.assign(globalThis, {
   results: {},
   commits: [],
   finished: [],
+  notices: [],
   textOf,
   flushSync,
 });
@@ -34,20 +37,22 @@ const HOOKS = {
     useOncewireChat({
       id,
       ...options,
+      onData: ({ transient, data }) => transient && notices.push(data),
       onFinish: ({ message, isAbort }) =>
         isAbort || finished.push(textOf(message)),
     }),
-  plainChat(id) {
+  sdkChat: () => useChat({ transport: sdkTransport }),
+  plainChat(id, options) {
     const { client } = useConnection();
     const transport = useMemo(
-      () => new OncewireChatTransport({ client }),
+      () => new OncewireChatTransport({ client, ...options }),
       [client],
     );
     return { ...useChat({ id, transport, resume: true }), transport };
   },
   /** Asks as soon as it is mounted, like a page to which another has passed the first question. */
-  eager(hook, id, text) {
-    const chat = HOOKS[hook](id);
+  eager(hook, id, text, options) {
+    const chat = HOOKS[hook](id, options);
     const hasAsked = useRef(false);
     useEffect(() => {
       // Version 7 of `useChat` drops a message that precedes StrictMode's trial unmount, before any transport sees it.

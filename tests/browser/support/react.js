@@ -90,6 +90,8 @@ export class Scene {
   beforeQuestion = () => {};
   /** While this is true, the server publishes a question, and then answers with 503. */
   losesResponses = false;
+  /** The UI chunks with which `/api/sdk` answers the SDK's own transport. */
+  sdkChunks = [];
 
   static async start(t, { aiVersion = 7, isStored = false } = {}) {
     const scene = new Scene();
@@ -234,14 +236,19 @@ export class Scene {
     this.holdsUrls = false;
   }
 
-  /** Connects a client that may publish. */
-  async publisher(t, userId) {
+  /** Returns the URL of a client that may publish, and take jobs. */
+  async workerUrl(userId) {
     const { url } = await serviceOf(this.gateway).getClientAccessToken({
       userId,
-      roles: ["webpubsub.sendToGroup"],
+      roles: ["webpubsub.sendToGroup", "oncewire.subscribe"],
     });
+    return url;
+  }
+
+  async publisher(t, userId) {
+    const url = await this.workerUrl(userId);
     const client = new OncewireClient({ getUrl: () => url });
-    t.after(() => client.close());
+    t.after(() => client.close({ graceSeconds: 0 }));
     await client.start();
     return client;
   }
@@ -299,11 +306,17 @@ export class Scene {
       });
       response.sendStatus(this.losesResponses ? 503 : 200);
     });
+    app.post("/api/sdk", (_, response) => {
+      const events = this.sdkChunks.map(
+        (chunk) => `data: ${JSON.stringify(chunk)}\n\n`,
+      );
+      response.type("text/event-stream").send(events.join(""));
+    });
     app.post("/api/chat/stop", async ({ body }, response) => {
       await this.publish({ type: "stop", answerId: body.answerId });
       await this.rest(
         "POST",
-        `groups/${body.chatId}/streams/${body.answerId}/:cancel`,
+        `groups/${body.chatId}/streams/${body.answerId}/:cancel?pendingSeconds=3600`,
         undefined,
         [404],
       );

@@ -5,6 +5,8 @@ import { test } from "node:test";
 import { until } from "../../sdk/js/support/waiting.js";
 import { ROOM, Scene } from "../support/react.js";
 
+const WITH_CONTEXT = { earlierMessages: 100 };
+
 /** These run in the page. */
 const chat = () => [results.chat.status, ...results.chat.messages.map(textOf)];
 const answerStatus = () => results.chat.messages.at(-1).metadata.status;
@@ -13,7 +15,7 @@ const ask = (text) => void results.chat.sendMessage({ text });
 for (const aiVersion of [6, 7]) {
   test(`ai ${aiVersion}: a retry replaces the half answer on every page, and neither a reload nor an unmount cancels`, async (t) => {
     const scene = await Scene.start(t, { aiVersion });
-    const calls = { chat: ["chat", ROOM] };
+    const calls = { chat: ["chat", ROOM, WITH_CONTEXT] };
     const [ada, bob] = [
       await scene.open("ada", calls),
       await scene.open("bob", calls),
@@ -124,9 +126,9 @@ for (const aiVersion of [6, 7]) {
       "running",
       "a",
       "waiting",
-      "b",
+      "",
       "between",
-      "d",
+      "",
     ]);
 
     scene.broken.add("/api/chat");
@@ -200,14 +202,16 @@ for (const aiVersion of [6, 7]) {
       ...data.messages.map(({ parts }) => parts[0].text),
     ];
     const page = await scene.open("ada", {
-      chat: ["eager", "plainChat", ROOM, "First?"],
+      chat: ["eager", "plainChat", ROOM, "First?", WITH_CONTEXT],
     });
     const first = await scene.job();
     assert.deepEqual(textsOf(first), ["ada", "First?"]);
     await first.write(["Yes."], { end: true });
     await page.expect(chat, ["ready", "First?", "Yes."]);
 
-    await scene.open("bob", { chat: ["eager", "chat", ROOM, "Second?"] });
+    await scene.open("bob", {
+      chat: ["eager", "chat", ROOM, "Second?", WITH_CONTEXT],
+    });
     assert.deepEqual(textsOf(await scene.job()), [
       "bob",
       "First?",
@@ -215,7 +219,10 @@ for (const aiVersion of [6, 7]) {
       "Second?",
     ]);
 
-    const calls = { early: ["chat", ROOM], connection: ["connection"] };
+    const calls = {
+      early: ["chat", ROOM, WITH_CONTEXT],
+      connection: ["connection"],
+    };
     const askEarly = async (user, text) => {
       scene.holdsUrls = true;
       await page.show(user, calls);

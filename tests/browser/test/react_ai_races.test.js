@@ -119,41 +119,27 @@ test("a Stop reaches a waiting job whose question was asked again", async (t) =>
   await page.expect(chat, ["ready", "Why?", "Because."]);
 });
 
-test("a tab repeats the Stop of another tab that was closed", async (t) => {
+test("a Stop holds after its tab is closed, and the room has moved on", async (t) => {
   const { scene, page } = await start(t, { isStored: true });
-  const other = await scene.open("ada", CALLS);
-  await other.evaluate(ask, "Why?");
+  await page.evaluate(ask, "Why?");
   await hasWaiting(scene, 1);
-  await other.evaluate(stop);
-  await other.close();
-  await (await scene.job()).write(["Bec"]);
+  await page.evaluate(stop);
+  await page.close();
+  await fill(scene, 60);
+  const { error } = await (await scene.job()).write([]);
+  assert.equal(error.name, "Cancelled");
   await scene.completed(1);
-  await page.expect(statuses, ["stopped"]);
+  await (await scene.open("ada", CALLS)).expect(statuses, ["stopped"]);
+  assert.equal(scene.stops.length, 1);
 });
 
-test("an old Stop does not keep a page in a chat that it has left", async (t) => {
+test("a Stop does not keep a page in a chat that it has left", async (t) => {
   const { scene, page } = await start(t);
   await page.evaluate(ask, "Why?");
   await hasWaiting(scene, 1);
   await page.evaluate(stop);
-  await page.again();
   await page.expect(statuses, ["stopped"]);
   await page.show("ada", {});
-  await scene.hasMembers(0);
-});
-
-test("a Stop keeps a page in a chat that it has left for 10 minutes, unless the job ends", async (t) => {
-  const { scene, page } = await start(t);
-  await page.clock.install();
-  for (const text of ["One?", "Two?"]) await page.evaluate(ask, text);
-  await hasWaiting(scene, 2);
-  await page.evaluate(stop);
-  await page.show("ada", {});
-  await page.expect(() => "chat" in results, false);
-  await page.clock.fastForward("05:00");
-  await (await scene.job()).write(["Bec"]);
-  await scene.completed(1);
-  await page.clock.fastForward("05:00");
   await scene.hasMembers(0);
 });
 

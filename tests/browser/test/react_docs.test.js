@@ -145,5 +145,26 @@ test("Next.js renders the guide's provider and chat on the server, and they work
   await page.getByText("Because").waitFor();
   await page.getByText("Stop").click();
   await scene.completed(1);
+
+  const model = `import { MockLanguageModelV3 } from "ai/test";
+    const chunks = [
+      { type: "reasoning-start", id: "r" },
+      { type: "reasoning-delta", id: "r", delta: "Hm. " },
+      { type: "text-start", id: "t" },
+      { type: "text-delta", id: "t", delta: "So." },
+    ];
+    export const model = new MockLanguageModelV3({ doStream: async () => ({ stream: ReadableStream.from(chunks) }) });`;
+  await writeFile(path.join(folder, "model.mjs"), model);
+  await writeFile(
+    path.join(folder, "worker.mjs"),
+    guide.block("js", "streamText"),
+  );
+  reader.runPrinted(`cd "${folder}"; exec "${process.execPath}" worker.mjs`, {
+    env: { CLIENT_URL: await scene.workerUrl() },
+  });
+  await page.locator("input").fill("And?");
+  await page.keyboard.press("Enter");
+  await page.getByText("Hm. So.").waitFor();
+  await scene.completed(2);
   assert.deepEqual(guide.leftOut(), []);
 });

@@ -17,7 +17,8 @@ export class AnswerError extends Error {
   constructor(
     /**
      * The name of the stream's error, such as `Stale`, `UserError` or
-     * `IdleTimeout`. `Gap` means that the page has missed how it went on.
+     * `IdleTimeout`. `Gap` means that the page has missed how it went on, and
+     * `Unsupported` that a part is neither text nor a UI chunk that fits.
      */
     readonly code: string,
     message = "the answer was interrupted",

@@ -40,7 +40,7 @@ export interface ChatOptions
     RequestOptions,
     TrustOptions,
     MessagesOptions,
-    Pick<ChatInit<ChatMessage>, "onFinish" | "onError"> {
+    Pick<ChatInit<ChatMessage>, "onFinish" | "onError" | "onData"> {
   /** The name of the chat's group, which needs history. */
   id: string;
 }
@@ -58,7 +58,7 @@ export interface ChatResult
     Omit<MessagesResult, "messages" | "error"> {
   /**
    * Everybody's questions, each followed by its answer. An answer has no parts
-   * until its text begins.
+   * until it begins.
    */
   readonly messages: ChatMessage[];
   /**
@@ -78,6 +78,7 @@ export function useOncewireChat({
   fetchHistory,
   onFinish,
   onError,
+  onData,
   ...request
 }: ChatOptions): ChatResult {
   const { client } = useConnection();
@@ -87,7 +88,7 @@ export function useOncewireChat({
     ...group
   } = useMessages(id, { rewind, fetchHistory });
   const options = useLatest({ ...request, replacesAttempts: true });
-  const callbacks = useLatest({ onFinish, onError });
+  const callbacks = useLatest({ onFinish, onError, onData });
   const previous = useRef<ChatMessage[]>([]);
   // A chat that `useChat` makes itself always uses the latest transport, and so
   // could post a question to the next room.
@@ -98,6 +99,7 @@ export function useOncewireChat({
       id,
       transport: responses,
       onError: (error) => callbacks.current.onError?.(error),
+      onData: (part) => callbacks.current.onData?.(part),
       onFinish(event) {
         const turn = room.turn(event.message.id);
         const messages = toMessages(room.turns(), previous.current);
@@ -127,14 +129,15 @@ export function useOncewireChat({
     if (unreadId !== undefined) void instance.resumeStream();
   }, [unreadId, instance]);
 
+  const isLoading = group.isLoading || room.isLoading();
   const { isWaiting, stopError, ...actions } = useActions(
     { chat, room, responses, client, id },
     previous,
-    !group.isLoading,
+    !isLoading,
   );
   const error = chat.error ?? stopError ?? groupError;
   const status = statusOf(room, isWaiting ? "submitted" : chat.status);
-  return { ...group, ...actions, id, messages, status, error };
+  return { ...group, ...actions, id, messages, isLoading, status, error };
 }
 
 /**

@@ -15,10 +15,13 @@ import { type Entry, isFinal } from "../react/entries.js";
 import { Source } from "../react/timeline.js";
 import { abortError, Chunks } from "./chunks.js";
 import { AnswerError, ChatRequestError } from "./errors.js";
+import { Transcript, type TranscriptSnapshot } from "./transcript.js";
 import {
   type ChatMessage,
   isAwaited,
+  ownerOf,
   type Question,
+  REPLACES,
   toTurns,
   type Turn,
   type Turns,
@@ -33,20 +36,20 @@ const SENT_MAX = 100;
 /** How long a question waits for the request of the one before it. */
 const QUESTION_ORDER_MS = 30_000;
 
-/**
- * How long a Stop keeps the page in a chat that it has left. The stopped job
- * may never begin, or may have had its last attempt.
- */
-const STOP_WATCH_MS = 600_000;
-
 /** How questions and Stops are sent to the application's server. */
 export interface RequestOptions {
   /**
    * The URL to which a question is posted, as
-   * `{chatId, answerId, message, messages}`. A Stop is posted to `/stop` below
+   * `{chatId, answerId, message}`. A Stop is posted to `/stop` below
    * it, as `{chatId, answerId}`. Default: `/api/chat`.
    */
   api?: string;
+  /**
+   * Adds `messages` to a question's request: up to this many earlier messages,
+   * and then the question. They may be other users', with their files. Default:
+   * none.
+   */
+  earlierMessages?: number;
   /** More headers for both requests. */
   headers?: Record<string, string> | Headers;
   /** More properties for the body of both requests. */
@@ -68,7 +71,7 @@ export interface TrustOptions {
 
 export interface RoomOptions extends RequestOptions, TrustOptions {
   /**
-   * True if the caller shows the room's text instead of the chunks, so that a
+   * True if the caller shows the room's turns instead of the chunks, so that a
    * response can outlast a failed attempt.
    */
   replacesAttempts?: boolean;
@@ -77,18 +80,15 @@ export interface RoomOptions extends RequestOptions, TrustOptions {
 export class Room {
   readonly #client: OncewireClient | undefined;
   readonly #id: string;
-  readonly #source: Source;
+  readonly #transcript: Transcript;
   readonly #options: () => RoomOptions;
-  readonly #listeners = new Set<() => void>();
   #asked: Question[] = [];
   #stopped: string[] = [];
-  /** For each stopped answer, the attempt that the last Stop has met. */
-  readonly #stoppedAttempts = new Map<string, string>();
   readonly #followed = new Set<string>();
   /** The answers whose last response has ended with an error. */
   #interrupted: string[] = [];
   #lastQuestion: Promise<unknown> = Promise.resolve();
-  #cache?: { entries: readonly Entry[]; turns: Turns };
+  #cache?: { snapshot: TranscriptSnapshot; turns: Turns };
 
   constructor(
     client: OncewireClient | undefined,
@@ -99,36 +99,33 @@ export class Room {
     if (rewind === 0) {
       throw new TypeError("a chat needs a rewind, and a group with history");
     }
+    const { earlierMessages = 0 } = options();
+    if (typeof earlierMessages !== "number" || !(earlierMessages >= 0)) {
+      throw new TypeError("earlierMessages must be a number of messages");
+    }
     this.#client = client;
     this.#id = id;
-    this.#source = new Source(client, id, rewind);
+    const source = new Source(client, id, rewind);
+    this.#transcript = new Transcript(source, (entry) =>
+      this.#isTrusted(entry),
+    );
     this.#options = options;
   }
 
-  readonly subscribe = (listener: () => void): (() => void) => {
-    const unsubscribe = this.#source.subscribe(() => {
-      this.#repeatStops();
-      listener();
-    });
-    this.#listeners.add(listener);
-    this.#repeatStops();
-    return () => {
-      this.#listeners.delete(listener);
-      unsubscribe();
-    };
-  };
+  readonly subscribe = (listener: () => void): (() => void) =>
+    this.#transcript.subscribe(listener);
 
   /** The same array until something changes. */
   readonly turns = (): Turn[] => this.#allTurns().shown;
 
   /** True until the rewind has arrived, or has failed. */
   isLoading(): boolean {
-    return this.#source.snapshot().isLoading;
+    return this.#transcript.snapshot().isLoading;
   }
 
   /** Why the group gives no more messages. */
   failure(): Error | undefined {
-    return this.#source.snapshot().failure;
+    return this.#transcript.snapshot().failure;
   }
 
   turn(answerId: string): Turn | undefined {
@@ -173,7 +170,7 @@ export class Room {
     if (message?.role !== "user") {
       throw new TypeError("the last message must be a user's question");
     }
-    const context = messages.filter(({ parts }) => parts.length > 0);
+    const context = this.#contextOf(messages);
     // The user is known only once the client has connected.
     return this.#whenLoaded(() => this.#ask(message, context, signal, request));
   }
@@ -193,9 +190,8 @@ export class Room {
       this.#interrupted = this.#interrupted.filter(
         (id) => id !== turn.answerId,
       );
-      if (turn.status !== "stopped") return this.#follow(turn.answerId, signal);
-      this.#watchStop(turn.answerId);
-      return null;
+      if (turn.status === "stopped") return null;
+      return this.#follow(turn.answerId, signal);
     });
   }
 
@@ -207,33 +203,56 @@ export class Room {
     if (!this.#client) return;
     await this.#whenLoaded(() => {
       const open = this.#ownJobs().filter(
-        ({ status }) => status !== "complete" && status !== "stopped",
+        ({ status, stream }) =>
+          status !== "stopped" && !(stream && isFinal(stream)),
       );
       return Promise.all(open.map((turn) => this.#stop(turn)));
     });
   }
 
+  #isTrusted({ fromUserId }: Entry): boolean {
+    const { trustedUserIds = [] } = this.#options();
+    return !fromUserId || trustedUserIds.includes(fromUserId);
+  }
+
   #allTurns(): Turns {
-    const { messages: entries, gapAfter } = this.#source.snapshot();
-    if (this.#cache?.entries !== entries) {
-      const { trustedUserIds = [] } = this.#options();
-      const trusted = entries.filter(
-        ({ fromUserId }) => !fromUserId || trustedUserIds.includes(fromUserId),
-      );
+    const snapshot = this.#transcript.snapshot();
+    if (this.#cache?.snapshot !== snapshot) {
       const published = new Set(
-        trusted.map(
+        snapshot.messages.map(
           ({ data }) => data?.json?.type === "question" && data.json.answerId,
         ),
       );
       this.#asked = this.#asked.filter(
         ({ answerId }) => !published.has(answerId),
       );
-      this.#cache = {
-        entries,
-        turns: toTurns(trusted, gapAfter, this.#asked, this.#stopped),
-      };
+      const turns = toTurns(snapshot, this.#asked, this.#stopped);
+      this.#cache = { snapshot, turns };
     }
     return this.#cache.turns;
+  }
+
+  /** Returns the request's `messages`, if the application wants them. */
+  #contextOf(messages: UIMessage[]): UIMessage[] | undefined {
+    const { earlierMessages } = this.#options();
+    if (earlierMessages === undefined) return undefined;
+    const withParts = messages.filter(({ parts }) => parts.length > 0);
+    return withParts.slice(-earlierMessages - 1);
+  }
+
+  /** Adds to a question that is asked again the answers that it removes. */
+  #withReplaced(message: ChatMessage): ChatMessage {
+    const own = this.own();
+    const index = own.findIndex(
+      ({ question }) => question?.message.id === message.id,
+    );
+    if (index < 0) return message;
+    const replaced = own.slice(index).filter(({ question }) => question);
+    const answerIds = replaced.map(({ answerId }) => answerId);
+    return {
+      ...message,
+      metadata: { ...message.metadata, [REPLACES]: answerIds },
+    };
   }
 
   /** Like `own`, but also with the turns that are no longer shown. */
@@ -249,7 +268,7 @@ export class Room {
   #isOwn({ question, answerId }: Turn): boolean {
     const userId = this.#client?.userId;
     // The question is older than the loaded messages.
-    if (!question) return answerId.split(":").slice(0, -1).join(":") === userId;
+    if (!question) return ownerOf(answerId) === userId;
     return !userId || !question.userId || question.userId === userId;
   }
 
@@ -273,8 +292,8 @@ export class Room {
   }
 
   async #ask(
-    message: ChatMessage,
-    messages: UIMessage[],
+    asked: ChatMessage,
+    messages: UIMessage[] | undefined,
     signal: AbortSignal | undefined,
     request: ChatRequestOptions,
   ): Promise<ReadableStream<UIMessageChunk>> {
@@ -282,6 +301,7 @@ export class Room {
     // The prefix lets a server without a database check whose answer it is
     // asked to write or to stop.
     const answerId = userId ? `${userId}:${generateId()}` : generateId();
+    const message = this.#withReplaced(asked);
     const question: Question = { type: "question", answerId, userId, message };
     this.#asked = [...this.#asked, question].slice(-SENT_MAX);
     this.#followed.add(answerId);
@@ -309,70 +329,17 @@ export class Room {
     this.#interrupted = [...this.#interrupted, answerId].slice(-SENT_MAX);
   }
 
-  async #stop(turn: Turn): Promise<void> {
-    const { answerId } = turn;
-    const posted = this.#postStop(turn);
+  async #stop({ answerId }: Turn): Promise<void> {
+    const posted = this.#post("/stop", { answerId });
     this.#stopped = [...this.#stopped, answerId].slice(-SENT_MAX);
     this.#changed();
     try {
       await posted;
-      this.#watchStop(answerId);
     } catch (error) {
       this.#stopped = this.#stopped.filter((id) => id !== answerId);
       this.#changed();
       throw error;
     }
-  }
-
-  async #postStop(turn: Turn): Promise<void> {
-    const { answerId } = turn;
-    this.#stoppedAttempts.set(answerId, attemptOf(turn));
-    if (this.#stoppedAttempts.size > SENT_MAX) {
-      this.#stoppedAttempts.delete(this.#stoppedAttempts.keys().next().value!);
-    }
-    try {
-      await this.#post("/stop", { answerId });
-    } catch (error) {
-      this.#stoppedAttempts.delete(answerId);
-      throw error;
-    }
-  }
-
-  /**
-   * The gateway can cancel only an open stream, not a job that waits. So a Stop
-   * is repeated for each attempt that opens, whichever of the user's pages has
-   * sent it.
-   */
-  #repeatStops(): void {
-    for (const turn of this.#ownJobs()) {
-      const { answerId, status, stream } = turn;
-      if (
-        status !== "stopped" ||
-        stream?.status !== "open" ||
-        this.#stoppedAttempts.get(answerId) === attemptOf(turn)
-      ) {
-        continue;
-      }
-      // After a failure, the next part causes another try.
-      this.#postStop(turn).catch(ignore);
-    }
-  }
-
-  /**
-   * Keeps the session in the group until a stopped job has ended, so that the
-   * Stop can be repeated.
-   */
-  #watchStop(answerId: string): void {
-    const ended = deferred();
-    const check = () => {
-      const turn = this.#ownJobs().find((turn) => turn.answerId === answerId);
-      if (!turn || (turn.stream && isFinal(turn.stream)) || this.failure()) {
-        ended.resolve();
-      }
-    };
-    const unsubscribe = this.subscribe(check);
-    check();
-    void within(STOP_WATCH_MS, ended.promise).then(unsubscribe);
   }
 
   /** Returns an answer as the chunks of a response, from its beginning. */
@@ -419,7 +386,8 @@ export class Room {
       }
     };
     const releaseAndThrow = (error: unknown) => {
-      if (error instanceof AnswerError) this.#interrupt(answerId);
+      const isOfChunk = error === this.turn(answerId)?.answer?.error;
+      if (isOfChunk || error instanceof AnswerError) this.#interrupt(answerId);
       release();
       throw error;
     };
@@ -472,14 +440,6 @@ export class Room {
 
   #changed(): void {
     this.#cache = undefined;
-    for (const listener of [...this.#listeners]) listener();
+    this.#transcript.notify();
   }
-}
-
-/**
- * The count alone would not do, because it starts anew when the room joins
- * again.
- */
-function attemptOf({ stream }: Turn): string {
-  return `${stream?.attempt} ${stream?.position}`;
 }

@@ -2,7 +2,8 @@
 import type { UIMessage } from "ai";
 
 import type { StreamText } from "../index.js";
-import type { Entry } from "../react/entries.js";
+import type { Answer } from "./answer.js";
+import type { TranscriptSnapshot } from "./transcript.js";
 
 /**
  * An answer is `waiting` until a worker begins it, and between attempts.
@@ -13,12 +14,14 @@ export type AnswerStatus =
 
 /**
  * A question has `userId`. An answer has `status`, and `truncated` if a part of
- * its text is missing.
+ * it is missing. It has `error` if it has failed by an `error` chunk, or by a
+ * part that can't be shown.
  */
 export type ChatMessage = UIMessage<{
   userId?: string;
   status?: AnswerStatus;
   truncated?: boolean;
+  error?: string;
   [key: string]: unknown;
 }>;
 
@@ -36,71 +39,133 @@ export interface Turn {
   /** Absent if it is older than the loaded messages. */
   readonly question?: Question;
   readonly stream?: StreamText;
+  /** Absent after a stale attempt, because the next one starts anew. */
+  readonly answer?: Answer;
   readonly status: AnswerStatus;
 }
 
 /** The turns of a chat, oldest first. */
 export interface Turns {
   readonly shown: Turn[];
-  /** Those whose question was asked again. Their jobs may still run. */
+  /** Those that an edit or a new answer has removed. Their jobs may still run. */
   readonly replaced: Turn[];
 }
 
 /**
- * `entries` must be those of trusted publishers, and `gapAfter` is that of
- * their snapshot. `asked` and `stopped` are what this page has sent, and the
- * group may not have yet.
+ * The key in a question's metadata for the ids of the answers that it removes. A
+ * page that has not loaded the original question can't work them out.
+ */
+export const REPLACES = "oncewire.replaces";
+
+/**
+ * `asked` and `stopped` are what this page has sent, and the group may not have
+ * yet.
  */
 export function toTurns(
-  entries: readonly Entry[],
-  gapAfter: number,
+  { messages: entries, answers: answerOf, gapAfter }: TranscriptSnapshot,
   asked: Iterable<Question>,
   stopped: Iterable<string>,
 ): Turns {
-  const questions = new Map<string, Question>();
-  const streams = new Map<string, StreamText>();
+  const order = new Order();
+  const answers = new Map<string, Answer>();
   const stops = new Set(stopped);
   const askedBeforeGap = new Set<string>();
-  // The answers' ids in the order of the chat, by question. A question that is
-  // asked again keeps its place, and gets the new answer.
-  const places = new Map<string, string>();
-  const addQuestion = (question: Question) => {
-    if (questions.has(question.answerId)) return;
-    questions.set(question.answerId, question);
-    places.delete(question.answerId);
-    places.set(
-      JSON.stringify([question.userId, question.message.id]),
-      question.answerId,
-    );
-  };
-
-  for (const { data, stream, key } of entries) {
+  for (const entry of entries) {
+    const { data, stream, key } = entry;
     if (stream) {
-      streams.set(stream.id, stream);
-      if (!questions.has(stream.id)) places.set(stream.id, stream.id);
+      answers.set(stream.id, answerOf.get(entry)!);
+      order.addAnswer(stream.id);
     } else if (isQuestion(data.json)) {
-      addQuestion(data.json);
+      order.addQuestion(data.json);
       if (key <= gapAfter) askedBeforeGap.add(data.json.answerId);
     } else if (data.json?.type === "stop") {
       stops.add(data.json.answerId);
     }
   }
-  for (const question of asked) addQuestion(question);
+  for (const question of asked) order.addQuestion(question);
 
   const toTurn = (answerId: string): Turn => {
-    const stream = streams.get(answerId);
+    const latest = answers.get(answerId);
     const status = statusOf(
-      stream,
+      latest,
       stops.has(answerId),
       askedBeforeGap.has(answerId),
     );
-    return { answerId, question: questions.get(answerId), stream, status };
+    const stream = latest?.stream;
+    const answer = stream?.error?.name === "Stale" ? undefined : latest;
+    const question = order.questions.get(answerId);
+    return { answerId, question, stream, answer, status };
   };
-  const shown = new Set(places.values());
-  const replaced = [...questions.keys()].filter(
-    (answerId) => !shown.has(answerId),
-  );
-  return { shown: [...shown].map(toTurn), replaced: replaced.map(toTurn) };
+  return {
+    shown: [...order.places.values()].map(toTurn),
+    replaced: [...order.replaced].map(toTurn),
+  };
+}
+
+/** Returns the user whose id an answer's id begins with. */
+export function ownerOf(answerId: string): string {
+  return answerId.split(":").slice(0, -1).join(":");
+}
+
+/**
+ * The order of a chat. A question that is asked again keeps its place and gets
+ * the new answer, and its user's later turns go, as in the AI SDK.
+ */
+class Order {
+  /** By the answer's id. */
+  readonly questions = new Map<string, Question>();
+  /** The answers' ids: by question, or by themselves if that is not loaded. */
+  readonly places = new Map<string, string>();
+  readonly replaced = new Set<string>();
+
+  addAnswer(answerId: string): void {
+    if (this.questions.has(answerId) || this.replaced.has(answerId)) return;
+    this.places.set(answerId, answerId);
+  }
+
+  addQuestion(question: Question): void {
+    const { answerId, userId, message } = question;
+    if (this.questions.has(answerId)) return;
+    this.questions.set(answerId, question);
+    this.places.delete(answerId);
+    const place = JSON.stringify([userId, message.id]);
+    this.#removeFrom(place, userId);
+    const named = message.metadata?.[REPLACES];
+    if (Array.isArray(named)) this.#removeNamed(named, place, userId);
+    this.places.set(place, answerId);
+  }
+
+  #removeFrom(place: string, userId: string | undefined): void {
+    if (!this.places.has(place)) return;
+    let isLater = false;
+    for (const [other, answerId] of this.places) {
+      const question = this.questions.get(answerId);
+      if (other === place) {
+        this.replaced.add(answerId);
+        isLater = true;
+      } else if (isLater && question && question.userId === userId) {
+        this.replaced.add(answerId);
+        this.places.delete(other);
+      }
+    }
+  }
+
+  /** A user chooses `answerIds`, so those of other users don't count. */
+  #removeNamed(
+    answerIds: unknown[],
+    kept: string,
+    userId: string | undefined,
+  ): void {
+    for (const answerId of answerIds) {
+      if (typeof answerId !== "string") continue;
+      if (ownerOf(answerId) === (userId ?? "")) this.replaced.add(answerId);
+    }
+    for (const [place, answerId] of this.places) {
+      if (place !== kept && this.replaced.has(answerId)) {
+        this.places.delete(place);
+      }
+    }
+  }
 }
 
 /** True if the answer is still to come, or is being written. */
@@ -108,12 +173,8 @@ export function isAwaited({ status }: Turn): boolean {
   return status === "waiting" || status === "streaming";
 }
 
-/**
- * The text of a stale attempt is dropped, because the next attempt starts anew.
- */
-export function textOf({ stream }: Turn): string {
-  return !stream || stream.error?.name === "Stale" ? "" : stream.text;
-}
+/** What each assistant's message was made from. */
+const sources = new WeakMap<ChatMessage, Answer | undefined>();
 
 /**
  * An unchanged message stays the same object, so that `memo` can skip it.
@@ -133,6 +194,7 @@ export function toMessages(
       let id = message.id;
       while (ids.has(id)) id += "+";
       ids.add(id);
+      const { [REPLACES]: _, ...metadata } = message.metadata ?? {};
       const old = earlier.get(id);
       const isSame =
         old?.parts === message.parts && old.metadata?.userId === userId;
@@ -143,46 +205,40 @@ export function toMessages(
               ...message,
               id,
               role: "user",
-              metadata: { ...message.metadata, userId },
+              metadata: { ...metadata, userId },
             },
       );
     }
     const old = earlier.get(turn.answerId);
-    const answer = toAnswer(turn);
-    messages.push(old && isSameAnswer(old, answer) ? old : answer);
+    const isSame =
+      old?.metadata?.status === turn.status && sources.get(old) === turn.answer;
+    messages.push(isSame ? old : toAnswer(turn));
   }
   return messages;
 }
 
 /** Returns the assistant's message of a turn. */
 export function toAnswer(turn: Turn): ChatMessage {
-  const { answerId, status, stream } = turn;
-  const text = textOf(turn);
-  const parts: ChatMessage["parts"] = text
-    ? [
-        {
-          type: "text",
-          text,
-          state: status === "streaming" ? "streaming" : "done",
-        },
-      ]
-    : [];
-  return {
+  const { answerId, status, stream, answer } = turn;
+  const message: ChatMessage = {
     id: answerId,
     role: "assistant",
-    parts,
-    metadata: { status, truncated: stream?.truncated ?? false },
+    parts: answer?.message?.parts ?? textParts(turn),
+    metadata: {
+      ...answer?.message?.metadata,
+      ...(answer?.error && { error: answer.error.message }),
+      status,
+      truncated: stream?.truncated ?? false,
+    },
   };
+  sources.set(message, answer);
+  return message;
 }
 
-function isSameAnswer(one: ChatMessage, other: ChatMessage): boolean {
-  const text = ({ parts: [part] }: ChatMessage) =>
-    part?.type === "text" ? part.text : "";
-  if (one.metadata?.status !== other.metadata?.status) return false;
-  return (
-    one.metadata?.truncated === other.metadata?.truncated &&
-    text(one) === text(other)
-  );
+function textParts({ answer, status }: Turn): ChatMessage["parts"] {
+  if (!answer?.stream.text) return [];
+  const state = status === "streaming" ? "streaming" : "done";
+  return [{ type: "text", text: answer.stream.text, state }];
 }
 
 /**
@@ -201,18 +257,18 @@ function isQuestion(json: any): json is Question {
 }
 
 function statusOf(
-  stream: StreamText | undefined,
+  answer: Answer | undefined,
   isStopped: boolean,
   isBeforeGap: boolean,
 ): AnswerStatus {
-  // A Stop can come too late. A worker that finds the Stop before it begins
-  // completes an empty answer.
+  const stream = answer?.stream;
+  // A Stop can come too late.
   if (stream?.status === "complete") {
-    return isStopped && stream.text === "" ? "stopped" : "complete";
+    return answer?.error ? "failed" : "complete";
   }
   if (isStopped || stream?.error?.name === "Cancelled") return "stopped";
   // The whole answer may have been in the gap.
   if (!stream) return isBeforeGap ? "failed" : "waiting";
   if (stream.error?.name === "Stale") return "waiting";
-  return stream.status === "open" ? "streaming" : "failed";
+  return stream.status === "open" && !answer.error ? "streaming" : "failed";
 }

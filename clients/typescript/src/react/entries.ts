@@ -28,9 +28,28 @@ export type Entry = Pick<
    */
   readonly key: number;
 } & (
-    | { readonly data: Payload; readonly stream?: undefined }
-    | { readonly data?: undefined; readonly stream: StreamText }
+    | {
+        readonly data: Payload;
+        readonly stream?: undefined;
+        readonly dataParts?: undefined;
+      }
+    | {
+        readonly data?: undefined;
+        readonly stream: StreamText;
+        /**
+         * The parts that are not text. Each attempt has one array, which grows
+         * in place.
+         */
+        readonly dataParts: readonly DataPart[];
+      }
   );
+
+/** A part of a stream that is not text. */
+export interface DataPart {
+  readonly data: Payload;
+  /** The length of the stream's text before this part. */
+  readonly textLength: number;
+}
 
 /**
  * The error of a stream whose further messages may have been in a gap. The
@@ -100,6 +119,7 @@ export class Entries {
     return this.#set({
       key,
       stream,
+      dataParts: addDataPart(earlier, stream, data),
       metadata: stream.metadata,
       fromUserId: stream.fromUserId,
       revision: first.revision,
@@ -114,17 +134,17 @@ export class Entries {
   addGap(): void {
     this.#gapAfter = lastKey;
     for (const entry of this.list()) {
+      if (!entry.stream || isFinal(entry.stream)) continue;
       const { stream } = entry;
-      if (!stream || isFinal(stream)) continue;
-      // The next attempt starts anew, so the text of a stale one is no part of
-      // the answer.
-      const text = stream.error?.name === "Stale" ? "" : stream.text;
+      // The next attempt starts anew, so what a stale one has is no part of the
+      // answer.
+      const isStale = stream.error?.name === "Stale";
       this.#set({
         ...entry,
-        data: undefined,
+        dataParts: isStale ? [] : entry.dataParts,
         stream: {
           ...stream,
-          text,
+          text: isStale ? "" : stream.text,
           status: "failed",
           error: GAP,
           truncated: true,
@@ -220,4 +240,21 @@ export class Entries {
     if (stream) this.#setUnfinished(stream.id, key, false);
     return true;
   }
+}
+
+/** Returns the data parts of the attempt that `data` has brought to `stream`. */
+function addDataPart(
+  earlier: Entry | undefined,
+  stream: StreamText,
+  data: Payload,
+): DataPart[] {
+  // The count alone would not do, because a page of history has its own.
+  const isSameAttempt =
+    earlier?.stream?.attempt === stream.attempt &&
+    earlier.stream.position === stream.position;
+  const parts = isSameAttempt ? (earlier.dataParts as DataPart[]) : [];
+  if (data.text === undefined) {
+    parts.push({ data, textLength: stream.text.length });
+  }
+  return parts;
 }

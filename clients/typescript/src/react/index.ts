@@ -1,5 +1,5 @@
 /** The entry point `oncewire-client/react`. */
-export type { Entry } from "./entries.js";
+export type { DataPart, Entry } from "./entries.js";
 export {
   type FetchHistory,
   HistoryError,
