@@ -1,6 +1,6 @@
 /**
- * The client: its public methods, its start and stop, and the routing of frames
- * to its parts.
+ * The client: its public methods, and the life of its session from the start to
+ * the stop.
  */
 import {
   cancellable,
@@ -28,32 +28,21 @@ import { Events } from "./events.js";
 import type {
   ConnectedFrame,
   Downstream,
-  MessageFrame,
   Metadata,
   Response,
   Upstream,
 } from "./frames.js";
 import { type Group, openGroup } from "./group.js";
 import { Groups } from "./groups.js";
-import {
-  type GroupMessage,
-  Inbox,
-  isWatermark,
-  type Message,
-  ORPHANS_KEY,
-} from "./inbox.js";
+import { Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
 import { Journal } from "./journal.js";
 import { checkGrace, GRACE_SECONDS } from "./lease.js";
 import type { JoinOptions } from "./membership.js";
 import type * as Api from "./options.js";
 import type { Payload } from "./payload.js";
 import { type Presence, Watchers } from "./presence.js";
-import {
-  type Request,
-  Requests,
-  STATE_KEY,
-  type SubmitOptions,
-} from "./requests.js";
+import { Requests, STATE_KEY, type SubmitOptions } from "./requests.js";
+import { Router } from "./router.js";
 import { Session } from "./session.js";
 import { type Settings, settingsOf } from "./settings.js";
 import { pump } from "./stream_pump.js";
@@ -96,6 +85,7 @@ export class OncewireClient {
   readonly #watchers: Watchers;
   readonly #streams: Streams;
   readonly #subscriptions: Subscriptions;
+  readonly #router: Router;
   /** Resolves when the store has been read. */
   #restored: Promise<unknown> | undefined;
   /**
@@ -115,11 +105,6 @@ export class OncewireClient {
    * with the only copies of messages.
    */
   #hasLostOrphans = false;
-  /**
-   * The messages from the first one that waits for a join's ack. They are
-   * unacknowledged, so the gateway's outbox limits them.
-   */
-  #waiting: { frame: MessageFrame; bytes: number }[] = [];
   /**
    * Counts the sockets that have ended, so that a late callback can tell
    * whether its socket is still the current one.
@@ -164,7 +149,8 @@ export class OncewireClient {
       {
         send: (frame, isRepeat) => this.#connection.send(frame, isRepeat),
         measure: (frame) => byteLength(this.#session.codec.encode(frame)),
-        onOutcome: (request, response) => this.#onOutcome(request, response),
+        onOutcome: (request, response) =>
+          this.#router.onOutcome(request, response),
       },
       {
         outstanding: settings.maxOutstanding,
@@ -177,7 +163,7 @@ export class OncewireClient {
     });
     this.#groups = new Groups(journal, this.#requests, {
       onMessage: (frame, bytes) =>
-        this.#inbox.push(frame, bytes, this.#groupMessage(frame)),
+        this.#inbox.push(frame, bytes, this.#router.toGroupMessage(frame)),
       onRejoined: (rejoined) => this.#events.emit("rejoined", rejoined),
       storedId: () => this.#inbox.storedId,
     });
@@ -186,6 +172,14 @@ export class OncewireClient {
       this.#sendOnce(frame),
     );
     this.#subscriptions = new Subscriptions(journal, this.#requests, onError);
+    this.#router = new Router({
+      translator: this.#translator,
+      requests: this.#requests,
+      inbox: this.#inbox,
+      groups: this.#groups,
+      streams: this.#streams,
+      subscriptions: this.#subscriptions,
+    });
   }
 
   get status(): Api.Status {
@@ -293,7 +287,7 @@ export class OncewireClient {
     }
     this.#allowUnread();
     return openGroup(this.#groups, name, options, (frame) =>
-      this.#groupMessage(frame),
+      this.#router.toGroupMessage(frame),
     );
   }
 
@@ -699,6 +693,7 @@ export class OncewireClient {
     const ended = keep || this.#isAttached ? undefined : this.#session.end();
     this.#acknowledge(this.#inbox.storedId);
     this.#isOver = true;
+    this.#router.detach();
     this.#isAttached = false;
     await Promise.all([
       this.#connection.stop(keep ? CLOSE_TO_RESUME : CLOSE_NORMAL),
@@ -722,77 +717,10 @@ export class OncewireClient {
         : frame;
     this.#events.emit("frame", { direction: "received", frame: shown, repeat });
     if (this.#isOver) return;
-    switch (frame.type) {
-      case "message":
-        if (!repeat) this.#waiting.push({ frame, bytes });
-        return this.#routeWaiting();
-      case "ack":
-        this.#requests.onAck(frame.ackId, frame);
-        return this.#routeWaiting();
-      case "invokeResponse":
-        return this.#onInvokeResponse(frame.invocationId, frame);
-      case "streamAck":
-      case "streamNack":
-      case "streamClosed":
-        return this.#streams.onFrame(frame);
-      case "system":
-        if (frame.event === "connected") this.#onConnected(frame);
-        if (frame.event === "disconnected") {
-          this.#farewell = frame.message ?? "";
-        }
-        if (frame.event === "unsubscribed") {
-          this.#subscriptions.onUnsubscribed(frame.subscription, frame.error);
-        }
-    }
-  }
-
-  #routeWaiting(): void {
-    while (this.#waiting[0] && !this.#isOver) {
-      if (this.#groups.awaitsAck(this.#waiting[0].frame)) return;
-      const { frame, bytes } = this.#waiting.shift()!;
-      if (!this.#inbox.isRedelivery(frame)) this.#onMessage(frame, bytes);
-    }
-  }
-
-  #onMessage(frame: MessageFrame, bytes: number): void {
-    if (frame.delivery) {
-      this.#inbox.onRouted(frame, bytes);
-      const envelope = this.#translator.toEnvelope(frame);
-      this.#subscriptions.onDelivery(envelope, frame.delivery);
-    } else {
-      const storeCursor = this.#groups.route(frame, bytes);
-      this.#inbox.onRouted(frame, bytes, storeCursor);
-    }
-    this.#inbox.passUnread();
-  }
-
-  /**
-   * Each call with this id gets a response of its own. A mismatch is answered
-   * at once, so it belongs to a later call.
-   */
-  #onInvokeResponse(id: string, response: Response): void {
-    const calls = this.#requests
-      .filter((frame) => frame.type === "invoke" && frame.invocationId === id)
-      .filter(({ phase }) => phase === "sent");
-    const differs = ({ frame }: Request) =>
-      JSON.stringify(frame) !== JSON.stringify(calls[0]?.frame);
-    const isMismatch = response.error?.name === "PayloadMismatch";
-    const call = (isMismatch ? calls.find(differs) : undefined) ?? calls[0];
-    if (call) this.#requests.finish(call, response);
-  }
-
-  #onOutcome(request: Request, response: Response): void {
-    const { frame } = request;
-    if (!response.error) {
-      this.#groups.onPosition(response.position);
-      if (frame.type === "transaction" && frame.sequenceId !== undefined) {
-        this.#inbox.onCommitted(frame.sequenceId);
-      }
-    }
-    const lastWaiting = this.#waiting.at(-1)?.frame;
-    const receivedId = lastWaiting?.sequenceId ?? this.#inbox.receivedId;
-    this.#groups.onOutcome(request, response, receivedId);
-    this.#streams.onOutcome(request, response);
+    this.#router.onFrame(frame, bytes);
+    if (frame.type !== "system") return;
+    if (frame.event === "connected") this.#onConnected(frame);
+    if (frame.event === "disconnected") this.#farewell = frame.message ?? "";
   }
 
   #onConnected(frame: ConnectedFrame): void {
@@ -851,8 +779,7 @@ export class OncewireClient {
     this.#farewell = "";
     this.#socketCount++;
     this.#isAttached = false;
-    // A resumed session sends them again.
-    this.#waiting = [];
+    this.#router.detach();
     this.#requests.detach();
     this.#subscriptions.detach();
     if (this.#hasStarted) this.#setStatus("reconnecting");
@@ -903,15 +830,6 @@ export class OncewireClient {
       groups,
       dropped,
     });
-  }
-
-  #groupMessage(frame: MessageFrame): GroupMessage {
-    return {
-      ...this.#translator.toEnvelope(frame),
-      revision: frame.revision,
-      stream: frame.stream,
-      position: this.#groups.positionOf(frame),
-    };
   }
 
   #setStatus(status: Api.Status): void {

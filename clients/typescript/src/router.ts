@@ -1,0 +1,124 @@
+/**
+ * Passes the gateway's messages and responses to the parts of the client that
+ * they concern.
+ */
+import type { Downstream, MessageFrame, Response } from "./frames.js";
+import type { Groups } from "./groups.js";
+import type { GroupMessage, Inbox } from "./inbox.js";
+import type { Request, Requests } from "./requests.js";
+import type { Streams } from "./streams.js";
+import type { Subscriptions } from "./subscriptions.js";
+import type { Translator } from "./translator.js";
+
+export interface Parts {
+  readonly translator: Translator;
+  readonly requests: Requests;
+  readonly inbox: Inbox;
+  readonly groups: Groups;
+  readonly streams: Streams;
+  readonly subscriptions: Subscriptions;
+}
+
+export class Router {
+  readonly #parts: Parts;
+  /**
+   * The messages from the first one that waits for a join's ack. They are
+   * unacknowledged, so the gateway's outbox limits them.
+   */
+  #waiting: { frame: MessageFrame; bytes: number }[] = [];
+
+  constructor(parts: Parts) {
+    this.#parts = parts;
+  }
+
+  /** Ignores the frames that are about the session itself. */
+  onFrame(frame: Downstream, bytes: number): void {
+    const { inbox, requests, streams, subscriptions } = this.#parts;
+    switch (frame.type) {
+      case "message":
+        if (!inbox.isRedelivery(frame)) this.#waiting.push({ frame, bytes });
+        return this.#routeWaiting();
+      case "ack":
+        requests.onAck(frame.ackId, frame);
+        return this.#routeWaiting();
+      case "invokeResponse":
+        return this.#onInvokeResponse(frame.invocationId, frame);
+      case "streamAck":
+      case "streamNack":
+      case "streamClosed":
+        return streams.onFrame(frame);
+      case "system":
+        if (frame.event === "unsubscribed") {
+          subscriptions.onUnsubscribed(frame.subscription, frame.error);
+        }
+    }
+  }
+
+  /** Takes a request's final response. */
+  onOutcome(request: Request, response: Response): void {
+    const { groups, inbox, streams } = this.#parts;
+    const { frame } = request;
+    if (!response.error) {
+      groups.onPosition(response.position);
+      if (frame.type === "transaction" && frame.sequenceId !== undefined) {
+        inbox.onCommitted(frame.sequenceId);
+      }
+    }
+    const lastWaiting = this.#waiting.at(-1)?.frame;
+    const receivedId = lastWaiting?.sequenceId ?? inbox.receivedId;
+    groups.onOutcome(request, response, receivedId);
+    streams.onOutcome(request, response);
+  }
+
+  /** Drops the messages that wait. A resumed session sends them again. */
+  detach(): void {
+    this.#waiting = [];
+  }
+
+  toGroupMessage(frame: MessageFrame): GroupMessage {
+    const { groups, translator } = this.#parts;
+    return {
+      ...translator.toEnvelope(frame),
+      revision: frame.revision,
+      stream: frame.stream,
+      position: groups.positionOf(frame),
+    };
+  }
+
+  #routeWaiting(): void {
+    const { groups, inbox } = this.#parts;
+    while (this.#waiting[0]) {
+      if (groups.awaitsAck(this.#waiting[0].frame)) return;
+      const { frame, bytes } = this.#waiting.shift()!;
+      if (!inbox.isRedelivery(frame)) this.#onMessage(frame, bytes);
+    }
+  }
+
+  #onMessage(frame: MessageFrame, bytes: number): void {
+    const { groups, inbox, subscriptions, translator } = this.#parts;
+    if (frame.delivery) {
+      inbox.onRouted(frame, bytes);
+      subscriptions.onDelivery(translator.toEnvelope(frame), frame.delivery);
+    } else {
+      const storeCursor = groups.route(frame, bytes);
+      inbox.onRouted(frame, bytes, storeCursor);
+    }
+    inbox.passUnread();
+  }
+
+  /**
+   * Each call with this id gets a response of its own. A mismatch is answered
+   * at once, so it belongs to a later call.
+   */
+  #onInvokeResponse(id: string, response: Response): void {
+    const { requests } = this.#parts;
+    const calls = requests
+      .filter((frame) => frame.type === "invoke" && frame.invocationId === id)
+      .filter(({ phase }) => phase === "sent");
+    const differs = ({ frame }: Request) =>
+      JSON.stringify(frame) !== JSON.stringify(calls[0]?.frame);
+    const isMismatch = response.error?.name === "PayloadMismatch";
+    const call = (isMismatch ? calls.find(differs) : undefined) ?? calls[0];
+    if (call) requests.finish(call, response);
+  }
+}
