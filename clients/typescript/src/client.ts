@@ -53,7 +53,7 @@ import {
   type Subscription,
   Subscriptions,
 } from "./subscriptions.js";
-import { newDraft } from "./transaction.js";
+import { commit, newDraft } from "./transaction.js";
 import {
   contentOf,
   invokeResult,
@@ -431,31 +431,9 @@ export class OncewireClient {
     );
     const building = build(transaction);
     if (building instanceof Promise) await building;
-    const { frame, leases, message } = draft;
-    if (message && frame.messages.length + frame.settle.length === 0) {
-      await message.processed({ state });
-      return { duplicate: false };
-    }
-
-    const input = message && this.#inbox.reserve(message);
-    try {
-      const turn = input && this.#inbox.waitForTurn(input);
-      if (turn) await turn;
-      // The input of a lost session can't be acknowledged, and won't come again
-      // either.
-      if (input && this.#inbox.isCurrent(input)) {
-        frame.sequenceId = input.sequenceId;
-      }
-      const outcome = this.#request(frame, {
-        state,
-        isUrgent: leases.length > 0,
-      });
-      for (const lease of leases) lease.settleBy(outcome).catch(ignore);
-      return publishResult(await outcome);
-    } finally {
-      if (input) input.isInTransaction = false;
-      if (input && !this.#inbox.isCurrent(input)) void message?.processed();
-    }
+    return commit(draft, state, this.#inbox, (frame, options) =>
+      this.#request(frame, options),
+    );
   }
 
   /**

@@ -1,10 +1,12 @@
-/** Collects the parts of a transaction. */
-import type { Upstream } from "./frames.js";
-import type { Message } from "./inbox.js";
+/** Collects the parts of a transaction, and commits them. */
+import { ignore } from "./async.js";
+import type { Response, Upstream } from "./frames.js";
+import type { Inbox, Message } from "./inbox.js";
 import type { AbandonOptions, Job, Lease } from "./lease.js";
-import type { Transaction } from "./options.js";
+import type { PublishResult, Transaction } from "./options.js";
+import type { SubmitOptions } from "./requests.js";
 import type { Subscriptions } from "./subscriptions.js";
-import type { Translator } from "./translator.js";
+import { publishResult, type Translator } from "./translator.js";
 
 export interface Draft {
   readonly frame: Upstream & { type: "transaction" };
@@ -48,4 +50,32 @@ export function newDraft(
     deadLetter: (job, options) => settle(job, "deadLetter", options),
   };
   return { draft, transaction };
+}
+
+/** Sends a draft with `request`, once all messages before its input are processed. */
+export async function commit(
+  { frame, leases, message }: Draft,
+  state: unknown,
+  inbox: Inbox,
+  request: (frame: Upstream, options: SubmitOptions) => Promise<Response>,
+): Promise<PublishResult> {
+  if (message && frame.messages.length + frame.settle.length === 0) {
+    await message.processed({ state });
+    return { duplicate: false };
+  }
+
+  const input = message && inbox.reserve(message);
+  try {
+    const turn = input && inbox.waitForTurn(input);
+    if (turn) await turn;
+    // The input of a lost session can't be acknowledged, and won't come again
+    // either.
+    if (input && inbox.isCurrent(input)) frame.sequenceId = input.sequenceId;
+    const outcome = request(frame, { state, isUrgent: leases.length > 0 });
+    for (const lease of leases) lease.settleBy(outcome).catch(ignore);
+    return publishResult(await outcome);
+  } finally {
+    if (input) input.isInTransaction = false;
+    if (input && !inbox.isCurrent(input)) void message?.processed();
+  }
 }
