@@ -41,6 +41,8 @@ await build({
   entryPoints: ["src/index.ts"],
   outfile: path.join(out, "browser.js"),
   platform: "browser",
+  minifyWhitespace: true,
+  lineLimit: 200,
 });
 // These two share one chunk, and so one React context. They import the core by
 // the package's name, and so get the application's copy.
@@ -68,9 +70,13 @@ await build({
   entryPoints: ["src/node/index.ts"],
   outfile: path.join(out, "node.js"),
   platform: "node",
-  // This keeps the build within its size limit, together with `ws`. Names stay,
-  // for stack traces.
-  minifyWhitespace: true,
+  target: "node20",
+  // This keeps the build within its size limit, together with `ws`. Stack traces
+  // have the names of functions and methods, and the map has the rest.
+  minify: true,
+  keepNames: true,
+  sourcemap: true,
+  sourcesContent: false,
   lineLimit: 200,
   plugins: [
     {
@@ -83,8 +89,6 @@ await build({
     },
   ],
 });
-// Only this file is fully minified, so that stack traces of the client can be
-// read.
 await build({
   ...common,
   stdin: {
