@@ -14,6 +14,11 @@ export function optional<T>(promise: Promise<T>): Promise<T> {
   return promise;
 }
 
+/** React Native and Jest have promises of more than one class. */
+export function isThenable(value: unknown): value is PromiseLike<unknown> {
+  return typeof (value as PromiseLike<unknown>)?.then === "function";
+}
+
 export function deferred<T = void>(): Deferred<T> {
   const result = {} as Deferred<T>;
   const promise = new Promise<T>((resolve, reject) => {
@@ -113,14 +118,4 @@ export class Queue<T> {
     this.#isEnded = true;
     for (const reader of this.#readers.splice(0)) reader(undefined);
   }
-}
-
-/**
- * Returns 128 random bits as text. `crypto.randomUUID` is missing on pages
- * without TLS.
- */
-export function randomId(): string {
-  const bytes = crypto.getRandomValues(new Uint8Array(16));
-  const digits = [...bytes].map((byte) => byte.toString(16).padStart(2, "0"));
-  return digits.join("");
 }

@@ -6,18 +6,12 @@ import {
   cancellable,
   deferred,
   ignore,
+  isThenable,
   optional,
-  randomId,
   within,
 } from "./async.js";
 import { type ClientUrl, isPage } from "./client_url.js";
-import {
-  CLOSE_NORMAL,
-  CLOSE_SESSION_ENDED,
-  CLOSE_TO_RESUME,
-  Connection,
-  type SocketEnd,
-} from "./connection.js";
+import { Connection, type SocketEnd } from "./connection.js";
 import {
   ClosedError,
   HandshakeError,
@@ -34,6 +28,7 @@ import type {
 } from "./frames.js";
 import { type Group, openGroup } from "./group.js";
 import { Groups } from "./groups.js";
+import { randomId, reasonOf, toUtf8 } from "./host.js";
 import { Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
 import { Journal } from "./journal.js";
 import { checkGrace, GRACE_SECONDS } from "./lease.js";
@@ -45,6 +40,11 @@ import { Requests, STATE_KEY, type SubmitOptions } from "./requests.js";
 import { Router } from "./router.js";
 import { Session } from "./session.js";
 import { type Settings, settingsOf } from "./settings.js";
+import {
+  CLOSE_NORMAL,
+  CLOSE_SESSION_ENDED,
+  CLOSE_TO_RESUME,
+} from "./socket.js";
 import { pump } from "./stream_pump.js";
 import type { StreamSource } from "./stream_source.js";
 import { Streams, type StreamWriter } from "./streams.js";
@@ -392,7 +392,7 @@ export class OncewireClient {
     { id = randomId(), metadata, signal, state }: Api.InvokeOptions = {},
   ): Promise<Api.InvokeResult> {
     this.#checkRunning();
-    signal?.throwIfAborted();
+    if (signal?.aborted) throw reasonOf(signal);
     const request = this.#requests.submit(
       {
         type: "invoke",
@@ -407,7 +407,7 @@ export class OncewireClient {
       if (request.copies > 0) {
         this.#sendOnce({ type: "cancelInvocation", invocationId: id });
       }
-      this.#requests.fail(request, signal?.reason);
+      this.#requests.fail(request, reasonOf(signal!));
     };
     signal?.addEventListener("abort", cancel);
     try {
@@ -430,7 +430,7 @@ export class OncewireClient {
       this.#subscriptions,
     );
     const building = build(transaction);
-    if (building instanceof Promise) await building;
+    if (isThenable(building)) await building;
     return commit(draft, state, this.#inbox, (frame, options) =>
       this.#request(frame, options),
     );
@@ -827,5 +827,5 @@ function isRefusal(status: number): boolean {
 
 function byteLength(encoded: string | Uint8Array): number {
   if (typeof encoded !== "string") return encoded.length;
-  return new TextEncoder().encode(encoded).length;
+  return toUtf8(encoded).length;
 }

@@ -2,11 +2,12 @@
  * What a client URL says about its session. The token is only read here; the
  * gateway checks it.
  */
-import { toBytes } from "./payload.js";
+import { fromBase64, fromUtf8, isResponse } from "./host.js";
+import { parameterOf, withParameters } from "./query.js";
 
 /** A parsed result of `getUrl`. */
 export interface ClientUrl {
-  readonly url: URL;
+  readonly url: string;
   /** The URL without its access token and rewind. */
   readonly endpoint: string;
   /** The token's user. */
@@ -34,9 +35,7 @@ export function isPage(): boolean {
  * next call may succeed.
  */
 export async function urlTextOf(result: string | Response): Promise<string> {
-  if (typeof result !== "object" || !(result instanceof Response)) {
-    return result;
-  }
+  if (!isResponse(result)) return result;
   const body = (await result.text()).trim();
   if (!result.ok) throw new Error(`getUrl got the status ${result.status}`);
   // Some frameworks send a route's string as JSON.
@@ -45,36 +44,34 @@ export async function urlTextOf(result: string | Response): Promise<string> {
 
 /** Throws a `TypeError` if `text` is not a client URL. */
 export function parseClientUrl(text: string): ClientUrl {
-  const url = toWebSocketUrl(text);
+  const given = toWebSocketUrl(text);
   // The errors of `URL` and `WebSocket` would quote the access token.
-  if (!url) {
+  if (!given) {
     throw new TypeError(
       "getUrl must return a client URL, such as ws://HOST/client/hubs/HUB?access_token=TOKEN",
     );
   }
-  url.hash = "";
   // After a `TooManyRequests`, the gateway then keeps later publishes from
   // passing the refused one.
-  url.searchParams.set("oncewire_order", "strict");
-  const endpoint = new URL(url);
-  for (const name of ["access_token", "oncewire_rewind"]) {
-    endpoint.searchParams.delete(name);
-  }
+  const url = withParameters(given, { oncewire_order: "strict" });
+  const endpoint = withParameters(url, {
+    access_token: undefined,
+    oncewire_rewind: undefined,
+  });
 
-  const claims = claimsOf(url.searchParams.get("access_token") ?? "");
+  const claims = claimsOf(parameterOf(url, "access_token") ?? "");
   const [userId] = textsOf(claims.sub);
   const groups = textsOf(claims["webpubsub.group"]);
+  const path = /^\w+:\/\/[^/?]+([^?]*)/.exec(url)![1]!;
   const hub =
-    /\/hubs\/([^/]+)\/?$/.exec(url.pathname)?.[1] ??
-    url.searchParams.get("hub") ??
-    url.pathname;
+    /\/hubs\/([^/]+)\/?$/.exec(path)?.[1] ?? parameterOf(url, "hub") ?? path;
   // Only their rights tell the anonymous visitors of a page apart.
   const rights =
     userId === undefined && isPage() ? [textsOf(claims.role), groups] : [];
   const isExpired = Number(claims.exp) * 1000 < Date.now();
   return {
     url,
-    endpoint: endpoint.href,
+    endpoint,
     userId,
     groups,
     isExpired,
@@ -82,11 +79,15 @@ export function parseClientUrl(text: string): ClientUrl {
   };
 }
 
-function toWebSocketUrl(text: string): URL | undefined {
+/** Returns the URL without its fragment, or nothing if it is invalid. */
+function toWebSocketUrl(text: string): string | undefined {
+  const found = /^(?:ws|http)(s?:\/\/[^\s/?#][^#]*)/i.exec(text);
+  if (!found) return undefined;
+  const url = `ws${found[1]!.trimEnd()}`;
   try {
-    return /^(ws|http)s?:/i.test(text)
-      ? new URL(text.replace(/^http/i, "ws"))
-      : undefined;
+    // This only checks it, as far as the host can.
+    if (globalThis.URL) new URL(url);
+    return url;
   } catch {
     return undefined;
   }
@@ -99,7 +100,9 @@ function claimsOf(token: string): Record<string, unknown> {
       .split(".")[1]!
       .replaceAll("-", "+")
       .replaceAll("_", "/");
-    return { ...JSON.parse(new TextDecoder().decode(toBytes(base64))) };
+    // The `atob` of some versions of Hermes needs the padding.
+    const padded = base64.padEnd(Math.ceil(base64.length / 4) * 4, "=");
+    return { ...JSON.parse(fromUtf8(fromBase64(padded))) };
   } catch {
     return {};
   }

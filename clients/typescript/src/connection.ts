@@ -13,20 +13,14 @@ import {
   type Upstream,
 } from "./frames.js";
 import { protobufCodec } from "./protobuf.js";
-import type { Socket } from "./socket.js";
+import {
+  CLOSE_ABNORMAL,
+  CLOSE_NORMAL,
+  CLOSE_TO_RESUME,
+  type Socket,
+} from "./socket.js";
 
 export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
-
-/** Ends the session. */
-export const CLOSE_NORMAL = 1000;
-/**
- * Leaves the session waiting for a resume. After a close frame without a code,
- * it would wait only briefly.
- */
-export const CLOSE_TO_RESUME = 4000;
-/** The gateway's code for a session that has ended. */
-export const CLOSE_SESSION_ENDED = 1008;
-const CLOSE_ABNORMAL = 1006;
 
 export const URL_IS_LATE = "getUrl did not answer in time";
 

@@ -8,6 +8,7 @@
  * for the store.
  */
 import type { MessageFrame } from "./frames.js";
+import { toUtf8 } from "./host.js";
 import { toPayload } from "./payload.js";
 
 const EMPTY_CHECKSUM = 0x811c9dc5;
@@ -305,7 +306,7 @@ function checksumOf(frame: MessageFrame): number {
 }
 
 function textChecksum(text: string, hash?: number): number {
-  return checksum(new TextEncoder().encode(text), hash);
+  return checksum(toUtf8(text), hash);
 }
 
 /** The FNV-1a hash. `hash` is that of the preceding bytes. */

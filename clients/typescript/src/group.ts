@@ -4,6 +4,7 @@ import { ClosedError } from "./errors.js";
 import { Feed } from "./feed.js";
 import type { MessageFrame, Metadata } from "./frames.js";
 import type { Groups } from "./groups.js";
+import { ASYNC_ITERATOR } from "./host.js";
 import type { GroupMessage } from "./inbox.js";
 import type { JoinOptions } from "./membership.js";
 import type { JoinResult } from "./options.js";
@@ -106,7 +107,7 @@ export function openGroup(
     get complete() {
       return isComplete;
     },
-    [Symbol.asyncIterator]: () => iterate((message) => message),
+    [ASYNC_ITERATOR]: () => iterate((message) => message),
     streams() {
       const reader = new StreamReader();
       return iterate((message) => reader.read(message));

@@ -2,6 +2,7 @@
 import { deferred, ignore, within } from "./async.js";
 import { ClosedError, RefusedError, SessionLostError } from "./errors.js";
 import type { MessageFrame, Response, Settlement, Upstream } from "./frames.js";
+import { abortWith, fromUtf8, toUtf8 } from "./host.js";
 import type { Envelope } from "./inbox.js";
 import type { Requests } from "./requests.js";
 
@@ -247,7 +248,7 @@ export class Lease {
 
   /** Tells the application to stop working on the job. */
   cancel(reason: unknown): void {
-    this.#abort.abort(reason);
+    abortWith(this.#abort, reason);
     this.#cancelled.resolve();
   }
 
@@ -408,7 +409,9 @@ function isStale(error: unknown): error is RefusedError {
  */
 function reasonText(reason: unknown): string | undefined {
   if (reason === undefined) return undefined;
-  const bytes = new Uint8Array(REASON_BYTES_MAX);
-  const { written } = new TextEncoder().encodeInto(String(reason), bytes);
-  return new TextDecoder().decode(bytes.subarray(0, written));
+  const bytes = toUtf8(String(reason).slice(0, REASON_BYTES_MAX));
+  let end = REASON_BYTES_MAX;
+  // A byte of the form 10xxxxxx continues a character.
+  while ((bytes[end] ?? 0) >> 6 === 0b10) end--;
+  return fromUtf8(bytes.subarray(0, end));
 }

@@ -1,12 +1,21 @@
 /** Sockets on the standard `WebSocket` class. */
-import type { OpenSocket } from "./socket.js";
+import { CLOSE_TO_RESUME, type OpenSocket } from "./socket.js";
 
 export const openSocket: OpenSocket = (url, subprotocol, listener) => {
   const socket = new WebSocket(url, subprotocol);
   let receivedBytes = 0;
+  let closeCode: number | undefined;
+  function close(code: number): void {
+    closeCode = code;
+    socket.close(code);
+  }
   socket.binaryType = "arraybuffer";
-  socket.onopen = () => listener.onOpen();
-  socket.onclose = ({ code, reason }) => listener.onClose(code, reason);
+  socket.onopen = () => {
+    // React Native on Android ignores a `close` that precedes the handshake.
+    if (closeCode === undefined) listener.onOpen();
+    else socket.close(closeCode);
+  };
+  socket.onclose = ({ code, reason }) => listener.onClose(code, reason ?? "");
   socket.onmessage = ({ data }: MessageEvent<string | ArrayBuffer>) => {
     const encoded = typeof data === "string" ? data : new Uint8Array(data);
     receivedBytes += encoded.length;
@@ -17,17 +26,17 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
       return receivedBytes;
     },
     get bufferedBytes() {
-      return socket.bufferedAmount;
+      return socket.bufferedAmount ?? 0;
     },
     send(encoded) {
       if (socket.readyState === WebSocket.OPEN) {
         socket.send(encoded as string | Uint8Array<ArrayBuffer>);
       }
     },
-    close: (code) => socket.close(code),
+    close,
     terminate() {
       if (socket.readyState !== WebSocket.CONNECTING) return false;
-      socket.close();
+      close(CLOSE_TO_RESUME);
       return true;
     },
   };

@@ -2,6 +2,7 @@
  * Payloads as applications see them, and their conversion to and from the wire.
  */
 import type { Content } from "./frames.js";
+import { fromBase64, isBytes, toBase64 } from "./host.js";
 
 interface Kinds {
   text: string;
@@ -35,10 +36,10 @@ export function toContent(payload: Payload): Content {
     return {};
   }
   if (typeof text === "string") return { dataType: "text", data: text };
-  if (binary instanceof Uint8Array) {
+  if (isBytes(binary)) {
     return { dataType: "binary", data: toBase64(binary) };
   }
-  if (protobuf instanceof Uint8Array) {
+  if (isBytes(protobuf)) {
     return { dataType: "protobuf", data: toBase64(protobuf) };
   }
   const data = copyJson(json) ?? null;
@@ -64,21 +65,5 @@ export function copyJson(value: unknown): unknown {
 
 /** Converts base64 to bytes, and leaves bytes as they are. */
 export function toBytes(data: unknown): Uint8Array {
-  if (data instanceof Uint8Array) return data;
-  const characters = atob(data as string);
-  const bytes = new Uint8Array(characters.length);
-  for (let index = 0; index < bytes.length; index++) {
-    bytes[index] = characters.charCodeAt(index);
-  }
-  return bytes;
-}
-
-function toBase64(bytes: Uint8Array): string {
-  // A function call can take only so many arguments.
-  const chunk = 8_192;
-  let characters = "";
-  for (let start = 0; start < bytes.length; start += chunk) {
-    characters += String.fromCharCode(...bytes.subarray(start, start + chunk));
-  }
-  return btoa(characters);
+  return isBytes(data) ? data : fromBase64(data as string);
 }

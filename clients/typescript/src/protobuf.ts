@@ -3,6 +3,7 @@
  * `protocol/proto/webpubsub.proto`.
  */
 import type { Codec, Content, Downstream, Upstream } from "./frames.js";
+import { fromUtf8, toUtf8 } from "./host.js";
 import { toBytes } from "./payload.js";
 
 /**
@@ -195,9 +196,6 @@ const DOWNSTREAM: Schema = {
   8: ["streamClosed", { 1: streamId, 2: error }],
 };
 
-const encoder = new TextEncoder();
-const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
-
 export const protobufCodec: Codec = {
   subprotocol: "protobuf.reliable.webpubsub.azure.v1",
   encode: (frame: Upstream) => encode(UPSTREAM, { [frame.type]: frame }),
@@ -266,7 +264,7 @@ function encodeValues(
 ): (number | Uint8Array)[] {
   if (type === "integer" || type === "boolean") return [Number(value)];
   if (type === "string" || type === "strings") {
-    return [value].flat().map((text) => encoder.encode(text));
+    return [value].flat().map(toUtf8);
   }
   if (type === "bytes") return [toBytes(value)];
   if (type === "map") {
@@ -342,10 +340,10 @@ function decodeField(
   bytes: Uint8Array,
 ): void {
   if (type === "string") {
-    message[name] = decoder.decode(bytes);
+    message[name] = fromUtf8(bytes);
   } else if (type === "strings") {
     message[name] ??= [];
-    message[name].push(decoder.decode(bytes));
+    message[name].push(fromUtf8(bytes));
   } else if (type === "bytes") {
     message[name] = new Uint8Array(bytes);
   } else if (type === "map") {

@@ -4,6 +4,7 @@ import { type ClientUrl, isPage } from "./client_url.js";
 import { CODECS, type Connection } from "./connection.js";
 import type { Codec, ConnectedFrame } from "./frames.js";
 import { type Journal, Stored } from "./journal.js";
+import { withParameters } from "./query.js";
 
 const SESSION_KEY = "session";
 const OWNER_KEY = "owner";
@@ -132,7 +133,7 @@ export class Session {
 
   async #end(session: StoredSession | undefined): Promise<void> {
     if (!session) return;
-    const url = resumeUrlOf(session).href;
+    const url = resumeUrlOf(session);
     await this.#connection
       .endSession(url, CODECS[session.protocol])
       .catch(ignore);
@@ -144,9 +145,9 @@ export class Session {
   }
 }
 
-export function resumeUrlOf(session: StoredSession): URL {
-  const url = new URL(session.endpoint);
-  url.searchParams.set("awps_connection_id", session.connectionId);
-  url.searchParams.set("awps_reconnection_token", session.reconnectionToken);
-  return url;
+export function resumeUrlOf(session: StoredSession): string {
+  return withParameters(session.endpoint, {
+    awps_connection_id: session.connectionId,
+    awps_reconnection_token: session.reconnectionToken,
+  });
 }

@@ -1,6 +1,7 @@
 /** The store for browsers. */
-import { deferred, randomId } from "./async.js";
+import { deferred } from "./async.js";
 import { StoreError, StoreLockedError } from "./errors.js";
+import { randomId } from "./host.js";
 import { type Changes, memoryStore, type Store } from "./store.js";
 
 /**
@@ -78,7 +79,7 @@ function newSessionStore(name: string): Store {
     },
     async close() {
       isOpen = false;
-      removeEventListener("pagehide", leave);
+      globalThis.removeEventListener?.("pagehide", leave);
       leave();
       storage.unlock();
       await fallback?.close();

@@ -4,6 +4,17 @@
  */
 import type { Encoded } from "./frames.js";
 
+/** Ends the session. */
+export const CLOSE_NORMAL = 1000;
+/**
+ * Leaves the session waiting for a resume. After a close frame without a code,
+ * it would wait only briefly.
+ */
+export const CLOSE_TO_RESUME = 4000;
+/** The gateway's code for a session that has ended. */
+export const CLOSE_SESSION_ENDED = 1008;
+export const CLOSE_ABNORMAL = 1006;
+
 export interface SocketListener {
   onOpen(): void;
   onMessage(encoded: Encoded): void;

@@ -1,6 +1,7 @@
 /** Writes a whole source to a stream. */
 import { ignore } from "./async.js";
 import { RefusedError } from "./errors.js";
+import { abortWith } from "./host.js";
 import type { StreamOptions } from "./options.js";
 import {
   checkSource,
@@ -40,10 +41,10 @@ export async function pump(
 
   const abort = new AbortController();
   const jobSignal = options.job?.signal;
-  const onJobEnd = () => abort.abort(jobSignal?.reason);
+  const onJobEnd = () => abortWith(abort, jobSignal?.reason);
   if (jobSignal?.aborted) onJobEnd();
   jobSignal?.addEventListener("abort", onJobEnd);
-  writer.closed.catch((error) => abort.abort(error));
+  writer.closed.catch((error) => abortWith(abort, error));
   const { idleTimeoutMs = IDLE_TIMEOUT_DEFAULT_MS } = options;
   const keepalives = setInterval(
     () => writer.keepAlive(),
@@ -60,7 +61,7 @@ export async function pump(
     // A job that is cancelled is settled by whoever runs it, once that has
     // stopped.
     if (abort.signal.aborted) throw error;
-    abort.abort(error);
+    abortWith(abort, error);
     await writer.abort({ message: ABORT_MESSAGE }).catch(ignore);
     throw error;
   } finally {
@@ -78,7 +79,7 @@ async function writeAll(
   const { signal } = abort;
   if (signal.aborted) return discard(source);
   for await (const part of partsOf(source, signal)) {
-    writer.write(part).catch((error) => abort.abort(error));
+    writer.write(part).catch((error) => abortWith(abort, error));
     await client.capacity();
   }
 }

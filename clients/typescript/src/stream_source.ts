@@ -3,6 +3,7 @@
  * neither sockets nor HTTP.
  */
 import { deferred, ignore } from "./async.js";
+import { ASYNC_ITERATOR, isBytes } from "./host.js";
 import type { Payload } from "./payload.js";
 
 type Chunks = AsyncIterable<unknown> | Iterable<unknown> | ReadableStream;
@@ -77,7 +78,7 @@ class TextDeltas {
   *partsOf(chunk: any): Generator<Payload> {
     if (chunk === undefined || chunk === null || chunk === "") return;
     if (typeof chunk === "string") return yield { text: chunk };
-    if (chunk instanceof Uint8Array) return yield { binary: chunk };
+    if (isBytes(chunk)) return yield { binary: chunk };
 
     const { type, id, delta, ...more } = chunk;
     const half = this.#halves.get(id) ?? "";
@@ -101,9 +102,7 @@ class TextDeltas {
 
 function checkChunks(chunks: any): void {
   const isIterable =
-    chunks?.[Symbol.asyncIterator] ??
-    chunks?.[Symbol.iterator] ??
-    chunks?.getReader;
+    chunks?.[ASYNC_ITERATOR] ?? chunks?.[Symbol.iterator] ?? chunks?.getReader;
   // These would be sent one element at a time.
   const isChunk = typeof chunks === "string" || ArrayBuffer.isView(chunks);
   if (!isIterable || isChunk) {
@@ -116,7 +115,7 @@ function checkChunks(chunks: any): void {
 function iteratorOf(chunks: any): AsyncIterator<unknown> | Iterator<unknown> {
   checkChunks(chunks);
   if (!chunks.getReader) {
-    return chunks[Symbol.asyncIterator]?.() ?? chunks[Symbol.iterator]();
+    return chunks[ASYNC_ITERATOR]?.() ?? chunks[Symbol.iterator]();
   }
   // A stream's own iterator would delay its cancellation until the next chunk.
   const reader = chunks.getReader();

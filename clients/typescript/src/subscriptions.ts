@@ -2,6 +2,7 @@
 import { cancellable, deferred, ignore, Queue } from "./async.js";
 import { ClosedError, RefusedError } from "./errors.js";
 import type { ErrorDetail, Response, Upstream } from "./frames.js";
+import { ASYNC_ITERATOR } from "./host.js";
 import type { Envelope } from "./inbox.js";
 import type { Journal, Stored } from "./journal.js";
 import { type Delivery, drain, type Job, Lease } from "./lease.js";
@@ -270,8 +271,7 @@ export class Subscriptions {
     return {
       ready: worker.ready,
       close: () => worker.close(),
-      [Symbol.asyncIterator]: () =>
-        cancellable((signal) => worker.jobs(signal)),
+      [ASYNC_ITERATOR]: () => cancellable((signal) => worker.jobs(signal)),
     };
   }
 

@@ -10,6 +10,7 @@ import {
   urlTextOf,
 } from "./client_url.js";
 import { type Target, URL_IS_LATE } from "./connection.js";
+import { withParameters } from "./query.js";
 import { resumeUrlOf, type Session, type StoredSession } from "./session.js";
 import type { Settings } from "./settings.js";
 
@@ -132,8 +133,8 @@ export class Urls {
       opening.rewind = this.#owner.rewindOfToken(groups, opening.attempts);
       opening.attempts++;
     }
-    if (opening.rewind) url.searchParams.set("oncewire_rewind", opening.rewind);
-    return url.href;
+    if (!opening.rewind) return url;
+    return withParameters(url, { oncewire_rewind: opening.rewind });
   }
 
   async #resumeUrl(session: StoredSession): Promise<string> {
@@ -145,16 +146,16 @@ export class Urls {
       );
       await within(this.#settings.responseTimeoutMs, moved);
     }
-    const url = resumeUrlOf(session);
     const { storedId, receivedId } = this.#owner.sequenceIds();
-    url.searchParams.set("oncewire_sequence", String(storedId));
-    // It lets the gateway notice that its log was rolled back. New messages
-    // would otherwise be dropped here as redeliveries.
-    url.searchParams.set("oncewire_received", String(receivedId));
-    // This client keeps its ack ids, so the retry guard could only mistake a
-    // new message for a retry.
-    url.searchParams.set("oncewire_guard", "off");
-    return url.href;
+    return withParameters(resumeUrlOf(session), {
+      oncewire_sequence: storedId,
+      // It lets the gateway notice that its log was rolled back. New messages
+      // would otherwise be dropped here as redeliveries.
+      oncewire_received: receivedId,
+      // This client keeps its ack ids, so the retry guard could only mistake a
+      // new message for a retry.
+      oncewire_guard: "off",
+    });
   }
 
   async #fetch(): Promise<ClientUrl> {

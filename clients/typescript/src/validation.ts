@@ -12,6 +12,7 @@ import type {
   Settlement,
   Upstream,
 } from "./frames.js";
+import { toUtf8 } from "./host.js";
 import { toBytes } from "./payload.js";
 import { isAny } from "./protobuf.js";
 
@@ -24,6 +25,8 @@ const JSON_DEPTH_MAX = 64;
 const UINT32_MAX = 2 ** 32 - 1;
 
 const NAME = /^[A-Za-z][\w.-]{0,127}$/;
+/** As Unicode defines it. Not every Hermes has `\P{White_Space}`. */
+const NOT_WHITE_SPACE = /[^\s\x85]|\ufeff/;
 const METADATA_KEY = /^[\w!#$%&'*+.^`|~-]{1,256}$/;
 const METADATA_VALUE = /^[\0-\x7f]{0,1024}$/;
 
@@ -109,7 +112,7 @@ function checkGroup(group: string): void {
   const isValid =
     isText(group) &&
     group.length <= GROUP_LENGTH_MAX &&
-    /\P{White_Space}/u.test(group);
+    NOT_WHITE_SPACE.test(group);
   check(
     isValid,
     `a group's name must not be blank, and may have ${GROUP_LENGTH_MAX} characters`,
@@ -125,9 +128,7 @@ function checkName(name: string): void {
 
 function checkId(id: string): void {
   check(
-    isText(id) &&
-      id !== "" &&
-      new TextEncoder().encode(id).length <= ID_BYTES_MAX,
+    isText(id) && id !== "" && toUtf8(id).length <= ID_BYTES_MAX,
     `an id must have 1 to ${ID_BYTES_MAX} bytes`,
   );
 }
@@ -147,9 +148,7 @@ function checkMetadata(
       isOfMember || METADATA_VALUE.test(value),
       "a metadata value or message id must be up to 1024 ASCII characters",
     );
-    bytes +=
-      key.length +
-      (isOfMember ? new TextEncoder().encode(value).length : value.length);
+    bytes += key.length + (isOfMember ? toUtf8(value).length : value.length);
   }
   check(
     bytes <= METADATA_BYTES_MAX,
@@ -175,7 +174,7 @@ function checkOptionalText(name: string, value: string | undefined): void {
 
 /** Half of a surrogate pair has no encoding in UTF-8. */
 function isText(value: unknown): value is string {
-  return typeof value === "string" && !/\p{Surrogate}/u.test(value);
+  return typeof value === "string" && !/[\ud800-\udfff]/u.test(value);
 }
 
 function isDeeper(value: unknown, levels: number): boolean {

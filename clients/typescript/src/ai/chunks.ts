@@ -97,6 +97,7 @@ export class Chunks {
 }
 
 /** `useChat` takes this for a Stop, and not for a failure. */
-export function abortError(): DOMException {
-  return new DOMException("the answer is no longer read", "AbortError");
+export function abortError(): Error {
+  const error = new Error("the answer is no longer read");
+  return Object.assign(error, { name: "AbortError" });
 }

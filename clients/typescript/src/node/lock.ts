@@ -22,8 +22,9 @@ import net from "node:net";
 import { tmpdir } from "node:os";
 import path from "node:path";
 
-import { backoff, randomId, sleep } from "../async.js";
+import { backoff, sleep } from "../async.js";
 import { StoreLockedError } from "../errors.js";
+import { randomId } from "../host.js";
 
 const PREFIX = "lock-";
 

@@ -3,6 +3,7 @@
  * on.
  */
 import type { Content } from "../frames.js";
+import { isResponse } from "../host.js";
 import type { GroupMessage, Metadata, StreamPosition } from "../index.js";
 import { toPayload } from "../payload.js";
 
@@ -45,15 +46,14 @@ export async function readPage(
   before: string,
 ): Promise<{ messages: GroupMessage[]; before?: string }> {
   const result = await fetchHistory(before);
-  if (result instanceof Response && !result.ok) {
+  if (isResponse(result) && !result.ok) {
     throw new HistoryError(
       `the request for older messages got the status ${result.status}`,
     );
   }
-  const page: HistoryPage | undefined =
-    result instanceof Response
-      ? await result.json().catch(() => undefined)
-      : result;
+  const page: HistoryPage | undefined = isResponse(result)
+    ? await result.json().catch(() => undefined)
+    : result;
   if (!Array.isArray(page?.value) || typeof page.end !== "string") {
     throw new HistoryError(
       "fetchHistory must return the gateway's page, with `value` and `end`",

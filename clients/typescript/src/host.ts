@@ -1,0 +1,104 @@
+/**
+ * What browsers and Node.js have, but React Native or jsdom lacks. The rest of
+ * the client takes these from here.
+ */
+
+/** A surrogate pair, or else half of one. */
+const SURROGATES = /[\ud800-\udbff][\udc00-\udfff]|[\ud800-\udfff]/g;
+
+const encoder = globalThis.TextEncoder && new TextEncoder();
+const decoder =
+  globalThis.TextDecoder && new TextDecoder("utf-8", { ignoreBOM: true });
+
+/** Half of a surrogate pair becomes U+FFFD. */
+export function toUtf8(text: string): Uint8Array {
+  if (encoder) return encoder.encode(text);
+  const whole = text.replace(SURROGATES, (found) =>
+    found.length === 2 ? found : "\ufffd",
+  );
+  return bytesOf(unescape(encodeURIComponent(whole)));
+}
+
+/** It may throw if the bytes are not UTF-8. */
+export function fromUtf8(bytes: Uint8Array): string {
+  if (decoder) return decoder.decode(bytes);
+  return decodeURIComponent(escape(charactersOf(bytes)));
+}
+
+export function toBase64(bytes: Uint8Array): string {
+  return btoa(charactersOf(bytes));
+}
+
+export function fromBase64(text: string): Uint8Array {
+  return bytesOf(atob(text));
+}
+
+/** Unlike `instanceof`, it accepts an array from outside Jest's sandbox. */
+export function isBytes(value: unknown): value is Uint8Array {
+  return Object.prototype.toString.call(value) === "[object Uint8Array]";
+}
+
+/**
+ * Unlike `instanceof`, it needs no global `Response`, and accepts those of
+ * other implementations of `fetch`.
+ */
+export function isResponse(value: unknown): value is Response {
+  return typeof (value as Response | undefined)?.text === "function";
+}
+
+/**
+ * Returns 128 random bits as text, which must be unique but need not be secret.
+ * `crypto.randomUUID` is missing on pages without TLS.
+ */
+export function randomId(): string {
+  const words = new Uint32Array(4);
+  if (typeof globalThis.crypto?.getRandomValues === "function") {
+    crypto.getRandomValues(words);
+  } else {
+    words.set(words.map(() => Math.random() * 2 ** 32));
+    // Two devices may have the same seed.
+    words[0]! ^= Date.now();
+  }
+  return [...words].map((word) => word.toString(16).padStart(8, "0")).join("");
+}
+
+/**
+ * Hermes has no `Symbol.asyncIterator`. There, Babel's `for await` looks for
+ * this name.
+ */
+export const ASYNC_ITERATOR: typeof Symbol.asyncIterator =
+  Symbol.asyncIterator ?? "@@asyncIterator";
+
+/** Aborts with a reason, which React Native's `AbortController` would drop. */
+export function abortWith(controller: AbortController, reason: unknown): void {
+  const { signal } = controller;
+  if (!signal.aborted && !("reason" in signal)) {
+    Object.assign(signal, { reason });
+  }
+  controller.abort(reason);
+}
+
+/** Why a signal was aborted. */
+export function reasonOf(signal: AbortSignal): unknown {
+  if (signal.reason !== undefined) return signal.reason;
+  const error = new Error("the operation was aborted");
+  return Object.assign(error, { name: "AbortError" });
+}
+
+function bytesOf(characters: string): Uint8Array {
+  const bytes = new Uint8Array(characters.length);
+  for (let index = 0; index < bytes.length; index++) {
+    bytes[index] = characters.charCodeAt(index);
+  }
+  return bytes;
+}
+
+function charactersOf(bytes: Uint8Array): string {
+  // A function call can take only so many arguments.
+  const chunk = 8_192;
+  let characters = "";
+  for (let start = 0; start < bytes.length; start += chunk) {
+    characters += String.fromCharCode(...bytes.subarray(start, start + chunk));
+  }
+  return characters;
+}
