@@ -6,11 +6,17 @@
  * `ws` is bundled into `dist`.
  */
 import { execFileSync } from "node:child_process";
-import { copyFileSync, rmSync } from "node:fs";
+import {
+  copyFileSync,
+  readdirSync,
+  readFileSync,
+  rmSync,
+  writeFileSync,
+} from "node:fs";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 
-import { build } from "esbuild";
+import { build, transform } from "esbuild";
 
 const root = path.dirname(fileURLToPath(import.meta.url));
 const out = path.join(root, "dist");
@@ -113,3 +119,18 @@ copyFileSync(
   path.join(root, "node_modules/ws/LICENSE"),
   path.join(out, "LICENSE.ws"),
 );
+
+// Jest loads only CommonJS by default. The condition `module-sync` in
+// package.json keeps Node.js from loading a second copy of the client.
+for (const name of readdirSync(out, { recursive: true })) {
+  if (!name.endsWith(".js")) continue;
+  const file = path.join(out, name);
+  const { code } = await transform(readFileSync(file, "utf8"), {
+    format: "cjs",
+    define: { "import.meta.url": "__filename" },
+  });
+  writeFileSync(
+    file.replace(/\.js$/, ".cjs"),
+    code.replaceAll(/(require\("\.\/[\w-]+)\.js"/g, '$1.cjs"'),
+  );
+}

@@ -1,0 +1,76 @@
+/** The package in an application that Jest tests without any configuration. */
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { cp, mkdtemp, rm, writeFile } from "node:fs/promises";
+import path from "node:path";
+import { test } from "node:test";
+import { promisify } from "node:util";
+
+import { urlOf } from "../../clients/typescript/test/support/scene.js";
+import { Gateway } from "../sdk/js/support/gateway.js";
+import { repositoryFile } from "../sdk/js/support/processes.js";
+import { PATIENCE_MS } from "../sdk/js/support/waiting.js";
+
+const JEST = repositoryFile("tests/hosts/node_modules/jest/bin/jest.js");
+
+const FORMATS = {
+  CommonJS: {
+    extension: "js",
+    text: 'require("./cases.cjs")(require);',
+    flags: [],
+  },
+  ESM: {
+    extension: "mjs",
+    text: 'import cases from "./cases.cjs"; cases((name) => import(name));',
+    flags: ["--experimental-vm-modules"],
+  },
+};
+
+/** A folder that has a copy of the client, and finds the other packages above it. */
+async function applicationFolder(t) {
+  const folder = await mkdtemp(repositoryFile("tests/hosts/application-"));
+  t.after(() => rm(folder, { recursive: true, force: true, maxRetries: 10 }));
+  await writeFile(path.join(folder, "package.json"), "{}");
+  await cp(repositoryFile("tests/hosts/jest"), folder, { recursive: true });
+  for (const name of ["package.json", "dist"]) {
+    await cp(
+      repositoryFile(`clients/typescript/${name}`),
+      path.join(folder, "node_modules/oncewire-client", name),
+      { recursive: true },
+    );
+  }
+  return folder;
+}
+
+for (const [format, { extension, text, flags }] of Object.entries(FORMATS)) {
+  test(`Jest loads each entry point as ${format}, with and without jsdom`, async (t) => {
+    const gateway = await Gateway.start(t);
+    const folder = await applicationFolder(t);
+    for (const environment of ["node", "jsdom"]) {
+      await writeFile(
+        path.join(folder, `${environment}.test.${extension}`),
+        `/** @jest-environment ${environment} */\n${text}`,
+      );
+    }
+    const { stdout } = await promisify(execFile)(
+      process.execPath,
+      [
+        ...flags,
+        JEST,
+        "--runInBand",
+        "--json",
+        "--forceExit",
+        `--testTimeout=${PATIENCE_MS}`,
+      ],
+      {
+        cwd: folder,
+        env: {
+          ...process.env,
+          CLIENT_URL: await urlOf(gateway, { userId: "zoë" }),
+          ONCEWIRE_CONNECT: gateway.connectionString,
+        },
+      },
+    );
+    assert.equal(JSON.parse(stdout).numPassedTestSuites, 2);
+  });
+}
