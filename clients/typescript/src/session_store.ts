@@ -2,7 +2,7 @@
 import { deferred } from "./async.js";
 import { StoreError, StoreLockedError } from "./errors.js";
 import { randomId } from "./host.js";
-import { type Changes, memoryStore, type Store } from "./store.js";
+import { applyChanges, type Changes, type Store } from "./store.js";
 
 /**
  * How long a lock's holder may take to release it or to answer. Only a frozen
@@ -32,8 +32,8 @@ const stores = new Map<string, Store>();
  *
  * Duplicating a tab copies its storage. A copy is discarded if another is in
  * use, or has been used since, so each tab has its own session. For that,
- * `localStorage` keeps a list of random numbers. If the browser denies the
- * storage, the client emits one `error`, and keeps its session in memory.
+ * `localStorage` keeps a list of random numbers. If the storage is denied or
+ * becomes full, the client emits one `error`, and keeps its session in memory.
  */
 export function sessionStore(name: string): Store {
   if (!stores.has(name)) stores.set(name, newSessionStore(name));
@@ -42,47 +42,61 @@ export function sessionStore(name: string): Store {
 
 function newSessionStore(name: string): Store {
   const storage = new TabStorage(name);
-  let fallback: Store | undefined;
+  /** A copy of the storage's content, which takes its place if that fails. */
+  let entries = new Map<string, string>();
+  let hasFailed = false;
   let isOpen = false;
+  let warn: ((error: Error) => void) | undefined;
+
+  function fail(cause: unknown): void {
+    hasFailed = true;
+    const message = `sessionStorage can't be used, so the session won't survive a reload: ${cause}`;
+    warn?.(new StoreError(message, { cause }));
+  }
 
   /** Outdates the copies that were made while this page used the store. */
   function leave(event?: PageTransitionEvent): void {
-    if (!fallback) storage.leave(event?.persisted ?? false);
+    if (!hasFailed) storage.leave(event?.persisted ?? false);
   }
 
   return {
     get isVolatile() {
-      return fallback !== undefined || !storage.isHeld();
+      return hasFailed || !storage.isHeld();
     },
-    async open(warn) {
+    async open(onWarning) {
       if (isOpen) {
         throw new StoreLockedError(
           `another client of this page is using the store ${name}`,
         );
       }
       isOpen = true;
-      if (fallback) return fallback.open();
+      warn = onWarning;
+      if (hasFailed) return entries;
+      entries = new Map();
       try {
         await storage.take();
         addEventListener("pagehide", leave);
-        return storage.read();
+        entries = storage.read();
       } catch (cause) {
-        const message = `sessionStorage can't be used, so the session won't survive a reload: ${cause}`;
-        warn?.(new StoreError(message, { cause }));
-        fallback = memoryStore();
-        return fallback.open();
+        fail(cause);
       }
+      return entries;
     },
     async write(changes) {
-      if (fallback) return fallback.write(changes);
-      storage.write(changes);
+      applyChanges(entries, changes);
+      if (hasFailed) return;
+      try {
+        storage.write(changes);
+      } catch (cause) {
+        storage.discard();
+        fail(cause);
+      }
     },
     async close() {
       isOpen = false;
       globalThis.removeEventListener?.("pagehide", leave);
       leave();
       storage.unlock();
-      await fallback?.close();
     },
   };
 }
@@ -121,7 +135,7 @@ class TabStorage {
     }
     if (!isFree || this.#ticket.isSpent()) {
       this.unlock();
-      for (const key of this.#keys()) sessionStorage.removeItem(key);
+      this.#clear();
       // Another tab may have this ticket, and go on with it.
       sessionStorage.removeItem(this.#ticket.key);
     }
@@ -141,8 +155,33 @@ class TabStorage {
     return entries;
   }
 
+  /**
+   * A reload can't interrupt a synchronous function, so only an exception can
+   * leave a part of the changes.
+   */
   write(changes: Changes): void {
-    if (this.isHeld()) write(this.#prefix, changes);
+    if (!this.isHeld()) return;
+    // Deletions go first, to make room.
+    for (const [key, value] of changes) {
+      if (value === undefined) sessionStorage.removeItem(this.#prefix + key);
+    }
+    for (const [key, value] of changes) {
+      if (value !== undefined)
+        sessionStorage.setItem(this.#prefix + key, value);
+    }
+  }
+
+  /**
+   * Drops the content and outdates its copies, because the session goes on
+   * without it. A page that resumed from it would use ids a second time.
+   */
+  discard(): void {
+    try {
+      this.#clear();
+      this.#ticket.renew();
+    } catch {
+      // The next page can't read a storage that is denied either.
+    }
   }
 
   /** With `mayReturn`, the page goes into the back/forward cache. */
@@ -158,6 +197,10 @@ class TabStorage {
   unlock(): void {
     this.#release?.();
     this.#release = undefined;
+  }
+
+  #clear(): void {
+    for (const key of this.#keys()) sessionStorage.removeItem(key);
   }
 
   #keys(): string[] {
@@ -216,35 +259,6 @@ function spentTickets(): string[] {
     return localStorage.getItem(SPENT_KEY)?.split(",") ?? [];
   } catch {
     return [];
-  }
-}
-
-/**
- * A reload can't interrupt a synchronous function, so only a full storage could
- * leave a part of the changes.
- */
-function write(prefix: string, changes: Changes): void {
-  const before = new Map(
-    [...changes.keys()].map((key) => [
-      key,
-      sessionStorage.getItem(prefix + key) ?? undefined,
-    ]),
-  );
-  const apply = (values: Changes) => {
-    for (const [key, value] of values) {
-      if (value === undefined) sessionStorage.removeItem(prefix + key);
-    }
-    for (const [key, value] of values) {
-      if (value !== undefined) sessionStorage.setItem(prefix + key, value);
-    }
-  };
-  try {
-    apply(changes);
-  } catch (error) {
-    // With the new values gone, the old ones fit again in any order.
-    for (const key of changes.keys()) sessionStorage.removeItem(prefix + key);
-    apply(before);
-    throw error;
   }
 }
 

@@ -99,11 +99,14 @@ test("a socket that swallows all bytes is replaced", async (t) => {
   await assertAllReceived(page);
 });
 
-test("a publish waits while the storage is full", async (t) => {
+test("if the storage fills up, the client goes on in memory, and a reload finds nothing outdated", async (t) => {
   const { page } = await scene(t);
   const outcome = await page.evaluate(async () => {
     const client = await openClient("tester");
+    const errors = [];
+    client.on("error", ({ name }) => errors.push(name));
     await client.start();
+    await client.publish("room", { text: "stored" }, { state: 1 });
     for (let part = 0, size = 1 << 22; size >= 1; part++) {
       try {
         sessionStorage.setItem(`other-${part}`, "x".repeat(size));
@@ -111,21 +114,35 @@ test("a publish waits while the storage is full", async (t) => {
         size >>= 1;
       }
     }
-    let isSent = false;
-    client.on(
-      "frame",
-      ({ frame }) => (isSent ||= frame.type === "sendToGroup"),
+    const secondError = new Promise((resolve) =>
+      client.on("error", () => errors.length > 1 && resolve()),
     );
-    const published = client.publish("room", { text: "waits" });
-    const { name } = await new Promise((resolve) =>
-      client.on("error", resolve),
-    );
-    const wasSent = isSent;
-    for (const key of Object.keys(sessionStorage))
-      if (key.startsWith("other-")) sessionStorage.removeItem(key);
-    return [name, wasSent, (await published).duplicate];
+    for (const state of [2, 3]) {
+      const text = "x".repeat(10_000);
+      await Promise.race([
+        client.publish("room", { text }, { state }),
+        secondError,
+      ]);
+    }
+    if (errors.length > 1) return { errors };
+    await client.suspend();
+    const { resumed, state } = await (await openClient("tester")).start();
+    return { errors, resumed, state };
   });
-  assert.deepEqual(outcome, ["StoreError", false, false]);
+  assert.deepEqual(outcome, {
+    errors: ["StoreError"],
+    resumed: true,
+    state: 3,
+  });
+
+  await page.reload();
+  const afterReload = await page.evaluate(async () => {
+    const { resumed, state, pending } = await (
+      await openClient("tester")
+    ).start();
+    return [resumed, state, pending];
+  });
+  assert.deepEqual(afterReload, [false, undefined, []]);
 });
 
 test("a store has one owner, and without Web Locks a session that may be in use is not resumed", async (t) => {
