@@ -2,6 +2,7 @@
  * The client: its public methods, and the life of its session from the start to
  * the stop.
  */
+import { checkOptions } from "./arguments.js";
 import {
   cancellable,
   deferred,
@@ -63,13 +64,16 @@ import {
 import { Urls } from "./urls.js";
 import { type JobHandler, work, type WorkOptions } from "./work.js";
 
+const MESSAGE_OPTIONS = ["metadata", "noEcho", "ttlSeconds", "state"] as const;
+
 /**
  * A client whose session survives dropped sockets, restarts of the gateway and,
  * with a store, restarts of the application.
  *
  * A request's promise settles with the gateway's final answer, however many
  * reconnects that takes. It rejects with a `RefusedError`, a `SessionLostError`
- * or a `ClosedError`. Requests are sent in the order of the calls.
+ * or a `ClosedError`. Requests are sent in the order of the calls. An unknown
+ * option is a `TypeError`.
  */
 export class OncewireClient {
   readonly #settings: Settings;
@@ -265,6 +269,7 @@ export class OncewireClient {
    * forgotten, so wait for them first.
    */
   close(options: Api.CloseOptions = {}): Promise<void> {
+    checkOptions(options, ["graceSeconds"]);
     const { graceSeconds = GRACE_SECONDS } = options;
     checkGrace(graceSeconds);
     const isPrompt = isPage() && options.graceSeconds === undefined;
@@ -280,6 +285,7 @@ export class OncewireClient {
    * is invalid.
    */
   group(name: string, options: JoinOptions = {}): Group {
+    checkOptions(options, ["rewind", "metadata"]);
     if (this.#settings.acknowledge === "processed") {
       throw new TypeError(
         'with acknowledge: "processed", use join() and messages()',
@@ -299,6 +305,7 @@ export class OncewireClient {
     group: string,
     options: JoinOptions = {},
   ): Promise<Api.JoinResult> {
+    checkOptions(options, ["rewind", "metadata"]);
     this.#checkRunning();
     const { position, rewound, rewoundAfter, complete } =
       await this.#groups.join(group, options);
@@ -374,6 +381,7 @@ export class OncewireClient {
     data: Payload,
     options: { metadata?: Metadata } & Api.StateOption = {},
   ): Promise<Api.PublishResult> {
+    checkOptions(options, ["metadata", "state"]);
     const frame: Upstream = {
       type: "event",
       event,
@@ -389,8 +397,10 @@ export class OncewireClient {
   async invoke(
     event: string,
     data: Payload,
-    { id = randomId(), metadata, signal, state }: Api.InvokeOptions = {},
+    options: Api.InvokeOptions = {},
   ): Promise<Api.InvokeResult> {
+    checkOptions(options, ["id", "metadata", "signal", "state"]);
+    const { id = randomId(), metadata, signal, state } = options;
     this.#checkRunning();
     if (signal?.aborted) throw reasonOf(signal);
     const request = this.#requests.submit(
@@ -423,17 +433,16 @@ export class OncewireClient {
    */
   async transaction(
     build: (transaction: Api.Transaction) => unknown,
-    { state }: Api.StateOption = {},
+    options: Api.StateOption = {},
   ): Promise<Api.PublishResult> {
+    checkOptions(options, ["state"]);
     const { draft, transaction } = newDraft(
       this.#translator,
       this.#subscriptions,
     );
     const building = build(transaction);
     if (isThenable(building)) await building;
-    return commit(draft, state, this.#inbox, (frame, options) =>
-      this.#request(frame, options),
-    );
+    return commit(draft, options.state, this.#inbox, this.#request.bind(this));
   }
 
   /**
@@ -456,6 +465,7 @@ export class OncewireClient {
     group: string,
     options: Api.StreamOptions = {},
   ): Promise<StreamWriter> {
+    checkOptions(options, ["id", "idleTimeoutMs", "job", ...MESSAGE_OPTIONS]);
     this.#checkRunning();
     await this.#restored;
     const {
@@ -494,8 +504,10 @@ export class OncewireClient {
   async watch(
     group: string,
     onChange?: (presence: Presence) => void,
-    { suffix = "!presence" } = {},
+    options: { suffix?: string } = {},
   ): Promise<Presence> {
+    checkOptions(options, ["suffix"]);
+    const { suffix = "!presence" } = options;
     if (this.#stopped) throw new ClosedError("the client has stopped");
     this.#allowUnread();
     return this.#watchers.watch(group + suffix, (presence) =>
@@ -523,6 +535,7 @@ export class OncewireClient {
    * lease is renewed until the job is settled.
    */
   subscribe(name: string, options: SubscribeOptions = {}): Subscription {
+    checkOptions(options, ["credit", "renewForSeconds", "worker"]);
     this.#checkRunning();
     this.#allowUnread();
     return this.#subscriptions.subscribe(name, options);
@@ -569,6 +582,7 @@ export class OncewireClient {
     data: Payload,
     options: Api.PublishOptions,
   ): Upstream {
+    checkOptions(options, ["id", ...MESSAGE_OPTIONS]);
     const message = this.#translator.toPublish(group, data, options);
     return { type: "sendToGroup", ...message };
   }

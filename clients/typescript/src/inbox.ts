@@ -3,6 +3,7 @@
  * cumulative, so the inbox stores, and only then acknowledges, the highest
  * sequence id up to which everything is processed.
  */
+import { checkOptions } from "./arguments.js";
 import { type Deferred, deferred, ignore } from "./async.js";
 import { ClosedError, MessagesDroppedError } from "./errors.js";
 import { Feed, OUTBOX_BYTES_MAX, OUTBOX_MESSAGES_MAX } from "./feed.js";
@@ -234,11 +235,12 @@ export class Inbox {
   /** Queues a message for the application. */
   push(frame: MessageFrame, bytes: number, fields: GroupMessage): void {
     const entry = this.#track(frame, bytes);
-    const processed = ({ state }: { state?: unknown } = {}) => {
+    const processed = (options: { state?: unknown } = {}) => {
+      checkOptions(options, ["state"]);
       if (entry.isInTransaction) {
         throw new TypeError("a transaction is acknowledging this message");
       }
-      return this.#markProcessed(entry, copyJson(state));
+      return this.#markProcessed(entry, copyJson(options.state));
     };
     const message = {
       ...fields,

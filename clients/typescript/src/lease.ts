@@ -1,4 +1,5 @@
 /** A job, and the lease that keeps it from going to other workers. */
+import { checkOptions } from "./arguments.js";
 import { deferred, ignore, within } from "./async.js";
 import { ClosedError, RefusedError, SessionLostError } from "./errors.js";
 import type { MessageFrame, Response, Settlement, Upstream } from "./frames.js";
@@ -172,8 +173,13 @@ export class Lease {
 
   settlement(
     outcome: Settlement["outcome"],
-    { delaySeconds, reason }: AbandonOptions = {},
+    options: AbandonOptions = {},
   ): Settlement {
+    if (outcome === "deadLetter") {
+      checkOptions(options as DeadLetterOptions, ["reason"]);
+    }
+    checkOptions(options, ["reason", "delaySeconds"]);
+    const { delaySeconds, reason } = options;
     return { ...this.names, outcome, delaySeconds, reason: reasonText(reason) };
   }
 

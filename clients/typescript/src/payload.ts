@@ -28,13 +28,11 @@ export type Payload = {
  * properties if the payload is invalid.
  */
 export function toContent(payload: Payload): Content {
-  const { text, json, binary, protobuf } = payload ?? {};
-  if (
-    [text, json, binary, protobuf].filter((value) => value !== undefined)
-      .length !== 1
-  ) {
-    return {};
-  }
+  const { text, json, binary, protobuf, ...others } = payload ?? {};
+  const given = [text, json, binary, protobuf].filter(
+    (value) => value !== undefined,
+  );
+  if (given.length !== 1 || Object.keys(others).length > 0) return {};
   if (typeof text === "string") return { dataType: "text", data: text };
   if (isBytes(binary)) {
     return { dataType: "binary", data: toBase64(binary) };

@@ -1,4 +1,5 @@
 /** The client's options, checked and with their defaults. */
+import { checkOptions } from "./arguments.js";
 import { CODECS } from "./connection.js";
 import type { ClientOptions } from "./options.js";
 import { OUTSTANDING_MAX } from "./requests.js";
@@ -9,6 +10,17 @@ export type Settings = ClientOptions &
 
 /** Throws a `TypeError` if an option is invalid. */
 export function settingsOf(options: ClientOptions): Settings {
+  checkOptions(options, [
+    "getUrl",
+    "watermark",
+    "store",
+    "acknowledge",
+    "maxOutstanding",
+    "protocol",
+    "messageIdKey",
+    "messageBytesMax",
+    "responseTimeoutMs",
+  ]);
   const {
     getUrl,
     watermark,

@@ -2,6 +2,7 @@
  * Publishing streams. A stream's start, parts and end are requests, so they are
  * stored and resent like any other.
  */
+import { checkOptions } from "./arguments.js";
 import { type Deferred, deferred, ignore, optional } from "./async.js";
 import { ClosedError, RefusedError } from "./errors.js";
 import type { Content, Response, StreamFrame, Upstream } from "./frames.js";
@@ -44,7 +45,12 @@ export interface StreamWriter {
    * Ends the stream as incomplete. Members get the error `UserError` with these
    * details.
    */
-  abort(details?: { message?: string; userErrorCode?: string }): Promise<void>;
+  abort(details?: AbortDetails): Promise<void>;
+}
+
+interface AbortDetails {
+  message?: string;
+  userErrorCode?: string;
 }
 
 interface StoredStream {
@@ -220,10 +226,7 @@ export class Streams {
       };
       return submit(frame, { ...stream, nextPart: nextPart + 1, half }, state);
     };
-    const end = async (error?: {
-      message?: string;
-      userErrorCode?: string;
-    }) => {
+    const end = async (error?: AbortDetails) => {
       if (isWritable()) {
         if (stream.half) submitPart({ dataType: "text", data: stream.half });
         submit(
@@ -233,19 +236,20 @@ export class Streams {
       }
       await closed.promise;
     };
-    const write = async (data: Payload, state: unknown) => {
+    const write = async (data: Payload, options: { state?: unknown }) => {
       if (!isWritable()) {
         await closed.promise;
         throw new ClosedError("the stream has ended");
       }
       let stored;
       try {
+        checkOptions(options, ["state"]);
         const content = toContent(data);
         let { half = "" } = stream;
         if (content.dataType === "text") {
           [content.data, half] = splitHalf(half + content.data);
         }
-        stored = submitPart(content, half, state);
+        stored = submitPart(content, half, options.state);
       } catch (error) {
         // The caller need not be waiting, and the stream must not look complete
         // without this part.
@@ -261,15 +265,26 @@ export class Streams {
         return stream.nextPart;
       },
       closed: closed.promise,
-      write: (data, { state } = {}) => optional(write(data, state)),
+      write: (data, options = {}) => optional(write(data, options)),
       keepAlive: () => {
         if (isWritable()) this.#send({ type: "streamData", streamId: id });
       },
       end: () => end(),
-      abort: ({ message, userErrorCode } = {}) =>
-        end({ message, userErrorCode }).catch((error) => {
-          if (error.code !== "UserError") throw error;
-        }),
+      abort: async (details = {}) =>
+        end(errorOf(details)).catch(ignoreUserError),
     };
   }
+}
+
+/** A caught error is welcome too, whatever other properties it has. */
+function errorOf(details: AbortDetails): AbortDetails {
+  if (!(details instanceof Error)) {
+    checkOptions(details, ["message", "userErrorCode"]);
+  }
+  const { message, userErrorCode }: AbortDetails = details;
+  return { message, userErrorCode };
+}
+
+function ignoreUserError(error: RefusedError): void {
+  if (error.code !== "UserError") throw error;
 }

@@ -1,4 +1,5 @@
 /** Collects the parts of a transaction, and commits them. */
+import { checkOptions } from "./arguments.js";
 import { ignore } from "./async.js";
 import type { Response, Upstream } from "./frames.js";
 import type { Inbox, Message } from "./inbox.js";
@@ -36,6 +37,7 @@ export function newDraft(
   }
   const transaction: Transaction = {
     publish(group, data, options = {}) {
+      checkOptions(options, ["id", "metadata", "noEcho", "ttlSeconds"]);
       draft.frame.messages.push(translator.toPublish(group, data, options));
     },
     processed(message) {

@@ -100,7 +100,7 @@ function checkSettlement({ outcome, delaySeconds }: Settlement): void {
 function checkPayload({ dataType, data }: Content): void {
   check(
     dataType,
-    "the data must be one of { text }, { json }, { binary } and { protobuf }, and JSON must not be null",
+    "the data must be one of { text }, { json }, { binary } and { protobuf }, without other properties, and JSON must not be null",
   );
   check(
     dataType !== "protobuf" || isAny(toBytes(data)),

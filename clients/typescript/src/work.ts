@@ -1,6 +1,7 @@
 /** Runs a handler for each job, and stops without costing a job an attempt. */
 import { stopOnSignals } from "#signals";
 
+import { checkOptions } from "./arguments.js";
 import { deferred, within } from "./async.js";
 import {
   checkGrace,
@@ -52,6 +53,13 @@ export async function work(
   handler: JobHandler,
   options: WorkOptions,
 ): Promise<void> {
+  checkOptions(options, [
+    "concurrency",
+    "graceSeconds",
+    "signal",
+    "renewForSeconds",
+    "worker",
+  ]);
   const {
     concurrency = 1,
     graceSeconds = GRACE_SECONDS,

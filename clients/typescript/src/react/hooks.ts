@@ -8,6 +8,7 @@ import {
   useSyncExternalStore,
 } from "react";
 
+import { checkOptions } from "../arguments.js";
 import type { Group, Member, Metadata, StreamText } from "../index.js";
 import type { Entry } from "./entries.js";
 import type { FetchHistory } from "./history.js";
@@ -51,8 +52,10 @@ export interface MessagesResult extends Omit<
  */
 export function useMessages(
   group: string,
-  { rewind = DEFAULT_REWIND, fetchHistory }: MessagesOptions = {},
+  options: MessagesOptions = {},
 ): MessagesResult {
+  checkOptions(options, ["rewind", "fetchHistory"]);
+  const { rewind = DEFAULT_REWIND, fetchHistory } = options;
   const source = useSource(group, rewind);
   const {
     failure,
@@ -87,8 +90,10 @@ export function useMessages(
 export function useStream(
   group: string,
   streamId: string,
-  { rewind = DEFAULT_REWIND }: Pick<MessagesOptions, "rewind"> = {},
+  options: Pick<MessagesOptions, "rewind"> = {},
 ): { stream?: StreamText; isLoading: boolean; error?: Error } {
+  checkOptions(options, ["rewind"]);
+  const { rewind = DEFAULT_REWIND } = options;
   const source = useSource(group, rewind);
   const stream = useSelection(source, ({ messages }) =>
     findStream(messages, streamId),
@@ -119,8 +124,10 @@ const NOBODY: PresenceResult = { members: [], suspended: false };
  */
 export function usePresence(
   group: string,
-  { metadata, suffix }: { metadata?: Metadata; suffix?: string } = {},
+  options: { metadata?: Metadata; suffix?: string } = {},
 ): PresenceResult {
+  checkOptions(options, ["metadata", "suffix"]);
+  const { metadata, suffix } = options;
   const { client } = useConnection();
   // Results are tagged with this, so that those of an earlier client or group
   // are never returned.

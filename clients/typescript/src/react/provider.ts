@@ -10,6 +10,7 @@ import {
   useState,
 } from "react";
 
+import { checkOptions } from "../arguments.js";
 import { type ClientOptions, OncewireClient, type Status } from "../index.js";
 
 /**
@@ -49,7 +50,7 @@ const Context = createContext<Connection | undefined>(undefined);
 
 /**
  * Connects while it is mounted and has a user. Throws a `TypeError` without the
- * prop `user`.
+ * prop `user`, or with an unknown one.
  */
 export function OncewireProvider(props: ProviderProps): ReactElement {
   if (!("user" in props)) {
@@ -58,6 +59,15 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
     );
   }
   const { user, children, ...options } = props;
+  checkOptions(options, [
+    "getUrl",
+    "store",
+    "maxOutstanding",
+    "protocol",
+    "messageIdKey",
+    "messageBytesMax",
+    "responseTimeoutMs",
+  ]);
   const latest = useLatest(options);
   const [state, setState] = useState<{
     user: typeof user;
