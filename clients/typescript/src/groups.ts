@@ -134,7 +134,7 @@ export class Groups {
       return { setMetadata: () => Promise.reject(error), close: ignore };
     }
     const membership = this.#membership(name);
-    const reader = new Reader(kind, listener, options.rewind);
+    const reader = new Reader(kind, listener, frame.rewind);
     membership.addHandle(reader);
     this.#afterRestore(() => membership.joinHandle(reader, frame));
     return {

@@ -18,6 +18,7 @@ import {
   type StoredReader,
 } from "./reader.js";
 import type { Request, Requests } from "./requests.js";
+import { check } from "./validation.js";
 
 export const MEMBERSHIP_KEY_PREFIX = "membership/";
 const PROGRESS_KEY_PREFIX = "progress/";
@@ -85,10 +86,10 @@ export interface StoredMembership {
 
 export interface JoinOptions {
   /**
-   * Asks for earlier messages: a count (`"20"`), a time (`"15m"`) or a
-   * position. Default: the group's `rewind_on_join`.
+   * Asks for earlier messages: a count (`20`), a time (`"15m"`) or a position.
+   * Default: the group's `rewind_on_join`.
    */
-  rewind?: string;
+  rewind?: number | string;
   /**
    * The member's state for watchers, up to 1 KiB. A session has one for each
    * group, and keeps it if a join has none.
@@ -681,16 +682,21 @@ export class Membership {
 export function joinFrame(
   group: string,
   { rewind, metadata }: JoinOptions,
-): Upstream {
+): Upstream & { rewind?: string } {
+  const isCount = typeof rewind === "number";
+  check(
+    !isCount || (Number.isSafeInteger(rewind) && rewind >= 0),
+    "rewind must be a number of messages, a time or a position",
+  );
   return {
     type: "joinGroup",
     group,
-    rewind,
+    rewind: isCount ? String(rewind) : rewind,
     metadata: metadata && { ...metadata },
   };
 }
 
 /** Returns what a join has asked for. */
-function optionsOf({ frame }: Request): JoinOptions {
+function optionsOf({ frame }: Request): JoinOptions & { rewind?: string } {
   return frame.type === "joinGroup" ? frame : {};
 }

@@ -7,7 +7,13 @@ import * as hooks from "oncewire-client/react";
 
 import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
 import { callRest, fetchRest } from "../../../tests/sdk/js/support/service.js";
-import { connect, next } from "./support/scene.js";
+import {
+  CONFIG,
+  connect,
+  next,
+  PROTOCOLS,
+  publishAll,
+} from "./support/scene.js";
 
 const DATA = { text: "a" };
 const UNKNOWN = {
@@ -109,3 +115,24 @@ test("an unknown option is an error, and the call has no effect", async (t) => {
   );
   assert.deepEqual([completed, waiting, plain.status], [1, 0, "connected"]);
 });
+
+for (const protocol of PROTOCOLS) {
+  test(`rewind takes a number in ${protocol}`, async (t) => {
+    const gateway = await Gateway.start(t, { toml: CONFIG });
+    const client = await connect(t, gateway, { protocol });
+    await publishAll(client, "lobby.a", [1, 2, 3]);
+    const rewound = async (joining) => (await joining).rewound;
+    assert.equal(
+      await rewound(client.group("lobby.a", { rewind: 0 }).ready),
+      0,
+    );
+    const handle = client.group("lobby.a", { rewind: 2 });
+    assert.equal((await next(handle[Symbol.asyncIterator]())).data.json, 2);
+    assert.equal(await rewound(client.join("lobby.a", { rewind: 1 })), 1);
+    for (const rewind of [-1, 1.5, NaN, Infinity]) {
+      assert.throws(() => client.group("lobby.a", { rewind }), {
+        code: "BadRequest",
+      });
+    }
+  });
+}

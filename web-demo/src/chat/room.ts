@@ -112,7 +112,7 @@ export class Room {
   async enter(): Promise<void> {
     await this.#client.start();
     const [{ rewound }] = await Promise.all([
-      this.#client.join(this.group, { rewind: String(REWIND_MESSAGES) }),
+      this.#client.join(this.group, { rewind: REWIND_MESSAGES }),
       this.#client.watch(this.group, ({ members }) => {
         // A user with several sessions appears once.
         this.#listener.onMembers(

@@ -126,10 +126,7 @@ class Timeline {
 
   constructor(client: OncewireClient, group: string, rewind: number) {
     // A group without history refuses every rewind.
-    this.#group = client.group(
-      group,
-      rewind > 0 ? { rewind: String(rewind) } : {},
-    );
+    this.#group = client.group(group, rewind > 0 ? { rewind } : {});
     this.#stopListening = client.on("rejoined", (rejoined) => {
       if (rejoined.group !== group) return;
       // The rest of the rewind may now come in fewer messages, or not at all.
