@@ -50,6 +50,12 @@ await build({
   minifyWhitespace: true,
   lineLimit: 200,
 });
+await build({
+  ...common,
+  entryPoints: ["src/server/index.ts"],
+  outfile: path.join(out, "server.js"),
+  platform: "neutral",
+});
 // These two share one chunk, and so one React context. They import the core by
 // the package's name, and so get the application's copy.
 rmSync(path.join(out, "react"), { recursive: true, force: true });

@@ -1,9 +1,20 @@
+const REFUSED = Symbol.for("oncewire-client.RefusedError");
+
 /**
  * The gateway refused a request, or would have refused it, or has ended a
  * worker.
  */
 export class RefusedError extends Error {
   override readonly name = "RefusedError";
+  /** The HTTP status, if `Hub` got a response. */
+  declare readonly status?: number;
+  /** The gateway's JSON, if `Hub` got a response from it. */
+  declare readonly body?: any;
+
+  /** `oncewire-client/server` has its own copy of this class. */
+  static override [Symbol.hasInstance](value: any): value is RefusedError {
+    return value?.[REFUSED] === true;
+  }
 
   constructor(
     /**
@@ -19,6 +30,7 @@ export class RefusedError extends Error {
     readonly position?: string,
   ) {
     super(`${code}: ${message}`);
+    Object.defineProperty(this, REFUSED, { value: true });
   }
 }
 

@@ -11,7 +11,7 @@ const decoder =
   globalThis.TextDecoder && new TextDecoder("utf-8", { ignoreBOM: true });
 
 /** Half of a surrogate pair becomes U+FFFD. */
-export function toUtf8(text: string): Uint8Array {
+export function toUtf8(text: string): Uint8Array<ArrayBuffer> {
   if (encoder) return encoder.encode(text);
   const whole = text.replace(SURROGATES, (found) =>
     found.length === 2 ? found : "\ufffd",
@@ -85,7 +85,7 @@ export function reasonOf(signal: AbortSignal): unknown {
   return Object.assign(error, { name: "AbortError" });
 }
 
-function bytesOf(characters: string): Uint8Array {
+function bytesOf(characters: string): Uint8Array<ArrayBuffer> {
   const bytes = new Uint8Array(characters.length);
   for (let index = 0; index < bytes.length; index++) {
     bytes[index] = characters.charCodeAt(index);

@@ -4,6 +4,7 @@ import { CODECS } from "./connection.js";
 import type { ClientOptions } from "./options.js";
 import { OUTSTANDING_MAX } from "./requests.js";
 import { memoryStore } from "./store.js";
+import { MESSAGE_ID_KEY } from "./translator.js";
 
 export type Settings = ClientOptions &
   Required<Omit<ClientOptions, "watermark">>;
@@ -28,7 +29,7 @@ export function settingsOf(options: ClientOptions): Settings {
     acknowledge = "received",
     maxOutstanding = 100,
     protocol = "json",
-    messageIdKey = "oncewire-message-id",
+    messageIdKey = MESSAGE_ID_KEY,
     messageBytesMax = 1024 * 1024,
     responseTimeoutMs = 5_000,
   } = options;

@@ -15,6 +15,9 @@ import { type Payload, toContent, toPayload } from "./payload.js";
 import { streamIdOf } from "./requests.js";
 import { check } from "./validation.js";
 
+/** The default key of message ids in metadata. */
+export const MESSAGE_ID_KEY = "oncewire-message-id";
+
 type MessageContent = Content & { group?: string; fromUserId?: string | null };
 
 export class Translator {

@@ -97,7 +97,7 @@ function checkSettlement({ outcome, delaySeconds }: Settlement): void {
   checkInteger("delaySeconds", delaySeconds, max);
 }
 
-function checkPayload({ dataType, data }: Content): void {
+export function checkPayload({ dataType, data }: Content): void {
   check(
     dataType,
     "the data must be one of { text }, { json }, { binary } and { protobuf }, without other properties, and JSON must not be null",
@@ -173,7 +173,7 @@ function checkOptionalText(name: string, value: string | undefined): void {
 }
 
 /** Half of a surrogate pair has no encoding in UTF-8. */
-function isText(value: unknown): value is string {
+export function isText(value: unknown): value is string {
   return typeof value === "string" && !/[\ud800-\udfff]/u.test(value);
 }
 

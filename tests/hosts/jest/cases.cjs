@@ -19,6 +19,18 @@ module.exports = (load) => {
     await client.close();
   });
 
+  test("the server's client", async () => {
+    const { Hub } = await load("oncewire-client/server");
+    const hub = new Hub("chat");
+    // jsdom hides `fetch` and WebCrypto.
+    if (globalThis.document) return;
+    const { RefusedError } = await load("oncewire-client");
+    expect(await hub.publish("room", { binary: Buffer.of(1) })).toEqual({
+      duplicate: false,
+    });
+    await expect(hub.history("room")).rejects.toBeInstanceOf(RefusedError);
+  });
+
   test("the hooks of both entry points find the provider", async () => {
     // The AI SDK needs these, which jsdom hides.
     if (globalThis.document) {

@@ -898,6 +898,7 @@ test("every code block is tested; docs/architecture/testing.md has the rules", (
     page("docs/guides/sse.md"),
     page("docs/tutorials/chat-room.md"),
     page("docs/clients/oncewire-react.md"),
+    page("docs/clients/oncewire-server.md"),
   ];
   elsewhere.push(page("docs/tutorials/ai-chat.md"));
   assert.deepEqual(

@@ -1,0 +1,91 @@
+/** A gateway's address, and the key that signs its tokens. */
+import { toBase64, toUtf8 } from "../host.js";
+
+const HMAC = { name: "HMAC", hash: "SHA-256" };
+
+export class Access {
+  /** It does not end with a slash. */
+  readonly endpoint: string;
+  readonly #secret: string;
+  #key: CryptoKey | undefined;
+
+  /**
+   * Throws a `TypeError` if the connection string is invalid. No error quotes
+   * it, because it holds the key.
+   */
+  constructor(connectionString: string) {
+    const fields = new Map<string, string>();
+    for (const field of connectionString.split(";")) {
+      const [name = "", ...value] = field.split("=");
+      fields.set(name.trim().toLowerCase(), value.join("=").trim());
+    }
+    const endpoint = fields.get("endpoint");
+    const secret = fields.get("accesskey");
+    if (!endpoint || !secret) {
+      throw new TypeError(
+        "give a connection string of the form Endpoint=…;AccessKey=…; or set ONCEWIRE_CONNECT to one",
+      );
+    }
+    this.endpoint = parseEndpoint(endpoint, fields.get("port"));
+    this.#secret = secret;
+  }
+
+  /** Returns a JSON web token that expires after `seconds`. */
+  async sign(claims: object, seconds: number): Promise<string> {
+    const iat = Math.floor(Date.now() / 1_000);
+    const header = { alg: "HS256", typ: "JWT" };
+    const payload = { ...claims, iat, exp: iat + Math.ceil(seconds) };
+    const unsigned = [header, payload]
+      .map((part) => toBase64Url(toUtf8(JSON.stringify(part))))
+      .join(".");
+    this.#key ??= await crypto.subtle.importKey(
+      "raw",
+      toUtf8(this.#secret),
+      HMAC,
+      false,
+      ["sign"],
+    );
+    const signature = await crypto.subtle.sign(
+      HMAC,
+      this.#key,
+      toUtf8(unsigned),
+    );
+    return `${unsigned}.${toBase64Url(new Uint8Array(signature))}`;
+  }
+}
+
+/**
+ * Returns an endpoint without a slash at its end. Throws a `TypeError` if it is
+ * invalid.
+ */
+export function parseEndpoint(text: string, port?: string): string {
+  let url: URL | undefined;
+  try {
+    url = new URL(text);
+  } catch {
+    // That error would quote the text.
+  }
+  if (
+    !url ||
+    !["http:", "https:"].includes(url.protocol) ||
+    url.href !== url.origin + url.pathname
+  ) {
+    throw new TypeError(
+      "the endpoint must be an http or https URL without a user or a query",
+    );
+  }
+  if (port !== undefined) {
+    if (!/^\d+$/.test(port) || Number(port) > 65_535) {
+      throw new TypeError("the connection string's Port must be a port number");
+    }
+    url.port = port;
+  }
+  return url.href.replace(/\/+$/, "");
+}
+
+function toBase64Url(bytes: Uint8Array): string {
+  return toBase64(bytes)
+    .replaceAll("+", "-")
+    .replaceAll("/", "_")
+    .replaceAll("=", "");
+}

@@ -1,0 +1,60 @@
+/** Messages as the gateway lists them. */
+import type { Metadata, StreamPosition } from "../frames.js";
+
+/** The gateway's JSON for a message. Bytes are in base64. */
+export type StoredMessage<Json = any> = {
+  revision: number;
+  time: string;
+  fromUserId?: string;
+  metadata?: Metadata;
+  stream?: StreamPosition;
+} & (
+  | { dataType: "json"; data: Json }
+  | { dataType: "text" | "binary" | "protobuf"; data: string }
+);
+
+/** A message of a subscription. The OpenAPI description has more properties. */
+export type QueuedMessage<Json = any> = StoredMessage<Json> & {
+  key: string;
+  group: string;
+  attempts: number;
+  reason?: string;
+};
+
+/** A route can pass it on to the `fetchHistory` of a page. */
+export interface History<Json = any> {
+  /** Oldest first. */
+  value: StoredMessage<Json>[];
+  /** The position after which history is still kept. */
+  first: string;
+  /** The position from which `historyAfter` continues. */
+  end: string;
+  /** The `before` of the older messages. Absent if there are none. */
+  before?: string;
+}
+
+/**
+ * Returns the text of each stream among the messages of a history, by the
+ * stream's id. Only a job's latest attempt counts. A stream that is open or was
+ * cancelled has its text so far. One that has failed, or whose beginning is
+ * missing, is left out.
+ */
+export function streamTexts(
+  messages: Iterable<StoredMessage>,
+): Map<string, string> {
+  const texts = new Map<string, string>();
+  const writers = new Map<string, string | undefined>();
+  for (const { stream, fromUserId, dataType, data } of messages) {
+    if (!stream) continue;
+    const { streamId: id, streamSequenceId, error } = stream;
+    if (streamSequenceId === 1) {
+      texts.set(id, "");
+      writers.set(id, fromUserId);
+    }
+    // Another user can write a stream with the same id at the same time.
+    if (!texts.has(id) || fromUserId !== writers.get(id)) continue;
+    if (error && error.name !== "Cancelled") texts.delete(id);
+    else if (dataType === "text") texts.set(id, texts.get(id) + data);
+  }
+  return texts;
+}

@@ -1,0 +1,352 @@
+/** The operations on a hub, for servers. */
+import { checkOptions } from "../arguments.js";
+import { RefusedError } from "../errors.js";
+import { randomId } from "../host.js";
+import type { Payload } from "../payload.js";
+import type { StreamSource } from "../stream_source.js";
+import { parseEndpoint } from "./access.js";
+import type { History, QueuedMessage, StoredMessage } from "./history.js";
+import { publishCall, transactionCall } from "./messages.js";
+import type * as Api from "./options.js";
+import { type Call, Rest, segment } from "./rest.js";
+import { Writer } from "./stream.js";
+
+const SETTINGS = [
+  "ackWaitSeconds",
+  "deliveriesMax",
+  "backoffSeconds",
+  "outstandingMax",
+  "retentionSeconds",
+  "backlogMax",
+  "backlogBytesMax",
+] as const;
+
+/**
+ * A client for one hub's REST API. It does nothing until its first call, so it
+ * can be a global.
+ *
+ * A call is retried for `retrySeconds`, and takes effect at most once. It
+ * rejects with a `RefusedError`, an `UnavailableError`, an
+ * `OutcomeUnknownError`, or a `TypeError` if an argument or the connection
+ * string is invalid.
+ */
+export class Hub {
+  readonly #rest: Rest;
+  /** The calls that are under way. */
+  readonly #calls = new Set<Promise<unknown>>();
+
+  /** Throws a `TypeError` if the name or an option is invalid. */
+  constructor(name: string, options?: Api.HubOptions);
+  constructor(
+    name: string,
+    connectionString: string | undefined,
+    options?: Omit<Api.HubOptions, "connectionString">,
+  );
+  constructor(
+    name: string,
+    second?: string | Api.HubOptions,
+    third: Api.HubOptions = {},
+  ) {
+    const options =
+      typeof second === "object"
+        ? second
+        : { connectionString: second, ...third };
+    checkOptions(options, ["connectionString", "retrySeconds"]);
+    const { connectionString, retrySeconds = 10 } = options;
+    if (!(retrySeconds >= 0))
+      throw new TypeError("retrySeconds must be 0 or more");
+    this.#rest = new Rest(name, connectionString, retrySeconds);
+  }
+
+  /** Returns a WebSocket URL with an access token. It makes no request. */
+  async clientUrl(options: Api.ClientUrlOptions = {}): Promise<string> {
+    checkOptions(options, ["user", "roles", "groups", "minutes", "endpoint"]);
+    const { user, roles = [], groups = [], minutes = 60, endpoint } = options;
+    if (user !== undefined && (typeof user !== "string" || user === "")) {
+      throw new TypeError("user must be a string that is not empty");
+    }
+    if (!Number.isFinite(minutes) || minutes <= 0) {
+      throw new TypeError("minutes must be more than 0");
+    }
+    checkStrings("roles", roles);
+    checkStrings("groups", groups);
+    const { access, hub } = this.#rest;
+    const base =
+      endpoint === undefined ? access.endpoint : parseEndpoint(endpoint);
+    const aud = `${base}/client/hubs/${hub}`;
+    const claims = {
+      aud,
+      sub: user,
+      role: roles.length > 0 ? roles : undefined,
+      "webpubsub.group": groups.length > 0 ? groups : undefined,
+    };
+    const token = await access.sign(claims, minutes * 60);
+    return `${aud.replace(/^http/, "ws")}?access_token=${token}`;
+  }
+
+  /**
+   * Publishes a message. `duplicate` is true if the hub has already published
+   * its id. The code is `PayloadMismatch` if that had other content.
+   *
+   * Metadata travels in headers here, so an uppercase key or a comma in a value
+   * needs a transaction.
+   */
+  async publish(
+    group: string,
+    data: Payload,
+    options: Api.PublishOptions = {},
+  ): Promise<{ duplicate: boolean }> {
+    checkOptions(options, ["id", "metadata", "ttlSeconds", "signal"]);
+    const { signal, ...message } = options;
+    const call = publishCall({ group, data, ...message });
+    const { headers } = await this.#track(this.#rest.send({ ...call, signal }));
+    return { duplicate: headers.has("x-oncewire-duplicate") };
+  }
+
+  /**
+   * Publishes 1 to 100 messages, all or none. Those whose ids the hub has
+   * already published are left out.
+   */
+  async transaction(
+    messages: readonly Api.Message[],
+    options: Api.TransactionOptions = {},
+  ): Promise<void> {
+    checkOptions(options, ["requestId", "firstSent", "signal"]);
+    await this.#json(transactionCall(messages, options), {
+      signal: options.signal,
+    });
+  }
+
+  /**
+   * Returns the last messages of a group. The code is `NotFound` if the group
+   * keeps no history.
+   */
+  async history<Json = any>(
+    group: string,
+    options: Api.HistoryOptions = {},
+  ): Promise<History<Json>> {
+    checkOptions(options, ["last", "before", "signal"]);
+    const { last = 50, before, signal } = options;
+    const query = { last, before: before || undefined };
+    const pages: History<Json>[] = [];
+    for await (const page of this.#rest.pages(
+      messagesPath(group),
+      query,
+      signal,
+    )) {
+      pages.push(page);
+    }
+    return { ...pages.at(-1)!, value: pages.flatMap(({ value }) => value) };
+  }
+
+  /**
+   * Yields a group's messages after a position, or else all that are kept,
+   * oldest first. The code is `Compacted` if some may be gone.
+   */
+  historyAfter<Json = any>(
+    group: string,
+    position?: string,
+    options: Api.CallOptions = {},
+  ): AsyncGenerator<StoredMessage<Json>, void> {
+    if (position !== undefined && typeof position !== "string") {
+      throw new TypeError("position must be a string");
+    }
+    return this.#list(messagesPath(group), { from: position }, options);
+  }
+
+  /**
+   * Writes a whole stream. Resolves to true if it is complete, and to false if
+   * it was cancelled. If the source throws, or `signal` is aborted, it aborts
+   * the stream and rejects. The source is closed in every case. The code is
+   * `StreamEnded` if the id was used before.
+   */
+  async stream(
+    group: string,
+    source: StreamSource,
+    options: Api.StreamOptions = {},
+  ): Promise<boolean> {
+    checkOptions(options, ["id", "metadata", "idleTimeoutMs", "signal"]);
+    const path = streamPath(group, options.id ?? randomId());
+    return this.#track(new Writer(this.#rest, path, options).write(source));
+  }
+
+  /**
+   * Stops a stream, and completes its job. Resolves to false if it is not open.
+   * If it has yet to open, the hub cancels it then.
+   */
+  async cancelStream(
+    group: string,
+    id: string,
+    options: Api.CancelOptions = {},
+  ): Promise<boolean> {
+    checkOptions(options, ["pendingSeconds", "signal"]);
+    const { pendingSeconds = 3_600, signal } = options;
+    const path = `${streamPath(group, id)}/:cancel`;
+    const call = { method: "POST", path, query: { pendingSeconds }, signal };
+    try {
+      const { status } = await this.#track(this.#rest.send(call));
+      return status !== 202;
+    } catch (error) {
+      if (error instanceof RefusedError && error.code === "NotFound")
+        return false;
+      throw error;
+    }
+  }
+
+  /**
+   * Creates a subscription to these groups or patterns, or replaces all its
+   * settings.
+   */
+  async putSubscription(
+    name: string,
+    groups: readonly string[],
+    options: Api.PutSubscriptionOptions = {},
+  ): Promise<Api.Subscription> {
+    checkOptions(options, [...SETTINGS, "start", "signal"]);
+    checkStrings("groups", groups);
+    const { start, signal, ...settings } = options;
+    const body = { groups, from: start, ...settings };
+    return this.request("PUT", subscriptionPath(name), body, { signal });
+  }
+
+  /** Changes only the given settings. */
+  async updateSubscription(
+    name: string,
+    options: Api.SubscriptionSettings & Api.CallOptions,
+  ): Promise<Api.Subscription> {
+    checkOptions(options, [...SETTINGS, "signal"]);
+    const { signal, ...settings } = options;
+    return this.request("PATCH", subscriptionPath(name), settings, { signal });
+  }
+
+  /** The code is `NotFound` if there is no such subscription. */
+  async getSubscription(
+    name: string,
+    options: Api.CallOptions = {},
+  ): Promise<Api.Subscription> {
+    return this.#json({ method: "GET", path: subscriptionPath(name) }, options);
+  }
+
+  async listSubscriptions(
+    options: Api.CallOptions = {},
+  ): Promise<Api.Subscription[]> {
+    const call = { method: "GET", path: "subscriptions" };
+    return (await this.#json(call, options)).value;
+  }
+
+  /** Deletes a subscription with its messages, if it exists. */
+  async deleteSubscription(
+    name: string,
+    options: Api.CallOptions = {},
+  ): Promise<void> {
+    await this.#json(
+      { method: "DELETE", path: subscriptionPath(name) },
+      options,
+    );
+  }
+
+  /** Yields a subscription's messages in one state. It leases nothing. */
+  subscriptionMessages<Json = any>(
+    name: string,
+    state: Api.MessageState,
+    options: Api.CallOptions = {},
+  ): AsyncGenerator<QueuedMessage<Json>, void> {
+    return this.#list(`${subscriptionPath(name)}/messages`, { state }, options);
+  }
+
+  /**
+   * Queues the dead letters with these keys again, or all. Resolves to their
+   * number, or to 0 if the first response was lost.
+   */
+  async replay(
+    name: string,
+    keys?: readonly string[],
+    options: Api.CallOptions = {},
+  ): Promise<number> {
+    if (keys !== undefined) checkStrings("keys", keys);
+    const path = `${subscriptionPath(name)}/:replay`;
+    return (await this.request("POST", path, { keys }, options)).replayed;
+  }
+
+  /**
+   * Drops all messages in one state. Resolves to their number, or to 0 if the
+   * first response was lost.
+   */
+  async purge(
+    name: string,
+    state: Api.MessageState,
+    options: Api.CallOptions = {},
+  ): Promise<number> {
+    const path = `${subscriptionPath(name)}/:purge`;
+    const call = { method: "POST", path, query: { state } };
+    return (await this.#json(call, options)).purged;
+  }
+
+  /**
+   * Calls any REST operation except `:pull`, and returns its JSON, if it has
+   * any. `path` is below the hub, and percent-encoded. `body` is sent as JSON.
+   */
+  async request(
+    method: string,
+    path: string,
+    body?: unknown,
+    options: Api.CallOptions = {},
+  ): Promise<any> {
+    const call = {
+      method: method.toUpperCase(),
+      path: path.replace(/^\//, ""),
+      body: JSON.stringify(body ?? undefined),
+    };
+    if (call.body !== undefined && ["GET", "HEAD"].includes(call.method)) {
+      throw new TypeError(`a ${call.method} has no body`);
+    }
+    return this.#json(call, options);
+  }
+
+  /**
+   * Waits for the changes and streams that are under way, such as before the
+   * process exits. The hub can still be used afterwards.
+   */
+  async close(): Promise<void> {
+    await Promise.allSettled(this.#calls);
+  }
+
+  #json(call: Call, options: Api.CallOptions): Promise<any> {
+    checkOptions(options, ["signal"]);
+    return this.#track(this.#rest.json({ ...call, signal: options.signal }));
+  }
+
+  async *#list(
+    path: string,
+    query: Call["query"],
+    options: Api.CallOptions,
+  ): AsyncGenerator<any, void> {
+    checkOptions(options, ["signal"]);
+    for await (const page of this.#rest.pages(path, query, options.signal)) {
+      yield* page.value;
+    }
+  }
+
+  #track<T>(call: Promise<T>): Promise<T> {
+    this.#calls.add(call);
+    return call.finally(() => this.#calls.delete(call));
+  }
+}
+
+function messagesPath(group: string): string {
+  return `groups/${segment(group)}/messages`;
+}
+
+function streamPath(group: string, id: string): string {
+  return `groups/${segment(group)}/streams/${segment(id)}`;
+}
+
+function subscriptionPath(name: string): string {
+  return `subscriptions/${segment(name)}`;
+}
+
+function checkStrings(name: string, values: readonly string[]): void {
+  if (!Array.isArray(values) || values.some((one) => typeof one !== "string")) {
+    throw new TypeError(`${name} must be an array of strings`);
+  }
+}

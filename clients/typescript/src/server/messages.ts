@@ -1,0 +1,86 @@
+/** The requests that publish messages. */
+import { checkOptions } from "../arguments.js";
+import type { Metadata, Publish } from "../frames.js";
+import { toBytes } from "../payload.js";
+import { MESSAGE_ID_KEY, Translator } from "../translator.js";
+import { validate } from "../validation.js";
+import type { Message, TransactionOptions } from "./options.js";
+import { type Call, identityOf, segment } from "./rest.js";
+
+const CONTENT_TYPES = {
+  text: "text/plain; charset=utf-8",
+  json: "application/json",
+  binary: "application/octet-stream",
+};
+
+const translator = new Translator(MESSAGE_ID_KEY);
+
+/** `:send` tells whether a message is a duplicate. A transaction does not. */
+export function publishCall(message: Message): Call {
+  const { group, dataType, data, metadata, ttlSeconds } = encode(message);
+  if (dataType === "protobuf") {
+    if (message.id === undefined) return transactionCall([message], {});
+    throw new TypeError("{ protobuf } can have an id only in a transaction");
+  }
+  let body = data as Call["body"];
+  if (dataType === "json") body = JSON.stringify(data);
+  if (dataType === "binary") body = toBytes(data) as Call["body"];
+  return {
+    method: "POST",
+    path: `groups/${segment(group)}/:send`,
+    query: { messageTtlSeconds: ttlSeconds },
+    headers: {
+      "content-type": CONTENT_TYPES[dataType!],
+      ...headersOf(metadata),
+    },
+    body,
+  };
+}
+
+export function transactionCall(
+  messages: readonly Message[],
+  { requestId, firstSent }: TransactionOptions,
+): Call {
+  if (!Array.isArray(messages)) {
+    throw new TypeError("a transaction takes an array of { group, data }");
+  }
+  const body = JSON.stringify({ messages: messages.map(encode) });
+  const call = { method: "POST", path: ":transaction", body };
+  if (requestId === undefined && firstSent === undefined) return call;
+  if (typeof requestId !== "string" || !/^[!-~]{1,256}$/.test(requestId)) {
+    throw new TypeError(
+      "requestId must have 1 to 256 visible ASCII characters",
+    );
+  }
+  if (!firstSent?.getTime?.()) {
+    throw new TypeError("requestId needs the Date firstSent");
+  }
+  return { ...call, identity: identityOf(requestId, firstSent) };
+}
+
+function encode(message: Message): Publish {
+  checkOptions(message, ["group", "data", "id", "metadata", "ttlSeconds"]);
+  const { group, data, ...options } = message;
+  const publish = translator.toPublish(group, data, options);
+  validate({ type: "sendToGroup", ...publish });
+  return publish;
+}
+
+function headersOf(metadata: Metadata = {}): Record<string, string> {
+  const headers: Record<string, string> = {};
+  for (const [key, value] of Object.entries(metadata)) {
+    const isSafe =
+      /^[a-z\d_.-]+$/.test(key) &&
+      /^[ -~]*$/.test(value) &&
+      value === value.trim();
+    // The gateway keeps only the text after a header's last comma, except in an
+    // id.
+    if (!isSafe || (value.includes(",") && key !== MESSAGE_ID_KEY)) {
+      throw new TypeError(
+        `outside a transaction, the metadata ${key} needs a lowercase key, and a value without commas or outer spaces`,
+      );
+    }
+    headers[`x-webpubsub-metadata-${key}`] = value;
+  }
+  return headers;
+}

@@ -1,0 +1,273 @@
+/** Signs, sends and retries the requests to one hub. */
+import { backoff, deferred, within } from "../async.js";
+import type { RefusedError } from "../errors.js";
+import { randomId } from "../host.js";
+import { isText } from "../validation.js";
+import { Access } from "./access.js";
+import {
+  NOT_A_GATEWAY,
+  OutcomeUnknownError,
+  refusalOf,
+  UnavailableError,
+} from "./errors.js";
+
+const TOKEN_SECONDS = 60;
+
+/**
+ * An attempt may take half of the time that is left, within these limits. So a
+ * connection that has died in silence leaves time for another.
+ */
+const ATTEMPT_MS_MIN = 5_000;
+const ATTEMPT_MS_MAX = 30_000;
+
+/**
+ * The gateway gives these statuses without knowing what became of an earlier
+ * attempt.
+ */
+const INCONCLUSIVE_STATUSES = [401, 403, 412, 421];
+
+/** Node.js has these codes for failures before a request's first byte. */
+const NOT_SENT_CODES = [
+  "ECONNREFUSED",
+  "ENOTFOUND",
+  "EAI_AGAIN",
+  "UND_ERR_CONNECT_TIMEOUT",
+];
+
+type HeaderValues = Record<string, string>;
+
+export interface Call {
+  method: string;
+  /** Below the hub, and percent-encoded. */
+  path: string;
+  query?: Record<string, string | number | undefined>;
+  /** JSON, unless `headers` has another content type. */
+  body?: string | Uint8Array<ArrayBuffer>;
+  headers?: HeaderValues;
+  /** From `identityOf`. Another process may have sent it before. */
+  identity?: HeaderValues;
+  signal?: AbortSignal;
+  /** Replaces that of the hub. */
+  retrySeconds?: number;
+}
+
+export interface Reply {
+  status: number;
+  headers: Headers;
+  text: string;
+}
+
+/** An attempt that is worth repeating. */
+interface Setback {
+  problem: string;
+  cause?: unknown;
+  mayHaveRun: boolean;
+  retryAfterMs?: number;
+}
+
+export class Rest {
+  /** The hub's name as a segment of a path. */
+  readonly hub: string;
+  readonly #retrySeconds: number;
+  readonly #connectionString: string | undefined;
+  #access: Access | undefined;
+
+  constructor(
+    hub: string,
+    connectionString: string | undefined,
+    retrySeconds: number,
+  ) {
+    this.hub = segment(hub);
+    this.#connectionString = connectionString;
+    this.#retrySeconds = retrySeconds;
+  }
+
+  /** It is read at first use, because a build imports routes without secrets. */
+  get access(): Access {
+    this.#access ??= new Access(
+      this.#connectionString ?? connectionStringOfHost(),
+    );
+    return this.#access;
+  }
+
+  /**
+   * Retries until the call succeeds or is refused, or its time has passed. It
+   * takes effect at most once, and a `RefusedError` means that no attempt did.
+   */
+  async send(call: Call): Promise<Reply> {
+    const { method, signal, retrySeconds = this.#retrySeconds } = call;
+    const url = this.#urlOf(call);
+    const isRead = method === "GET" || method === "HEAD";
+    const deadline = performance.now() + retrySeconds * 1_000;
+    let { identity } = call;
+    let isInDoubt = identity !== undefined;
+    for (let failures = 0; ; failures++) {
+      // While no attempt can have run, each gets a new identity. An old one
+      // would expire during a long outage.
+      if (!isRead && !isInDoubt) identity = identityOf(randomId(), new Date());
+      const outcome = await this.#attempt(url, { ...call, identity }, deadline);
+      if ("text" in outcome) return outcome;
+      if (!("problem" in outcome)) {
+        if (!isInDoubt || isConclusive(outcome)) throw outcome;
+        const message = `${method} ${url}: ${outcome.message}`;
+        throw new OutcomeUnknownError(message, { cause: outcome });
+      }
+
+      const { problem, cause, mayHaveRun, retryAfterMs = 0 } = outcome;
+      if (mayHaveRun && !isRead) isInDoubt = true;
+      const remainingMs = deadline - performance.now();
+      if (remainingMs <= 0) {
+        const Failure = isInDoubt ? OutcomeUnknownError : UnavailableError;
+        throw new Failure(`${method} ${url}: ${problem}`, { cause });
+      }
+      const pauseMs = Math.max(backoff(failures), retryAfterMs);
+      await pause(Math.min(pauseMs, remainingMs), signal);
+    }
+  }
+
+  /** Like `send`, but returns the response's JSON, if it has a body. */
+  async json(call: Call): Promise<any> {
+    const { text } = await this.send(call);
+    return text === "" ? undefined : JSON.parse(text);
+  }
+
+  /** Yields the pages of a listing, without their `nextLink`. */
+  async *pages(
+    path: string,
+    query: Call["query"],
+    signal: AbortSignal | undefined,
+  ): AsyncGenerator<any, void> {
+    for (;;) {
+      const call = { method: "GET", path, query, signal };
+      const { nextLink, ...page } = await this.json(call);
+      yield page;
+      if (!nextLink) return;
+      // The link has the gateway's public address, which this process may be
+      // unable to reach.
+      query = Object.fromEntries(new URL(nextLink).searchParams);
+    }
+  }
+
+  #urlOf({ path, query = {} }: Call): string {
+    const url = new URL(`${this.access.endpoint}/api/hubs/${this.hub}/${path}`);
+    for (const [name, value] of Object.entries(query)) {
+      if (value !== undefined) url.searchParams.set(name, String(value));
+    }
+    return url.href;
+  }
+
+  async #attempt(
+    url: string,
+    { method, body, headers, identity, signal }: Call,
+    deadline: number,
+  ): Promise<Reply | RefusedError | Setback> {
+    const token = await this.access.sign({ aud: url }, TOKEN_SECONDS);
+    signal?.throwIfAborted();
+    const abort = new AbortController();
+    const request: RequestInit = {
+      method,
+      body,
+      headers: {
+        authorization: `Bearer ${token}`,
+        "content-type": "application/json",
+        ...headers,
+        ...identity,
+      },
+      // A redirect could turn a POST into a GET that succeeds.
+      redirect: "manual",
+      cache: "no-store",
+      signal: abort.signal,
+    };
+    const onAbort = () => abort.abort();
+    const timer = setTimeout(
+      () => abort.abort(new Error("no response in time")),
+      attemptMsOf(deadline - performance.now()),
+    );
+    signal?.addEventListener("abort", onAbort);
+    try {
+      const response = await fetch(url, request);
+      return outcomeOf(response, await response.text());
+    } catch (error: any) {
+      signal?.throwIfAborted();
+      // This is how the `fetch` of Next.js says that a page is not static.
+      if (error?.digest) throw error;
+      return setbackOf(error);
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", onAbort);
+    }
+  }
+}
+
+/** Encodes a name as one segment of a path. */
+export function segment(name: string): string {
+  // A URL can't hold these: they would lead to another resource.
+  const isValid = isText(name) && !["", ".", ".."].includes(name);
+  if (!isValid)
+    throw new TypeError(`${JSON.stringify(name)} is not a valid name`);
+  return encodeURIComponent(name);
+}
+
+/**
+ * Returns the headers that make a request run at most once. The gateway refuses
+ * a request with these once it may have forgotten it. With a plain request id,
+ * it would run again.
+ */
+export function identityOf(requestId: string, firstSent: Date): HeaderValues {
+  return {
+    "repeatability-request-id": requestId,
+    "repeatability-first-sent": firstSent.toUTCString(),
+  };
+}
+
+function connectionStringOfHost(): string {
+  if (typeof process === "undefined") return "";
+  return process.env.ONCEWIRE_CONNECT ?? "";
+}
+
+function attemptMsOf(remainingMs: number): number {
+  return Math.min(Math.max(remainingMs / 2, ATTEMPT_MS_MIN), ATTEMPT_MS_MAX);
+}
+
+function outcomeOf(
+  { ok, status, headers }: Response,
+  text: string,
+): Reply | RefusedError | Setback {
+  if (ok) return { status, headers, text };
+  const refusal = refusalOf(status, text);
+  const isTemporary =
+    status === 408 || status === 429 || (status >= 500 && status !== 501);
+  if (!isTemporary) return refusal;
+  const { code, message } = refusal.body ?? {};
+  return {
+    problem: code ? `${message} (${status} ${code})` : `status ${status}`,
+    mayHaveRun: status !== 429,
+    retryAfterMs: (Number(headers.get("retry-after")) || 0) * 1_000,
+  };
+}
+
+function setbackOf(error: any): Setback {
+  const { code, syscall, message } = error?.cause ?? error ?? {};
+  return {
+    problem: message || code,
+    cause: error,
+    mayHaveRun: syscall !== "connect" && !NOT_SENT_CODES.includes(code),
+  };
+}
+
+function isConclusive({ code, status }: RefusedError): boolean {
+  return code !== NOT_A_GATEWAY && !INCONCLUSIVE_STATUSES.includes(status!);
+}
+
+/** Waits for a time, or until `signal` is aborted. */
+async function pause(
+  milliseconds: number,
+  signal: AbortSignal | undefined,
+): Promise<void> {
+  if (signal?.aborted) return;
+  const aborted = deferred();
+  const onAbort = () => aborted.resolve();
+  signal?.addEventListener("abort", onAbort);
+  await within(milliseconds, aborted.promise);
+  signal?.removeEventListener("abort", onAbort);
+}

@@ -1,0 +1,388 @@
+/** `oncewire-client/server`: tokens, publishing, retries, history and subscriptions. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { inspect } from "node:util";
+
+import { RefusedError } from "oncewire-client";
+import {
+  Hub,
+  OutcomeUnknownError,
+  UnavailableError,
+} from "oncewire-client/server";
+
+import { freePort } from "../../../tests/sdk/js/support/ports.js";
+import { dataIn, setUp, toArray } from "./support/hub.js";
+import { collect, connect, numbers, until } from "./support/scene.js";
+
+const ROOM = "room.1";
+
+const messagesOf = (values, group = ROOM) =>
+  values.map((json) => ({ group, data: { json } }));
+
+test("a client URL has its user, roles and groups, and each kind of payload arrives", async (t) => {
+  const { gateway, hub } = await setUp(t);
+  const group = "a/b ü?#%+'";
+  const getUrl = () =>
+    hub.clientUrl({
+      user: "zoë",
+      roles: ["webpubsub.sendToGroup.mine"],
+      groups: [group],
+    });
+  const client = await connect(t, gateway, { getUrl, protocol: "protobuf" });
+  assert.equal(client.userId, "zoë");
+  await client.publish("mine", { json: 1 });
+  await assert.rejects(client.publish("yours", { json: 1 }), {
+    code: "Forbidden",
+  });
+
+  const messages = collect(client);
+  const payloads = [
+    { text: "é" },
+    { text: "" },
+    { json: { a: [1] } },
+    { json: "a" },
+    { binary: Uint8Array.of(255) },
+    { protobuf: Uint8Array.of(10, 1, 97) },
+  ];
+  for (const data of payloads) await hub.publish(group, data);
+  await hub.stream(group, ["part"], { id: "x/y z" });
+  await until("the messages", () => messages.length > payloads.length);
+  assert.deepEqual(
+    messages.slice(0, payloads.length).map(({ data }) => data),
+    payloads,
+  );
+  assert.equal(messages[payloads.length].stream.streamId, "x/y z");
+
+  const url = await hub.clientUrl({
+    endpoint: "https://example.com/ws/",
+    minutes: 2,
+  });
+  const [address, token] = url.split("?access_token=");
+  const { iat, exp } = JSON.parse(
+    Buffer.from(token.split(".")[1], "base64url"),
+  );
+  assert.deepEqual(
+    [address, exp - iat],
+    ["wss://example.com/ws/client/hubs/chat", 120],
+  );
+});
+
+test("ONCEWIRE_CONNECT is read at first use", async (t) => {
+  const { gateway } = await setUp(t);
+  delete process.env.ONCEWIRE_CONNECT;
+  const hub = new Hub("chat");
+  await assert.rejects(hub.clientUrl(), {
+    name: "TypeError",
+    message: /ONCEWIRE_CONNECT/,
+  });
+  process.env.ONCEWIRE_CONNECT = gateway.connectionString.replace(
+    `:${gateway.port}`,
+    `;Port=${gateway.port}`,
+  );
+  t.after(() => delete process.env.ONCEWIRE_CONNECT);
+  assert.ok((await hub.clientUrl()).startsWith(`ws://${gateway.address}/`));
+});
+
+test("a message id is published once", async (t) => {
+  const { hub } = await setUp(t);
+  const options = {
+    id: "order, 1",
+    metadata: { note: "a b" },
+    ttlSeconds: 300,
+  };
+  for (const duplicate of [false, true]) {
+    assert.deepEqual(await hub.publish(ROOM, { json: 1 }, options), {
+      duplicate,
+    });
+  }
+  const [first, second, third] = messagesOf([1, 2, 3]);
+  await assert.rejects(
+    hub.transaction([second, { ...third, ...options }]),
+    (error) => {
+      assert.deepEqual([error.code, error.status], ["PayloadMismatch", 409]);
+      return error instanceof RefusedError;
+    },
+  );
+  await hub.transaction([{ ...first, ...options }, third]);
+  assert.deepEqual(await dataIn(hub, ROOM), [1, 3]);
+  assert.equal((await hub.history(ROOM)).value[0].metadata.note, "a b");
+});
+
+test("lost responses and a killed gateway neither repeat nor reorder", async (t) => {
+  const { gateway, proxy, hub, behindProxy } = await setUp(t, { disk: true });
+  proxy.loses = async () => {
+    if (proxy.requests.length === 9) {
+      await gateway.kill();
+      await gateway.launch();
+    }
+    return proxy.requests.length % 2 === 1;
+  };
+  const flaky = behindProxy();
+  for (const json of numbers(12)) {
+    const id = json % 2 === 0 ? String(json) : undefined;
+    assert.deepEqual(await flaky.publish(ROOM, { json }, { id }), {
+      duplicate: false,
+    });
+  }
+  assert.ok(proxy.lost >= 10);
+  assert.deepEqual(await dataIn(hub, ROOM), numbers(12));
+});
+
+test("an error tells whether the request may have run", async (t) => {
+  const { proxy, hub, behindProxy } = await setUp(t);
+  const hasty = behindProxy({ retrySeconds: 0.3 });
+  proxy.loses = () => true;
+  await assert.rejects(
+    hasty.publish(ROOM, { text: "once" }),
+    OutcomeUnknownError,
+  );
+  await until("the request", () => proxy.lost > 0);
+  assert.deepEqual(await dataIn(hub, ROOM), ["once"]);
+  await assert.rejects(hasty.history(ROOM), UnavailableError);
+
+  const nowhere = `Endpoint=http://127.0.0.1:${await freePort()};AccessKey=a`;
+  await assert.rejects(
+    new Hub("chat", nowhere, { retrySeconds: 0.3 }).publish(ROOM, { text: "" }),
+    UnavailableError,
+  );
+
+  for (const status of [302, 404]) {
+    proxy.answers = () => status;
+    await assert.rejects(behindProxy().cancelStream(ROOM, "a"), {
+      code: "NotAGateway",
+      status,
+    });
+  }
+  // A proxy's refusal says nothing about the attempt before it.
+  const statuses = [502, 404];
+  proxy.answers = () => statuses.shift() ?? 404;
+  await assert.rejects(
+    behindProxy().publish(ROOM, { text: "" }),
+    OutcomeUnknownError,
+  );
+});
+
+test("by default, a call is retried for 10 seconds", async (t) => {
+  let now = 0;
+  t.mock.method(performance, "now", () => now);
+  const steps = [9_999, 1];
+  const fetch = t.mock.method(globalThis, "fetch", async () => {
+    now += steps.shift();
+    return new Response("", { status: 429 });
+  });
+  const hub = new Hub("chat", "Endpoint=http://gateway;AccessKey=a");
+  await assert.rejects(hub.publish(ROOM, { text: "" }), UnavailableError);
+  assert.equal(fetch.mock.callCount(), 2);
+});
+
+test("a response that never comes is not awaited for ever", async (t) => {
+  const { proxy, hub, behindProxy } = await setUp(t);
+  proxy.loses = () => proxy.requests.length === 1 && new Promise(() => {});
+  const publishing = behindProxy({ retrySeconds: 0 }).publish(ROOM, {
+    text: "once",
+  });
+  await assert.rejects(publishing, {
+    name: "OutcomeUnknownError",
+    message: /no response in time/,
+  });
+  await until("the request", () => proxy.requests.length > 0);
+  assert.deepEqual(await dataIn(hub, ROOM), ["once"]);
+});
+
+test("a signal ends a call before, during and between its attempts", async (t) => {
+  const { proxy, hub, behindProxy } = await setUp(t);
+  const patient = behindProxy({ retrySeconds: Infinity });
+  const reason = new Error("enough");
+  const publish = (signal) =>
+    assert.rejects(
+      patient.publish(ROOM, { text: "" }, { signal }),
+      (error) => error === reason,
+    );
+  await publish(AbortSignal.abort(reason));
+  assert.deepEqual(await dataIn(hub, ROOM), []);
+
+  const during = new AbortController();
+  proxy.loses = () => new Promise(() => during.abort(reason));
+  await publish(during.signal);
+
+  const between = new AbortController();
+  t.mock.method(globalThis, "fetch", async () => {
+    setTimeout(() => between.abort(reason), 50);
+    return new Response("", {
+      status: 503,
+      headers: { "retry-after": "86400" },
+    });
+  });
+  await publish(between.signal);
+});
+
+test("a retry that the gateway may have forgotten is not executed", async (t) => {
+  const { hub } = await setUp(t);
+  const recent = { requestId: "a", firstSent: new Date() };
+  await hub.transaction(messagesOf(["recent"]), recent);
+  await hub.transaction(messagesOf(["recent"]), recent);
+  const old = { requestId: "b", firstSent: new Date(Date.now() - 360_000) };
+  await assert.rejects(
+    hub.transaction(messagesOf(["old"]), old),
+    OutcomeUnknownError,
+  );
+  assert.deepEqual(await dataIn(hub, ROOM), ["recent"]);
+});
+
+test("a full backlog makes a publish wait, and close waits for that", async (t) => {
+  const { proxy, hub, behindProxy } = await setUp(t);
+  await hub.putSubscription("jobs", [ROOM], { backlogMax: 1 });
+  await hub.publish(ROOM, { json: 1 });
+  proxy.answers = () => 429;
+  // On a stalled machine, the only attempt may get no response in time.
+  await until("a refusal", () =>
+    behindProxy({ retrySeconds: 0 })
+      .publish(ROOM, { text: "refused" })
+      .catch((error) => error instanceof UnavailableError),
+  );
+
+  proxy.answers = () => undefined;
+  proxy.loses = async () =>
+    void (await hub.updateSubscription("jobs", { backlogMax: null }));
+  const waiting = behindProxy();
+  void waiting.publish(ROOM, { json: 2 });
+  await waiting.close();
+  assert.ok(proxy.requests.length >= 2);
+  assert.deepEqual(await dataIn(hub, ROOM), [1, 2]);
+});
+
+test("history scrolls back across the gateway's pages", async (t) => {
+  const { hub } = await setUp(t);
+  const all = numbers(1_200);
+  for (let start = 0; start < all.length; start += 100) {
+    await hub.transaction(messagesOf(all.slice(start, start + 100)));
+  }
+  const dataOf = (messages) => messages.map(({ data }) => data);
+  const newest = await hub.history(ROOM, { last: 1_100, before: null });
+  assert.deepEqual(Object.keys(newest).sort(), [
+    "before",
+    "end",
+    "first",
+    "value",
+  ]);
+  assert.deepEqual(dataOf(newest.value), all.slice(100));
+  const older = await hub.history(ROOM, { last: 500, before: newest.before });
+  assert.deepEqual(
+    [dataOf(older.value), older.before],
+    [all.slice(0, 100), undefined],
+  );
+
+  await hub.publish(ROOM, { text: "later" });
+  assert.deepEqual(dataOf(await toArray(hub.historyAfter(ROOM, newest.end))), [
+    "later",
+  ]);
+  assert.deepEqual(await dataIn(hub, ROOM), [...all, "later"]);
+  await assert.rejects(toArray(hub.historyAfter(ROOM, "0123456789abcdef.1")), {
+    code: "Compacted",
+    position: newest.first,
+  });
+  await assert.rejects(hub.history("elsewhere"), { code: "NotFound" });
+});
+
+test("subscriptions are managed although responses are lost", async (t) => {
+  const { gateway, proxy, behindProxy } = await setUp(t);
+  proxy.loseEveryOther("PUT", "PATCH", "DELETE", "GET");
+  const hub = behindProxy();
+  const settings = {
+    start: "new",
+    ackWaitSeconds: 700,
+    backoffSeconds: [1, 2],
+  };
+  const created = await hub.putSubscription("jobs", ["jobs.*"], settings);
+  assert.deepEqual(
+    [created.ackWaitSeconds, created.backoffSeconds],
+    [700, [1, 2]],
+  );
+  const changed = await hub.updateSubscription("jobs", { deliveriesMax: 3 });
+  assert.deepEqual([changed.ackWaitSeconds, changed.deliveriesMax], [700, 3]);
+
+  await hub.transaction(messagesOf(numbers(2), "jobs.dead"));
+  for await (const job of (await connect(t, gateway)).subscribe("jobs")) {
+    await job.deadLetter();
+    if (job.data.json === 2) break;
+  }
+  const [{ key }] = await toArray(hub.subscriptionMessages("jobs", "dead"));
+  assert.deepEqual(
+    [await hub.replay("jobs", [key]), await hub.replay("jobs")],
+    [1, 1],
+  );
+
+  await hub.transaction(messagesOf(numbers(102).slice(2), "jobs.a"));
+  const waiting = await toArray(hub.subscriptionMessages("jobs", "waiting"));
+  assert.deepEqual(
+    waiting.map(({ data }) => data),
+    numbers(102),
+  );
+  assert.equal(await hub.purge("jobs", "waiting"), 102);
+  assert.deepEqual(
+    (await hub.listSubscriptions()).map(({ name }) => name),
+    ["jobs"],
+  );
+  assert.equal((await hub.request("get", "/audit")).published, 102);
+  await hub.deleteSubscription("jobs");
+  await assert.rejects(hub.getSubscription("jobs"), { code: "NotFound" });
+});
+
+test("bad arguments are errors", async (t) => {
+  const { hub } = await setUp(t);
+  const data = { json: 1 };
+  for (const call of [
+    () => new Hub("chat", { retry: 1 }),
+    () => new Hub("chat", { retrySeconds: NaN }),
+    () => hub.clientUrl({ roles: "webpubsub.sendToGroup" }),
+    () => hub.clientUrl({ user: "" }),
+    () => hub.clientUrl({ userId: "ada" }),
+    () => hub.clientUrl({ minutes: 0 }),
+    () => hub.putSubscription("jobs", "jobs"),
+    () => hub.putSubscription("jobs", ["jobs"], { ack_wait_seconds: 1 }),
+    () => hub.getSubscription("jobs", { typo: 1 }),
+    () => hub.publish(ROOM, data, { noEcho: true }),
+    () => hub.publish(ROOM, data, { metadata: { note: "a, b" } }),
+    () => hub.publish(ROOM, data, { metadata: { userName: "a" } }),
+    () =>
+      hub.publish(ROOM, { protobuf: Uint8Array.of(10, 1, 97) }, { id: "a" }),
+    () => hub.transaction([{ group: ROOM, json: 1 }]),
+    () => hub.transaction(() => {}),
+    () => hub.transaction(messagesOf([1]), { requestId: "a" }),
+    () => hub.transaction(messagesOf([1]), { firstSent: new Date() }),
+    () => hub.cancelStream(ROOM, ".."),
+    () => hub.stream(ROOM, "text"),
+    () => hub.historyAfter(ROOM, { last: 1 }),
+    () => hub.request("GET", "audit", {}),
+  ]) {
+    await assert.rejects(async () => call(), TypeError, String(call));
+  }
+  for (const call of [
+    () => hub.putSubscription("jobs", ["jobs"], { ackWaitSeconds: 0 }),
+    () => hub.publish(ROOM, data, { id: "" }),
+    () => hub.publish(ROOM, "text"),
+    () => hub.publish(ROOM, { text: "a", lat: 1 }),
+    () => hub.publish(ROOM, { json: NaN }),
+    () => hub.publish(ROOM, { text: "x".repeat(2 ** 20 + 1) }),
+  ]) {
+    await assert.rejects(call, { code: "BadRequest" }, String(call));
+  }
+  assert.deepEqual(await dataIn(hub, ROOM), []);
+});
+
+test("neither an error nor the hub shows the key", async (t) => {
+  const { gateway } = await setUp(t);
+  const key = "a-wrong-key-".repeat(4);
+  for (const [expected, text] of [
+    ["Unauthorized", `Endpoint=${gateway.endpoint};AccessKey=${key}`],
+    ["TypeError", `Endpoint=${gateway.endpoint},AccessKey=${key}`],
+    ["TypeError", `Endpoint=http://me:${key}@host;AccessKey=${key}`],
+    ["TypeError", `Endpoint=http://[${key};AccessKey=${key}`],
+    ["TypeError", key],
+  ]) {
+    const hub = new Hub("chat", text, { retrySeconds: 240 });
+    const error = await hub.history(ROOM).catch((error) => error);
+    assert.equal(error.code ?? error.name, expected);
+    assert.ok(!inspect([error, hub], { depth: null }).includes(key));
+  }
+});
