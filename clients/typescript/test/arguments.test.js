@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { OncewireClient } from "oncewire-client";
+import { OncewireChatTransport, useOncewireChat } from "oncewire-client/ai";
 import * as hooks from "oncewire-client/react";
 
 import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
@@ -84,6 +85,8 @@ test("an unknown option is an error, and the call has no effect", async (t) => {
     () => hooks.useMessages("room", typo),
     () => hooks.useStream("room", "a", typo),
     () => hooks.usePresence("room", typo),
+    () => useOncewireChat({ id: "room", ...typo }),
+    () => new OncewireChatTransport({ client, ...typo }),
   ];
   for (const call of calls)
     await assert.rejects(async () => call(), UNKNOWN, String(call));

@@ -13,6 +13,7 @@ import {
   useSyncExternalStore,
 } from "react";
 
+import { checkOptions } from "../arguments.js";
 import type { OncewireClient } from "../index.js";
 import {
   type MessagesOptions,
@@ -23,7 +24,12 @@ import { useConnection, useLatest } from "../react/provider.js";
 import { DEFAULT_REWIND } from "../react/timeline.js";
 import { useGate } from "./gate.js";
 import { Responses } from "./responses.js";
-import { type RequestOptions, Room, type TrustOptions } from "./room.js";
+import {
+  type RequestOptions,
+  Room,
+  ROOM_OPTIONS,
+  type TrustOptions,
+} from "./room.js";
 import {
   type ChatMessage,
   isAwaited,
@@ -33,6 +39,16 @@ import {
 } from "./turns.js";
 
 const NO_TURNS: Turn[] = [];
+
+const CHAT_OPTIONS = [
+  "id",
+  "rewind",
+  "fetchHistory",
+  "onFinish",
+  "onError",
+  "onData",
+  ...ROOM_OPTIONS,
+] as const;
 
 /** The options of `useOncewireChat`. */
 export interface ChatOptions
@@ -72,15 +88,10 @@ export interface ChatResult
  * `useChat` for a group. It resumes after a reload, and a worker's retry
  * replaces the half answer.
  */
-export function useOncewireChat({
-  id,
-  rewind = DEFAULT_REWIND,
-  fetchHistory,
-  onFinish,
-  onError,
-  onData,
-  ...request
-}: ChatOptions): ChatResult {
+export function useOncewireChat(given: ChatOptions): ChatResult {
+  checkOptions(given, CHAT_OPTIONS);
+  const { id, rewind = DEFAULT_REWIND, fetchHistory, ...rest } = given;
+  const { onFinish, onError, onData, ...request } = rest;
   const { client } = useConnection();
   const {
     messages: _,

@@ -69,6 +69,16 @@ export interface TrustOptions {
   trustedUserIds?: readonly string[];
 }
 
+/** The names of `RequestOptions` and `TrustOptions`. */
+export const ROOM_OPTIONS = [
+  "api",
+  "earlierMessages",
+  "headers",
+  "body",
+  "fetch",
+  "trustedUserIds",
+] as const;
+
 export interface RoomOptions extends RequestOptions, TrustOptions {
   /**
    * True if the caller shows the room's turns instead of the chunks, so that a

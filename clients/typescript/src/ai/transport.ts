@@ -1,9 +1,15 @@
 /** The transport for the AI SDK's own `useChat`. */
 import type { ChatTransport, UIMessage, UIMessageChunk } from "ai";
 
+import { checkOptions } from "../arguments.js";
 import type { OncewireClient } from "../index.js";
 import { DEFAULT_REWIND } from "../react/timeline.js";
-import { type RequestOptions, Room, type TrustOptions } from "./room.js";
+import {
+  type RequestOptions,
+  Room,
+  ROOM_OPTIONS,
+  type TrustOptions,
+} from "./room.js";
 
 /** The chats that a transport remembers for `stop`. */
 const ROOMS_MAX = 100;
@@ -35,6 +41,7 @@ export class OncewireChatTransport<
   readonly #rooms = new Map<string, Room>();
 
   constructor(options: TransportOptions) {
+    checkOptions(options, ["client", "rewind", ...ROOM_OPTIONS]);
     if (!options.client) {
       throw new TypeError(
         "the transport needs a client; render the chat once useConnection() has one",
