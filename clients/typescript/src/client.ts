@@ -284,7 +284,7 @@ export class OncewireClient {
    * after a restart, ask for a `rewind`. Throws a `RefusedError` if an argument
    * is invalid.
    */
-  group(name: string, options: JoinOptions = {}): Group {
+  group<Json = any>(name: string, options: JoinOptions = {}): Group<Json> {
     checkOptions(options, ["rewind", "metadata"]);
     if (this.#settings.acknowledge === "processed") {
       throw new TypeError(
@@ -368,7 +368,7 @@ export class OncewireClient {
    * dropped some, or the previous client has stopped with them, that iteration
    * throws the same error.
    */
-  messages(): AsyncGenerator<Message, void> {
+  messages<Json = any>(): AsyncGenerator<Message<Json>, void> {
     return cancellable((signal) => this.#messages(signal));
   }
 
@@ -394,11 +394,11 @@ export class OncewireClient {
    * Calls the hub's event handler, and returns its response. After the code
    * `InternalServerError`, the same id may be tried again.
    */
-  async invoke(
+  async invoke<Json = any>(
     event: string,
     data: Payload,
     options: Api.InvokeOptions = {},
-  ): Promise<Api.InvokeResult> {
+  ): Promise<Api.InvokeResult<Json>> {
     checkOptions(options, ["id", "metadata", "signal", "state"]);
     const { id = randomId(), metadata, signal, state } = options;
     this.#checkRunning();
@@ -520,9 +520,9 @@ export class OncewireClient {
    * SIGINT, `options.signal` or `close` stops it. Resolves when all handlers
    * have stopped, and rejects as the iteration of `subscribe` does.
    */
-  async work(
+  async work<Json = any>(
     name: string,
-    handler: JobHandler,
+    handler: JobHandler<Json>,
     options: WorkOptions = {},
   ): Promise<void> {
     this.#checkRunning();
@@ -534,7 +534,10 @@ export class OncewireClient {
    * Like `work`, but you run and settle the jobs, and handle signals. Each job's
    * lease is renewed until the job is settled.
    */
-  subscribe(name: string, options: SubscribeOptions = {}): Subscription {
+  subscribe<Json = any>(
+    name: string,
+    options: SubscribeOptions = {},
+  ): Subscription<Json> {
     checkOptions(options, ["credit", "renewForSeconds", "worker"]);
     this.#checkRunning();
     this.#allowUnread();

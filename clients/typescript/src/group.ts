@@ -19,7 +19,7 @@ import { StreamReader, type StreamText } from "./stream_reader.js";
  * `RefusedError` if the gateway refuses the join, at first or in a new session,
  * and a `MessagesDroppedError` if 30,000 messages or 32 MiB were left unread.
  */
-export interface Group extends AsyncIterable<GroupMessage> {
+export interface Group<Json = any> extends AsyncIterable<GroupMessage<Json>> {
   readonly name: string;
   /**
    * Resolves when the gateway has accepted the join. Waiting is optional.

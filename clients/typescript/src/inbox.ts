@@ -34,13 +34,13 @@ export const ORPHANS_KEY = "orphans";
 const PASSED_KEY = "passed";
 
 /** What messages and jobs have in common. */
-export interface Envelope {
+export interface Envelope<Json = any> {
   /**
    * Absent if your server sent the message to the connection, its user or the
    * whole hub.
    */
   readonly group?: string;
-  readonly data: Payload;
+  readonly data: Payload<Json>;
   readonly metadata: Metadata;
   /**
    * The publisher's message id, from the metadata. Other publishers may use the
@@ -51,7 +51,7 @@ export interface Envelope {
   readonly fromUserId?: string;
 }
 
-export interface GroupMessage extends Envelope {
+export interface GroupMessage<Json = any> extends Envelope<Json> {
   /**
    * In a group with history, the message's number in its hub. The messages of
    * one transaction share it.
@@ -67,7 +67,7 @@ export interface GroupMessage extends Envelope {
   readonly stream?: StreamPosition;
 }
 
-export interface Message extends GroupMessage {
+export interface Message<Json = any> extends GroupMessage<Json> {
   /** Increases within a session. Gaps are normal. */
   readonly sequenceId: number;
   /**

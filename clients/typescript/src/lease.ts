@@ -56,7 +56,7 @@ export interface ReleaseOptions extends DeadLetterOptions {
  * methods, or in a transaction. They reject with the code `Stale` if the lease
  * has ended. After any attempt to settle, the lease is no longer renewed.
  */
-export interface Job extends Envelope {
+export interface Job<Json = any> extends Envelope<Json> {
   readonly subscription: string;
   /** The number of this attempt, from 1. After a release, it is the same. */
   readonly attempt: number;

@@ -150,9 +150,9 @@ export interface JoinResult {
   complete?: boolean;
 }
 
-export interface InvokeResult {
+export interface InvokeResult<Json = any> {
   /** Absent if the handler's response had no body. */
-  data?: Payload;
+  data?: Payload<Json>;
   metadata: Metadata;
   /** True if this is the stored response to an earlier attempt. */
   duplicate: boolean;

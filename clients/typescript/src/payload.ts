@@ -4,10 +4,10 @@
 import type { Content } from "./frames.js";
 import { fromBase64, isBytes, toBase64 } from "./host.js";
 
-interface Kinds {
+interface Kinds<Json> {
   text: string;
   /** Anything that `JSON.stringify` accepts, except `null`. */
-  json: any;
+  json: Json;
   binary: Uint8Array;
   /** An encoded `google.protobuf.Any`. */
   protobuf: Uint8Array;
@@ -15,13 +15,14 @@ interface Kinds {
 
 /**
  * The data of a message. Exactly one property is set: `{ text }`, `{ json }`,
- * `{ binary }` or `{ protobuf }`.
+ * `{ binary }` or `{ protobuf }`. `Json` is the type that you expect; nothing
+ * checks a message against it.
  */
-export type Payload = {
-  [K in keyof Kinds]: Pick<Kinds, K> & {
-    [_ in Exclude<keyof Kinds, K>]?: undefined;
+export type Payload<Json = any> = {
+  [K in keyof Kinds<Json>]: Pick<Kinds<Json>, K> & {
+    [_ in Exclude<keyof Kinds<Json>, K>]?: undefined;
   };
-}[keyof Kinds];
+}[keyof Kinds<Json>];
 
 /**
  * Copies a payload into a form that can be stored as JSON. Returns no

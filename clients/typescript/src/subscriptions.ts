@@ -46,7 +46,7 @@ export interface SubscribeOptions {
  * subscription was deleted, and `Stale` if the producer epoch was fenced. Only
  * a new `subscribe` starts again.
  */
-export interface Subscription extends AsyncIterable<Job> {
+export interface Subscription<Json = any> extends AsyncIterable<Job<Json>> {
   /** Resolves when the gateway has first accepted this worker. */
   readonly ready: Promise<void>;
   /**

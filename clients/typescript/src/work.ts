@@ -28,7 +28,7 @@ const EXIT_SECONDS = 1;
  * Unless it settles the job itself, the job is completed when it returns. It is
  * abandoned if the handler throws, or `job.signal` was aborted.
  */
-export type JobHandler = (job: Job) => unknown;
+export type JobHandler<Json = any> = (job: Job<Json>) => unknown;
 
 export interface WorkOptions extends Omit<SubscribeOptions, "credit"> {
   /** How many handlers run at a time, up to 1,000. Default: 1. */

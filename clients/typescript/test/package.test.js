@@ -46,6 +46,26 @@ test("it installs by path from a fresh clone, with types", async (t) => {
      export const wrong = () => client.publish("group", { text: "a", json: 1 });
      console.log(client.outstanding);`,
   );
+  await writeFile(
+    path.join(application, "types.ts"),
+    `import type { OncewireClient } from "oncewire-client";
+     import { useMessages } from "oncewire-client/react";
+     import { Hub } from "oncewire-client/server";
+     type Place = { lat: number };
+     /** It accepts neither \`any\` nor another type. */
+     declare function isPlace<T extends Place | undefined>(json: T, ...ifAny: 0 extends 1 & T ? [never] : []): void;
+     export async function read(client: OncewireClient) {
+       for await (const { data } of client.group<Place>("a", { rewind: 1 })) isPlace(data.json);
+       for await (const { data } of client.messages<Place>()) isPlace(data.json);
+       for await (const { data } of client.subscribe<Place>("a")) isPlace(data.json);
+       await client.work<Place>("a", ({ data }) => isPlace(data.json));
+       isPlace((await client.invoke<Place>("a", { text: "" })).data?.json);
+       for (const { data } of useMessages<Place>("a").messages) isPlace(data?.json);
+       const [stored] = (await new Hub("chat").history<Place>("a")).value;
+       if (stored.dataType === "json") isPlace(stored.data);
+       for await (const { data } of client.group("a")) console.log(data.json.anything);
+     }`,
+  );
   const run = (command, ...args) =>
     promisify(execFile)(command, args, { cwd: application }).catch((error) =>
       assert.fail(`${error.message}${error.stdout}`),
@@ -71,6 +91,7 @@ test("it installs by path from a fresh clone, with types", async (t) => {
     "--module",
     "nodenext",
     "main.ts",
+    "types.ts",
   );
   assert.equal((await run(process.execPath, "main.js")).stdout, "0\n");
 });

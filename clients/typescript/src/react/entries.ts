@@ -18,7 +18,7 @@ export const ENTRIES_MAX = 10_000;
  * A message, which has `data`, or a whole stream. An entry that has not changed
  * stays the same object.
  */
-export type Entry = Pick<
+export type Entry<Json = any> = Pick<
   GroupMessage,
   "metadata" | "fromUserId" | "revision" | "position"
 > & {
@@ -29,7 +29,7 @@ export type Entry = Pick<
   readonly key: number;
 } & (
     | {
-        readonly data: Payload;
+        readonly data: Payload<Json>;
         readonly stream?: undefined;
         readonly dataParts?: undefined;
       }
@@ -40,13 +40,13 @@ export type Entry = Pick<
          * The parts that are not text. Each attempt has one array, which grows
          * in place.
          */
-        readonly dataParts: readonly DataPart[];
+        readonly dataParts: readonly DataPart<Json>[];
       }
   );
 
 /** A part of a stream that is not text. */
-export interface DataPart {
-  readonly data: Payload;
+export interface DataPart<Json = any> {
+  readonly data: Payload<Json>;
   /** The length of the stream's text before this part. */
   readonly textLength: number;
 }

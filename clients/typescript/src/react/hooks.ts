@@ -30,8 +30,8 @@ export interface MessagesOptions {
 }
 
 /** The result of `useMessages`. */
-export interface MessagesResult extends Omit<
-  Snapshot,
+export interface MessagesResult<Json = any> extends Omit<
+  Snapshot<Json>,
   "failure" | "historyError" | "gapAfter"
 > {
   /**
@@ -50,10 +50,10 @@ export interface MessagesResult extends Omit<
  * Joins a group, and returns its last messages, up to 10,000, each once and in
  * order.
  */
-export function useMessages(
+export function useMessages<Json = any>(
   group: string,
   options: MessagesOptions = {},
-): MessagesResult {
+): MessagesResult<Json> {
   checkOptions(options, ["rewind", "fetchHistory"]);
   const { rewind = DEFAULT_REWIND, fetchHistory } = options;
   const source = useSource(group, rewind);

@@ -14,9 +14,9 @@ export const DEFAULT_REWIND = 50;
  */
 const BATCH_MS = 30;
 
-export interface Snapshot {
+export interface Snapshot<Json = any> {
   /** Oldest first. */
-  readonly messages: readonly Entry[];
+  readonly messages: readonly Entry<Json>[];
   /** True until the rewind has arrived, or has failed. */
   readonly isLoading: boolean;
   /**
