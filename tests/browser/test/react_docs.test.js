@@ -1,12 +1,13 @@
-/** The samples of "Build a chat room" and of the React client's page. */
+/** The samples of "Build a chat room" and of the pages of the React client and the server's client. */
 import assert from "node:assert/strict";
-import { mkdir, writeFile } from "node:fs/promises";
+import { mkdir, symlink, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
+import { HttpProxy } from "../../../clients/typescript/test/support/http_proxy.js";
 import { page as docsPage } from "../../sdk/js/support/pages.js";
 import { freePort } from "../../sdk/js/support/ports.js";
-import { BUILD_PATIENCE_MS, Reader } from "../../sdk/js/support/reader.js";
+import { BUILD_PATIENCE_MS, dev, Reader } from "../../sdk/js/support/reader.js";
 import { Browser } from "../support/browser.js";
 import {
   applicationFolder,
@@ -22,6 +23,35 @@ const NPM = `case "$*" in
 install*) shift; for package; do [ -d "${PACKAGES}/$package" ]; ln -s "${PACKAGES}/$package" node_modules/; done ;;
 *) exit 1 ;;
 esac`;
+
+const IN_EDGE_RUNTIME = 'export const runtime = "edge";';
+
+/** Its request's body is a connection string. */
+const EDGE_ROUTE = `import { Hub, streamTexts } from "oncewire-client/server";
+  export async function POST(request) {
+    const hub = new Hub("chat", await request.text(), { retrySeconds: 240 });
+    await hub.publish("room.edge", { binary: Uint8Array.of(255) });
+    await hub.transaction([{ group: "room.edge", data: { json: 1 } }]);
+    const start = (controller) => {
+      controller.enqueue("a\\ud83d");
+      controller.enqueue("\\ude00b");
+      controller.close();
+    };
+    await hub.stream("room.edge", () => new ReadableStream({ start }), { id: "a" });
+    const { value } = await hub.history("room.edge");
+    const nowhere = new Hub("chat", "Endpoint=http://127.0.0.1:2;AccessKey=a", { retrySeconds: 0 });
+    const failures = [
+      hub.getSubscription("none"),
+      hub.history("room.edge", { signal: AbortSignal.abort() }),
+      nowhere.publish("room.edge", { text: "" }),
+    ].map((call) => call.catch(({ name, code }) => (name === "RefusedError" ? code : name)));
+    return Response.json({
+      runtime: typeof EdgeRuntime,
+      data: value.slice(0, 2).map(({ data }) => data),
+      text: streamTexts(value).get("a"),
+      failures: await Promise.all(failures),
+    });
+  }`;
 
 test("the chat room has messages, presence and older messages, and outlasts a killed gateway", async (t) => {
   const tutorial = docsPage("docs/tutorials/chat-room.md");
@@ -89,10 +119,12 @@ test("Next.js renders the guide's provider and chat on the server, and they work
   const reader = await Reader.start(t);
   const folder = await applicationFolder(t);
   const rewrites = [
-    { source: "/api/url", destination: `${scene.origin}/api/url?user=ada` },
     { source: "/api/:rest*", destination: `${scene.origin}/api/:rest*` },
   ];
+  const serverGuide = docsPage("docs/clients/oncewire-server.md");
   const files = {
+    "app/api/url/route.js": serverGuide.block("js", "GET()") + IN_EDGE_RUNTIME,
+    "app/edge/route.js": EDGE_ROUTE + IN_EDGE_RUNTIME,
     "next.config.mjs": `export default { turbopack: { root: "${path.dirname(folder)}" }, rewrites: async () => ${JSON.stringify(rewrites)} };`,
     "app/realtime.jsx": guide.block("jsx", "OncewireProvider"),
     "app/chat.jsx": guide.block("jsx", "useOncewireChat"),
@@ -110,17 +142,55 @@ test("Next.js renders the guide's provider and chat on the server, and they work
       import { Others } from "./others";
       export default () => <><Others /><Chat /></>;`,
   };
-  await mkdir(path.join(folder, "app"));
+  for (const route of ["api/url", "edge"])
+    await mkdir(path.join(folder, "app", route), { recursive: true });
   for (const [name, text] of Object.entries(files))
     await writeFile(path.join(folder, name), text);
   const port = await freePort();
-  const next = (command) =>
+  const next = (command, env) =>
     reader.runPrinted(
       `cd "${folder}"; exec "${PACKAGES}/.bin/next" ${command}`,
-      { env: { NEXT_TELEMETRY_DISABLED: "1" } },
+      { env: { NEXT_TELEMETRY_DISABLED: "1", ...env } },
     );
   await next("build").done(BUILD_PATIENCE_MS);
-  await next(`start --hostname 127.0.0.1 --port ${port}`).printed(/Ready/);
+  await next(`start --hostname 127.0.0.1 --port ${port}`, {
+    ONCEWIRE_CONNECT: scene.gateway.connectionString,
+  }).printed(/Ready/);
+
+  await t.test(
+    "Hub works in the edge runtime, although responses are lost",
+    async (t) => {
+      const proxy = await HttpProxy.start(t, scene.gateway);
+      proxy.loseEveryOther(":send", ":transaction", ":append", "GET");
+      const response = await fetch(`http://127.0.0.1:${port}/edge`, {
+        method: "POST",
+        body: proxy.connectionString,
+      });
+      assert.deepEqual(await response.json(), {
+        runtime: "string",
+        data: ["/w==", 1],
+        text: "a😀b",
+        failures: ["NotFound", "AbortError", "UnavailableError"],
+      });
+      assert.ok(proxy.lost >= 4);
+    },
+  );
+
+  await t.test(
+    "the server's guide publishes and reads in Node.js",
+    async () => {
+      await dev(reader);
+      await writeFile(
+        path.join(folder, "publish.mjs"),
+        serverGuide.block("js", "hub.publish"),
+      );
+      await symlink(folder, path.join(reader.folder, "application"));
+      const commands = `${serverGuide.block("sh", "export")}node application/publish.mjs`;
+      const [line] = await reader.run(commands).done();
+      assert.match(line, /^hello,1,2,one ,?two,?$/);
+      assert.deepEqual(serverGuide.leftOut(), []);
+    },
+  );
 
   await scene.publish({
     type: "question",
