@@ -166,8 +166,9 @@ class TabStorage {
       if (value === undefined) sessionStorage.removeItem(this.#prefix + key);
     }
     for (const [key, value] of changes) {
-      if (value !== undefined)
+      if (value !== undefined) {
         sessionStorage.setItem(this.#prefix + key, value);
+      }
     }
   }
 

@@ -53,8 +53,9 @@ export class Hub {
         : { connectionString: second, ...third };
     checkOptions(options, ["connectionString", "retrySeconds"]);
     const { connectionString, retrySeconds = 10 } = options;
-    if (!(retrySeconds >= 0))
+    if (!(retrySeconds >= 0)) {
       throw new TypeError("retrySeconds must be 0 or more");
+    }
     this.#rest = new Rest(name, connectionString, retrySeconds);
   }
 
@@ -187,8 +188,9 @@ export class Hub {
       const { status } = await this.#track(this.#rest.send(call));
       return status !== 202;
     } catch (error) {
-      if (error instanceof RefusedError && error.code === "NotFound")
+      if (error instanceof RefusedError && error.code === "NotFound") {
         return false;
+      }
       throw error;
     }
   }

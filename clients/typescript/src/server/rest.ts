@@ -203,8 +203,9 @@ export class Rest {
 export function segment(name: string): string {
   // A URL can't hold these: they would lead to another resource.
   const isValid = isText(name) && !["", ".", ".."].includes(name);
-  if (!isValid)
+  if (!isValid) {
     throw new TypeError(`${JSON.stringify(name)} is not a valid name`);
+  }
   return encodeURIComponent(name);
 }
 
