@@ -81,8 +81,12 @@ export function abortWith(controller: AbortController, reason: unknown): void {
 /** Why a signal was aborted. */
 export function reasonOf(signal: AbortSignal): unknown {
   if (signal.reason !== undefined) return signal.reason;
-  const error = new Error("the operation was aborted");
-  return Object.assign(error, { name: "AbortError" });
+  return newAbortError("the operation was aborted");
+}
+
+/** React Native has no `DOMException`. */
+export function newAbortError(message: string): Error {
+  return Object.assign(new Error(message), { name: "AbortError" });
 }
 
 function bytesOf(characters: string): Uint8Array<ArrayBuffer> {

@@ -4,6 +4,7 @@ import { RefusedError } from "./errors.js";
 import { abortWith } from "./host.js";
 import type { StreamOptions } from "./options.js";
 import {
+  ABORT_MESSAGE,
   checkSource,
   discard,
   partsOf,
@@ -13,9 +14,6 @@ import type { StreamWriter } from "./streams.js";
 
 const IDLE_TIMEOUT_DEFAULT_MS = 300_000;
 const KEEPALIVES_PER_TIMEOUT = 3;
-
-/** Members see this instead of the error's text, which may hold secrets. */
-const ABORT_MESSAGE = "The writer failed.";
 
 interface Client {
   openStream(group: string, options: StreamOptions): Promise<StreamWriter>;

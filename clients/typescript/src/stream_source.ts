@@ -6,6 +6,11 @@ import { deferred, ignore } from "./async.js";
 import { ASYNC_ITERATOR, isBytes } from "./host.js";
 import type { Payload } from "./payload.js";
 
+/**
+ * What members see if a source throws. The error's own text may hold secrets.
+ */
+export const ABORT_MESSAGE = "The writer failed.";
+
 type Chunks = AsyncIterable<unknown> | Iterable<unknown> | ReadableStream;
 
 /**

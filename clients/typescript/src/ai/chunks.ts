@@ -1,6 +1,7 @@
 /** Turns the states of a turn into the chunks of a response. It does no I/O. */
 import type { UIMessageChunk } from "ai";
 
+import { newAbortError } from "../host.js";
 import { GAP } from "../react/entries.js";
 import { AnswerError } from "./errors.js";
 import { isAwaited, type Turn } from "./turns.js";
@@ -98,6 +99,5 @@ export class Chunks {
 
 /** `useChat` takes this for a Stop, and not for a failure. */
 export function abortError(): Error {
-  const error = new Error("the answer is no longer read");
-  return Object.assign(error, { name: "AbortError" });
+  return newAbortError("the answer is no longer read");
 }

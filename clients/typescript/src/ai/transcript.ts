@@ -3,6 +3,7 @@
  * builds messages asynchronously. A snapshot waits for that, so that no answer
  * is seen as complete without its last parts.
  */
+import { isThenable } from "../async.js";
 import type { DataPart, Entry } from "../react/entries.js";
 import { LOADING, type Snapshot, type Source } from "../react/timeline.js";
 import { type Answer, Attempt } from "./answer.js";
@@ -63,7 +64,7 @@ export class Transcript {
     for (const entry of messages) {
       if (!entry.stream) continue;
       const answer = this.#attemptOf(entry.dataParts).update(entry.stream);
-      if (answer instanceof Promise) {
+      if (isThenable(answer)) {
         pending.push(answer.then((done) => answers.set(entry, done)));
       } else {
         answers.set(entry, answer);

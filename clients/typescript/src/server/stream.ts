@@ -7,6 +7,7 @@ import { RefusedError } from "../errors.js";
 import type { Content } from "../frames.js";
 import { type Payload, toContent } from "../payload.js";
 import {
+  ABORT_MESSAGE,
   checkSource,
   discard,
   partsOf,
@@ -22,8 +23,6 @@ const BATCH_LENGTH_MAX = 64 * 1024;
 /** A keepalive's response is also how a silent writer learns of a Stop. */
 const KEEPALIVE_MS = 1_000;
 const ABORT_RETRY_SECONDS = 5;
-/** Members see this instead of the error's text, which may hold secrets. */
-const ABORT_MESSAGE = "The writer failed.";
 
 export class Writer {
   readonly #rest: Rest;
