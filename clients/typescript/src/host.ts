@@ -55,7 +55,9 @@ export function randomId(): string {
   if (typeof globalThis.crypto?.getRandomValues === "function") {
     crypto.getRandomValues(words);
   } else {
-    words.set(words.map(() => Math.random() * 2 ** 32));
+    for (let index = 0; index < words.length; index++) {
+      words[index] = Math.random() * 2 ** 32;
+    }
     // Two devices may have the same seed.
     words[0]! ^= Date.now();
   }

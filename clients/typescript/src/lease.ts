@@ -205,7 +205,8 @@ export class Lease {
       () => this.end(),
       (error) => {
         this.#explain(error);
-        this.end(!this.#hasEnded && isStale(error) ? error : undefined);
+        if (!this.#hasEnded && isStale(error)) this.end(error);
+        else this.end();
         throw error;
       },
     );

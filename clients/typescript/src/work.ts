@@ -82,12 +82,12 @@ export async function work(
   const runner = new Runner(worker, handler, graceSeconds);
   const stop = () => void runner.stop();
   signal?.addEventListener("abort", stop);
-  const ignoreSignals = signal ? undefined : stopOnSignals(runner);
+  const stopListening = signal ? undefined : stopOnSignals(runner);
   try {
     await runner.run(concurrency);
   } finally {
     signal?.removeEventListener("abort", stop);
-    ignoreSignals?.();
+    stopListening?.();
   }
 }
 

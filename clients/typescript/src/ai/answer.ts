@@ -122,13 +122,12 @@ export class Attempt {
     }
     this.#assembler ??= new Assembler();
     const { message, failure } = await this.#assembler.catchUp(chunks);
+    let chunkCount = chunks.length;
     if (failure) {
+      chunkCount = this.#answer?.chunkCount ?? 0;
       const code = stream.truncated ? "Gap" : "Unsupported";
       error = new AnswerError(code, failure.message);
     }
-    const chunkCount = failure
-      ? (this.#answer?.chunkCount ?? 0)
-      : chunks.length;
     return this.#keep({ stream, chunks, chunkCount, message, error });
   }
 }
@@ -151,14 +150,20 @@ async function errorOf(chunk: any): Promise<Error | undefined> {
  */
 function join(chunks: any[], chunk: any): void {
   const last = chunks.at(-1);
-  const key = DELTAS.get(chunk?.type) ?? "";
-  const restOf = (delta: any) => JSON.stringify({ ...delta, [key]: "" });
-  const hasText = (delta: any) => key && typeof delta?.[key] === "string";
-  if (hasText(last) && hasText(chunk) && restOf(last) === restOf(chunk)) {
+  const key = DELTAS.get(chunk?.type);
+  if (key && differOnlyInText(last, chunk, key)) {
     chunks[chunks.length - 1] = { ...last, [key]: last[key] + chunk[key] };
   } else {
     chunks.push(chunk);
   }
+}
+
+/** True if both chunks have a text in `key`, and are otherwise equal. */
+function differOnlyInText(one: any, other: any, key: string): boolean {
+  if (typeof one?.[key] !== "string") return false;
+  if (typeof other[key] !== "string") return false;
+  const restOf = (chunk: any) => JSON.stringify({ ...chunk, [key]: "" });
+  return restOf(one) === restOf(other);
 }
 
 /** Lets the SDK build the message, so that its parts are those of `useChat`. */
@@ -192,7 +197,8 @@ class Assembler {
     }
     this.#count = chunks.length;
     // Not every chunk yields a state, so a further one has to mark the end.
-    const messageMetadata = { [MARK]: ++this.#mark };
+    this.#mark++;
+    const messageMetadata = { [MARK]: this.#mark };
     this.#input.enqueue({ type: "message-metadata", messageMetadata });
     for (;;) {
       const { value } = await this.#states.read();

@@ -113,9 +113,8 @@ export class Hub {
     options: Api.TransactionOptions = {},
   ): Promise<void> {
     checkOptions(options, ["requestId", "firstSent", "signal"]);
-    await this.#json(transactionCall(messages, options), {
-      signal: options.signal,
-    });
+    const call = transactionCall(messages, options);
+    await this.#json(call, { signal: options.signal });
   }
 
   /**
@@ -129,14 +128,9 @@ export class Hub {
     checkOptions(options, ["last", "before", "signal"]);
     const { last = 50, before, signal } = options;
     const query = { last, before: before || undefined };
+    const listing = this.#rest.pages(messagesPath(group), query, signal);
     const pages: History<Json>[] = [];
-    for await (const page of this.#rest.pages(
-      messagesPath(group),
-      query,
-      signal,
-    )) {
-      pages.push(page);
-    }
+    for await (const page of listing) pages.push(page);
     return { ...pages.at(-1)!, value: pages.flatMap(({ value }) => value) };
   }
 
@@ -168,7 +162,8 @@ export class Hub {
   ): Promise<boolean> {
     checkOptions(options, ["id", "metadata", "idleTimeoutMs", "signal"]);
     const path = streamPath(group, options.id ?? randomId());
-    return this.#track(new Writer(this.#rest, path, options).write(source));
+    const writer = new Writer(this.#rest, path, options);
+    return this.#track(writer.write(source));
   }
 
   /**
@@ -241,10 +236,8 @@ export class Hub {
     name: string,
     options: Api.CallOptions = {},
   ): Promise<void> {
-    await this.#json(
-      { method: "DELETE", path: subscriptionPath(name) },
-      options,
-    );
+    const call = { method: "DELETE", path: subscriptionPath(name) };
+    await this.#json(call, options);
   }
 
   /** Yields a subscription's messages in one state. It leases nothing. */
