@@ -448,6 +448,8 @@ export class OncewireClient {
   /**
    * Writes a whole stream. Resolves to true if it is complete, and to false if
    * it was cancelled. If the source throws, it aborts the stream and rejects.
+   * It also rejects if the stream is refused or fails, such as with the code
+   * `Stale` once the lease of `options.job` has ended.
    */
   stream(
     group: string,

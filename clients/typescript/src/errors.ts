@@ -19,7 +19,8 @@ export class RefusedError extends Error {
   constructor(
     /**
      * The gateway's name for the error, such as `Forbidden`, `BadRequest`,
-     * `PayloadMismatch`, `Compacted` or `Stale`.
+     * `PayloadMismatch`, `Compacted` or `Stale`. `Hub` has `NotAGateway` for a
+     * response from elsewhere, such as a proxy.
      */
     readonly code: string,
     message: string,

@@ -48,6 +48,7 @@ export interface StreamWriter {
   abort(details?: AbortDetails): Promise<void>;
 }
 
+/** What members are told about an abort. Each text is cut to 1,024 bytes. */
 interface AbortDetails {
   message?: string;
   userErrorCode?: string;
@@ -276,7 +277,7 @@ export class Streams {
   }
 }
 
-/** A caught error is welcome too, whatever other properties it has. */
+/** Also accepts a caught error, whose other properties are left out. */
 function errorOf(details: AbortDetails): AbortDetails {
   if (!(details instanceof Error)) {
     checkOptions(details, ["message", "userErrorCode"]);

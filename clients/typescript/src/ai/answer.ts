@@ -33,7 +33,7 @@ export interface Answer {
   readonly chunkCount: number;
   /** Absent while the stream has only text. */
   readonly message?: UIMessage<any>;
-  /** That of an `error` chunk, or why a part can't be shown. */
+  /** The error of an `error` chunk, or why a part can't be shown. */
   readonly error?: Error;
 }
 
@@ -52,7 +52,10 @@ export class Attempt {
     this.#dataParts = dataParts;
   }
 
-  /** Text alone needs no promise. It never rejects. */
+  /**
+   * Returns the answer for this state of the stream: at once if it has only
+   * text, and otherwise as a promise, which never rejects.
+   */
   update(stream: StreamText): Answer | Promise<Answer> {
     if (this.#answer?.stream === stream) return this.#answer;
     if (this.#answer?.error) return this.#keep({ ...this.#answer, stream });
@@ -68,7 +71,10 @@ export class Attempt {
     return answer;
   }
 
-  /** Returns what is new in the stream. Only chunks that it makes are valid. */
+  /**
+   * Returns the chunks that are new in the stream. Those from data parts have
+   * yet to be validated.
+   */
   #read({ text, status }: StreamText): any[] {
     const added: any[] = [];
     for (const { textLength, data } of this.#dataParts.slice(this.#dataCount)) {

@@ -250,7 +250,7 @@ export class Room {
     return withParts.slice(-earlierMessages - 1);
   }
 
-  /** Adds to a question that is asked again the answers that it removes. */
+  /** If the question was asked before, names the answers that it replaces. */
   #withReplaced(message: ChatMessage): ChatMessage {
     const own = this.own();
     const index = own.findIndex(

@@ -150,7 +150,7 @@ class Order {
     }
   }
 
-  /** A user chooses `answerIds`, so those of other users don't count. */
+  /** `answerIds` come from a user, who must not remove another's turns. */
   #removeNamed(
     answerIds: unknown[],
     kept: string,

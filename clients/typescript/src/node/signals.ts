@@ -1,7 +1,7 @@
 /**
  * Stops workers on SIGTERM and SIGINT. A listener keeps Node.js from ending the
- * process, so this module ends it in the end, unless the application listens
- * too.
+ * process, so this module exits once the workers have stopped, unless the
+ * application listens too.
  */
 import type { Stoppable } from "../signals.js";
 
@@ -12,7 +12,7 @@ type Signal = keyof typeof EXIT_CODES;
 /** How long the code after `work` may take before the process exits. */
 const CLEANUP_MS = 5_000;
 
-/** They share one listener, so that none takes another for the application. */
+/** All workers share one listener, so that any other is the application's. */
 const workers = new Set<Stoppable>();
 
 /** See `../signals.ts`. */

@@ -3,7 +3,9 @@ import type { Metadata, StreamPosition } from "../frames.js";
 
 /** The gateway's JSON for a message. Bytes are in base64. */
 export type StoredMessage<Json = any> = {
+  /** The message's number in its hub. */
   revision: number;
+  /** When it was published, in RFC 3339. */
   time: string;
   fromUserId?: string;
   metadata?: Metadata;
@@ -15,9 +17,12 @@ export type StoredMessage<Json = any> = {
 
 /** A message of a subscription. The OpenAPI description has more properties. */
 export type QueuedMessage<Json = any> = StoredMessage<Json> & {
+  /** The job's idempotency key, which `replay` takes. */
   key: string;
   group: string;
+  /** Its attempts so far, without those that were released. */
   attempts: number;
+  /** The last reason that a worker has given. */
   reason?: string;
 };
 

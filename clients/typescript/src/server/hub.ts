@@ -224,6 +224,7 @@ export class Hub {
     return this.#json({ method: "GET", path: subscriptionPath(name) }, options);
   }
 
+  /** Returns all subscriptions of the hub. */
   async listSubscriptions(
     options: Api.CallOptions = {},
   ): Promise<Api.Subscription[]> {
