@@ -65,6 +65,11 @@ class Lease:
     def has_ended(self) -> bool:
         return self.state in (State.SETTLED, State.LOST)
 
+    @property
+    def is_taken(self) -> bool:
+        """True if the handler no longer has the job: its lease is lost or revoked."""
+        return self.state is State.LOST or self.is_revoked()
+
     def is_revoked(self) -> bool:
         return self.revocation is not None
 
@@ -164,8 +169,7 @@ class Lease:
         self.cancelled.set()
 
     def raise_if_taken(self) -> None:
-        """Raises LeaseLost if the handler no longer has the job."""
-        if self.state is State.LOST or self.is_revoked():
+        if self.is_taken:
             raise self.loss()
 
     def loss(self) -> LeaseLost:

@@ -323,7 +323,7 @@ class Worker(abc.ABC):
             self._renewals.submit(lambda: self._renew(lease))
         if is_running and self._is_past_grace():
             lease.revoke(STOPPED)
-        if attempt.cancel and (lease.is_revoked() or lease.state is State.LOST):
+        if attempt.cancel and lease.is_taken:
             attempt.cancel()
             attempt.cancel = None
 
@@ -435,8 +435,7 @@ def _log_failure(attempt: Attempt, error: BaseException | None) -> None:
     if error is None:
         return
     lease = attempt.lease
-    is_taken = lease.state is State.LOST or lease.is_revoked()
-    if is_taken and isinstance(error, LeaseLost | asyncio.CancelledError):
+    if lease.is_taken and isinstance(error, LeaseLost | asyncio.CancelledError):
         return
     if lease.state is State.SETTLED and not lease.is_aborted:
         log.error(
