@@ -69,7 +69,8 @@ class ThreadWorker(Worker):
         job = Job(attempt.message, attempt.lease, self.hub_rest)
         hook = self._around(job)
         if not isinstance(hook, AbstractContextManager):
-            return self._fail(attempt, TypeError(NEEDS_HOOK))
+            self._fail(attempt, TypeError(NEEDS_HOOK))
+            return
         with hook:
             result = self._handler(job)
             # The body of such a handler has not run, so its job must not be completed.
@@ -175,11 +176,13 @@ class TaskWorker(Worker):
         job = AsyncJob(attempt.message, attempt.lease, self.hub_rest)
         hook = self._around(job)
         if not isinstance(hook, AbstractAsyncContextManager):
-            return self._fail(attempt, TypeError(NEEDS_HOOK))
+            self._fail(attempt, TypeError(NEEDS_HOOK))
+            return
         async with hook:
             result = self._handler(job)
             if not inspect.isawaitable(result):
-                return self._fail(attempt, TypeError(NEEDS_ASYNC))
+                self._fail(attempt, TypeError(NEEDS_ASYNC))
+                return
             await result
 
     def _cancel(self, task: asyncio.Task[None]) -> None:

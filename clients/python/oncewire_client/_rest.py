@@ -125,17 +125,18 @@ class Rest:
             if may_have_run and not may_repeat:
                 is_in_doubt = True
             remaining = deadline - time.monotonic()
-            if remaining <= 0 or not await self._pause(min(pause, remaining), give_up):
+            if remaining > 0:
+                await self._pause(min(pause, remaining), give_up)
+            if remaining <= 0 or give_up():
                 failure = OutcomeUnknown if is_in_doubt else Unavailable
                 raise failure(f"{method} {url}: {problem}")
             backoff = min(2 * backoff, BACKOFF_SECONDS_MAX)
 
-    async def _pause(self, seconds: float, give_up: Callable[[], bool]) -> bool:
-        """Returns False if the caller has given up, even during a long Retry-After."""
+    async def _pause(self, seconds: float, give_up: Callable[[], bool]) -> None:
+        """Returns early if the caller gives up, even during a long Retry-After."""
         while seconds > 0 and not give_up():
             await self.transport.sleep(min(seconds, BACKOFF_SECONDS_MAX))
             seconds -= BACKOFF_SECONDS_MAX
-        return not give_up()
 
     async def _attempt(
         self,
