@@ -15,7 +15,7 @@ from oncewire_client import Hub, LeaseLost, Message
 name = sys.argv[1]
 
 # Stands for any store that outlives the agent and has unique keys. Each statement
-# commits by itself. The tasks run in the worker's thread, one after the other.
+# commits by itself. The tasks run one after the other, but not in this thread.
 database = sqlite3.connect(
     "results.db", timeout=60, isolation_level=None, check_same_thread=False
 )

@@ -88,8 +88,8 @@ def wait_for_failpoint(process):
 
 def _interrupt(number, _):
     if number in signal.pthread_sigmask(signal.SIG_BLOCK, []):
-        # The client's background thread has taken a signal that this thread has
-        # blocked. Let it wait here.
+        # Another thread has taken a signal that this thread has blocked. Let it wait
+        # here.
         signal.raise_signal(number)
     else:
         sys.exit(128 + number)

@@ -17,7 +17,7 @@ from oncewire_client import Hub, LeaseLost
 # watermark covers all earlier ones.
 SUBSCRIPTION = "balances"
 
-# The entries are handled in the worker's thread, one after the other.
+# The entries are handled one after the other, but not in this thread.
 database = sqlite3.connect(
     "ledger.db", timeout=60, isolation_level=None, check_same_thread=False
 )

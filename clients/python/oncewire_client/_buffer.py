@@ -13,7 +13,10 @@ from ._threads import pending
 
 
 class Buffer:
-    """Either side may be a thread or a task, so each waits for a future."""
+    """A bounded queue of parts, from a stream's feeder to its writer.
+
+    Either side may be a thread or a task, so each waits for a future.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -37,7 +40,9 @@ class Buffer:
     # The feeder's side.
 
     def room(self) -> Future[None]:
-        """Is done once the stream is open and a chunk fits, or the buffer is closed."""
+        """Returns a future that is done once the stream is open and the buffer is not
+        full, or the buffer is closed.
+        """
         with self._lock:
             self._room = pending()
             self._notify()
@@ -69,7 +74,7 @@ class Buffer:
             self._notify()
 
     def news(self) -> Future[None]:
-        """Is done once `take` has something to tell."""
+        """Returns a future that is done once there is a part, or the feeder has ended."""
         with self._lock:
             self._news = pending()
             self._notify()
@@ -124,7 +129,7 @@ def _resolve(future: Future[None]) -> None:
 
 
 def _as_ordinary_error(error: BaseException) -> BaseException:
-    """The writer aborts its stream for an ordinary error, and raises it again."""
+    """Wraps an error such as SystemExit, so that the writer aborts its stream for it."""
     if isinstance(error, Exception | asyncio.CancelledError):
         return error
     wrapper = RuntimeError(f"the application raised {type(error).__name__}")

@@ -179,5 +179,7 @@ def _check_chunks(chunks: object) -> None:
 
 
 def _to_close(iterator: object, chunks: object) -> list[object]:
-    """The response object of an SDK is not its own iterator, but holds the connection."""
+    """Returns what must be closed. The response object of an SDK is not its own
+    iterator, but holds the connection.
+    """
     return [chunks] if iterator is chunks else [iterator, chunks]

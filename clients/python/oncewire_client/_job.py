@@ -80,9 +80,9 @@ class AsyncJob(JobFields):
         job ends complete.
 
         The job is settled if this returns: with True for a complete stream, or with
-        False for a cancelled one. If the iterator raises, the job is abandoned. It may
-        also call `release`, `abandon` or `dead_letter`, and then the result is False.
-        The default `stream_id` is the job's `key`.
+        False for a cancelled one. If the iterator raises, the job is abandoned. The
+        iterator may also call `release`, `abandon` or `dead_letter`, and then the
+        result is False. The default `stream_id` is the job's `key`.
         """
         if stream_id is None:
             stream_id = self.key

@@ -133,7 +133,9 @@ class Lease:
 
     @contextlib.contextmanager
     def settling(self) -> Iterator[None]:
-        """Wraps a request that settles the job, unless it raises."""
+        """Wraps a request that settles the job. The job is settled if the block ends
+        without an exception.
+        """
         with self._lock:
             self._require_held()
             self.state = State.SETTLING
@@ -147,8 +149,8 @@ class Lease:
 
     @contextlib.contextmanager
     def streaming(self) -> Iterator[None]:
-        """Wraps the job's stream, whose end settles the job, unless it raises.
-        Meanwhile, the job can be given back, but not completed.
+        """Wraps the job's stream. The job is settled if the block ends without an
+        exception. Meanwhile, it can be given back, but not completed.
         """
         with self._lock:
             self._require_held()

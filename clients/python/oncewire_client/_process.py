@@ -15,7 +15,10 @@ EXIT_SECONDS_MAX = 3.0
 
 
 class Process:
-    """It has no lock, because a signal handler and a forked child use it."""
+    """The workers of this process, and its handler for SIGTERM.
+
+    It has no lock, because a signal handler and a forked child use it.
+    """
 
     def __init__(self) -> None:
         # Each worker's process id. A forked child has a copy, but not the threads.

@@ -46,6 +46,8 @@ OUTAGE_WARNING_SECONDS = 5.0
 # A signal handler can't safely take a lock to wake a thread. So stopping only sets
 # attributes, which are read this often.
 TICK_SECONDS = 0.1
+# The default grace time. With the cleanup, it fits into the 30 seconds after which
+# Kubernetes kills a process.
 GRACE_SECONDS = 25
 # How long `work` waits for the handlers that it has cancelled after the grace time.
 CLEANUP_SECONDS = 3.0
@@ -222,7 +224,7 @@ class Worker(abc.ABC):
 
     @abc.abstractmethod
     def _launch(self, attempt: Attempt) -> None:
-        """Has the handler called elsewhere, between `_begin` and `_finish`."""
+        """Has a thread or a task call `_begin`, the handler and `_finish`."""
 
     @abc.abstractmethod
     async def _exit(self) -> NoReturn:
@@ -235,7 +237,7 @@ class Worker(abc.ABC):
         return attempt.advance(Phase.WAITING, Phase.RUNNING)
 
     def _finish(self, attempt: Attempt, error: BaseException | None) -> None:
-        """Takes the news that a handler has stopped."""
+        """Settles the job of a handler that has stopped, in another thread."""
         # A handler that was cancelled may have returned with its work undone.
         revocation = attempt.lease.revocation
         if attempt.advance(Phase.RUNNING, Phase.OVER):
