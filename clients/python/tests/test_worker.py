@@ -482,19 +482,30 @@ def test_a_blocked_event_loop_is_named_and_costs_only_the_jobs_that_have_begun(
     assert worker.lines.count("next 1: started") == 1
 
 
-def test_a_lease_that_gevents_blocked_loop_has_lost_says_so(admin, gateway, run):
-    admin.update_subscription("jobs", ack_wait_seconds=1)
+def test_a_lease_that_gevents_blocked_loop_has_lost_says_so(
+    admin, gateway, run, tmp_path
+):
+    admin.update_subscription("jobs", ack_wait_seconds=1, deliveries_max=1)
     admin.publish("jobs", 1)
     program = """
+from os.path import exists
 from time import sleep as block
 from gevent import monkey
 monkey.patch_all()
 from oncewire_client import Hub
-Hub("chat").work("jobs", lambda job: block(2))
+
+def handle(job):
+    block(2)
+    while not exists("go"):
+        block(0.02)
+
+Hub("chat").work("jobs", handle)
 """
     worker = run(
         sys.executable, "-c", program, ONCEWIRE_CONNECT=gateway.connection_string
     )
+    count_reaches(admin, "dead", 1)
+    (tmp_path / "go").touch()
     worker.printed("event loop was blocked")
 
 
