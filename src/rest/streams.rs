@@ -164,7 +164,7 @@ fn parse_append(
 }
 
 fn parse_part(json: &[u8]) -> Result<Payload, String> {
-    // The official JavaScript client drops a message whose data is null, which would leave a gap.
+    // The decoder would refuse this too, but without saying why.
     if parse_fields::<PartProperties>(json)?.data.is_none() {
         return Err("data must be given, and not null".to_owned());
     }

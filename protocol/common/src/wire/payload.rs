@@ -36,8 +36,7 @@ pub struct Payload {
     /// The data type of `bytes`.
     #[n(0)]
     pub kind: PayloadKind,
-    /// The content: valid UTF-8 for `Text`, and valid JSON for `Json`. JSON `null` is refused on
-    /// every way in.
+    /// The content: valid UTF-8 for `Text`, and valid JSON other than `null` for `Json`.
     #[cbor(n(1), with = "cbor::bytes")]
     pub bytes: Bytes,
 }

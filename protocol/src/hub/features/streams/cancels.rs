@@ -18,7 +18,8 @@ use crate::wire::{GroupName, StreamId};
 pub const PENDING_CANCELS_MAX: usize = 10_000;
 /// The maximum number of streams that are marked as finished. Above it, the mark that expires first is dropped.
 pub const FINISHED_STREAMS_MAX: usize = 10_000;
-/// The time for which a session's stream is marked as finished, in seconds. The application's has its own.
+/// The time for which a session's stream is marked as finished, in seconds. The application's stream is marked
+/// for its `remember_seconds`.
 const FINISHED_SECONDS: u32 = 300;
 /// The approximate memory of a mark, in bytes.
 const MARK_BYTES: usize = 200;
@@ -28,6 +29,7 @@ const UNCHARGED_MARKS: usize = 16;
 /// See [`StreamMark::name`].
 type Name = [u64; 2];
 
+/// A hub's pending cancels, and its marks of finished streams.
 #[derive(Debug, Default)]
 pub struct Cancels {
     pending: Marks,

@@ -364,7 +364,7 @@ impl OpenStreams {
         {
             self.remove(&key_of(stream));
         }
-        // A lost stream may have used up a pending cancel, so that must not cost this one its parts.
+        // A lost record may have used up the pending cancel. Drop it, or it would cancel this stream too.
         if is_first_part || streamed.change == StreamChange::Start {
             self.cancels.on_start(stream, time);
         }
