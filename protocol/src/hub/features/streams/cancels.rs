@@ -23,8 +23,6 @@ pub const FINISHED_STREAMS_MAX: usize = 10_000;
 const FINISHED_SECONDS: u32 = 300;
 /// The approximate memory of a mark, in bytes.
 const MARK_BYTES: usize = 200;
-/// The number of finished streams whose marks count as part of a hub's fixed memory, and so are not charged.
-const UNCHARGED_MARKS: usize = 16;
 
 /// See [`StreamMark::name`].
 type Name = [u64; 2];
@@ -61,8 +59,7 @@ impl Cancels {
     }
 
     pub fn memory_bytes(&self) -> usize {
-        let finished = self.finished.by_name.len().saturating_sub(UNCHARGED_MARKS);
-        (self.pending.by_name.len() + finished) * MARK_BYTES
+        (self.pending.by_name.len() + self.finished.by_name.len()) * MARK_BYTES
     }
 
     /// Returns the number of pending cancels, including expired ones that have not been removed yet.

@@ -369,7 +369,8 @@ fn streams_need_memory() {
     let mut world = World::with_config(settings(), 1 << 30);
     let alice = world.open("alice");
     let capacity = world.budget.hub_state().capacity();
-    let _filler = world.fill_hub_state(Principal::ANONYMOUS, capacity - 1);
+    // This leaves room for the mark of a finished stream, but an open one fills the pool.
+    let _filler = world.fill_hub_state(Principal::ANONYMOUS, capacity - 201);
     assert_eq!(world.round_trip(&alice, start("s")), ["next s 1"]);
     let answers = exchange(
         &mut world,
