@@ -263,7 +263,7 @@ impl Backlog {
     }
 
     /// Notes that the open message or the reason at `place` is no longer needed.
-    pub fn release(&mut self, place: MessageRef, bytes: u32) {
+    pub fn free(&mut self, place: MessageRef, bytes: u32) {
         let Some((&first, extent)) = self.extents.range_mut(..=place).next_back() else {
             return;
         };

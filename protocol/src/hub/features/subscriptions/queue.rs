@@ -745,14 +745,13 @@ impl Subscription {
 
     /// Frees the stored items of a message that has ended.
     fn free(&mut self, place: MessageRef, message: &OpenMessage) {
-        self.backlog.release(place, message.bytes);
+        self.backlog.free(place, message.bytes);
         self.free_reason(message);
     }
 
     fn free_reason(&mut self, message: &OpenMessage) {
         if let Some(reason) = message.reason {
-            self.backlog
-                .release(reason.place(), reason.bytes.get().into());
+            self.backlog.free(reason.place(), reason.bytes.get().into());
         }
     }
 }
