@@ -21,7 +21,8 @@ const ID_BYTES_MAX = 1_024;
 const TTL_SECONDS_MAX = 300;
 const RELEASE_SECONDS_MAX = 43_200;
 const METADATA_BYTES_MAX = 8_192;
-const JSON_DEPTH_MAX = 64;
+/** The frame around the data is one level more. */
+const JSON_DEPTH_MAX = 63;
 const UINT32_MAX = 2 ** 32 - 1;
 
 const NAME = /^[A-Za-z][\w.-]{0,127}$/;
@@ -39,10 +40,6 @@ export function check(isValid: unknown, rule: string): asserts isValid {
  * decode the frame.
  */
 export function validate(frame: Upstream): void {
-  check(
-    !isDeeper(frame, JSON_DEPTH_MAX),
-    `JSON may be nested ${JSON_DEPTH_MAX} levels deep, including the request around it`,
-  );
   switch (frame.type) {
     case "sendToGroup":
       checkPublish(frame);
@@ -101,6 +98,10 @@ export function checkPayload({ dataType, data }: Content): void {
   check(
     dataType,
     "the data must be one of { text }, { json }, { binary } and { protobuf }, without other properties, and JSON must not be null",
+  );
+  check(
+    dataType !== "json" || !isDeeper(data, JSON_DEPTH_MAX),
+    `JSON may be nested ${JSON_DEPTH_MAX} levels deep`,
   );
   check(
     dataType !== "protobuf" || isAny(toBytes(data)),

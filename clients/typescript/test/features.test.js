@@ -549,6 +549,7 @@ async function features(t, deployment, application, protocol) {
         { json: nested(63) },
         { metadata: { a: "x".repeat(1_024) } },
       );
+      await client.transaction((one) => one.publish("g", { json: nested(63) }));
       await client.publish("g", { json: "\ud800" });
       await client.publish("g", { text: "x".repeat(1024 * 1024 - 100) });
       assert.deepEqual(client.events.sessionLost, []);
