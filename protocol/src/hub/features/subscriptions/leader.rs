@@ -10,6 +10,7 @@ use super::paging::Paging;
 use super::plan::{Plan, Planner, record_bytes_max};
 use super::queue::Subscription;
 use super::read::{BacklogRead, messages_of, queued_message};
+use super::releases::ReleaseDebt;
 use super::state::Subscriptions;
 use crate::hub::base::proposals::{FeaturePurpose, Purpose};
 use crate::hub::base::timer::{APPEND_RETRY_MS, FeatureTimer, Timer};
@@ -78,6 +79,7 @@ struct LeaderEntry {
     /// The memory of `buffer` when the subscription was last planned, in bytes.
     counted_bytes: usize,
     forecast: Forecast,
+    release_debt: ReleaseDebt,
     /// The start of the grace period: the time at which this entry was created, or the last time at which
     /// workers may have been unable to renew their leases.
     available_since: Time,
@@ -120,6 +122,7 @@ impl LeaderEntry {
             buffer: Buffer::default(),
             counted_bytes: 0,
             forecast: Forecast::default(),
+            release_debt: ReleaseDebt::default(),
             available_since: now,
             is_queued: false,
             read: None,
@@ -267,6 +270,11 @@ impl Leader {
             && let Some(entry) = self.entries.get_mut(id)
         {
             entry.on_record(own, record.time, ctx.now);
+        }
+        for (id, cost) in &effects.releases {
+            if let Some(entry) = self.entries.get_mut(id) {
+                entry.release_debt.on_released(*cost);
+            }
         }
         for &(id, part) in &effects.received {
             let offset = validated.offset;
@@ -491,6 +499,7 @@ impl Leader {
             buffer: &entry.buffer,
             expected: entry.forecast.total(),
             grace_end,
+            retries_from: entry.release_debt.ready_at(),
         };
         let mut plan = planner.plan();
         entry.is_active |= plan.needs_refill;
@@ -499,12 +508,14 @@ impl Leader {
             let body = Body::Subscription(record);
             let bytes = body.encoded_bytes();
             let total_bytes = (self.appending_bytes + bytes) as u64;
-            if matches!(body, Body::Subscription(SubscriptionRecord::Assigned(_)))
-                && !self.paging.admits_deliveries(ctx, total_bytes)
-            {
-                let retry_at = ctx.now.plus_ms(APPEND_RETRY_MS);
-                entry.paused_until = retry_at;
-                return ctx.timers.set_earlier(&mut entry.deadline, retry_at, timer);
+            if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = &body {
+                if !self.paging.admits_deliveries(ctx, total_bytes) {
+                    let retry_at = ctx.now.plus_ms(APPEND_RETRY_MS);
+                    entry.paused_until = retry_at;
+                    return ctx.timers.set_earlier(&mut entry.deadline, retry_at, timer);
+                }
+                let debt = &mut entry.release_debt;
+                debt.on_assigned(ctx.now, subscription, assigned);
             }
             self.appending.insert(id, bytes);
             self.appending_bytes += bytes;

@@ -18,6 +18,7 @@
 //!
 //! * [`leader`]: appends the records that `plan` chooses: deliveries and expiries. It keeps messages in a
 //!   `buffer`, which a [`read`] fills. `forecast` lets a settlement and the next delivery share one write.
+//!   `releases` paces the deliveries that releases cause.
 //! * [`paging`]: copies messages into pages, and starts the [`sweep`]s that delete them.
 //! * [`pulls`]: answers the application's pulls.
 //! * [`requests`]: validates a worker's requests. [`sockets`] removes a session's workers when its socket ends.
@@ -40,6 +41,7 @@ pub mod pulls;
 pub mod queue;
 pub mod read;
 pub mod rebuild;
+mod releases;
 pub mod requests;
 pub mod settings;
 pub mod sockets;

@@ -39,6 +39,8 @@ pub struct Planner<'a> {
     pub expected: Capacity,
     /// No lease expires before this time.
     pub grace_end: Time,
+    /// No delayed message is due before this time.
+    pub retries_from: Time,
 }
 
 /// The result of planning.
@@ -194,6 +196,9 @@ impl Planner<'_> {
         let subscription = self.subscription;
         let backlog = &subscription.backlog;
         let mut retries = Retries::default();
+        if self.ctx.now < self.retries_from {
+            return retries;
+        }
         // Counted only if needed, because that visits every worker.
         let mut idle_count = None;
         for (due_at, place) in subscription.delayed.by_time().take(RETRIES_EXAMINED_MAX) {
@@ -346,6 +351,7 @@ impl Planner<'_> {
         let deadlines = [
             lease_end.map(|time| time.max(self.grace_end)),
             subscription.delayed.next_time_after(now),
+            Some(self.retries_from),
             oldest_delayed.map(|(place, message)| self.retention_end(*place, message.published_at)),
             oldest_dead.map(|(died_at, place)| self.retention_end(place, died_at)),
             self.waiting_retention_end(),

@@ -1,6 +1,7 @@
 //! Leases, credit, and the number of writes that a delivery takes.
 
 use super::*;
+use crate::hub::CAUSED_COST;
 use crate::log::{DeathCause, FailureCertainty};
 
 #[test]
@@ -417,4 +418,56 @@ fn retention_ends_waiting_messages_and_those_in_backoff_but_not_leased_ones() {
         world.execute(jobs[0].settle(Outcome::Complete)).unwrap();
         assert_eq!(summaries(&world.pull("q", 9)), ["new/1"]);
     }
+}
+
+/// Returns a hub whose subscription has one job of 1 MiB, which it allows many attempts.
+fn world_with_large_job() -> World {
+    let mut world = world_with(SubscriptionSettings {
+        deliveries_max: 100,
+        ..over("g")
+    });
+    world.publish_numbers(0..1, KIB * KIB);
+    world
+}
+
+/// Settles the job without a delay for as long as it comes back at once, up to 20 times. Returns the count.
+fn count_immediate_returns(world: &mut World, outcome: Outcome) -> u64 {
+    let mut count = 0;
+    while count < 20
+        && let Some(job) = world.pull("q", 1).pop()
+    {
+        let settlement = Settlement {
+            delay_seconds: Some(0),
+            ..job.settlement(outcome)
+        };
+        world
+            .execute(Action::transact(Vec::new(), vec![settlement]))
+            .unwrap();
+        count += 1;
+    }
+    count
+}
+
+#[test]
+fn released_messages_come_back_at_a_rate_and_others_go_ahead_meanwhile() {
+    let mut world = world_with_large_job();
+    assert_eq!(
+        count_immediate_returns(&mut world, Outcome::Release),
+        1 + (CAUSED_COST.burst >> 20)
+    );
+    world.publish_to("g", "next");
+    assert_eq!(summaries(&world.pull("q", 2)), ["next/1"]);
+
+    let pull = world.start_pull("q", 1);
+    world.commit_all();
+    assert!(world.pulled(pull).is_none());
+    world.pass_ms(500);
+    assert_eq!(number_of(&world.pulled(pull).unwrap()[0]), 0);
+    assert_eq!(count_immediate_returns(&mut world, Outcome::Release), 0);
+}
+
+#[test]
+fn failed_attempts_have_no_rate() {
+    let mut world = world_with_large_job();
+    assert_eq!(count_immediate_returns(&mut world, Outcome::Abandon), 20);
 }
