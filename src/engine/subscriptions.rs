@@ -63,8 +63,8 @@ impl Engine {
     /// `worker` is the name that operators see. If `producer` is given, the pull lasts only while that producer
     /// epoch is current.
     ///
-    /// Dropping the future ends the pull. Messages that were already leased to it are abandoned without a
-    /// delay, which counts as an attempt.
+    /// Dropping the future ends the pull. Messages that were already leased to it are released without a
+    /// delay.
     ///
     /// # Errors
     /// Fails if there are too many pulls, the subscription does not exist, the producer epoch is not current,
@@ -237,7 +237,7 @@ fn all_subscriptions(hub: &Hub) -> Vec<SubscriptionStatus> {
     hub.subscriptions(None, usize::MAX)
 }
 
-/// A pull that was sent to the hub. Dropping it before the answer cancels the pull, and abandons its messages.
+/// A pull that was sent to the hub. Dropping it before the answer cancels the pull, and releases its messages.
 struct PendingPull<'a> {
     hub: &'a HubHandle,
     id: CommandId,
@@ -262,19 +262,19 @@ impl Drop for PendingPull<'_> {
         };
         send_from_drop(&self.hub.0.inbox, Input::CancelPull(self.id));
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(abandon_unreceived(self.hub.clone(), reply));
+            runtime.spawn(release_unreceived(self.hub.clone(), reply));
         }
     }
 }
 
-/// Abandons the messages that a cancelled pull still gets. They would otherwise wait until their leases expire.
-async fn abandon_unreceived(hub: HubHandle, reply: oneshot::Receiver<PullResult>) {
+/// Releases the messages that a cancelled pull still gets. They would otherwise wait until their leases expire.
+async fn release_unreceived(hub: HubHandle, reply: oneshot::Receiver<PullResult>) {
     let Ok(Ok(messages)) = reply.await else {
         return;
     };
     let settlements: Vec<Settlement> = messages
         .iter()
-        .filter_map(|(message, _)| abandonment_of(message))
+        .filter_map(|(message, _)| release_of(message))
         .collect();
     if settlements.is_empty() {
         return;
@@ -285,13 +285,13 @@ async fn abandon_unreceived(hub: HubHandle, reply: oneshot::Receiver<PullResult>
         .await;
 }
 
-fn abandonment_of(message: &Message) -> Option<Settlement> {
+fn release_of(message: &Message) -> Option<Settlement> {
     let delivery = message.delivery()?;
     Some(Settlement {
         subscription: SubscriptionName::new(&delivery.subscription).ok()?,
         delivery: DeliveryId::parse(&delivery.id)?,
-        outcome: Outcome::Abandon,
+        outcome: Outcome::Release,
         delay_seconds: Some(0),
-        reason: Some("The caller of the pull had gone.".to_owned()),
+        reason: None,
     })
 }

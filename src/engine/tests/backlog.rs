@@ -284,7 +284,7 @@ async fn a_missing_page_is_reported_until_its_jobs_are_given_up() {
 }
 
 #[tokio::test]
-async fn a_job_that_is_leased_to_a_pull_whose_caller_has_gone_is_delivered_again() {
+async fn a_job_that_is_leased_to_a_pull_whose_caller_has_gone_keeps_its_attempt() {
     let fixture = Queue::in_memory().await;
     let status = async || fixture.hub.subscription(&queue()).await.unwrap().unwrap();
     let mut unread = Box::pin(fixture.pull());
@@ -295,7 +295,9 @@ async fn a_job_that_is_leased_to_a_pull_whose_caller_has_gone_is_delivered_again
     fixture.send("jobs", "a").await;
     eventually(async || status().await.leased == 1).await;
     drop(unread);
-    assert_eq!(fixture.pull().await.payload.bytes, "a");
+    let job = fixture.pull().await;
+    assert_eq!(job.payload.bytes, "a");
+    assert_eq!(job.delivery().unwrap().attempt, 1);
 }
 
 #[tokio::test]

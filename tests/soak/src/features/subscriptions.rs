@@ -28,8 +28,6 @@ use crate::rest::{
 };
 
 pub const HUB: &str = "queues";
-/// The reason with which a gateway abandons the messages of a pull whose connection a fault has cut.
-const CANCELLED_PULL_REASON: &str = "The caller of the pull had gone.";
 const ACK_WAIT: Duration = Duration::from_secs(2);
 /// The number of tasks that a backlog may have in addition to its lag.
 const BACKLOG_MAX: u64 = 20;
@@ -248,9 +246,7 @@ impl Queue<'_> {
                 Some("deadLetter") => letter["reason"] == reason_for(task, "deadLetter"),
                 Some("deliveriesMax") => {
                     let reason = &letter["reason"];
-                    reason.is_null()
-                        || *reason == reason_for(task, "abandon")
-                        || *reason == CANCELLED_PULL_REASON
+                    reason.is_null() || *reason == reason_for(task, "abandon")
                 }
                 _ => false,
             };
