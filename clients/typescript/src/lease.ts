@@ -110,6 +110,7 @@ export class Lease {
   readonly #ended = deferred();
   #timer: ReturnType<typeof setTimeout> | undefined;
   #pulse: Pulse | undefined;
+  #renewForMs = Infinity;
   #renewUntil = 0;
   #settling: Promise<void> | undefined;
   #hasEnded = false;
@@ -188,11 +189,18 @@ export class Lease {
    * for longer than its lease.
    */
   keep(isFresh: boolean, renewForSeconds: number): void {
-    this.#renewUntil = performance.now() + renewForSeconds * 1_000;
+    this.#renewForMs = renewForSeconds * 1_000;
+    this.#renewUntil = performance.now() + this.#renewForMs;
     if (this.#hasEnded) return;
     this.#pulse = new Pulse();
     if (isFresh) this.#schedule();
     else this.checked = this.#renew();
+  }
+
+  /** Gives the job out. The time for which it has waited does not count. */
+  begin(holder: Lease["holder"]): void {
+    this.holder = holder;
+    this.#renewUntil = performance.now() + this.#renewForMs;
   }
 
   /**
@@ -311,6 +319,9 @@ export class Lease {
       () => {
         if (performance.now() < this.#renewUntil) {
           void this.#renew();
+        } else if (!this.holder) {
+          // It waits behind a job that hangs, which is not its fault.
+          void this.giveBack();
         } else {
           this.end(
             new RefusedError(

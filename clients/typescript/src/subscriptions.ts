@@ -26,7 +26,8 @@ export interface SubscribeOptions {
   credit?: number;
   /**
    * How long a job's lease is renewed, in seconds. A job that hangs goes to
-   * another worker after that. Default: no limit.
+   * another worker after that, and one that has waited for as long is released.
+   * Default: no limit.
    */
   renewForSeconds?: number;
   /**
@@ -142,7 +143,7 @@ export class Worker {
       await lease.checked;
       if (lease.isOpen) await this.#owner.onBegin(lease);
       if (!lease.isOpen || isOver()) continue;
-      lease.holder = holder;
+      lease.begin(holder);
       return lease;
     }
     if (this.#failure) throw this.#failure;

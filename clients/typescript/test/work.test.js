@@ -230,6 +230,23 @@ test("workers", { concurrency: 4 }, async (t) => {
     },
   );
 
+  add(
+    "a job that waits behind one that hangs is released after renewForSeconds",
+    async (t) => {
+      const name = await queueOf([1]);
+      const client = await connect(t, gateway);
+      const options = { credit: 2, renewForSeconds: 0 };
+      await next(jobsOf(client.subscribe(name, options)));
+      await rest("PATCH", name, { ackWaitSeconds: 2, deliveriesMax: 100 });
+      await publishAll(producer, name, [2]);
+      // On an overloaded machine, a lease can run out first.
+      await until("a release", async () => {
+        assert.ok(client.frames("message").at(-1).delivery.attempt < 10);
+        return (await status(name)).released > 0;
+      });
+    },
+  );
+
   for (const [work, ackWaitSeconds] of [
     [{ credit: 8 }, 3_600],
     [{ concurrency: 8 }, 3],
