@@ -25,8 +25,11 @@ export const GRACE_SECONDS = 25;
  */
 export const STOP_MS = 2_000;
 
-/** How often a lease checks that the event loop runs. */
+/** How often leases and workers check that the event loop runs. */
 const PULSE_MS = 250;
+
+/** After a block, it may take this long to read what has arrived during it. */
+const CATCH_UP_MS = 1_000;
 
 const BLOCKED = "the event loop was blocked";
 
@@ -97,8 +100,6 @@ interface LeaseOwner {
 
 export class Lease {
   readonly job: Job;
-  /** Resolves when the job may be given out, unless its signal is aborted. */
-  checked: Promise<unknown> = Promise.resolve();
   /** What the job was given to. Absent while it has not begun. */
   holder: "loop" | "handler" | undefined;
   readonly #delivery: Delivery;
@@ -110,6 +111,8 @@ export class Lease {
   readonly #ended = deferred();
   #timer: ReturnType<typeof setTimeout> | undefined;
   #pulse: Pulse | undefined;
+  /** The last renewal. */
+  #renewal: Promise<void> | undefined;
   #renewForMs = Infinity;
   #renewUntil = 0;
   #settling: Promise<void> | undefined;
@@ -186,7 +189,7 @@ export class Lease {
 
   /**
    * Starts renewing. A delivery that is not fresh may have waited in the outbox
-   * for longer than its lease.
+   * or in the socket for longer than its lease.
    */
   keep(isFresh: boolean, renewForSeconds: number): void {
     this.#renewForMs = renewForSeconds * 1_000;
@@ -194,7 +197,23 @@ export class Lease {
     if (this.#hasEnded) return;
     this.#pulse = new Pulse();
     if (isFresh) this.#schedule();
-    else this.checked = this.#renew();
+    else this.#renewal = this.#renew();
+  }
+
+  /**
+   * Resolves when the job may be given out, if it is still open. A lease that
+   * may have run out is renewed first, because another worker may have the job.
+   */
+  async check(): Promise<void> {
+    if (this.isEndangeredBy(this.#pulse?.longestGapMs ?? 0)) {
+      this.#renewal = this.#renew();
+    }
+    await Promise.race([this.#renewal, this.finished]);
+  }
+
+  /** A shorter block of the event loop leaves time for the next renewal. */
+  isEndangeredBy(blockedMs: number): boolean {
+    return blockedMs >= (this.#delivery.waitSeconds * 1_000) / 2;
   }
 
   /** Gives the job out. The time for which it has waited does not count. */
@@ -303,9 +322,9 @@ export class Lease {
    */
   #explain(error: unknown): void {
     const { waitSeconds } = this.#delivery;
-    const seconds = (this.#pulse?.longestGapMs ?? 0) / 1_000;
-    // A shorter block leaves time for the next renewal.
-    if (!isStale(error) || seconds < waitSeconds / 2) return;
+    const blockedMs = this.#pulse?.longestGapMs ?? 0;
+    if (!isStale(error) || !this.isEndangeredBy(blockedMs)) return;
+    const seconds = blockedMs / 1_000;
     const { message } = error;
     if (message.includes(BLOCKED)) return;
     error.message = `${message} (${BLOCKED} for ${seconds.toFixed(1)} s, so the lease of ${waitSeconds} s could not be renewed; move that work to a worker thread, or raise ackWaitSeconds)`;
@@ -315,10 +334,11 @@ export class Lease {
 
   #schedule(): void {
     if (this.#hasEnded) return;
+    clearTimeout(this.#timer);
     this.#timer = setTimeout(
       () => {
         if (performance.now() < this.#renewUntil) {
-          void this.#renew();
+          this.#renewal = this.#renew();
         } else if (!this.holder) {
           // It waits behind a job that hangs, which is not its fault.
           void this.giveBack();
@@ -384,10 +404,11 @@ export function checkGrace(seconds: number): void {
 }
 
 /** Measures for how long the event loop does not run. */
-class Pulse {
+export class Pulse {
   #timer: ReturnType<typeof setInterval> | undefined;
   #lastAt = performance.now();
   #longest = { ms: 0, endedAt: 0 };
+  #recent = { ms: 0, endedAt: 0 };
 
   constructor() {
     this.#timer = setInterval(() => this.#beat(), PULSE_MS);
@@ -396,6 +417,12 @@ class Pulse {
   get longestGapMs(): number {
     this.#beat();
     return this.#longest.ms;
+  }
+
+  /** For how long a frame that is read now may have waited in its socket. */
+  get recentGapMs(): number {
+    this.#beat();
+    return this.#recent.ms;
   }
 
   forgetBefore(time: number): void {
@@ -413,6 +440,9 @@ class Pulse {
     const now = performance.now();
     const ms = now - this.#lastAt;
     if (ms > this.#longest.ms) this.#longest = { ms, endedAt: now };
+    if (ms > this.#recent.ms || now - this.#recent.endedAt > CATCH_UP_MS) {
+      this.#recent = { ms, endedAt: now };
+    }
     this.#lastAt = now;
   }
 }

@@ -5,7 +5,7 @@ import type { ErrorDetail, Response, Upstream } from "./frames.js";
 import { ASYNC_ITERATOR } from "./host.js";
 import type { Envelope } from "./inbox.js";
 import type { Journal, Stored } from "./journal.js";
-import { type Delivery, drain, type Job, Lease } from "./lease.js";
+import { type Delivery, drain, type Job, Lease, Pulse } from "./lease.js";
 import type { Requests } from "./requests.js";
 
 const KEY_PREFIX = "lease/";
@@ -75,6 +75,7 @@ export class Worker {
   readonly #owner: WorkerOwner;
   readonly #ready = deferred();
   readonly #leases = new Queue<Lease>();
+  readonly #pulse = new Pulse();
   /**
    * True once this socket's `subscribe` is acknowledged. Deliveries before that
    * are from an earlier socket.
@@ -123,7 +124,8 @@ export class Worker {
   }
 
   take(lease: Lease): void {
-    lease.keep(this.#isSubscribed, this.#renewForSeconds);
+    const isLate = lease.isEndangeredBy(this.#pulse.recentGapMs);
+    lease.keep(this.#isSubscribed && !isLate, this.#renewForSeconds);
     this.#leases.push(lease);
   }
 
@@ -140,7 +142,7 @@ export class Worker {
     while (!isOver()) {
       const lease = await this.#leases.take(signal);
       if (!lease) break;
-      await lease.checked;
+      await lease.check();
       if (lease.isOpen) await this.#owner.onBegin(lease);
       if (!lease.isOpen || isOver()) continue;
       lease.begin(holder);
@@ -179,6 +181,7 @@ export class Worker {
 
   end(error?: Error): void {
     if (this.#ending) return;
+    this.#pulse.stop();
     this.#ending = this.#owner.onEnd();
     if (error) this.#ready.reject(error);
     else this.#ready.resolve();

@@ -320,14 +320,35 @@ test("workers", { concurrency: 4 }, async (t) => {
       assert.match(client.events.error[0].stack, /event loop was blocked/);
     },
   );
+
+  await t.test(
+    "a job whose lease ran out during a block does not begin, whether it had been read or not",
+    async (t) => {
+      const settings = { ackWaitSeconds: 2, deliveriesMax: 1 };
+      const name = await queueOf([1], settings);
+      const client = await connect(t, gateway);
+      const jobs = jobsOf(client.subscribe(name, { credit: 2 }));
+      await until("the delivery", () => client.frames("message").length === 1);
+      blockUntilDead(gateway, name, 2, { publishes: 2 });
+      const job = next(jobs);
+      await rest("PATCH", name, { ackWaitSeconds: 3_600 });
+      await publishAll(producer, name, [3]);
+      assert.equal((await job).data.json, 3);
+    },
+  );
 });
 
-/** Blocks the event loop for 2 s, and then until the subscription has `count` dead letters. */
-function blockUntilDead({ endpoint }, name, count) {
+/**
+ * Blocks the event loop for 2 s, and then until the subscription has `count` dead letters. `publishes` is a further job,
+ * which is published meanwhile.
+ */
+function blockUntilDead({ endpoint }, name, count, { publishes } = {}) {
   const support = new URL("support/scene.js", import.meta.url);
   const script = `
-    import { subscriptionsOf, until } from "${support}";
-    const { status } = subscriptionsOf({ endpoint: "${endpoint}" });
+    import { serviceOf, subscriptionsOf, until } from "${support}";
+    const gateway = { endpoint: "${endpoint}" };
+    const { status } = subscriptionsOf(gateway);
+    if (${publishes}) await serviceOf(gateway).group("${name}").sendToAll(${publishes});
     await new Promise((resolve) => setTimeout(resolve, 2_000));
     await until("the dead letters", async () => (await status("${name}")).deadLettered === ${count});`;
   execFileSync(process.execPath, ["--input-type=module", "--eval", script]);
