@@ -32,7 +32,7 @@ import { Groups } from "./groups.js";
 import { randomId, reasonOf, toUtf8 } from "./host.js";
 import { Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
 import { Journal } from "./journal.js";
-import { checkGrace, GRACE_SECONDS } from "./lease.js";
+import { checkGrace } from "./lease.js";
 import type { JoinOptions } from "./membership.js";
 import type * as Api from "./options.js";
 import type { Payload } from "./payload.js";
@@ -257,25 +257,22 @@ export class OncewireClient {
   /**
    * Stops the client, and leaves the session and the outstanding requests in
    * the store. The next client must resume the session within the gateway's
-   * `session_retention_seconds`.
+   * `session_retention_seconds`. Running jobs are treated as by `close`.
    */
-  suspend(): Promise<void> {
-    return this.#stop(true);
+  suspend(options: Api.CloseOptions = {}): Promise<void> {
+    return this.#stopAfterJobs(true, options);
   }
 
   /**
    * Lets running jobs end within their grace time, releases the others, stops
    * the client and ends the session. Outstanding requests are rejected and
    * forgotten, so wait for them first.
+   *
+   * If a handler of `work` ignores its job's signal, this resolves after 2 s
+   * more. The client then keeps the lease, and stops when the handler does.
    */
   close(options: Api.CloseOptions = {}): Promise<void> {
-    checkOptions(options, ["graceSeconds"]);
-    const { graceSeconds = GRACE_SECONDS } = options;
-    checkGrace(graceSeconds);
-    const isPrompt = isPage() && options.graceSeconds === undefined;
-    if (isPrompt || !this.#subscriptions.hasBegunJobs) return this.#stop(false);
-    const finished = this.#subscriptions.finishJobs(graceSeconds);
-    return finished.then(() => this.#stop(false));
+    return this.#stopAfterJobs(false, options);
   }
 
   /**
@@ -647,6 +644,21 @@ export class OncewireClient {
       if (!this.#stopped) throw error;
     }
     return this.#urls.latest;
+  }
+
+  #stopAfterJobs(keep: boolean, options: Api.CloseOptions): Promise<void> {
+    checkOptions(options, ["graceSeconds"]);
+    const { graceSeconds } = options;
+    if (graceSeconds !== undefined) checkGrace(graceSeconds);
+    else if (isPage()) return this.#stop(keep);
+    const finished = this.#subscriptions.finishJobs(keep, graceSeconds);
+    if (!finished) return this.#stop(keep);
+    return finished.then(() => {
+      const running = this.#subscriptions.runningHandlers;
+      if (!running) return this.#stop(keep);
+      // The caller may be that handler, or may be about to exit.
+      running.then(() => this.#stop(keep)).catch(ignore);
+    });
   }
 
   #stop(keep: boolean): Promise<void> {

@@ -113,6 +113,7 @@ export class Lease {
   #pulse: Pulse | undefined;
   /** The last renewal. */
   #renewal: Promise<void> | undefined;
+  #graceSeconds = 0;
   #renewForMs = Infinity;
   #renewUntil = 0;
   #settling: Promise<void> | undefined;
@@ -217,8 +218,9 @@ export class Lease {
   }
 
   /** Gives the job out. The time for which it has waited does not count. */
-  begin(holder: Lease["holder"]): void {
+  begin(holder: Lease["holder"], graceSeconds: number): void {
     this.holder = holder;
+    this.#graceSeconds = graceSeconds;
     this.#renewUntil = performance.now() + this.#renewForMs;
   }
 
@@ -272,6 +274,17 @@ export class Lease {
   async settled(): Promise<void> {
     await Promise.race([this.ended, this.#cancelled.promise]);
     await within(STOP_MS, this.ended);
+  }
+
+  /**
+   * Gives the job a grace time, by default its worker's, and then cancels it.
+   * Resolves shortly after that at the latest.
+   */
+  async windDown(graceSeconds = this.#graceSeconds): Promise<void> {
+    const over = Promise.race([this.ended, this.#cancelled.promise]);
+    await within(graceSeconds * 1_000, over);
+    if (!this.#hasEnded) this.cancel(stoppedError());
+    await this.settled();
   }
 
   /** Emits the job's first error, of which later ones are consequences. */
@@ -391,8 +404,7 @@ export async function drain(
 ): Promise<boolean> {
   const hasStopped = stopped.then(() => true);
   if (await within(graceSeconds * 1_000, hasStopped)) return true;
-  const error = new ClosedError("the worker has stopped");
-  for (const lease of leases) lease.cancel(error);
+  for (const lease of leases) lease.cancel(stoppedError());
   return (await within(STOP_MS, hasStopped)) ?? false;
 }
 
@@ -445,6 +457,10 @@ export class Pulse {
     }
     this.#lastAt = now;
   }
+}
+
+function stoppedError(): Error {
+  return new ClosedError("the worker has stopped");
 }
 
 function isStale(error: unknown): error is RefusedError {

@@ -109,7 +109,7 @@ export interface StreamOptions extends MessageOptions, StateOption {
 export interface CloseOptions {
   /**
    * How long running jobs may go on before their signals are aborted. Another
-   * call can shorten it. Default: 25, but a page abandons its jobs at once.
+   * call can shorten it. Default: that of `work`, or else 25. A page has none.
    */
   graceSeconds?: number;
 }

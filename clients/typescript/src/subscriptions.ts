@@ -5,7 +5,7 @@ import type { ErrorDetail, Response, Upstream } from "./frames.js";
 import { ASYNC_ITERATOR } from "./host.js";
 import type { Envelope } from "./inbox.js";
 import type { Journal, Stored } from "./journal.js";
-import { type Delivery, drain, type Job, Lease, Pulse } from "./lease.js";
+import { type Delivery, GRACE_SECONDS, type Job, Lease, Pulse } from "./lease.js";
 import type { Requests } from "./requests.js";
 
 const KEY_PREFIX = "lease/";
@@ -136,6 +136,7 @@ export class Worker {
    */
   async next(
     holder: Lease["holder"],
+    graceSeconds: number,
     signal?: AbortSignal,
   ): Promise<Lease | undefined> {
     const isOver = () => this.#closing || this.#ending || signal?.aborted;
@@ -145,7 +146,7 @@ export class Worker {
       await lease.check();
       if (lease.isOpen) await this.#owner.onBegin(lease);
       if (!lease.isOpen || isOver()) continue;
-      lease.begin(holder);
+      lease.begin(holder, graceSeconds);
       return lease;
     }
     if (this.#failure) throw this.#failure;
@@ -156,7 +157,7 @@ export class Worker {
     let lease: Lease | undefined;
     try {
       for (;;) {
-        lease = await this.next("loop", signal);
+        lease = await this.next("loop", GRACE_SECONDS, signal);
         if (!lease) return;
         yield lease.job;
       }
@@ -358,27 +359,33 @@ export class Subscriptions {
     return this.#workers.size + this.#leases.size > 0;
   }
 
-  /** True if the application works on a job, or its settlement is under way. */
-  get hasBegunJobs(): boolean {
-    return this.#begun().length > 0;
+  /**
+   * Takes no more jobs, and gives those that have begun their grace time.
+   * Returns nothing if there are none. With `keep`, the settlements that are under
+   * way are left to the next client.
+   */
+  finishJobs(keep: boolean, graceSeconds?: number): Promise<unknown> | undefined {
+    const begun = [...this.#leases].filter(
+      ({ holder, isOpen }) => holder && (isOpen || !keep),
+    );
+    if (begun.length === 0) return undefined;
+    void this.#closeWorkers();
+    const finish = async (lease: Lease) => {
+      await lease.windDown(graceSeconds);
+      if (lease.holder === "loop" && lease.isOpen) {
+        void lease.giveBack(LOOP_EXIT_SECONDS);
+      }
+    };
+    return Promise.all(begun.map(finish));
   }
 
-  /**
-   * Takes no more jobs, and gives those that have begun their grace time. It
-   * waits beyond that for handlers, whose jobs must not be abandoned while they
-   * run.
-   */
-  async finishJobs(graceSeconds: number): Promise<void> {
-    void this.#closeWorkers();
-    const begun = this.#begun();
-    const ended = Promise.all(begun.map((lease) => lease.ended));
-    if (await drain(begun, ended, graceSeconds)) return;
-    for (const lease of begun) {
-      if (lease.holder === "handler") await lease.finished;
-    }
-    for (const lease of begun) {
-      if (lease.isOpen) void lease.giveBack(LOOP_EXIT_SECONDS);
-    }
+  /** Resolves when the handlers have stopped. Absent if none has an open job. */
+  get runningHandlers(): Promise<unknown> | undefined {
+    const running = [...this.#leases].filter(
+      ({ holder, isOpen }) => holder === "handler" && isOpen,
+    );
+    if (running.length === 0) return undefined;
+    return Promise.all(running.map((lease) => lease.finished));
   }
 
   /**
@@ -409,10 +416,6 @@ export class Subscriptions {
     for (const lease of [...this.#leases]) {
       if (lease.job.subscription === name) lease.end(error);
     }
-  }
-
-  #begun(): Lease[] {
-    return [...this.#leases].filter((lease) => lease.holder);
   }
 
   #closeWorkers(): Promise<unknown> {

@@ -130,7 +130,7 @@ class Runner implements Stoppable {
 
   async #runLane(): Promise<void> {
     for (;;) {
-      const lease = await this.#worker.next("handler");
+      const lease = await this.#worker.next("handler", this.#graceSeconds);
       if (!lease) return;
       this.#running.add(lease);
       await this.#runJob(lease);

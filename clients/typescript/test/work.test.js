@@ -247,6 +247,35 @@ test("workers", { concurrency: 4 }, async (t) => {
     },
   );
 
+  add(
+    "close does not wait for ever for a handler, whose job stays leased until it stops",
+    async (t) => {
+      const [name, client] = [await queueOf([1]), await connect(t, gateway)];
+      let leased;
+      const handler = async () => {
+        await client.close();
+        leased = await messages(name, "leased");
+      };
+      const options = { graceSeconds: 0, signal: new AbortController().signal };
+      await within("the worker's end", client.work(name, handler, options));
+      assert.equal(leased.length, 1);
+      assert.deepEqual(await nextOfAnother(t, name), [1, 2]);
+      await until("the client's end", () => client.status === "closed");
+    },
+  );
+
+  add("suspend lets a job finish, and releases those that wait", async (t) => {
+    const name = await queueOf(numbers(2), { deliveriesMax: 1 });
+    const client = await connect(t, gateway);
+    const job = await next(jobsOf(client.subscribe(name, { credit: 2 })));
+    await until("both jobs", () => client.frames("message").length === 2);
+    const suspended = client.suspend({ graceSeconds: 600 });
+    assert.equal(job.signal.aborted, false);
+    assert.deepEqual(await nextOfAnother(t, name), [2, 1]);
+    await job.complete();
+    await within("the client's end", suspended);
+  });
+
   for (const [work, ackWaitSeconds] of [
     [{ credit: 8 }, 3_600],
     [{ concurrency: 8 }, 3],
