@@ -33,6 +33,7 @@ import { randomId, reasonOf, toUtf8 } from "./host.js";
 import { Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
 import { Journal } from "./journal.js";
 import { checkGrace } from "./lease.js";
+import { subscriptionOf } from "./loop.js";
 import type { JoinOptions } from "./membership.js";
 import type * as Api from "./options.js";
 import type { Payload } from "./payload.js";
@@ -530,8 +531,9 @@ export class OncewireClient {
   }
 
   /**
-   * Like `work`, but you run and settle the jobs, and handle signals. Each job's
-   * lease is renewed until the job is settled.
+   * Like `work`, but you run and settle the jobs. Each job's lease is renewed
+   * until the job is settled. SIGTERM and SIGINT end the iteration, unless the
+   * application listens for them.
    */
   subscribe<Json = any>(
     name: string,
@@ -540,7 +542,7 @@ export class OncewireClient {
     checkOptions(options, ["credit", "renewForSeconds", "worker"]);
     this.#checkRunning();
     this.#allowUnread();
-    return this.#subscriptions.subscribe(name, options);
+    return subscriptionOf(this.#subscriptions.addWorker(name, options));
   }
 
   /**

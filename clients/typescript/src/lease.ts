@@ -25,6 +25,9 @@ export const GRACE_SECONDS = 25;
  */
 export const STOP_MS = 2_000;
 
+/** A job that is abandoned as the process exits waits this long. */
+const EXIT_SECONDS = 1;
+
 /** How often leases and workers check that the event loop runs. */
 const PULSE_MS = 250;
 
@@ -406,6 +409,12 @@ export async function drain(
   if (await within(graceSeconds * 1_000, hasStopped)) return true;
   for (const lease of leases) lease.cancel(stoppedError());
   return (await within(STOP_MS, hasStopped)) ?? false;
+}
+
+/** Gives jobs back although they still run, because the process is about to exit. */
+export function abandonAtExit(leases: Iterable<Lease>): Promise<unknown> {
+  const settled = [...leases].map((lease) => lease.giveBack(EXIT_SECONDS));
+  return within(STOP_MS, Promise.all(settled));
 }
 
 /** Throws a `TypeError` unless `seconds` can be a grace time. */

@@ -1,11 +1,12 @@
 /** Workers on durable subscriptions. */
-import { cancellable, deferred, ignore, Queue } from "./async.js";
+import { isExiting } from "#signals";
+
+import { deferred, ignore, Queue } from "./async.js";
 import { ClosedError, RefusedError } from "./errors.js";
 import type { ErrorDetail, Response, Upstream } from "./frames.js";
-import { ASYNC_ITERATOR } from "./host.js";
 import type { Envelope } from "./inbox.js";
 import type { Journal, Stored } from "./journal.js";
-import { type Delivery, GRACE_SECONDS, type Job, Lease, Pulse } from "./lease.js";
+import { type Delivery, type Job, Lease, Pulse } from "./lease.js";
 import type { Requests } from "./requests.js";
 
 const KEY_PREFIX = "lease/";
@@ -74,6 +75,7 @@ export class Worker {
   readonly #requests: Requests;
   readonly #owner: WorkerOwner;
   readonly #ready = deferred();
+  readonly #stopped = deferred();
   readonly #leases = new Queue<Lease>();
   readonly #pulse = new Pulse();
   /**
@@ -102,9 +104,15 @@ export class Worker {
     return this.#ready.promise;
   }
 
+  /** Resolves once it gives out no more jobs. */
+  get stopped(): Promise<void> {
+    return this.#stopped.promise;
+  }
+
   subscribe(): void {
     this.#isSubscribed = false;
-    if (this.#closing) return;
+    // An application may start its worker again whenever that ends.
+    if (this.#closing || isExiting()) return;
     const onAccepted = () => {
       this.#isSubscribed = true;
       this.#wasAccepted = true;
@@ -153,20 +161,6 @@ export class Worker {
     return undefined;
   }
 
-  async *jobs(signal: AbortSignal): AsyncGenerator<Job, void> {
-    let lease: Lease | undefined;
-    try {
-      for (;;) {
-        lease = await this.next("loop", GRACE_SECONDS, signal);
-        if (!lease) return;
-        yield lease.job;
-      }
-    } finally {
-      lease?.letRunOut();
-      await this.close();
-    }
-  }
-
   onUnsubscribed(error: RefusedError): void {
     // A notice that precedes the ack of this `subscribe` is about an earlier
     // one.
@@ -175,7 +169,7 @@ export class Worker {
 
   /** Gives out no more jobs, unsubscribes, and then ends. It never rejects. */
   close(): Promise<void> {
-    this.#leases.end();
+    this.#stop();
     this.#closing ??= this.#unsubscribe();
     return this.#closing;
   }
@@ -186,7 +180,12 @@ export class Worker {
     this.#ending = this.#owner.onEnd();
     if (error) this.#ready.reject(error);
     else this.#ready.resolve();
+    this.#stop();
+  }
+
+  #stop(): void {
     this.#leases.end();
+    this.#stopped.resolve();
   }
 
   /** Ends the worker, and makes its iteration throw. */
@@ -269,15 +268,6 @@ export class Subscriptions {
       );
       void result.promise.catch(ignore).then(() => this.#forget(delivery));
     }
-  }
-
-  subscribe(name: string, options: SubscribeOptions): Subscription {
-    const worker = this.addWorker(name, options);
-    return {
-      ready: worker.ready,
-      close: () => worker.close(),
-      [ASYNC_ITERATOR]: () => cancellable((signal) => worker.jobs(signal)),
-    };
   }
 
   addWorker(name: string, options: SubscribeOptions): Worker {

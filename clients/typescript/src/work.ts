@@ -4,6 +4,7 @@ import { stopOnSignals } from "#signals";
 import { checkOptions } from "./arguments.js";
 import { deferred, within } from "./async.js";
 import {
+  abandonAtExit,
   checkGrace,
   drain,
   GRACE_SECONDS,
@@ -20,9 +21,6 @@ import type {
 
 /** The gateway's limit for a worker's credit. */
 const CONCURRENCY_MAX = 1_000;
-
-/** A job that is abandoned as the process exits waits this long. */
-const EXIT_SECONDS = 1;
 
 /**
  * Unless it settles the job itself, the job is completed when it returns. It is
@@ -92,6 +90,7 @@ export async function work(
 }
 
 class Runner implements Stoppable {
+  readonly cleanupMs = 5_000;
   readonly #worker: Worker;
   readonly #handler: JobHandler;
   readonly #running = new Set<Lease>();
@@ -123,9 +122,7 @@ class Runner implements Stoppable {
 
   abandon(): Promise<unknown> {
     void this.#worker.close();
-    const leases = [...this.#running];
-    const settled = leases.map((lease) => lease.giveBack(EXIT_SECONDS));
-    return within(STOP_MS, Promise.all(settled));
+    return abandonAtExit(this.#running);
   }
 
   async #runLane(): Promise<void> {

@@ -59,10 +59,10 @@ test("workers", { concurrency: 4 }, async (t) => {
   }
 
   /** Starts a process that has begun the first of two jobs, and sends it SIGTERM. */
-  async function terminate(t, work) {
+  async function terminate(t, work, role = "stoppable") {
     const name = await queueOf([1, 2]);
     const settings = await settingsOf(t, name, work);
-    const worker = run(t, "stoppable", settings);
+    const worker = run(t, role, settings);
     await worker.printed("began 1");
     worker.child.kill("SIGTERM");
     await worker.printed("unsubscribe");
@@ -138,6 +138,22 @@ test("workers", { concurrency: 4 }, async (t) => {
       assert.deepEqual(await nextOfAnother(t, name), [2, 1]);
     },
   );
+
+  add("a loop stops on SIGTERM as well, and takes no job after it", async (t) => {
+    const { name, worker, endJob } = await terminate(t, {}, "looping");
+    await endJob();
+    assert.equal((await worker.exited()).code, 143);
+    assert.ok(worker.lines.includes("complete"));
+    assert.ok(!worker.lines.includes("began 2"));
+    assert.deepEqual(await nextOfAnother(t, name), [2, 1]);
+  });
+
+  add("a second signal ends the grace time of a loop's close", async (t) => {
+    const { worker } = await terminate(t, { hostCloses: true }, "looping");
+    worker.child.kill("SIGTERM");
+    assert.equal((await worker.exited()).code, 0);
+    assert.ok(worker.lines.includes("abandon"));
+  });
 
   add("a second signal ends the grace time", async (t) => {
     const { name, worker } = await terminate(t, {

@@ -9,11 +9,15 @@ const EXIT_CODES = { SIGINT: 130, SIGTERM: 143 };
 
 type Signal = keyof typeof EXIT_CODES;
 
-/** How long the code after `work` may take before the process exits. */
-const CLEANUP_MS = 5_000;
-
 /** All workers share one listener, so that any other is the application's. */
 const workers = new Set<Stoppable>();
+
+let willExit = false;
+
+/** See `../signals.ts`. */
+export function isExiting(): boolean {
+  return willExit;
+}
 
 /** See `../signals.ts`. */
 export function stopOnSignals(worker: Stoppable): () => void {
@@ -32,14 +36,17 @@ export function stopOnSignals(worker: Stoppable): () => void {
 }
 
 async function onSignal(name: NodeJS.Signals): Promise<void> {
-  const isOnlyListener = process.listenerCount(name) === 1;
-  const stopped = await Promise.all([...workers].map((one) => one.stop()));
-  if (!isOnlyListener) return;
+  const isHandled = process.listenerCount(name) > 1;
+  willExit ||= !isHandled;
+  const all = [...workers];
+  const stopped = await Promise.all(all.map((one) => one.stop(isHandled)));
+  if (isHandled) return;
 
   const exit = async () => {
     await Promise.all([...workers].map((one) => one.abandon()));
     process.exit(EXIT_CODES[name as Signal]);
   };
-  if (stopped.includes(false)) await exit();
-  else setTimeout(exit, CLEANUP_MS).unref();
+  if (stopped.includes(false)) return exit();
+  const cleanupMs = Math.max(...all.map((one) => one.cleanupMs));
+  setTimeout(exit, cleanupMs).unref();
 }

@@ -151,6 +151,26 @@ const roles = {
     if (!keepsClient) await client.close();
   },
 
+  /**
+   * Like `stoppable`, but in a loop that it starts again whenever that ends. With `work.hostCloses`, the application closes
+   * the client on SIGTERM.
+   */
+  async looping() {
+    const { client } = await start({ store: memoryStore() });
+    if (work.hostCloses) {
+      process.on("SIGTERM", () => client.close({ graceSeconds: 600 }));
+    }
+    client.on("frame", ({ frame }) => console.log(frame.outcome ?? frame.type));
+    do {
+      for await (const job of client.subscribe(group, { credit: 2 })) {
+        console.log(`began ${job.data.json}`);
+        const isOver = () => existsSync(ledger) || job.signal.aborted;
+        await until("the job's end", isOver);
+        await (job.signal.aborted ? job.abandon() : job.complete());
+      }
+    } while (!work.hostCloses);
+  },
+
   async owner() {
     const store = fileStore(directory);
     const entries = await store
