@@ -155,6 +155,14 @@ test("workers", { concurrency: 4 }, async (t) => {
     assert.ok(worker.lines.includes("abandon"));
   });
 
+  add("the listener of signal-exit is not the application's", async (t) => {
+    const { worker } = await terminate(t, {
+      graceSeconds: 0,
+      hasExitHook: true,
+    });
+    assert.equal((await worker.exited()).code, 143);
+  });
+
   add("a second signal ends the grace time", async (t) => {
     const { name, worker } = await terminate(t, {
       graceSeconds: 600,

@@ -36,7 +36,7 @@ export function stopOnSignals(worker: Stoppable): () => void {
 }
 
 async function onSignal(name: NodeJS.Signals): Promise<void> {
-  const isHandled = process.listenerCount(name) > 1;
+  const isHandled = process.listenerCount(name) > 1 + observerCount();
   willExit ||= !isHandled;
   const all = [...workers];
   const stopped = await Promise.all(all.map((one) => one.stop(isHandled)));
@@ -49,4 +49,16 @@ async function onSignal(name: NodeJS.Signals): Promise<void> {
   if (stopped.includes(false)) return exit();
   const cleanupMs = Math.max(...all.map((one) => one.cleanupMs));
   setTimeout(exit, cleanupMs).unref();
+}
+
+/**
+ * Counts the listeners of the package `signal-exit` 3 and 4, which many libraries
+ * use. It too leaves the exit to any other listener, so nobody would exit.
+ */
+function observerCount(): number {
+  const emitters = [
+    Reflect.get(process, "__signal_exit_emitter__"),
+    Reflect.get(globalThis, Symbol.for("signal-exit emitter")),
+  ];
+  return emitters.reduce((sum, emitter) => sum + (emitter?.count ?? 0), 0);
 }

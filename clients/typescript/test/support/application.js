@@ -136,7 +136,9 @@ const roles = {
    * the application has a listener of its own for SIGTERM.
    */
   async stoppable() {
-    const { obeys, hostListens, keepsClient, ...workOptions } = work;
+    const { obeys, hostListens, keepsClient, hasExitHook, ...workOptions } =
+      work;
+    if (hasExitHook) (await import("signal-exit")).onExit(() => {});
     const { client } = await start({ store: memoryStore() });
     if (hostListens) process.once("SIGTERM", () => console.log("host"));
     const handle = async ({ data, signal }) => {
