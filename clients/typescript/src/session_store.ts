@@ -56,7 +56,18 @@ function newSessionStore(name: string): Store {
 
   /** Outdates the copies that were made while this page used the store. */
   function leave(event?: PageTransitionEvent): void {
-    if (!hasFailed) storage.leave(event?.persisted ?? false);
+    update(() => storage.leave(event?.persisted ?? false));
+  }
+
+  /** Changes the storage, or gives it up if that fails. */
+  function update(change: () => void): void {
+    if (hasFailed) return;
+    try {
+      change();
+    } catch (cause) {
+      storage.discard();
+      fail(cause);
+    }
   }
 
   return {
@@ -84,13 +95,7 @@ function newSessionStore(name: string): Store {
     },
     async write(changes) {
       applyChanges(entries, changes);
-      if (hasFailed) return;
-      try {
-        storage.write(changes);
-      } catch (cause) {
-        storage.discard();
-        fail(cause);
-      }
+      update(() => storage.write(changes));
     },
     async close() {
       isOpen = false;

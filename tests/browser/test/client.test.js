@@ -145,6 +145,23 @@ test("if the storage fills up, the client goes on in memory, and a reload finds 
   assert.deepEqual(afterReload, [false, undefined, []]);
 });
 
+test("a storage that first fails as the client stops does not fail the stop", async (t) => {
+  const { page } = await scene(t);
+  const resumed = await page.evaluate(async () => {
+    const client = await openClient("tester");
+    client.on("error", () => {});
+    await client.start();
+    // The client's last changes are written by a timer.
+    await new Promise((resolve) => setTimeout(resolve));
+    Storage.prototype.setItem = () => {
+      throw new DOMException("full", "QuotaExceededError");
+    };
+    await client.suspend();
+    return (await (await openClient("tester")).start()).resumed;
+  });
+  assert.equal(resumed, true);
+});
+
 test("a store has one owner, and without Web Locks a session that may be in use is not resumed", async (t) => {
   const { page } = await scene(t);
   const outcome = await page.evaluate(async () => {
