@@ -3,9 +3,11 @@
 import atexit
 import os
 import signal
+import sys
 import threading
 import time
-from typing import TYPE_CHECKING
+import traceback
+from typing import TYPE_CHECKING, NoReturn
 
 if TYPE_CHECKING:
     from ._worker import Worker
@@ -102,6 +104,23 @@ class Process:
         self._is_terminating = False
         self._restore_sigterm()
         self._after_fork()
+
+
+def exit_child(error: BaseException | None) -> NoReturn:
+    """Ends a child that a handler has forked, and that has now left that handler. It
+    must not go on as a copy of the worker, and settle its parent's job.
+    """
+    code = error.code if isinstance(error, SystemExit) else error
+    status = 1
+    try:
+        if code is None or isinstance(code, int):
+            status = code or 0
+        else:
+            traceback.print_exception(error)
+        sys.stdout.flush()
+        sys.stderr.flush()
+    finally:
+        os._exit(status)
 
 
 process = Process()

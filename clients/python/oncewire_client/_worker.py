@@ -29,7 +29,7 @@ from typing import Any, NoReturn
 from ._errors import LeaseLost, OncewireError, Refused, Unavailable
 from ._lease import Lease, State
 from ._message import from_json
-from ._process import process
+from ._process import exit_child, process
 from ._rest import Rest, segment
 from ._threads import Pool, in_thread, run_blocking
 from ._transport import BlockingTransport
@@ -131,6 +131,7 @@ class Worker(abc.ABC):
         self.hub_rest = hub_rest
         self._rest = hub_rest.with_transport(BlockingTransport())
         self._options = options
+        self._pid = os.getpid()
         self._pull_path = f"subscriptions/{segment(options.subscription)}/:pull"
         self._name = options.name
         if self._name is None:
@@ -238,6 +239,8 @@ class Worker(abc.ABC):
 
     def _finish(self, attempt: Attempt, error: BaseException | None) -> None:
         """Settles the job of a handler that has stopped, in another thread."""
+        if os.getpid() != self._pid:
+            exit_child(error or self._failure)
         # A handler that was cancelled may have returned with its work undone.
         revocation = attempt.lease.revocation
         if attempt.advance(Phase.RUNNING, Phase.OVER):

@@ -443,6 +443,13 @@ def test_a_handlers_children_die_of_sigterm(admin, start):
     count_reaches(admin, "completed", 1)
 
 
+def test_a_child_that_leaves_the_handler_exits_and_settles_nothing(admin, start):
+    admin.update_subscription("jobs", deliveries_max=1)
+    admin.publish("jobs", "bare fork")
+    start().printed("bare fork 1: child exited with 7")
+    count_reaches(admin, "completed", 1)
+
+
 def test_a_release_uses_no_attempt_even_from_inside_a_stream(admin, start):
     admin.update_subscription("jobs", deliveries_max=1)
     admin.transaction([Message("jobs", "busy"), Message("jobs", "busy answer")])

@@ -45,6 +45,14 @@ def use_child_processes():
         child.join()
 
 
+def fork_and_exit():
+    """Returns the exit status of a child that unwinds the handler's stack."""
+    child = os.fork()
+    if child == 0:
+        sys.exit(7)
+    return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+
+
 def block(job):
     """Waits without a way to be cancelled."""
     while is_held(job):
@@ -103,6 +111,8 @@ def handle(job):
             block(job)
         case "fork":
             use_child_processes()
+        case "bare fork":
+            say(job, f"child exited with {fork_and_exit()}")
         case "busy":
             job.release("429", delay_seconds=3600)
         case "busy answer":
@@ -168,6 +178,8 @@ async def handle_async(job):
                 await hold()
             case "fork":
                 use_child_processes()
+            case "bare fork":
+                say(job, f"child exited with {fork_and_exit()}")
             case "busy":
                 await job.release("429", delay_seconds=3600)
             case "busy answer":
