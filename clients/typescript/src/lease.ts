@@ -60,7 +60,8 @@ export interface ReleaseOptions extends DeadLetterOptions {
 /**
  * A message of a subscription, leased to this client. Settle it with one of its
  * methods, or in a transaction. They reject with the code `Stale` if the lease
- * has ended. After any attempt to settle, the lease is no longer renewed.
+ * has ended. In a loop, any attempt to settle ends the renewals. A handler whose
+ * settlement is refused for another reason still has the job.
  */
 export interface Job<Json = any> extends Envelope<Json> {
   readonly subscription: string;
@@ -105,13 +106,15 @@ export class Lease {
   readonly job: Job;
   /** What the job was given to. Absent while it has not begun. */
   holder: "loop" | "handler" | undefined;
+  /** True while a handler runs, after which `work` settles the job if need be. */
+  isInHandler = false;
   readonly #delivery: Delivery;
   readonly #requests: Requests;
   readonly #owner: LeaseOwner;
   readonly #abort = new AbortController();
   readonly #cancelled = deferred();
-  readonly #finished = deferred();
   readonly #ended = deferred();
+  #finished = deferred();
   #timer: ReturnType<typeof setTimeout> | undefined;
   #pulse: Pulse | undefined;
   /** The last renewal. */
@@ -236,6 +239,12 @@ export class Lease {
     this.#settling = outcome.then(
       () => this.end(),
       (error) => {
+        const isRefused = error instanceof RefusedError && !isStale(error);
+        if (isRefused && this.isInHandler && !this.#hasEnded) {
+          this.#settling = undefined;
+          this.#finished = deferred();
+          throw error;
+        }
         this.#explain(error);
         if (!this.#hasEnded && isStale(error)) this.end(error);
         else this.end();

@@ -141,12 +141,15 @@ class Runner implements Stoppable {
     const { job } = lease;
     const report = (error: unknown) => lease.report(error);
     try {
+      lease.isInHandler = true;
       await this.#handler(job);
       if (job.signal.aborted) throw job.signal.reason;
     } catch (reason) {
       if (!isCausedBy(job.signal, reason)) report(reason);
       if (lease.isOpen) job.abandon({ reason }).catch(report);
       return;
+    } finally {
+      lease.isInHandler = false;
     }
     if (lease.isOpen) job.complete().catch(report);
   }

@@ -124,6 +124,25 @@ test("workers", { concurrency: 4 }, async (t) => {
     },
   );
 
+  add("work abandons a job whose transaction was refused", async (t) => {
+    const name = await queueOf([1], { deliveriesMax: 1 });
+    const claims = { roles: ["oncewire.subscribe"] };
+    const client = await connect(t, gateway, { claims });
+    const stop = new AbortController();
+    const handler = (job) => {
+      stop.abort();
+      return client.transaction((transaction) => {
+        transaction.publish("forbidden", job.data);
+        transaction.complete(job);
+      });
+    };
+    const working = client.work(name, handler, { signal: stop.signal });
+    await within("the worker's end", working);
+    assert.ok(client.frames("settle").length > 0);
+    await until("the dead letter", async () => (await status(name)).dead === 1);
+    assert.match((await messages(name, "dead"))[0].reason, /Forbidden/);
+  });
+
   add(
     "on SIGTERM, the running job is completed, no other begins, and the process ends",
     async (t) => {
