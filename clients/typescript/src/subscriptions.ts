@@ -354,7 +354,10 @@ export class Subscriptions {
    * Returns nothing if there are none. With `keep`, the settlements that are under
    * way are left to the next client.
    */
-  finishJobs(keep: boolean, graceSeconds?: number): Promise<unknown> | undefined {
+  finishJobs(
+    keep: boolean,
+    graceSeconds?: number,
+  ): Promise<unknown> | undefined {
     const begun = [...this.#leases].filter(
       ({ holder, isOpen }) => holder && (isOpen || !keep),
     );

@@ -158,14 +158,17 @@ test("workers", { concurrency: 4 }, async (t) => {
     },
   );
 
-  add("a loop stops on SIGTERM as well, and takes no job after it", async (t) => {
-    const { name, worker, endJob } = await terminate(t, {}, "looping");
-    await endJob();
-    assert.equal((await worker.exited()).code, 143);
-    assert.ok(worker.lines.includes("complete"));
-    assert.ok(!worker.lines.includes("began 2"));
-    assert.deepEqual(await nextOfAnother(t, name), [2, 1]);
-  });
+  add(
+    "a loop stops on SIGTERM as well, and takes no job after it",
+    async (t) => {
+      const { name, worker, endJob } = await terminate(t, {}, "looping");
+      await endJob();
+      assert.equal((await worker.exited()).code, 143);
+      assert.ok(worker.lines.includes("complete"));
+      assert.ok(!worker.lines.includes("began 2"));
+      assert.deepEqual(await nextOfAnother(t, name), [2, 1]);
+    },
+  );
 
   add("a second signal ends the grace time of a loop's close", async (t) => {
     const { worker } = await terminate(t, { hostCloses: true }, "looping");
