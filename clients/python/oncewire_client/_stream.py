@@ -94,9 +94,9 @@ class StreamWriter:
             number = 1
             while True:
                 await self._rest.transport.wait(buffer.news(), KEEPALIVE_SECONDS)
-                parts, is_last = buffer.take()
                 if self._lease and self._lease.state is State.SETTLED:
                     return False
+                parts, is_last = buffer.take()
                 await self._append({"from": number, "parts": parts, "end": is_last})
                 if is_last:
                     return True

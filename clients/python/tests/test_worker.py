@@ -461,6 +461,12 @@ def test_a_release_uses_no_attempt_even_from_inside_a_stream(admin, start):
     assert not [line for line in worker.lines if "Attempt" in line]
 
 
+def test_a_streams_function_can_release_its_job_and_return_nothing(admin, start):
+    admin.publish("jobs", "busy at once")
+    start().printed("busy at once 1: stream returned False")
+    count_reaches(admin, "released", 1)
+
+
 def test_a_job_that_hangs_goes_to_another_worker_after_renew_for_seconds(admin, start):
     admin.update_subscription("jobs", ack_wait_seconds=SHORT_LEASE_SECONDS)
     admin.publish("jobs", "linger")

@@ -117,6 +117,9 @@ def handle(job):
             job.release("429", delay_seconds=3600)
         case "busy answer":
             say(job, f"stream returned {job.stream('answers', unless_busy)}")
+        case "busy at once":
+            result = job.stream("answers", lambda: job.release(delay_seconds=3600))
+            say(job, f"stream returned {result}")
     say(job, "cancelled" if job.cancelled.is_set() else "returned")
 
 
@@ -184,6 +187,11 @@ async def handle_async(job):
                 await job.release("429", delay_seconds=3600)
             case "busy answer":
                 say(job, f"stream returned {await job.stream('answers', unless_busy)}")
+            case "busy at once":
+                result = await job.stream(
+                    "answers", lambda: job.release(delay_seconds=3600)
+                )
+                say(job, f"stream returned {result}")
     except asyncio.CancelledError:
         say(job, "cancelled")
         raise

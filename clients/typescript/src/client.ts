@@ -449,12 +449,13 @@ export class OncewireClient {
    * It also rejects if the stream is refused or fails, such as with the code
    * `Stale` once the lease of `options.job` has ended.
    */
-  stream(
+  async stream(
     group: string,
     source: StreamSource,
     options: Api.StreamOptions = {},
   ): Promise<boolean> {
-    return pump(this, group, source, options);
+    const lease = options.job && this.#subscriptions.leaseOf(options.job);
+    return pump(this, group, source, options, lease);
   }
 
   /**

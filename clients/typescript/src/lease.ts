@@ -125,6 +125,7 @@ export class Lease {
   #settling: Promise<void> | undefined;
   #hasEnded = false;
   #hasReported = false;
+  #isGivenBack = false;
 
   constructor(
     envelope: Envelope,
@@ -143,7 +144,7 @@ export class Lease {
         { type: "settle", ...this.settlement(outcome, options) },
         { isUrgent: true },
       );
-      await this.settleBy(result.promise);
+      await this.settleBy(result.promise, outcome);
     };
     this.job = {
       ...envelope,
@@ -170,6 +171,11 @@ export class Lease {
   /** True until the job is being settled, or the lease is no longer renewed. */
   get isOpen(): boolean {
     return !this.#settling && !this.#hasEnded;
+  }
+
+  /** True if it was settled, other than as complete, before any cancellation. */
+  get isGivenBack(): boolean {
+    return this.#isGivenBack;
   }
 
   /** Resolves when `isOpen` becomes false. */
@@ -234,9 +240,15 @@ export class Lease {
    * Follows the request that settles this lease. Renewals go on meanwhile,
    * because backpressure can hold up a transaction.
    */
-  settleBy(outcome: Promise<Response>): Promise<void> {
+  settleBy(
+    response: Promise<Response>,
+    outcome: Settlement["outcome"],
+  ): Promise<void> {
+    if (outcome !== "complete" && !this.job.signal.aborted) {
+      this.#isGivenBack = true;
+    }
     this.#finished.resolve();
-    this.#settling = outcome.then(
+    this.#settling = response.then(
       () => this.end(),
       (error) => {
         const isRefused = error instanceof RefusedError && !isStale(error);

@@ -101,7 +101,8 @@ export interface StreamOptions extends MessageOptions, StateOption {
   idleTimeoutMs?: number;
   /**
    * The job that the stream answers. The stream ends when the job's lease does,
-   * and its own end settles the job.
+   * and its own end settles the job. The source of `stream` may instead release,
+   * abandon or dead-letter the job, and then the result is false.
    */
   job?: Job;
 }

@@ -2,6 +2,7 @@
 import { ignore } from "./async.js";
 import { RefusedError } from "./errors.js";
 import { abortWith } from "./host.js";
+import type { Lease } from "./lease.js";
 import type { StreamOptions } from "./options.js";
 import {
   ABORT_MESSAGE,
@@ -26,6 +27,7 @@ export async function pump(
   group: string,
   source: StreamSource,
   options: StreamOptions,
+  lease: Lease | undefined,
 ): Promise<boolean> {
   checkSource(source);
   let writer: StreamWriter;
@@ -55,7 +57,7 @@ export async function pump(
     await writer.end();
     return true;
   } catch (error) {
-    if (isCancelled(abort.signal.reason)) return false;
+    if (isCancelled(abort.signal.reason) || lease?.isGivenBack) return false;
     // A job that is cancelled is settled by whoever runs it, once that has
     // stopped.
     if (abort.signal.aborted) throw error;

@@ -11,7 +11,7 @@ import { publishResult, type Translator } from "./translator.js";
 
 export interface Draft {
   readonly frame: Upstream & { type: "transaction" };
-  /** The leases of the jobs that it settles. */
+  /** The leases of the jobs that it settles, in the order of `frame.settle`. */
   readonly leases: Lease[];
   /** The message that it acknowledges. */
   message?: Message;
@@ -73,9 +73,11 @@ export async function commit(
     // The input of a lost session can't be acknowledged, and won't come again
     // either.
     if (input && inbox.isCurrent(input)) frame.sequenceId = input.sequenceId;
-    const outcome = request(frame, { state, isUrgent: leases.length > 0 });
-    for (const lease of leases) lease.settleBy(outcome).catch(ignore);
-    return publishResult(await outcome);
+    const response = request(frame, { state, isUrgent: leases.length > 0 });
+    for (const [index, { outcome }] of frame.settle.entries()) {
+      leases[index]?.settleBy(response, outcome).catch(ignore);
+    }
+    return publishResult(await response);
   } finally {
     if (input) input.isInTransaction = false;
     if (input && !inbox.isCurrent(input)) void message?.processed();

@@ -208,6 +208,34 @@ test("streams", async (t) => {
     },
   );
 
+  await t.test("a source can give its job back", async (t) => {
+    const client = await connect(t, gateway);
+    const sources = [
+      (job) => job.release(),
+      async function* (job) {
+        yield "half";
+        void job.abandon();
+        yield "ignored";
+      },
+      (job) => client.transaction((one) => one.deadLetter(job)),
+    ];
+    for (const source of sources) {
+      const { group, ended } = await listen(t);
+      const job = await jobOf(client);
+      const result = await client.stream(group, () => source(job), { job });
+      assert.equal(result, false);
+      assert.equal((await ended()).error, "Stale");
+    }
+
+    const job = await jobOf(client);
+    const complete = async function* () {
+      yield await job.complete();
+    };
+    await assert.rejects(client.stream("g", complete, { job }), {
+      code: "Stale",
+    });
+  });
+
   await t.test(
     "an answer that ends early because its worker stops is not complete",
     async (t) => {
