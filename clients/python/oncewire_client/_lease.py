@@ -17,6 +17,7 @@ REASON_BYTES_MAX = 1024
 RENEWALS_PER_LEASE = 3
 
 SETTLED_TWICE = "a job is settled once, and its stream settles it too: publish a result before the iterator ends"
+ABANDONED = "the job was abandoned when its stream failed: to keep the attempt, release it inside the iterator"
 
 
 class State(enum.Enum):
@@ -199,6 +200,8 @@ class Lease:
     def _require_held(self) -> None:
         if self.state is State.LOST:
             raise self.loss()
+        if self.is_aborted:
+            raise RuntimeError(ABANDONED)
         if self.state is not State.HELD:
             raise RuntimeError(SETTLED_TWICE)
 

@@ -467,6 +467,11 @@ def test_a_streams_function_can_release_its_job_and_return_nothing(admin, start)
     count_reaches(admin, "released", 1)
 
 
+def test_a_release_after_a_failed_stream_is_explained(admin, start):
+    admin.publish("jobs", "busy too late")
+    start().printed("release it inside the iterator")
+
+
 def test_a_job_that_hangs_goes_to_another_worker_after_renew_for_seconds(admin, start):
     admin.update_subscription("jobs", ack_wait_seconds=SHORT_LEASE_SECONDS)
     admin.publish("jobs", "linger")

@@ -59,6 +59,10 @@ def block(job):
         time.sleep(0.02)
 
 
+def refused():
+    raise ConnectionError("429")
+
+
 def handle(job):
     def hold():
         while is_held(job) and not job.cancelled.is_set():
@@ -120,6 +124,11 @@ def handle(job):
         case "busy at once":
             result = job.stream("answers", lambda: job.release(delay_seconds=3600))
             say(job, f"stream returned {result}")
+        case "busy too late":
+            try:
+                job.stream("answers", refused)
+            except ConnectionError:
+                job.release()
     say(job, "cancelled" if job.cancelled.is_set() else "returned")
 
 
@@ -192,6 +201,11 @@ async def handle_async(job):
                     "answers", lambda: job.release(delay_seconds=3600)
                 )
                 say(job, f"stream returned {result}")
+            case "busy too late":
+                try:
+                    await job.stream("answers", refused)
+                except ConnectionError:
+                    await job.release()
     except asyncio.CancelledError:
         say(job, "cancelled")
         raise

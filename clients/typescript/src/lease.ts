@@ -36,6 +36,9 @@ const CATCH_UP_MS = 1_000;
 
 const BLOCKED = "the event loop was blocked";
 
+const ABANDONED =
+  "the job was abandoned when its stream failed; to keep the attempt, release it inside the stream's source";
+
 export interface DeadLetterOptions {
   /**
    * Why the job failed: a text, or a caught error. Operators see the last
@@ -126,6 +129,7 @@ export class Lease {
   #hasEnded = false;
   #hasReported = false;
   #isGivenBack = false;
+  #isStreamAborted = false;
 
   constructor(
     envelope: Envelope,
@@ -272,7 +276,10 @@ export class Lease {
       ({ closed }) =>
         closed.then(
           () => this.end(),
-          (error) => this.end(error),
+          (error) => {
+            this.#isStreamAborted = error.code === "UserError";
+            this.end(error);
+          },
         ),
       (error) => {
         // After any other refusal, the job can still be settled.
@@ -353,19 +360,21 @@ export class Lease {
   }
 
   /**
-   * Adds the cause to a `Stale` that follows a blocked event loop. It changes
-   * the error itself, which also reaches the application through streams and
-   * transactions.
+   * Adds the cause to a `Stale` that follows a failed stream or a blocked event
+   * loop.
    */
   #explain(error: unknown): void {
+    if (!isStale(error)) return;
+    if (this.#isStreamAborted) return addCause(error, ABANDONED);
     const { waitSeconds } = this.#delivery;
     const blockedMs = this.#pulse?.longestGapMs ?? 0;
-    if (!isStale(error) || !this.isEndangeredBy(blockedMs)) return;
+    if (!this.isEndangeredBy(blockedMs)) return;
+    if (error.message.includes(BLOCKED)) return;
     const seconds = blockedMs / 1_000;
-    const { message } = error;
-    if (message.includes(BLOCKED)) return;
-    error.message = `${message} (${BLOCKED} for ${seconds.toFixed(1)} s, so the lease of ${waitSeconds} s could not be renewed; move that work to a worker thread, or raise ackWaitSeconds)`;
-    error.stack = error.stack?.replace(message, error.message);
+    addCause(
+      error,
+      `${BLOCKED} for ${seconds.toFixed(1)} s, so the lease of ${waitSeconds} s could not be renewed; move that work to a worker thread, or raise ackWaitSeconds`,
+    );
     this.report(error);
   }
 
@@ -491,6 +500,17 @@ export class Pulse {
 
 function stoppedError(): Error {
   return new ClosedError("the worker has stopped");
+}
+
+/**
+ * Changes the error itself, which also reaches the application through streams
+ * and transactions.
+ */
+function addCause(error: Error, cause: string): void {
+  const { message } = error;
+  if (message.includes(cause)) return;
+  error.message = `${message} (${cause})`;
+  error.stack = error.stack?.replace(message, error.message);
 }
 
 function isStale(error: unknown): error is RefusedError {

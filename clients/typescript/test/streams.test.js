@@ -236,6 +236,17 @@ test("streams", async (t) => {
     });
   });
 
+  await t.test("a release after a failed stream is explained", async (t) => {
+    const client = await connect(t, gateway);
+    const job = await jobOf(client);
+    const source = () => Promise.reject(new Error("429"));
+    await assert.rejects(client.stream("g", source, { job }), /429/);
+    await assert.rejects(job.release(), {
+      code: "Stale",
+      message: /release it inside the stream's source/,
+    });
+  });
+
   await t.test(
     "an answer that ends early because its worker stops is not complete",
     async (t) => {
