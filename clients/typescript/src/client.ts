@@ -470,7 +470,7 @@ export class OncewireClient {
     this.#checkRunning();
     await this.#restored;
     const {
-      id = randomId(),
+      id = options.job?.key ?? randomId(),
       idleTimeoutMs,
       noEcho,
       ttlSeconds,

@@ -92,7 +92,7 @@ export interface PublishOptions extends MessageOptions, StateOption {
 }
 
 export interface StreamOptions extends MessageOptions, StateOption {
-  /** Default: a random id. */
+  /** Default: the key of `job`, or else a random id. */
   id?: string;
   /**
    * The gateway ends the stream after this long without a part or a keepalive.

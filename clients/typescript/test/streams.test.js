@@ -247,6 +247,14 @@ test("streams", async (t) => {
     });
   });
 
+  await t.test("a job's stream has its key as the default id", async (t) => {
+    const client = await connect(t, gateway);
+    const job = await jobOf(client);
+    const writer = await client.openStream("g", { job });
+    assert.equal(writer.id, job.key);
+    await writer.end();
+  });
+
   await t.test(
     "an answer that ends early because its worker stops is not complete",
     async (t) => {
