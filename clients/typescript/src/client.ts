@@ -491,6 +491,7 @@ export class OncewireClient {
       },
       id,
       state,
+      job?.signal,
     );
     lease?.streamBy(opening);
     return opening;

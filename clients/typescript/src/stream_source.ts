@@ -128,7 +128,7 @@ function iteratorOf(chunks: any): AsyncIterator<unknown> | Iterator<unknown> {
 }
 
 /** Settles like `promise`, or resolves to `undefined` once `signal` is aborted. */
-function unlessAborted<T>(
+export function unlessAborted<T>(
   promise: Promise<T>,
   signal: AbortSignal,
 ): Promise<T | undefined> {

@@ -6,6 +6,7 @@ import { checkOptions } from "./arguments.js";
 import { type Deferred, deferred, ignore, optional } from "./async.js";
 import { ClosedError, RefusedError } from "./errors.js";
 import type { Content, Response, StreamFrame, Upstream } from "./frames.js";
+import { reasonOf } from "./host.js";
 import type { Journal, Stored } from "./journal.js";
 import { type Payload, toContent } from "./payload.js";
 import {
@@ -14,9 +15,12 @@ import {
   startedStreamOf,
   streamIdOf,
 } from "./requests.js";
-import { splitHalf } from "./stream_source.js";
+import { splitHalf, unlessAborted } from "./stream_source.js";
 
 const KEY_PREFIX = "stream/";
+
+/** The gateway's limit for a session. */
+const OPEN_STREAMS_MAX = 64;
 
 /** One long message that is published in numbered parts. */
 export interface StreamWriter {
@@ -82,6 +86,7 @@ export class Streams {
    */
   readonly #starting = new Set<string>();
   readonly #opening = new Map<string, Opening>();
+  #nextClose = deferred();
 
   constructor(
     journal: Journal,
@@ -107,11 +112,20 @@ export class Streams {
     return this.#open.has(id);
   }
 
+  /**
+   * With `jobSignal`, it waits while the session has too many streams, because a
+   * refusal would cost the job an attempt.
+   */
   async open(
     frame: Upstream & { type: "sendToGroup" },
     id: string,
     state: unknown,
+    jobSignal: AbortSignal | undefined,
   ): Promise<StreamWriter> {
+    while (jobSignal && this.#open.size >= OPEN_STREAMS_MAX) {
+      await unlessAborted(this.#nextClose.promise, jobSignal);
+      if (jobSignal.aborted) throw reasonOf(jobSignal);
+    }
     if (this.isOpen(id)) {
       throw new RefusedError("BadRequest", "a stream with this id is open");
     }
@@ -203,6 +217,8 @@ export class Streams {
     this.#requests.failAll(({ frame }) => streamIdOf(frame) === id, error);
     if (error) closed.reject(error);
     else closed.resolve();
+    this.#nextClose.resolve();
+    this.#nextClose = deferred();
   }
 
   #writer(id: string, stream: StoredStream): StreamWriter {

@@ -255,6 +255,24 @@ test("streams", async (t) => {
     await writer.end();
   });
 
+  await t.test("a job's stream waits while 64 others are open", async (t) => {
+    const client = await connect(t, gateway);
+    const open = () => client.openStream("g");
+    const writers = await Promise.all(Array.from({ length: 64 }, open));
+    const [first, second] = [await jobOf(client), await jobOf(client)];
+    const result = client.stream("g", ["a"], { job: first });
+    await assert.rejects(open(), { code: "BadRequest" });
+    await writers[0].end();
+    assert.equal(await within("the stream", result), true);
+
+    await open();
+    const waiting = assert.rejects(client.stream("g", [], { job: second }), {
+      name: "ClosedError",
+    });
+    await client.close({ graceSeconds: 0 });
+    await within("the rejection", waiting);
+  });
+
   await t.test(
     "an answer that ends early because its worker stops is not complete",
     async (t) => {
