@@ -46,7 +46,7 @@ class AsyncJob(JobFields):
         await self._settle(":transaction", self._lease.completion(outputs))
 
     async def abandon(
-        self, reason: str | None = None, *, delay_seconds: int | None = None
+        self, reason: str | None = None, *, delay_seconds: float | None = None
     ) -> None:
         """Gives the job back, for another attempt after the delay or the subscription's
         backoff.
@@ -55,7 +55,7 @@ class AsyncJob(JobFields):
         await self._settle(self._lease.path, body)
 
     async def release(
-        self, reason: str | None = None, *, delay_seconds: int | None = None
+        self, reason: str | None = None, *, delay_seconds: float | None = None
     ) -> None:
         """Gives the job back without using up an attempt, for example when a provider
         answers 429. The delay is 1 second by default, and up to 12 hours.

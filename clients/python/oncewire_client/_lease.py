@@ -112,15 +112,19 @@ class Lease:
             self._renew_at = started + self.interval
 
     def settlement(
-        self, outcome: str, reason: str | None = None, delay_seconds: int | None = None
+        self,
+        outcome: str,
+        reason: str | None = None,
+        delay_seconds: float | None = None,
     ) -> dict[str, Any]:
         """Returns a body for `path`."""
-        body = {**self.fields, "outcome": outcome}
+        body: dict[str, Any] = {**self.fields, "outcome": outcome}
         if reason:
             cut = reason.encode(errors="replace")[:REASON_BYTES_MAX]
             body["reason"] = cut.decode(errors="ignore")
         if delay_seconds is not None:
-            body["delaySeconds"] = delay_seconds
+            # The gateway takes whole seconds, and a backoff with jitter has fractions.
+            body["delaySeconds"] = math.ceil(delay_seconds)
         return body
 
     def completion(self, outputs: Iterable[Message] = ()) -> dict[str, Any]:

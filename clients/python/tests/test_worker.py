@@ -472,6 +472,12 @@ def test_a_release_after_a_failed_stream_is_explained(admin, start):
     start().printed("release it inside the iterator")
 
 
+def test_a_delay_may_have_a_fraction(admin, start):
+    admin.publish("jobs", "jitter")
+    start().printed("jitter 1: returned")
+    count_reaches(admin, "released", 1)
+
+
 def test_a_job_that_hangs_goes_to_another_worker_after_renew_for_seconds(admin, start):
     admin.update_subscription("jobs", ack_wait_seconds=SHORT_LEASE_SECONDS)
     admin.publish("jobs", "linger")

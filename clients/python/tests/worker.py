@@ -129,6 +129,8 @@ def handle(job):
                 job.stream("answers", refused)
             except ConnectionError:
                 job.release()
+        case "jitter":
+            job.release(delay_seconds=3599.5)
     say(job, "cancelled" if job.cancelled.is_set() else "returned")
 
 
@@ -206,6 +208,8 @@ async def handle_async(job):
                     await job.stream("answers", refused)
                 except ConnectionError:
                     await job.release()
+            case "jitter":
+                await job.release(delay_seconds=3599.5)
     except asyncio.CancelledError:
         say(job, "cancelled")
         raise

@@ -200,7 +200,12 @@ export class Lease {
       checkOptions(options as DeadLetterOptions, ["reason"]);
     }
     checkOptions(options, ["reason", "delaySeconds"]);
-    const { delaySeconds, reason } = options;
+    const { reason } = options;
+    let { delaySeconds } = options;
+    // The gateway takes whole seconds, and a backoff with jitter has fractions.
+    if (typeof delaySeconds === "number" && delaySeconds > 0) {
+      delaySeconds = Math.ceil(delaySeconds);
+    }
     return { ...this.names, outcome, delaySeconds, reason: reasonText(reason) };
   }
 

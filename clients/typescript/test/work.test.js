@@ -90,6 +90,16 @@ test("workers", { concurrency: 4 }, async (t) => {
     });
   }
 
+  add("a delay is rounded up to whole seconds", async (t) => {
+    const client = await connect(t, gateway);
+    const job = await next(jobsOf(client.subscribe(await queueOf([1]))));
+    await assert.rejects(job.release({ delaySeconds: -0.5 }), {
+      code: "BadRequest",
+    });
+    await job.release({ delaySeconds: 1.2 });
+    assert.equal(client.frames("settle").at(-1).delaySeconds, 2);
+  });
+
   add(
     "work completes a job whose handler returns, and abandons one whose handler throws",
     async (t) => {
