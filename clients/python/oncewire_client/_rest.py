@@ -24,6 +24,8 @@ CONNECT_SECONDS_MAX = 5.0
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 1.0
 TOKEN_SECONDS = 60
+# A URL with another name would be signed, and a browser hides why it fails.
+HUB_NAME = re.compile(r"[A-Za-z][\w`,.\[\]]{0,127}", re.ASCII)
 # These failures come before the request's first byte.
 NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
 # The gateway gives these statuses without knowing what became of an earlier attempt.
@@ -40,6 +42,10 @@ class Rest:
         retry_seconds: float,
         transport: Transport,
     ) -> None:
+        if not HUB_NAME.fullmatch(hub):
+            raise ValueError(
+                "a hub's name has a letter, and then up to 127 letters, digits and _`,.[]"
+            )
         if not retry_seconds >= 0:
             raise ValueError("retry_seconds must be 0 or more")
         if connection_string is None:

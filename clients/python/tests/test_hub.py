@@ -194,6 +194,7 @@ def test_bad_arguments_are_errors(hub):
     for error, call in [
         (TypeError, lambda: hub.client_url(roles="webpubsub.sendToGroup")),
         (ValueError, lambda: hub.client_url(user="")),
+        (ValueError, lambda: Hub("support-desk", "Endpoint=http://a;AccessKey=b")),
         (TypeError, lambda: hub.put_subscription("jobs", "jobs")),
         (TypeError, lambda: hub.put_subscription("jobs", ["jobs"], ackWaitSeconds=1)),
         (Refused, lambda: hub.put_subscription("jobs", ["jobs"], ack_wait_seconds=0)),

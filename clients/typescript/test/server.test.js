@@ -338,6 +338,7 @@ test("bad arguments are errors", async (t) => {
     () => hub.clientUrl({ user: "" }),
     () => hub.clientUrl({ userId: "ada" }),
     () => hub.clientUrl({ minutes: 0 }),
+    () => new Hub("support-desk"),
     () => hub.putSubscription("jobs", "jobs"),
     () => hub.putSubscription("jobs", ["jobs"], { ack_wait_seconds: 1 }),
     () => hub.getSubscription("jobs", { typo: 1 }),

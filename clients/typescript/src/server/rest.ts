@@ -13,6 +13,9 @@ import {
 
 const TOKEN_SECONDS = 60;
 
+/** A URL with another name would be signed, and a browser hides why it fails. */
+const HUB_NAME = /^[A-Za-z][\w`,.[\]]{0,127}$/;
+
 /**
  * An attempt may take half of the time that is left, within these limits. So a
  * connection that has died in silence leaves time for another.
@@ -77,6 +80,11 @@ export class Rest {
     connectionString: string | undefined,
     retrySeconds: number,
   ) {
+    if (!HUB_NAME.test(hub)) {
+      throw new TypeError(
+        "a hub's name has a letter, and then up to 127 letters, digits and _`,.[]",
+      );
+    }
     this.hub = segment(hub);
     this.#connectionString = connectionString;
     this.#retrySeconds = retrySeconds;
