@@ -216,21 +216,29 @@ test("Next.js renders the guide's provider and chat on the server, and they work
   await page.getByText("Stop").click();
   await scene.completed(1);
 
-  const model = `import { MockLanguageModelV3 } from "ai/test";
+  const model = `import { APICallError } from "ai";
+    import { MockLanguageModelV3 } from "ai/test";
     const chunks = [
       { type: "reasoning-start", id: "r" },
       { type: "reasoning-delta", id: "r", delta: "Hm. " },
       { type: "text-start", id: "t" },
       { type: "text-delta", id: "t", delta: "So." },
     ];
-    export const model = new MockLanguageModelV3({ doStream: async () => ({ stream: ReadableStream.from(chunks) }) });`;
+    const busy = new APICallError({ message: "busy", statusCode: 429, responseHeaders: { "retry-after-ms": "1" } });
+    let calls = 0;
+    async function doStream() {
+      // The SDK itself tries three times.
+      if (++calls <= 3) throw busy;
+      return { stream: ReadableStream.from(chunks) };
+    }
+    export const model = new MockLanguageModelV3({ doStream });`;
   await writeFile(path.join(folder, "model.mjs"), model);
   await writeFile(
     path.join(folder, "worker.mjs"),
     guide.block("js", "streamText"),
   );
   reader.runPrinted(`cd "${folder}"; exec "${process.execPath}" worker.mjs`, {
-    env: { CLIENT_URL: await scene.workerUrl() },
+    env: { ONCEWIRE_CONNECT: scene.gateway.connectionString },
   });
   await page.locator("input").fill("And?");
   await page.keyboard.press("Enter");
