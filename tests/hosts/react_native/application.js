@@ -52,7 +52,7 @@ async function useAll(url, protocol) {
     if (job.data.json === "dead") {
       await job.deadLetter({ reason: `a${"é".repeat(600)}` });
     } else {
-      await client.suspend();
+      await client.suspend({ graceSeconds: 0 });
       cancelled = job.signal.reason?.name;
     }
   }
