@@ -271,9 +271,9 @@ impl Leader {
         {
             entry.on_record(own, record.time, ctx.now);
         }
-        for (id, cost) in &effects.releases {
+        for (id, bytes) in &effects.releases {
             if let Some(entry) = self.entries.get_mut(id) {
-                entry.release_debt.on_released(*cost);
+                entry.release_debt.on_released(*bytes);
             }
         }
         for &(id, part) in &effects.received {

@@ -25,7 +25,6 @@ use std::sync::Arc;
 
 use super::backlog::Backlog;
 use super::parked::Parked;
-use super::releases::redelivery_cost;
 use super::workers::{Attempt, Workers};
 use crate::log::{
     Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, EarlierRetention, Extent, ExtentId,
@@ -110,8 +109,8 @@ pub struct Subscription {
     pub(super) ended_leases: Vec<MessageKey>,
     /// The cause of the last death in the current record, until `Subscriptions` takes it.
     pub(super) last_death: Option<DeathCause>,
-    /// The cost of the deliveries that the current record's releases cause, until `Subscriptions` takes it.
-    pub(super) release_cost: u64,
+    /// The sizes of the messages that the current record has released, until `Subscriptions` takes them.
+    pub(super) released_bytes: Vec<u32>,
 }
 
 /// Returns the memory that a subscription reserves, in bytes. The amount covers `outstanding_max` leases, so
@@ -167,7 +166,7 @@ impl Subscription {
             workers,
             ended_leases: Vec::new(),
             last_death: None,
-            release_cost: 0,
+            released_bytes: Vec::new(),
         }
     }
 
@@ -582,7 +581,7 @@ impl Subscription {
     fn release(&mut self, lease: Lease, delay_seconds: Option<u32>, time: Time) {
         let mut message = lease.message;
         let delay = delay_seconds.unwrap_or(RELEASE_DELAY_SECONDS);
-        self.release_cost += redelivery_cost(message.bytes);
+        self.released_bytes.push(message.bytes);
         message.attempts = message.attempts.saturating_sub(1);
         message.time = time.plus_seconds(delay.into());
         self.delayed.insert(lease.origin, message);

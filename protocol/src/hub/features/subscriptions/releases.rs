@@ -10,7 +10,7 @@ use crate::log::{Assigned, Time};
 use crate::session::Bucket;
 
 /// Returns the cost of delivering a message again. `bytes` is its size in the backlog.
-pub fn redelivery_cost(bytes: u32) -> u64 {
+fn redelivery_cost(bytes: u32) -> u64 {
     u64::from(bytes) + MESSAGE_COST as u64
 }
 
@@ -24,8 +24,8 @@ pub struct ReleaseDebt {
 }
 
 impl ReleaseDebt {
-    pub fn on_released(&mut self, cost: u64) {
-        self.uncharged += cost;
+    pub fn on_released(&mut self, bytes: u32) {
+        self.uncharged += redelivery_cost(bytes);
     }
 
     /// Charges the delayed messages of a record that is being appended, as far as releases account for them.

@@ -71,8 +71,8 @@ pub struct RecordEffects {
     pub ended_leases: Vec<(SubscriptionName, MessageKey)>,
     /// The subscriptions in which the record has made dead letters, each with the cause of one.
     pub deaths: Vec<(SubscriptionName, DeathCause)>,
-    /// The ids of the subscriptions in which the record has released messages, each with the cost of that.
-    pub releases: Vec<(Offset, u64)>,
+    /// For each message that the record has released, the id of its subscription and its size in bytes.
+    pub releases: Vec<(Offset, u32)>,
     /// For a purge or a replay, the number of its messages.
     pub message_count: Option<u64>,
 }
@@ -658,9 +658,8 @@ impl Subscriptions {
         if let Some(cause) = subscription.last_death.take() {
             self.last_record.deaths.push((name, cause));
         }
-        let cost = std::mem::take(&mut subscription.release_cost);
-        if cost > 0 {
-            self.last_record.releases.push((id, cost));
+        for bytes in subscription.released_bytes.drain(..) {
+            self.last_record.releases.push((id, bytes));
         }
         Some(result)
     }
