@@ -84,7 +84,7 @@ impl MediaType {
             Self::Text(charset) => Payload::text(to_utf8(charset, body)?).ok_or_else(invalid_text),
             Self::Json(charset) => {
                 let json = json_to_utf8(charset, body)?;
-                Payload::json(json).ok_or_else(invalid_payload)
+                Payload::json(json.clone()).ok_or_else(|| invalid_payload(&json))
             }
         }
     }
@@ -117,11 +117,13 @@ fn invalid_json() -> RestError {
     RestError::bad_request("Request", "The request body is not a valid JSON.")
 }
 
-fn invalid_payload() -> RestError {
+/// Returns the error for a JSON body that can't be a message's payload.
+fn invalid_payload(json: &[u8]) -> RestError {
+    if serde_json::from_slice::<IgnoredAny>(json).is_err() {
+        return invalid_json();
+    }
     let depth_max = JSON_DEPTH_MAX - 1;
-    let message = format!(
-        "The request body is not a valid JSON, is null, or has more than {depth_max} levels."
-    );
+    let message = format!("The request body is null, or has more than {depth_max} levels.");
     RestError::bad_request("Request", message)
 }
 
