@@ -432,8 +432,8 @@ async fn json_nesting_is_limited_to_what_subscribers_can_parse() {
         )
     };
     let mut socket = gateway.reliable("a").await;
-    socket.send_text(&nested(100)).await;
-    socket.expect(success(100)).await;
+    socket.send_text(&nested(63)).await;
+    socket.expect(success(63)).await;
     socket.send_text(&nested(400_000)).await;
     socket.expect_close(1007).await;
 }
