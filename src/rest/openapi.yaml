@@ -721,15 +721,10 @@ paths:
       description: A retry with the same request id gets the first success.
       x-right: group/send/action
       parameters:
-        - name: pendingSeconds
-          in: query
-          description: >-
-            If no such stream is open, cancel the next one that opens within this time. Nothing is kept for a stream that is
-            known to be complete or cancelled.
-          schema: { type: integer, minimum: 0, maximum: 86400, default: 0 }
+        - $ref: "#/components/parameters/pendingSeconds"
       responses:
-        "202": { description: No such stream is open. The cancel waits for the next one. }
         "204": { $ref: "#/components/responses/Done" }
+        "202": { description: No such stream is open. The cancel waits for the next one. }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -1075,6 +1070,13 @@ components:
       required: true
       description: The connection.
       schema: { $ref: "#/components/schemas/Id" }
+    pendingSeconds:
+      name: pendingSeconds
+      in: query
+      description: >-
+        If no such stream is open, cancel the next one that opens within this time. Nothing is kept for a stream that is
+        known to be complete or cancelled.
+      schema: { type: integer, minimum: 0, maximum: 86400, default: 0 }
     permission:
       name: permission
       in: path
@@ -1286,7 +1288,9 @@ components:
         text/plain:
           schema: { type: string }
         application/json:
-          schema: { description: "Any JSON but `null`, with at most 63 levels." }
+          schema:
+            description: "Any JSON but `null`, with at most 63 levels."
+            anyOf: [{ type: object }, { type: array, items: {} }, { type: string }, { type: number }, { type: boolean }]
         application/octet-stream:
           schema: { type: string, format: binary }
     Transaction:

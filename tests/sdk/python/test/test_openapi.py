@@ -71,7 +71,8 @@ def test_the_description_equals_the_table_of_operations(gateway):
             operation["path"],
             operation["query"],
             operation["x-right"],
-            int(min(operation["responses"])),
+            # The usual success is listed first.
+            int(next(iter(operation["responses"]))),
         )
         for key, operation in described(gateway).items()
     }
@@ -115,6 +116,7 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
             for group in "abcd"
         ),
         {"group": "none", "userId": "nobody", "connectionId": "none"},
+        {"group": "none", "query": {"pendingSeconds": "1"}},
         {"query": {"api-version": "1"}},
         {"query": {"clientType": "MQTT"}},
         {"query": {"from": "0123456789abcdef.1", "rewind": "0123456789abcdef.1"}},
