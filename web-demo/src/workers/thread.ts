@@ -29,6 +29,11 @@ addEventListener("message", ({ data: command }: MessageEvent<Command>) => {
 
 async function work(url: string, queue: string, name: string): Promise<void> {
   const client = new OncewireClient({ getUrl: () => url });
+  client.on("error", (error) => {
+    // After a freeze, the page shows this refusal itself.
+    const isStale = error instanceof RefusedError && error.code === "Stale";
+    if (!isStale) console.error(error);
+  });
   await client.start();
   report("idle", "It waits for a job.");
   while (true) {
