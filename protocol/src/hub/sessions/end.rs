@@ -116,13 +116,16 @@ pub fn propose_end(
     // Without the ack floor, an audit that replays the log would count the last acknowledged messages as
     // unacknowledged.
     let sequence_ack = outbox.lock().ack_floor();
-    let close_reason = ctx.shared.close_reasons.remove(&key);
+    let mut close_reason = ctx.shared.close_reasons.remove(&key);
+    if reason != EndReason::ClientClosed {
+        close_reason = None;
+    }
     let body = Body::Session(SessionRecord::Ended {
         connection_id,
         reason,
         disconnected_number,
         attach_offset,
-        close_reason: close_reason.filter(|_| reason == EndReason::ClientClosed),
+        close_reason,
     });
     ctx.propose_with(
         body,
