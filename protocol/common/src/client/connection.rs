@@ -296,7 +296,8 @@ impl Client {
                 | Downstream::StreamAck { .. }
                 | Downstream::StreamNack { .. }
                 | Downstream::StreamClosed { .. }
-                | Downstream::Unsubscribed { .. }),
+                | Downstream::Unsubscribed { .. }
+                | Downstream::Renewed { .. }),
             ) => self.outputs.push_back(Output::Response(response)),
             ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
         }

@@ -26,6 +26,9 @@ pub enum CloseCode {
     InternalError = 1011,
     /// The gateway is short of memory. The client may reconnect immediately.
     TryAgainLater = 1013,
+    /// The access token is revoked, expired or invalid. A reliable client may resume with a newer one. An
+    /// Oncewire extension.
+    TokenRefused = 4001,
 }
 
 /// A close frame to send.
@@ -99,9 +102,27 @@ impl Close {
         CloseCode::PolicyViolation,
         "The gateway is short of memory.",
     );
-    /// The session's access token has expired, on a hub that ends sessions then.
+    /// The access token has expired, on a hub with `end_session_on_token_expiry`.
     pub const TOKEN_EXPIRED: Self =
-        Self::new(CloseCode::PolicyViolation, "The access token has expired.");
+        Self::new(CloseCode::TokenRefused, "The access token has expired.");
+    /// The application has revoked the access token.
+    pub const TOKEN_REVOKED: Self = Self::new(
+        CloseCode::TokenRefused,
+        "The access token has been revoked.",
+    );
+    /// The application has revoked the user's tokens, and this one can't show that it is newer.
+    pub const TOKEN_UNDATED: Self = Self::new(
+        CloseCode::TokenRefused,
+        "The access token counts as revoked: it has no iat, or one that is more than 300 s ahead.",
+    );
+    /// The access token in a resume would not open a session.
+    pub const TOKEN_INVALID: Self =
+        Self::new(CloseCode::TokenRefused, "The access token is not valid.");
+    /// The access token in a resume names another user than the session has.
+    pub const TOKEN_OF_OTHER_USER: Self = Self::new(
+        CloseCode::TokenRefused,
+        "The access token is for another user.",
+    );
     /// The client is so far above its rate limit that its requests can't be delayed any further.
     pub const RATE_LIMIT_EXCEEDED: Self = Self::new(
         CloseCode::PolicyViolation,

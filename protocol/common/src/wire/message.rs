@@ -257,6 +257,11 @@ pub enum Downstream {
         /// was fenced.
         error: AckError,
     },
+    /// Answers a resume that names an access token, before any message. An Oncewire extension.
+    Renewed {
+        /// All groups that the session is in, sorted.
+        groups: Vec<GroupName>,
+    },
     /// The outcome of a request that has an ack id.
     Ack {
         /// The request's ack id.

@@ -485,6 +485,9 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
                 .unwrap_or_default()
                 .into_owned(),
         },
+        "renewed" => Downstream::Renewed {
+            groups: group_list(object, Property::Groups)?,
+        },
         "unsubscribed" => Downstream::Unsubscribed {
             subscription: subscription(object)?,
             error: required_error(object)?,
@@ -504,16 +507,15 @@ fn position(object: &Object<'_>) -> Result<Option<Box<PositionFields>>, DecodeEr
         rewound.map_err(|_| Property::Rewound.invalid())?,
         object.boolean(Property::Complete)?,
         object.integer(Property::RewoundAfter)?,
-        history_groups(object)?,
+        group_list(object, Property::HistoryGroups)?,
     ))
 }
 
-fn history_groups(object: &Object<'_>) -> Result<Vec<GroupName>, DecodeError> {
-    let Some(text) = object.non_null_text(Property::HistoryGroups) else {
+fn group_list(object: &Object<'_>, property: Property) -> Result<Vec<GroupName>, DecodeError> {
+    let Some(text) = object.non_null_text(property) else {
         return Ok(Vec::new());
     };
-    let names: Vec<String> =
-        serde_json::from_str(text).map_err(|_| Property::HistoryGroups.invalid())?;
+    let names: Vec<String> = serde_json::from_str(text).map_err(|_| property.invalid())?;
     names.iter().map(|name| Ok(GroupName::new(name)?)).collect()
 }
 

@@ -144,6 +144,12 @@ impl Properties for Downstream {
                 object.serialize_entry("event", "disconnected")?;
                 object.serialize_entry("message", message)
             }
+            Self::Renewed { groups } => {
+                object.serialize_entry("type", "system")?;
+                object.serialize_entry("event", "renewed")?;
+                let names = Vec::from_iter(groups.iter().map(GroupName::as_str));
+                object.serialize_entry("groups", &names)
+            }
             Self::Unsubscribed {
                 subscription,
                 error,

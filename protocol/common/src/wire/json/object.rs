@@ -60,6 +60,7 @@ properties! {
     From = "from",
     FromUserId = "fromUserId",
     Group = "group",
+    Groups = "groups",
     HistoryGroups = "historyGroups",
     Id = "id",
     IdleTimeoutMs = "idleTimeoutMs",

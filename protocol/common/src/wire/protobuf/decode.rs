@@ -283,10 +283,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             message: Some(System::Connected(connected)),
         })) => {
             let user_id = (!connected.user_id.is_empty()).then(|| UserId::new(&connected.user_id));
-            let names = connected.history_groups.iter();
-            let history_groups = names
-                .map(|name| GroupName::new(name))
-                .collect::<Result<_, _>>()?;
+            let history_groups = group_list(&connected.history_groups)?;
             Downstream::Connected {
                 connection_id: ConnectionId::new(&connected.connection_id),
                 user_id,
@@ -310,6 +307,11 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
         })) => Downstream::Unsubscribed {
             subscription: unsubscribed.subscription,
             error: required_error(unsubscribed.error)?,
+        },
+        Some(DownstreamKind::System(schema::SystemMessage {
+            message: Some(System::Renewed(renewed)),
+        })) => Downstream::Renewed {
+            groups: group_list(&renewed.groups)?,
         },
         Some(DownstreamKind::Ack(ack)) => Downstream::Ack {
             ack_id: ack.ack_id,
@@ -476,6 +478,14 @@ fn operation_id(id: String, property: &'static str) -> Result<String, DecodeErro
 }
 
 /// Converts the error of a failed response. Fails if the response lacks its error field.
+fn group_list(names: &[String]) -> Result<Vec<GroupName>, DecodeError> {
+    let mut groups = Vec::with_capacity(names.len());
+    for name in names {
+        groups.push(GroupName::new(name)?);
+    }
+    Ok(groups)
+}
+
 fn required_error(error: Option<schema::Error>) -> Result<AckError, DecodeError> {
     let error = error.ok_or(DecodeError::Property("error"))?;
     Ok(AckError {

@@ -61,6 +61,11 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                 reason: message.clone(),
             })),
         }),
+        Downstream::Renewed { groups } => DownstreamKind::System(schema::SystemMessage {
+            message: Some(System::Renewed(schema::system_message::Renewed {
+                groups: groups.iter().map(ToString::to_string).collect(),
+            })),
+        }),
         Downstream::Unsubscribed {
             subscription,
             error: cause,

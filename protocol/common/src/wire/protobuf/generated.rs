@@ -422,7 +422,7 @@ pub struct Delivery {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SystemMessage {
-    #[prost(oneof = "system_message::Message", tags = "1, 2, 1001")]
+    #[prost(oneof = "system_message::Message", tags = "1, 2, 1001, 1002")]
     pub message: ::core::option::Option<system_message::Message>,
 }
 /// Nested message and enum types in `SystemMessage`.
@@ -459,6 +459,13 @@ pub mod system_message {
         #[prost(message, optional, tag = "2")]
         pub error: ::core::option::Option<super::Error>,
     }
+    /// Answers a resume that names an access token.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Renewed {
+        /// All groups that the session is in.
+        #[prost(string, repeated, tag = "1")]
+        pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Message {
         #[prost(message, tag = "1")]
@@ -468,6 +475,9 @@ pub mod system_message {
         /// An Oncewire extension.
         #[prost(message, tag = "1001")]
         Unsubscribed(Unsubscribed),
+        /// An Oncewire extension.
+        #[prost(message, tag = "1002")]
+        Renewed(Renewed),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
