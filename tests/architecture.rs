@@ -174,6 +174,7 @@ const PROTOCOL_DEPENDENCIES: &[&str] = &[
     "oncewire-common",
     "parking_lot",
     "serde_json",
+    "sha2",
     "slotmap",
     "thiserror",
     "winnow",

@@ -78,6 +78,7 @@
 //! * Its key or its message id has been used, or its request is too old for the hub to tell (R8). A transaction
 //!   takes effect without the messages that repeat a message id, unless one has other content.
 //! * It presents a producer epoch that is not the current one.
+//! * Its token has been revoked, or it is a join that its session's new token does not allow (R16).
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * Its session has ended.
 //! * In a shared log, the gateway that wrote it is gone, or wrote it as the leader and has resigned since.
@@ -229,6 +230,12 @@
 //!
 //! A request is charged to its principal for what it causes. In a busy hub, the principal with the most debt goes last.
 //! Debt is local, and only delays.
+//!
+//! ## R16: A revoked token allows nothing
+//!
+//! After a revocation's record, no record that an older token of its user has allowed takes effect, and no socket with
+//! such a token gets a later message. A reliable session is suspended until a resume renews it with a newer token. The
+//! renewal skips the waiting messages that this token does not allow, and loses no other.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 

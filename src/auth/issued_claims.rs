@@ -13,7 +13,7 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::access_token::{TokenError, has_control_chars};
+use super::access_token::{TokenError, TokenTimes, has_control_chars};
 use crate::telemetry::truncate_with_ellipsis;
 
 /// The claims that name the OAuth client to which a token was issued, in the order of precedence.
@@ -113,6 +113,12 @@ impl IssuedClaims {
             Some(Value::Number(number)) if !number.is_f64() => Ok(number.to_string()),
             _ => Err(TokenError::NoUser(name.into())),
         }
+    }
+
+    /// Returns the claims `iat` and `exp`.
+    pub fn times(&self, now_unix_seconds: u64) -> TokenTimes {
+        let seconds = |name| self.0.get(name).and_then(Value::as_f64);
+        TokenTimes::new(seconds("iat"), seconds("exp"), now_unix_seconds)
     }
 
     /// Returns a claim that holds a time in seconds since the Unix epoch, or `None` if it is absent. Fails if

@@ -24,7 +24,7 @@ use hmac::Hmac;
 use sha2::Sha256;
 
 pub use access_token::{
-    CLOCK_SKEW_SECONDS, ClientClaims, ClientGrant, SignError, TokenError, all_claims, expiry_of,
+    CLOCK_SKEW_SECONDS, ClientClaims, ClientGrant, SignError, TokenError, TokenTimes, all_claims,
 };
 pub use audience::{ClientAudience, ExpectedAudience, RestAudience, url_from_authority};
 pub use continuation::ContinuationTokens;

@@ -12,9 +12,8 @@ use sha2::Sha256;
 const VERSION: u8 = 1;
 /// Domain separator, to distinguish these MACs from others that use the same secret.
 const DOMAIN: &[u8] = b"oncewire reconnection token";
-const EXPIRY_BYTES: usize = 8;
 const MAC_BYTES: usize = 32;
-const TOKEN_BYTES: usize = 1 + EXPIRY_BYTES + MAC_BYTES;
+const TOKEN_BYTES: usize = 1 + MAC_BYTES;
 
 /// Issues and verifies reconnection tokens.
 ///
@@ -24,8 +23,8 @@ const TOKEN_BYTES: usize = 1 + EXPIRY_BYTES + MAC_BYTES;
 /// `Debug` output omits the secret.
 ///
 /// ```text
-/// token (base64, URL-safe, unpadded):  version u8 | expiry u64, Unix seconds | MAC 32 bytes
-/// MAC = HMAC-SHA256(secret, domain | version | expiry | epoch u128 | hub length u64 | hub | connection id)
+/// token (base64, URL-safe, unpadded):  version u8 | MAC 32 bytes
+/// MAC = HMAC-SHA256(secret, domain | version | epoch u128 | hub length u64 | hub | connection id)
 /// ```
 /// In the formula, `hub` is the hub's name converted to ASCII lower case, so a token is valid however the
 /// name is capitalised. The connection id is used unchanged. Integers are big-endian. Every part except the
@@ -49,10 +48,6 @@ pub enum ReconnectionError {
     /// Forged, or issued for another hub, session or log epoch, or under another secret.
     #[error("the reconnection token does not belong to this session")]
     Mismatch,
-    /// The token is genuine, but it has expired. Reconnection tokens expire only in hubs with the setting
-    /// `end_session_on_token_expiry`, where a session ends when its client's access token expires.
-    #[error("the reconnection token has expired")]
-    Expired,
 }
 
 impl ReconnectionTokens {
@@ -94,21 +89,12 @@ impl ReconnectionTokens {
 
     /// Issues a token for the session `connection_id` in `hub`, whose log has the epoch `log_epoch`.
     ///
-    /// The token is valid up to and including the Unix second `expiry`. With `None`, it never expires. That
-    /// is the usual case, so that a wrong wall clock can't end sessions. Such a token still becomes useless
-    /// once its session ends or the epoch changes.
-    pub fn issue(
-        &self,
-        hub: &str,
-        connection_id: &str,
-        log_epoch: u128,
-        expiry: Option<u64>,
-    ) -> String {
-        let expiry = expiry.unwrap_or(u64::MAX);
+    /// The token never expires, so that a wrong wall clock can't end sessions. It becomes useless once its session
+    /// ends or the epoch changes.
+    pub fn issue(&self, hub: &str, connection_id: &str, log_epoch: u128) -> String {
         let mut token = Vec::with_capacity(TOKEN_BYTES);
         token.push(VERSION);
-        token.extend_from_slice(&expiry.to_be_bytes());
-        let mac = self.compute_mac(hub, connection_id, log_epoch, expiry);
+        let mac = self.compute_mac(hub, connection_id, log_epoch);
         token.extend(mac.finalize().into_bytes());
         URL_SAFE_NO_PAD.encode(token)
     }
@@ -116,49 +102,33 @@ impl ReconnectionTokens {
     /// Verifies that `token` was issued for this session. The MAC is compared in constant time.
     ///
     /// # Errors
-    /// Fails if the token is malformed, mismatched or expired. See [`ReconnectionError`] for the response.
+    /// Fails if the token is malformed or mismatched. See [`ReconnectionError`] for the response.
     pub fn verify(
         &self,
         token: &str,
         hub: &str,
         connection_id: &str,
         log_epoch: u128,
-        now_unix_seconds: u64,
     ) -> Result<(), ReconnectionError> {
         let bytes = URL_SAFE_NO_PAD
             .decode(token)
             .map_err(|_| ReconnectionError::Malformed)?;
-        let Some((&VERSION, body)) = bytes.split_first() else {
-            return Err(ReconnectionError::Malformed);
-        };
-        let Some((expiry, mac)) = body.split_first_chunk::<EXPIRY_BYTES>() else {
+        let Some((&VERSION, mac)) = bytes.split_first() else {
             return Err(ReconnectionError::Malformed);
         };
         if mac.len() != MAC_BYTES {
             return Err(ReconnectionError::Malformed);
         }
-        let expiry = u64::from_be_bytes(*expiry);
-        self.compute_mac(hub, connection_id, log_epoch, expiry)
+        self.compute_mac(hub, connection_id, log_epoch)
             .verify_slice(mac)
-            .map_err(|_| ReconnectionError::Mismatch)?;
-        if now_unix_seconds > expiry {
-            return Err(ReconnectionError::Expired);
-        }
-        Ok(())
+            .map_err(|_| ReconnectionError::Mismatch)
     }
 
-    fn compute_mac(
-        &self,
-        hub: &str,
-        connection_id: &str,
-        log_epoch: u128,
-        expiry: u64,
-    ) -> Hmac<Sha256> {
+    fn compute_mac(&self, hub: &str, connection_id: &str, log_epoch: u128) -> Hmac<Sha256> {
         let hub = hub.to_ascii_lowercase();
         let mut mac = self.keyed_mac.clone();
         mac.update(DOMAIN);
         mac.update(&[VERSION]);
-        mac.update(&expiry.to_be_bytes());
         mac.update(&log_epoch.to_be_bytes());
         mac.update(&(hub.len() as u64).to_be_bytes());
         mac.update(hub.as_bytes());
@@ -177,26 +147,24 @@ impl fmt::Debug for ReconnectionTokens {
 mod tests {
     use super::*;
 
-    const NOW: u64 = 1_900_000_000;
-
     fn tokens() -> ReconnectionTokens {
         ReconnectionTokens::new([7; 32])
     }
 
     #[test]
     fn a_token_verifies_for_its_session_any_number_of_times() {
-        let token = tokens().issue("chat", "c1", 5, None);
+        let token = tokens().issue("chat", "c1", 5);
         for _ in 0..3 {
-            assert_eq!(tokens().verify(&token, "chat", "c1", 5, NOW), Ok(()));
+            assert_eq!(tokens().verify(&token, "chat", "c1", 5), Ok(()));
         }
     }
 
     #[test]
     fn hub_names_are_case_insensitive_but_connection_ids_are_not() {
-        let token = tokens().issue("Chat", "c1", 5, None);
-        assert_eq!(tokens().verify(&token, "cHAT", "c1", 5, NOW), Ok(()));
+        let token = tokens().issue("Chat", "c1", 5);
+        assert_eq!(tokens().verify(&token, "cHAT", "c1", 5), Ok(()));
         assert_eq!(
-            tokens().verify(&token, "chat", "C1", 5, NOW),
+            tokens().verify(&token, "chat", "C1", 5),
             Err(ReconnectionError::Mismatch)
         );
     }
@@ -204,7 +172,7 @@ mod tests {
     #[test]
     fn a_token_of_another_session_hub_epoch_or_secret_is_refused() {
         let tokens = tokens();
-        let token = tokens.issue("chat", "c1", 5, None);
+        let token = tokens.issue("chat", "c1", 5);
         for (hub, id, epoch) in [
             ("chat", "c2", 5),
             ("other", "c1", 5),
@@ -212,46 +180,27 @@ mod tests {
             ("chat", "", 5),
         ] {
             assert_eq!(
-                tokens.verify(&token, hub, id, epoch, NOW),
+                tokens.verify(&token, hub, id, epoch),
                 Err(ReconnectionError::Mismatch)
             );
         }
         let foreign = ReconnectionTokens::new([8; 32]);
         assert_eq!(
-            foreign.verify(&token, "chat", "c1", 5, NOW),
+            foreign.verify(&token, "chat", "c1", 5),
             Err(ReconnectionError::Mismatch)
         );
     }
 
     #[test]
     fn the_boundary_between_hub_and_connection_id_is_authenticated() {
-        let token = tokens().issue("ab", "cd", 5, None);
+        let token = tokens().issue("ab", "cd", 5);
         assert_eq!(
-            tokens().verify(&token, "abc", "d", 5, NOW),
+            tokens().verify(&token, "abc", "d", 5),
             Err(ReconnectionError::Mismatch)
         );
         assert_eq!(
-            tokens().verify(&token, "a", "bcd", 5, NOW),
+            tokens().verify(&token, "a", "bcd", 5),
             Err(ReconnectionError::Mismatch)
-        );
-    }
-
-    #[test]
-    fn only_a_token_with_an_expiry_depends_on_the_clock() {
-        let verify_at = |expiry, now| {
-            tokens().verify(
-                &tokens().issue("chat", "c1", 5, expiry),
-                "chat",
-                "c1",
-                5,
-                now,
-            )
-        };
-        assert_eq!(verify_at(None, u64::MAX), Ok(()));
-        assert_eq!(verify_at(Some(NOW), NOW), Ok(()));
-        assert_eq!(
-            verify_at(Some(NOW), NOW + 1),
-            Err(ReconnectionError::Expired)
         );
     }
 
@@ -259,7 +208,7 @@ mod tests {
     fn every_flipped_bit_is_noticed() {
         let tokens = tokens();
         let bytes = URL_SAFE_NO_PAD
-            .decode(tokens.issue("chat", "c1", 5, None))
+            .decode(tokens.issue("chat", "c1", 5))
             .unwrap();
         for bit in 0..bytes.len() * 8 {
             let mut forged = bytes.clone();
@@ -271,7 +220,7 @@ mod tests {
             };
             let forged = URL_SAFE_NO_PAD.encode(forged);
             assert_eq!(
-                tokens.verify(&forged, "chat", "c1", 5, NOW),
+                tokens.verify(&forged, "chat", "c1", 5),
                 Err(expected),
                 "bit {bit}"
             );
@@ -281,7 +230,7 @@ mod tests {
     #[test]
     fn malformed_tokens_are_refused() {
         let tokens = tokens();
-        let token = tokens.issue("chat", "c1", 5, None);
+        let token = tokens.issue("chat", "c1", 5);
         let longer = {
             let mut bytes = URL_SAFE_NO_PAD.decode(&token).unwrap();
             bytes.push(0);
@@ -297,7 +246,7 @@ mod tests {
             &format!("{token}="),
         ] {
             assert_eq!(
-                tokens.verify(bad, "chat", "c1", 5, NOW),
+                tokens.verify(bad, "chat", "c1", 5),
                 Err(ReconnectionError::Malformed),
                 "{bad:?}"
             );
@@ -306,7 +255,7 @@ mod tests {
 
     #[test]
     fn a_token_is_url_safe() {
-        let token = tokens().issue("chat", "c1", u128::MAX, None);
+        let token = tokens().issue("chat", "c1", u128::MAX);
         assert!(
             token
                 .bytes()
@@ -320,12 +269,8 @@ mod tests {
     #[test]
     fn the_encoding_is_fixed() {
         let secret: [u8; 32] = std::array::from_fn(|i| i as u8);
-        let token =
-            ReconnectionTokens::new(secret).issue("Chat", "c-1", 0x0102_0304, Some(1_931_536_000));
-        assert_eq!(
-            token,
-            "AQAAAABzIOaAViWb8UFXw4TCGO_Kj3S7t9-jHq5B571i7xs036p5IkI"
-        );
+        let token = ReconnectionTokens::new(secret).issue("Chat", "c-1", 0x0102_0304);
+        assert_eq!(token, "AR9awpytESyVjpDW5pQA27TvCiAAQCh3kzaoLVHeFJZC");
     }
 
     #[test]

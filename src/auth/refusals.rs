@@ -5,6 +5,8 @@ use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Instant;
 
+use oncewire_protocol::hub;
+
 use super::TokenError;
 use crate::telemetry::{Counters, LogThrottle, TokenRefusal};
 
@@ -72,7 +74,8 @@ impl From<&TokenError> for TokenRefusal {
             | TokenError::NotSignedByIssuer
             | TokenError::BadIssuerSignature => Self::WrongKey,
             TokenError::NoExpiry => Self::NoExpiry,
-            TokenError::Expired => Self::Expired,
+            TokenError::Expired | TokenError::Refused(hub::TokenRefusal::Expired) => Self::Expired,
+            TokenError::Refused(_) => Self::Revoked,
             TokenError::NotYetValid => Self::NotYetValid,
             TokenError::BadUser | TokenError::NoUser(_) => Self::BadUser,
             TokenError::WrongAudience(_)

@@ -114,7 +114,7 @@ fn client_url(
     user: &str,
     roles: &[String],
 ) -> Result<Url, SignError> {
-    let now_unix_seconds = engine::wall_clock().unix_seconds();
+    let issued_at = engine::issue_time();
     let grant = ClientGrant {
         endpoint: base_url,
         hub,
@@ -123,7 +123,7 @@ fn client_url(
         groups: &[],
         validity_seconds: TOKEN_VALIDITY_SECONDS,
     };
-    let mut url = demo.access_keys.client_url(&grant, now_unix_seconds)?;
+    let mut url = demo.access_keys.client_url(&grant, issued_at)?;
     let public_urls = &demo.config.public_urls;
     if let Some(public_url) = public_urls.first()
         && !public_urls.contains(base_url)
@@ -132,9 +132,7 @@ fn client_url(
             endpoint: public_url,
             ..grant
         };
-        let token = demo
-            .access_keys
-            .sign_client_token(&grant, now_unix_seconds)?;
+        let token = demo.access_keys.sign_client_token(&grant, issued_at)?;
         url.query_pairs_mut()
             .clear()
             .append_pair("access_token", &token);

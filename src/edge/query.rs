@@ -6,12 +6,19 @@ use oncewire_protocol::hub::ResumeOptions;
 use oncewire_protocol::log::{Rewind, RewindError};
 use oncewire_protocol::wire::GroupName;
 use oncewire_protocol::wire::raw::RawTarget;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::refusal::Refusal;
 use crate::query::{Parameter, parameters};
 
 /// The most parameters that an upgrade's query may have. Each is passed on to the `connect` handler.
 const PARAMETERS_MAX: usize = 256;
+
+/// Returns the hash by which a session recognises its access token. It need not resist an attacker: a resume with the
+/// same token gains nothing over one without any.
+pub(super) fn token_id(token: &str) -> u64 {
+    xxh3_64(token.as_bytes())
+}
 
 /// The query parameters that the Web PubSub client specification defines, and those of Oncewire.
 ///
@@ -27,6 +34,8 @@ pub(super) struct Query<'a> {
     pub connection_id: Option<Cow<'a, str>>,
     /// The token that authorizes the resume.
     pub reconnection_token: Option<Cow<'a, str>>,
+    /// The `oncewire_token` of a resume: the client's current access token.
+    pub resume_token: Option<Cow<'a, str>>,
     /// The `webpubsub_mode` of a raw client: `sendEvent` or `sendToGroup`.
     mode: Option<Cow<'a, str>>,
     /// The group to publish to in `sendToGroup` mode.
@@ -87,6 +96,7 @@ impl<'a> Query<'a> {
             ("webpubsub_mode", &mut self.mode),
             ("group", &mut self.group),
             ("noEcho", &mut self.no_echo),
+            ("oncewire_token", &mut self.resume_token),
             ("oncewire_sequence", &mut self.sequence),
             ("oncewire_received", &mut self.received),
             ("oncewire_guard", &mut self.guard),
@@ -115,8 +125,8 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Parses the optional parameters of a resume: `oncewire_sequence`, `oncewire_received` and
-    /// `oncewire_guard`.
+    /// Parses the optional parameters of a resume: `oncewire_sequence`, `oncewire_received`,
+    /// `oncewire_guard` and `oncewire_token`.
     pub(super) fn resume_options(&self) -> Result<ResumeOptions, Refusal> {
         let id = |text: Option<&str>, name| {
             text.map(str::parse)
@@ -135,6 +145,7 @@ impl<'a> Query<'a> {
             acknowledged: id(self.sequence.as_deref(), "oncewire_sequence")?,
             received: id(self.received.as_deref(), "oncewire_received")?,
             is_guard_off,
+            token_id: self.resume_token.as_deref().map(token_id),
         })
     }
 

@@ -298,6 +298,15 @@ impl RefusalReporter {
         }
     }
 
+    /// Logs and counts the reason why the access token in a resume would not open a session.
+    pub(super) fn report_refused_token(&self, refusal: &Refusal, request_info: &RequestInfo) {
+        let hub = &request_info.hub;
+        tracing::debug!(hub, reason = %refusal, "renewal refused");
+        if let Refusal::BadToken(error) = refusal {
+            self.tokens.report(Some(error), &hub.escape_debug());
+        }
+    }
+
     /// Logs and counts a resume that can never succeed. The caller notifies the client with a close frame.
     pub(super) fn report_refused_resume(
         &self,
@@ -317,8 +326,10 @@ fn refusal_text(refusal: RecoveryRefusal) -> &'static str {
     match refusal {
         RecoveryRefusal::Malformed => "the resume request is malformed",
         RecoveryRefusal::Token => {
-            "the reconnection token is malformed, expired, or for another session or epoch"
+            "the reconnection token is malformed, or for another session or epoch"
         }
+        RecoveryRefusal::AccessToken => "the access token is not accepted",
+        RecoveryRefusal::Application => "the connect handler has refused the renewal",
         RecoveryRefusal::UnknownSession => "the session does not exist or has ended",
     }
 }

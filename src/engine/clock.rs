@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use oncewire_protocol::log::{HubTime, Time};
+use oncewire_protocol::log::{HubTime, IssueTime, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -32,10 +32,15 @@ const FOLLOW_SLACK_MS: u64 = 100;
 /// Returns the wall clock time, for tokens, certificates and externally visible dates. It may jump in either
 /// direction.
 pub fn wall_clock() -> Time {
+    Time(issue_time().0 / 1000)
+}
+
+/// Returns the wall clock time as precisely as tokens and their revocations are compared.
+pub fn issue_time() -> IssueTime {
     let since_epoch = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
-    Time(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
+    IssueTime(u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX))
 }
 
 /// A monotonic clock that starts at the wall clock time at which the process started. Cheap to clone.

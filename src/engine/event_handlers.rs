@@ -69,7 +69,7 @@ pub fn account_of(hub: &HubName, subject: &EventSubject) -> Account {
     Account::of(hub, identity.user_id.as_ref(), &identity.connection_id)
 }
 
-/// The `connect` event of a client that requests a new session. Its access token, if it has one, has been
+/// The `connect` event of a client that requests a new session, or renews one. Its access token, if it has one, has been
 /// verified.
 #[derive(Debug, Clone)]
 pub struct ConnectRequest {
@@ -85,7 +85,7 @@ pub struct ConnectRequest {
     pub groups: Vec<GroupName>,
     /// The token's claims, each with all its values as text.
     pub claims: Vec<(String, Vec<String>)>,
-    /// The query of the upgrade request, without the access token.
+    /// The query of the upgrade request, without any token. Only a renewal's has `awps_connection_id`.
     pub query: Vec<(String, Vec<String>)>,
     /// The headers of the upgrade request, without `Authorization` and Azure's internal headers.
     pub headers: Vec<(String, Vec<String>)>,

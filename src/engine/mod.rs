@@ -47,7 +47,7 @@ mod write_queue;
 
 pub use audit::{DeliveryAudit, find_losses};
 pub use backlog::{BacklogError, Purge};
-pub use clock::{HubClock, wall_clock};
+pub use clock::{HubClock, issue_time, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
 pub use event_handlers::{
     ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers,

@@ -384,6 +384,7 @@ impl Engine {
                     .iter()
                     .any(|item| is_remembered(&item.message, &rules))
             }
+            Action::RevokeTokens { .. } => true,
             Action::Append(_) | Action::Add { .. } | Action::Close { .. } => false,
         }
     }

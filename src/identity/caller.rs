@@ -28,6 +28,8 @@ pub enum Right {
     UserSend,
     /// Check that a user is connected.
     UserRead,
+    /// Revoke a user's access tokens.
+    UserRevokeTokens,
     /// Send to a connection.
     ConnectionSend,
     /// Check that a connection exists or has a permission.
@@ -64,6 +66,7 @@ impl Right {
             Self::GroupWrite => "group/write",
             Self::UserSend => "user/send/action",
             Self::UserRead => "user/read",
+            Self::UserRevokeTokens => "user/revokeTokens/action",
             Self::ConnectionSend => "clientConnection/send/action",
             Self::ConnectionRead => "clientConnection/read",
             Self::ConnectionWrite => "clientConnection/write",
@@ -197,9 +200,10 @@ impl Caller {
         match &self.0 {
             Credential::AccessKey(_) => Ok(()),
             Credential::AdminKey => match right {
-                Right::SubscriptionRead | Right::SubscriptionPeek | Right::SubscriptionWrite => {
-                    Ok(())
-                }
+                Right::SubscriptionRead
+                | Right::SubscriptionPeek
+                | Right::SubscriptionWrite
+                | Right::UserRevokeTokens => Ok(()),
                 _ => Err(Forbidden::Right(right)),
             },
             Credential::IssuedToken { hubs, .. } if !hubs.contains(hub) => {

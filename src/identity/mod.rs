@@ -194,6 +194,7 @@ impl Authenticator {
             roles: claims
                 .list_with_prefix(&settings.roles_claim, settings.permission_prefix.as_deref()),
             groups: claims.list(&settings.groups_claim),
+            times: claims.times(now_unix_seconds),
         })
     }
 

@@ -55,6 +55,7 @@ impl RequestAudit {
             | OperationKind::BulkRemoveFromGroups => ("remove_from_group", &[]),
             OperationKind::GrantPermission => ("grant", &["targetName"]),
             OperationKind::RevokePermission => ("revoke", &["targetName"]),
+            OperationKind::RevokeTokens => ("revoke_tokens", &["issuedBefore"]),
             OperationKind::DeleteHistory => ("delete_history", &[]),
             OperationKind::FenceProducer => ("fence_producer", &[]),
             OperationKind::RemoveProducer => ("remove_producer", &[]),

@@ -36,7 +36,7 @@ pub(super) struct ActionOutcome {
 /// a different request with the same id.
 ///
 /// If the hub does not exist, it is created only if there is something to store in it: the outcome of a
-/// repeatable request, a message for history or the retained log, a message id or a producer.
+/// repeatable request, a message for history or the retained log, a message id, a producer or a revocation.
 ///
 /// The result is one of:
 ///

@@ -146,13 +146,16 @@ fn parse_position(query: &Query, name: &'static str) -> Result<Option<Position>,
 
 /// Parses an RFC 3339 time, rounding down to milliseconds. A time before 1970 becomes 1970.
 fn parse_time(text: &str) -> Option<Time> {
+    Some(Time(parse_nanoseconds(text)? / 1_000_000))
+}
+
+/// Parses an RFC 3339 time in a query, and returns the nanoseconds since 1970. They saturate in the year 2554.
+pub(super) fn parse_nanoseconds(text: &str) -> Option<u64> {
     // Query decoding turns an unescaped plus sign, as in `+01:00`, into a space. So if parsing fails, try
     // again with the plus sign restored.
     let parse = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok();
     let time = parse(text).or_else(|| parse(&text.replace(' ', "+")))?;
-    Some(Time(
-        u64::try_from(time.unix_timestamp_nanos() / 1_000_000).unwrap_or(0),
-    ))
+    Some(u64::try_from(time.unix_timestamp_nanos().max(0)).unwrap_or(u64::MAX))
 }
 
 /// Formats a time as RFC 3339, in UTC and with milliseconds.

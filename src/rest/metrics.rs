@@ -78,6 +78,7 @@ fn operation_name(kind: OperationKind) -> &'static str {
         OperationKind::CancelStream => "cancel_stream",
         OperationKind::FenceProducer => "fence_producer",
         OperationKind::RemoveProducer => "remove_producer",
+        OperationKind::RevokeTokens => "revoke_tokens",
         OperationKind::Audit => "audit",
         OperationKind::PutSubscription => "put_subscription",
         OperationKind::PatchSubscription => "patch_subscription",

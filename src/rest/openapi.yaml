@@ -757,6 +757,33 @@ paths:
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
 
+  /api/hubs/{hub}/users/{userId}/:revokeTokens:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/userId"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    post:
+      operationId: revokeTokens
+      summary: Revoke a user's access tokens
+      description: >-
+        Closes the user's sockets whose tokens are older with code 4001, and refuses those tokens from now on. A reliable
+        session goes on if its client resumes with a newer token. Other sessions end.
+      x-right: user/revokeTokens/action
+      parameters:
+        - $ref: "#/components/parameters/issuedBefore"
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
   /api/hubs/{hub}/producers/{name}:
     parameters:
       - $ref: "#/components/parameters/hub"
@@ -1083,6 +1110,13 @@ components:
       required: true
       description: The permission.
       schema: { type: string, enum: [sendToGroup, joinLeaveGroup] }
+    issuedBefore:
+      name: issuedBefore
+      in: query
+      description: >-
+        The tokens whose `iat` is before this time, or that have none, are revoked. The default is the gateway's time. It
+        may be at most 300 seconds ahead of that.
+      schema: { type: string, format: date-time }
     producerName:
       name: name
       in: path

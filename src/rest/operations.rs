@@ -54,6 +54,7 @@ pub(super) async fn run(
             name_hash: call.producer()?.to_hash(),
             is_removed: false,
         })),
+        OperationKind::RevokeTokens => tokens::revocation(request)?,
         OperationKind::DeleteSubscription => {
             Action::delete_subscription(call.subscription()?.clone())
         }

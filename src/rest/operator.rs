@@ -1,4 +1,4 @@
-//! The operations on one subscription that the admin listener serves too, under `/admin/api/`.
+//! The operations on one subscription or user that the admin listener serves too, under `/admin/api/`.
 
 use std::sync::Arc;
 
@@ -15,7 +15,8 @@ use super::{Request, RestApi, operations};
 use crate::identity::Caller;
 
 /// The operations that the admin key allows.
-const OPERATIONS: [OperationKind; 5] = [
+const OPERATIONS: [OperationKind; 6] = [
+    OperationKind::RevokeTokens,
     OperationKind::GetSubscription,
     OperationKind::PatchSubscription,
     OperationKind::ListMessages,

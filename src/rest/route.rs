@@ -38,6 +38,8 @@ pub(super) enum OperationKind {
     ReadHistory,
     DeleteHistory,
     GenerateToken,
+    /// Revokes a user's access tokens.
+    RevokeTokens,
     Transaction,
     /// Opens, continues or ends a stream.
     AppendToStream,
@@ -160,6 +162,7 @@ const OPERATIONS: &[Operation] = &operations! {
     GET    "groups/{group}/messages"                           ReadHistory          GroupHistory        OK         ["from", "since", "last", "before", "maxpagesize", "top", "continuationToken"];
     DELETE "groups/{group}/messages"                           DeleteHistory        GroupWrite          NO_CONTENT [];
     POST   ":generateToken"                                    GenerateToken        GenerateToken       OK         ["userId", "role", "group", "minutesToExpire", "clientType"];
+    POST   "users/{user}/:revokeTokens"                        RevokeTokens         UserRevokeTokens    NO_CONTENT ["issuedBefore"];
     POST   ":transaction"                                      Transaction          SendOrSettle        ACCEPTED   [];
     POST   "groups/{group}/streams/{streamId}/:append"         AppendToStream       GroupSend           OK         [];
     POST   "groups/{group}/streams/{streamId}/:cancel"         CancelStream         GroupSend           NO_CONTENT ["pendingSeconds"];
@@ -400,6 +403,13 @@ impl Call {
     /// Returns the connection id in the path. Fails if the operation's pattern has no `{connection}`.
     pub(super) fn connection_id(&self) -> Result<ConnectionId, RestError> {
         self.connection_id
+            .clone()
+            .ok_or_else(RestError::no_such_operation)
+    }
+
+    /// Returns the user id in the path. Fails if the operation's pattern has no `{user}`.
+    pub(super) fn user_id(&self) -> Result<UserId, RestError> {
+        self.user_id
             .clone()
             .ok_or_else(RestError::no_such_operation)
     }

@@ -1,13 +1,14 @@
-//! Generates client access tokens for applications that do not sign their own.
+//! Generates client access tokens for applications that do not sign their own, and revokes a user's tokens.
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use oncewire_protocol::log::IssueTime;
 use serde_json::json;
 
 use super::error::RestError;
-use super::{Request, RestApi, route};
-use crate::auth::{ClientGrant, SignError};
-use crate::engine;
+use super::{Request, RestApi, history, route};
+use crate::auth::{CLOCK_SKEW_SECONDS, ClientGrant, SignError};
+use crate::engine::{self, Action};
 
 /// Default token lifetime, in minutes.
 const DEFAULT_LIFETIME_MINUTES: u32 = 60;
@@ -65,7 +66,7 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
     // For a repeatable request, the token's issue time is the time at which the request was first sent, so
     // that a retry gets the same token.
     let first_sent = repeatability.as_ref().map(|headers| headers.first_sent);
-    let issued_at = first_sent.unwrap_or_else(|| engine::wall_clock().unix_seconds());
+    let issued_at = first_sent.map_or_else(engine::issue_time, IssueTime::from_unix_seconds);
     let token = api
         .identity
         .local_keys()
@@ -77,4 +78,33 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
         SignError::BadEndpoint | SignError::Failed => RestError::unavailable(),
     })?;
     Ok(Json(json!({ "token": token })).into_response())
+}
+
+/// Returns the action of `:revokeTokens`.
+pub(super) fn revocation(request: &Request) -> Result<Action, RestError> {
+    let now = engine::issue_time();
+    let issued_before = match request.query.get("issuedBefore")? {
+        Some(text) => parse_issued_before(text, now)?,
+        None => now,
+    };
+    Ok(Action::RevokeTokens {
+        user_id: request.call.user_id()?,
+        issued_before,
+    })
+}
+
+fn parse_issued_before(text: &str, now: IssueTime) -> Result<IssueTime, RestError> {
+    let Some(nanoseconds) = history::parse_nanoseconds(text) else {
+        let message = "issuedBefore must be a time in RFC 3339, such as 2026-01-31T12:00:00.250Z.";
+        return Err(RestError::bad_request("issuedBefore", message));
+    };
+    let time = IssueTime(nanoseconds.div_ceil(1000));
+    // A revocation can't be taken back, so a wrong clock must not lock a user out for long.
+    if time.0.saturating_sub(now.0) > IssueTime::from_unix_seconds(CLOCK_SKEW_SECONDS).0 {
+        let message = format!(
+            "issuedBefore is more than {CLOCK_SKEW_SECONDS} s ahead of the gateway's clock."
+        );
+        return Err(RestError::bad_request("issuedBefore", message));
+    }
+    Ok(time)
 }

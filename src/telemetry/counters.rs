@@ -203,8 +203,11 @@ label_values! {
         /// The client did not resume in time, or the session had no socket and was ended early to make room
         /// for a new session of the same user.
         Expired = "expired",
-        /// The session's access token expired, on a hub with `end_session_on_token_expiry`.
+        /// The session's access token expired, on a hub with `end_session_on_token_expiry`, and its client could not
+        /// renew it.
         TokenExpired = "token_expired",
+        /// The session's access token was revoked, and its client could not renew it.
+        TokenRevoked = "token_revoked",
         /// The session was evicted to free memory.
         Evicted = "evicted",
         /// The application closed the session.
@@ -285,6 +288,10 @@ label_values! {
         Malformed = "malformed",
         /// The reconnection token is not valid for the session.
         Token = "token",
+        /// The access token is revoked, expired, invalid or for another user. The session goes on.
+        AccessToken = "access_token",
+        /// The application's `connect` handler refused a renewal, which ended the session.
+        Application = "application",
         /// The session does not exist or has ended.
         UnknownSession = "unknown_session",
     }
@@ -378,6 +385,8 @@ label_values! {
         NoExpiry = "no_expiry",
         /// The token has expired.
         Expired = "expired",
+        /// The application has revoked the token.
+        Revoked = "revoked",
         /// The token is not valid yet.
         NotYetValid = "not_yet_valid",
         /// The token's user id is invalid.

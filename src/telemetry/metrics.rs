@@ -93,6 +93,10 @@ metrics! {
     streams_started: Counter = Counter::default() => "streams_started",
     /// Parts that were published in streams. Parts that a client sends again are not counted.
     stream_parts: Counter = Counter::default() => "stream_parts",
+    /// Resumes that replaced their session's access token.
+    token_renewals: Counter = Counter::default() => "token_renewals",
+    /// Revocations of a user's tokens that were stored through this gateway.
+    token_revocations: Counter = Counter::default() => "token_revocations",
     /// Publishes and transactions refused because their producer was replaced or removed.
     publishes_fenced: Counter = Counter::default() => "publishes_fenced",
     /// Presence messages that this gateway sent to companion groups as a hub's leader.

@@ -728,6 +728,7 @@ fn token_prints_a_url_whose_token_verifies() {
             "webpubsub.sendToGroup.a,b".to_owned(),
         ],
         groups: vec!["g1".to_owned(), "g2".to_owned()],
+        times: Default::default(),
     };
     assert_eq!(
         verify(url, "chat.example.com", "chat", KEY, 0),

@@ -102,6 +102,7 @@ fn record(body: Body) -> Arc<Record> {
         sequence_ack: None,
         body,
         producer: None,
+        token: None,
     })
 }
 

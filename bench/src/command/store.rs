@@ -259,5 +259,6 @@ fn record(number: u32, payload_bytes: u32) -> Result<Record> {
             metadata: Metadata::default(),
         })),
         producer: None,
+        token: None,
     })
 }

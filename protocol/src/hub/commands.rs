@@ -30,7 +30,7 @@ use super::state::session::Session;
 use super::state::table::SessionTable;
 use crate::log::{
     Audience, Body, CommandRecord, IdempotencyKey, Offset, Permission, Producer, ProducerEpoch,
-    Record, Refusal, RewindError, RewindPlan, Selection, SessionRecord,
+    Record, Refusal, Revocation, RewindError, RewindPlan, Selection, SessionRecord, UserHash,
 };
 use crate::session::{
     Account, Charge, MemoryBudget, PermissionError, Principal, Rejection, group_name_bytes,
@@ -381,7 +381,7 @@ fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Charge>, 
             &Audience::Connection(connection_id.clone()),
             permission_entry_bytes(group),
         ),
-        Action::Append(_) | Action::Close { .. } => return Ok(None),
+        Action::Append(_) | Action::Close { .. } | Action::RevokeTokens { .. } => return Ok(None),
     };
     let account = account_for(ctx.sessions, ctx.budget, audience);
     ctx.budget
@@ -562,6 +562,20 @@ fn into_body(ctx: &LiveContext, action: Action, rewind: Option<Box<RewindPlan>>)
             Body::Command(CommandRecord::Closed {
                 selection,
                 reason,
+                notify_disconnected: ctx.should_notify(account),
+            })
+        }
+        Action::RevokeTokens {
+            user_id,
+            issued_before,
+        } => {
+            let account = ctx.budget.account(Principal::user(&user_id));
+            Body::Command(CommandRecord::TokensRevoked {
+                revocation: Revocation {
+                    user: UserHash::of(&user_id),
+                    issued_before,
+                },
+                selection: Selection::unfiltered(Audience::User(user_id)),
                 notify_disconnected: ctx.should_notify(account),
             })
         }

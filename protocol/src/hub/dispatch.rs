@@ -11,7 +11,7 @@ use super::output::{CommandError, OpenError};
 use super::ownership::{handoff, resume};
 use super::sessions::eviction::Eviction;
 use super::sessions::expiry::Expiry;
-use super::sessions::{end, rate_limit, token_expiry};
+use super::sessions::{end, rate_limit, suspension};
 use super::state::context::{Change, LiveContext};
 use super::{commands, requests, sockets};
 use crate::log::{FailureCertainty, Offset};
@@ -73,7 +73,7 @@ impl Dispatcher<'_> {
             self.resolve_append(validated);
         }
         self.features.after_record(&mut self.ctx, validated);
-        if self.ctx.state.is_shared() {
+        if self.ctx.handoffs.has_changed() {
             handoff::process_ownership_changes(&mut self.ctx);
         }
     }
@@ -121,10 +121,8 @@ impl Dispatcher<'_> {
         for change in changes.drain(..) {
             features.on_change(ctx, &change);
             match change {
-                Change::Added(key) => {
-                    sockets::on_session_added(ctx, key);
-                    token_expiry::on_session_added(ctx, key);
-                }
+                Change::Added(key) => sockets::on_session_added(ctx, key),
+                Change::Suspended(key, refusal) => suspension::suspend(ctx, key, refusal),
                 Change::Ended(ended) => {
                     expiry.remove(ended.key);
                     end::on_session_ended(ctx, *ended);
@@ -162,7 +160,7 @@ impl Dispatcher<'_> {
         while let Some(timer) = ctx.timers.pop_due(ctx.now) {
             match timer {
                 Timer::Expire(key) => expiry.on_timer(ctx, key),
-                Timer::TokenExpiry(key) => token_expiry::on_timer(ctx, key),
+                Timer::TokenExpiry(key) => suspension::on_timer(ctx, key),
                 Timer::Retry(append) => retry(ctx, append),
                 Timer::Feature(timer) => features.on_timer(ctx, timer),
                 Timer::ResetBudget => eviction.reset_budget(ctx),
@@ -213,9 +211,11 @@ impl Dispatcher<'_> {
         };
         proposal.is_in_doubt |= certainty == FailureCertainty::Indefinite;
         // Never give up a record with `Purpose::Background`, the `Ended` record of a session that still
-        // exists, or the `Attached` record of a session that this boot already holds.
+        // exists, or the `Attached` record of a session that this boot already holds. No socket has been attached
+        // ahead of a renewal, so that can be given up.
         let must_retry = match &proposal.purpose {
             Purpose::End(key) => ctx.sessions.get(*key).is_some(),
+            Purpose::Attach(_) if proposal.record.body.renewal().is_some() => false,
             Purpose::Attach(connection_id) => ctx
                 .sessions
                 .key_if_held_by(connection_id, ctx.boot)
@@ -285,17 +285,17 @@ impl Dispatcher<'_> {
                     }
                     _ => {
                         let error = routes::open_error(ctx, validated);
-                        ctx.refuse_open(open_id, error);
+                        ctx.refuse_open(open_id, error.unwrap_or(OpenError::Unavailable));
                     }
                 }
             }
             Purpose::Attach(connection_id) => {
                 // The `Attached` record is ignored if the session has ended, or can't be resumed with the
-                // socket's subprotocol. No later record can change that, so refuse the resume for good (R10).
+                // socket's subprotocol or token. No later record can change that, so refuse the resume for good (R10).
                 let outcome = if takes_effect {
                     Ok(())
                 } else {
-                    Err(OpenError::Refused)
+                    Err(routes::open_error(ctx, validated).unwrap_or(OpenError::Refused))
                 };
                 resume::on_attachment_resolved(ctx, &connection_id, outcome);
             }

@@ -3,18 +3,18 @@
 use std::sync::Arc;
 
 use super::base::ids::{AppendId, CommandId, OpenId, SessionKey};
-use super::features::exports::BacklogRead;
+use super::features::exports::{BacklogRead, ClockOffset};
 use crate::log::{
     Body, BootId, CommandRecord, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey,
-    LogEpoch, MessageRecord, NotificationKey, Offset, PageId, Permission, ProducerEpoch,
+    IssueTime, LogEpoch, MessageRecord, NotificationKey, Offset, PageId, Permission, ProducerEpoch,
     PurgeTarget, Purged, Record, Rewind, Selection, Sent, SessionIdentity, SessionRecord,
-    Settlement, SubscriptionChange, SubscriptionRecord, SubscriptionSettings, SubscriptionStart,
-    Transaction, TransactionItem,
+    SessionToken, Settlement, SubscriptionChange, SubscriptionRecord, SubscriptionSettings,
+    SubscriptionStart, Transaction, TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
 use crate::wire::{
     Close, ConnectionId, GroupName, ReconnectionToken, SequenceId, StreamId, Subprotocol,
-    SubscriptionName, WorkerName,
+    SubscriptionName, UserId, WorkerName,
 };
 
 /// The maximum number of memberships (sessions times groups) that one request may add. Applying this many
@@ -92,6 +92,8 @@ pub enum Input {
     /// Sets the epoch of the hub's log, which is part of every position. Pass this input before any socket or
     /// command. Subscriptions deliver nothing until then.
     SetEpoch(LogEpoch),
+    /// Sets how the wall clock relates to the hub's time. Pass it before a socket if that may have changed.
+    SetClockOffset(ClockOffset),
     /// [`Hub::poll_wakeup`](super::Hub::poll_wakeup) has returned `Ready`: clients have acknowledged
     /// messages, or the hub has work to do for an eviction.
     Wakeup,
@@ -175,9 +177,24 @@ pub struct NewSession {
     /// The producer epoch under which the session publishes, if one of its roles names one. See
     /// [`ProducerEpoch::from_roles`].
     pub producer: Option<ProducerEpoch>,
-    /// The time until the access token expires, in milliseconds. `None` if the session may outlive its token.
-    /// It is a duration because the token expires by the wall clock, which can differ from the hub's time.
-    pub token_lifetime_ms: Option<u64>,
+    /// The access token.
+    pub token: SessionToken,
+}
+
+/// The token with which a resume renews its session. It has been verified, and is for the session's user. The fields are
+/// as in [`NewSession`].
+#[derive(Debug, Clone, Default)]
+pub struct NewToken {
+    /// The access token.
+    pub token: SessionToken,
+    /// The roles that replace the session's.
+    pub roles: Vec<String>,
+    /// The groups that the token names.
+    pub groups: Vec<GroupName>,
+    /// The new connection state. `None` leaves it as it is.
+    pub state: Option<HandlerState>,
+    /// The producer epoch under which the session publishes from now on.
+    pub producer: Option<ProducerEpoch>,
 }
 
 /// A request to resume a session on a new socket. The reconnection token has already been verified.
@@ -197,6 +214,8 @@ pub struct ResumeRequest {
     pub has_waited: bool,
     /// The options from the client's HTTP request.
     pub options: ResumeOptions,
+    /// Needed if `options.token_id` is not that of the session's token, and ignored otherwise.
+    pub new_token: Option<Box<NewToken>>,
 }
 
 /// The options in the HTTP request of a resume. `acknowledges_slowly` is derived from the `User-Agent`
@@ -214,6 +233,8 @@ pub struct ResumeOptions {
     pub is_guard_off: bool,
     /// True if the client is known to take several seconds to send a sequence ack.
     pub acknowledges_slowly: bool,
+    /// The `SessionToken::id` of the access token that the client names, if it names one.
+    pub token_id: Option<u64>,
 }
 
 impl ResumeOptions {
@@ -293,6 +314,14 @@ pub enum Action {
         selection: Selection,
         /// The reason sent to the clients.
         reason: String,
+    },
+    /// Revoke a user's tokens. The hub decides whether the application is notified of the sessions that end, and then
+    /// makes the record.
+    RevokeTokens {
+        /// The user.
+        user_id: UserId,
+        /// The tokens that were issued before this time are revoked.
+        issued_before: IssueTime,
     },
 }
 

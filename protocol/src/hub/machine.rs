@@ -225,6 +225,7 @@ impl Hub {
                 features.on_epoch(ctx);
                 self.epoch = epoch;
             }
+            Input::SetClockOffset(offset) => ctx.shared.clock_offset = offset,
             Input::EndAllSessions => end::end_all_sessions(ctx),
             Input::AppendFailed { append, certainty } => {
                 dispatcher.on_append_failed(append, certainty)
@@ -493,5 +494,6 @@ fn start_record(boot: BootId, time: Time, body: Body) -> Record {
         sequence_ack: None,
         producer: None,
         body,
+        token: None,
     }
 }

@@ -71,7 +71,7 @@ pub use checkpoint::restore::{CheckpointLoader, MessageResolver, RestoredHub};
 pub use features::exports::*;
 pub use input::{
     Action, CallId, CallKind, Command, EventError, HandlerResponse, Input,
-    MEMBERSHIPS_PER_REQUEST_MAX, NewSession, OpenRequest, PullRequest, ResumeOptions,
+    MEMBERSHIPS_PER_REQUEST_MAX, NewSession, NewToken, OpenRequest, PullRequest, ResumeOptions,
     ResumeRequest, SessionHandle, SocketEnd,
 };
 pub use inspect::list::{ClientState, LIST_PAGE_MAX, Page, SessionSummary};

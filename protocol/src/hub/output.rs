@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::base::ids::{AppendId, CommandId, OpenId};
-use super::features::exports::{BacklogFull, BacklogRead, PRODUCERS_MAX, Sweep};
+use super::features::exports::{BacklogFull, BacklogRead, PRODUCERS_MAX, Sweep, TokenRefusal};
 use super::input::{CallId, MEMBERSHIPS_PER_REQUEST_MAX, SessionHandle};
 use crate::log::{
     Disconnected, EndReason, EventId, EventSubject, Page, Position, PresenceNotification, Record,
@@ -186,6 +186,9 @@ pub enum OpenError {
     /// The rewind that the client asked for can't be delivered.
     #[error(transparent)]
     Rewind(RewindError),
+    /// The access token is not accepted. A session that the socket wanted to resume is unchanged.
+    #[error(transparent)]
+    Token(TokenRefusal),
 }
 
 /// The response to a command.
@@ -335,7 +338,10 @@ impl From<Rejection> for CommandResult {
             Rejection::MessageIdConflict => Err(CommandError::MessageIdConflict),
             Rejection::Fenced => Err(CommandError::ProducerFenced),
             Rejection::StreamOutOfStep => Err(CommandError::Outdated),
-            Rejection::NoMemory | Rejection::CompanionGroup => Err(CommandError::Unavailable),
+            Rejection::NoMemory
+            | Rejection::CompanionGroup
+            | Rejection::Revoked
+            | Rejection::RoleLost => Err(CommandError::Unavailable),
             Rejection::Subscription(error) => Err(error.into()),
         }
     }
@@ -351,8 +357,6 @@ pub struct SessionEnded {
     /// The reason for the end. `None` if the session was unreliable and its holder is gone, or if it ended
     /// because the log was restored from a backup.
     pub reason: Option<EndReason>,
-    /// True if the reason is [`EndReason::Expired`] because the session's access token has expired.
-    pub is_token_expired: bool,
 }
 
 /// A client event to send to its handler.

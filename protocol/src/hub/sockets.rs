@@ -12,17 +12,17 @@ use super::input::{
 };
 use super::output::{Attachment, ConnectedEvent, OpenError, Output};
 use super::requests;
-use super::sessions::{end, expiry, rate_limit};
+use super::sessions::{end, expiry, rate_limit, suspension};
 use super::state::context::{LiveContext, RecordOptions};
 use super::state::session::{Phase, Session};
 use super::state::user_limit;
-use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, SessionRecord, TokenExpiry};
+use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, SessionRecord, TokenStamp};
 use crate::session::{AttachId, CloseRequest, Principal, SessionCharge, is_within_group_limits};
 use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the hub does
 /// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses the socket if
-/// the session's rewind can't be delivered.
+/// its token has been revoked, or the session's rewind can't be delivered.
 ///
 /// If the session starts in groups, the socket first waits until its principal is within its rates (see `debts`). It is
 /// charged only when it opens, so a client that gives up waiting and tries again does not lengthen its own wait.
@@ -40,10 +40,17 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         reconnection_token: token,
         state,
         producer,
-        token_lifetime_ms,
+        token: access_token,
     } = session;
     if !ctx.role.is_live() {
         return ctx.refuse_open(open_id, OpenError::Unavailable);
+    }
+    if let Err(refusal) = ctx
+        .state
+        .tokens
+        .check_token(identity.user_id.as_ref(), &access_token)
+    {
+        return ctx.refuse_open(open_id, OpenError::Token(refusal));
     }
     let groups: BTreeSet<GroupName> = groups.into_iter().collect();
     if !is_within_group_limits(groups.iter(), ctx.config.groups_per_session_max) {
@@ -61,7 +68,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         return ctx.refuse_open(open_id, OpenError::Delayed { delay_ms });
     }
     let check_cost = Cell::new(0);
-    let plan = routes::plan_opening(ctx, rewind, &groups, &check_cost);
+    let plan = routes::plan_opening(ctx, rewind, &groups, ctx.config.outbox, &check_cost);
     ctx.debts
         .charge_opening(ctx.now, principal, check_cost.get());
     let rewind = match plan {
@@ -70,8 +77,6 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     };
     let ack_window_size = ctx.config.ack_window_ids;
     let retention_seconds = ctx.config.session_retention_seconds;
-    let token_expiry =
-        token_lifetime_ms.and_then(|lifetime| TokenExpiry::new(ctx.now.plus_ms(lifetime)));
     let roles = roles.into();
     let opened = Opened {
         identity,
@@ -81,7 +86,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         retention_seconds,
         state,
         rewind,
-        token_expiry,
+        token: Box::new(access_token),
     };
     let user_id = &opened.identity.user_id;
     if let Some(user_id) = user_id
@@ -101,6 +106,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     ctx.stats.paused += u64::from(has_waited);
     let options = RecordOptions {
         producer,
+        token: TokenStamp::new(user_id.as_ref(), &access_token),
         ..RecordOptions::default()
     };
     let purpose = Purpose::Open {
@@ -274,6 +280,7 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
     expiry::set_deadline(ctx, key, None);
     let outbox = Arc::clone(&ctx.sessions[key].outbox);
     let attach_id = outbox.lock().attach();
+    suspension::set_timer(ctx, key);
     routes::on_attached(ctx, key);
     let attachment = Attachment {
         session: SessionHandle { key, attach_id },

@@ -51,10 +51,10 @@ pub use checkpoint::{
     HubCheckpoint, Lease, LogSpan, Mark, MessageCheckpoint, MessageRef, NodeCheckpoint,
     OffsetRange, OpenMessage, PermissionRulesCheckpoint, PublishCounts, REQUESTS_PER_PAGE,
     ReasonRef, Receipt, ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage,
-    RequestRange, RequestsCheckpoint, Resignation, RetainedLogCheckpoint, RulesCheckpoint,
-    SequenceIdGenerator, SessionCheckpoint, Start, SubscriptionCheckpoint, SubscriptionCounts,
-    SubscriptionDefinition, SubscriptionsCheckpoint, Worker, chunk_of, decode_history_page,
-    decode_requests, encode_history_page, encode_requests,
+    RequestRange, RequestsCheckpoint, Resignation, RetainedLogCheckpoint, RevocationsCheckpoint,
+    RulesCheckpoint, SequenceIdGenerator, SessionCheckpoint, Start, SubscriptionCheckpoint,
+    SubscriptionCounts, SubscriptionDefinition, SubscriptionsCheckpoint, TokenCheckpoint, Worker,
+    chunk_of, decode_history_page, decode_requests, encode_history_page, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
 pub use hub_time::HubTime;
@@ -67,18 +67,18 @@ pub use records::{
     BodyInfo, Checked, ClusterRecord, CommandRecord, Configured, Confirmation, DELAY_SECONDS_MAX,
     DeliveryId, Disconnected, ENCODED_EXTENT_BYTES, EndReason, EndedStream, EventId, EventSubject,
     Fingerprint, HandlerReply, HandlerState, HealthStatus, Heartbeat, HistoryRecord, HistoryRule,
-    IdempotencyKey, IdentifiedMessage, Import, Invoked, Key, LogRetention, Loss, MESSAGE_ID_KEY,
-    MemberState, MessageIdRules, MessageKey, MessageRecord, MessageState, NewPage, NodeGone,
-    NodeName, NodeNameError, NodeStarted, NodeStatus, NotificationKey, NotificationsSent,
+    IdempotencyKey, IdentifiedMessage, Import, Invoked, IssueTime, Key, LogRetention, Loss,
+    MESSAGE_ID_KEY, MemberState, MessageIdRules, MessageKey, MessageRecord, MessageState, NewPage,
+    NodeGone, NodeName, NodeNameError, NodeStarted, NodeStatus, NotificationKey, NotificationsSent,
     OpenStream, OpenStreamsById, Opened, PRESENCE_SUFFIX, Paged, PartSet, Permission,
     PresenceEventRule, PresenceKind, PresenceMessage, PresenceNotification, PresenceRule, Producer,
     ProducerEpoch, ProducerName, Published, Publisher, PurgeTarget, Purged, QueuedMessage,
-    RECORD_VERSION, Record, RecordError, Refusal, Release, RememberedStream, Replayed, Report,
-    RequestDigest, RequestParts, ReserveClass, RewindPlan, RewindStart, Rules, Selection, Sent,
-    SessionIdentity, SessionRecord, Settlement, SettlementError, Stream, StreamChange, StreamMark,
-    StreamOwner, Streamed, SubscriptionChange, SubscriptionError, SubscriptionRecord,
-    SubscriptionSettings, SubscriptionStart, TokenExpiry, Transaction, TransactionItem,
-    WebhookRecord, WorkerChange,
+    RECORD_VERSION, Record, RecordError, Refusal, Release, RememberedStream, Renewal, Replayed,
+    Report, RequestDigest, RequestParts, ReserveClass, Revocation, RewindPlan, RewindStart, Rules,
+    Selection, Sent, SessionIdentity, SessionRecord, SessionToken, Settlement, SettlementError,
+    Stream, StreamChange, StreamMark, StreamOwner, Streamed, SubscriptionChange, SubscriptionError,
+    SubscriptionRecord, SubscriptionSettings, SubscriptionStart, TokenStamp, Transaction,
+    TransactionItem, UserHash, WebhookRecord, WorkerChange,
 };
 pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
 

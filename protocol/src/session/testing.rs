@@ -255,6 +255,10 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
         }) => {
             format!("unsubscribed {subscription} {}", error.name.as_str())
         }
+        ServerMessage::Control(Downstream::Renewed { groups }) => {
+            let names = Vec::from_iter(groups.iter().map(|group| group.as_str()));
+            format!("renewed [{}]", names.join(" "))
+        }
         other => format!("{other:?}"),
     }
 }

@@ -54,6 +54,10 @@ pub fn router(health: Health, rest: Arc<RestApi>) -> (Router, impl Future<Output
         .route("/admin/api/ended-sessions", get(lists::ended_sessions))
         .route("/admin/api/hubs/{hub}/connections/{id}", connection_route)
         .route(
+            "/admin/api/hubs/{hub}/users/{*path}",
+            any(serve_operator).with_state(rest.clone()),
+        )
+        .route(
             "/admin/api/hubs/{hub}/subscriptions/{*path}",
             any(serve_operator).with_state(rest),
         )

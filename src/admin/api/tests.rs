@@ -64,7 +64,7 @@ impl Fixture {
                 reconnection_token: None,
                 state: None,
                 producer: None,
-                token_lifetime_ms: None,
+                token: Default::default(),
             };
             sockets.push(hub.open(session).await.unwrap());
         }

@@ -10,9 +10,12 @@
 mod all_claims;
 
 use jsonwebtoken::errors::ErrorKind;
+use oncewire_protocol::hub::TokenRefusal;
+use oncewire_protocol::log::{IssueTime, Time};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
+use serde_json::{Number, Value};
 use url::Url;
 
 use super::audience::{ClientAudience, ExpectedAudience, RestAudience, client_endpoint};
@@ -35,6 +38,34 @@ pub struct ClientClaims {
     /// The `webpubsub.group` claim: the groups that the session joins when it opens. The names are not
     /// validated.
     pub groups: Vec<String>,
+    /// The times in the token.
+    pub times: TokenTimes,
+}
+
+/// The `iat` and `exp` claims of a verified token.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TokenTimes {
+    /// `None` if `iat` is absent or not a number. [`IssueTime::OLDEST`] if it is further ahead than the allowed clock
+    /// skew, because such a token would outlast every revocation.
+    pub issued_at: Option<IssueTime>,
+    /// The time of `exp`.
+    pub expires_at: Option<Time>,
+}
+
+impl TokenTimes {
+    /// Converts the claims, which are in seconds and may have a fraction.
+    pub(super) fn new(iat: Option<f64>, exp: Option<f64>, now_unix_seconds: u64) -> Self {
+        let latest = now_unix_seconds.saturating_add(CLOCK_SKEW_SECONDS);
+        // The conversions saturate.
+        let issued_at = iat.map(|seconds| IssueTime((seconds * 1e6).round() as u64));
+        Self {
+            issued_at: match issued_at {
+                Some(time) if time.unix_seconds() > latest => Some(IssueTime::OLDEST),
+                time => time,
+            },
+            expires_at: exp.map(|seconds| Time((seconds * 1e3).round() as u64)),
+        }
+    }
 }
 
 /// The reason an access token was refused. Never contains the token.
@@ -59,6 +90,9 @@ pub enum TokenError {
     /// `exp` is further in the past than the allowed clock skew.
     #[error("the access token has expired")]
     Expired,
+    /// The hub does not accept the token, which is genuine.
+    #[error(transparent)]
+    Refused(#[from] TokenRefusal),
     /// `nbf` is further in the future than the allowed clock skew.
     #[error("the access token is not valid yet")]
     NotYetValid,
@@ -178,6 +212,7 @@ impl AccessKeys {
             user_id,
             roles,
             groups: OneOrMany::into_vec(claims.group),
+            times: TokenTimes::new(claims.iat.as_f64(), claims.exp, now_unix_seconds),
         })
     }
 
@@ -189,7 +224,7 @@ impl AccessKeys {
     pub fn sign_client_token(
         &self,
         grant: &ClientGrant<'_>,
-        now_unix_seconds: u64,
+        issued_at: IssueTime,
     ) -> Result<String, SignError> {
         let endpoint = grant.client_endpoint()?;
         if grant.user_id.is_some_and(has_control_chars) {
@@ -197,8 +232,10 @@ impl AccessKeys {
         }
         let claims = SignedClaims {
             aud: endpoint.as_str(),
-            iat: now_unix_seconds,
-            exp: now_unix_seconds.saturating_add(grant.validity_seconds),
+            iat: to_seconds(issued_at),
+            exp: issued_at
+                .unix_seconds()
+                .saturating_add(grant.validity_seconds),
             sub: grant.user_id,
             role: grant.roles,
             group: grant.groups,
@@ -214,9 +251,9 @@ impl AccessKeys {
     pub fn client_url(
         &self,
         grant: &ClientGrant<'_>,
-        now_unix_seconds: u64,
+        issued_at: IssueTime,
     ) -> Result<Url, SignError> {
-        let token = self.sign_client_token(grant, now_unix_seconds)?;
+        let token = self.sign_client_token(grant, issued_at)?;
         let mut url = grant.client_endpoint()?;
         let scheme = if url.scheme() == "https" { "wss" } else { "ws" };
         url.set_scheme(scheme)
@@ -238,7 +275,7 @@ impl AccessKeys {
         let exp = now_unix_seconds.saturating_add(validity_seconds);
         let claims = SignedClaims {
             aud: url.as_str(),
-            iat: now_unix_seconds,
+            iat: now_unix_seconds.into(),
             exp,
             sub: None,
             role: &[],
@@ -340,12 +377,13 @@ pub(super) fn check_validity_period(
     Ok(())
 }
 
-/// Returns the `exp` claim of a token that has been verified, in whole seconds since the Unix epoch. Returns
-/// `None` if the claim is missing or is not a number.
-pub fn expiry_of(verified_token: &str) -> Option<u64> {
-    let claims: serde_json::Value = jwt::unverified_claims(verified_token)?;
-    // The conversion rounds down and saturates.
-    Some(claims.get("exp")?.as_f64()? as u64)
+/// Returns the value of `iat`. It has a fraction only if it needs one.
+fn to_seconds(time: IssueTime) -> Number {
+    let whole = time.unix_seconds();
+    if time == IssueTime::from_unix_seconds(whole) {
+        return whole.into();
+    }
+    Number::from_f64(time.0 as f64 / 1e6).unwrap_or_else(|| whole.into())
 }
 
 fn to_token_error(kind: &ErrorKind, token: &str) -> TokenError {
@@ -368,6 +406,8 @@ struct ReceivedClaims {
     aud: Option<OneOrMany>,
     exp: Option<f64>,
     nbf: Option<f64>,
+    #[serde(default)]
+    iat: Value,
     #[serde(default, deserialize_with = "string_or_number")]
     sub: Option<String>,
     #[serde(default, deserialize_with = "string_or_number")]
@@ -423,7 +463,7 @@ impl OneOrMany {
 #[derive(Serialize)]
 struct SignedClaims<'a> {
     aud: &'a str,
-    iat: u64,
+    iat: Number,
     exp: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     sub: Option<&'a str>,

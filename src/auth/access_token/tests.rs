@@ -13,6 +13,10 @@ const AUDIENCE: &str = "http://gw.example:8080/client/hubs/chat";
 const NAME_IDENTIFIER: &str =
     "http://schemas.xmlsoap.org/ws/2005/05/identity/claims/nameidentifier";
 
+fn issued_now() -> IssueTime {
+    IssueTime::from_unix_seconds(NOW)
+}
+
 /// Builds a token by hand, so that the tests don't depend on the library that the gateway uses.
 fn token(header: &Value, claims: &Value, key: &str) -> String {
     let signed = signed_part(header, claims);
@@ -354,7 +358,7 @@ fn signing_refuses_a_user_id_with_control_characters() {
             validity_seconds: 60,
         };
         assert_eq!(
-            keys.sign_client_token(&grant, NOW),
+            keys.sign_client_token(&grant, issued_now()),
             Err(SignError::BadUser),
             "{user:?}"
         );
@@ -427,7 +431,7 @@ fn a_signed_token_verifies_for_its_lifetime() {
     let roles = ["r1".to_owned(), "r2".to_owned()];
     let groups = ["g".to_owned()];
     let token = keys
-        .sign_client_token(&grant(&endpoint, &roles, &groups), NOW)
+        .sign_client_token(&grant(&endpoint, &roles, &groups), issued_now())
         .unwrap();
     let audience = ClientAudience {
         public_urls: std::slice::from_ref(&endpoint),
@@ -438,6 +442,7 @@ fn a_signed_token_verifies_for_its_lifetime() {
         user_id: Some("ann".into()),
         roles: vec!["r1".into(), "r2".into()],
         groups: vec!["g".into()],
+        times: Default::default(),
     };
     assert_eq!(
         keys.verify_client_token(&token, &audience, NOW),
@@ -456,7 +461,7 @@ fn the_primary_key_signs() {
     let endpoint: Url = "http://gw.example:8080".parse().unwrap();
     let token = AccessKeys::new(PRIMARY, Some(SECONDARY))
         .unwrap()
-        .sign_client_token(&grant(&endpoint, &[], &[]), NOW)
+        .sign_client_token(&grant(&endpoint, &[], &[]), issued_now())
         .unwrap();
     let audience = ClientAudience {
         public_urls: &[],
@@ -482,7 +487,7 @@ fn absent_claims_are_left_out() {
                 user_id: None,
                 ..grant(&endpoint, &[], &[])
             },
-            NOW,
+            issued_now(),
         )
         .unwrap();
     let payload = URL_SAFE_NO_PAD
@@ -509,13 +514,13 @@ fn a_client_url_has_a_websocket_scheme_and_the_token() {
     ] {
         let endpoint = endpoint.parse().unwrap();
         let grant = grant(&endpoint, &[], &[]);
-        let url = keys.client_url(&grant, NOW).unwrap();
-        let token = keys.sign_client_token(&grant, NOW).unwrap();
+        let url = keys.client_url(&grant, issued_now()).unwrap();
+        let token = keys.sign_client_token(&grant, issued_now()).unwrap();
         assert_eq!(url.as_str(), format!("{expected}{token}"));
     }
     let endpoint = "ftp://gw.example".parse().unwrap();
     assert_eq!(
-        keys.client_url(&grant(&endpoint, &[], &[]), NOW),
+        keys.client_url(&grant(&endpoint, &[], &[]), issued_now()),
         Err(SignError::BadEndpoint)
     );
 }

@@ -51,7 +51,7 @@ pub fn url_for_all_groups(
         groups: &[],
         validity_seconds: 24 * 60 * 60,
     };
-    keys.client_url(&grant, engine::wall_clock().unix_seconds())
+    keys.client_url(&grant, engine::issue_time())
         .map_err(usage_failure)
 }
 

@@ -464,10 +464,12 @@ config_tables! {
         /// Cost: the session and its outbox stay in memory, even if the client never returns.
         session_retention_seconds: u64 = 60, range: 1..=WEEK_SECONDS;
 
-        /// Ends each session when the access token that opened it expires, with close code 1008. The client
-        /// needs a new token for its next session. A change applies to the sessions that open afterwards.
+        /// Treats an access token that has expired like one that was revoked: its socket is closed with code 4001,
+        /// and its session goes on only if the client renews it. A change applies to the tokens that are presented
+        /// afterwards.
         ///
-        /// Danger: a client misses the messages between two sessions, unless it rewinds a group's history.
+        /// Danger: a client that can't renew, such as one of Azure's SDKs, loses its session at each expiry, and
+        /// misses the messages until its next one.
         end_session_on_token_expiry: bool = false, reloadable: true;
 
         /// Maximum number of unacknowledged messages per session. After a restart, the limit is doubled until

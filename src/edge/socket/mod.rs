@@ -156,27 +156,26 @@ impl SocketSetup<'_> {
     }
 }
 
-/// Sends the close frame (code 1008) that tells a client that its session can't be resumed, and waits up to
+/// Sends the close frame that refuses a resume, and waits up to
 /// `CLOSE_TIMEOUT` for the client to disconnect.
 ///
 /// The client is not authenticated, so its connection must not keep other clients from connecting. The wait
 /// therefore ends early if the listener needs room for another connection. It signals that through
 /// `stage_handle`, this connection's entry in the listener's table of open connections.
-pub(super) async fn refuse_resume(stream: Stream, stage_handle: &StageHandle) {
+pub(super) async fn refuse_resume(stream: Stream, frame: Close, stage_handle: &StageHandle) {
     match stream {
-        Stream::Plain(stream) => refuse_resume_on(stream, stage_handle).await,
-        Stream::Tls(stream) => refuse_resume_on(*stream, stage_handle).await,
+        Stream::Plain(stream) => refuse_resume_on(stream, frame, stage_handle).await,
+        Stream::Tls(stream) => refuse_resume_on(*stream, frame, stage_handle).await,
     }
 }
 
 async fn refuse_resume_on(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    frame: Close,
     stage_handle: &StageHandle,
 ) {
     let close = async {
-        stream
-            .write_all(&frames::close(&Close::RECOVERY_REFUSED))
-            .await?;
+        stream.write_all(&frames::close(&frame)).await?;
         stream.shutdown().await?;
         inbound::drain(&mut stream).await
     };
@@ -260,7 +259,7 @@ mod tests {
             reconnection_token: None,
             state: None,
             producer: None,
-            token_lifetime_ms: None,
+            token: Default::default(),
         };
         let socket = engine
             .get_or_create_hub(&hub)

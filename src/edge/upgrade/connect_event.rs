@@ -3,6 +3,7 @@
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::request;
+use oncewire_protocol::log::ProducerEpoch;
 use oncewire_protocol::wire::{ConnectionId, Subprotocol};
 
 use super::request::{NewSessionParams, SubprotocolSelection, access_token, offered_subprotocols};
@@ -15,6 +16,30 @@ use crate::query;
 /// The prefix of Azure Web PubSub's internal headers. They are left out of the event, so that a client can't
 /// forge them.
 const INTERNAL_HEADER_PREFIX: &str = "x-asrs-internal-";
+
+/// The query parameter that names the session in a resume. It tells the handler that an event is for a renewal.
+const RESUME_PARAMETER: &str = "awps_connection_id";
+/// The query parameters that are left out of the event: the secrets, and one that a new session must not forge.
+const HIDDEN_PARAMETERS: [&str; 4] = [
+    "access_token",
+    "oncewire_token",
+    "awps_reconnection_token",
+    RESUME_PARAMETER,
+];
+
+/// Builds the `connect` event of a renewal with the access token `token`.
+pub(super) fn build_renewal_event(
+    request: &request::Parts,
+    params: &NewSessionParams,
+    connection_id: ConnectionId,
+    token: &str,
+) -> ConnectRequest {
+    let marker = (RESUME_PARAMETER.to_owned(), vec![connection_id.to_string()]);
+    let mut event = build_connect_event(request, params, connection_id);
+    event.claims = all_claims(token);
+    event.query.push(marker);
+    event
+}
 
 /// Builds the `connect` event. It includes all claims of the access token, but the token itself is removed
 /// from both the query and the headers.
@@ -47,6 +72,24 @@ pub(super) fn build_connect_event(
     }
 }
 
+/// Returns the roles of a session whose `connect` handler has answered with `roles`.
+///
+/// A producer role names the producer and the producer epoch that the session publishes as. The one among `token_roles`
+/// is kept unless the handler names another. Without that role, the session could still publish after a newer instance of
+/// the producer has started.
+pub(super) fn accepted_roles(mut roles: Vec<String>, token_roles: &[String]) -> Vec<String> {
+    let is_producer_role = |role: &String| role.starts_with(ProducerEpoch::ROLE_PREFIX);
+    if !roles.iter().any(is_producer_role) {
+        roles.extend(
+            token_roles
+                .iter()
+                .filter(|role| is_producer_role(role))
+                .cloned(),
+        );
+    }
+    roles
+}
+
 /// Selects the subprotocol `name`, which the `connect` handler has chosen. The result spells the name as the
 /// client did. If the gateway does not implement that subprotocol, the client is served as a raw client.
 ///
@@ -71,11 +114,15 @@ fn offered_names(offer: &str) -> impl Iterator<Item = &str> {
         .filter(|name| !name.is_empty())
 }
 
-/// Returns the decoded query parameters in order, without the access token. Invalid UTF-8 is converted
+/// Returns the decoded query parameters in order, without `HIDDEN_PARAMETERS`. Invalid UTF-8 is converted
 /// lossily.
 fn parameters(query: &str) -> Vec<(String, Vec<String>)> {
-    let forwarded = query::parameters(query)
-        .filter(|parameter| !parameter.name.eq_ignore_ascii_case("access_token"));
+    let is_hidden = |name: &str| {
+        HIDDEN_PARAMETERS
+            .iter()
+            .any(|hidden| name.eq_ignore_ascii_case(hidden))
+    };
+    let forwarded = query::parameters(query).filter(|parameter| !is_hidden(&parameter.name));
     group_by_name(
         forwarded.map(|parameter| (parameter.name.into_owned(), parameter.value.into_owned())),
     )
@@ -133,7 +180,7 @@ mod tests {
             groups: vec![GroupName::new("g").unwrap()],
             rewind: None,
             raw_target: None,
-            token_expiry: None,
+            token: Default::default(),
         };
         build_connect_event(
             &request.body(()).unwrap().into_parts().0,

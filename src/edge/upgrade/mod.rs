@@ -3,7 +3,7 @@
 //! ```text
 //!                         +--> new_session (connect handler) --+
 //! request (validation) ---+                                    +--> 101 --> start the socket's task
-//!                         +--> resume -------------------------+
+//!                         +--> resume (renewal) ---------------+
 //! ```
 //! The 101 response is sent only after the engine has opened or resumed the session. Until then, any step can
 //! still refuse the upgrade with an HTTP error status (a [`Refusal`]).
@@ -11,6 +11,7 @@
 mod connect_event;
 mod event_source;
 mod new_session;
+mod renewal;
 mod request;
 mod resume;
 
@@ -28,7 +29,7 @@ use bytes::Bytes;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use oncewire_protocol::wire::raw::RawTarget;
-use oncewire_protocol::wire::{ConnectionId, HubName};
+use oncewire_protocol::wire::{Close, ConnectionId, HubName};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -124,8 +125,9 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
 enum Outcome {
     /// A session has been opened or resumed for the client.
     Attached(Box<AttachedClient>),
-    /// The session can't be resumed. The socket is upgraded and then closed with 1008 (R10).
-    ResumeRefused,
+    /// The socket is upgraded and then closed with this frame: 1008 if the session can't be resumed (R10), or 4001 if it
+    /// needs another access token.
+    ResumeRefused(Close),
 }
 
 /// A client that the engine has attached to a session, and whose connection is still to be upgraded.
@@ -219,7 +221,7 @@ impl Handshake {
             }
             UpgradeKind::Resume(mut params) => {
                 params.options.acknowledges_slowly = resume::acknowledges_slowly(&head.headers);
-                resume::resume(self, &params, &selection).await?
+                resume::resume(self, &head, &params, &selection).await?
             }
             UpgradeKind::MalformedResume => resume::refuse_malformed(self),
         };
@@ -308,13 +310,13 @@ impl Handshake {
     }
 
     /// Awaits `step`, and refuses the upgrade if the handshake times out first.
-    async fn with_deadline<T>(
+    async fn with_deadline<T, E: From<Refusal>>(
         &self,
-        step: impl Future<Output = Result<T, Refusal>>,
-    ) -> Result<T, Refusal> {
+        step: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
         timeout_at(self.deadline, step)
             .await
-            .unwrap_or(Err(Refusal::Unavailable))
+            .unwrap_or_else(|_| Err(Refusal::Unavailable.into()))
     }
 
     /// Awaits a `step` that may take long, without a timeout. From now on, the connection no longer counts
@@ -326,7 +328,7 @@ impl Handshake {
         output
     }
 
-    /// Waits for the upgraded connection and starts the socket's task on it, or closes it with 1008 if the
+    /// Waits for the upgraded connection and starts the socket's task on it, or closes it if the
     /// resume was refused. If the upgrade fails, the `AttachedSocket` in `outcome` is dropped, which tells
     /// the session that its socket was lost.
     ///
@@ -352,14 +354,17 @@ impl Handshake {
         let Some((stream, stage_handle, read_ahead)) = unwrap_upgraded(upgraded) else {
             return tracing::error!("an upgraded connection has an unexpected stream type");
         };
-        let Outcome::Attached(client) = outcome else {
-            socket::refuse_resume(stream, &stage_handle).await;
-            if let Some(reason) = stage_handle.close_reason()
-                && let Some(peer) = peer
-            {
-                shared.admission.report_rejection(reason, peer);
+        let client = match outcome {
+            Outcome::Attached(client) => client,
+            Outcome::ResumeRefused(close) => {
+                socket::refuse_resume(stream, close, &stage_handle).await;
+                if let Some(reason) = stage_handle.close_reason()
+                    && let Some(peer) = peer
+                {
+                    shared.admission.report_rejection(reason, peer);
+                }
+                return;
             }
-            return;
         };
         drop((handshake_slot, stage_handle));
         let AttachedClient {

@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::AttachedClient;
-use super::connect_event::{build_connect_event, select_subprotocol};
+use super::connect_event::{accepted_roles, build_connect_event, select_subprotocol};
 use super::request::{NewSessionParams, SubprotocolSelection, offered_subprotocols};
 use crate::auth::TokenError;
 use crate::edge::admission::SocketSlot;
@@ -182,7 +182,7 @@ impl PendingSession {
     ) -> Result<Self, Refusal> {
         let ConnectResponse {
             user_id,
-            mut roles,
+            roles,
             groups,
             subprotocol,
             state,
@@ -196,19 +196,7 @@ impl PendingSession {
                 None => is_unoffered = true,
             }
         }
-        // A producer role names the producer and the producer epoch that the session publishes as. Keep the
-        // one in the access token unless the handler names another. Without that role, the session could
-        // still publish after a newer instance of the producer has started.
-        let is_producer_role = |role: &String| role.starts_with(ProducerEpoch::ROLE_PREFIX);
-        if !roles.iter().any(is_producer_role) {
-            roles.extend(
-                self.params
-                    .roles
-                    .iter()
-                    .filter(|role| is_producer_role(role))
-                    .cloned(),
-            );
-        }
+        let roles = accepted_roles(roles, &self.params.roles);
         let has_handler_groups = groups != self.params.groups;
         self.params = NewSessionParams {
             user_id,
@@ -324,6 +312,7 @@ impl PendingSession {
                 Ok(Opening::Delayed(Box::new(self), delay))
             }
             Err(OpenError::TooManyGroups) => Err(too_many_groups),
+            Err(OpenError::Token(refusal)) => Err(TokenError::from(refusal).into()),
             Err(OpenError::NoPresenceRule) => Err(Refusal::NoPresenceRule),
             Err(OpenError::Rewind(error)) => Err(error.into()),
             Err(OpenError::AtCapacity | OpenError::UserAtCapacity) => Err(Refusal::AtCapacity),
@@ -355,34 +344,26 @@ impl PendingSession {
             .await
     }
 
-    /// Returns the session's initial state. A reliable session gets a reconnection token. Fails if the session must
-    /// end with its access token, and that has expired since it was verified.
+    /// Returns the session's initial state. A reliable session gets a reconnection token. Fails if the session may
+    /// not outlive its access token, and that has expired since it was verified.
     fn to_new_session(&self, handle: &HubHandle) -> Result<NewSession, Refusal> {
         let NewSessionParams {
             hub,
             roles,
             groups,
-            token_expiry,
+            token,
             ..
         } = &self.params;
-        let now = engine::wall_clock();
-        let token_lifetime_ms =
-            token_expiry.map(|expiry| expiry.saturating_mul(1000).saturating_sub(now.0));
-        if token_lifetime_ms == Some(0) {
+        if token
+            .expires_at
+            .is_some_and(|expiry| expiry <= engine::wall_clock())
+        {
             return Err(TokenError::Expired.into());
         }
         let reconnection_token = self.selection.subprotocol.is_reliable().then(|| {
-            // If the session ends when its access token expires, make the reconnection token expire then too,
-            // by the wall clock. The hub also ends the session, but by the hub's time, which may not have
-            // advanced while the hub was not running.
-            let last_second = token_expiry.map(|expiry| expiry.saturating_sub(1));
             let tokens = &self.shared.edge.reconnection_tokens;
-            ReconnectionToken(tokens.issue(
-                hub.as_str(),
-                self.connection_id.as_str(),
-                handle.epoch().0,
-                last_second,
-            ))
+            let id = self.connection_id.as_str();
+            ReconnectionToken(tokens.issue(hub.as_str(), id, handle.epoch().0))
         });
         let state = self
             .acceptance
@@ -395,7 +376,7 @@ impl PendingSession {
             reconnection_token,
             state,
             producer: ProducerEpoch::from_roles(roles, handle.epoch()),
-            token_lifetime_ms,
+            token: *token,
         })
     }
 

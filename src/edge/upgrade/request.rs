@@ -12,15 +12,16 @@ use axum::http::{HeaderMap, HeaderName, Method, Version, request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use oncewire_protocol::hub::ResumeOptions;
-use oncewire_protocol::log::Rewind;
+use oncewire_protocol::log::{Rewind, SessionToken, UserHash};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId, negotiate};
 
-use crate::auth::{ClientAudience, TokenError, bearer_token, expiry_of};
+use crate::auth::{ClientAudience, TokenError, bearer_token};
 use crate::config::Config;
 use crate::edge::origin::may_upgrade;
-use crate::edge::query::Query;
+use crate::edge::query::{Query, token_id};
 use crate::edge::refusal::Refusal;
+use crate::engine;
 use crate::identity::Authenticator;
 
 /// The size of the nonce in `Sec-WebSocket-Key`, before base64 encoding (RFC 6455, section 4.2.1).
@@ -80,9 +81,8 @@ pub(super) struct NewSessionParams {
     /// The group that the client's frames are published to. It applies only to a raw client. It is parsed for
     /// every client, because the `connect` handler may still change the subprotocol.
     pub raw_target: Option<RawTarget>,
-    /// The Unix second at which the access token expires, and the session must end. `None` unless the hub has
-    /// the setting `end_session_on_token_expiry` and the client has a token with an expiry.
-    pub token_expiry: Option<u64>,
+    /// The access token. Without one, the session counts as issued just before its `connect` handler is asked.
+    pub token: SessionToken,
 }
 
 /// The parameters of a resume. The reconnection token has yet to be verified against the epoch of the hub's
@@ -91,6 +91,8 @@ pub(super) struct ResumeParams {
     pub hub: HubName,
     pub connection_id: ConnectionId,
     pub reconnection_token: String,
+    /// The access token in `oncewire_token`, which has not been verified.
+    pub access_token: Option<String>,
     pub options: ResumeOptions,
 }
 
@@ -195,7 +197,7 @@ fn joined_header(headers: &HeaderMap, name: &HeaderName) -> String {
 /// Parses a resume request. Returns `MalformedResume` if the hub name is invalid, the reconnection token is
 /// missing or the subprotocol is not reliable. Fails if an optional parameter is invalid.
 ///
-/// Ignores the access token: official clients resend the one from their first connection, which may have
+/// Ignores the parameter `access_token`: official clients resend the one from their first connection, which may have
 /// expired long ago.
 fn parse_resume(
     hub: &str,
@@ -211,6 +213,7 @@ fn parse_resume(
             hub,
             connection_id: ConnectionId::new(connection_id),
             reconnection_token: token.clone().into_owned(),
+            access_token: query.resume_token.as_deref().map(str::to_owned),
             options: query.resume_options()?,
         }));
     }
@@ -230,53 +233,86 @@ pub(super) async fn authenticate(
     now_unix_seconds: u64,
 ) -> Result<NewSessionParams, Refusal> {
     let hub = HubName::new(hub_as_given).map_err(|_| Refusal::BadHub)?;
-    let claims = match access_token(request, query) {
+    let mut params = match access_token(request, query) {
         Some(token) => {
-            let host = request
-                .headers
-                .get(HOST)
-                .and_then(|host| host.to_str().ok());
-            let audience = ClientAudience {
-                public_urls: &config.public_urls,
-                host,
-                hub: hub_as_given,
-            };
-            identity
-                .authenticate_client(token, &audience, now_unix_seconds)
-                .await?
+            verify(
+                request,
+                hub_as_given,
+                token,
+                identity,
+                config,
+                now_unix_seconds,
+            )
+            .await?
         }
         None if !config.hub(hub.as_str()).anonymous => return Err(Refusal::NoToken),
         None if !may_upgrade(&request.headers, config, false) => {
             return Err(Refusal::ForeignOrigin);
         }
-        None => Default::default(),
+        None => NewSessionParams {
+            hub,
+            user_id: None,
+            roles: Vec::new(),
+            groups: Vec::new(),
+            rewind: None,
+            raw_target: None,
+            token: SessionToken {
+                issued_at: Some(engine::issue_time()),
+                ..SessionToken::default()
+            },
+        },
     };
-    let token_expiry = match access_token(request, query) {
-        Some(token) if config.hub(hub.as_str()).end_session_on_token_expiry => expiry_of(token),
-        _ => None,
+    params.raw_target = query.raw_target()?;
+    params.rewind = query.rewind()?;
+    Ok(params)
+}
+
+/// Verifies the access token of a new session or a renewal, and returns the parameters that it gives.
+pub(super) async fn verify(
+    request: &request::Parts,
+    hub_as_given: &str,
+    token: &str,
+    identity: &Authenticator,
+    config: &Config,
+    now_unix_seconds: u64,
+) -> Result<NewSessionParams, Refusal> {
+    let hub = HubName::new(hub_as_given).map_err(|_| Refusal::BadHub)?;
+    let host = request.headers.get(HOST);
+    let audience = ClientAudience {
+        public_urls: &config.public_urls,
+        host: host.and_then(|host| host.to_str().ok()),
+        hub: hub_as_given,
     };
+    let claims = identity
+        .authenticate_client(token, &audience, now_unix_seconds)
+        .await?;
+    let is_bound_to_expiry = config.hub(hub.as_str()).end_session_on_token_expiry;
+    let expires_at = claims.times.expires_at.filter(|_| is_bound_to_expiry);
     // Authentication tolerates clock skew, so it accepts a token that has just expired. Refuse such a token
-    // if the session is to end with it: the session would end at once, and its client would reconnect in a
+    // if the session may not outlive it: its socket would be closed at once, and its client would reconnect in a
     // loop.
-    if token_expiry.is_some_and(|expiry| expiry <= now_unix_seconds) {
+    if expires_at.is_some_and(|expiry| expiry.0 <= now_unix_seconds.saturating_mul(1000)) {
         return Err(TokenError::Expired.into());
     }
-    let groups: Result<Vec<_>, _> = claims
-        .groups
-        .iter()
-        .map(|group| GroupName::new(group))
-        .collect();
-    let groups = groups.map_err(|_| Refusal::BadGroup)?;
-    let raw_target = query.raw_target()?;
+    let mut groups = Vec::new();
+    for group in &claims.groups {
+        groups.push(GroupName::new(group).map_err(|_| Refusal::BadGroup)?);
+    }
     let user_id = claims.user_id.as_deref().map(UserId::new);
+    let token = SessionToken {
+        id: token_id(token),
+        subject: user_id.as_ref().map(UserHash::of),
+        issued_at: claims.times.issued_at,
+        expires_at,
+    };
     Ok(NewSessionParams {
         hub,
         user_id,
         roles: claims.roles,
         groups,
-        rewind: query.rewind()?,
-        raw_target,
-        token_expiry,
+        rewind: None,
+        raw_target: None,
+        token,
     })
 }
 

@@ -1,55 +1,103 @@
 //! Resumes a session on a new socket. The Web PubSub specification and the metrics call this recovery.
 //!
 //! A resume that can never succeed is upgraded and then closed with 1008, so that the client gives up. One
-//! that can't be decided now gets 503, so that the client tries again (R10).
+//! that can't be decided now gets 503, so that the client tries again (R10). One whose access token is not accepted is
+//! closed with 4001, and leaves the session as it is.
 
 use std::time::Duration;
 
-use axum::http::HeaderMap;
 use axum::http::header::USER_AGENT;
-use oncewire_protocol::hub::OpenError;
-use oncewire_protocol::wire::ReconnectionToken;
+use axum::http::{HeaderMap, request};
+use oncewire_protocol::hub::{NewToken, OpenError};
+use oncewire_protocol::wire::{Close, ReconnectionToken};
 
 use super::request::{ResumeParams, SubprotocolSelection};
-use super::{AttachedClient, Handshake, Outcome};
+use super::{AttachedClient, Handshake, Outcome, renewal};
 use crate::auth::ReconnectionError;
 use crate::edge::refusal::Refusal;
-use crate::engine;
+use crate::engine::HubHandle;
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
 
-/// Resumes a session and counts the result. A client in a reconnect loop, which keeps resuming without
-/// acknowledging any message, is made to wait here before its session is resumed.
+/// The reason why a resume gets no session.
+pub(super) enum Failure {
+    /// The session can never be resumed.
+    Session(RecoveryRefusal),
+    /// The session needs another access token. The socket is closed with this frame.
+    Token(Close),
+    /// The resume can't be decided now.
+    Undecided(Refusal),
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        Self::Undecided(refusal)
+    }
+}
+
+/// Resumes a session and counts the result.
 pub(super) async fn resume(
     handshake: &mut Handshake,
+    head: &request::Parts,
     params: &ResumeParams,
     selection: &SubprotocolSelection,
 ) -> Result<Outcome, Refusal> {
-    let mut attempt = handshake
-        .with_deadline(try_resume(handshake, params, selection, false))
-        .await;
-    if let Ok(Attempt::TooEarly(delay)) = attempt {
+    let result = attach(handshake, head, params, selection).await;
+    let Handshake {
+        shared,
+        request_info,
+        ..
+    } = handshake;
+    let recoveries = &shared.edge.engine.counters().recoveries;
+    let (cause, close) = match result {
+        Ok(client) => {
+            recoveries.inc(RecoveryResult::Recovered);
+            return Ok(Outcome::Attached(client));
+        }
+        Err(Failure::Undecided(refusal)) => {
+            recoveries.inc(RecoveryResult::Unavailable);
+            return Err(refusal);
+        }
+        Err(Failure::Session(cause)) => (cause, Close::RECOVERY_REFUSED),
+        Err(Failure::Token(close)) => (RecoveryRefusal::AccessToken, close),
+    };
+    recoveries.inc(RecoveryResult::Refused);
+    let id = Some(params.connection_id.as_str());
+    shared
+        .refusals
+        .report_refused_resume(cause, id, request_info);
+    Ok(Outcome::ResumeRefused(close))
+}
+
+/// Checks the tokens of a resume, and attaches its socket. A client in a reconnect loop, which keeps resuming without
+/// acknowledging any message, is made to wait first.
+async fn attach(
+    handshake: &mut Handshake,
+    head: &request::Parts,
+    params: &ResumeParams,
+    selection: &SubprotocolSelection,
+) -> Result<Box<AttachedClient>, Failure> {
+    let hub = handshake.with_deadline(find_hub(handshake, params)).await?;
+    let new_token = renewal::check(handshake, head, &hub, params).await?;
+    for has_waited in [false, true] {
+        let attempt = try_resume(
+            handshake,
+            &hub,
+            params,
+            selection,
+            new_token.clone(),
+            has_waited,
+        );
+        let delay = match handshake.with_deadline(attempt).await? {
+            Attempt::Attached(client) => return Ok(client),
+            Attempt::TooEarly(delay) => tokio::time::sleep(delay),
+        };
         let shutdown_token = handshake.shared.shutdown_token.clone();
-        let delay = shutdown_token.run_until_cancelled(tokio::time::sleep(delay));
-        if handshake.without_limits(delay).await.is_some() {
-            attempt = handshake
-                .with_deadline(try_resume(handshake, params, selection, true))
-                .await;
+        let delay = shutdown_token.run_until_cancelled(delay);
+        if handshake.without_limits(delay).await.is_none() {
+            break;
         }
     }
-    let (label, result) = match attempt {
-        Ok(Attempt::Attached(client)) => (RecoveryResult::Recovered, Ok(Outcome::Attached(client))),
-        Ok(Attempt::Refused) => (RecoveryResult::Refused, Ok(Outcome::ResumeRefused)),
-        Ok(Attempt::TooEarly(_)) => (RecoveryResult::Unavailable, Err(Refusal::Unavailable)),
-        Err(refusal) => (RecoveryResult::Unavailable, Err(refusal)),
-    };
-    handshake
-        .shared
-        .edge
-        .engine
-        .counters()
-        .recoveries
-        .inc(label);
-    result
+    Err(Refusal::Unavailable.into())
 }
 
 /// Returns true for Azure's Java client, which sends sequence acks only every five seconds.
@@ -77,63 +125,66 @@ pub(super) fn refuse_malformed(
     shared
         .refusals
         .report_refused_resume(RecoveryRefusal::Malformed, None, request_info);
-    Outcome::ResumeRefused
+    Outcome::ResumeRefused(Close::RECOVERY_REFUSED)
 }
 
 /// The result of one attempt to resume a session.
 enum Attempt {
     Attached(Box<AttachedClient>),
-    /// The session can never be resumed.
-    Refused,
     /// The client is in a reconnect loop and must wait this long first.
     TooEarly(Duration),
 }
 
-/// Makes one attempt to resume a session: verifies the reconnection token, reserves a place under the socket
-/// limit and attaches to the session. `has_waited` is true if the client has already waited out a `TooEarly`
-/// delay. Fails if the outcome can't be decided now, or the socket limit is reached.
+/// Returns the session's hub, once it has verified the reconnection token.
+async fn find_hub(handshake: &Handshake, params: &ResumeParams) -> Result<HubHandle, Failure> {
+    let ResumeParams {
+        hub,
+        connection_id: id,
+        reconnection_token: token,
+        ..
+    } = params;
+    let edge = &handshake.shared.edge;
+    let found = edge.engine.hub_for_resume(hub).await;
+    let Some(handle) = found.map_err(Refusal::from)? else {
+        return Err(Failure::Session(RecoveryRefusal::UnknownSession));
+    };
+    let tokens = &edge.reconnection_tokens;
+    match tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0) {
+        Ok(()) => {}
+        // Another gateway of the cluster signs tokens with a different secret, so the token may be valid
+        // there. Let the client retry.
+        Err(ReconnectionError::Mismatch) if edge.engine.has_secret_mismatch() => {
+            return Err(Refusal::Unavailable.into());
+        }
+        Err(_) => return Err(Failure::Session(RecoveryRefusal::Token)),
+    }
+    if edge.engine.is_isolated() && !handle.is_holder_of(id.clone()).await {
+        return Err(Refusal::Unavailable.into());
+    }
+    Ok(handle)
+}
+
+/// Makes one attempt to resume a session: reserves a place under the socket limit and attaches to the session.
+/// `has_waited` is true if the client has already waited out a `TooEarly` delay.
 async fn try_resume(
     Handshake {
         shared,
         request_info,
         ..
     }: &Handshake,
+    handle: &HubHandle,
     ResumeParams {
         hub,
         connection_id: id,
         reconnection_token: token,
         options,
+        ..
     }: &ResumeParams,
     selection: &SubprotocolSelection,
+    new_token: Option<Box<NewToken>>,
     has_waited: bool,
-) -> Result<Attempt, Refusal> {
+) -> Result<Attempt, Failure> {
     let edge = &shared.edge;
-    let refuse = |refusal| {
-        shared
-            .refusals
-            .report_refused_resume(refusal, Some(id.as_str()), request_info);
-        Ok(Attempt::Refused)
-    };
-    let handle = edge.engine.hub_for_resume(hub).await?;
-    let Some(handle) = handle else {
-        return refuse(RecoveryRefusal::UnknownSession);
-    };
-    let now = engine::wall_clock().unix_seconds();
-    match edge
-        .reconnection_tokens
-        .verify(token, hub.as_str(), id.as_str(), handle.epoch().0, now)
-    {
-        Ok(()) => {}
-        // Another gateway of the cluster signs tokens with a different secret, so the token may be valid
-        // there. Let the client retry.
-        Err(ReconnectionError::Mismatch) if edge.engine.has_secret_mismatch() => {
-            return Err(Refusal::Unavailable);
-        }
-        Err(_) => return refuse(RecoveryRefusal::Token),
-    }
-    if edge.engine.is_isolated() && !handle.is_holder_of(id.clone()).await {
-        return Err(Refusal::Unavailable);
-    }
     let mut slot = shared
         .sockets
         .reserve_for_resume()
@@ -146,13 +197,14 @@ async fn try_resume(
             token,
             has_waited,
             *options,
+            new_token,
         )
         .await
     {
         Ok(socket) => {
             let owner = shared.account_of(hub, socket.user_id(), request_info.peer);
             if !slot.confirm_resume(owner) {
-                return Err(Refusal::SocketLimit);
+                return Err(Refusal::SocketLimit.into());
             }
             edge.engine.charge_hub(hub, owner.principal);
             let hub = handle.name().clone();
@@ -185,12 +237,12 @@ async fn try_resume(
             | OpenError::AtCapacity
             | OpenError::UserAtCapacity
             | OpenError::Delayed { .. },
-        ) => Err(Refusal::Unavailable),
-        Err(
-            OpenError::Refused
-            | OpenError::TooManyGroups
-            | OpenError::NoPresenceRule
-            | OpenError::Rewind(_),
-        ) => refuse(RecoveryRefusal::UnknownSession),
+        ) => Err(Refusal::Unavailable.into()),
+        Err(OpenError::Token(refusal)) => Err(Failure::Token(refusal.to_close())),
+        // These concern the groups that a new token names.
+        Err(OpenError::TooManyGroups | OpenError::NoPresenceRule | OpenError::Rewind(_)) => {
+            Err(Failure::Token(Close::TOKEN_INVALID))
+        }
+        Err(OpenError::Refused) => Err(Failure::Session(RecoveryRefusal::UnknownSession)),
     }
 }

@@ -128,6 +128,7 @@ impl ClusterTask<'_> {
             sequence_ack: None,
             body,
             producer: None,
+            token: None,
         }
     }
 

@@ -83,6 +83,7 @@ fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandErr
             };
         }
         Action::Close { .. } => return Ok(CommandOutcome::Executed),
+        Action::RevokeTokens { .. } => return Err(CommandError::Unavailable),
     };
     match body {
         Body::Session(_) => Err(CommandError::UnknownConnection),
@@ -243,7 +244,7 @@ fn is_costly(action: &Action) -> bool {
         | Action::Append(Body::Command(CommandRecord::Removed { selection, groups })) => {
             (selection, groups.len())
         }
-        Action::Append(_) => return false,
+        Action::Append(_) | Action::RevokeTokens { .. } => return false,
     };
     let filter_cost = selection.filter.as_ref().map_or(0, |filter| filter.cost());
     filter_cost > CHEAP_FILTER_COST_MAX || group_count > CHEAP_GROUPS_MAX

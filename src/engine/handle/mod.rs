@@ -13,9 +13,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use oncewire_protocol::hub::{
-    Hub, Input, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
+    Hub, Input, NewToken, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
 };
-use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind, Time};
+use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind, SessionToken, Time};
 use oncewire_protocol::session::{Account, Principal};
 use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol, UserId};
 use tokio::sync::oneshot;
@@ -154,6 +154,7 @@ impl HubHandle {
     /// * `has_waited` is true if an earlier attempt failed with [`OpenError::TooEarly`], and the caller has
     ///   since waited for the delay given in that error.
     /// * `options` is what the client's URL and headers say about the client.
+    /// * `new_token` renews the session, unless it is the session's token already.
     ///
     /// # Errors
     /// [`OpenError::Refused`] if the session can never be resumed. After other errors the client may retry
@@ -165,6 +166,7 @@ impl HubHandle {
         token: ReconnectionToken,
         has_waited: bool,
         options: ResumeOptions,
+        new_token: Option<Box<NewToken>>,
     ) -> Result<AttachedSocket, OpenError> {
         let open_id = OpenId(self.next_id());
         let request = ResumeRequest {
@@ -174,8 +176,48 @@ impl HubHandle {
             token,
             has_waited,
             options,
+            new_token,
         };
         self.attach(open_id, Input::Resume(request)).await
+    }
+
+    /// Returns a session's user and access token, or `None` if the session does not exist. Unless that token has the id
+    /// `expected`, the answer includes every renewal and revocation that any gateway has acknowledged.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn token_of(
+        &self,
+        connection_id: &ConnectionId,
+        expected: u64,
+    ) -> Result<Option<(Option<UserId>, SessionToken)>, CommandError> {
+        let look_up = || {
+            let id = connection_id.clone();
+            self.query(move |hub| hub.token_of(&id))
+        };
+        let found = look_up().await?;
+        if found
+            .as_ref()
+            .is_some_and(|(_, token)| token.id == expected)
+        {
+            return Ok(found);
+        }
+        self.catch_up().await?;
+        look_up().await
+    }
+
+    /// Checks a token for a session of this user against the revocations that this gateway has read.
+    ///
+    /// # Errors
+    /// [`OpenError::Token`] if the token has been revoked, and [`OpenError::Unavailable`] if the hub is unavailable.
+    pub async fn check_token(
+        &self,
+        user_id: Option<UserId>,
+        token: SessionToken,
+    ) -> Result<(), OpenError> {
+        let answer = self.query(move |hub| hub.check_token(user_id.as_ref(), &token));
+        let answer = answer.await.map_err(|_| OpenError::Unavailable)?;
+        answer.map_err(OpenError::Token)
     }
 
     /// Returns true if this gateway is the session's holder, according to the records it has applied so far.

@@ -1,7 +1,7 @@
 //! Closes hubs that are idle and empty, and removes hubs that have long been unused. Closing stops a hub's
 //! task and keeps its log; removing deletes the log.
 //!
-//! A hub has lasting state if it has producers or subscriptions, or if it has message ids, history or
+//! A hub has lasting state if it has producers, subscriptions or revocations, or if it has message ids, history or
 //! messages in its retained log that have not expired. Such a hub is never removed. A hub with subscriptions
 //! is not even closed. A transition is the task that starts, closes or removes a hub. Lookups of the hub
 //! wait for it.
@@ -30,7 +30,7 @@ pub struct HubRetention {
     pub close_after: Duration,
     /// The idle time after which a hub without sessions is removed. The hub is kept longer if its
     /// idempotency window, the time for which it recognizes duplicate requests, is longer. A hub that has
-    /// producers or subscriptions, or unexpired message ids, history or retained messages, is not removed.
+    /// producers, subscriptions or revocations, or unexpired message ids, history or retained messages, is not removed.
     pub remove_after: Duration,
 }
 

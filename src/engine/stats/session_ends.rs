@@ -109,13 +109,8 @@ impl SessionEndReporter {
             connection_id,
             user_id,
             reason,
-            is_token_expired,
         } = ended;
-        let (label, closed_by) = if *is_token_expired {
-            (SessionEnd::TokenExpired, "gateway")
-        } else {
-            classify_end(*reason)
-        };
+        let (label, closed_by) = classify_end(*reason);
         self.counters.sessions_ended.inc(label);
         self.recent_ends.add(&self.hub, ended, label);
         let hub = &self.hub;
@@ -150,6 +145,8 @@ fn classify_end(reason: Option<EndReason>) -> (SessionEnd, &'static str) {
         Some(EndReason::Evicted) => (SessionEnd::Evicted, "gateway"),
         Some(EndReason::ClosedByApplication) => (SessionEnd::ClosedByApplication, "application"),
         Some(EndReason::Stopped) => (SessionEnd::Stopped, "gateway"),
+        Some(EndReason::TokenRevoked) => (SessionEnd::TokenRevoked, "application"),
+        Some(EndReason::TokenExpired) => (SessionEnd::TokenExpired, "gateway"),
         None => (SessionEnd::Restarted, "gateway"),
     }
 }

@@ -189,6 +189,8 @@ impl HubMetrics {
         add(&metrics.rewinds_incomplete, stats.rewinds_incomplete);
         add(&metrics.rewinds_compacted, stats.rewinds_compacted);
         add(&metrics.history_evicted, stats.history_evicted);
+        add(&metrics.token_renewals, stats.renewals);
+        add(&metrics.token_revocations, stats.revocations);
         add(&metrics.publishes_fenced, stats.publishes_fenced);
         add(&metrics.transactions, stats.transactions);
         add(&metrics.streams_started, stats.streams.started);

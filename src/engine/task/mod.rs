@@ -26,8 +26,8 @@ use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
 use oncewire_protocol::driver::HubDriver;
 use oncewire_protocol::hub::{
-    self, AppendId, Attachment, CommandError, CommandId, CommandOutcome, Hub, Input, OpenError,
-    OpenId, Output, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
+    self, AppendId, Attachment, ClockOffset, CommandError, CommandId, CommandOutcome, Hub, Input,
+    OpenError, OpenId, Output, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
 };
 use oncewire_protocol::log::{
     Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
@@ -563,6 +563,8 @@ impl HubTask {
             HubMessage::Input(input) => self.driver.handle(now, input),
             HubMessage::Open(open_id, input, reply) => {
                 self.pending_opens.insert(open_id, reply);
+                let offset = ClockOffset::new(super::wall_clock(), now);
+                self.driver.handle(now, Input::SetClockOffset(offset));
                 self.driver.handle(now, input);
             }
             HubMessage::Command(command, span, reply) => {

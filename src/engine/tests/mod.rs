@@ -203,7 +203,7 @@ fn session(id: &str, groups: &[&str]) -> NewSession {
         reconnection_token: Some(ReconnectionToken("proof".to_owned())),
         state: None,
         producer: None,
-        token_lifetime_ms: None,
+        token: Default::default(),
     }
 }
 
@@ -322,8 +322,15 @@ impl HubHandle {
         subprotocol: Subprotocol,
     ) -> Result<AttachedSocket, OpenError> {
         let token = oncewire_protocol::wire::ReconnectionToken(String::new());
-        self.resume_with(connection_id, subprotocol, token, false, Default::default())
-            .await
+        self.resume_with(
+            connection_id,
+            subprotocol,
+            token,
+            false,
+            Default::default(),
+            None,
+        )
+        .await
     }
 }
 

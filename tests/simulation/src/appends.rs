@@ -262,7 +262,10 @@ impl World {
                     EndReason::OutboxFull => Path::EndedByOverflow,
                     EndReason::Expired => Path::EndedByExpiry,
                     EndReason::Evicted => Path::EndedByEviction,
-                    EndReason::ClosedByApplication | EndReason::Stopped => continue,
+                    EndReason::ClosedByApplication
+                    | EndReason::Stopped
+                    | EndReason::TokenRevoked
+                    | EndReason::TokenExpired => continue,
                 };
                 self.cover(path);
             }
@@ -280,6 +283,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             Body::Configured(Configured { .. })
             | Body::History(HistoryRecord::LogStart(_))
             | Body::Producer(_)
+            | Body::Command(CommandRecord::TokensRevoked { .. })
             | Body::NotificationsSent(_)
             | Body::History(HistoryRecord::HistoryDeleted(_))
             | Body::Subscription(_)

@@ -94,7 +94,7 @@ impl World {
                     reconnection_token,
                     state,
                     producer,
-                    token_lifetime_ms: None,
+                    token: Default::default(),
                 };
                 self.send(
                     at,
@@ -133,6 +133,7 @@ impl World {
                     token: proof,
                     has_waited: true,
                     options: ResumeOptions::default(),
+                    new_token: None,
                 };
                 self.send(at, Input::Resume(resuming), None);
             }
@@ -184,6 +185,7 @@ impl World {
                 | OpenError::TooEarly { .. }
                 | OpenError::Delayed { .. }
                 | OpenError::Rewind(_)
+                | OpenError::Token(_)
                 | OpenError::NoPresenceRule
                 | OpenError::TooManyGroups,
             ) => {

@@ -104,7 +104,7 @@ impl Fixture {
             reconnection_token: Some(ReconnectionToken("token".to_owned())),
             state: None,
             producer: None,
-            token_lifetime_ms: None,
+            token: Default::default(),
         };
         self.driver.handle(
             NOW,

@@ -18,11 +18,13 @@ use super::base::class::{RecordClass, classify};
 use super::base::ids::SessionKey;
 use super::base::messages::MessageSource;
 use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
+use super::features::tokens::renewal::forbids_join;
 use super::features::{Features, HubState};
 use super::state::context::ApplyContext;
 use super::state::session::Session;
 use super::state::table::SessionTable;
 use crate::log::{Body, MessageRecord, Offset, Record};
+use crate::session::Rejection;
 
 /// Decides whether the next record of the log takes effect, and applies it to the hub-wide state.
 /// `recipients` holds the sessions that the record addresses.
@@ -56,7 +58,8 @@ pub fn begin_record(
 }
 
 /// Checks a record against the session that it names. Returns `Verdict::Ignored` if the session has already
-/// executed the record's ack id, or if the record has a `Condition` that the session does not meet.
+/// executed the record's ack id, if the record has a `Condition` that the session does not meet, or if it is a join that
+/// the session's new token forbids.
 ///
 /// `session` is `None` if there is no such session, or if the session was restored from a checkpoint that
 /// already includes the record. A record with a condition is then ignored, and the ack id is not checked.
@@ -75,6 +78,9 @@ fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
         && !session.is_some_and(|session| session.meets(condition))
     {
         return Verdict::Ignored(IgnoreReason::ConditionFailed);
+    }
+    if session.is_some_and(|session| forbids_join(session, &record.body)) {
+        return Verdict::Ignored(IgnoreReason::Rejected(Rejection::RoleLost));
     }
     Verdict::TakesEffect
 }
@@ -115,7 +121,7 @@ pub fn finish_record(ctx: &mut ApplyContext, features: &mut Features) {
 fn apply_body(ctx: &mut ApplyContext, features: &mut Features) {
     match &ctx.record.body {
         Body::Session(record) => sessions::apply_session_record(ctx, features, record),
-        Body::Cluster(record) => sessions::apply_cluster_record(ctx, record),
+        Body::Cluster(record) => sessions::apply_cluster_record(ctx, features, record),
         Body::Message(MessageRecord::Published(published)) => {
             sessions::apply_published(ctx, published)
         }

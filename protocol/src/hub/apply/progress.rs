@@ -5,6 +5,7 @@ use super::bulk::BulkProgress;
 use crate::hub::base::class::RecordClass;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::features::tokens::revocations;
 use crate::hub::features::{Features, routes};
 use crate::hub::state::context::ApplyContext;
 use crate::log::Offset;
@@ -28,6 +29,8 @@ pub enum Progress {
     Selection(BulkProgress),
     /// The record has several messages, and this is the index of the next one to deliver.
     Messages(u32),
+    /// The record revokes tokens, and this is the index of the next selected session.
+    Revocation(usize),
 }
 
 impl Progress {
@@ -35,6 +38,7 @@ impl Progress {
     pub fn start(class: RecordClass<'_>) -> Option<Self> {
         match class {
             RecordClass::Bulk(_, change) => Some(Self::Selection(change.start())),
+            RecordClass::Revocation(_) => Some(Self::Revocation(0)),
             RecordClass::Delivery(MessageSource::Transaction(_) | MessageSource::Presence(_)) => {
                 Some(Self::Messages(0))
             }
@@ -58,6 +62,7 @@ impl Progress {
         match self {
             Self::Selection(progress) => progress.advance(ctx, features, steps),
             Self::Messages(next_part) => routes::deliver_messages(ctx, next_part, steps),
+            Self::Revocation(next) => revocations::advance(ctx, next, steps),
         }
     }
 }

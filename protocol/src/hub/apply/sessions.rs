@@ -58,7 +58,11 @@ pub fn apply_session_record(
 }
 
 /// Applies a record that moves sessions from one boot to another.
-pub fn apply_cluster_record(ctx: &mut ApplyContext, record: &ClusterRecord) {
+pub fn apply_cluster_record(
+    ctx: &mut ApplyContext,
+    features: &mut Features,
+    record: &ClusterRecord,
+) {
     match record {
         ClusterRecord::Booted {
             notify_disconnected,
@@ -70,7 +74,12 @@ pub fn apply_cluster_record(ctx: &mut ApplyContext, record: &ClusterRecord) {
         }
         ClusterRecord::NodeGone(gone) => apply_boots_changed(ctx, gone.notify_disconnected),
         ClusterRecord::Resigned { .. } => ctx.report(Change::BootsChanged { gone_boot: None }),
-        ClusterRecord::Attached { .. } => apply_attached(ctx),
+        ClusterRecord::Attached { renewal, .. } => {
+            apply_attached(ctx);
+            if let Some((key, renewal)) = ctx.session.zip(renewal.as_deref()) {
+                features.apply_renewal(ctx, key, renewal);
+            }
+        }
         ClusterRecord::Released { releases } => apply_released(ctx, releases),
         // A heartbeat is never in a hub's log.
         ClusterRecord::Heartbeat(_) => {}

@@ -66,7 +66,8 @@ pub fn observe(
         RecordClass::Plain
         | RecordClass::Conditional(_)
         | RecordClass::Delivery(_)
-        | RecordClass::Bulk(..) => validated.recipients.iter().take(CANDIDATES_MAX).collect(),
+        | RecordClass::Bulk(..)
+        | RecordClass::Revocation(_) => validated.recipients.iter().take(CANDIDATES_MAX).collect(),
     };
     let receivers = candidates
         .into_iter()

@@ -20,6 +20,8 @@ pub enum RecordClass<'a> {
     /// The record changes each selected session. It is applied in batches, a limited number of sessions at a
     /// time, and not by `apply_record`.
     Bulk(&'a Selection, BulkChange<'a>),
+    /// Like `Bulk`, for a record that revokes the tokens of the selected sessions.
+    Revocation(&'a Selection),
 }
 
 /// The change that a bulk record makes to each selected session.
@@ -42,7 +44,7 @@ impl<'a> RecordClass<'a> {
     pub fn selection(self) -> Option<&'a Selection> {
         match self {
             Self::Delivery(MessageSource::Sent(sent)) => Some(&sent.selection),
-            Self::Bulk(selection, _) => Some(selection),
+            Self::Bulk(selection, _) | Self::Revocation(selection) => Some(selection),
             Self::Delivery(
                 MessageSource::Published(_)
                 | MessageSource::Reply(_)
@@ -93,6 +95,7 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
                 let notify = *notify_disconnected;
                 Bulk(selection, BulkChange::Close { reason, notify })
             }
+            CommandRecord::TokensRevoked { selection, .. } => RecordClass::Revocation(selection),
             CommandRecord::Refused(_) | CommandRecord::StreamsCancelled { .. } => Plain,
         },
         Body::Session(_)

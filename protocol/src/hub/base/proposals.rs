@@ -36,7 +36,7 @@ pub enum Purpose {
     },
     /// Ends a session. After a failed append, it is retried as long as the session exists.
     End(SessionKey),
-    /// Attaches a socket that resumes the session, in a shared log (R6). The `Attached` record makes this
+    /// Attaches a socket that resumes the session in a shared log (R6), or renews its token. The `Attached` record makes this
     /// gateway the session's holder, if it is not already. Until the record is resolved, the socket either
     /// waits to be accepted, or has been accepted and its requests wait.
     Attach(ConnectionId),

@@ -4,7 +4,9 @@
 //! needs no atomic operation. The fold does not depend on the counters.
 
 use super::verdict::{IgnoreReason, Verdict};
-use crate::log::{AckRecord, Body, DeathCause, MessageRecord, StreamChange, Streamed};
+use crate::log::{
+    AckRecord, Body, CommandRecord, DeathCause, MessageRecord, StreamChange, Streamed,
+};
 use crate::session::Rejection;
 use crate::wire::{Downstream, ErrorName, SubscriptionName};
 
@@ -92,6 +94,10 @@ pub struct Stats {
     pub message_ids_evicted_early: u64,
     /// Publishes and transactions that were refused because their producer epoch was not the current one.
     pub publishes_fenced: u64,
+    /// Sessions whose access token was replaced.
+    pub renewals: u64,
+    /// Revocations of a user's tokens.
+    pub revocations: u64,
     /// Messages that were sent to companion groups.
     pub presence_messages: u64,
     /// Suspensions of a group's presence messages.
@@ -136,6 +142,10 @@ impl Stats {
                     u64::from(matches!(body, Body::Message(MessageRecord::Transaction(_))));
                 self.retries_guarded +=
                     u64::from(matches!(body, Body::Ack(AckRecord::RetrySuppressed { .. })));
+                self.renewals += u64::from(body.renewal().is_some());
+                if let Body::Command(CommandRecord::TokensRevoked { .. }) = body {
+                    self.revocations += 1;
+                }
                 if let Body::Message(MessageRecord::Streamed(streamed)) = body {
                     self.streams.record(streamed);
                 }

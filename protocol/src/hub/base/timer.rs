@@ -27,7 +27,7 @@ pub enum Timer {
     Debt(Principal),
     /// A request delayed by a rate limit may continue.
     RateLimit(SessionKey),
-    /// A session's access token has expired. Set only for sessions that must end when their token expires.
+    /// The access token of a session with a socket has expired. Set only if the session may not outlive it.
     TokenExpiry(SessionKey),
 }
 

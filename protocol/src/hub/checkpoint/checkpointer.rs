@@ -161,7 +161,7 @@ impl Checkpointer {
     pub fn has_urgent_work(&self, now: Time, hub: &Hub) -> bool {
         let is_rescuing = self.needs_rescue || (self.rescue_offset.is_some() && self.is_in_round());
         let definitions = self.definitions.as_ref();
-        is_rescuing || definitions.is_some_and(|writer| writer.is_due(now, &hub.state))
+        is_rescuing || definitions.is_some_and(|writer| writer.is_urgent(now, &hub.state))
     }
 
     /// Performs one checkpoint step, between two of the hub's turns. The work stays within the configured
@@ -184,7 +184,7 @@ impl Checkpointer {
             && writer.is_due(now, &hub.state)
         {
             self.write_in_flight = Some(Write::Definitions);
-            return CheckpointStep::Write(vec![writer.start_write(&hub.state, applied)]);
+            return CheckpointStep::Write(vec![writer.start_write(now, &hub.state, applied)]);
         }
         if self.round.is_none() && self.needs_rescue {
             self.start_rescue(hub, applied);
@@ -275,12 +275,17 @@ impl Checkpointer {
         self.round.is_some()
     }
 
-    /// Returns the time at which the hub must take a step to start the next round, even if nothing else
-    /// happens. Returns `None` during a round, if the hub can't be checkpointed now, or if no round is needed.
+    /// Returns the time at which the hub must take a step to start the next round or to save revocations, even if
+    /// nothing else happens. Returns `None` during a round, if the hub can't be checkpointed now, or if no round is needed.
     pub fn poll_timeout(&self, hub: &Hub) -> Option<Time> {
         if self.is_in_round() || !hub.can_checkpoint() {
             return None;
         }
-        self.schedule.next_due_time(hub.applied_bytes())
+        let round_at = self.schedule.next_due_time(hub.applied_bytes());
+        let definitions_at = match &self.definitions {
+            Some(writer) if self.write_in_flight.is_none() => writer.revocations_due_at(&hub.state),
+            Some(_) | None => None,
+        };
+        round_at.into_iter().chain(definitions_at).min()
     }
 }

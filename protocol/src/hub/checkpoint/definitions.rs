@@ -3,6 +3,10 @@
 use crate::hub::features::HubState;
 use crate::log::{CheckpointChange, CheckpointKey, Offset, Time};
 
+/// After a write, a further revocation waits one millisecond for each this many users that the hub remembers. The
+/// definitions list them all, so frequent revocations would otherwise keep the store busy.
+const REVOKED_USERS_PER_MS: usize = 100;
+
 /// Tracks whether the stored definitions are current.
 #[derive(Debug)]
 pub(super) struct DefinitionsWriter {
@@ -11,6 +15,8 @@ pub(super) struct DefinitionsWriter {
     covered_offset: Option<Offset>,
     /// The offset of the last start that has been written.
     started_at: Option<Offset>,
+    /// The version of the revocations that have been written, and the time until which a newer one waits.
+    revocations: (u64, Time),
     /// True if the last write must be repeated.
     is_in_doubt: bool,
     /// After a failed write, the time of the next attempt.
@@ -22,6 +28,7 @@ impl DefinitionsWriter {
         Self {
             covered_offset,
             started_at: None,
+            revocations: (0, Time(0)),
             is_in_doubt: false,
             retry_at: None,
         }
@@ -30,19 +37,41 @@ impl DefinitionsWriter {
     /// Returns true if the definitions have changed since they were stored, and no failure delays the write.
     pub fn is_due(&self, now: Time, state: &HubState) -> bool {
         let has_new_start = state.last_needed_start() > self.started_at;
-        let is_stale =
-            self.is_in_doubt || has_new_start || state.defined_at() > self.covered_offset;
+        let has_revocation = self.revocations_due_at(state).is_some_and(|due| due <= now);
+        let is_stale = self.is_in_doubt
+            || has_new_start
+            || has_revocation
+            || state.defined_at() > self.covered_offset;
         is_stale && self.retry_at <= Some(now)
     }
 
+    /// Like `is_due`, but also true while a revocation waits for its pause.
+    pub fn is_urgent(&self, now: Time, state: &HubState) -> bool {
+        let has_revocation = self.revocations_due_at(state).is_some();
+        self.is_due(now, state) || (has_revocation && self.retry_at <= Some(now))
+    }
+
+    /// Returns the time at which the revocations are to be written, if they have changed.
+    pub fn revocations_due_at(&self, state: &HubState) -> Option<Time> {
+        let (version, due_at) = self.revocations;
+        (state.tokens.version() != version).then_some(due_at)
+    }
+
     /// Returns the change that stores the definitions in `state`, which has applied the log up to `applied`.
-    pub fn start_write(&mut self, state: &HubState, applied: Offset) -> CheckpointChange {
+    pub fn start_write(
+        &mut self,
+        now: Time,
+        state: &HubState,
+        applied: Offset,
+    ) -> CheckpointChange {
         let covered_offset = match self.covered_offset {
             Some(offset) if state.defined_at() <= Some(offset) => offset,
             Some(_) | None => applied,
         };
         self.covered_offset = Some(covered_offset);
         self.started_at = state.last_needed_start();
+        let pause_ms = (state.tokens.len() / REVOKED_USERS_PER_MS) as u64;
+        self.revocations = (state.tokens.version(), now.plus_ms(pause_ms));
         self.is_in_doubt = false;
         save_definitions(state, covered_offset)
     }
@@ -55,6 +84,7 @@ impl DefinitionsWriter {
     pub fn on_write_failed(&mut self, retry_at: Time) {
         self.is_in_doubt = true;
         self.retry_at = Some(retry_at);
+        self.revocations.1 = self.revocations.1.max(retry_at);
     }
 }
 

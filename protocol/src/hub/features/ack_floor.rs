@@ -222,6 +222,7 @@ impl AckFloors {
                 sequence_ack: None,
                 producer: None,
                 body: Body::Ack(AckRecord::Acked { ack_floors }),
+                token: None,
             };
             self.in_flight = Some(InFlight {
                 counter: key.append.counter,

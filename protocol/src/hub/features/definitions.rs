@@ -5,7 +5,7 @@ use super::state::State as _;
 use crate::log::{DefinitionsCheckpoint, HubCheckpoint, Offset};
 
 impl HubState {
-    /// Returns the rules, the settings of the subscriptions, and the starts.
+    /// Returns the rules, the settings of the subscriptions, the starts and the revocations.
     pub fn definitions(&self) -> DefinitionsCheckpoint {
         let mut hub = HubCheckpoint::default();
         self.rules.save(&mut hub);
@@ -14,6 +14,7 @@ impl HubState {
             rules: hub.rules,
             subscriptions: self.subscriptions.definitions(),
             starts: hub.starts,
+            revocations: self.tokens.to_checkpoint(),
         }
     }
 

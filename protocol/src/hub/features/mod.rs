@@ -35,6 +35,7 @@ pub mod starts;
 pub mod state;
 pub mod streams;
 pub mod subscriptions;
+pub mod tokens;
 pub mod transactions;
 pub mod webhooks;
 
@@ -52,6 +53,7 @@ use hooks::Feature;
 use reports::pending::Reports;
 use streams::end_queue::EndQueue;
 use subscriptions::backpressure::Backpressure;
+use tokens::session::ClockOffset;
 
 /// The local state that several features use, and that is therefore in the `LiveContext`.
 #[derive(Debug)]
@@ -64,6 +66,7 @@ pub struct Shared {
     /// The reasons in clients' close frames, until their sessions' ends are proposed. They are here so that an idle
     /// session needs no room for one.
     pub close_reasons: BTreeMap<SessionKey, Box<str>>,
+    pub clock_offset: ClockOffset,
 }
 
 impl Shared {
@@ -72,6 +75,7 @@ impl Shared {
             reports: Reports::default(),
             stream_ends: EndQueue::default(),
             close_reasons: BTreeMap::new(),
+            clock_offset: ClockOffset::default(),
             backpressure: Backpressure::new(config, budget.application()),
         }
     }
@@ -142,6 +146,7 @@ macro_rules! features {
 
 // Every hook runs in this order, and the first check that fails gives the answer. So:
 //
+// * `tokens` precedes the other checks, whose answers would tell a revoked client about the hub.
 // * `dedup` and `message_ids` precede `producers`. The retry of a successful publish is then a duplicate,
 //   even if its producer has been fenced since.
 // * `rules` and `subscriptions` precede `retention`, because they decide whether the log is retained.
@@ -150,6 +155,7 @@ macro_rules! features {
 features! {
     rules { state: HubRules, }
     starts { state: Starts, }
+    tokens { state: Revocations, }
     dedup { state: RequestWindow, live: PendingRequests, }
     ack_floor { live: AckFloors, }
     webhooks { live: Notifications, }

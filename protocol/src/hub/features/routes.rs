@@ -9,7 +9,7 @@ use super::history::check::RewindCheck;
 use super::history::{positions, rewind};
 use super::{
     Features, HubState, ack_floor, invocations, presence, reports, retry_guard, streams,
-    subscriptions, transactions, webhooks,
+    subscriptions, tokens, transactions, webhooks,
 };
 use crate::hub::base::ids::{AppendId, SessionKey};
 use crate::hub::base::proposals::FeaturePurpose;
@@ -20,10 +20,10 @@ use crate::hub::output::OpenError;
 use crate::hub::state::context::{ApplyContext, LiveContext};
 use crate::hub::state::session::Session;
 use crate::log::{
-    AckRecord, Body, FailureCertainty, LogEpoch, MessageRecord, Rewind, RewindError, RewindPlan,
-    WebhookRecord,
+    AckRecord, Body, FailureCertainty, LogEpoch, MessageRecord, Renewal, Rewind, RewindError,
+    RewindPlan, WebhookRecord,
 };
-use crate::session::{AckFloorQueue, AppendOutcome, Request};
+use crate::session::{AckFloorQueue, AppendOutcome, OutboxLimits, Rejection, Request};
 use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken};
 
 // Records
@@ -63,6 +63,17 @@ impl Features {
     /// Called right before a session joins the record's groups, or right after the record has opened it.
     pub fn apply_join(&mut self, ctx: &mut ApplyContext, key: SessionKey) {
         rewind::apply(ctx, &mut self.history.cache, key);
+    }
+
+    /// Applies the renewal in a session's `Attached` record.
+    pub fn apply_renewal(&mut self, ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) {
+        let groups = tokens::renewal::apply(ctx, key, renewal);
+        self.apply_join(ctx, key);
+        ctx.update_session(|session| {
+            for group in &groups {
+                session.join(group, None);
+            }
+        });
     }
 
     /// Called when a record that was proposed with `purpose` has been read back, or has definitely not been stored, in
@@ -149,6 +160,7 @@ impl Features {
             | Input::Evict(_)
             | Input::SetRateLimits(_)
             | Input::SetEpoch(_)
+            | Input::SetClockOffset(_)
             | Input::EndAllSessions
             | Input::AppendFailed { .. }
             | Input::DeclareGone(_)
@@ -202,19 +214,25 @@ impl Features {
 
 // Sockets
 
-/// Returns the plan that a new session's `Opened` record needs for its `groups`. Adds its work to `cost`.
+/// Returns the plan for the rewind of the `groups` that a token names, into an outbox with `free` space. Adds its work
+/// to `cost`.
 pub fn plan_opening(
     ctx: &LiveContext,
     asked: Option<Rewind>,
     groups: &[GroupName],
+    free: OutboxLimits,
     cost: &Cell<usize>,
 ) -> Result<Option<Box<RewindPlan>>, RewindError> {
-    RewindCheck::new(ctx).plan(asked, groups, |_| true, || ctx.config.outbox, cost)
+    RewindCheck::new(ctx).plan(asked, groups, |_| true, || free, cost)
 }
 
-/// Returns the error for a socket whose `Opened` record the fold has ignored.
-pub fn open_error(ctx: &LiveContext, validated: &ValidatedRecord) -> OpenError {
-    rewind::refusal(ctx, validated).map_or(OpenError::Unavailable, OpenError::Rewind)
+/// Returns the error for a socket whose `Opened` or `Attached` record the fold has ignored, if a feature is the cause.
+pub fn open_error(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<OpenError> {
+    if validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::Revoked)) {
+        let refusal = tokens::revocations::refusal_of(&validated.record.body);
+        return Some(OpenError::Token(refusal));
+    }
+    rewind::refusal(ctx, validated).map(OpenError::Rewind)
 }
 
 /// Returns the further fields of a new session's `connected` message.
@@ -243,6 +261,9 @@ pub fn on_resumed(
     features.retry_guard.on_resume(ctx.now);
     features.resume_token = Some(Box::new(token));
     retry_guard::schedule_ping(ctx, key);
+    if options.token_id.is_some() {
+        tokens::renewal::announce(ctx, key);
+    }
 }
 
 /// Called last for a resume that was accepted at once, when it is known whether its socket is unconfirmed (R6).

@@ -9,15 +9,18 @@ use super::retry_guard::session::RetryGuard;
 use super::streams::pending::PendingStreams;
 use super::streams::session::SessionStreams;
 use super::subscriptions::backpressure::Admission;
+use super::tokens::session::TokenState;
 use super::{HubRules, HubState, Shared};
 use crate::hub::base::config::HubConfig;
-use crate::log::{MessageRef, Proposer, SessionCheckpoint, Time};
+use crate::log::{MessageRef, Opened, Proposer, SessionCheckpoint, Time};
 use crate::session::{AckWindow, Arrival, SharedMessage};
 use crate::wire::{ConnectionId, ReconnectionToken, Upstream};
 
 /// Each feature's state for one session. `save` decides which of it is stored.
 #[derive(Debug, Default)]
 pub struct SessionFeatures {
+    /// The session's access token.
+    pub token: Box<TokenState>,
     /// The offsets at which the session's joins and publishes took effect in groups with history, and the
     /// outcomes of its rewinds. They are kept to answer duplicates. `None` until there is one.
     pub receipts: Option<Box<Receipts>>,
@@ -43,6 +46,12 @@ pub struct SessionFeatures {
 }
 
 impl SessionFeatures {
+    pub fn new(opened: &Opened) -> Self {
+        let mut features = Self::default();
+        *features.token = TokenState::new(opened);
+        features
+    }
+
     /// Takes the features' state out of a session's checkpoint. `find` returns the messages that it refers to.
     pub fn restore(
         stored: &mut SessionCheckpoint,
@@ -54,7 +63,9 @@ impl SessionFeatures {
             .map(|(id, body)| (*id, body.and_then(&find)))
             .collect();
         let has_invocations = !stored.invocations.is_empty();
+        let token = TokenState::restore(&stored.identity, std::mem::take(&mut stored.token));
         Self {
+            token: Box::new(token),
             receipts: Receipts::restore(std::mem::take(&mut stored.receipts)),
             invocations: has_invocations
                 .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
@@ -75,6 +86,7 @@ impl SessionFeatures {
         {
             (checkpoint.invocations, checkpoint.responses) = invocations.to_checkpoint();
         }
+        checkpoint.token = self.token.to_checkpoint();
         checkpoint.unconfirmed = self.retry_guard.to_checkpoint();
         if let Some(streams) = &self.streams {
             checkpoint.ended_streams = streams.to_checkpoint();
@@ -84,7 +96,7 @@ impl SessionFeatures {
     /// Returns the approximate size in memory, in bytes, without `messages`.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
-        let mut bytes = self.retry_guard.memory_bytes();
+        let mut bytes = self.token.memory_bytes() + self.retry_guard.memory_bytes();
         if let Some(receipts) = &self.receipts {
             bytes += receipts.memory_bytes();
         }

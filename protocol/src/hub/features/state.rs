@@ -310,6 +310,7 @@ mod tests {
             sequence_ack: None,
             body,
             producer: None,
+            token: None,
         })
     }
 

@@ -280,9 +280,6 @@ fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
     //   from a range of its own, and never uses the last number of that range. So take that last number.
     let last_number = EventId::last_number(ended.session.events.boot_count);
     let (number, reason) = match &ended.cause {
-        EndCause::Decided { event_number, .. } if ended.is_for_token_expiry() => {
-            ((*event_number)?, Close::TOKEN_EXPIRED.reason)
-        }
         EndCause::Decided {
             reason,
             event_number,
@@ -292,6 +289,10 @@ fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
             close_reason.as_deref().unwrap_or(reason_text(*reason)),
         ),
         EndCause::Closed { message, notify } => (notify.then_some(last_number)?, message.as_str()),
+        EndCause::Revoked { notify, .. } => (
+            notify.then_some(last_number)?,
+            reason_text(EndReason::TokenRevoked),
+        ),
         EndCause::BootGone { notify } => {
             (notify.then_some(last_number)?, "The gateway was restarted.")
         }
@@ -315,5 +316,7 @@ fn reason_text(reason: EndReason) -> &'static str {
         EndReason::Evicted => "The gateway was short of memory.",
         EndReason::ClosedByApplication => "Application server closed the connection.",
         EndReason::Stopped => "The gateway was stopped.",
+        EndReason::TokenRevoked => Close::TOKEN_REVOKED.reason,
+        EndReason::TokenExpired => Close::TOKEN_EXPIRED.reason,
     }
 }

@@ -13,13 +13,14 @@ use crate::hub::features::streams::append::{AppendError, AppendStep, StreamAppen
 use crate::hub::features::subscriptions::listing::Backlogs;
 use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::features::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
+use crate::hub::features::tokens::TokenRefusal;
 use crate::hub::input::SessionHandle;
 use crate::hub::machine::Hub;
 use crate::hub::output::CommandResult;
 use crate::hub::sessions::expiry;
 use crate::log::{
     AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset,
-    Permission, PublishCounts, Time,
+    Permission, PublishCounts, SessionToken, Time,
 };
 use crate::wire::{ConnectionId, GroupName, SubscriptionName, UserId};
 
@@ -40,7 +41,7 @@ impl Hub {
         self.is_live() && self.session_count() == 0 && has_no_work
     }
 
-    /// Returns true if the hub has producers or subscriptions, or has message ids, streams, history or retained
+    /// Returns true if the hub has producers, subscriptions or revocations, or has message ids, streams, history or retained
     /// messages that have not expired by `now`. Its log must not be removed then, even if it has no sessions.
     pub fn has_lasting_state(&self, now: Time) -> bool {
         let last_expiry = self
@@ -50,6 +51,7 @@ impl Hub {
             .and_then(|rules| self.state.message_ids.last_expiry(rules));
         self.producer_count() > 0
             || self.subscription_count() > 0
+            || self.state.tokens.len() > 0
             || last_expiry > Some(now)
             || self.state.history.outlasts(now)
             || self.state.streams.outlasts(now)
@@ -266,6 +268,25 @@ impl Hub {
     /// Returns a session's user id, or `None` if the session has no user or does not exist.
     pub fn user_of(&self, session: SessionHandle) -> Option<UserId> {
         self.sessions.get(session.key)?.identity.user_id.clone()
+    }
+
+    /// Returns a session's user and access token, or `None` if it does not exist.
+    pub fn token_of(&self, id: &ConnectionId) -> Option<(Option<UserId>, SessionToken)> {
+        let session = &self.sessions[self.sessions.key_of(id)?];
+        let token = *session.features.token.current();
+        Some((session.identity.user_id.clone(), token))
+    }
+
+    /// Checks a token for a session of this user against the revocations that this gateway has read.
+    ///
+    /// # Errors
+    /// Fails if the token has been revoked.
+    pub fn check_token(
+        &self,
+        user_id: Option<&UserId>,
+        token: &SessionToken,
+    ) -> Result<(), TokenRefusal> {
+        self.state.tokens.check_token(user_id, token)
     }
 
     /// Returns true if `audience` contains a session in `Phase::Live`, that is, one that is neither finishing

@@ -21,25 +21,29 @@
 //! assigned that id yet, the socket gets no messages until its `Attached` record is applied, even if this
 //! gateway is the holder. By then the gateway has caught up, so an id that is still unknown proves that the
 //! log has lost records (R12).
+//!
+//! A socket that brings a new access token always waits for its record, also on a single gateway, because that
+//! record renews the session.
 
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::verdict::{Condition, ValidatedRecord};
 use crate::hub::features::routes;
+use crate::hub::features::tokens::renewal;
 use crate::hub::input::ResumeRequest;
 use crate::hub::output::OpenError;
 use crate::hub::sessions::{end, expiry};
-use crate::hub::sockets;
-use crate::hub::state::context::LiveContext;
+use crate::hub::state::context::{LiveContext, RecordOptions};
 use crate::hub::state::handoffs::PendingAttachment;
 use crate::hub::state::session::Phase;
-use crate::log::{Body, ClusterRecord, SessionIdentity};
+use crate::hub::{requests, sockets};
+use crate::log::{Body, ClusterRecord, Renewal, SessionIdentity};
 use crate::wire::{ConnectionId, Subprotocol};
 
 /// Handles a request to resume a session. The first case that applies decides:
 ///
 /// * If the resume is invalid, or can't be decided now, it is refused.
-/// * If the log is shared and this boot does not hold the session, or does not know it yet, the socket waits
+/// * If the socket brings a new token, or this boot does not hold the session or know it yet, the socket waits
 ///   until its `Attached` record has been applied.
 /// * If the client keeps resuming without acknowledging a message, the answer is `TooEarly`. The driver must
 ///   wait and submit the resume again.
@@ -68,45 +72,50 @@ fn try_resume(
         let is_unknown = |id| !ctx.sessions[key].outbox.lock().may_have_sent(id);
         !is_caught_up && request.options.last_seen().is_some_and(is_unknown)
     };
-    match validate_resume(ctx, &request).map(|key| key.filter(|key| !may_lag(ctx, *key))) {
-        Ok(Some(key)) => {
+    match validate_resume(ctx, &request, is_caught_up) {
+        Ok(Attach::Now(key)) if !may_lag(ctx, key) => {
             sockets::attach_resumed(ctx, key, request);
             return Some(key);
         }
-        Ok(None) => propose_attached(
-            ctx,
-            request.connection_id.clone(),
-            request.subprotocol,
-            Some(request),
-        ),
+        Ok(Attach::Now(_) | Attach::AfterRecord) => wait_for_record(ctx, request, None),
+        Ok(Attach::AfterRenewal(renewal)) => wait_for_record(ctx, request, Some(renewal)),
         Err(error) => ctx.refuse_open(request.open_id, error),
     }
     None
 }
 
-/// Validates a resume. Returns the session if this boot holds it. Returns `Ok(None)` if this boot does not,
-/// or if the session is unknown but the log is shared: the socket must then wait for an `Attached` record. If
-/// the error is `TooEarly`, the session's retention has been extended by the delay.
+/// A renewal, with the other fields of its record.
+type PreparedRenewal = (Box<Renewal>, RecordOptions);
+
+/// Says when the socket of a valid resume is attached.
+enum Attach {
+    /// At once, because this boot holds the session.
+    Now(SessionKey),
+    /// Once its `Attached` record has been applied.
+    AfterRecord,
+    /// Like `AfterRecord`, with a renewal in that record.
+    AfterRenewal(PreparedRenewal),
+}
+
+/// Validates a resume. If the error is `TooEarly`, the session's retention has been extended by the delay.
 fn validate_resume(
     ctx: &mut LiveContext,
     request: &ResumeRequest,
-) -> Result<Option<SessionKey>, OpenError> {
+    is_caught_up: bool,
+) -> Result<Attach, OpenError> {
     if !ctx.role.is_live() {
         return Err(OpenError::Unavailable);
     }
     let Some(key) = ctx.sessions.key_of(&request.connection_id) else {
         // Another gateway may have opened the session in a record that is not applied here yet (R10).
         return if ctx.state.is_shared() {
-            Ok(None)
+            Ok(Attach::AfterRecord)
         } else {
             Err(OpenError::Refused)
         };
     };
     let session = &ctx.sessions[key];
     if !session.meets(Condition::ResumableWith(request.subprotocol)) {
-        return Err(OpenError::Refused);
-    }
-    if session.is_token_expired(ctx.now) {
         return Err(OpenError::Refused);
     }
     if let Phase::Finishing(reason) | Phase::Ending(reason) = session.phase {
@@ -118,13 +127,50 @@ fn validate_resume(
             OpenError::Unavailable
         });
     }
-    if !session.ownership.is_held_by(ctx.boot) {
-        return Ok(None);
+    if let Some(attach) = check_token(ctx, key, request, is_caught_up)? {
+        return Ok(attach);
+    }
+    // An older socket that waits may be renewing the session.
+    if !ctx.sessions[key].ownership.is_held_by(ctx.boot)
+        || ctx.handoffs.has_waiting_resume(&request.connection_id)
+    {
+        return Ok(Attach::AfterRecord);
     }
     if !request.has_waited {
         check_backoff(ctx, key)?;
     }
-    Ok(Some(key))
+    Ok(Attach::Now(key))
+}
+
+/// Checks the token that a resume names against the session's. Returns `None` if the session's token stays and is valid.
+/// Ends a suspended session whose client names no token, because that client can't renew it.
+fn check_token(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    request: &ResumeRequest,
+    is_caught_up: bool,
+) -> Result<Option<Attach>, OpenError> {
+    let token = &ctx.sessions[key].features.token;
+    let named_id = request.options.token_id;
+    if named_id.is_some_and(|id| id != token.current().id) {
+        // Without `new_token`, the session has been renewed since the driver looked. The client's retry gets further.
+        let new_token = request.new_token.as_ref().ok_or(OpenError::Unavailable)?;
+        let renewal = renewal::prepare(ctx, key, new_token)?;
+        return Ok(Some(Attach::AfterRenewal(renewal)));
+    }
+    let Some(refusal) = token.refusal(ctx.now, ctx.shared.clock_offset) else {
+        return Ok(None);
+    };
+    if named_id.is_some() {
+        return Err(OpenError::Token(refusal));
+    }
+    // The session may have been renewed in a record that is not applied here yet (R10).
+    if !is_caught_up {
+        return Ok(Some(Attach::AfterRecord));
+    }
+    ctx.sessions[key].phase = Phase::Finishing(refusal.to_end_reason());
+    requests::append_next_batch(ctx, key);
+    Err(OpenError::Refused)
 }
 
 /// Fails with `TooEarly` if this resume must back off because the client acknowledged nothing after its
@@ -159,38 +205,63 @@ fn confirm_attachment(ctx: &mut LiveContext, key: SessionKey) {
         subprotocol,
         ..
     } = ctx.sessions[key].identity.clone();
-    propose_attached(ctx, connection_id, subprotocol, None);
+    if add_socket(ctx, &connection_id, None) {
+        propose_attached(ctx, connection_id, subprotocol, None);
+    }
 }
 
-/// Proposes an `Attached` record, unless one is in flight for the session. If one is, the new socket takes
-/// the place of any older socket that waits for that record, and the older socket is refused.
-/// `waiting_resume` is `None` if the new socket is already attached.
-fn propose_attached(
+/// Lets a socket wait for an `Attached` record, and proposes that unless one is in flight for the session.
+fn wait_for_record(
     ctx: &mut LiveContext,
-    connection_id: ConnectionId,
-    subprotocol: Subprotocol,
-    waiting_resume: Option<ResumeRequest>,
+    request: ResumeRequest,
+    renewal: Option<PreparedRenewal>,
 ) {
-    let Some(previous) = ctx
-        .handoffs
-        .add_socket(connection_id.clone(), waiting_resume)
-    else {
-        let purpose = Purpose::Attach(connection_id.clone());
-        return ctx.propose(
-            Body::Cluster(ClusterRecord::Attached {
-                connection_id,
-                subprotocol,
-            }),
-            purpose,
-        );
+    let connection_id = request.connection_id.clone();
+    let subprotocol = request.subprotocol;
+    if add_socket(ctx, &connection_id, Some(request)) {
+        propose_attached(ctx, connection_id, subprotocol, renewal);
+    }
+}
+
+/// Notes a session's new socket. `waiting_resume` is `None` if it is already attached. Returns false if the session has an
+/// `Attached` record in flight. The new socket then takes the place of any older one that waits for that record, and the
+/// older one is refused.
+fn add_socket(
+    ctx: &mut LiveContext,
+    id: &ConnectionId,
+    waiting_resume: Option<ResumeRequest>,
+) -> bool {
+    let Some(previous) = ctx.handoffs.add_socket(id.clone(), waiting_resume) else {
+        return true;
     };
     if let Some(older) = previous.waiting_resume {
         ctx.refuse_open(older.open_id, OpenError::Unavailable);
     }
+    false
+}
+
+fn propose_attached(
+    ctx: &mut LiveContext,
+    connection_id: ConnectionId,
+    subprotocol: Subprotocol,
+    renewal: Option<PreparedRenewal>,
+) {
+    let (renewal, options) = renewal.unzip();
+    let purpose = Purpose::Attach(connection_id.clone());
+    let attached = ClusterRecord::Attached {
+        connection_id,
+        subprotocol,
+        renewal,
+    };
+    ctx.propose_with(
+        Body::Cluster(attached),
+        options.unwrap_or_default(),
+        purpose,
+    );
 }
 
 /// Continues a resume once the `Attached` record of the session `id` is resolved. `outcome` is `Ok` if the
-/// record took effect, `Refused` if the fold ignored it, and `Unavailable` if it was definitely not stored.
+/// record took effect, `Refused` or `Token` if the fold ignored it, and `Unavailable` if it was definitely not stored.
 ///
 /// If this boot is not the holder now, first drops the session's attached socket, if there is one. The rest
 /// depends on the session's newest socket on this gateway:
@@ -222,7 +293,14 @@ pub fn on_attachment_resolved(
     match (waiting_resume, outcome, held_key) {
         // The record was proposed for an older socket. Its outcome may not hold for this socket, which may
         // use another subprotocol, so start the resume again.
-        (Some(request), Ok(()) | Err(OpenError::Refused), _) if has_newer_socket => {
+        (Some(request), Ok(()) | Err(OpenError::Refused | OpenError::Token(_)), _)
+            if has_newer_socket =>
+        {
+            // An attached socket may have arrived after the record too, and nothing confirms it if this renewal fails.
+            if let Some(key) = held_key.filter(|_| request.new_token.is_some()) {
+                drop_socket(ctx, key);
+                routes::on_socket_ended(ctx, key);
+            }
             resume(ctx, request)
         }
         (Some(request), Ok(()), _) => drop(try_resume(ctx, request, true)),

@@ -9,7 +9,7 @@
 //! checkpoint, the fold is the usual one. The log stores no verdicts, so behind a hole it is unknown which records took
 //! effect. There a repeat is preferred to a loss:
 //!
-//! * A publish is kept, unless it repeats one that is kept. So is a whole transaction.
+//! * A publish is kept, unless it repeats one that is kept or its token is known to be revoked. So is a whole transaction.
 //! * No delivery, settlement or purge counts. A job that was unfinished at the hole is delivered again.
 //! * A stream is kept up to its first missing part, without the steps that later ones show to have been refused.
 //! * In the end, no lease is current, every stream is closing, and every producer is fenced.
@@ -182,6 +182,9 @@ impl Repair {
             // A producer that the hub does not know has no current epoch.
             self.state.producers = Default::default();
         }
+        if let Some((_, definitions)) = &self.definitions {
+            self.state.tokens.merge(&definitions.revocations);
+        }
         let first_page = PageId {
             planned_at: self.state.applied().unwrap_or_default(),
             boot: self.proposer.boot(),
@@ -262,6 +265,7 @@ impl Repair {
             sequence_ack: None,
             producer: None,
             body: Body::Subscription(SubscriptionRecord::Sealed),
+            token: None,
         };
         let has_new_boot = next_record.is_some_and(|next| {
             let is_start = matches!(next.body, Body::Cluster(ClusterRecord::Booted { .. }));
@@ -332,11 +336,12 @@ fn check_behind_hole(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason
     let Err(reason) = state.check(entry) else {
         return Ok(());
     };
-    let is_repeat = matches!(
+    let is_certain = matches!(
         reason,
-        IgnoreReason::DuplicateRequest(_) | IgnoreReason::Rejected(Rejection::DuplicateMessage)
+        IgnoreReason::DuplicateRequest(_)
+            | IgnoreReason::Rejected(Rejection::DuplicateMessage | Rejection::Revoked)
     );
-    if is_repeat || !is_publish {
+    if is_certain || !is_publish {
         return Err(reason);
     }
     if let Body::Message(MessageRecord::Streamed(streamed)) = body {

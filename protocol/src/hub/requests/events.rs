@@ -68,6 +68,7 @@ pub fn on_call_done(
         sequence_ack: None,
         producer: None,
         body: Body::Webhook(handled),
+        token: None,
     });
     *slot = Slot::Append {
         record: Arc::clone(&record),

@@ -22,12 +22,12 @@ use super::state::context::LiveContext;
 use super::state::debts::{Grant, Waits};
 use super::state::session::{Phase, Session};
 use crate::log::{EventId, FailureCertainty};
-use crate::session::{AppendOutcome, Arrival, CloseRequest, Principal, Request};
+use crate::session::{AppendOutcome, Arrival, CloseRequest, Principal, Rejection, Request};
 use crate::wire::{Close, Encoding, Upstream};
 
 /// Queues the requests from one read of a socket, and starts the next batch if possible. If requests remain
-/// queued, checks the memory budget. The requests are dropped if the socket is no longer attached, or the
-/// session is finishing or ending.
+/// queued, checks the memory budget. The requests are dropped if the socket is no longer attached, its token
+/// has been refused, or the session is finishing or ending.
 pub fn receive(
     ctx: &mut LiveContext,
     eviction: &Eviction,
@@ -37,7 +37,7 @@ pub fn receive(
     let Some(session) = ctx.sessions.get_mut(handle.key) else {
         return;
     };
-    if session.phase != Phase::Live || !session.is_attached_to(handle.attach_id) {
+    if session.phase != Phase::Live || !session.outbox.lock().accepts_requests(handle.attach_id) {
         // The outbox counts the session's pending requests, in order to limit them (R9), and the next socket
         // inherits that count. So subtract the dropped requests from it.
         let bytes = requests.iter().map(|request| request.bytes).sum();
@@ -247,7 +247,24 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
             end::close_for_refusal(ctx, key, CloseRequest::Now(Close::RAW_SEND_REFUSED));
         }
     }
+    if let AppendOutcome::Rejected(Rejection::Revoked, _) = outcome {
+        drop_renewed_socket(ctx, key);
+    }
     respond_to_resolved(ctx, key);
+}
+
+/// Drops the socket of a session that has renewed its token while a request of the revoked one was being appended. The
+/// client then sends all unanswered requests again, so that the later ones can't overtake the one that was ignored.
+fn drop_renewed_socket(ctx: &mut LiveContext, key: SessionKey) {
+    let session = &mut ctx.sessions[key];
+    end::drop_queued_requests(session);
+    let mut outbox = session.outbox.lock();
+    if let Some(socket) = outbox.attached_socket()
+        && outbox.accepts_requests(socket)
+    {
+        outbox.release_socket();
+        ctx.handoffs.mark_changed(key);
+    }
 }
 
 /// Handles a failed append of the session's batch number `batch`. Returns false if the append must be

@@ -163,7 +163,6 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
 /// * the leader, if the session had no holder, or ended because its holder is gone;
 /// * otherwise the session's holder.
 pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
-    let is_token_expired = ended.is_for_token_expiry();
     let EndedSession {
         key,
         session,
@@ -186,6 +185,10 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
                 ctx.role.is_live_as(notifier),
             )
         }
+        EndCause::Revoked { refusal, .. } => {
+            ctx.wakers.extend(outbox.refuse_token(refusal.to_close()));
+            (Some(refusal.to_end_reason()), ctx.role.is_live_as(notifier))
+        }
         EndCause::BootGone { .. } => (None, ctx.role.leads(ctx.state)),
     };
     // Reset the outbox's count of pending requests now, to free the memory that is charged for them. The
@@ -199,15 +202,14 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
             connection_id,
             user_id,
             reason,
-            is_token_expired,
         })));
     }
     ctx.handoffs.on_session_removed(key);
     if let Some(deadline) = session.local.expires_at {
         ctx.timers.cancel(deadline, Timer::Expire(key));
     }
-    if let Some(expiry) = session.token_expiry {
-        ctx.timers.cancel(expiry.time(), Timer::TokenExpiry(key));
+    if let Some(deadline) = session.features.token.timer {
+        ctx.timers.cancel(deadline, Timer::TokenExpiry(key));
     }
     for record in session.requests.unresolved_records() {
         ctx.proposer.resolve(record.key.append.counter);
@@ -238,10 +240,13 @@ pub fn drop_queued_requests(session: &mut Session) {
     }
 }
 
-/// Returns true if the client itself caused the session's end.
+/// Returns true if the client itself caused the session's end, which includes not renewing its token.
 pub fn is_caused_by_client(reason: EndReason) -> bool {
     matches!(
         reason,
-        EndReason::ClientClosed | EndReason::ProtocolViolation
+        EndReason::ClientClosed
+            | EndReason::ProtocolViolation
+            | EndReason::TokenRevoked
+            | EndReason::TokenExpired
     )
 }

@@ -4,4 +4,4 @@ pub mod end;
 pub mod eviction;
 pub mod expiry;
 pub mod rate_limit;
-pub mod token_expiry;
+pub mod suspension;

@@ -180,6 +180,12 @@ impl<'a> Batch<'a> {
         } else {
             None
         };
+        // A suppressed retry executes nothing. If it were ignored, the client's next attempt would be executed.
+        let token = if let Body::Ack(_) = body {
+            None
+        } else {
+            self.session.features.token.stamp()
+        };
         self.pay_for(&body);
         let record = Arc::new(Record {
             key,
@@ -187,6 +193,7 @@ impl<'a> Batch<'a> {
             sequence_ack,
             producer,
             body,
+            token,
         });
         Slot::Append {
             record,

@@ -22,11 +22,12 @@ use crate::hub::base::proposals::{Proposal, Proposals, Purpose};
 use crate::hub::base::stats::Stats;
 use crate::hub::base::timer::Timers;
 use crate::hub::base::verdict::ValidatedRecord;
+use crate::hub::features::tokens::TokenRefusal;
 use crate::hub::features::{HubRules, HubState, Shared};
 use crate::hub::output::{OpenError, Output};
 use crate::log::{
     Body, BootId, EndReason, IdempotencyKey, Key, LogEpoch, MessageRef, Offset, ProducerEpoch,
-    Proposer, Record, RewindError, Time,
+    Proposer, Record, RewindError, Time, TokenStamp,
 };
 use crate::session::{
     Account, MemoryBudget, Outbox, Principal, RateLimits, SharedMessage, SharedOutbox, UserRates,
@@ -240,6 +241,8 @@ pub enum Change {
         outcome: RewindOutcome,
         is_by_client: bool,
     },
+    /// A reliable session's token has been revoked.
+    Suspended(SessionKey, TokenRefusal),
     /// A record of this principal will cause further records or notifications.
     Caused(Principal, Caused),
     /// A boot has started, a boot is gone, a new boot has replaced an old one, or the leader has resigned.
@@ -262,19 +265,6 @@ pub struct EndedSession {
     pub notifier: Option<BootId>,
 }
 
-impl EndedSession {
-    /// Returns true if the session was ended because its access token had expired.
-    pub fn is_for_token_expiry(&self) -> bool {
-        matches!(
-            self.cause,
-            EndCause::Decided {
-                reason: EndReason::Expired,
-                ..
-            }
-        ) && self.session.is_token_expired(self.time)
-    }
-}
-
 /// The way in which a record ended a session. `notify` is true if the application is to be notified.
 #[derive(Debug)]
 pub enum EndCause {
@@ -288,6 +278,8 @@ pub enum EndCause {
     },
     /// The application closed it. The client receives `message`.
     Closed { message: String, notify: bool },
+    /// The application revoked its token, and it can't resume with another.
+    Revoked { refusal: TokenRefusal, notify: bool },
     /// The boot that held the session is gone, and the session can't be resumed on another boot.
     BootGone { notify: bool },
 }
@@ -406,6 +398,8 @@ pub struct RecordOptions {
     pub request: Option<IdempotencyKey>,
     /// The producer epoch of the publisher. The record is ignored unless that epoch is current.
     pub producer: Option<ProducerEpoch>,
+    /// The token that allows the record, which is ignored if that has been revoked.
+    pub token: Option<TokenStamp>,
     /// A new ack floor for the record's session.
     pub sequence_ack: Option<SequenceId>,
     /// True if only the leader may write the record. It is then ignored if this boot resigns first.
@@ -433,6 +427,7 @@ impl LiveContext<'_> {
         let RecordOptions {
             request,
             producer,
+            token,
             sequence_ack,
             is_from_leader,
         } = options;
@@ -448,6 +443,7 @@ impl LiveContext<'_> {
             sequence_ack,
             producer,
             body,
+            token,
         });
         if matches!(purpose, Purpose::Background) {
             self.charge_to_session(&record);

@@ -40,6 +40,12 @@ impl PendingHandoffs {
             .contains_key(&session.identity.connection_id)
     }
 
+    /// Returns true if a socket of the session waits here for an `Attached` record.
+    pub fn has_waiting_resume(&self, id: &ConnectionId) -> bool {
+        let attachment = self.attachments.get(id);
+        attachment.is_some_and(|attachment| attachment.waiting_resume.is_some())
+    }
+
     /// Notes that a session has a new socket, which needs an `Attached` record. `waiting_resume` is `None` if
     /// the socket is attached already. If the session has such a record in flight, replaces the session's
     /// `PendingAttachment` and returns the old one. Otherwise returns `None`, and the caller must propose the
@@ -68,6 +74,12 @@ impl PendingHandoffs {
     /// Queues a session for `handoff::process_ownership_changes`.
     pub fn mark_changed(&mut self, key: SessionKey) {
         self.changed_sessions.push(key);
+    }
+
+    /// Returns true if `mark_changed` has queued a session.
+    #[inline]
+    pub fn has_changed(&self) -> bool {
+        !self.changed_sessions.is_empty()
     }
 
     /// Removes and returns the sessions that `mark_changed` has queued.

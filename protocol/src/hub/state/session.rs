@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 use crate::hub::base::retry_order::RetryOrder;
 use crate::hub::base::verdict::Condition;
 use crate::hub::features::session::SessionFeatures;
+use crate::hub::features::tokens::session::named_groups_bytes;
 use crate::log::{
     DeliveryCounts, Disconnected, EndReason, EventSubject, MemberState, MessageRef, Offset, Opened,
-    Ownership, Permission, ProducerEpoch, SessionCheckpoint, SessionIdentity, Time, TokenExpiry,
-    chunk_of,
+    Ownership, Permission, ProducerEpoch, SessionCheckpoint, SessionIdentity, Time, chunk_of,
 };
 use crate::session::{
     AckWindow, AttachId, FoldCost, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions,
@@ -42,8 +42,6 @@ pub struct Session {
     pub ack_window: AckWindow,
     /// The time for which the session survives without a socket, in seconds.
     pub retention_seconds: u32,
-    /// Set if the session must end when its access token expires.
-    pub token_expiry: Option<TokenExpiry>,
     /// The producer epoch that the session's publishes carry. Set if one of the session's roles makes it an
     /// instance of a producer. Boxed, because most sessions have none.
     pub producer: Option<Box<ProducerEpoch>>,
@@ -161,10 +159,9 @@ impl Session {
             requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds: opened.retention_seconds,
-            token_expiry: opened.token_expiry,
             phase: Phase::Live,
             events: SessionEvents::new(opened.state.clone(), 0),
-            features: SessionFeatures::default(),
+            features: SessionFeatures::new(opened),
             producer: None,
             owed: 0,
             local: LocalState::default(),
@@ -200,6 +197,7 @@ impl Session {
     /// outbox.
     pub fn initial_state_bytes(opened: &Opened) -> usize {
         opened.groups.iter().map(membership_bytes).sum::<usize>()
+            + named_groups_bytes(&opened.groups)
             + Permissions::from_roles(&opened.roles).memory_bytes()
             + opened
                 .identity
@@ -271,7 +269,6 @@ impl Session {
             ack_window_size: u32::try_from(self.ack_window.capacity()).unwrap_or(u32::MAX),
             executed_acks: self.ack_window.iter().collect(),
             retention_seconds: self.retention_seconds,
-            token_expiry: self.token_expiry,
             unacknowledged,
             sequence_ids: if is_reliable {
                 outbox.sequence_ids()
@@ -290,6 +287,7 @@ impl Session {
             producer: self.producer(),
             has_revision,
             // The features fill in the rest.
+            token: Default::default(),
             unconfirmed: Vec::new(),
             invocations: Vec::new(),
             responses: Vec::new(),
@@ -354,7 +352,6 @@ impl Session {
             requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds,
-            token_expiry: stored.token_expiry,
             phase: stored.end_reason.map_or(Phase::Live, Phase::Ending),
             events: SessionEvents::new(stored.state, stored.boot_count),
             features,
@@ -365,12 +362,6 @@ impl Session {
         };
         session.charge_state();
         session
-    }
-
-    /// Returns true if the session must end with its access token, and that has expired by `time`.
-    pub fn is_token_expired(&self, time: Time) -> bool {
-        self.token_expiry
-            .is_some_and(|expiry| expiry.time() <= time)
     }
 
     /// Returns the number of requests delayed by a rate limit.

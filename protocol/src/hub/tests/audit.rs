@@ -296,6 +296,7 @@ fn damaged_counts_do_not_overflow() {
         sequence_ack: None,
         producer: None,
         body,
+        token: None,
     }));
     world.send(
         &alice,

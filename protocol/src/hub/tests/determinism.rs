@@ -701,6 +701,9 @@ fn model_fold(log: &Log) -> Outcome {
                     session.acknowledge(transaction.sequence_id.unwrap_or(0))
                 });
             }
+            Body::Command(CommandRecord::TokensRevoked { .. }) => {
+                unreachable!("the random logs have no tokens")
+            }
             Body::NotificationsSent(_) => unreachable!("the random logs have no presence"),
             Body::Webhook(WebhookRecord::Notified { connection_ids }) => {
                 for id in connection_ids {

@@ -503,6 +503,7 @@ impl World {
             token,
             has_waited,
             options,
+            new_token: None,
         }));
         open
     }
@@ -717,7 +718,7 @@ pub(super) fn new_session(id: &str) -> NewSession {
         reconnection_token: Some(ReconnectionToken("secret".to_owned())),
         state: None,
         producer: None,
-        token_lifetime_ms: None,
+        token: Default::default(),
     }
 }
 

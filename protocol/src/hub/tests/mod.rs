@@ -50,7 +50,7 @@ mod streams;
 mod subscriptions;
 mod summary;
 mod takeovers;
-mod token_expiry;
+mod tokens;
 mod transactions;
 mod user_limit;
 mod webhooks;

@@ -406,6 +406,7 @@ fn record(kind: RecordKind, node: u8, key: u8) -> Record {
         sequence_ack: None,
         body,
         producer: None,
+        token: None,
     }
 }
 

@@ -367,7 +367,7 @@ impl LogWriter {
                         retention_seconds: 60,
                         state: None,
                         rewind: None,
-                        token_expiry: None,
+                        token: Default::default(),
                     })),
                 )
             }
@@ -587,6 +587,7 @@ impl LogWriter {
             sequence_ack,
             body,
             producer,
+            token: None,
         }));
     }
 

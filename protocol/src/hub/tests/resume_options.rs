@@ -10,6 +10,7 @@ const GUARD_OFF: ResumeOptions = ResumeOptions {
     received: None,
     is_guard_off: true,
     acknowledges_slowly: false,
+    token_id: None,
 };
 
 fn acknowledging(id: u64) -> ResumeOptions {

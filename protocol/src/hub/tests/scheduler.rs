@@ -80,6 +80,7 @@ fn other_inputs_are_served_while_a_filter_is_evaluated() {
         subprotocol: Subprotocol::JsonReliable,
         token: crate::wire::ReconnectionToken("secret".to_owned()),
         has_waited: false,
+        new_token: None,
     };
     world.hub.handle(world.now, Input::Resume(request));
     let outputs: Vec<Output> = std::iter::from_fn(|| world.hub.poll_output()).collect();

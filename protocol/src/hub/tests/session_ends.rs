@@ -91,7 +91,6 @@ fn a_boot_reports_the_sessions_that_it_ends_with_their_users() {
         connection_id: ConnectionId::new("plain"),
         user_id,
         reason: None,
-        is_token_expired: false,
     };
     assert_eq!(std::mem::take(&mut world.ended), [expected]);
     world.restart();

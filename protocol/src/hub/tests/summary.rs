@@ -44,11 +44,15 @@ pub fn record_summary(record: &Record) -> String {
         Body::Cluster(ClusterRecord::Heartbeat(_)) => "heartbeat".to_owned(),
         Body::Cluster(ClusterRecord::NodeGone(gone)) => format!("gone {}", gone.boot.0),
         Body::Cluster(ClusterRecord::Resigned { .. }) => "resigned".to_owned(),
+        Body::Cluster(ClusterRecord::Attached {
+            renewal: Some(_), ..
+        }) => "renewed".to_owned(),
         Body::Cluster(ClusterRecord::Attached { .. }) => "attached".to_owned(),
         Body::Cluster(ClusterRecord::Released { releases }) => {
             format!("released {}", releases[0].connection_id)
         }
         Body::Command(CommandRecord::StreamsCancelled { id, .. }) => format!("cancelled {id}"),
+        Body::Command(CommandRecord::TokensRevoked { .. }) => "tokens revoked".to_owned(),
         Body::Command(CommandRecord::Refused(refusal)) => format!("refused {refusal:?}"),
         Body::Configured(_) => "configured".to_owned(),
         Body::History(HistoryRecord::LogStart(start)) => format!("log start {}", start.0),

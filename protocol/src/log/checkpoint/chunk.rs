@@ -4,12 +4,13 @@ use bytes::Bytes;
 use minicbor::{Decode, Encode};
 
 use super::{
-    CheckpointError, DeliveryCounts, MessageRef, ReceiptsCheckpoint, decode_part, encode_part,
+    CheckpointError, DeliveryCounts, MessageRef, ReceiptsCheckpoint, TokenCheckpoint, decode_part,
+    encode_part,
 };
 use crate::cbor;
 use crate::log::{
     AckKey, Disconnected, EndReason, EndedStream, EventId, HandlerState, Offset, Ownership,
-    PresenceNotification, ProducerEpoch, SessionIdentity, TokenExpiry,
+    PresenceNotification, ProducerEpoch, SessionIdentity,
 };
 use crate::wire::{GroupName, Metadata, SequenceId};
 
@@ -62,9 +63,9 @@ pub struct SessionCheckpoint {
     /// The time that the session waits for its client while detached, in seconds.
     #[n(7)]
     pub retention_seconds: u32,
-    /// Set if the session must end when its access token expires.
+    /// The session's access token.
     #[n(8)]
-    pub token_expiry: Option<TokenExpiry>,
+    pub token: TokenCheckpoint,
     /// The state that determines the next sequence id.
     #[n(9)]
     pub sequence_ids: SequenceIdGenerator,
@@ -173,18 +174,21 @@ impl SessionCheckpoint {
 /// The groups for which a session has one permission, such as that to publish. Unrelated to the hub's rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PermissionRulesCheckpoint {
-    /// True if one of the session's roles, the permissions that it was opened with, allows all groups.
+    /// True if one of the session's roles allows all groups.
     #[n(0)]
     pub allows_all: bool,
     /// The wildcard patterns for group names that the session's roles allow.
     #[n(1)]
     pub patterns: Vec<String>,
-    /// Groups that are allowed by exact name.
+    /// The groups that roles allow by exact name.
     #[n(2)]
     pub allowed: Vec<GroupName>,
-    /// Groups that are denied by exact name.
+    /// The groups for which the application has revoked the permission.
     #[n(3)]
     pub denied: Vec<GroupName>,
+    /// The groups for which the application has granted it.
+    #[n(4)]
+    pub granted: Vec<GroupName>,
 }
 
 /// A session's sequence id generator (R2): the last assigned id, and the amount delivered since the last jump.

@@ -1,13 +1,13 @@
-//! The part of a checkpoint that repeats a hub's rules, the settings of its subscriptions, and its starts.
+//! The part of a checkpoint that repeats a hub's rules, the settings of its subscriptions, its starts and its revocations.
 
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
 
-use super::{CheckpointError, RulesCheckpoint, decode_part, encode_part};
+use super::{CheckpointError, RevocationsCheckpoint, RulesCheckpoint, decode_part, encode_part};
 use crate::log::{Offset, Start, SubscriptionSettings};
 use crate::wire::SubscriptionName;
 
-/// A copy of a hub's rules, subscription settings and starts. It is saved at each change, and only a repair uses it.
+/// A copy of a hub's rules, subscription settings, starts and revocations. It is saved at each change, and only a repair uses it.
 /// Without this copy, the loss of one record could make all later messages belong to no queue and no history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DefinitionsCheckpoint {
@@ -20,6 +20,9 @@ pub struct DefinitionsCheckpoint {
     /// The starts of gateways, from which the keys of messages are derived.
     #[n(2)]
     pub starts: Vec<Start>,
+    /// The revocations of users' tokens.
+    #[cbor(n(3), default)]
+    pub revocations: RevocationsCheckpoint,
 }
 
 /// A subscription without its messages.

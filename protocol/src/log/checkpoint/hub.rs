@@ -5,7 +5,8 @@ use minicbor::{Decode, Encode};
 
 use super::{
     CHUNKS, CheckpointError, HistoryCheckpoint, PublishCounts, RequestsCheckpoint,
-    RetainedLogCheckpoint, Start, SubscriptionsCheckpoint, decode_part, encode_part,
+    RetainedLogCheckpoint, RevocationsCheckpoint, Start, SubscriptionsCheckpoint, decode_part,
+    encode_part,
 };
 use crate::cbor;
 use crate::log::records::decode_record_version;
@@ -81,6 +82,9 @@ pub struct HubCheckpoint {
     /// The streams that were recently completed or cancelled, sorted by name.
     #[cbor(n(18), default)]
     pub finished_streams: Vec<StreamMark>,
+    /// The revocations of users' tokens.
+    #[cbor(n(19), default)]
+    pub revocations: RevocationsCheckpoint,
 }
 
 impl HubCheckpoint {

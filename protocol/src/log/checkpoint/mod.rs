@@ -3,7 +3,7 @@
 //! ```text
 //! key                        contents
 //! hub                        the "hub part": hub-wide state, and the offset that each chunk covers
-//! definitions                a copy of the rules, the subscriptions' settings and the starts, for a repair
+//! definitions                a copy of the rules, the subscriptions' settings, the starts and the revocations, for a repair
 //! chunk/0000 .. chunk/1023   the sessions whose connection ids hash to this chunk
 //! requests/<kind>/<page>     a page of remembered application requests or message ids
 //! history/<id>               a page of the messages that groups keep as history
@@ -33,6 +33,7 @@ mod starts;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
+mod tokens;
 
 pub use audit::{DeliveryCounts, PublishCounts};
 pub use chunk::{
@@ -55,6 +56,7 @@ pub use subscriptions::{
     BacklogCheckpoint, DeathCause, EarlierRetention, Lease, OpenMessage, ReasonRef,
     SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint, Worker,
 };
+pub use tokens::{RevocationsCheckpoint, TokenCheckpoint};
 
 use bytes::Bytes;
 use minicbor::{Decode, Encode, decode};

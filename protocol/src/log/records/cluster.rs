@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use minicbor::{Decode, Decoder, Encode, decode};
 
-use super::BodyInfo;
 use super::ReserveClass::{Essential, Ordinary, Unconditional};
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
+use super::{BodyInfo, Opened, Renewal};
 use crate::cbor;
 use crate::log::{BootId, Offset};
 use crate::wire::{ConnectionId, Subprotocol, allocation_bytes};
@@ -53,7 +53,7 @@ pub enum ClusterRecord {
     #[n(3)]
     Heartbeat(#[n(0)] Box<Heartbeat>),
     /// The proposer becomes a session's holder. Ignored if the session does not exist or cannot be resumed
-    /// with this subprotocol.
+    /// with this subprotocol. In a log that is not shared, only a resume that renews needs this record.
     #[n(4)]
     Attached {
         /// The session.
@@ -62,6 +62,9 @@ pub enum ClusterRecord {
         /// The new socket's subprotocol, which must match the session's.
         #[n(1)]
         subprotocol: Subprotocol,
+        /// Set if the socket brings a new access token.
+        #[cbor(n(2), decode_with = "cbor::strict")]
+        renewal: Option<Box<Renewal>>,
     },
     /// The proposer releases sessions. A release has one of two meanings:
     ///
@@ -92,6 +95,13 @@ impl ClusterRecord {
             Self::NodeStarted(_) => BodyInfo::new("gateways started", Unconditional),
             Self::NodeGone(_) => BodyInfo::new("gateways gone", Unconditional),
             Self::Heartbeat(_) => BodyInfo::new("heartbeats", Ordinary),
+            Self::Attached {
+                connection_id,
+                renewal: Some(renewal),
+                ..
+            } if !renewal.is_required => {
+                BodyInfo::new("renewals", Opened::class_for(&renewal.roles)).of(connection_id)
+            }
             Self::Attached { connection_id, .. } => {
                 BodyInfo::new("sessions attached", Essential).of(connection_id)
             }
@@ -105,6 +115,11 @@ impl ClusterRecord {
             Self::Booted { .. } | Self::NodeGone(_) | Self::Resigned { .. } => Size::default(),
             Self::NodeStarted(started) => Size::of(started.node.as_str()),
             Self::Heartbeat(heartbeat) => heartbeat.size(),
+            Self::Attached {
+                connection_id,
+                renewal: Some(renewal),
+                ..
+            } => renewal.add_to(Size::of(connection_id.as_str())),
             Self::Attached { connection_id, .. } => Size::of(connection_id.as_str()),
             Self::Released { releases } => releases_size(releases),
         }

@@ -4,7 +4,7 @@ use minicbor::{Decode, Encode};
 
 use super::ReserveClass::{Essential, Ordinary};
 use super::size::Size;
-use super::{BodyInfo, Refusal, RewindPlan, Selection};
+use super::{BodyInfo, Refusal, Revocation, RewindPlan, Selection};
 use crate::cbor;
 use crate::wire::{GroupName, StreamId};
 
@@ -66,6 +66,19 @@ pub enum CommandRecord {
         #[cbor(n(2), default)]
         pending_seconds: u32,
     },
+    /// The application revokes a user's tokens. A session with such a token is suspended, or ends if it can't resume.
+    #[n(5)]
+    TokensRevoked {
+        /// The user's sessions.
+        #[n(0)]
+        selection: Selection,
+        /// The tokens.
+        #[n(1)]
+        revocation: Revocation,
+        /// If true, the application is notified of each session that ends.
+        #[n(2)]
+        notify_disconnected: bool,
+    },
 }
 
 impl CommandRecord {
@@ -76,6 +89,7 @@ impl CommandRecord {
             Self::Removed { .. } => BodyInfo::new("removals from groups", Ordinary),
             Self::Closed { .. } => BodyInfo::new("closes by the application", Essential),
             Self::StreamsCancelled { .. } => BodyInfo::new("cancelled streams", Essential),
+            Self::TokensRevoked { .. } => BodyInfo::new("revocations of tokens", Essential),
             Self::Refused(_) => BodyInfo::new("refused requests", Ordinary),
         }
     }
@@ -92,6 +106,7 @@ impl CommandRecord {
             Self::StreamsCancelled { group, id, .. } => {
                 Size::of(group.as_str()).add_text(id.as_str())
             }
+            Self::TokensRevoked { selection, .. } => selection.size(),
             Self::Refused(_) => Size::default(),
         }
     }

@@ -35,6 +35,7 @@ mod stream;
 mod subscription;
 #[cfg(test)]
 mod tests;
+mod token;
 mod transaction;
 mod webhook;
 
@@ -70,7 +71,7 @@ pub use rules::{
 };
 pub use selection::{Audience, Selection};
 pub use send::{Published, Sent};
-pub use session::{EndReason, Opened, Permission, SessionRecord, TokenExpiry};
+pub use session::{EndReason, Opened, Permission, SessionRecord};
 pub use stream::{
     EndedStream, OpenStream, OpenStreamsById, RememberedStream, Stream, StreamChange, StreamMark,
     StreamOwner, Streamed,
@@ -80,6 +81,7 @@ pub use subscription::{
     SubscriptionChange, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
     SubscriptionStart, WorkerChange,
 };
+pub use token::{IssueTime, Renewal, Revocation, SessionToken, TokenStamp, UserHash};
 pub use transaction::{PartSet, Transaction, TransactionItem};
 pub use webhook::{
     Disconnected, EventId, EventSubject, HandlerReply, HandlerState, Invoked, WebhookRecord,
@@ -114,12 +116,16 @@ pub struct Record {
     /// The producer epoch that the publisher presents, if it publishes as a producer.
     ///
     /// * A record that publishes, settles or adds a worker is ignored if this is set and is not the producer's current epoch.
-    /// * On an `Opened` record, this is the epoch that all of the session's later publishes will present.
+    /// * On an `Opened` record or a renewal, this is the epoch that all of the session's later publishes will present.
     #[n(3)]
     pub producer: Option<ProducerEpoch>,
     /// The change itself.
     #[n(4)]
     pub body: Body,
+    /// Set on the records that a user's client asks for: a session, a renewal or a request. The record is ignored if
+    /// that token has been revoked.
+    #[n(5)]
+    pub token: Option<TokenStamp>,
 }
 
 impl Record {
@@ -246,13 +252,13 @@ pub enum ReserveClass {
     /// Refused when the log is full.
     Ordinary,
     /// May use half of the reserve. Such a record delivers or settles a subscription's messages, adds a
-    /// worker, or opens a session that has a worker's role. Without these records, a backlog that fills the store
+    /// worker, or opens or renews a session that has a worker's role. Without these records, a backlog that fills the store
     /// could never shrink.
     Worker,
     /// May use all of the reserve. Such a record does one of the following:
     ///
     /// * It starts a gateway that is not in a cluster.
-    /// * It ends or moves sessions, ends a stream, removes a worker, or revokes a permission.
+    /// * It ends or moves sessions, ends a stream, removes a worker, or revokes a permission or tokens.
     /// * It changes the hub's rules, producers or subscriptions.
     /// * It reports the requests whose acks have reached their clients.
     /// * It frees space, as an ack floor, a new log start, a commit of pages or a purge does.
@@ -323,6 +329,9 @@ impl Body {
     /// the record has no rewind.
     #[inline]
     pub fn rewind(&self) -> Option<(&RewindPlan, &[GroupName])> {
+        if let Some(renewal) = self.renewal() {
+            return Some((renewal.rewind.as_deref()?, &renewal.new_groups));
+        }
         let (Self::Session(
             SessionRecord::Opened(Opened { rewind, groups, .. })
             | SessionRecord::Joined { rewind, groups, .. },
@@ -332,6 +341,15 @@ impl Body {
             return None;
         };
         Some((rewind.as_deref()?, groups))
+    }
+
+    /// Returns the renewal in an `Attached` record, if it has one.
+    #[inline]
+    pub fn renewal(&self) -> Option<&Renewal> {
+        let Self::Cluster(ClusterRecord::Attached { renewal, .. }) = self else {
+            return None;
+        };
+        renewal.as_deref()
     }
 
     /// Returns the reason in a `Refused` record, or `None` for other records.

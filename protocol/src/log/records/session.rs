@@ -1,14 +1,12 @@
 //! Records that start and end sessions, and change their groups and permissions.
 
-use std::num::NonZeroU64;
-
 use minicbor::{Decode, Encode};
 
 use super::ReserveClass::{Essential, Ordinary, Worker};
 use super::size::Size;
-use super::{BodyInfo, HandlerState, RewindPlan, SessionIdentity};
+use super::{BodyInfo, HandlerState, ReserveClass, RewindPlan, SessionIdentity, SessionToken};
 use crate::cbor;
-use crate::log::{Offset, Time};
+use crate::log::Offset;
 use crate::wire::{ConnectionId, GroupName, Metadata, UserId};
 
 /// A record that starts, changes or ends one session.
@@ -112,7 +110,7 @@ impl SessionRecord {
     pub(super) fn info(&self) -> BodyInfo<'_> {
         match self {
             Self::Opened(opened) => {
-                let class = if opened.may_work() { Worker } else { Ordinary };
+                let class = Opened::class_for(&opened.roles);
                 BodyInfo::new("sessions opened", class).of(&opened.identity.connection_id)
             }
             Self::Joined { connection_id, .. } => {
@@ -202,27 +200,9 @@ pub struct Opened {
     /// it receives none.
     #[cbor(n(6), decode_with = "cbor::strict")]
     pub rewind: Option<Box<RewindPlan>>,
-    /// Set if the session must end when its access token expires.
+    /// The session's token.
     #[n(7)]
-    pub token_expiry: Option<TokenExpiry>,
-}
-
-/// The time at which a session's access token expires, in the hub's time. It is never zero, so that
-/// `Option<TokenExpiry>` takes only 8 bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-#[cbor(transparent)]
-pub struct TokenExpiry(NonZeroU64);
-
-impl TokenExpiry {
-    /// Creates an expiry at `time`. Returns `None` for time 0.
-    pub fn new(time: Time) -> Option<Self> {
-        NonZeroU64::new(time.0).map(Self)
-    }
-
-    /// Returns the first time at which the token is no longer valid.
-    pub fn time(self) -> Time {
-        Time(self.0.get())
-    }
+    pub token: Box<SessionToken>,
 }
 
 /// An operation that a session may be allowed to perform on a group.
@@ -251,9 +231,8 @@ pub enum EndReason {
     /// The outbox exceeded its limits.
     #[n(2)]
     OutboxFull,
-    /// The client did not resume within the retention period, or the session's [`TokenExpiry`] has passed.
-    /// Also used when a session without a socket is ended early, to make room for a new session of the same
-    /// user.
+    /// The client did not resume within the retention period. Also used when a session without a socket is ended
+    /// early, to make room for a new session of the same user.
     #[n(3)]
     Expired,
     /// The session was evicted because the process was over its memory budget (R9).
@@ -265,18 +244,25 @@ pub enum EndReason {
     /// The gateway stopped, and kept its log only in memory, so the session could not be resumed.
     #[n(6)]
     Stopped,
+    /// The session's access token has been revoked, and its client can't or does not renew it.
+    #[n(7)]
+    TokenRevoked,
+    /// Like `TokenRevoked`, for a token that has expired.
+    #[n(8)]
+    TokenExpired,
 }
 
 impl Opened {
     /// The role that lets a session work for all subscriptions. Followed by `.NAME`, it does so for one.
     pub const WORKER_ROLE: &str = "oncewire.subscribe";
 
-    /// Returns true if the session has a worker's role.
-    fn may_work(&self) -> bool {
-        self.roles.iter().any(|role| {
+    /// Returns the class of a record that gives a session these roles.
+    pub(super) fn class_for(roles: &[String]) -> ReserveClass {
+        let may_work = roles.iter().any(|role| {
             role.strip_prefix(Self::WORKER_ROLE)
                 .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-        })
+        });
+        if may_work { Worker } else { Ordinary }
     }
 
     /// Returns the size of the record's variable-length fields.
@@ -291,11 +277,8 @@ impl Opened {
             .add_text(user_id.as_ref().map_or("", UserId::as_str))
             .add_text(custom_subprotocol.as_deref().unwrap_or_default())
             .add_groups(&self.groups)
-            .add_memory(size_of_val(&*self.roles));
-        let size = self
-            .roles
-            .iter()
-            .fold(size, |size, role| size.add_text(role));
+            .add_roles(&self.roles)
+            .add_field(size_of::<SessionToken>());
         self.state
             .iter()
             .fold(size, |size, state| size.add_field(state.0.len()))

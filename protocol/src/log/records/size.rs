@@ -53,6 +53,13 @@ impl Size {
             .fold(self.add_memory(size_of_val(groups)), Self::add_text)
     }
 
+    pub fn add_roles(self, roles: &[String]) -> Self {
+        roles
+            .iter()
+            .map(String::as_str)
+            .fold(self.add_memory(size_of_val(roles)), Self::add_text)
+    }
+
     pub fn add_connection_ids(self, ids: &[ConnectionId]) -> Self {
         ids.iter()
             .map(ConnectionId::as_str)

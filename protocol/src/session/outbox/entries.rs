@@ -149,6 +149,26 @@ impl Entries {
         }
     }
 
+    /// Drops the messages that `is_skipped` selects, and keeps their entries. Returns their content, in bytes.
+    pub fn skip(&mut self, is_skipped: impl Fn(&SharedMessage) -> bool) -> usize {
+        let mut content_bytes = 0;
+        for run in std::mem::take(self).runs {
+            if !run.messages().iter().any(|message| is_skipped(message)) {
+                self.push_run(run.first_id, run.content);
+                continue;
+            }
+            for (id, message) in (run.first_id..).zip(run.messages()) {
+                if is_skipped(message) {
+                    content_bytes += message.content_bytes();
+                    self.push_run(id, RunContent::Expired);
+                } else {
+                    self.push(id, Arc::clone(message));
+                }
+            }
+        }
+        content_bytes
+    }
+
     /// Returns the place of the run that has the entry at `index`.
     #[inline(always)]
     fn find(&self, index: usize) -> Option<Place> {

@@ -381,6 +381,12 @@ impl Outbox {
         self.entries.len()
     }
 
+    /// Treats the queued messages that `is_skipped` selects as expired.
+    pub fn skip(&mut self, is_skipped: impl Fn(&SharedMessage) -> bool) {
+        self.content_bytes -= self.entries.skip(is_skipped);
+        self.update_charge();
+    }
+
     /// Drops all queued messages and discards future ones. Sequence ids are still assigned.
     pub fn free(&mut self) {
         self.is_freed = true;

@@ -216,6 +216,8 @@ impl Reply {
                 error,
             } => subscription.len() + error.message.len(),
             Downstream::Disconnected { message } => message.len(),
+            // The names are shared with the session's memberships.
+            Downstream::Renewed { groups } => size_of_val(groups.as_slice()),
             Downstream::Connected { .. } | Downstream::Pong => 0,
         };
         size_of::<Self>() + text_bytes

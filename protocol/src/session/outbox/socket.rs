@@ -5,7 +5,7 @@ use std::task::Waker;
 
 use super::replies::{Place, Replies, ReplyContent};
 use super::{Outbox, Ping};
-use crate::wire::{Close, Downstream, Encoding, SequenceId};
+use crate::wire::{Close, CloseCode, Downstream, Encoding, SequenceId};
 
 /// Identifies one of a session's sockets. Each attach gets a higher id, so that the outbox can ignore calls
 /// from a socket that has been replaced (R6).
@@ -132,6 +132,22 @@ impl Outbox {
             blocked.wake();
         }
         self.socket.writer_waker.take()
+    }
+
+    /// Closes the attached socket because of its token, even if an earlier close request would flush it first. Returns the
+    /// writer to wake, if any.
+    pub fn refuse_token(&mut self, close: Close) -> Option<Waker> {
+        self.socket.closing = None;
+        self.close(CloseRequest::Now(close))
+    }
+
+    /// Returns true if the socket with this id is the attached one, and its token has not been refused.
+    pub fn accepts_requests(&self, attach_id: AttachId) -> bool {
+        let is_refused = matches!(
+            self.socket.closing(),
+            Some(CloseRequest::Now(close)) if close.code == CloseCode::TokenRefused
+        );
+        self.is_current(attach_id) && !is_refused
     }
 
     /// Queues a reply after all messages delivered so far, except those that `hold_messages` holds back. The

@@ -4,14 +4,16 @@
 //! (`webpubsub.sendToGroup`), for one group (`webpubsub.sendToGroup.lobby`), or for a wildcard pattern
 //! (`webpubsub.sendToGroups.room-*`).
 //!
-//! A permission entry, or literal, allows or denies one named group. It comes from a role, or from the
-//! application's grant or revocation at run time. Entries take precedence. If a group has no entry, a
-//! request needs a role for all groups or a matching wildcard pattern.
+//! The application can also grant or revoke a permission for one group. Its last such change takes precedence over
+//! the roles, and outlasts their renewal.
+//!
+//! A permission entry is a group whose permission differs from what the roles for all groups and the patterns say,
+//! because of a role for that group or because of a change. The number of entries is limited.
 
 mod pattern;
 mod subscriptions;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::group_name_bytes;
 use crate::log::{OpenStreamsById, PRESENCE_SUFFIX, Permission, PermissionRulesCheckpoint};
@@ -49,18 +51,32 @@ struct Rules {
     group_rules: Option<Box<GroupRules>>,
 }
 
-/// The wildcard patterns and entries of one permission.
+/// The part of one permission that concerns particular groups.
 #[derive(Debug, Default)]
 struct GroupRules {
     patterns: Vec<GroupPattern>,
-    /// The entries: `true` allows the group, `false` denies it.
-    literals: BTreeMap<GroupName, bool>,
-    /// The total length of the names in `literals`, in bytes.
+    /// The groups that roles allow by name.
+    named: BTreeSet<GroupName>,
+    /// The application's changes: `true` allows the group, `false` denies it.
+    changes: BTreeMap<GroupName, bool>,
+    /// The total length of the names in `named` and `changes`, in bytes.
     name_bytes: usize,
 }
 
+/// Stands in for the `GroupRules` of a permission that has none.
+static NO_GROUP_RULES: GroupRules = GroupRules {
+    patterns: Vec::new(),
+    named: BTreeSet::new(),
+    changes: BTreeMap::new(),
+    name_bytes: 0,
+};
+
 /// The approximate memory of an entry in bytes, excluding the text of its group's name.
 const LITERAL_BYTES: usize = allocation_bytes(2 * size_of::<(GroupName, bool)>());
+
+/// The most changes of one permission that a session remembers. Those that differ from its roles are fewer: each is an
+/// entry, or denies a group that a role names.
+const CHANGES_MAX: usize = 3 * PERMISSION_LITERALS_MAX;
 
 /// Returns the approximate memory of an entry for this group, in bytes.
 pub fn permission_entry_bytes(group: &GroupName) -> usize {
@@ -90,6 +106,17 @@ impl Permissions {
             }
         }
         permissions
+    }
+
+    /// Returns the permissions that result if `roles` replace the session's. The application's changes stay.
+    pub fn with_roles(&self, roles: &[String]) -> Self {
+        let mut renewed = Self::from_roles(roles);
+        for permission in [Permission::JoinLeaveGroup, Permission::SendToGroup] {
+            for (group, allow) in &self.rules(permission).groups().changes {
+                renewed.rules_mut(permission).insert_change(group, *allow);
+            }
+        }
+        renewed
     }
 
     /// Returns true if `role` is a valid role that grants something.
@@ -127,18 +154,22 @@ impl Permissions {
     /// Returns the roles and entries of one permission, for a checkpoint.
     pub fn to_checkpoint(&self, permission: Permission) -> PermissionRulesCheckpoint {
         let rules = self.rules(permission);
-        let literals = |allow: bool| {
-            let matching = rules
-                .literals()
-                .filter(move |(_, allows)| **allows == allow);
-            matching.map(|(group, _)| group.clone()).collect()
-        };
-        PermissionRulesCheckpoint {
+        let groups = rules.groups();
+        let mut stored = PermissionRulesCheckpoint {
             allows_all: rules.allows_all,
-            patterns: rules.patterns().iter().map(ToString::to_string).collect(),
-            allowed: literals(true),
-            denied: literals(false),
+            patterns: groups.patterns.iter().map(ToString::to_string).collect(),
+            allowed: groups.named.iter().cloned().collect(),
+            denied: Vec::new(),
+            granted: Vec::new(),
+        };
+        for (group, allow) in &groups.changes {
+            if *allow {
+                stored.granted.push(group.clone());
+            } else {
+                stored.denied.push(group.clone());
+            }
         }
+        stored
     }
 
     /// Returns the roles that give access to subscriptions, for a checkpoint.
@@ -174,38 +205,46 @@ impl Permissions {
         self.rules(permission).allows(group)
     }
 
+    /// Returns true if a role allows joining `group`, whatever the application has changed.
+    pub fn has_join_role(&self, group: &GroupName) -> bool {
+        self.join_leave.roles_allow(group)
+    }
+
+    /// Returns true if the application has granted the permission to join `group`.
+    pub fn has_join_grant(&self, group: &GroupName) -> bool {
+        self.join_leave.groups().changes.get(group) == Some(&true)
+    }
+
+    /// Like `match_cost`, for joining `group`.
+    pub(crate) fn join_cost(&self, group: &GroupName) -> usize {
+        self.join_leave.match_cost(group.as_str().len())
+    }
+
     /// Returns the worst-case cost of pattern matching for a request, in units of about 5 nanoseconds. `open`
     /// holds the session's open streams, because a stream's later requests don't name its group.
     pub(crate) fn match_cost(&self, request: &Upstream, open: &OpenStreamsById) -> usize {
-        let cost = |patterns: &[GroupPattern], group: &GroupName| -> usize {
-            patterns
-                .iter()
-                .map(|pattern| pattern.cost_steps(group.as_str().len()))
-                .sum()
-        };
+        let send_cost = |group: &GroupName| self.send.match_cost(group.as_str().len());
         match request {
             Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. } => {
-                cost(self.join_leave.patterns(), group)
+                self.join_cost(group)
             }
-            Upstream::SendToGroup { group, .. } => cost(self.send.patterns(), group),
+            Upstream::SendToGroup { group, .. } => send_cost(group),
             Upstream::Stream {
                 action: StreamAction::Start(options),
                 ..
-            } => cost(self.send.patterns(), &options.group),
+            } => send_cost(&options.group),
             Upstream::Stream { stream_id, .. } => {
                 // A stream that starts in the same batch is not in `open` yet. Its group is unknown here, so
                 // assume the longest possible group name.
                 let name_bytes = open
                     .get(stream_id)
                     .map(|open| open.stream.options.group.as_str().len());
-                let cost = |pattern: &GroupPattern| {
-                    pattern.cost_steps(name_bytes.unwrap_or(GROUP_NAME_UTF16_MAX))
-                };
-                self.send.patterns().iter().map(cost).sum()
+                self.send
+                    .match_cost(name_bytes.unwrap_or(GROUP_NAME_UTF16_MAX))
             }
             Upstream::Transaction { messages, .. } => messages
                 .iter()
-                .map(|message| cost(self.send.patterns(), &message.group))
+                .map(|message| send_cost(&message.group))
                 .sum(),
             _ => 0,
         }
@@ -226,21 +265,19 @@ impl Permissions {
         pending: usize,
     ) -> Result<(), PermissionError> {
         let rules = self.rules(permission);
-        let adds_an_entry = rules.literal(group).is_none() && rules.allows(group) != allow;
-        if adds_an_entry && rules.literals().len() + pending >= PERMISSION_LITERALS_MAX {
+        let adds_an_entry = rules.allows(group) != allow && rules.wildcards_allow(group) != allow;
+        if adds_an_entry && !rules.has_room(pending + 1) {
             return Err(PermissionError::TooManyPermissionEntries);
         }
         Ok(())
     }
 
-    /// Allows a group: removes its entry, if any, and adds one that allows it unless a role for all groups or
-    /// a pattern already allows the group.
+    /// Allows a group, whatever the roles say now or after a renewal.
     pub fn grant(&mut self, permission: Permission, group: &GroupName) {
         self.rules_mut(permission).set(group, true);
     }
 
-    /// Forbids a group: removes any entry, and adds a denial if a role for all groups or a pattern
-    /// still allows the group.
+    /// Forbids a group, whatever the roles say now or after a renewal.
     pub fn revoke(&mut self, permission: Permission, group: &GroupName) {
         self.rules_mut(permission).set(group, false);
     }
@@ -271,52 +308,41 @@ impl Permissions {
 
 impl Rules {
     fn restore(stored: PermissionRulesCheckpoint) -> Self {
-        let allowed = stored.allowed.into_iter().map(|group| (group, true));
-        let denied = stored.denied.into_iter().map(|group| (group, false));
-        let literals: BTreeMap<GroupName, bool> = allowed.chain(denied).collect();
-        let group_rules = GroupRules {
-            patterns: stored
-                .patterns
-                .iter()
-                .filter_map(|text| GroupPattern::parse(text))
-                .collect(),
-            name_bytes: group_name_bytes(literals.keys()),
-            literals,
-        };
-        let is_empty = group_rules.patterns.is_empty() && group_rules.literals.is_empty();
-        Self {
+        let mut rules = Self {
             allows_all: stored.allows_all,
-            group_rules: (!is_empty).then(|| Box::new(group_rules)),
+            group_rules: None,
+        };
+        for text in &stored.patterns {
+            rules.add_pattern(text);
         }
+        for group in stored.allowed {
+            rules.add_named(group);
+        }
+        for group in &stored.granted {
+            rules.insert_change(group, true);
+        }
+        for group in &stored.denied {
+            rules.insert_change(group, false);
+        }
+        rules
     }
 
     fn memory_bytes(&self) -> usize {
         self.group_rules.as_ref().map_or(0, |rules| {
             let patterns: usize = rules.patterns.iter().map(GroupPattern::memory_bytes).sum();
-            size_of::<GroupRules>()
-                + patterns
-                + rules.name_bytes
-                + rules.literals.len() * LITERAL_BYTES
+            let literals = rules.named.len() + rules.changes.len();
+            size_of::<GroupRules>() + patterns + rules.name_bytes + literals * LITERAL_BYTES
         })
     }
 
-    fn patterns(&self) -> &[GroupPattern] {
-        self.group_rules
-            .as_ref()
-            .map_or(&[], |rules| &rules.patterns)
+    fn groups(&self) -> &GroupRules {
+        self.group_rules.as_deref().unwrap_or(&NO_GROUP_RULES)
     }
 
-    fn literals(&self) -> impl ExactSizeIterator<Item = (&GroupName, &bool)> {
-        static EMPTY: BTreeMap<GroupName, bool> = BTreeMap::new();
-        self.group_rules
-            .as_ref()
-            .map_or(&EMPTY, |rules| &rules.literals)
-            .iter()
-    }
-
-    /// Returns the group's entry, if it has one: true allows, false denies.
-    fn literal(&self, group: &GroupName) -> Option<bool> {
-        self.group_rules.as_ref()?.literals.get(group).copied()
+    /// Returns the worst-case cost of matching a name of this length against the patterns.
+    fn match_cost(&self, name_bytes: usize) -> usize {
+        let patterns = self.groups().patterns.iter();
+        patterns.map(|pattern| pattern.cost_steps(name_bytes)).sum()
     }
 
     /// Adds a role, given the text after its `joinLeaveGroup` or `sendToGroup` prefix: nothing for all
@@ -326,52 +352,87 @@ impl Rules {
         if target.is_empty() {
             self.allows_all = true;
         } else if let Some(pattern) = target.strip_prefix("s.") {
-            if self.patterns().len() < PERMISSION_PATTERNS_MAX
-                && let Some(pattern) = GroupPattern::parse(pattern)
-            {
-                self.group_rules
-                    .get_or_insert_default()
-                    .patterns
-                    .push(pattern);
-            }
+            self.add_pattern(pattern);
         } else if let Some(literal) = target.strip_prefix('.')
-            && self.literals().len() < PERMISSION_LITERALS_MAX
+            && self.groups().named.len() < PERMISSION_LITERALS_MAX
             && let Ok(group) = GroupName::new(literal)
         {
-            self.insert(group, true);
+            self.add_named(group);
         }
     }
 
-    /// Adds or replaces the group's entry.
-    fn insert(&mut self, group: GroupName, allow: bool) {
+    fn add_pattern(&mut self, text: &str) {
+        if self.groups().patterns.len() < PERMISSION_PATTERNS_MAX
+            && let Some(pattern) = GroupPattern::parse(text)
+        {
+            let rules = self.group_rules.get_or_insert_default();
+            rules.patterns.push(pattern);
+        }
+    }
+
+    fn add_named(&mut self, group: GroupName) {
         let bytes = group.as_str().len();
         let rules = self.group_rules.get_or_insert_default();
-        if rules.literals.insert(group, allow).is_none() {
+        if rules.named.insert(group) {
             rules.name_bytes += bytes;
         }
     }
 
+    fn insert_change(&mut self, group: &GroupName, allow: bool) {
+        let rules = self.group_rules.get_or_insert_default();
+        if rules.changes.insert(group.clone(), allow).is_none() {
+            rules.name_bytes += group.as_str().len();
+        }
+    }
+
     fn allows(&self, group: &GroupName) -> bool {
-        self.literal(group)
-            .unwrap_or_else(|| self.roles_allow(group))
+        let Some(rules) = &self.group_rules else {
+            return self.allows_all;
+        };
+        match rules.changes.get(group) {
+            Some(allow) => *allow,
+            None => self.roles_allow(group),
+        }
     }
 
-    /// Returns true if a role for all groups or a pattern allows the group. Ignores entries.
     fn roles_allow(&self, group: &GroupName) -> bool {
-        self.allows_all || any_matches(self.patterns(), group.as_str())
+        self.groups().named.contains(group) || self.wildcards_allow(group)
     }
 
-    /// Allows or denies a group. Afterwards, the group has an entry only if `allow` differs from what
-    /// `roles_allow` returns for it.
+    /// Returns true if a role for all groups or a pattern allows the group.
+    fn wildcards_allow(&self, group: &GroupName) -> bool {
+        self.allows_all || any_matches(&self.groups().patterns, group.as_str())
+    }
+
+    /// Returns true if `count` further entries are within the limit.
+    fn has_room(&self, count: usize) -> bool {
+        let GroupRules { named, changes, .. } = self.groups();
+        if named.len() + changes.len() + count <= PERMISSION_LITERALS_MAX {
+            return true;
+        }
+        let unchanged = named.iter().filter(|group| !changes.contains_key(*group));
+        let differing = changes
+            .iter()
+            .filter(|(group, allow)| self.wildcards_allow(group) != **allow);
+        unchanged.count() + differing.count() + count <= PERMISSION_LITERALS_MAX
+    }
+
+    /// Notes the application's change.
+    ///
+    /// A change that agrees with the roles matters only after a renewal, and is no entry. So that such changes can't
+    /// pile up, they are all forgotten at `CHANGES_MAX`.
     fn set(&mut self, group: &GroupName, allow: bool) {
-        if let Some(rules) = &mut self.group_rules
-            && rules.literals.remove(group).is_some()
-        {
-            rules.name_bytes -= group.as_str().len();
+        if self.groups().changes.len() >= CHANGES_MAX {
+            let rules = self.group_rules.get_or_insert_default();
+            let changes = std::mem::take(&mut rules.changes);
+            rules.name_bytes -= group_name_bytes(changes.keys());
+            for (group, allow) in changes {
+                if self.roles_allow(&group) != allow {
+                    self.insert_change(&group, allow);
+                }
+            }
         }
-        if self.roles_allow(group) != allow {
-            self.insert(group.clone(), allow);
-        }
+        self.insert_change(group, allow);
     }
 }
 
@@ -474,7 +535,7 @@ mod tests {
         permissions.grant(Permission::SendToGroup, &group);
         assert!(permissions.allows(Permission::SendToGroup, &group));
         assert!(
-            permissions.send.literals().len() == 0,
+            permissions.send.has_room(PERMISSION_LITERALS_MAX),
             "the grant only took the denial away"
         );
 
@@ -482,9 +543,23 @@ mod tests {
         permissions.revoke(Permission::SendToGroup, &group);
         assert!(!permissions.allows(Permission::SendToGroup, &group));
         assert!(
-            permissions.send.literals().len() == 0,
+            permissions.send.has_room(PERMISSION_LITERALS_MAX),
             "no role is left that a denial would have to outweigh"
         );
+    }
+
+    #[test]
+    fn changes_that_agree_with_the_roles_never_push_out_others() {
+        let mut permissions = Permissions::from_roles(&["webpubsub.sendToGroup".to_owned()]);
+        let denied = GroupName::new("denied").unwrap();
+        permissions.revoke(Permission::SendToGroup, &denied);
+        for n in 0..2 * CHANGES_MAX {
+            let group = GroupName::new(&format!("g{n}")).unwrap();
+            permissions.grant(Permission::SendToGroup, &group);
+            assert!(permissions.send.groups().changes.len() <= CHANGES_MAX);
+        }
+        assert!(!permissions.allows(Permission::SendToGroup, &denied));
+        assert!(permissions.send.has_room(PERMISSION_LITERALS_MAX - 1));
     }
 
     #[test]

@@ -13,6 +13,10 @@ pub enum Rejection {
     MessageIdConflict,
     /// The session's producer epoch is not the current one.
     Fenced,
+    /// The token that allowed the record has been revoked since.
+    Revoked,
+    /// The record is a join, which the session's new token does not allow.
+    RoleLost,
     /// The record's stream has ended, or expects another part number than the one in the record.
     StreamOutOfStep,
     /// There is no memory for the hub-wide state that the record adds, such as a message id or a stream. This
@@ -77,6 +81,14 @@ impl Rejection {
             Self::Fenced => (
                 ErrorName::Stale,
                 "This producer has been replaced or removed. Nothing was changed or published.",
+            ),
+            Self::Revoked => (
+                ErrorName::InternalServerError,
+                "The access token has been revoked. The request may be sent again with a newer one.",
+            ),
+            Self::RoleLost => (
+                ErrorName::Forbidden,
+                "The client's new access token does not allow joining this group.",
             ),
             Self::StreamOutOfStep => (ErrorName::StreamNotFound, "The stream has ended."),
             Self::NoMemory => (

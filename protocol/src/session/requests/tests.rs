@@ -239,6 +239,7 @@ fn append_all() -> impl FnMut(&Upstream, &BatchBuilder) -> Slot {
             sequence_ack: None,
             body,
             producer: None,
+            token: None,
         };
         Slot::Append {
             record: Arc::new(record),

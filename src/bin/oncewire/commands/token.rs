@@ -124,7 +124,7 @@ pub fn run(args: &TokenArgs) -> Result<(), Failure> {
         validity_seconds: u64::from(args.minutes) * 60,
     };
     let url = keys
-        .client_url(&grant, engine::wall_clock().unix_seconds())
+        .client_url(&grant, engine::issue_time())
         .map_err(usage_failure)?;
     for role in unknown_roles {
         // An unknown role gets only a warning, because the application may give it its own meaning.

@@ -424,7 +424,7 @@ async fn pending_session(shared: &Arc<Shared>) -> PendingSession {
         groups: Vec::new(),
         rewind: None,
         raw_target: None,
-        token_expiry: None,
+        token: Default::default(),
     };
     let selected = SubprotocolSelection {
         subprotocol: Subprotocol::JsonReliable,

@@ -1,5 +1,6 @@
 use axum::http::Request;
 use futures_util::FutureExt;
+use oncewire_protocol::log::IssueTime;
 
 use super::*;
 use crate::auth::{AccessKeys, ClientGrant, TokenError};
@@ -114,7 +115,7 @@ fn token_with(groups: &[&str], validity_seconds: u64, issued_at: u64) -> String 
     };
     AccessKeys::new(KEY, None)
         .unwrap()
-        .sign_client_token(&grant, issued_at)
+        .sign_client_token(&grant, IssueTime::from_unix_seconds(issued_at))
         .unwrap()
 }
 

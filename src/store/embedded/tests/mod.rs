@@ -196,6 +196,7 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
             metadata: Metadata::default(),
         })),
         producer: None,
+        token: None,
     })
 }
 

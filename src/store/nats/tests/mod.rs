@@ -110,6 +110,7 @@ fn record(number: u64, bytes: usize) -> Arc<Record> {
         sequence_ack: None,
         body,
         producer: None,
+        token: None,
     })
 }
 

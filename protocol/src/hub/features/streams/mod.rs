@@ -547,6 +547,25 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
     )
 }
 
+/// Fails the session's open streams that its permissions no longer allow. `run_due_work` then ends them.
+pub fn fail_forbidden(ctx: &mut LiveContext, key: SessionKey) {
+    let session = &mut ctx.sessions[key];
+    for open in ctx
+        .state
+        .streams
+        .of(&session.identity.connection_id)
+        .values()
+    {
+        if let Err(error) = requests::require_permissions(&session.permissions, &open.stream) {
+            let streams = session.features.streams.get_or_insert_default();
+            streams
+                .progress(&open.stream.id)
+                .failure
+                .get_or_insert(error);
+        }
+    }
+}
+
 /// Handles the definite failure of the append of the session's batch, by failing each stream that has a
 /// record in that batch. The protocol can ask for parts again, with a `StreamNack` response, but the official
 /// JavaScript client would not resend them.

@@ -52,16 +52,15 @@ pub fn validate(batch: &mut Batch, request: StreamRequest) -> Slot {
         return answer_unexpected_part(&open, progress, number);
     }
 
-    let change =
-        require_permission(&session.permissions, &open.stream.options.group).and_then(|()| {
-            change_of(
-                request,
-                &open,
-                progress,
-                session.requests.queued(),
-                batch.now,
-            )
-        });
+    let change = require_permissions(&session.permissions, &open.stream).and_then(|()| {
+        change_of(
+            request,
+            &open,
+            progress,
+            session.requests.queued(),
+            batch.now,
+        )
+    });
     match change {
         Ok(Some(change)) => append(batch, request.ack, open, change),
         Ok(None) => Slot::Response(None),
@@ -182,14 +181,10 @@ fn start(
         options: options.clone(),
         remember_seconds: 0,
     });
-    if options.lease.is_some() {
-        let (subscription, _) = stream.lease().ok_or_else(|| bad_request(INVALID_LEASE))?;
-        if !batch.session.permissions.allows_subscription(&subscription) {
-            let message =
-                format!("The client does not have the role 'oncewire.subscribe.{subscription}'.");
-            return Err(StreamError::new(ErrorName::Forbidden, message));
-        }
+    if options.lease.is_some() && stream.lease().is_none() {
+        return Err(bad_request(INVALID_LEASE));
     }
+    require_worker_role(&batch.session.permissions, &stream)?;
     let record = Streamed {
         stream,
         number: 1,
@@ -332,6 +327,27 @@ fn ack(request: StreamRequest, error: Option<&StreamError>) -> Option<Downstream
         error: error.map(StreamError::to_ack_error),
         position: None,
     })
+}
+
+/// Fails unless a session may write `stream`.
+pub(super) fn require_permissions(
+    permissions: &Permissions,
+    stream: &Stream,
+) -> Result<(), StreamError> {
+    require_permission(permissions, &stream.options.group)?;
+    require_worker_role(permissions, stream)
+}
+
+/// A stream with a lease renews and settles it, so it needs the role for that subscription.
+fn require_worker_role(permissions: &Permissions, stream: &Stream) -> Result<(), StreamError> {
+    if let Some((subscription, _)) = stream.lease()
+        && !permissions.allows_subscription(&subscription)
+    {
+        let message =
+            format!("The client does not have the role 'oncewire.subscribe.{subscription}'.");
+        return Err(StreamError::new(ErrorName::Forbidden, message));
+    }
+    Ok(())
 }
 
 fn require_permission(permissions: &Permissions, group: &GroupName) -> Result<(), StreamError> {

@@ -57,6 +57,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::hooks::Feature;
+use super::tokens::renewal::forbids_jobs;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::base::timer::APPEND_RETRY_MS;
@@ -82,6 +83,7 @@ pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
             .connection_id
             .as_ref()
             .and_then(|id| ctx.sessions.find(id));
+        let session = session.filter(|session| !forbids_jobs(session, &assigned.subscription));
         if let Some(key) = session.map(|session| session.key()) {
             ctx.deliver(source, part, &[key]);
         }

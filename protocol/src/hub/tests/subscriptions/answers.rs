@@ -34,7 +34,7 @@ impl Job {
 }
 
 /// Returns a hub, a member of `g`, and the first attempt at the only job.
-fn leased() -> (World, Client, Job) {
+pub(super) fn leased() -> (World, Client, Job) {
     let mut world = world_with(over("in"));
     let page = world.open_in("page", &["g"]);
     world.publish_to("in", "question");

@@ -13,6 +13,7 @@ mod pages;
 mod races;
 mod repair;
 mod restarts;
+mod rights;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -405,6 +406,7 @@ impl World {
             sequence_ack: None,
             producer: None,
             body,
+            token: None,
         }));
     }
 

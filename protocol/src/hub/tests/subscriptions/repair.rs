@@ -653,3 +653,19 @@ fn the_definitions_are_saved_as_soon_as_they_change() {
     world.create("other", over("h"));
     assert!(saves_definitions(&world));
 }
+
+#[test]
+fn a_revocation_survives_the_loss_of_its_record_and_of_the_checkpoint() {
+    let mut world = world_with(over("g"));
+    world.write_checkpoint();
+    let revoked_at = world.log_end();
+    world.revoke_before(5);
+    world.publish_filler();
+    let damage = Damage {
+        parts: vec!["hub"],
+        ..records([revoked_at])
+    };
+    world.repair(&damage).unwrap();
+    assert!(world.opening_error(4).is_some());
+    assert_eq!(world.opening_error(5), None);
+}

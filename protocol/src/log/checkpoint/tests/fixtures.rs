@@ -7,9 +7,10 @@ use std::sync::Arc;
 use super::*;
 use crate::log::tests::check;
 use crate::log::{
-    DeliveryId, EndedStream, Extent, ExtentId, MemberState, MessageKey, OpenStream, PageId,
-    PartSet, PresenceKind, PresenceNotification, ProducerEpoch, Refusal, RememberedStream,
-    RequestDigest, Rules, Stream, StreamMark, SubscriptionSettings, TokenExpiry,
+    DeliveryId, EndedStream, Extent, ExtentId, IssueTime, MemberState, MessageKey, OpenStream,
+    PageId, PartSet, PresenceKind, PresenceNotification, ProducerEpoch, Refusal, RememberedStream,
+    RequestDigest, Revocation, Rules, SessionToken, Stream, StreamMark, SubscriptionSettings,
+    UserHash,
 };
 use crate::wire::{
     Delivery, ErrorName, MessageDetail, Metadata, RewindOutcome, StreamError, StreamId,
@@ -242,6 +243,13 @@ pub(super) fn hub() -> HubCheckpoint {
             downtime_ms: 15,
             ended_epoch_prefix: Some(16),
         }],
+        revocations: RevocationsCheckpoint {
+            users: vec![Revocation {
+                user: UserHash::of(&UserId::new("ada")),
+                issued_before: IssueTime(18),
+            }],
+            floor: IssueTime(17),
+        },
     }
 }
 
@@ -394,6 +402,7 @@ fn session() -> SessionCheckpoint {
             patterns: vec!["p.*".to_owned()],
             allowed: vec![group("a")],
             denied: vec![group("d")],
+            granted: vec![group("g")],
         },
         send: PermissionRulesCheckpoint::default(),
         subscription_roles: vec!["r".to_owned()],
@@ -403,7 +412,17 @@ fn session() -> SessionCheckpoint {
         ack_window_size: 3,
         executed_acks: vec![key(5), key(4)],
         retention_seconds: 60,
-        token_expiry: TokenExpiry::new(Time(5_000)),
+        token: TokenCheckpoint {
+            token: SessionToken {
+                id: 11,
+                subject: Some(UserHash::of(&UserId::new("ada"))),
+                issued_at: Some(IssueTime(12)),
+                expires_at: Some(Time(5_000)),
+            },
+            groups: [group("lobby")].into(),
+            is_revoked: true,
+            is_renewed: false,
+        },
         sequence_ids: SequenceIdGenerator {
             last: 9,
             deliveries: 8,

@@ -88,6 +88,7 @@ fn rules() -> impl Strategy<Value = PermissionRulesCheckpoint> {
                 patterns,
                 allowed,
                 denied,
+                granted: Vec::new(),
             },
         )
 }
@@ -207,7 +208,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     ended_streams: Vec::new(),
                     member_metadata: Vec::new(),
                     is_away: false,
-                    token_expiry: None,
+                    token: Default::default(),
                 }
             },
         )
@@ -308,6 +309,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             pending_cancels: Vec::new(),
             finished_streams: Vec::new(),
             rules: Default::default(),
+            revocations: Default::default(),
         },
     )
 }
@@ -500,8 +502,8 @@ fn invalid_and_unknown_values_are_rejected() {
             "unknown enum variant 5",
         ),
         (
-            read_chunk(b"\x04\x45state", b"\x07\x45state"),
-            "unknown enum variant 7",
+            read_chunk(b"\x04\x45state", b"\x09\x45state"),
+            "unknown enum variant 9",
         ),
         (read_chunk(b"\x65lobby", b"\x60"), "invalid group"),
         // The second unacknowledged message gets the index -1.

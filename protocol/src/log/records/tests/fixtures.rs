@@ -25,9 +25,54 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         extension_records(),
         history_records(),
         stream_records(),
+        token_records(),
         subscriptions::expected_records(),
     ]
     .concat()
+}
+
+fn session_token() -> SessionToken {
+    SessionToken {
+        id: 11,
+        subject: Some(UserHash::of(&UserId::new("ada"))),
+        issued_at: Some(IssueTime(1_764_284_400_123_456)),
+        expires_at: Some(Time(5_000)),
+    }
+}
+
+/// A revocation, and a renewal with its stamp.
+fn token_records() -> Vec<(&'static str, Record)> {
+    let ada = UserId::new("ada");
+    let revoked = Body::Command(CommandRecord::TokensRevoked {
+        selection: Selection::unfiltered(Audience::User(ada.clone())),
+        revocation: Revocation {
+            user: UserHash::of(&ada),
+            issued_before: IssueTime(1_764_284_400_123_000),
+        },
+        notify_disconnected: true,
+    });
+    let renewal = Renewal {
+        token: session_token(),
+        roles: ["webpubsub.sendToGroup".to_owned()].into(),
+        groups: vec![group_name("a"), group_name("b")],
+        new_groups: vec![group_name("b")],
+        rewind: None,
+        state: Some(HandlerState(Bytes::from_static(b"state"))),
+        is_required: false,
+    };
+    let renewed = Body::Cluster(ClusterRecord::Attached {
+        connection_id: ConnectionId::new("c-1"),
+        subprotocol: Subprotocol::JsonReliable,
+        renewal: Some(Box::new(renewal)),
+    });
+    let renewed = Record {
+        token: TokenStamp::new(Some(&ada), &session_token()),
+        ..fixture_record(2, 1, None, None, renewed)
+    };
+    vec![
+        ("tokens-revoked", fixture_record(2, 1, None, None, revoked)),
+        ("renewed", renewed),
+    ]
 }
 
 /// Client requests, and the start and end of sessions.
@@ -53,7 +98,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         retention_seconds: 60,
         state: None,
         rewind: None,
-        token_expiry: TokenExpiry::new(Time(5_000)),
+        token: Box::new(session_token()),
     };
     let opened = fixture_record(
         300,
@@ -75,7 +120,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         retention_seconds: 0,
         state: None,
         rewind: None,
-        token_expiry: None,
+        token: Default::default(),
     };
     let published = Published {
         publisher: Some(c1()),
@@ -325,7 +370,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         retention_seconds: 60,
         state: state(),
         rewind: None,
-        token_expiry: None,
+        token: Default::default(),
     };
     let reply = HandlerReply {
         payload: Payload {
@@ -518,6 +563,7 @@ fn node_records() -> Vec<(&'static str, Record)> {
             plain_record(Body::Cluster(ClusterRecord::Attached {
                 connection_id: c1,
                 subprotocol,
+                renewal: None,
             })),
         ),
         (
@@ -769,7 +815,7 @@ fn history_records() -> Vec<(&'static str, Record)> {
         retention_seconds: 0,
         state: None,
         rewind: plan(None),
-        token_expiry: None,
+        token: Default::default(),
     };
     vec![
         ("joined-rewind-last", joined(RewindStart::Last(20))),
@@ -914,5 +960,6 @@ pub(super) fn fixture_record(
         sequence_ack,
         body,
         producer: None,
+        token: None,
     }
 }

@@ -14,7 +14,7 @@ mod fixtures;
 mod strategies;
 mod subscriptions;
 
-const END_REASONS: [EndReason; 7] = [
+const END_REASONS: [EndReason; 9] = [
     EndReason::ClientClosed,
     EndReason::ProtocolViolation,
     EndReason::OutboxFull,
@@ -22,6 +22,8 @@ const END_REASONS: [EndReason; 7] = [
     EndReason::Evicted,
     EndReason::ClosedByApplication,
     EndReason::Stopped,
+    EndReason::TokenRevoked,
+    EndReason::TokenExpired,
 ];
 
 proptest! {
@@ -165,6 +167,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "producer epochs",
         "purges of subscriptions",
         "reports",
+        "revocations of tokens",
         "disconnect notifications",
         "permissions revoked",
         "sequence acks",
@@ -251,7 +254,7 @@ fn the_error_names_the_invalid_value() {
         ),
         ("opened", b"ada\x01", b"ada\x05", "unknown enum variant 5"),
         ("revoked", b"c-1\x00", b"c-1\x02", "unknown enum variant 2"),
-        ("ended", b"c-1\x03", b"c-1\x07", "unknown enum variant 7"),
+        ("ended", b"c-1\x03", b"c-1\x09", "unknown enum variant 9"),
         ("ended", b"c-1", b"\xff-1", "invalid utf-8"),
         (
             "joined-rewind-last",
@@ -327,7 +330,15 @@ fn a_missing_key_and_a_missing_or_unknown_body_are_rejected() {
 fn unknown_fields_are_ignored() {
     let record = fixture("booted");
     let none = None::<u8>;
-    let newer = with_version(&(record.key, record.time, none, none, &record.body, ["new"]));
+    let newer = with_version(&(
+        record.key,
+        record.time,
+        none,
+        none,
+        &record.body,
+        none,
+        ["new"],
+    ));
     assert_eq!(Record::decode(&newer), Ok(record));
 }
 

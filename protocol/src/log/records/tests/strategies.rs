@@ -15,13 +15,15 @@ pub(super) fn record() -> impl Strategy<Value = Record> {
         any::<u64>(),
         option::of(any::<u64>()),
         option::weighted(0.1, producer),
+        option::of(token()),
         body,
     )
-        .prop_map(|(key, time, sequence_ack, producer, body)| Record {
+        .prop_map(|(key, time, sequence_ack, producer, token, body)| Record {
             key,
             time: Time(time),
             sequence_ack,
             producer,
+            token: token.and_then(|token| TokenStamp::new(Some(&UserId::new("ada")), &token)),
             body,
         })
 }
@@ -273,12 +275,13 @@ fn body() -> impl Strategy<Value = Body> {
                 notify_disconnected,
             }))
         }),
-        (connection_id(), subprotocol()).prop_map(|(connection_id, subprotocol)| Body::Cluster(
-            ClusterRecord::Attached {
+        (connection_id(), subprotocol(), option::of(renewal())).prop_map(
+            |(connection_id, subprotocol, renewal)| Body::Cluster(ClusterRecord::Attached {
                 connection_id,
-                subprotocol
-            }
-        )),
+                subprotocol,
+                renewal,
+            })
+        ),
         vec((connection_id(), any::<u64>()), 1..5).prop_map(|releases| {
             let release = |(connection_id, attach_offset)| Release {
                 connection_id,
@@ -386,14 +389,42 @@ fn subprotocol() -> impl Strategy<Value = Subprotocol> {
     select(vec![Json, JsonReliable, Raw, Protobuf, ProtobufReliable])
 }
 
+fn token() -> impl Strategy<Value = SessionToken> {
+    any::<(u64, Option<String>, Option<u64>, Option<u64>)>().prop_map(
+        |(id, subject, issued_at, expires_at)| SessionToken {
+            id,
+            subject: subject.map(|id| UserHash::of(&UserId::new(&id))),
+            issued_at: issued_at.map(IssueTime),
+            expires_at: expires_at.map(Time),
+        },
+    )
+}
+
+fn renewal() -> impl Strategy<Value = Box<Renewal>> {
+    let roles = vec(any::<String>(), 0..4);
+    (token(), roles, groups(), groups(), option::of(state())).prop_map(
+        |(token, roles, groups, new_groups, state)| {
+            Box::new(Renewal {
+                token,
+                roles: roles.into(),
+                groups,
+                new_groups,
+                rewind: None,
+                state,
+                is_required: token.id % 2 == 0,
+            })
+        },
+    )
+}
+
 fn opened() -> impl Strategy<Value = Opened> {
     let user_id = option::of(any::<String>());
     let roles = vec(any::<String>(), 0..4);
     let handlers = (option::of(state()), option::of(any::<String>()));
-    let identity = (connection_id(), user_id, subprotocol(), roles);
+    let identity = (connection_id(), user_id, subprotocol(), roles, token());
     (identity, groups(), any::<u32>(), any::<u32>(), handlers).prop_map(
         |(
-            (connection_id, user_id, subprotocol, roles),
+            (connection_id, user_id, subprotocol, roles, token),
             groups,
             ack_window_size,
             retention_seconds,
@@ -411,9 +442,7 @@ fn opened() -> impl Strategy<Value = Opened> {
             retention_seconds,
             state,
             rewind: None,
-            token_expiry: crate::log::TokenExpiry::new(Time(
-                u64::from(retention_seconds % 2) << 40,
-            )),
+            token: Box::new(token),
         },
     )
 }

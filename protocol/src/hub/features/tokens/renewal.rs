@@ -1,0 +1,215 @@
+//! Replaces a session's token.
+//!
+//! A renewal is part of its socket's `Attached` record, also on a single gateway. So the socket gets nothing before
+//! the new roles apply, and a token that the fold refuses takes over nothing.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+
+use crate::hub::base::ids::SessionKey;
+use crate::hub::features::{routes, streams};
+use crate::hub::input::NewToken;
+use crate::hub::output::OpenError;
+use crate::hub::state::context::{ApplyContext, LiveContext, RecordOptions};
+use crate::hub::state::debts::Caused;
+use crate::hub::state::session::Session;
+use crate::hub::state::table::DELIVERY_STEPS;
+use crate::log::{Body, Permission, Renewal, SessionRecord, TokenStamp};
+use crate::session::{Permissions, SharedMessage, group_name_bytes, is_within_group_limits};
+use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
+use crate::wire::{Downstream, GroupName, Sender, SubscriptionName};
+
+/// The units of `Permissions::join_cost` in one step of the fold.
+const MATCH_COST_PER_STEP: usize = 4;
+
+/// Checks a session's new token, and charges its principal for the renewal. Returns the renewal, and the other fields of
+/// its record.
+pub fn prepare(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    new: &NewToken,
+) -> Result<(Box<Renewal>, RecordOptions), OpenError> {
+    let session = &ctx.sessions[key];
+    let user_id = session.identity.user_id.as_ref();
+    let revocations = &ctx.state.tokens;
+    revocations
+        .check_token(user_id, &new.token)
+        .map_err(OpenError::Token)?;
+    let groups = Vec::from_iter(BTreeSet::from_iter(new.groups.iter().cloned()));
+    if !ctx.state.rules.are_presence_suffixes_valid(&groups) {
+        return Err(OpenError::NoPresenceRule);
+    }
+    let permissions = session.permissions.with_roles(&new.roles);
+    if !are_groups_within_limits(
+        session,
+        &groups,
+        &permissions,
+        ctx.config.groups_per_session_max,
+    ) {
+        return Err(OpenError::TooManyGroups);
+    }
+    let principal = session.principal();
+    if ctx.debts.opening_delay_ms(ctx.now, principal).is_some() {
+        return Err(OpenError::Unavailable);
+    }
+
+    let mut new_groups = groups.clone();
+    new_groups.retain(|group| !session.features.token.names(group));
+    let check_cost = Cell::new(0);
+    let free = session.outbox.lock().free_capacity();
+    let rewind = routes::plan_opening(ctx, None, &new_groups, free, &check_cost);
+    let refusal = session
+        .features
+        .token
+        .refusal(ctx.now, ctx.shared.clock_offset);
+    let options = RecordOptions {
+        producer: new.producer,
+        token: TokenStamp::new(user_id, &new.token),
+        ..RecordOptions::default()
+    };
+    let renewal = Box::new(Renewal {
+        token: new.token,
+        roles: new.roles.as_slice().into(),
+        groups,
+        new_groups,
+        rewind: rewind.map_err(OpenError::Rewind)?,
+        state: new.state.clone(),
+        is_required: refusal.is_some(),
+    });
+    ctx.debts
+        .charge_opening(ctx.now, principal, check_cost.get());
+    let caused = Caused::cost(renewal.encoded_bytes());
+    ctx.debts.charge_caused(ctx.now, principal, caused);
+    Ok((renewal, options))
+}
+
+/// Returns true if a token may name `groups`. Like the application, it may fill a session to twice the limits of a
+/// client's own joins.
+fn are_groups_within_limits(
+    session: &Session,
+    groups: &[GroupName],
+    permissions: &Permissions,
+    groups_max: usize,
+) -> bool {
+    if groups.iter().all(|group| session.groups.contains(group)) {
+        return is_within_group_limits(groups.iter(), groups_max);
+    }
+    let mut all = BTreeSet::from_iter(groups);
+    for group in session.groups.iter() {
+        if !is_lost(session, group, groups, permissions) {
+            all.insert(group);
+        }
+    }
+    is_within_group_limits(groups.iter(), groups_max)
+        && all.len() <= groups_max.saturating_mul(2)
+        && group_name_bytes(all.into_iter()) <= 2 * GROUP_NAMES_BYTES_MAX
+}
+
+/// Returns true if the session's token gives it `group`, and a new token that names the sorted groups `named` and
+/// results in `permissions` does not.
+fn is_lost(
+    session: &Session,
+    group: &GroupName,
+    named: &[GroupName],
+    permissions: &Permissions,
+) -> bool {
+    let is_kept = named.binary_search(group).is_ok()
+        || permissions.has_join_role(group)
+        || permissions.has_join_grant(group);
+    !is_kept && (session.features.token.names(group) || session.permissions.has_join_role(group))
+}
+
+/// Applies a renewal, except for its joins: replaces the token and the roles, leaves the groups that are lost, and
+/// skips what waits from them. Returns the groups to join.
+pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<GroupName> {
+    let producer = ctx.record.producer;
+    let Some(mut session) = ctx.sessions.get(key) else {
+        return Vec::new();
+    };
+    let permissions = session.permissions.with_roles(&renewal.roles);
+    let mut steps = DELIVERY_STEPS * session.outbox.lock().message_count();
+    let mut lost = groups_in_use(&session);
+    lost.retain(|group| {
+        let cost = session.permissions.join_cost(group) + permissions.join_cost(group);
+        steps += DELIVERY_STEPS + cost / MATCH_COST_PER_STEP;
+        is_lost(&session, group, &renewal.groups, &permissions)
+    });
+    session
+        .outbox
+        .lock()
+        .skip(|message| is_forbidden(message, &lost, &permissions));
+    for group in &lost {
+        session.leave(group);
+    }
+
+    let mut joined = renewal.groups.clone();
+    joined.retain(|group| !session.features.token.names(group));
+    session.features.token.renew(renewal);
+    session.permissions = permissions;
+    session.producer = producer.map(Box::new);
+    if let Some(state) = &renewal.state {
+        session.events.set_state(state.clone());
+    }
+    ctx.sessions.add_steps(steps);
+    joined
+}
+
+/// Returns the groups that a session is in, and those from which messages wait for it, since it may have left some.
+fn groups_in_use(session: &Session) -> BTreeSet<GroupName> {
+    let mut groups = BTreeSet::from_iter(session.groups.iter().cloned());
+    for (_, message) in session.outbox.lock().unacknowledged() {
+        if let Sender::Group { group, .. } = &message.message().sender {
+            groups.insert(group.clone());
+        }
+    }
+    groups
+}
+
+/// Returns true if a waiting message is from a group that is `lost`, or is a job that `permissions` don't allow.
+fn is_forbidden(
+    message: &SharedMessage,
+    lost: &BTreeSet<GroupName>,
+    permissions: &Permissions,
+) -> bool {
+    let message = message.message();
+    if let Some(delivery) = message.delivery() {
+        let name = SubscriptionName::new(&delivery.subscription);
+        return !name.is_ok_and(|name| permissions.allows_subscription(&name));
+    }
+    matches!(&message.sender, Sender::Group { group, .. } if lost.contains(group))
+}
+
+/// Returns true if `body` is a join that a renewal has overtaken, and that the new token does not allow. The next renewal
+/// would take such a membership for one that the application has added, and keep it.
+#[inline]
+pub fn forbids_join(session: &Session, body: &Body) -> bool {
+    let Body::Session(SessionRecord::Joined { groups, .. }) = body else {
+        return false;
+    };
+    let is_allowed = |group| {
+        session
+            .permissions
+            .allows(Permission::JoinLeaveGroup, group)
+    };
+    session.features.token.is_renewed() && !groups.iter().all(is_allowed)
+}
+
+/// Returns true if a renewal has taken the role for `subscription` from the session. Its worker may get jobs until the
+/// old socket's gateway has removed it.
+#[inline]
+pub fn forbids_jobs(session: &Session, subscription: &SubscriptionName) -> bool {
+    session.features.token.is_renewed() && !session.permissions.allows_subscription(subscription)
+}
+
+/// Tells a socket that has named its token which groups its session is in, and ends the streams that the session may no
+/// longer write. This is repeated for an unchanged token, because the client may have missed it the first time.
+pub fn announce(ctx: &mut LiveContext, key: SessionKey) {
+    let session = &ctx.sessions[key];
+    let groups = session.groups.iter().cloned().collect();
+    let writer = session
+        .outbox
+        .lock()
+        .reply_first(Downstream::Renewed { groups });
+    ctx.wakers.extend(writer);
+    streams::fail_forbidden(ctx, key);
+}

@@ -1,0 +1,53 @@
+//! Closes the sockets of sessions whose access token is revoked or has expired. See `features::tokens`.
+//!
+//! Expiry needs no record. The gateway that has the socket sets a timer, and every resume checks the time again.
+
+use super::end;
+use crate::hub::base::ids::SessionKey;
+use crate::hub::base::timer::Timer;
+use crate::hub::features::tokens::TokenRefusal;
+use crate::hub::state::context::LiveContext;
+use crate::hub::state::session::Phase;
+
+/// Closes the session's socket with 4001, if it has one here, and drops its queued requests. The client sends them again
+/// after its renewal. The session's retention starts when the socket has ended, as usual.
+pub fn suspend(ctx: &mut LiveContext, key: SessionKey, refusal: TokenRefusal) {
+    let Some(session) = ctx.sessions.get_mut(key) else {
+        return;
+    };
+    end::drop_queued_requests(session);
+    let writer = session.outbox.lock().refuse_token(refusal.to_close());
+    ctx.wakers.extend(writer);
+}
+
+/// Sets the timer for the expiry of the session's token. Call it when a socket has been attached.
+pub fn set_timer(ctx: &mut LiveContext, key: SessionKey) {
+    let token = &mut ctx.sessions[key].features.token;
+    let deadline = token.deadline(ctx.shared.clock_offset);
+    if let Some(previous) = std::mem::replace(&mut token.timer, deadline) {
+        ctx.timers.cancel(previous, Timer::TokenExpiry(key));
+    }
+    if let Some(deadline) = deadline {
+        ctx.timers.set(deadline, Timer::TokenExpiry(key));
+    }
+}
+
+/// Suspends a session whose token has expired. One that can't resume ends.
+pub fn on_timer(ctx: &mut LiveContext, key: SessionKey) {
+    let Some(session) = ctx.sessions.get(key) else {
+        return;
+    };
+    let token = &session.features.token;
+    // The token may have been renewed on another gateway, or the wall clock set back.
+    let Some(refusal) = token.refusal(ctx.now, ctx.shared.clock_offset) else {
+        return set_timer(ctx, key);
+    };
+    let is_reliable = session.identity.subprotocol.is_reliable();
+    let is_live = session.phase == Phase::Live;
+    if session.outbox.lock().is_attached() {
+        suspend(ctx, key, refusal);
+    }
+    if is_live && !is_reliable {
+        end::end_session(ctx, key, refusal.to_end_reason(), None);
+    }
+}

@@ -1,0 +1,166 @@
+//! A renewal takes what the new token does not allow, and nothing else.
+
+use super::*;
+use crate::hub::tests::presence;
+use crate::log::{FailureCertainty, Permission, ReserveClass};
+
+fn add_ann(world: &mut World, name: &str) {
+    let add = Action::Add {
+        selection: Selection::unfiltered(Audience::User(UserId::new("ann"))),
+        groups: vec![group(name)],
+        rewind: None,
+    };
+    world.execute(add).unwrap();
+}
+
+/// Returns a suspended session that has joined `a` and `b`. One message of each was published after the revocation.
+fn suspended() -> (World, Client) {
+    let mut world = World::new();
+    let ann = world.open_ann(token(1, &[JOIN_A, JOIN_B]));
+    world.round_trip(&ann, join(1, "a"));
+    world.round_trip(&ann, join(2, "b"));
+    world.revoke_before(2);
+    world.send_each(&["a1", "b1"]);
+    assert_eq!(world.read_frames(&ann), ["close 4001"]);
+    (world, ann)
+}
+
+#[test]
+fn what_waits_from_a_lost_group_is_skipped_and_the_rest_arrives() {
+    let (mut world, ann) = suspended();
+    let ann = world.renew(&ann, token(2, &[JOIN_B]));
+    world.send_each(&["a2", "b2"]);
+    assert_eq!(world.read_texts(&ann), ["renewed [b]", "b1", "b2"]);
+    assert_eq!(world.round_trip(&ann, join(3, "a")), ["ack 3 Forbidden"]);
+}
+
+#[test]
+fn a_kill_between_the_record_and_its_answer_changes_nothing() {
+    for restart in RESTARTS {
+        let (mut world, ann) = suspended();
+        let open_id = world.request_renewal(&ann, token(2, &[JOIN_B]));
+        assert!(!world.open_results.contains_key(&open_id));
+        world.commit_all();
+        restart(&mut world);
+        let logged = world.log.len();
+        let ann = world.renew(&ann, token(2, &[JOIN_B]));
+        assert_eq!(world.read_texts(&ann), ["renewed [b]", "b1"]);
+        assert_eq!(world.log.len(), logged, "an unchanged token renews nothing");
+    }
+}
+
+#[test]
+fn a_renewal_that_cannot_be_stored_leaves_the_old_socket_and_roles() {
+    let mut world = World::new();
+    let ann = world.open_ann(token(1, &[JOIN_A]));
+    let open_id = world.request_renewal(&ann, token(2, &[JOIN_B]));
+    world.fail(FailureCertainty::Definite);
+    let result = world.open_results.remove(&open_id).unwrap();
+    assert_eq!(result.err(), Some(OpenError::Unavailable));
+    assert_eq!(world.round_trip(&ann, join(1, "a")), ["ack 1"]);
+}
+
+#[test]
+fn a_full_log_accepts_only_the_renewal_of_a_suspended_session() {
+    let (mut world, ann) = suspended();
+    for (issued_at, class) in [(2, ReserveClass::Essential), (3, ReserveClass::Ordinary)] {
+        world.renew(&ann, token(issued_at, &[]));
+        assert_eq!(world.log.last().unwrap().body.info().class, class);
+    }
+}
+
+#[test]
+fn the_groups_that_tokens_name_are_joined_and_left_and_the_applications_stay() {
+    let mut world = World::new();
+    let ann = world.open_ann(naming(&["a", "b"], token(1, &[])));
+    add_ann(&mut world, "s");
+    let ann = world.renew(&ann, naming(&["b", "c"], token(2, &[])));
+    world.send_each(&["a1", "b1", "c1", "s1"]);
+    assert_eq!(
+        world.read_texts(&ann),
+        ["renewed [b c s]", "b1", "c1", "s1"]
+    );
+}
+
+#[test]
+fn a_group_that_the_client_has_left_is_not_joined_again_by_a_token_that_still_names_it() {
+    let mut world = World::new();
+    let ann = world.open_ann(naming(&["a"], token(1, &[JOIN_A])));
+    world.round_trip(&ann, leave(1, "a"));
+    let ann = world.renew(&ann, naming(&["a"], token(2, &[JOIN_A])));
+    assert_eq!(world.read_frames(&ann), ["renewed []"]);
+}
+
+#[test]
+fn grants_and_denials_of_the_application_outlast_tokens() {
+    for restart in RESTARTS {
+        let mut world = World::new();
+        let ann = world.open_ann(token(1, &[]));
+        world.change_rule("ann", Permission::JoinLeaveGroup, "a", true);
+        world.change_rule("ann", Permission::JoinLeaveGroup, "b", false);
+        world.commit_all();
+        world.round_trip(&ann, join(1, "a"));
+        restart(&mut world);
+        let ann = world.renew(&ann, token(2, &[JOIN]));
+        let frames = world.round_trip(&ann, join(2, "b"));
+        assert_eq!(frames, ["renewed [a]", "ack 2 Forbidden"]);
+        let ann = world.renew(&ann, token(3, &[]));
+        assert_eq!(
+            world.round_trip(&ann, join(3, "a")),
+            ["renewed [a]", "ack 3"]
+        );
+    }
+}
+
+#[test]
+fn a_join_that_a_renewal_overtakes_keeps_no_right() {
+    let mut cluster = Cluster::new(2);
+    let ann = cluster.open_with(A, session_with("ann", token(1, &[JOIN_A])));
+    cluster[A].send(&ann, [join(1, "a")]);
+    let open_id = cluster[B].request_renewal(&ann, token(2, &[]));
+    cluster.store_next_append(B);
+    assert_eq!(cluster.store_next_append(A), ["ann joined a"]);
+    cluster.commit_all();
+    let ann = cluster.take_resumed_client(B, &ann, open_id);
+    cluster
+        .execute(A, send_action(to_group("a"), "a1"))
+        .unwrap();
+    assert_eq!(cluster[B].read_frames(&ann), ["renewed []"]);
+}
+
+#[test]
+fn presence_sees_only_real_leaves() {
+    let (mut world, watcher) = presence::watched_world(10);
+    let ann = world.open_ann(naming(&["g"], token(1, &[])));
+    assert_eq!(presence::read(&world, &watcher), ["joined ann 1"]);
+    world.revoke_before(2);
+    let ann = world.renew(&ann, naming(&["g"], token(2, &[])));
+    assert!(presence::read(&world, &watcher).is_empty());
+    world.renew(&ann, token(3, &[]));
+    assert_eq!(presence::read(&world, &watcher), ["left ann 0"]);
+}
+
+#[test]
+fn a_watcher_that_loses_its_right_gets_no_more_presence() {
+    let (mut world, _) = presence::watched_world(10);
+    let ann = world.open_with(session_with("ann", naming(&["g!"], token(1, &[]))));
+    world.revoke_before(2);
+    world.open_in("bob", &["g"]);
+    let ann = world.renew(&ann, token(2, &[]));
+    world.open_in("cy", &["g"]);
+    assert_eq!(world.read_frames(&ann), ["renewed []"]);
+}
+
+#[test]
+fn a_token_may_name_as_many_groups_as_a_new_session_has() {
+    let named = |issued_at, count| NewToken {
+        groups: (0..count).map(|n| group(&format!("g{n}"))).collect(),
+        ..token(issued_at, &[])
+    };
+    let mut world = World::new();
+    let ann = world.open_ann(token(1, &[]));
+    let limit = settings().groups_per_session_max;
+    let error = world.renewal_error(&ann, named(2, limit + 1));
+    assert_eq!(error, Some(OpenError::TooManyGroups));
+    assert_eq!(world.renewal_error(&ann, named(3, limit)), None);
+}

@@ -1,0 +1,136 @@
+//! What the log stores about access tokens: their issue times, renewals and revocations. It never stores a token.
+
+use minicbor::{Decode, Encode};
+use sha2::{Digest, Sha256};
+
+use super::size::Size;
+use super::{HandlerState, RewindPlan};
+use crate::cbor;
+use crate::log::Time;
+use crate::wire::{GroupName, UserId};
+
+/// The time at which an access token was issued, by its signer's clock, in microseconds since 1970-01-01 UTC.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(transparent)]
+pub struct IssueTime(pub u64);
+
+impl IssueTime {
+    /// Stands for an issue time that can't be believed.
+    pub const OLDEST: Self = Self(0);
+
+    /// Converts seconds since 1970-01-01 UTC.
+    pub fn from_unix_seconds(seconds: u64) -> Self {
+        Self(seconds.saturating_mul(1_000_000))
+    }
+
+    /// Returns the whole seconds since 1970-01-01 UTC.
+    pub fn unix_seconds(self) -> u64 {
+        self.0 / 1_000_000
+    }
+}
+
+/// Stands for a user id, which may be long.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(transparent)]
+pub struct UserHash(u64);
+
+impl UserHash {
+    /// Returns the first 64 bits of the id's SHA-256. With a weaker hash, a user could choose an id whose
+    /// revocation also hits somebody else.
+    pub fn of(user_id: &UserId) -> Self {
+        let digest = Sha256::digest(user_id.as_str());
+        Self(u64::from_be_bytes(std::array::from_fn(|i| digest[i])))
+    }
+}
+
+/// The access token from which a session has its roles.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct SessionToken {
+    /// A hash of the token, which tells whether a resume names the same one.
+    #[n(0)]
+    pub id: u64,
+    /// The user that the token names. A `connect` handler may have given the session another.
+    #[n(1)]
+    pub subject: Option<UserHash>,
+    /// `None` if the token does not say. It then counts as older than every revocation of its user.
+    #[n(2)]
+    pub issued_at: Option<IssueTime>,
+    /// The time by the wall clock from which the session needs a newer token. `None` if it may outlive this one.
+    #[n(3)]
+    pub expires_at: Option<Time>,
+}
+
+/// Says which token of which user has allowed a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct TokenStamp {
+    /// The session's user.
+    #[n(0)]
+    pub user: UserHash,
+    /// As in [`SessionToken`].
+    #[n(1)]
+    pub issued_at: Option<IssueTime>,
+}
+
+impl TokenStamp {
+    /// Returns the stamp for a session of `user_id` with `token`, or `None` if the session has no user.
+    pub fn new(user_id: Option<&UserId>, token: &SessionToken) -> Option<Self> {
+        Some(Self {
+            user: UserHash::of(user_id?),
+            issued_at: token.issued_at,
+        })
+    }
+}
+
+/// Revokes a user's tokens that were issued before a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct Revocation {
+    /// The user.
+    #[n(0)]
+    pub user: UserHash,
+    /// A token that was issued at exactly this time stays valid.
+    #[n(1)]
+    pub issued_before: IssueTime,
+}
+
+/// Replaces a session's token.
+#[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
+pub struct Renewal {
+    /// The new token.
+    #[n(0)]
+    pub token: SessionToken,
+    /// The roles, from the token or from the application's `connect` handler.
+    #[n(1)]
+    pub roles: Box<[String]>,
+    /// The groups that the token or the handler names, sorted.
+    #[n(2)]
+    pub groups: Vec<GroupName>,
+    /// Those of `groups` that the previous token did not name, as far as the record's author knew.
+    #[n(3)]
+    pub new_groups: Vec<GroupName>,
+    /// Selects the messages from the history of `new_groups` that the session receives.
+    #[cbor(n(4), decode_with = "cbor::strict")]
+    pub rewind: Option<Box<RewindPlan>>,
+    /// The connection state that the handler has set. `None` leaves it as it is.
+    #[n(5)]
+    pub state: Option<HandlerState>,
+    /// True if the session is suspended. It would then be lost without the renewal, so even a full log accepts that.
+    #[n(6)]
+    pub is_required: bool,
+}
+
+impl Renewal {
+    /// Returns the approximate encoded size in bytes.
+    pub fn encoded_bytes(&self) -> usize {
+        self.add_to(Size::default()).encoded
+    }
+
+    /// Adds the renewal's fields to `size`.
+    pub(super) fn add_to(&self, size: Size) -> Size {
+        let state_bytes = self.state.as_ref().map_or(0, |state| state.0.len());
+        size.add_field(size_of::<Self>())
+            .add_roles(&self.roles)
+            .add_groups(&self.groups)
+            .add_groups(&self.new_groups)
+            .add_field(state_bytes)
+    }
+}

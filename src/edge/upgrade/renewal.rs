@@ -1,0 +1,140 @@
+//! Checks the access token that a resume names. A new one passes the checks of a new session, including the `connect`
+//! handler's, because the roles that the handler gives would otherwise be bypassed.
+
+use axum::http::{StatusCode, request};
+use oncewire_protocol::hub::{NewToken, OpenError, TokenRefusal};
+use oncewire_protocol::log::{Audience, ProducerEpoch, Selection, SessionToken, UserHash};
+use oncewire_protocol::wire::{Close, ConnectionId, UserId};
+
+use super::Handshake;
+use super::connect_event::{accepted_roles, build_renewal_event};
+use super::request::{NewSessionParams, ResumeParams, verify};
+use super::resume::Failure;
+use crate::auth::TokenError;
+use crate::edge::refusal::Refusal;
+use crate::engine::{self, Action, ConnectError, HubHandle};
+use crate::telemetry::RecoveryRefusal;
+
+/// Returns the token that renews the session, or `None` if the resume names none or the one that the session has.
+pub(super) async fn check(
+    handshake: &mut Handshake,
+    head: &request::Parts,
+    hub: &HubHandle,
+    resume: &ResumeParams,
+) -> Result<Option<Box<NewToken>>, Failure> {
+    let (Some(text), Some(token_id)) = (&resume.access_token, resume.options.token_id) else {
+        return Ok(None);
+    };
+    let id = &resume.connection_id;
+    let found = async {
+        hub.token_of(id, token_id)
+            .await
+            .map_err(|_| Refusal::Unavailable)
+    };
+    let Some((user_id, current)) = handshake.with_deadline(found).await? else {
+        return Err(Failure::Session(RecoveryRefusal::UnknownSession));
+    };
+    if current.id == token_id {
+        return Ok(None);
+    }
+
+    // A token that fails these checks must not reach the handler, whose refusal would end the session.
+    let params = verify_token(handshake, head, text).await?;
+    if !is_for_same_user(&params.token, &current, user_id.as_ref()) {
+        return Err(Failure::Token(Close::TOKEN_OF_OTHER_USER));
+    }
+    let admission =
+        async { Ok::<_, Refusal>(hub.check_token(user_id.clone(), params.token).await) };
+    match handshake.with_deadline(admission).await? {
+        Ok(()) => {}
+        Err(OpenError::Token(refusal)) => return Err(Failure::Token(refusal.to_close())),
+        Err(_) => return Err(Refusal::Unavailable.into()),
+    }
+
+    let event = build_renewal_event(head, &params, id.clone(), text);
+    let call = handshake.shared.edge.engine.event_handlers().connect(event);
+    let shutdown_token = handshake.shared.shutdown_token.clone();
+    let call = shutdown_token.run_until_cancelled(call);
+    let response = match handshake.without_limits(call).await {
+        Some(Ok(response)) => response,
+        Some(Err(error)) if is_refusal(error) => return Err(end_session(handshake, hub, id).await),
+        Some(Err(_)) | None => return Err(Refusal::Unavailable.into()),
+    };
+    if response.user_id != user_id {
+        return Err(Failure::Token(Close::TOKEN_OF_OTHER_USER));
+    }
+    let roles = accepted_roles(response.roles, &params.roles);
+    Ok(Some(Box::new(NewToken {
+        token: params.token,
+        producer: ProducerEpoch::from_roles(&roles, hub.epoch()),
+        roles,
+        groups: response.groups,
+        state: response.state,
+    })))
+}
+
+async fn verify_token(
+    handshake: &Handshake,
+    head: &request::Parts,
+    token: &str,
+) -> Result<NewSessionParams, Failure> {
+    let Handshake {
+        shared,
+        config,
+        request_info,
+        ..
+    } = handshake;
+    let now = engine::wall_clock();
+    let identity = &shared.edge.identity;
+    let verification = verify(
+        head,
+        &request_info.hub,
+        token,
+        identity,
+        config,
+        now.unix_seconds(),
+    );
+    let refusal = match handshake.with_deadline(verification).await {
+        Ok(params) if params.token.expires_at.is_none_or(|expiry| now < expiry) => {
+            return Ok(params);
+        }
+        Ok(_) => TokenError::Expired.into(),
+        Err(refusal) if refusal.status() == StatusCode::SERVICE_UNAVAILABLE => {
+            return Err(refusal.into());
+        }
+        Err(refusal) => refusal,
+    };
+    shared.refusals.report_refused_token(&refusal, request_info);
+    if refusal == TokenError::Expired.into() {
+        return Err(Failure::Token(TokenRefusal::Expired.to_close()));
+    }
+    Err(Failure::Token(Close::TOKEN_INVALID))
+}
+
+/// Returns true if `new` names the user that the session's token has named, or the one that the session has.
+fn is_for_same_user(new: &SessionToken, current: &SessionToken, user_id: Option<&UserId>) -> bool {
+    new.subject == current.subject || new.subject == user_id.map(UserHash::of)
+}
+
+/// Returns true if the handler has decided against the client. A timeout or a rate limit on the way to it has not.
+fn is_refusal(error: ConnectError) -> bool {
+    const UNDECIDED: [StatusCode; 2] = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS];
+    matches!(error, ConnectError::Refused(status) if !UNDECIDED.iter().any(|other| *other == status))
+}
+
+/// Ends a session whose renewal the handler has refused, and returns the answer to its resume.
+async fn end_session(handshake: &Handshake, hub: &HubHandle, id: &ConnectionId) -> Failure {
+    let close = Action::Close {
+        selection: Selection::unfiltered(Audience::Connection(id.clone())),
+        reason: "The renewal of the access token was refused.".to_owned(),
+    };
+    let closing = async {
+        hub.execute(close, None)
+            .await
+            .map_err(|_| Refusal::Unavailable)
+    };
+    match handshake.with_deadline(closing).await {
+        Ok(_) => Failure::Session(RecoveryRefusal::Application),
+        Err(refusal) => refusal.into(),
+    }
+}
