@@ -307,3 +307,24 @@ async fn a_reader_that_does_not_read_overflows_its_outbox() {
     // The connection may end with a reset.
     let _ = with_timeout(reader.stream.read_to_end(&mut Vec::new())).await;
 }
+
+#[tokio::test]
+async fn a_revocation_ends_the_response_and_refuses_its_url() {
+    let gateway = start(|_| {}).await;
+    let path = path(&gateway, "room", "");
+    let mut reader = Reader::open(&gateway, &path, "").await;
+    reader.start().await;
+    let target = format!("/api/hubs/{HUB}/users/reader/:revokeTokens");
+    let response = signed_at(gateway.address(), "POST", &target).send().await;
+    assert_eq!(response.status, 204);
+    publish_numbers(&gateway, "room", 0..1).await;
+    let mut rest = String::new();
+    with_timeout(reader.stream.read_to_string(&mut rest))
+        .await
+        .unwrap();
+    assert!(!rest.contains("publisher"), "{rest}");
+    let again = HttpRequest::new(gateway.address(), "GET", &path)
+        .send()
+        .await;
+    assert_eq!(again.status, 401);
+}

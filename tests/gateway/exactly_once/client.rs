@@ -74,6 +74,10 @@ impl Client {
         }
     }
 
+    pub fn identity(&self) -> Identity {
+        self.identity.clone()
+    }
+
     /// Resets the connection, as the death of the client's process would. Returns the session's identity.
     pub fn cut(self) -> Identity {
         self.socket.cut();

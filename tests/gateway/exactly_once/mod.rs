@@ -28,5 +28,6 @@ mod refusals;
 mod rest_streams;
 mod retry_guard;
 mod streams;
+mod tokens;
 mod transactions;
 mod workers;

@@ -197,6 +197,14 @@ pub fn decode(bytes: &[u8]) -> Value {
             "type": "system", "event": "unsubscribed", "subscription": notice.subscription,
             "error": error(notice.error),
         }),
+        Downstream {
+            system:
+                Some(System {
+                    renewed: Some(renewed),
+                    ..
+                }),
+            ..
+        } => json!({"type": "system", "event": "renewed", "groups": renewed.groups}),
         Downstream { pong: Some(()), .. } => json!({"type": "pong"}),
         Downstream {
             response: Some(response),
@@ -302,6 +310,14 @@ struct System {
     connected: Option<Connected>,
     #[prost(message, optional, tag = "1001")]
     unsubscribed: Option<Unsubscribed>,
+    #[prost(message, optional, tag = "1002")]
+    renewed: Option<Renewed>,
+}
+
+#[derive(Message)]
+struct Renewed {
+    #[prost(string, repeated, tag = "1")]
+    groups: Vec<String>,
 }
 
 #[derive(Message)]

@@ -186,7 +186,7 @@ test("with a token credential over TLS, an owner can do everything, a reader can
     );
 });
 
-test("a transaction needs the right of each message, and fencing and the audit have rights of their own", async () => {
+test("a transaction needs the right of each message, and fencing, revoking and the audit have rights of their own", async () => {
   const hub = "rights";
   const sends = {
     "hub/send/action": { all: true },
@@ -198,11 +198,13 @@ test("a transaction needs the right of each message, and fencing and the audit h
     path: "/:transaction",
     json: { messages: receivers.map((receiver) => ({ ...receiver, data: 1 })) },
   });
-  const all = [...Object.keys(sends), "producer/write", "hub/read"];
+  const revoke = "user/revokeTokens/action";
+  const all = [...Object.keys(sends), "producer/write", "hub/read", revoke];
   for (const [needed, request, status] of [
     [["producer/write"], { path: "/producers/p/:fence" }, 200],
     [["producer/write"], { method: "DELETE", path: "/producers/p" }, 204],
     [["hub/read"], { method: "GET", path: "/audit" }, 200],
+    [[revoke], { path: "/users/u/:revokeTokens" }, 204],
     ...Object.entries(sends).map(([right, receiver]) => [
       [right],
       transaction(receiver),
