@@ -29,8 +29,9 @@ import type {
 } from "./frames.js";
 import { type Group, openGroup } from "./group.js";
 import { Groups } from "./groups.js";
-import { randomId, reasonOf, toUtf8 } from "./host.js";
+import { randomId, toUtf8 } from "./host.js";
 import { Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
+import { invoke } from "./invocation.js";
 import { Journal } from "./journal.js";
 import { checkGrace } from "./lease.js";
 import { subscriptionOf } from "./loop.js";
@@ -398,31 +399,9 @@ export class OncewireClient {
     options: Api.InvokeOptions = {},
   ): Promise<Api.InvokeResult<Json>> {
     checkOptions(options, ["id", "metadata", "signal", "state"]);
-    const { id = randomId(), metadata, signal, state } = options;
     this.#checkRunning();
-    if (signal?.aborted) throw reasonOf(signal);
-    const request = this.#requests.submit(
-      {
-        type: "invoke",
-        target: "event",
-        event,
-        invocationId: id,
-        ...contentOf(data, metadata),
-      },
-      { state },
-    );
-    const cancel = () => {
-      if (request.copies > 0) {
-        this.#sendOnce({ type: "cancelInvocation", invocationId: id });
-      }
-      this.#requests.fail(request, reasonOf(signal!));
-    };
-    signal?.addEventListener("abort", cancel);
-    try {
-      return invokeResult(await request.result.promise);
-    } finally {
-      signal?.removeEventListener("abort", cancel);
-    }
+    const sendOnce = (frame: Upstream) => this.#sendOnce(frame);
+    return invoke(this.#requests, sendOnce, { event, data, options });
   }
 
   /**
