@@ -12,7 +12,7 @@ import {
 
 import { freePort } from "../../../tests/sdk/js/support/ports.js";
 import { dataIn, setUp, toArray } from "./support/hub.js";
-import { collect, connect, numbers, until } from "./support/scene.js";
+import { clientOf, collect, connect, numbers, until } from "./support/scene.js";
 
 const ROOM = "room.1";
 
@@ -65,6 +65,46 @@ test("a client URL has its user, roles and groups, and each kind of payload arri
     [address, exp - iat],
     ["wss://example.com/ws/client/hubs/chat", 120],
   );
+});
+
+test("revokeTokens covers the tokens from before the call, also within a millisecond, and no later one", async (t) => {
+  const { hub } = await setUp(t);
+  const user = "a/b ü";
+  async function opens(url) {
+    const client = clientOf(t, undefined, { getUrl: () => url });
+    const error = await client.start().then(
+      () => {},
+      (error) => error,
+    );
+    await client.close();
+    if (error) assert.equal(error.status, 401);
+    return !error;
+  }
+  for (let round = 0; round < 5; round++) {
+    const before = hub.clientUrl({ user });
+    await hub.revokeTokens(user);
+    const after = hub.clientUrl({ user });
+    assert.deepEqual(
+      [await opens(await before), await opens(await after)],
+      [false, true],
+    );
+  }
+
+  const issuedBefore = new Date(Date.now() + 10_000);
+  await hub.revokeTokens(user, { issuedBefore });
+  for (const offset of [-1, 0]) {
+    const issuedAt = new Date(issuedBefore.getTime() + offset);
+    assert.equal(
+      await opens(await hub.clientUrl({ user, issuedAt })),
+      offset === 0,
+    );
+  }
+  await assert.rejects(
+    hub.revokeTokens(user, { issuedBefore: new Date(Date.now() + 3_600_000) }),
+    { code: "BadRequest" },
+  );
+  await assert.rejects(hub.revokeTokens(undefined), TypeError);
+  await assert.rejects(hub.clientUrl({ issuedAt: Date.now() }), TypeError);
 });
 
 test("ONCEWIRE_CONNECT is read at first use", async (t) => {

@@ -30,9 +30,14 @@ export class Access {
     this.#secret = secret;
   }
 
-  /** Returns a JSON web token that expires after `seconds`. */
-  async sign(claims: object, seconds: number): Promise<string> {
-    const iat = Math.floor(Date.now() / 1_000);
+  /** Returns a JSON web token that expires `seconds` after `issuedAt`. */
+  async sign(
+    claims: object,
+    seconds: number,
+    issuedAt = new Date(),
+  ): Promise<string> {
+    // The fraction tells a token from a revocation in the same second.
+    const iat = issuedAt.getTime() / 1_000;
     const header = { alg: "HS256", typ: "JWT" };
     const payload = { ...claims, iat, exp: iat + Math.ceil(seconds) };
     const unsigned = [header, payload]

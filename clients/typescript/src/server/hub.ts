@@ -1,5 +1,6 @@
 /** The operations on a hub, for servers. */
 import { checkOptions } from "../arguments.js";
+import { sleep } from "../async.js";
 import { RefusedError } from "../errors.js";
 import { randomId } from "../host.js";
 import type { Payload } from "../payload.js";
@@ -61,11 +62,18 @@ export class Hub {
 
   /** Returns a WebSocket URL with an access token. It makes no request. */
   async clientUrl(options: Api.ClientUrlOptions = {}): Promise<string> {
-    checkOptions(options, ["user", "roles", "groups", "minutes", "endpoint"]);
+    checkOptions(options, [
+      "user",
+      "roles",
+      "groups",
+      "minutes",
+      "endpoint",
+      "issuedAt",
+    ]);
     const { user, roles = [], groups = [], minutes = 60, endpoint } = options;
-    if (user !== undefined && (typeof user !== "string" || user === "")) {
-      throw new TypeError("user must be a string that is not empty");
-    }
+    const { issuedAt = new Date() } = options;
+    if (user !== undefined) checkUser(user);
+    checkDate("issuedAt", issuedAt);
     if (!Number.isFinite(minutes) || minutes <= 0) {
       throw new TypeError("minutes must be more than 0");
     }
@@ -81,8 +89,29 @@ export class Hub {
       role: roles.length > 0 ? roles : undefined,
       "webpubsub.group": groups.length > 0 ? groups : undefined,
     };
-    const token = await access.sign(claims, minutes * 60);
+    const token = await access.sign(claims, minutes * 60, issuedAt);
     return `${aud.replace(/^http/, "ws")}?access_token=${token}`;
+  }
+
+  /**
+   * Refuses the user's older tokens, and closes the sockets that have them. Call
+   * it after you have committed a change that takes rights away. Once it has
+   * resolved, the user sends and receives only what a newer token allows.
+   */
+  async revokeTokens(
+    user: string,
+    options: Api.RevokeOptions = {},
+  ): Promise<void> {
+    checkOptions(options, ["issuedBefore", "signal"]);
+    const { issuedBefore = new Date(Date.now() + 1), signal } = options;
+    checkUser(user);
+    checkDate("issuedBefore", issuedBefore);
+    const path = `users/${segment(user)}/:revokeTokens`;
+    const query = { issuedBefore: issuedBefore.toISOString() };
+    // The tokens of the current millisecond are revoked too, so that must be over
+    // before a client asks for a new one. A timer may fire a little early.
+    const send = () => this.#rest.send({ method: "POST", path, query, signal });
+    await this.#track(sleep(3).then(send));
   }
 
   /**
@@ -339,6 +368,18 @@ function streamPath(group: string, id: string): string {
 
 function subscriptionPath(name: string): string {
   return `subscriptions/${segment(name)}`;
+}
+
+function checkUser(user: string): void {
+  if (typeof user !== "string" || user === "") {
+    throw new TypeError("user must be a string that is not empty");
+  }
+}
+
+function checkDate(name: string, date: Date): void {
+  if (!Number.isFinite(date?.getTime?.())) {
+    throw new TypeError(`${name} must be a valid Date`);
+  }
 }
 
 function checkStrings(name: string, values: readonly string[]): void {

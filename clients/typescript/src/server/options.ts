@@ -27,6 +27,21 @@ export interface ClientUrlOptions {
   minutes?: number;
   /** The gateway's address, if clients reach it at another than this server. */
   endpoint?: string;
+  /**
+   * When the token's life begins. Take it before you read the user's rights, so
+   * that `revokeTokens` also covers a URL that was being made while they changed.
+   * Default: now.
+   */
+  issuedAt?: Date;
+}
+
+export interface RevokeOptions extends CallOptions {
+  /**
+   * At most 300 s ahead of the gateway's clock. The default covers each token
+   * that was signed before the call, and none that is signed after it, by this
+   * machine's clock.
+   */
+  issuedBefore?: Date;
 }
 
 export interface MessageOptions {
