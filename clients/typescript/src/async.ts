@@ -66,18 +66,17 @@ export function cancellable<T>(
   return generator;
 }
 
-const BACKOFF_FIRST_MS = 50;
 /**
  * After a failed publish, the gateway keeps the order of the retries for 4 s.
  */
-const BACKOFF_MAX_MS = 2_000;
+const BACKOFF_MS = { first: 50, max: 2_000 };
 
 /**
  * The delay before the next attempt, in milliseconds. It is random, so that
  * clients don't all return at once.
  */
-export function backoff(failures: number): number {
-  const longest = Math.min(BACKOFF_FIRST_MS * 2 ** failures, BACKOFF_MAX_MS);
+export function backoff(failures: number, { first, max } = BACKOFF_MS): number {
+  const longest = Math.min(first * 2 ** failures, max);
   return (longest * (1 + Math.random())) / 2;
 }
 

@@ -12,8 +12,14 @@ import {
   within,
 } from "./async.js";
 import { type ClientUrl, isPage } from "./client_url.js";
-import { Connection, type SocketEnd } from "./connection.js";
 import {
+  Connection,
+  type ConnectionOwner,
+  isRefusal,
+  type SocketEnd,
+} from "./connection.js";
+import {
+  AccessDeniedError,
   ClosedError,
   HandshakeError,
   OutstandingLimitError,
@@ -29,9 +35,10 @@ import type {
 } from "./frames.js";
 import { type Group, openGroup } from "./group.js";
 import { Groups } from "./groups.js";
-import { randomId, toUtf8 } from "./host.js";
+import { byteLength, randomId } from "./host.js";
 import { Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
 import { invoke } from "./invocation.js";
+import { JoinRetries } from "./join_retries.js";
 import { Journal } from "./journal.js";
 import { checkGrace } from "./lease.js";
 import { subscriptionOf } from "./loop.js";
@@ -39,6 +46,8 @@ import type { JoinOptions } from "./membership.js";
 import type * as Api from "./options.js";
 import type { Payload } from "./payload.js";
 import { type Presence, Watchers } from "./presence.js";
+import { Renewal } from "./renewal.js";
+import { Reporter } from "./reporter.js";
 import { Requests, STATE_KEY, type SubmitOptions } from "./requests.js";
 import { Router } from "./router.js";
 import { Session } from "./session.js";
@@ -80,14 +89,17 @@ const MESSAGE_OPTIONS = ["metadata", "noEcho", "ttlSeconds", "state"] as const;
 export class OncewireClient {
   readonly #settings: Settings;
   readonly #events = new Events();
+  readonly #reporter = new Reporter(this.#events);
   readonly #translator: Translator;
   readonly #journal: Journal;
   readonly #connection: Connection;
   readonly #session: Session;
+  readonly #renewal: Renewal;
   readonly #urls: Urls;
   readonly #requests: Requests;
   readonly #inbox: Inbox;
   readonly #groups: Groups;
+  readonly #joinRetries: JoinRetries;
   readonly #watchers: Watchers;
   readonly #streams: Streams;
   readonly #subscriptions: Subscriptions;
@@ -102,7 +114,8 @@ export class OncewireClient {
   #stopped: Promise<void> | undefined;
   /** True once a stopping client has no more use for its socket. */
   #isOver = false;
-  #status: Api.Status = "idle";
+  /** Set if `getUrl` has stopped the client. */
+  #denial: AccessDeniedError | undefined;
   #userId: string | undefined;
   /** Set until the application has been told of a new session. */
   #greeting: Api.JoinResult | undefined;
@@ -117,8 +130,6 @@ export class OncewireClient {
    */
   #socketCount = 0;
   #isAttached = false;
-  /** The reason in the gateway's `disconnected` message. */
-  #farewell = "";
 
   /** Throws a `TypeError` if an option is invalid. */
   constructor(options: Api.ClientOptions) {
@@ -128,33 +139,17 @@ export class OncewireClient {
     this.#settings = settings;
     this.#translator = new Translator(settings.messageIdKey);
     this.#journal = journal;
-    this.#connection = new Connection(
-      {
-        target: (failures) => this.#urls.target(failures),
-        onResumed: () => this.#attach(),
-        onFrame: (frame, bytes) => this.#onFrame(frame, bytes),
-        onSent: (frame, repeat) =>
-          this.#events.emit("frame", { direction: "sent", frame, repeat }),
-        onEnd: (end) => this.#onSocketEnd(end),
-        onError,
-        ageRequests: () => this.#requests.age(),
-      },
-      settings.responseTimeoutMs,
-    );
+    this.#connection = this.#newConnection();
     this.#session = new Session(journal, this.#connection, settings.protocol);
-    this.#urls = new Urls(settings, this.#session, {
-      hasStarted: () => this.#hasStarted,
-      sequenceIds: () => this.#inbox,
-      rewindOfToken: (groups, attempt) =>
-        this.#groups.rewindOfToken(groups, attempt),
-      onInvalid: (error) => this.#started.reject(error),
-      onError,
-    });
+    this.#renewal = this.#newRenewal();
+    this.#urls = this.#newUrls();
     this.#requests = new Requests(
       journal,
       {
         send: (frame, isRepeat) => this.#connection.send(frame, isRepeat),
         measure: (frame) => byteLength(this.#session.codec.encode(frame)),
+        intercept: (request, response) =>
+          this.#joinRetries.intercept(request, response),
         onOutcome: (request, response) =>
           this.#router.onOutcome(request, response),
       },
@@ -173,6 +168,11 @@ export class OncewireClient {
       onRejoined: (rejoined) => this.#events.emit("rejoined", rejoined),
       storedId: () => this.#inbox.storedId,
     });
+    this.#joinRetries = new JoinRetries(
+      this.#requests,
+      this.#groups,
+      this.#renewal,
+    );
     this.#watchers = new Watchers(this.#groups);
     this.#streams = new Streams(journal, this.#requests, (frame) =>
       this.#sendOnce(frame),
@@ -189,7 +189,7 @@ export class OncewireClient {
   }
 
   get status(): Api.Status {
-    return this.#status;
+    return this.#reporter.status;
   }
 
   /** The session's id, also while it has no socket. */
@@ -227,9 +227,9 @@ export class OncewireClient {
    * unreachable, and waits for a client of the same store that is stopping. A
    * client can be started once.
    *
-   * It rejects with a `StoreError`, a `HandshakeError`, a `TypeError` if
-   * `getUrl` or `watermark` returns something invalid, or a `ClosedError` if
-   * the client is stopped first.
+   * It rejects with a `StoreError`, a `HandshakeError`, an `AccessDeniedError`,
+   * a `TypeError` if `getUrl` or `watermark` returns something invalid, or a
+   * `ClosedError` if the client is stopped first.
    */
   async start(): Promise<Api.StartResult> {
     if (this.#restored || this.#stopped) {
@@ -238,7 +238,8 @@ export class OncewireClient {
     try {
       const restoring = this.#restore();
       this.#restored = restoring.catch(ignore);
-      this.#setStatus("connecting");
+      this.#reporter.setStatus("connecting");
+      this.#renewal.start();
       if (isPage()) this.#allowUnread();
       globalThis.addEventListener?.("pagehide", this.#onPageHide);
       const { state, pending, streams } = await restoring;
@@ -539,12 +540,14 @@ export class OncewireClient {
       if (this.#settings.acknowledge === "received") void message.processed();
       yield message;
     }
+    if (this.#denial && !signal.aborted) throw this.#denial;
   }
 
   #checkRunning(): void {
     if (!this.#restored) {
       throw new ClosedError("the client has not been started");
     }
+    if (this.#denial) throw this.#denial;
     if (this.#stopped) throw new ClosedError("the client has stopped");
   }
 
@@ -588,7 +591,9 @@ export class OncewireClient {
       );
     }
 
-    this.#session.restore(stored, this.#urls.latest);
+    const url = this.#urls.latest;
+    this.#session.restore(stored, url);
+    if (url) this.#renewal.offer(url);
     const session = this.#session.current;
     const isAhead =
       session !== undefined &&
@@ -646,12 +651,13 @@ export class OncewireClient {
 
   #stop(keep: boolean): Promise<void> {
     if (this.#stopped) return this.#stopped;
-    const error = new ClosedError("the client has stopped");
+    const error = this.#denial ?? new ClosedError("the client has stopped");
     const ready = deferred();
     const closed = this.#journal.closeAfter(ready.promise);
     const stopped = deferred();
     this.#stopped = stopped.promise;
     this.#started.reject(error);
+    this.#urls.stop(error);
     globalThis.removeEventListener?.("pagehide", this.#onPageHide);
     const stop = async () => {
       // While the store is being read, its content is not known. Without jobs,
@@ -670,19 +676,21 @@ export class OncewireClient {
       this.#subscriptions.close(error);
       this.#requests.close(error, keep);
       this.#streams.closeAll(error, keep);
-      this.#groups.close(keep);
+      this.#groups.close(keep, this.#denial);
       if (!keep) this.#session.forget();
       ready.resolve();
       await disconnected;
       await closed;
     };
     stop().then(stopped.resolve, stopped.reject);
-    this.#setStatus("closed");
+    this.#reporter.setStatus("closed");
     return stopped.promise;
   }
 
   async #disconnect(keep: boolean): Promise<void> {
-    const ended = keep || this.#isAttached ? undefined : this.#session.end();
+    const hasSocket = this.#isAttached && !this.#connection.isSwapping;
+    const ended = keep || hasSocket ? undefined : this.#session.end();
+    this.#renewal.stop();
     this.#acknowledge(this.#inbox.storedId);
     this.#isOver = true;
     this.#router.detach();
@@ -710,9 +718,10 @@ export class OncewireClient {
     this.#events.emit("frame", { direction: "received", frame: shown, repeat });
     if (this.#isOver) return;
     this.#router.onFrame(frame, bytes);
-    if (frame.type !== "system") return;
-    if (frame.event === "connected") this.#onConnected(frame);
-    if (frame.event === "disconnected") this.#farewell = frame.message ?? "";
+    this.#renewal.onFrame(frame);
+    if (frame.type === "system" && frame.event === "connected") {
+      this.#onConnected(frame);
+    }
   }
 
   #onConnected(frame: ConnectedFrame): void {
@@ -720,12 +729,19 @@ export class OncewireClient {
     if (this.#session.current) return;
     const { connectionId, position, rewound, complete } = frame;
     const { url, rewind } = this.#urls.onOpened();
+    if (this.#session.changesUser(frame, url)) {
+      const error = new SessionLostError();
+      this.#groups.disown(error);
+      this.#requests.disown(error);
+      this.#streams.closeAll(error);
+    }
     this.#session.begin(frame, url);
     this.#inbox.onSession(connectionId);
     // After `start`, the application joins its groups itself.
     if (!this.#hasStarted) this.#groups.clear();
     this.#groups.onNewSession(frame, url.groups, rewind);
     this.#greeting = { position, rewound, complete };
+    this.#renewal.onSession(url);
     this.#attach();
   }
 
@@ -756,8 +772,7 @@ export class OncewireClient {
     this.#hasStarted = true;
     this.#started.resolve(event.resumed);
     this.#subscriptions.attach();
-    this.#setStatus("connected");
-    this.#events.emit("connected", event);
+    this.#reporter.onConnected(event);
     this.#groups.onAttached(this.#hasLostOrphans && event.resumed);
     if (this.#hasLostOrphans) this.#journal.set(ORPHANS_KEY, undefined);
     this.#hasLostOrphans = false;
@@ -766,45 +781,55 @@ export class OncewireClient {
     this.#streams.attach();
   }
 
-  #onSocketEnd({ code, reason, status }: SocketEnd): void {
-    reason = this.#farewell || reason;
-    this.#farewell = "";
+  #onSocketEnd(end: SocketEnd): void {
     this.#socketCount++;
     this.#isAttached = false;
     this.#router.detach();
     this.#requests.detach();
     this.#subscriptions.detach();
-    if (this.#hasStarted) this.#setStatus("reconnecting");
-    this.#events.emit("disconnected", { code, reason });
+    this.#renewal.onEnd(end);
+    this.#reporter.onEnd(end);
     if (this.#stopped) return;
+    const { code, reason, status } = end;
     if (code === CLOSE_SESSION_ENDED) this.#onSessionLost(reason);
-    this.#reportFailure({ code, reason, status });
+    if (isRefusal(status) && this.#urls.isRefusalFinal) {
+      this.#onRefused(new HandshakeError(status, reason));
+    } else {
+      this.#reporter.warnOfFirstFailure(end);
+    }
   }
 
   /** Tells the application of a failure that more attempts may not mend. */
-  #reportFailure({ code, reason, status }: SocketEnd): void {
-    if (
-      status !== undefined &&
-      isRefusal(status) &&
-      this.#urls.isRefusalFinal
-    ) {
-      const error = new HandshakeError(status, reason);
-      if (this.#hasStarted) this.#events.emit("error", error);
-      else this.#started.reject(error);
-      return;
+  #onRefused(error: HandshakeError): void {
+    if (this.#hasStarted || isPage()) this.#events.emit("error", error);
+    else this.#started.reject(error);
+  }
+
+  #onUrlError(error: Error): void {
+    if (this.#stopped) return;
+    if (error instanceof AccessDeniedError) {
+      this.#denial = error;
+      this.#stop(false).catch(ignore);
+      // Otherwise `start` rejects with it.
+      if (!this.#hasStarted) return;
     }
-    const isFirstAttempt = !this.#hasStarted && this.#socketCount === 1;
-    if (!isFirstAttempt || code === CLOSE_SESSION_ENDED) return;
-    if (this.#events.hasListener("disconnected")) return;
-    // With a wrong address, `start` would otherwise wait in silence.
-    const cause = reason || `close code ${code}`;
-    console.warn(`oncewire-client: can't connect, and keeps trying: ${cause}`);
+    this.#events.emit("error", error);
+  }
+
+  /** Ends the session, because somebody else has signed in. */
+  #onForeignUrl(): void {
+    if (this.#stopped) return;
+    const reason = "getUrl has returned a URL for another hub or user";
+    void this.#session.end();
+    this.#connection.restart(reason);
+    this.#onSessionLost(reason);
   }
 
   #onSessionLost(reason: string): void {
     const { connectionId } = this;
     if (connectionId === undefined) return;
     this.#session.forget();
+    this.#renewal.onSessionLost();
     const unknown = this.#requests
       .onSessionLost()
       .map(({ frame }) => this.#translator.toRequestInfo(frame));
@@ -824,22 +849,48 @@ export class OncewireClient {
     });
   }
 
-  #setStatus(status: Api.Status): void {
-    if (this.#status === status || this.#status === "closed") return;
-    this.#status = status;
-    this.#events.emit("status", status);
+  #newConnection(): Connection {
+    const owner: ConnectionOwner = {
+      target: (failures) => this.#urls.target(failures),
+      onResumed: () => {
+        this.#renewal.onResumed();
+        this.#attach();
+      },
+      onFrame: (frame, bytes) => this.#onFrame(frame, bytes),
+      onSent: (frame, repeat) =>
+        this.#events.emit("frame", { direction: "sent", frame, repeat }),
+      onEnd: (end) => this.#onSocketEnd(end),
+      onSwapFailed: (end) => this.#renewal.onSwapFailed(end),
+      onError: (error) => this.#onUrlError(error),
+      ageRequests: () => this.#requests.age(),
+    };
+    return new Connection(owner, this.#settings.responseTimeoutMs);
   }
-}
 
-/**
- * Whether the HTTP status of a handshake says that the same URL would fail
- * again.
- */
-function isRefusal(status: number): boolean {
-  return status >= 400 && status < 500 && status !== 408 && status !== 429;
-}
+  #newRenewal(): Renewal {
+    return new Renewal({
+      askForUrl: () => this.#urls.ask(),
+      swap: () => this.#connection.swap(),
+      nextRequestId: () => this.#requests.nextId,
+      onRenewed: (url, groups, named) => {
+        this.#session.claim(url);
+        const lost = this.#groups.onRenewed(groups, named);
+        this.#events.emit("renewed", { groups, lost });
+      },
+      onRefused: (reason) => this.#onRefused(new HandshakeError(401, reason)),
+      onError: (error) => this.#onUrlError(error),
+    });
+  }
 
-function byteLength(encoded: string | Uint8Array): number {
-  if (typeof encoded !== "string") return encoded.length;
-  return toUtf8(encoded).length;
+  #newUrls(): Urls {
+    return new Urls(this.#settings, this.#session, this.#renewal, {
+      hasStarted: () => this.#hasStarted,
+      sequenceIds: () => this.#inbox,
+      rewindOfToken: (groups, attempt) =>
+        this.#groups.rewindOfToken(groups, attempt),
+      onInvalid: (error) => this.#started.reject(error),
+      onForeign: () => this.#onForeignUrl(),
+      onError: (error) => this.#onUrlError(error),
+    });
+  }
 }

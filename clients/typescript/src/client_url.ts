@@ -2,14 +2,20 @@
  * What a client URL says about its session. The token is only read here; the
  * gateway checks it.
  */
+import { AccessDeniedError } from "./errors.js";
 import { fromBase64, fromUtf8, isResponse } from "./host.js";
+import type { UrlResult } from "./options.js";
 import { parameterOf, withParameters } from "./query.js";
+
+/** Shorter lives would have the client do little else than renew. */
+const LIFE_MS_MIN = 1_000;
 
 /** A parsed result of `getUrl`. */
 export interface ClientUrl {
   readonly url: string;
   /** The URL without its access token and rewind. */
   readonly endpoint: string;
+  readonly token?: string;
   /** The token's user. */
   readonly userId?: string;
   /** The token's groups. */
@@ -18,6 +24,14 @@ export interface ClientUrl {
    * True if the token had expired when it was read, by this machine's clock.
    */
   readonly isExpired: boolean;
+  /** How long the token is valid from its issue. `Infinity` if unknown. */
+  readonly lifeMs: number;
+  /** When it was read, by `performance.now` and by `Date.now`. */
+  readonly readAt: { monotonic: number; wall: number };
+  /** Equal for tokens that are known to give the same rights. */
+  readonly rights?: string;
+  /** Equal for the URLs of one hub and user. */
+  readonly subject: string;
   /** Equal for the URLs that may share a stored session. */
   readonly owner: string;
 }
@@ -31,15 +45,17 @@ export function isPage(): boolean {
 }
 
 /**
- * Returns the text of a result of `getUrl`. An error status throws, since the
- * next call may succeed.
+ * Returns the text of a result of `getUrl`. Throws an `AccessDeniedError` if
+ * that has refused, and another error if the next call may succeed.
  */
-export async function urlTextOf(result: string | Response): Promise<string> {
+export async function urlTextOf(result: UrlResult): Promise<string> {
+  if (result === null) throw new AccessDeniedError();
   if (!isResponse(result)) return result;
+  if (result.status === 403) throw new AccessDeniedError();
   const body = (await result.text()).trim();
   if (!result.ok) throw new Error(`getUrl got the status ${result.status}`);
-  // Some frameworks send a route's string as JSON.
-  return /^".*"$/.test(body) ? JSON.parse(body) : body;
+  // Some frameworks send a route's result as JSON.
+  return /^(".*"|null)$/.test(body) ? urlTextOf(JSON.parse(body)) : body;
 }
 
 /** Throws a `TypeError` if `text` is not a client URL. */
@@ -59,7 +75,8 @@ export function parseClientUrl(text: string): ClientUrl {
     oncewire_rewind: undefined,
   });
 
-  const claims = claimsOf(parameterOf(url, "access_token") ?? "");
+  const token = parameterOf(url, "access_token") || undefined;
+  const claims = claimsOf(token ?? "");
   const [userId] = textsOf(claims.sub);
   const groups = textsOf(claims["webpubsub.group"]);
   const path = /^\w+:\/\/[^/?]+([^?]*)/.exec(url)![1]!;
@@ -72,11 +89,34 @@ export function parseClientUrl(text: string): ClientUrl {
   return {
     url,
     endpoint,
+    token,
     userId,
     groups,
     isExpired,
+    lifeMs: lifeOf(claims),
+    readAt: { monotonic: performance.now(), wall: Date.now() },
+    rights: rightsOf(claims) ?? token,
+    subject: JSON.stringify([hub.toLowerCase(), userId]),
     owner: JSON.stringify([hub.toLowerCase(), userId, ...rights]),
   };
+}
+
+/** Only a token without `iat` depends on this machine's clock. */
+function lifeOf({ iat, exp }: Record<string, unknown>): number {
+  const issuedAt = typeof iat === "number" ? iat * 1000 : Date.now();
+  const lifeMs = Number(exp) * 1000 - issuedAt;
+  return lifeMs > 0 ? Math.max(lifeMs, LIFE_MS_MIN) : Infinity;
+}
+
+/**
+ * Returns nothing for a token without roles, whose session may get them from a
+ * `connect` handler. That can also read the other claims.
+ */
+function rightsOf(claims: Record<string, unknown>): string | undefined {
+  const roles = textsOf(claims.role).sort();
+  if (roles.length === 0) return undefined;
+  const { iat, exp, nbf, jti, role, ...others } = claims;
+  return JSON.stringify([roles, others]);
 }
 
 /** Returns the URL without its fragment, or nothing if it is invalid. */

@@ -1,6 +1,6 @@
 /**
  * Keeps one working socket to the gateway: it dials, notices a dead socket, and
- * dials again.
+ * dials again. For a renewal, it opens a second socket that replaces the first.
  */
 import { openSocket } from "#open_socket";
 
@@ -16,6 +16,7 @@ import { protobufCodec } from "./protobuf.js";
 import {
   CLOSE_ABNORMAL,
   CLOSE_NORMAL,
+  CLOSE_SESSION_ENDED,
   CLOSE_TO_RESUME,
   type Socket,
 } from "./socket.js";
@@ -23,6 +24,7 @@ import {
 export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
 
 export const URL_IS_LATE = "getUrl did not answer in time";
+const NOT_ACCEPTED = "the gateway did not accept the connection in time";
 
 // Time is counted in timer ticks, so that a blocked event loop or a suspended
 // machine does not make a good socket look dead.
@@ -57,8 +59,11 @@ export interface Target {
 
 export interface SocketEnd {
   code: number;
+  /** From the gateway's `disconnected` message, if there was one. */
   reason: string;
   status?: number;
+  /** True if the second socket of a swap takes this one's place. */
+  hasSuccessor?: boolean;
 }
 
 export interface ConnectionOwner {
@@ -73,6 +78,9 @@ export interface ConnectionOwner {
   onSent(frame: Upstream, isRepeat: boolean): void;
   /** Called when a socket or an attempt to open one has ended. */
   onEnd(end: SocketEnd): void;
+  /** Called when the second socket of a swap has ended before the first. */
+  onSwapFailed(end: SocketEnd): void;
+  /** There is no URL for an attempt. */
   onError(error: Error): void;
   /**
    * Adds a tick to the age of the requests on this socket. Returns the oldest
@@ -86,6 +94,8 @@ interface Attempt extends Pick<Target, "codec" | "isResume"> {
   socket?: Socket;
   isOpen?: boolean;
   isConfirmed: boolean;
+  /** The reason in the gateway's `disconnected` message. */
+  farewell?: string;
   ticks: number;
   silentTicks: number;
   /** The silent ticks at which a ping was sent, until a byte arrives. */
@@ -100,6 +110,8 @@ export class Connection {
   readonly #owner: ConnectionOwner;
   readonly #timeoutMs: number;
   #attempt: Attempt | undefined;
+  /** The second socket of a swap, until its first frame or the first's end. */
+  #successor: Attempt | undefined;
   /**
    * A socket that a browser could not drop. Its close frame waits until the
    * session is on another socket.
@@ -114,6 +126,11 @@ export class Connection {
   constructor(owner: ConnectionOwner, responseTimeoutMs: number) {
     this.#owner = owner;
     this.#timeoutMs = responseTimeoutMs;
+  }
+
+  /** True if the gateway may have moved the session to the second socket. */
+  get isSwapping(): boolean {
+    return this.#successor !== undefined;
   }
 
   start(): void {
@@ -136,6 +153,7 @@ export class Connection {
     clearTimeout(this.#redialTimer);
     globalThis.removeEventListener?.("online", this.#onOnline);
     this.#closeAbandoned();
+    this.#cancelSwap();
     const attempt = this.#attempt;
     if (attempt?.socket) {
       const closed = deferred();
@@ -155,6 +173,21 @@ export class Connection {
    */
   hangUp(): void {
     this.#attempt?.socket?.close(CLOSE_NORMAL);
+    this.#successor?.socket?.close(CLOSE_NORMAL);
+  }
+
+  /**
+   * Resumes the session on a second socket. The working one is used until the
+   * gateway has accepted that.
+   */
+  swap(): void {
+    void this.#dial(true);
+  }
+
+  /** Drops the sockets, so that the next attempt has a new target. */
+  restart(reason: string): void {
+    this.#cancelSwap();
+    if (this.#attempt) this.#drop(this.#attempt, reason);
   }
 
   /**
@@ -175,9 +208,12 @@ export class Connection {
 
   /** Does nothing without an open socket. */
   send(frame: Upstream, isRepeat = false): void {
-    const attempt = this.#attempt;
-    if (!attempt?.socket) return;
-    attempt.socket.send(attempt.codec.encode(frame));
+    if (this.#attempt) this.#sendOn(this.#attempt, frame, isRepeat);
+  }
+
+  #sendOn({ socket, codec }: Attempt, frame: Upstream, isRepeat = false): void {
+    if (!socket) return;
+    socket.send(codec.encode(frame));
     this.#owner.onSent(frame, isRepeat);
   }
 
@@ -186,9 +222,10 @@ export class Connection {
     else if (this.#attempt.isConfirmed) this.#ping(this.#attempt);
   };
 
-  async #dial(): Promise<void> {
+  async #dial(isSwap = false): Promise<void> {
     clearTimeout(this.#redialTimer);
-    const { url, codec, isResume } = this.#owner.target(this.#failures);
+    const failures = isSwap ? 0 : this.#failures;
+    const { url, codec, isResume } = this.#owner.target(failures);
     const attempt: Attempt = {
       codec,
       isResume,
@@ -199,8 +236,11 @@ export class Connection {
       receivedBytes: 0,
       bufferedBytes: 0,
     };
-    this.#attempt = attempt;
-    const isCurrent = () => this.#isRunning && this.#attempt === attempt;
+    if (isSwap) this.#successor = attempt;
+    else this.#attempt = attempt;
+    const isCurrent = () =>
+      this.#isRunning &&
+      (attempt === this.#attempt || attempt === this.#successor);
     try {
       const address = await url;
       if (!isCurrent()) return;
@@ -211,7 +251,7 @@ export class Connection {
             attempt.socket?.close(CLOSE_NORMAL);
           }
           // A resumed session gets no greeting, so a pong has to confirm it.
-          if (isCurrent() && isResume) this.send({ type: "ping" });
+          if (isCurrent() && isResume) this.#sendOn(attempt, { type: "ping" });
         },
         onMessage: (encoded) =>
           isCurrent() && this.#onMessage(attempt, encoded),
@@ -239,9 +279,12 @@ export class Connection {
     } catch {
       return this.#drop(attempt, "the gateway sent a malformed frame");
     }
-    const isFarewell =
-      frame.type === "system" && frame.event === "disconnected";
-    if (!attempt.isConfirmed && !isFarewell) {
+    if (frame.type === "system" && frame.event === "disconnected") {
+      attempt.farewell = frame.message;
+    } else if (!attempt.isConfirmed) {
+      if (attempt === this.#successor) {
+        this.#drop(this.#attempt!, "a renewal has replaced the socket");
+      }
       attempt.isConfirmed = true;
       this.#closeAbandoned();
       if (attempt.isResume) this.#owner.onResumed();
@@ -250,6 +293,10 @@ export class Connection {
   }
 
   #tick(): void {
+    const successor = this.#successor;
+    if (successor && ++successor.ticks > CONNECT_TICKS) {
+      this.#drop(successor, NOT_ACCEPTED);
+    }
     const attempt = this.#attempt;
     if (!attempt) return;
     attempt.ticks++;
@@ -260,12 +307,7 @@ export class Connection {
       ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT
       : CONNECT_TICKS;
     if (attempt.ticks <= Math.min(limit, CONNECT_TICKS)) return;
-    this.#drop(
-      attempt,
-      attempt.socket
-        ? "the gateway did not accept the connection in time"
-        : URL_IS_LATE,
-    );
+    this.#drop(attempt, attempt.socket ? NOT_ACCEPTED : URL_IS_LATE);
     if (!attempt.socket) this.#owner.onError(new Error(URL_IS_LATE));
   }
 
@@ -324,8 +366,25 @@ export class Connection {
     this.#abandoned = undefined;
   }
 
+  #cancelSwap(): void {
+    const socket = this.#successor?.socket;
+    this.#successor = undefined;
+    if (socket?.terminate() === false) socket.close(CLOSE_TO_RESUME);
+  }
+
   #end(attempt: Attempt, end: SocketEnd): void {
-    this.#attempt = undefined;
+    end.reason = attempt.farewell || end.reason;
+    if (end.code === CLOSE_SESSION_ENDED && attempt === this.#attempt) {
+      this.#cancelSwap();
+    }
+    const successor = this.#successor;
+    this.#successor = undefined;
+    if (attempt === successor) return this.#owner.onSwapFailed(end);
+    this.#attempt = successor;
+    if (successor) {
+      this.#failures = 0;
+      return this.#owner.onEnd({ ...end, hasSuccessor: true });
+    }
     // A session that is ended as soon as it begins counts as a failure, so that
     // the attempts slow down.
     const hasWorked =
@@ -337,4 +396,13 @@ export class Connection {
     );
     this.#owner.onEnd(end);
   }
+}
+
+/**
+ * Whether the HTTP status of a handshake says that the same URL would fail
+ * again.
+ */
+export function isRefusal(status: number | undefined): status is number {
+  if (status === undefined || status === 408 || status === 429) return false;
+  return status >= 400 && status < 500;
 }

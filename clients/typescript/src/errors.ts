@@ -79,8 +79,8 @@ export class MessagesDroppedError extends Error {
 }
 
 /**
- * The gateway refused the URL that `getUrl` returned. Browsers hide the status,
- * so this occurs only in Node.js.
+ * The gateway refused the URL that `getUrl` returned. Browsers hide the status
+ * for a new session, so there this occurs only for a renewal, with 401.
  */
 export class HandshakeError extends Error {
   override readonly name = "HandshakeError";
@@ -90,6 +90,18 @@ export class HandshakeError extends Error {
     reason: string,
   ) {
     super(`the gateway refused the connection: ${reason}`);
+  }
+}
+
+/**
+ * `getUrl` has returned `null` or the status 403. The client has stopped, and
+ * has ended its session.
+ */
+export class AccessDeniedError extends Error {
+  override readonly name = "AccessDeniedError";
+
+  constructor() {
+    super("getUrl has denied access");
   }
 }
 

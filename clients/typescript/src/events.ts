@@ -13,6 +13,7 @@ const EVENT_NAMES: EventName[] = [
   "disconnected",
   "sessionLost",
   "rejoined",
+  "renewed",
   "backlog",
   "error",
   "frame",

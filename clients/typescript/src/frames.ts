@@ -157,6 +157,7 @@ export type Downstream =
   | ConnectedFrame
   | StreamFrame
   | { type: "system"; event: "disconnected"; message?: string }
+  | { type: "system"; event: "renewed"; groups?: string[] }
   | {
       type: "system";
       event: "unsubscribed";

@@ -17,7 +17,9 @@ import { StreamReader, type StreamText } from "./stream_reader.js";
  *
  * The iteration ends when the handle or the client is closed. It throws a
  * `RefusedError` if the gateway refuses the join, at first or in a new session,
- * and a `MessagesDroppedError` if 30,000 messages or 32 MiB were left unread.
+ * or with the code `Forbidden` if a renewal takes the group away. It throws a
+ * `MessagesDroppedError` if 30,000 messages or 32 MiB were left unread, and the
+ * `AccessDeniedError` that stops the client.
  */
 export interface Group<Json = any> extends AsyncIterable<GroupMessage<Json>> {
   readonly name: string;

@@ -203,6 +203,34 @@ export class Groups {
     }
   }
 
+  /** See `Membership.needsNoRight`. */
+  needsNoRight(name: string, join: Request): boolean {
+    return this.#memberships.get(name)?.needsNoRight(join) ?? false;
+  }
+
+  /**
+   * The session is in `groups`, and its new token has added `named`. Returns the
+   * groups that the application has lost.
+   */
+  onRenewed(groups: string[], named: string[]): string[] {
+    const present = new Set(groups);
+    for (const name of named) {
+      if (present.has(name)) this.#membership(name).onNamed();
+    }
+    const lost = [];
+    for (const [name, membership] of [...this.#memberships]) {
+      if (!present.has(name) && membership.onOutside()) lost.push(name);
+    }
+    return lost;
+  }
+
+  /** See `Membership.disown`. */
+  disown(error: Error): void {
+    for (const membership of this.#memberships.values()) {
+      membership.disown(error);
+    }
+  }
+
   /**
    * With `hasDropped`, `messages()` has dropped some that the application has
    * not had.
@@ -291,14 +319,14 @@ export class Groups {
   }
 
   /**
-   * Ends all handles. With `keep`, the groups stay in the store for the next
-   * client.
+   * Ends all handles, with `failure` if there is one. With `keep`, the groups
+   * stay in the store for the next client.
    */
-  close(keep: boolean): void {
+  close(keep: boolean, failure?: Error): void {
     this.#isClosed = true;
     clearTimeout(this.#leaveTimer);
     for (const membership of this.#memberships.values()) {
-      membership.endHandles();
+      membership.endHandles(failure);
     }
     this.#runPostponed();
     if (keep) return;

@@ -25,6 +25,11 @@ export function fromUtf8(bytes: Uint8Array): string {
   return decodeURIComponent(escape(charactersOf(bytes)));
 }
 
+export function byteLength(encoded: string | Uint8Array): number {
+  if (typeof encoded !== "string") return encoded.length;
+  return toUtf8(encoded).length;
+}
+
 export function toBase64(bytes: Uint8Array): string {
   return btoa(charactersOf(bytes));
 }

@@ -313,6 +313,12 @@ export class Membership {
     this.#reportRejoin();
   }
 
+  /** True if a `Forbidden` would not end the reader of this join. */
+  needsNoRight(join: Request): boolean {
+    const isHandle = this.#joins.get(join)?.reader.isHandle ?? false;
+    return isHandle && this.#isGivenByToken(join);
+  }
+
   onLeaveOutcome(request: Request, { error }: Response): void {
     const wasForHandles = request.scope !== undefined;
     if (!error) {
@@ -361,15 +367,18 @@ export class Membership {
       if (!wasMember) this.#resetMessages();
       return;
     }
-    const { rewind, metadata } = optionsOf(request);
-    const asksNothing = rewind === undefined && metadata === undefined;
-    // The session needs no right to join a group of its token.
-    if (error.code === "Forbidden" && this.#isInToken && asksNothing) {
+    if (error.code === "Forbidden" && this.#isGivenByToken(request)) {
       reader.follow(this.#messages);
       reader.listener.onJoined?.({});
       return;
     }
     this.#end(reader, error);
+  }
+
+  /** The session needs no right to be in a group of its token. */
+  #isGivenByToken(join: Request): boolean {
+    const { rewind, metadata } = optionsOf(join);
+    return this.#isInToken && rewind === undefined && metadata === undefined;
   }
 
   /**
@@ -399,7 +408,51 @@ export class Membership {
     }
   }
 
+  // Renewals
+
+  /** A new token has put the session into the group. */
+  onNamed(): void {
+    if (this.#has("presence")) return;
+    this.#isInToken = true;
+    this.#openMessages();
+    this.#store();
+  }
+
+  /**
+   * The session is not in the group. Ends its readers, except for those whose
+   * joins have yet to be answered. Returns true if the application had any.
+   */
+  onOutside(): boolean {
+    const lost = this.#readers.filter((reader) => {
+      if (!reader.isHandle) return this.#isForMessages && !this.#isLeaving();
+      return reader.state !== "waiting";
+    });
+    const ended = lost.filter((reader) => !this.#isJoining(reader));
+    const error = new RefusedError(
+      "Forbidden",
+      "the session is no longer in the group",
+    );
+    this.#isInToken = false;
+    for (const reader of ended) this.#end(reader, error);
+    this.#isForHandles &&= this.hasHandles || this.#joins.size > 0;
+    if (this.#joins.size === 0) this.#metadata = undefined;
+    this.#store();
+    return ended.length > 0;
+  }
+
   // From one session to the next
+
+  /** The joins that are under way have failed, because they are another user's. */
+  disown(error: Error): void {
+    const joins = [...this.#joins.values()];
+    this.#joins.clear();
+    this.#metadata = undefined;
+    for (const { reader } of joins) {
+      const isNew = reader.state === "waiting" || reader.state === "following";
+      if (isNew) this.#end(reader, error);
+    }
+    this.#store();
+  }
 
   onSessionLost(session: LostSession): void {
     const { latest } = session;
@@ -571,11 +624,11 @@ export class Membership {
   }
 
   /** Ends all handles, because the client has stopped. */
-  endHandles(): void {
+  endHandles(failure?: Error): void {
     for (const reader of this.#readers) {
       if (!reader.isHandle) continue;
       this.#remove(reader);
-      reader.listener.onEnd?.();
+      reader.listener.onEnd?.(failure);
     }
     this.#joins.clear();
   }
@@ -638,8 +691,8 @@ export class Membership {
     this.#storeProgress();
   }
 
-  /** Ends a reader whose join was refused. */
-  #end(reader: Reader, error: RefusedError): void {
+  /** Ends a reader that can't be in the group. */
+  #end(reader: Reader, error: Error): void {
     if (reader.isHandle) this.closeHandle(reader);
     else this.closeMessages();
     reader.listener.onEnd?.(error);

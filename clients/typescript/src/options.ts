@@ -12,14 +12,18 @@ import type { Payload } from "./payload.js";
 import type { Store } from "./store.js";
 import type { StreamWriter } from "./streams.js";
 
+export type UrlResult = string | Response | null;
+
 export interface ClientOptions {
   /**
    * Returns a client URL with a valid access token, or a response whose body is
    * that URL, as text or as a JSON string. It is called by `start`, for a new
-   * session, and when resuming keeps failing. After an exception or an error
-   * status, it is called again.
+   * session, for each renewal of the token, and when resuming keeps failing.
+   *
+   * `null` or the status 403 stops the client with an `AccessDeniedError`. After
+   * an exception or another error status, it is called again.
    */
-  getUrl(): string | Response | Promise<string | Response>;
+  getUrl(): UrlResult | Promise<UrlResult>;
   /**
    * Where the session is kept. Its content is dropped if `getUrl` names another
    * hub or user. Default: `memoryStore()`.
@@ -251,8 +255,9 @@ export type FrameEvent =
   | { direction: "received"; frame: Downstream; repeat: boolean };
 
 /**
- * `connecting` lasts until the first session has a socket. A client is `closed`
- * after `close`, `suspend` or a failed `start`.
+ * `connecting` lasts until the first session has a socket. A client stays
+ * `connected` while a renewal swaps its socket, for up to 2 s. It is `closed`
+ * after `close`, `suspend`, a failed `start` or an `AccessDeniedError`.
  */
 export type Status =
   "idle" | "connecting" | "connected" | "reconnecting" | "closed";
@@ -285,14 +290,20 @@ export interface ClientEvents {
    */
   rejoined: Rejoined;
   /**
+   * The gateway has accepted the token of a resume, which may be a new one. The
+   * session is in `groups`. The handles and joins of the `lost` ones have ended.
+   * A swap of up to 2 s has no `disconnected` and `connected`.
+   */
+  renewed: { groups: string[]; lost: string[] };
+  /**
    * The unprocessed messages have reached half of the gateway's default limit:
    * 15,000 messages or 16 MiB.
    */
   backlog: Backlog;
   /**
-   * The store, `getUrl`, a listener or a job's handler has failed, or a blocked
-   * event loop has cost a lease. The client carries on. Without a listener, it
-   * goes to the console.
+   * The store, `getUrl`, a renewal, a listener or a job's handler has failed, or
+   * a blocked event loop has cost a lease. The client carries on, except after an
+   * `AccessDeniedError`. Without a listener, it goes to the console.
    */
   error: Error;
   /** For debugging and visualisation. Tokens are left out. */

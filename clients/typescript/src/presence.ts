@@ -25,6 +25,11 @@ export interface Presence {
   readonly members: Member[];
   /** True while the group is too large for presence. */
   readonly suspended: boolean;
+  /**
+   * Why the watch has ended, such as `Forbidden` after a renewal. `members` is
+   * then empty.
+   */
+  readonly error?: Error;
   /** Stops watching. */
   close(): Promise<void>;
 }
@@ -138,6 +143,7 @@ interface Watch {
   list: MemberList;
   members: Member[];
   hasList: boolean;
+  error?: Error;
   readonly listeners: Set<() => void>;
   readonly joined: Promise<void>;
   readonly handle: Handle;
@@ -164,6 +170,9 @@ export class Watchers {
       },
       get suspended() {
         return watch.list.suspended;
+      },
+      get error() {
+        return watch.error;
       },
       close: async () => {
         if (!watch.listeners.delete(listener) || watch.listeners.size > 0) {
@@ -192,12 +201,16 @@ export class Watchers {
 
   #open(group: string): Watch {
     const joined = deferred();
+    let isJoined = false;
     const handle = this.#groups.open(
       group,
       "presence",
       {},
       {
-        onJoined: () => joined.resolve(),
+        onJoined() {
+          isJoined = true;
+          joined.resolve();
+        },
         onMessage({ dataType, data }) {
           if (
             dataType === "json" &&
@@ -210,6 +223,10 @@ export class Watchers {
         onEnd: (error) => {
           this.#watches.delete(group);
           joined.reject(error ?? new ClosedError("the client has stopped"));
+          if (!error || !isJoined) return;
+          watch.error = error;
+          watch.list = new MemberList();
+          notify(watch);
         },
       },
     );

@@ -162,6 +162,7 @@ const SYSTEM: Schema = {
   ],
   2: ["disconnected", { 2: string("message") }],
   1001: ["unsubscribed", { 1: subscription, 2: error }],
+  1002: ["renewed", { 1: ["groups", "strings"] }],
 };
 
 const DOWNSTREAM: Schema = {

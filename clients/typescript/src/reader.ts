@@ -39,7 +39,7 @@ export interface Listener {
   /** Messages may be missing. */
   onGap?(): void;
   /**
-   * The gateway has refused a join, or without an error, the client has
+   * The reader can't be in the group, or without an error, the client has
    * stopped.
    */
   onEnd?(error?: Error): void;

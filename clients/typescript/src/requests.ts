@@ -80,7 +80,7 @@ export interface Request extends StoredRequest, SubmitOptions {
   id: number;
   bytes: number;
   result: Deferred<Response>;
-  phase: "waiting" | "storing" | "ready" | "sent" | "refused";
+  phase: "waiting" | "storing" | "ready" | "sent" | "refused" | "held";
   /** The copies that were written to a socket and may have taken effect. */
   copies: number;
   /** The ticks since it was sent on this socket. */
@@ -91,6 +91,8 @@ export interface RequestsOwner {
   send(frame: Upstream, isRepeat: boolean): void;
   /** Returns the size of the frame on the wire, in bytes. */
   measure(frame: Upstream): number;
+  /** Returns true if an ack is not the outcome. See `hold` and `repeat`. */
+  intercept(request: Request, response: Response): boolean;
   /**
    * Called with the final response. Changes to the journal are stored in the
    * same write as the request's removal.
@@ -134,6 +136,10 @@ export class Requests {
 
   get count(): number {
     return this.#outstanding.length;
+  }
+
+  get nextId(): number {
+    return this.#nextId;
   }
 
   /**
@@ -239,7 +245,7 @@ export class Requests {
     for (const request of [...this.#outstanding]) {
       if (request.scope === "socket") {
         this.fail(request, new SessionLostError());
-      } else if (request.phase !== "storing") {
+      } else if (request.phase !== "storing" && request.phase !== "held") {
         request.phase = "ready";
       }
     }
@@ -265,12 +271,23 @@ export class Requests {
     const isDuplicate =
       name === "Duplicate" ||
       (name === "PayloadMismatch" && ackId >= INPUT_ACK_ID_BASE);
-    this.finish(
-      request,
-      isDuplicate
-        ? { ...response, error: undefined, duplicate: true }
-        : response,
-    );
+    const outcome = isDuplicate
+      ? { ...response, error: undefined, duplicate: true }
+      : response;
+    if (!this.#owner.intercept(request, outcome)) this.finish(request, outcome);
+  }
+
+  /** Keeps a refused request outstanding, until `repeat` or `finish`. */
+  hold(request: Request): void {
+    request.phase = "held";
+    request.copies = 0;
+  }
+
+  /** Sends a request again as a new one, unless it has ended. */
+  repeat(request: Request): void {
+    if (!this.#remove(request)) return;
+    request.copies = 0;
+    this.#admit(request);
   }
 
   /**
@@ -366,6 +383,12 @@ export class Requests {
       this.#store(request);
     }
     return failed.filter((request) => isUnknown(request) && !request.scope);
+  }
+
+  /** Fails all requests and forgets the state, which are another user's. */
+  disown(error: Error): void {
+    this.failAll(() => true, error);
+    this.#journal.set(STATE_KEY, undefined);
   }
 
   /**

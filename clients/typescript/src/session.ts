@@ -30,6 +30,10 @@ export class Session {
   readonly #protocol: Protocol;
   #current: StoredSession | undefined;
   #writing: Promise<void> | undefined;
+  /** The hub and user whose requests the client has, as a URL names them. */
+  #subject: string | undefined;
+  /** The current session, or else the last one. */
+  #latest: StoredSession | undefined;
 
   constructor(journal: Journal, connection: Connection, protocol: Protocol) {
     this.#journal = journal;
@@ -79,14 +83,31 @@ export class Session {
    */
   restore(stored: Stored, url: ClientUrl | undefined): void {
     this.#current = stored.get(SESSION_KEY);
-    if (this.#current && url) this.move(this.#current, url);
+    this.#latest = this.#current;
+    this.#subject = url?.subject;
+    if (this.#current && url) this.move(url);
   }
 
-  /**
-   * Marks the store as that of the URL's hub and user, unless it has a session.
-   */
+  /** Whether `url` is for another hub or user than the client's so far. */
+  isForeign(url: ClientUrl): boolean {
+    return this.#subject !== undefined && url.subject !== this.#subject;
+  }
+
+  /** Marks the store as that of the URL's hub and user, unless it is another's. */
   claim(url: ClientUrl): void {
-    if (!this.#current) this.#journal.set(OWNER_KEY, url.owner);
+    if (this.isForeign(url)) return;
+    this.#subject = url.subject;
+    // If a `connect` handler has chosen the user, such as by a cookie, the next
+    // page can't tell whether that is still the same.
+    const isChosen = this.#current && this.#current.userId !== url.userId;
+    this.#journal.set(OWNER_KEY, isPage() && isChosen ? NOBODY : url.owner);
+  }
+
+  /** Whether a new session is that of another hub or user than the last. */
+  changesUser(frame: ConnectedFrame, url: ClientUrl): boolean {
+    if (this.isForeign(url)) return true;
+    const userId = frame.userId || undefined;
+    return this.#latest !== undefined && this.#latest.userId !== userId;
   }
 
   /**
@@ -102,9 +123,9 @@ export class Session {
       endpoint: url.endpoint,
       protocol: this.#protocol,
     });
-    // If a `connect` handler has chosen the user, such as by a cookie, the next
-    // page can't tell whether that is still the same.
-    if (isPage() && userId !== url.userId) this.#journal.set(OWNER_KEY, NOBODY);
+    this.#latest = this.#current;
+    this.#subject = url.subject;
+    this.claim(url);
 
     const writing = this.#journal.flush();
     this.#writing = writing;
@@ -113,11 +134,10 @@ export class Session {
     }, ignore);
   }
 
-  /**
-   * Follows a gateway to a new address, unless `session` has ended meanwhile.
-   */
-  move(session: StoredSession, { endpoint }: ClientUrl): void {
-    if (this.#current !== session || session.endpoint === endpoint) return;
+  /** Follows a gateway to a new address. */
+  move({ endpoint }: ClientUrl): void {
+    const session = this.#current;
+    if (!session || session.endpoint === endpoint) return;
     session.endpoint = endpoint;
     this.#set(session);
   }

@@ -13,6 +13,8 @@ export const CLOSE_NORMAL = 1000;
 export const CLOSE_TO_RESUME = 4000;
 /** The gateway's code for a session that has ended. */
 export const CLOSE_SESSION_ENDED = 1008;
+/** The gateway's code for a session that waits for a newer token. */
+export const CLOSE_TOKEN_REFUSED = 4001;
 export const CLOSE_ABNORMAL = 1006;
 
 export interface SocketListener {

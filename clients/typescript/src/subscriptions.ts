@@ -2,7 +2,7 @@
 import { isExiting } from "#signals";
 
 import { deferred, ignore, Queue } from "./async.js";
-import { ClosedError, RefusedError } from "./errors.js";
+import { AccessDeniedError, ClosedError, RefusedError } from "./errors.js";
 import type { ErrorDetail, Response, Upstream } from "./frames.js";
 import type { Envelope } from "./inbox.js";
 import type { Journal, Stored } from "./journal.js";
@@ -46,7 +46,7 @@ export interface SubscribeOptions {
  * The iteration throws a `RefusedError` if the gateway refuses the worker, at
  * first or on a new socket, or ends it: with the code `NotFound` if the
  * subscription was deleted, and `Stale` if the producer epoch was fenced. Only
- * a new `subscribe` starts again.
+ * a new `subscribe` starts again. It also throws an `AccessDeniedError`.
  */
 export interface Subscription<Json = any> extends AsyncIterable<Job<Json>> {
   /** Resolves when the gateway has first accepted this worker. */
@@ -85,7 +85,7 @@ export class Worker {
   #isSubscribed = false;
   #wasAccepted = false;
   #ending: Promise<unknown> | undefined;
-  #failure: RefusedError | undefined;
+  #failure: Error | undefined;
   #closing: Promise<void> | undefined;
 
   constructor(
@@ -176,6 +176,7 @@ export class Worker {
 
   end(error?: Error): void {
     if (this.#ending) return;
+    if (error instanceof AccessDeniedError) this.#failure = error;
     this.#pulse.stop();
     this.#ending = this.#owner.onEnd();
     if (error) this.#ready.reject(error);

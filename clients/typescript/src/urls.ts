@@ -2,7 +2,7 @@
  * Chooses the URL of each attempt to connect, and decides when to call
  * `getUrl`.
  */
-import { backoff, within } from "./async.js";
+import { backoff, deferred, within } from "./async.js";
 import {
   type ClientUrl,
   isPage,
@@ -11,12 +11,13 @@ import {
 } from "./client_url.js";
 import { type Target, URL_IS_LATE } from "./connection.js";
 import { withParameters } from "./query.js";
+import type { Renewal } from "./renewal.js";
 import { resumeUrlOf, type Session, type StoredSession } from "./session.js";
 import type { Settings } from "./settings.js";
 
 /**
- * How long `start` waits for `getUrl` before it asks again, as a multiple of
- * `responseTimeoutMs`.
+ * How long `start` or a renewal waits for `getUrl` before it asks again, as a
+ * multiple of `responseTimeoutMs`.
  */
 const URL_TIMEOUTS = 6;
 
@@ -38,29 +39,46 @@ export interface UrlsOwner {
   rewindOfToken(groups: string[], attempt: number): string | undefined;
   /** `getUrl` has returned something that is no client URL. */
   onInvalid(error: unknown): void;
+  /** `getUrl` names another hub or user than the session has. */
+  onForeign(): void;
   onError(error: Error): void;
 }
 
 export class Urls {
   readonly #settings: Settings;
   readonly #session: Session;
+  readonly #renewal: Renewal;
   readonly #owner: UrlsOwner;
+  /** Rejects the latest `ask`. */
+  #abort: ((error: Error) => void) | undefined;
   #latest: ClientUrl | undefined;
+  /** The number of calls of `getUrl`, and that of the call behind `#latest`. */
+  readonly #calls = { count: 0, latest: 0 };
   /**
    * True if `prefetch` has called `getUrl`, and no attempt has used the result.
    */
   #isPrefetched = false;
+  /** Counts the attempts, so that one which was given up can tell. */
+  #attempts = 0;
   /** True if the current attempt has called `getUrl`. */
   #isFresh = false;
   /**
-   * The rewind that the current attempt has added to its URL, and the number of
-   * attempts since the session was lost.
+   * The current attempt's URL, the rewind that it has added to that, and the
+   * number of attempts since the session was lost.
    */
-  #opening: { rewind?: string; attempts: number } = { attempts: 0 };
+  #opening: { url?: ClientUrl; rewind?: string; attempts: number } = {
+    attempts: 0,
+  };
 
-  constructor(settings: Settings, session: Session, owner: UrlsOwner) {
+  constructor(
+    settings: Settings,
+    session: Session,
+    renewal: Renewal,
+    owner: UrlsOwner,
+  ) {
     this.#settings = settings;
     this.#session = session;
+    this.#renewal = renewal;
     this.#owner = owner;
   }
 
@@ -82,16 +100,28 @@ export class Urls {
    * attempt. Rejects when `failed` does.
    */
   async prefetch(failed: Promise<unknown>): Promise<void> {
-    const timeoutMs = URL_TIMEOUTS * this.#settings.responseTimeoutMs;
     for (let failures = 0; ; failures++) {
-      const asked = this.#fetch().catch((error: Error) => error);
-      const outcome = await within(timeoutMs, Promise.race([asked, failed]));
+      const asked = this.ask().catch((error: Error) => error);
+      const error = await Promise.race([asked, failed]);
       if (this.#latest) break;
-      const error = outcome as Error | undefined;
-      this.#owner.onError(error ?? new Error(URL_IS_LATE));
+      this.#owner.onError(error as Error);
       await within(backoff(failures), failed);
     }
     this.#isPrefetched = true;
+  }
+
+  /** Calls `getUrl` once. Rejects if that fails or hangs. */
+  async ask(): Promise<void> {
+    const timeoutMs = URL_TIMEOUTS * this.#settings.responseTimeoutMs;
+    const aborted = deferred<never>();
+    this.#abort = aborted.reject;
+    const fetched = Promise.race([this.#fetch(), aborted.promise]);
+    if (!(await within(timeoutMs, fetched))) throw new Error(URL_IS_LATE);
+  }
+
+  /** Ends the wait for `getUrl`, whose timer would keep a process alive. */
+  stop(error: Error): void {
+    this.#abort?.(error);
   }
 
   /**
@@ -100,6 +130,7 @@ export class Urls {
    */
   target(failures: number): Target {
     const { current, codec } = this.#session;
+    this.#attempts++;
     this.#isFresh = !current || (failures + 1) % RESUMES_PER_URL === 0;
     const url = current ? this.#resumeUrl(current) : this.#openingUrl(failures);
     this.#isPrefetched = false;
@@ -111,17 +142,20 @@ export class Urls {
    * that was added to it.
    */
   onOpened(): { url: ClientUrl; rewind: string | undefined } {
-    const { rewind } = this.#opening;
+    const { url, rewind } = this.#opening;
     this.#opening = { attempts: 0 };
-    return { url: this.#latest!, rewind };
+    return { url: url!, rewind };
   }
 
   async #openingUrl(failures: number): Promise<string> {
+    const attempt = this.#attempts;
+    this.#opening = { attempts: this.#opening.attempts };
     const opening = this.#opening;
-    opening.rewind = undefined;
     const prefetched = this.#isPrefetched ? this.#latest : undefined;
     const clientUrl = prefetched ?? (await this.#fetch());
     const { url, groups, isExpired } = clientUrl;
+    if (attempt !== this.#attempts) throw new Error(URL_IS_LATE);
+    opening.url = clientUrl;
     // A browser hides the gateway's refusal. The token is tried all the same,
     // because the clock may be wrong.
     if (isExpired && failures > 0 && isPage()) {
@@ -138,16 +172,18 @@ export class Urls {
   }
 
   async #resumeUrl(session: StoredSession): Promise<string> {
-    if (this.#isFresh) {
-      // A resume needs no token, so the session must not expire while the
-      // application's server hangs.
-      const moved = this.#fetch().then((url) =>
-        this.#session.move(session, url),
-      );
-      await within(this.#settings.responseTimeoutMs, moved);
+    const attempt = this.#attempts;
+    if (this.#renewal.needsUrl) {
+      await this.#fetch();
+    } else if (this.#isFresh) {
+      // This resume needs no new token, so the session must not expire while
+      // the application's server hangs.
+      await within(this.#settings.responseTimeoutMs, this.#fetch());
     }
+    if (attempt !== this.#attempts) throw new Error(URL_IS_LATE);
     const { storedId, receivedId } = this.#owner.sequenceIds();
     return withParameters(resumeUrlOf(session), {
+      oncewire_token: this.#renewal.nameToken(),
       oncewire_sequence: storedId,
       // It lets the gateway notice that its log was rolled back. New messages
       // would otherwise be dropped here as redeliveries.
@@ -159,13 +195,26 @@ export class Urls {
   }
 
   async #fetch(): Promise<ClientUrl> {
+    const call = ++this.#calls.count;
     const text = await urlTextOf(await this.#settings.getUrl());
+    let url;
     try {
-      this.#latest = parseClientUrl(text);
+      url = parseClientUrl(text);
     } catch (error) {
       this.#owner.onInvalid(error);
       throw error;
     }
-    return this.#latest;
+    // A slow answer must not replace a newer one.
+    if (call < this.#calls.latest) return url;
+    this.#calls.latest = call;
+    this.#latest = url;
+    if (!this.#session.current) return url;
+    if (this.#session.isForeign(url)) {
+      this.#owner.onForeign();
+    } else {
+      this.#session.move(url);
+      this.#renewal.offer(url);
+    }
+    return url;
   }
 }

@@ -166,6 +166,7 @@ test("nothing is sent or acknowledged before it is stored", async (t) => {
     oncewire_order: "strict",
     awps_connection_id: "c1",
     awps_reconnection_token: "secret",
+    oncewire_token: "secret",
     oncewire_guard: "off",
   };
   assert.deepEqual(Object.fromEntries(peer.urls[1]), {
@@ -288,6 +289,21 @@ test("getUrl can return a response, with text or a JSON string, and an error sta
     await client.start();
     assert.match(client.events.error[0].message, /^getUrl.*502$/);
   }
+});
+
+test("a service that ignores the token of a resume is not asked to renew", async (t) => {
+  const { getUrl, peer } = await setUp(t);
+  const counted = t.mock.fn(getUrl);
+  const client = clientOf(t, undefined, { getUrl: counted });
+  await client.start();
+  peer.socket.terminate();
+  await until("the resume", () => client.frames("pong").length > 0);
+  assert.equal(peer.urls.at(-1).get("oncewire_token"), "secret");
+  const joining = client.join("g");
+  await until("the join", () => peer.ackIds().length > 0);
+  peer.ack(peer.ackIds()[0], "Forbidden");
+  await assert.rejects(joining, { code: "Forbidden" });
+  assert.equal(counted.mock.callCount(), 1);
 });
 
 test("mistakes that no retry can cure are reported at once", async (t) => {

@@ -6,6 +6,7 @@ import { createRequire } from "node:module";
 import path from "node:path";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
+import { Hub } from "../../../clients/typescript/dist/server.js";
 import { Gateway } from "../../sdk/js/support/gateway.js";
 import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { fetchRest, serviceOf } from "../../sdk/js/support/service.js";
@@ -86,6 +87,11 @@ export class Scene {
   broken = new Set();
   /** While this is true, pages wait for their client URLs. */
   holdsUrls = false;
+  /** The roles in the pages' tokens. While this is `null`, they get 403. */
+  roles = [
+    "webpubsub.joinLeaveGroups.room.**",
+    "webpubsub.joinLeaveGroup.plain",
+  ];
   /** A function that the server awaits with the body of each question, before it publishes that. */
   beforeQuestion = () => {};
   /** While this is true, the server publishes a question, and then answers with 503. */
@@ -111,7 +117,7 @@ export class Scene {
     scene.origin = `http://127.0.0.1:${server.address().port}`;
     scene.browser = await Browser.launch(
       { welcome: (leave) => guests.push(leave) },
-      { breaksConnections: true, refusals: [503] },
+      { breaksConnections: true, refusals: [403, 503] },
     );
     await scene.browser.context.addInitScript(
       (isStored) => (globalThis.isStored = isStored),
@@ -253,16 +259,14 @@ export class Scene {
     return client;
   }
 
-  async clientUrl(userId) {
-    return (
-      await serviceOf(this.gateway).getClientAccessToken({
-        userId,
-        roles: [
-          "webpubsub.joinLeaveGroups.room.**",
-          "webpubsub.joinLeaveGroup.plain",
-        ],
-      })
-    ).url;
+  get hub() {
+    return new Hub("chat", this.gateway.connectionString, {
+      retrySeconds: 240,
+    });
+  }
+
+  clientUrl(user) {
+    return this.hub.clientUrl({ user, roles: this.roles });
   }
 
   #routes(script) {
@@ -279,6 +283,7 @@ export class Scene {
     app.get("/page.js", (_, response) => response.type("js").send(script));
     app.get("/api/url", async ({ query }, response) => {
       await until("the release of the URLs", () => !this.holdsUrls);
+      if (!this.roles) return response.sendStatus(403);
       response.send(await this.clientUrl(query.user));
     });
     app.get("/api/history", async ({ query }, response) =>

@@ -220,3 +220,60 @@ test("a refusal is the hook's error", async (t) => {
     );
   await page.expect(codes, ["Forbidden", "BadRequest", "none", "Forbidden"]);
 });
+
+test("the hooks of a lost group end with Forbidden, and a 403 closes the client", async (t) => {
+  const scene = await Scene.start(t);
+  const calls = {
+    connection: ["connection"],
+    plain: ["messages", "plain", { rewind: 0 }],
+    room: ["messages", ROOM],
+    answer: ["stream", ROOM, "a"],
+    watcher: ["presence", ROOM],
+    member: ["presence", "room.2", { metadata: { name: "Ada" } }],
+  };
+  const page = await scene.open("ada", calls);
+  await page.expect(
+    () => [results.watcher.members.length, results.member.members.length],
+    [1, 1],
+  );
+  const errors = () =>
+    ["plain", "room", "answer", "watcher", "member"].map((name) => {
+      const { error } = results[name];
+      return error?.code ?? error?.name ?? "none";
+    });
+
+  const { roles } = scene;
+  scene.roles = [
+    "webpubsub.joinLeaveGroup.plain",
+    "webpubsub.joinLeaveGroup.room.2!presence",
+  ];
+  await scene.hub.revokeTokens("ada");
+  await page.expect(errors, ["none", ...Array(4).fill("Forbidden")]);
+  await page.expect(
+    () => [results.watcher.members, results.member.members],
+    [[], []],
+  );
+
+  // A hook that is mounted anew gets the right back, without a call from the server.
+  scene.roles = roles;
+  await scene.publish(1);
+  await page.show("ada", { connection: calls.connection, plain: calls.plain });
+  await page.expect(() => "room" in results, false);
+  await page.show("ada", {
+    connection: calls.connection,
+    plain: calls.plain,
+    room: calls.room,
+  });
+  await page.expect(() => results.room?.messages.length, 1);
+
+  scene.roles = null;
+  await scene.hub.revokeTokens("ada");
+  await page.expect(
+    () => [
+      results.connection.status,
+      results.connection.error?.name,
+      results.room.error?.name,
+    ],
+    ["closed", "AccessDeniedError", "AccessDeniedError"],
+  );
+});

@@ -35,8 +35,9 @@ export interface MessagesResult<Json = any> extends Omit<
   "failure" | "historyError" | "gapAfter"
 > {
   /**
-   * A `RefusedError` if the gateway has refused the join, or why the last
-   * `loadOlder` has failed.
+   * A `RefusedError` if the gateway has refused the join or a renewal has taken
+   * the group away, an `AccessDeniedError`, or why the last `loadOlder` has
+   * failed.
    */
   readonly error?: Error;
   /**
@@ -109,8 +110,8 @@ interface PresenceResult {
   /** True while the group is too large for presence. */
   readonly suspended: boolean;
   /**
-   * A `RefusedError` if the group has no presence rule, a right is missing, or
-   * the metadata is invalid.
+   * A `RefusedError` if the group has no presence rule, a right is missing or
+   * lost, or the metadata is invalid.
    */
   readonly error?: Error;
 }
@@ -146,7 +147,7 @@ export function usePresence(
       isCurrent && setList({ target, result });
     const watching = target.client.watch(
       target.group,
-      ({ members, suspended }) => show({ members, suspended }),
+      ({ members, suspended, error }) => show({ members, suspended, error }),
       { suffix: target.suffix },
     );
     watching.catch((error) => show({ ...NOBODY, error }));
@@ -190,11 +191,16 @@ function useMembership(
       if (handle.current) return handle.current.setMetadata(JSON.parse(text));
       const joining = client.group(group, { metadata: JSON.parse(text) });
       handle.current = joining;
-      await joining.ready.catch((error) => {
-        // A refused handle has ended, so the next change needs a new one.
-        if (handle.current === joining) handle.current = undefined;
-        throw error;
-      });
+      try {
+        await joining.ready;
+        // Only the iteration tells of a group that is lost later.
+        for await (const _ of joining);
+      } catch (error) {
+        if (handle.current !== joining) return;
+        // The handle has ended, so the next change needs a new one.
+        handle.current = undefined;
+        setError(error as Error);
+      }
     };
     send().catch((error) => isCurrent && setError(error));
     return () => {

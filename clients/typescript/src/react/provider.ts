@@ -39,7 +39,8 @@ export interface Connection {
   readonly userId?: string;
   /**
    * The client's last failure, such as that of `getUrl`. It is cleared when the
-   * client connects.
+   * client connects or renews its token. After an `AccessDeniedError`, the status
+   * is `closed`.
    */
   readonly error?: Error;
 }
@@ -117,6 +118,7 @@ function start(
   };
   client.on("status", (status) => update({ status }));
   client.on("connected", ({ userId }) => update({ userId, error: undefined }));
+  client.on("renewed", () => connection.error && update({ error: undefined }));
   client.on("error", (error) => update({ error }));
   client.start().catch((error) => update({ error }));
   update({});

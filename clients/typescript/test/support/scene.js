@@ -79,6 +79,7 @@ export function clientOf(t, via, { claims, ...options } = {}) {
     "disconnected",
     "sessionLost",
     "rejoined",
+    "status",
     "backlog",
     "error",
     "frame",

@@ -1,0 +1,63 @@
+/**
+ * Tells the application whether the client has a socket. It keeps a short swap
+ * of sockets for a renewal to itself.
+ */
+import type { SocketEnd } from "./connection.js";
+import type { Events } from "./events.js";
+import type { ClientEvents, Status } from "./options.js";
+import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./socket.js";
+
+const SWAP_MS_MAX = 2_000;
+
+export class Reporter {
+  readonly #events: Events;
+  #status: Status = "idle";
+  /** Runs during a swap, and reports it if it takes too long. */
+  #swapTimer: ReturnType<typeof setTimeout> | undefined;
+  #hasEnded = false;
+
+  constructor(events: Events) {
+    this.#events = events;
+  }
+
+  get status(): Status {
+    return this.#status;
+  }
+
+  setStatus(status: Status): void {
+    clearTimeout(this.#swapTimer);
+    this.#swapTimer = undefined;
+    if (this.#status === status || this.#status === "closed") return;
+    this.#status = status;
+    this.#events.emit("status", status);
+  }
+
+  onConnected(event: ClientEvents["connected"]): void {
+    const isSwap = this.#swapTimer !== undefined && event.resumed;
+    this.setStatus("connected");
+    if (!isSwap) this.#events.emit("connected", event);
+  }
+
+  onEnd(end: SocketEnd): void {
+    const isSwap = end.hasSuccessor || end.code === CLOSE_TOKEN_REFUSED;
+    if (isSwap && this.#status === "connected") {
+      this.#swapTimer ??= setTimeout(() => this.#report(end), SWAP_MS_MAX);
+    }
+    if (!this.#swapTimer || end.code === CLOSE_SESSION_ENDED) this.#report(end);
+  }
+
+  /** With a wrong address, `start` would otherwise wait in silence. */
+  warnOfFirstFailure({ code, reason }: SocketEnd): void {
+    const isFirst = this.#status === "connecting" && !this.#hasEnded;
+    this.#hasEnded = true;
+    if (!isFirst || code === CLOSE_SESSION_ENDED) return;
+    if (this.#events.hasListener("disconnected")) return;
+    const cause = reason || `close code ${code}`;
+    console.warn(`oncewire-client: can't connect, and keeps trying: ${cause}`);
+  }
+
+  #report({ code, reason }: SocketEnd): void {
+    if (this.#status === "connected") this.setStatus("reconnecting");
+    this.#events.emit("disconnected", { code, reason });
+  }
+}
