@@ -37,6 +37,7 @@ pub(super) async fn show(
     let group_names = groups.iter().map(ToString::to_string).collect();
     Ok(Json(ConnectionDetails {
         connection: connection_row(&name, &session),
+        user_id: session.user_id.as_ref().map(|id| id.as_str().to_owned()),
         group_names,
     }))
 }

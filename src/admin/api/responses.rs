@@ -143,6 +143,8 @@ pub struct ConnectionDetails {
     /// The session.
     #[serde(flatten)]
     pub connection: Connection,
+    /// The session's user id. Unlike `user`, it is never truncated, so it can name the user in a request.
+    pub user_id: Option<String>,
     /// The names of the session's groups, sorted. A long list is truncated; `groups` has the full count.
     pub group_names: Vec<String>,
 }

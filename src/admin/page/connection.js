@@ -1,4 +1,4 @@
-/** The dialog that shows one connection, and closes it after a confirmation. */
+/** The dialog that shows one connection, and after a confirmation closes it or revokes its user's tokens. */
 import { poll, request } from "./api.js";
 import { h, setChildren } from "./dom.js";
 import {
@@ -39,8 +39,14 @@ const FIELDS = {
   },
 };
 
+const CLOSE_WARNING =
+  "This ends the session permanently. A disconnected client loses its pending messages. The client can open a new session.";
+const REVOKE_WARNING =
+  "This closes all of the user's sockets in this hub, and refuses the tokens that were issued until now. The user can go on with a new token from your application.";
+
 export function openConnection(connection) {
-  const path = `hubs/${encodeURIComponent(connection.hub)}/connections/${encodeURIComponent(connection.id)}`;
+  const hubPath = `hubs/${encodeURIComponent(connection.hub)}`;
+  const path = `${hubPath}/connections/${encodeURIComponent(connection.id)}`;
   const polling = new AbortController();
   const fields = Object.entries(FIELDS).map(([title, value]) => ({
     title,
@@ -53,16 +59,23 @@ export function openConnection(connection) {
     { autofocus: true, click: () => dialog.close() },
     "Back",
   );
+  const revokeButton = h(
+    "button",
+    {
+      class: "danger",
+      click: () => ask(REVOKE_WARNING, "Yes, revoke them", revokeTokens),
+    },
+    "Revoke tokens…",
+  );
   const closeButton = h(
     "button",
-    { class: "danger", click: askForConfirmation },
+    {
+      class: "danger",
+      click: () => ask(CLOSE_WARNING, "Yes, close it", closeConnection),
+    },
     "Close connection…",
   );
-  const confirmButton = h(
-    "button",
-    { class: "danger solid", hidden: true, click: closeConnection },
-    "Yes, close it",
-  );
+  const confirmButton = h("button", { class: "danger solid", click: confirm });
   const dialog = h(
     "dialog",
     { class: "panel", "aria-labelledby": "dialog-title", close: dispose },
@@ -73,41 +86,66 @@ export function openConnection(connection) {
       fields.flatMap(({ title, element }) => [h("dt", {}, title), element]),
     ),
     message,
-    // After a click on the close button, "Back" takes its place, so a double click cannot confirm by accident.
-    h("div", { class: "actions" }, confirmButton, backButton, closeButton),
+    // The confirmation appears away from the button that asks for it, so a double click cannot confirm by accident.
+    h(
+      "div",
+      { class: "actions" },
+      confirmButton,
+      backButton,
+      revokeButton,
+      closeButton,
+    ),
   );
+  /** The action that waits for a confirmation. */
+  let pendingAction;
 
   function show(changes) {
     connection = { ...connection, ...changes };
     for (const { value, element } of fields)
       setChildren(element, value(connection));
+    const isAsking = pendingAction !== undefined;
+    confirmButton.hidden = !isAsking;
+    revokeButton.hidden = isAsking || !connection.userId;
+    closeButton.hidden = isAsking || connection.hasEnded;
   }
 
-  function askForConfirmation() {
-    setChildren(
-      message,
-      "This ends the session permanently. A disconnected client loses its pending messages. The client can open a new session.",
-    );
-    [closeButton.hidden, confirmButton.hidden] = [true, false];
-    backButton.focus();
+  function ask(warning, label, action) {
+    pendingAction = action;
+    setChildren(confirmButton, label);
+    tell(warning);
+  }
+
+  async function confirm() {
+    confirmButton.disabled = true;
+    try {
+      await pendingAction();
+    } catch (error) {
+      setChildren(message, error.message);
+    }
+    confirmButton.disabled = false;
   }
 
   async function closeConnection() {
-    confirmButton.disabled = true;
-    try {
-      await request(path, { method: "DELETE" });
-      showEnded("The connection is closed.");
-    } catch (error) {
-      setChildren(message, error.message);
-      confirmButton.disabled = false;
-    }
+    await request(path, { method: "DELETE" });
+    showEnded("The connection is closed.");
+  }
+
+  async function revokeTokens() {
+    const userPath = `${hubPath}/users/${encodeURIComponent(connection.userId)}`;
+    await request(`${userPath}/:revokeTokens`, { method: "POST", body: {} });
+    pendingAction = undefined;
+    tell("The user's tokens are revoked.");
   }
 
   function showEnded(text) {
     polling.abort();
-    show({ hasEnded: true });
+    pendingAction = undefined;
+    tell(text, { hasEnded: true });
+  }
+
+  function tell(text, changes) {
+    show(changes);
     setChildren(message, text);
-    closeButton.hidden = confirmButton.hidden = true;
     backButton.focus();
   }
 

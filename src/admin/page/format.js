@@ -8,6 +8,7 @@ const INVISIBLE = /(?![\u200c\u200d])[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 export const REASONS = {
   client_closed: ["Client closed", "plain"],
   token_expired: ["Token expired", "plain"],
+  token_revoked: ["Token revoked", "plain"],
   closed_by_application: ["Closed on request", "plain"],
   expired: ["Expired", "warn"],
   outbox_full: ["Outbox full", "bad"],

@@ -28,7 +28,8 @@ export const connections = listView({
   view: "connections",
   noun: "connection",
   title: "Connections",
-  description: "Select one to see its groups, or to close it.",
+  description:
+    "Select one to see its groups, to close it, or to revoke its user's tokens.",
   placeholder: "User or connection id",
   dropdown: {
     key: "order",

@@ -19,6 +19,7 @@ import {
   createWithPages,
   subscriptionCommand,
 } from "../../operations/support/subscriptions.js";
+import { refusal } from "../../sdk/js/support/json_client.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
@@ -102,6 +103,28 @@ test("an operator signs in, finds a slow client and closes it, by keyboard alone
   await choose(page, "Sign out");
   await page.reload();
   await page.waitForSelector("#key");
+});
+
+test("an operator revokes the tokens of a user whose name is too long to show", async (t) => {
+  const gateway = await AdminGateway.start(t);
+  const name = `a/b?c#d%e ${"é".repeat(200)}`;
+  const tabs = [await gateway.client(name), await gateway.client(name)];
+  const namesake = await gateway.client(`${name} junior`);
+  const page = await (
+    await Browser.launch(gateway, { refusals: [401] })
+  ).page();
+  await page.goto(`${gateway.admin}/admin/#/connections?search=${tabs[0].id}`);
+  await signIn(page, ADMIN_KEY);
+  await page.getByRole("button", { name: "a/b" }).click();
+
+  await click(page, "Revoke tokens…");
+  await tabs[0].ping();
+  await click(page, "Yes, revoke them");
+  await page.getByText("The user's tokens are revoked.").waitFor();
+  for (const tab of tabs) assert.equal(await tab.closed(), 4001);
+  assert.equal((await refusal(tabs[0].url)).status, 401);
+  await namesake.ping();
+  await gateway.daemon.says(/audit caller="key:admin".*:revokeTokens.*success/);
 });
 
 test("hostile names are rendered as text, and each view passes axe and fits the screen in every theme and size", async (t) => {

@@ -43,6 +43,7 @@ test("the API accepts only the admin key in its header, and only on the admin li
     [one],
     [one, "DELETE"],
     [one, "OPTIONS"],
+    ["hubs/chat/users/ada/:revokeTokens", "POST"],
     ...ofSubscriptions,
   ]) {
     for (const headers of wrong) {
