@@ -44,6 +44,7 @@ class Hub:
         self._async = Operations(self._rest)
 
     client_url = _direct(Operations.client_url)
+    revoke_tokens = blocking(Operations.revoke_tokens)
     publish = blocking(Operations.publish)
     transaction = blocking(Operations.transaction)
     history = blocking(Operations.history)

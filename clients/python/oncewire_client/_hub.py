@@ -3,7 +3,7 @@
 import math
 import uuid
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from http import HTTPStatus
 from typing import Any, Literal, Self, TypedDict, Unpack
 
@@ -11,12 +11,22 @@ from ._errors import NotFound
 from ._feeder import Source
 from ._handlers import AsyncHandler, AsyncHook, TaskWorker
 from ._message import Message, encode_message, encode_send, from_json
-from ._rest import Listing, Rest, parse_endpoint, request_identity, segment
+from ._rest import (
+    EPOCH,
+    MILLISECOND,
+    Listing,
+    Rest,
+    in_utc,
+    parse_endpoint,
+    request_identity,
+    segment,
+)
 from ._stream import StreamWriter, stream_path
 from ._transport import AsyncTransport
 from ._worker import GRACE_SECONDS, Options, Worker
 
 MessageState = Literal["waiting", "leased", "delayed", "dead"]
+CLOCK_CHECKS_MAX = 20
 
 
 class SubscriptionSettings(TypedDict, total=False):
@@ -47,17 +57,24 @@ class Operations:
         groups: Iterable[str] = (),
         minutes: float = 60,
         endpoint: str | None = None,
+        issued_at: datetime | None = None,
     ) -> str:
         """Returns a WebSocket URL with which a client can connect for `minutes`. It
         makes no request.
 
         The client joins `groups` when it connects. Pass `endpoint` if clients reach the
         gateway at another address.
+
+        `issued_at` is when the token's life begins, by default now. Take it before you
+        read the user's rights, so that `revoke_tokens` also covers a URL that was being
+        made while they changed.
         """
         if user is not None and (not isinstance(user, str) or not user):
             raise ValueError("user must be a string that is not empty")
         if not minutes > 0:
             raise ValueError("minutes must be more than 0")
+        if issued_at is None:
+            issued_at = datetime.now(UTC)
         base = (
             self._rest.endpoint
             if endpoint is None
@@ -71,9 +88,29 @@ class Operations:
             "webpubsub.group": _strings("groups", groups),
         }
         token = self._rest.sign(
-            {name: value for name, value in claims.items() if value}, minutes * 60
+            {name: value for name, value in claims.items() if value},
+            in_utc("issued_at", issued_at),
+            minutes * 60,
         )
         return f"ws{audience.removeprefix('http')}?access_token={token}"
+
+    async def revoke_tokens(
+        self, user: str, issued_before: datetime | None = None
+    ) -> None:
+        """Refuses the user's tokens from before `issued_before`, and closes their
+        sockets. Call it after you have committed a change that takes rights away.
+
+        By default it covers every token that was signed before the call, and none that
+        is signed after it, by this machine's clock. Raises Refused if the time is more
+        than 300 seconds ahead of the gateway's.
+        """
+        path = f"users/{segment(user)}/:revokeTokens"
+        if issued_before is None:
+            cutoff = await self._end_of_this_millisecond()
+        else:
+            cutoff = _round_up(in_utc("issued_before", issued_before))
+        text = cutoff.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        await self._rest.send("POST", path, query={"issuedBefore": text})
 
     async def publish(
         self,
@@ -254,6 +291,18 @@ class Operations:
         await Worker.stop_all(self._rest)
         await self._rest.transport.close()
 
+    async def _end_of_this_millisecond(self) -> datetime:
+        """Waits for that time, and returns it. Tokens count whole milliseconds, so it
+        separates those that were signed before this call from those signed after it.
+        """
+        end = _round_up(datetime.now(UTC) + datetime.resolution)
+        # A timer can fire early. But a clock that is set back must not hold this up.
+        for _ in range(CLOCK_CHECKS_MAX):
+            if datetime.now(UTC) >= end:
+                break
+            await self._rest.transport.sleep(MILLISECOND.total_seconds())
+        return end
+
     def _history_listing(self, group: str, position: str | None) -> Listing:
         query = {} if position is None else {"from": position}
         return Listing(self._rest, f"groups/{segment(group)}/messages", query)
@@ -345,6 +394,11 @@ class AsyncHub(Operations):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
+
+
+def _round_up(moment: datetime) -> datetime:
+    """Rounds up to a whole millisecond."""
+    return moment + (EPOCH - moment) % MILLISECOND
 
 
 def _subscription_path(name: str) -> str:

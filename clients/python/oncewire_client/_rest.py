@@ -9,7 +9,7 @@ import time
 import urllib.parse
 import uuid
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import httpx
@@ -24,6 +24,8 @@ CONNECT_SECONDS_MAX = 5.0
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 1.0
 TOKEN_SECONDS = 60
+EPOCH = datetime.fromtimestamp(0, UTC)
+MILLISECOND = timedelta(milliseconds=1)
 # A URL with another name would be signed, and a browser hides why it fails.
 HUB_NAME = re.compile(r"[A-Za-z][\w`,.\[\]]{0,127}", re.ASCII)
 # These failures come before the request's first byte.
@@ -60,11 +62,13 @@ class Rest:
         rest.transport = transport
         return rest
 
-    def sign(self, claims: Mapping[str, Any], seconds: float) -> str:
-        now = int(time.time())
-        return jwt.encode(
-            {**claims, "iat": now, "exp": now + int(seconds)}, self._key, "HS256"
-        )
+    def sign(
+        self, claims: Mapping[str, Any], issued_at: datetime, seconds: float
+    ) -> str:
+        # Rounding up could make the token newer than a revocation that followed it.
+        issued_ms = (issued_at - EPOCH) // MILLISECOND
+        times = {"iat": issued_ms / 1000, "exp": issued_ms / 1000 + seconds}
+        return jwt.encode({**claims, **times}, self._key, "HS256")
 
     async def send(
         self,
@@ -152,7 +156,7 @@ class Rest:
         headers: dict[str, str],
         response_seconds: float,
     ) -> httpx.Response:
-        token = self.sign({"aud": str(url)}, TOKEN_SECONDS)
+        token = self.sign({"aud": str(url)}, datetime.now(UTC), TOKEN_SECONDS)
         headers = {
             "authorization": f"Bearer {token}",
             "content-type": "application/json",
@@ -207,10 +211,17 @@ def request_identity(request_id: str, first_sent: datetime) -> dict[str, str]:
     """
     if not re.fullmatch(r"[!-~]{1,256}", request_id):
         raise ValueError("request_id must have 1 to 256 visible ASCII characters")
-    if first_sent.utcoffset() is None:
-        raise ValueError("first_sent must have a time zone")
-    date = email.utils.format_datetime(first_sent.astimezone(UTC), usegmt=True)
+    date = email.utils.format_datetime(in_utc("first_sent", first_sent), usegmt=True)
     return {"repeatability-request-id": request_id, "repeatability-first-sent": date}
+
+
+def in_utc(name: str, moment: datetime) -> datetime:
+    """Checks the argument `name`. A time without a zone could be off by hours."""
+    if not isinstance(moment, datetime):
+        raise TypeError(f"{name} must be a datetime")
+    if moment.utcoffset() is None:
+        raise ValueError(f"{name} must have a time zone")
+    return moment.astimezone(UTC)
 
 
 def parse_endpoint(endpoint: str) -> httpx.URL:

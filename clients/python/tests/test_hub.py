@@ -191,9 +191,15 @@ def test_subscriptions_are_managed_although_responses_are_lost(connect, proxy):
 
 
 def test_bad_arguments_are_errors(hub):
+    without_zone = datetime.now(UTC).replace(tzinfo=None)
     for error, call in [
         (TypeError, lambda: hub.client_url(roles="webpubsub.sendToGroup")),
         (ValueError, lambda: hub.client_url(user="")),
+        (ValueError, lambda: hub.client_url(issued_at=without_zone)),
+        (TypeError, lambda: hub.client_url(issued_at=1.5)),
+        (ValueError, lambda: hub.revoke_tokens("")),
+        (TypeError, lambda: hub.revoke_tokens(None)),
+        (ValueError, lambda: hub.revoke_tokens("ann", without_zone)),
         (ValueError, lambda: Hub("support-desk", "Endpoint=http://a;AccessKey=b")),
         (TypeError, lambda: hub.put_subscription("jobs", "jobs")),
         (TypeError, lambda: hub.put_subscription("jobs", ["jobs"], ackWaitSeconds=1)),

@@ -24,6 +24,7 @@ def blocking(hub: Hub) -> None:
         job.complete("result")  # type: ignore[arg-type]
 
     assert_type(hub.client_url(user="ada"), str)
+    hub.revoke_tokens("ada", issued_before=1.5)  # type: ignore[arg-type]
     assert_type(hub.publish("jobs", 1, message_id="a"), bool)
     assert_type(hub.history_after("room"), Iterator[dict[str, Any]])
     hub.put_subscription("jobs", ["jobs"], ack_wait_seconds=5)
