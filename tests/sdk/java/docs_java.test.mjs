@@ -5,7 +5,13 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { page } from "../js/support/pages.js";
-import { BUILD_PATIENCE_MS, dev, Reader } from "../js/support/reader.js";
+import {
+  BUILD_PATIENCE_MS,
+  dev,
+  KEY_OF_DEV,
+  Reader,
+} from "../js/support/reader.js";
+import { fetchRest } from "../js/support/service.js";
 
 test("the Java program gets its own message, over http and with a trust store over https", async (t) => {
   const [guide, tls] = [
@@ -14,6 +20,14 @@ test("the Java program gets its own message, over http and with a trust store ov
   ];
   const reader = await Reader.start(t);
   await dev(reader, " --tls");
+  // After this, the program connects only if it adds `iat` to its token.
+  const { status } = await fetchRest(
+    { endpoint: `http://127.0.0.1:${reader.port}` },
+    "POST",
+    "chat/users/cy/:revokeTokens",
+    { key: KEY_OF_DEV },
+  );
+  assert.equal(status, 204);
   await reader.paste("pom.xml", guide.block("xml"));
   await reader.paste("Hello.java", guide.block("java"));
 

@@ -21,12 +21,17 @@ export function serviceOf(
 }
 
 /** Sends one REST request, and returns its `status`, `headers` and parsed `body`. `path` follows `/api/hubs/`. */
-export async function fetchRest(via, method, path, { json, headers } = {}) {
+export async function fetchRest(
+  via,
+  method,
+  path,
+  { json, headers, key = ACCESS_KEY } = {},
+) {
   const url = `${via.endpoint}/api/hubs/${path}${path.includes("?") ? "&" : "?"}api-version=2024-12-01`;
   const claims = new SignJWT({ aud: url })
     .setProtectedHeader({ alg: "HS256" })
     .setExpirationTime("1h");
-  const authorization = `Bearer ${await claims.sign(Buffer.from(ACCESS_KEY))}`;
+  const authorization = `Bearer ${await claims.sign(Buffer.from(key))}`;
   const content =
     json === undefined ? {} : { "content-type": "application/json" };
   const response = await fetch(url, {

@@ -20,6 +20,7 @@ import io.netty.handler.codec.http.HttpObjectAggregator;
 import io.netty.handler.codec.http.websocketx.CloseWebSocketFrame;
 import io.netty.handler.codec.http.websocketx.CorruptedWebSocketFrameException;
 import io.netty.handler.codec.http.websocketx.TextWebSocketFrame;
+import io.netty.handler.codec.http.websocketx.WebSocketClientHandshakeException;
 import io.netty.handler.codec.http.websocketx.WebSocketClientProtocolConfig;
 import io.netty.handler.codec.http.websocketx.WebSocketClientProtocolHandler;
 import io.netty.handler.codec.http.websocketx.WebSocketFrame;
@@ -33,6 +34,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
 import java.util.concurrent.Callable;
+import java.util.concurrent.CopyOnWriteArrayList;
 
 /**
  * A reliable client with the habits of the official Java client SDK, whose package these tests do not have:
@@ -42,10 +44,11 @@ import java.util.concurrent.Callable;
  *   <li>Ack ids count from 0, and a retry keeps its id.
  *   <li>It acknowledges messages every 5 s. The timer starts again with each socket.
  *   <li>It joins its groups again after a recovery.
+ *   <li>It tries to recover after close code 4001, and asks for a URL for a new session after 1008.
  * </ul>
  *
- * Unlike the SDK it recovers and retries without long pauses, and it never opens a second session. All its state belongs
- * to one thread.
+ * Unlike the SDK it recovers and retries without long pauses, and a test fails at a second session unless it has
+ * called {@link #reconnectWith}. All its state belongs to one thread.
  */
 final class ModelClient implements AutoCloseable {
     private static final int FRAME_BYTES_MAX = 65_536;
@@ -59,12 +62,17 @@ final class ModelClient implements AutoCloseable {
     volatile int sockets;
     /** The number of requests that were answered with {@code Duplicate}. */
     volatile int duplicates;
+    /** The number of handshakes that were answered with 401. */
+    volatile int refusals;
+
+    final List<Integer> closeCodes = new CopyOnWriteArrayList<>();
 
     private final SslContext trust;
     private final List<String> groups = new ArrayList<>();
     private final List<String> messages = new ArrayList<>();
     private final Map<Long, ObjectNode> unanswered = new TreeMap<>();
     private URI url;
+    private Callable<String> urls;
     private Channel socket;
     private long nextAckId;
     private long sequenceId;
@@ -78,6 +86,11 @@ final class ModelClient implements AutoCloseable {
         this.trust = trust;
         THREAD.execute(this::dial);
         until("the connected message", () -> connectionId != null);
+    }
+
+    /** Lets it open new sessions. Each attempt takes a URL from {@code urls}. */
+    void reconnectWith(Callable<String> urls) throws Exception {
+        THREAD.submit(() -> this.urls = urls).get();
     }
 
     /** Joins a group and waits for the ack. */
@@ -108,6 +121,11 @@ final class ModelClient implements AutoCloseable {
             messages.subList(0, count).clear();
             return taken;
         }).get();
+    }
+
+    /** The number of messages that have not been taken. */
+    int waiting() throws Exception {
+        return THREAD.submit(messages::size).get();
     }
 
     /** Waits until the application has closed the connection, and returns what the client was told. */
@@ -156,6 +174,20 @@ final class ModelClient implements AutoCloseable {
         closed.addListener(ignored -> THREAD.schedule(this::dial, RECOVERY_PAUSE_MS, MILLISECONDS));
     }
 
+    private void onClose(CloseWebSocketFrame close) throws Exception {
+        int code = close.statusCode();
+        closeCodes.add(code);
+        if (code == 1000) isOver = true;
+        else if (code == 1008 && urls != null) startOver();
+        else if (code != 1001 && code != 4001) failure = "closed with " + code + " " + close.reasonText();
+    }
+
+    private void startOver() throws Exception {
+        url = URI.create(urls.call());
+        connectionId = null;
+        sequenceId = 0;
+    }
+
     private void onConnected(JsonNode message) {
         var id = message.get("connectionId").asText();
         if (connectionId != null && !connectionId.equals(id)) failure = "the connection id changed";
@@ -201,6 +233,10 @@ final class ModelClient implements AutoCloseable {
         if (socket.isActive()) socket.writeAndFlush(new TextWebSocketFrame(frame.toString()));
     }
 
+    private static boolean isUnauthorized(WebSocketClientHandshakeException refused) {
+        return refused.response() != null && refused.response().status().code() == 401;
+    }
+
     private static ObjectNode frame(String type) {
         return JSON.createObjectNode().put("type", type);
     }
@@ -214,8 +250,7 @@ final class ModelClient implements AutoCloseable {
         @Override
         protected void channelRead0(ChannelHandlerContext context, WebSocketFrame frame) throws Exception {
             if (frame instanceof CloseWebSocketFrame close) {
-                if (close.statusCode() == 1000) isOver = true;
-                else if (close.statusCode() != 1001) failure = "closed with " + close.statusCode() + " " + close.reasonText();
+                onClose(close);
                 context.close();
                 return;
             }
@@ -230,8 +265,12 @@ final class ModelClient implements AutoCloseable {
         }
 
         @Override
-        public void exceptionCaught(ChannelHandlerContext context, Throwable cause) {
+        public void exceptionCaught(ChannelHandlerContext context, Throwable cause) throws Exception {
             if (cause instanceof CorruptedWebSocketFrameException) failure = cause.toString();
+            if (cause instanceof WebSocketClientHandshakeException refused && isUnauthorized(refused)) {
+                refusals++;
+                if (urls != null) startOver();
+            }
             context.close();
         }
     }
