@@ -1,5 +1,5 @@
 /**
- * Sessions that end when their access token expires.
+ * Hubs in which the expiry of an access token acts like its revocation.
  */
 import assert from "node:assert/strict";
 import { after, describe, test } from "node:test";
@@ -30,10 +30,14 @@ const [issuer, application] = await Promise.all([
   Issuer.start(),
   Application.start("chat"),
 ]);
+const setting = page("docs/operations/security.md").block(
+  "toml",
+  "# end_session_on_token_expiry",
+);
 const toml = `session_retention_seconds = 3600
   metrics = true
   ${issuer.toml('for = ["clients"]')}
-  ${page("docs/operations/identity.md").block("toml", "end_session_on_token_expiry")}
+  ${setting.replace("# ", "")}
   ${application.toml("chat")}`;
 const gateway = await Gateway.start({ after }, { toml });
 after(() => application.stop());
@@ -68,6 +72,22 @@ async function assertEndedByExpiry(id) {
   assert.equal(event.reason, REASON);
 }
 
+/** The session waits for a renewal, so it ends only at a resume without a token. */
+async function assertRefusedAndEnded(client) {
+  assert.equal(await client.closed(), 4001);
+  await client.recover();
+  assert.equal(await client.closed(), 1008);
+  await assertEndedByExpiry(client.id);
+}
+
+/** A resume that comes just before the expiry still gets a socket. */
+async function assertEndsAfterResume(client) {
+  await client.recover();
+  if ((await client.closed()) === 4001) await client.recover();
+  assert.equal(await client.closed(), 1008);
+  await assertEndedByExpiry(client.id);
+}
+
 describe("end_session_on_token_expiry", { concurrency: true }, () => {
   test("ends simple, reliable, resumed and detached sessions, and no others", async (t) => {
     const lasting = await connect(
@@ -98,11 +118,10 @@ describe("end_session_on_token_expiry", { concurrency: true }, () => {
         return { elsewhere, simple, resumed, detached };
       },
     );
-    for (const { id } of [simple, resumed, detached])
-      await assertEndedByExpiry(id);
-    await detached.recover();
-    for (const client of [simple, resumed, detached])
-      assert.equal(await client.closed(), 1008);
+    assert.equal(await simple.closed(), 4001);
+    await assertEndedByExpiry(simple.id);
+    await assertRefusedAndEnded(resumed);
+    await assertEndsAfterResume(detached);
     await Promise.all([lasting.ping(), elsewhere.ping()]);
     assert.match(
       await (await fetch(`${gateway.endpoint}/metrics`)).text(),
@@ -121,7 +140,7 @@ describe("end_session_on_token_expiry", { concurrency: true }, () => {
         [],
       );
     });
-    assert.equal(await raw.closed(), 1008);
+    assert.equal(await raw.closed(), 4001);
   });
 
   test("allows no clock skew", async () => {
@@ -135,7 +154,7 @@ describe("end_session_on_token_expiry", { concurrency: true }, () => {
     );
   });
 
-  test("makes the official client and ours fetch a new token, open a new session and rejoin", async (t) => {
+  test("makes the official client open a new session and rejoin, while ours renews its session", async (t) => {
     const urls = (first) => {
       const tokens = [first];
       return async () =>
@@ -157,11 +176,9 @@ describe("end_session_on_token_expiry", { concurrency: true }, () => {
       return { official, own };
     });
     await assertEndedByExpiry(await official.connected(1));
-    await assertEndedByExpiry(own.ids[0]);
-    const ids = [
-      await official.connected(2),
-      await until("a new session", () => own.ids[1]),
-    ];
+    const ids = [await official.connected(2), own.ids[0]];
+    await own.publish("lobby", { text: "still here" });
+    assert.equal(new Set(own.ids).size, 1);
     await until("the rejoins", async () => {
       const members = [];
       for await (const { connectionId } of await serviceOf(gateway)
@@ -178,9 +195,7 @@ describe("end_session_on_token_expiry", { concurrency: true }, () => {
     await own.kill();
     own.toml = toml.replace("end_session_on_token_expiry = true", "");
     await own.launch();
-    await client.recover();
-    assert.equal(await client.closed(), 1008);
-    await assertEndedByExpiry(client.id);
+    await assertEndsAfterResume(client);
   });
 
   test("holds on the gateway that a session moves to", async (t) => {
@@ -193,7 +208,6 @@ describe("end_session_on_token_expiry", { concurrency: true }, () => {
       await client.recover();
       return client;
     });
-    assert.equal(await client.closed(), 1008);
-    await assertEndedByExpiry(client.id);
+    await assertRefusedAndEnded(client);
   });
 });
