@@ -652,6 +652,67 @@ test("a server sends with the token of an identity provider", async (t) => {
   assert.match(url, /^wss:.*access_token=ey/);
 });
 
+test("with the recipe for changing rights, a page gains a group, loses it, and is stopped", async (t) => {
+  const { reader, env } = await withOurClients(t);
+  await reader.paste(
+    "route.mjs",
+    page("docs/operations/security.md").block("js", "revokeTokens"),
+  );
+  await reader.paste(
+    "users.mjs",
+    `export const ann = { id: "ann", active: true, groups: ["orders"] };
+    export const currentUser = async () => ann;
+    export const rolesOf = async ({ groups }) => groups.map((group) => "webpubsub.joinLeaveGroup." + group);`,
+  );
+  await reader.paste(
+    "page.mjs",
+    `import { OncewireClient } from "oncewire-client";
+    import { Hub } from "oncewire-client/server";
+    import { GET, rightsReduced } from "./route.mjs";
+    import { ann } from "./users.mjs";
+
+    const hub = new Hub("chat");
+    const client = new OncewireClient({ getUrl: GET });
+    const proceed = () => new Promise((resolve) => process.stdin.once("data", resolve));
+    async function print(group) {
+      try {
+        for await (const { data } of client.group(group, { rewind: 10 })) console.log(group, data.text);
+      } catch (error) {
+        console.log(group, error.code ?? error.name);
+      }
+    }
+    await client.start();
+    ann.groups = ["orders", "courier"];
+    const [orders, courier] = [print("orders"), print("courier")];
+    await hub.publish("courier", { text: "near" });
+    await proceed();
+
+    ann.groups = ["orders"];
+    await rightsReduced("ann");
+    await hub.publish("courier", { text: "secret" });
+    await courier;
+    await hub.publish("orders", { text: "delivered" });
+    await proceed();
+
+    ann.active = false;
+    await rightsReduced("ann");
+    await hub.publish("orders", { text: "secret" });
+    await orders;
+    process.exit();`,
+  );
+  const running = reader.run("node page.mjs", { env });
+  for (const line of [/^courier near$/, /^orders delivered$/]) {
+    await running.printed(line);
+    running.child.stdin.write("\n");
+  }
+  assert.deepEqual(await running.done(), [
+    "courier near",
+    "courier Forbidden",
+    "orders delivered",
+    "orders AccessDeniedError",
+  ]);
+});
+
 test("a request with the two repeatability headers is executed once", async (t) => {
   const gateway = await Gateway.start(t);
   const lines = REST.block("http", "Repeatability-Request-ID")
