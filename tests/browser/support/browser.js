@@ -53,7 +53,9 @@ export class Browser {
     browser.isCluster = gateway.isCluster;
     const args = gateway.keyHash
       ? [...FLAGS, `--ignore-certificate-errors-spki-list=${gateway.keyHash}`]
-      : FLAGS;
+      : [...FLAGS];
+    // Only the headless shell needs this.
+    if (hasBackForwardCache) args.push("--enable-bfcache");
     const ignoreDefaultArgs = hasBackForwardCache
       ? ["--disable-back-forward-cache"]
       : [];
