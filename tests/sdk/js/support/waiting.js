@@ -10,6 +10,8 @@ export const PATIENCE_MS = 180_000;
 /** Timeouts are counted in timer ticks, so that a stall of the whole machine does not use them up. */
 const TURN_MS = 100;
 
+const PAUSE_MS_MIN = 5;
+
 /** The promise's value, or a failure that says what was awaited. */
 export async function within(what, promise, timeoutMs = PATIENCE_MS) {
   let timer;
@@ -27,14 +29,17 @@ export async function within(what, promise, timeoutMs = PATIENCE_MS) {
   }
 }
 
-/** Waits until `condition()` is truthy, and returns its value. */
+/**
+ * Waits until `condition()` is truthy, and returns its value. Many conditions ask a gateway or a browser, so the
+ * pause between two attempts grows to a tenth of the time already waited.
+ */
 export async function until(what, condition, timeoutMs = PATIENCE_MS) {
   for (let waited = 0; ;) {
     const value = await condition();
     if (value) return value;
     if (waited >= timeoutMs) assert.fail(`timed out: ${what}`);
     const before = Date.now();
-    await sleep(5);
+    await sleep(Math.min(Math.max(waited / 10, PAUSE_MS_MIN), TURN_MS));
     waited += Math.min(Math.max(Date.now() - before, 1), TURN_MS);
   }
 }
