@@ -28,6 +28,8 @@ const WAITED_MS = 250;
  * clients when the timeline is busy.
  */
 const PAUSE_MS_PER_ENTRY = 0.15;
+/** The pause between two drawings with reduced motion, where the picture moves only once a second. */
+const STILL_FRAME_MS = 500;
 const TEXT_ENTRIES = 14;
 
 interface Palette {
@@ -98,7 +100,8 @@ export class TimelineView {
       ) {
         this.#draw();
       }
-      requestAnimationFrame(draw);
+      if (isMotionReduced()) setTimeout(draw, STILL_FRAME_MS);
+      else requestAnimationFrame(draw);
     };
     requestAnimationFrame(draw);
   }
