@@ -68,7 +68,11 @@ export class Browser {
       await browser.chromium.close();
       assert.deepEqual(browser.errors, [], "the pages had errors");
     });
-    browser.context = await browser.chromium.newContext(contextOptions);
+    browser.context = await browser.chromium.newContext({
+      // Without a GPU, the demo's moving timeline takes a third of a core.
+      reducedMotion: "reduce",
+      ...contextOptions,
+    });
     browser.context.setDefaultTimeout(PATIENCE_MS);
     return browser;
   }

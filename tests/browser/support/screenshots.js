@@ -32,6 +32,7 @@ async function scene(size, gatewayOptions, act) {
       await Browser.launch(gateway, {
         viewport: SIZES[size],
         breaksConnections: true,
+        reducedMotion: "no-preference",
       }),
       gateway,
     );

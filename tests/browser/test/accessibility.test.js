@@ -77,7 +77,7 @@ for (const colorScheme of ["light", "dark"]) {
 
 test("the page can be operated with the keyboard alone", async (t) => {
   const gateway = await DevGateway.start(t, { store: "memory" });
-  const browser = await Browser.launch(gateway, { reducedMotion: "reduce" });
+  const browser = await Browser.launch(gateway);
   const page = await browser.page();
   await page.goto(gateway.origin);
   await page.waitForSelector('.lab[data-ready="true"]');

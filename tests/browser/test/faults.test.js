@@ -107,6 +107,7 @@ test("the tour is three presses of Enter, and fits the first screen of a phone",
   const { gateway, observer, lab } = await scene(t, {
     breaksConnections: true,
   });
+  await lab.page.emulateMedia({ reducedMotion: "no-preference" });
   await lab.page.setViewportSize({ width: 390, height: 720 });
   await lab.page.focus("#tour-1");
   for (const [index, fault] of [
