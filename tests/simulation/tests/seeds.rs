@@ -1,4 +1,7 @@
-//! The default run: 1,000 worlds must pass, and together reach every coverage path.
+//! The default run: the worlds must pass, and together reach every coverage path.
+//!
+//! It stops after 300 worlds, or as soon after as every path is reached. With `ONCEWIRE_FULL_SIZE=1`, it runs
+//! all 1,000.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -6,14 +9,36 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, reproduce_command, run};
 
-/// The first seed and the number of worlds of each kind.
-const RANGES: [(u64, u64); 2] = [(0, 600), (CLUSTER_SEEDS_FROM, 400)];
+const SINGLE_WORLDS: u64 = 600;
+const CLUSTER_WORLDS: u64 = 400;
+/// Half of them are clusters. Most mutations are caught within 150 worlds of one kind.
+const WORLDS_MIN: usize = 300;
 
 #[derive(Default)]
 struct Total {
+    worlds: usize,
     coverage: Coverage,
     checker_counts: BTreeMap<&'static str, u64>,
     failures: Vec<String>,
+}
+
+impl Total {
+    /// Returns the checks that never applied.
+    fn idle_checks(&self) -> Vec<&'static str> {
+        self.checker_counts
+            .iter()
+            // One recorder sees everything, so it needs no signals.
+            .filter(|(check, count)| **count == 0 && **check != "signals")
+            .map(|(check, _)| *check)
+            .collect()
+    }
+
+    fn is_enough(&self) -> bool {
+        std::env::var_os("ONCEWIRE_FULL_SIZE").is_none()
+            && self.worlds >= WORLDS_MIN
+            && self.coverage.missing().is_empty()
+            && self.idle_checks().is_empty()
+    }
 }
 
 #[test]
@@ -26,37 +51,39 @@ fn all_seeds_pass_and_cover_every_path() {
             scope.spawn(|| run_worker(&next, &total));
         }
     });
-    let Total {
-        coverage,
-        checker_counts,
-        failures,
-    } = total.into_inner().unwrap();
-    println!("{coverage}");
-    checker_counts
-        .iter()
-        .for_each(|(check, count)| println!("{check:60} {count:>12}"));
-    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    let total = total.into_inner().unwrap();
+    println!("{} worlds\n{}", total.worlds, total.coverage);
+    for (check, count) in &total.checker_counts {
+        println!("{check:60} {count:>12}");
+    }
+    assert!(total.failures.is_empty(), "{}", total.failures.join("\n"));
     assert_eq!(
-        coverage.missing(),
+        total.coverage.missing(),
         Vec::<&str>::new(),
         "these never happened"
     );
-    // One recorder sees everything, so it needs no signals.
-    let idle: Vec<_> = checker_counts
-        .iter()
-        .filter(|(check, count)| **count == 0 && **check != "signals")
-        .collect();
+    let idle = total.idle_checks();
     assert!(idle.is_empty(), "these checks never applied: {idle:?}");
 }
 
+/// Returns the seeds of all worlds. The two kinds take turns.
+fn seeds() -> Vec<u64> {
+    let mut seeds = Vec::new();
+    for number in 0..SINGLE_WORLDS {
+        seeds.push(number);
+        if number < CLUSTER_WORLDS {
+            seeds.push(CLUSTER_SEEDS_FROM + number);
+        }
+    }
+    seeds
+}
+
 fn run_worker(next: &AtomicUsize, total: &Mutex<Total>) {
-    let seeds: Vec<u64> = RANGES
-        .iter()
-        .flat_map(|&(first, count)| first..first + count)
-        .collect();
+    let seeds = seeds();
     while let Some(&seed) = seeds.get(next.fetch_add(1, Ordering::Relaxed)) {
         let outcome = run(seed, Trace::default());
         let Ok(mut total) = total.lock() else { return };
+        total.worlds += 1;
         total.coverage.add(&outcome.coverage);
         for (check, count) in outcome.statistics.rows() {
             *total.checker_counts.entry(check).or_default() += count;
@@ -66,6 +93,8 @@ fn run_worker(next: &AtomicUsize, total: &Mutex<Total>) {
                 "{}\nseed {seed}: {failure}",
                 reproduce_command(seed)
             ));
+        }
+        if !total.failures.is_empty() || total.is_enough() {
             next.store(seeds.len(), Ordering::Relaxed);
         }
     }
