@@ -215,30 +215,3 @@ fn run_to_completion(profile: FaultProfile, random: Random, trace: Trace) -> Out
 pub fn reproduce_command(seed: u64) -> String {
     format!("cargo run --profile sim -p oncewire-simulation -- --seed {seed}")
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_same_seed_gives_the_same_trace() {
-        for seed in (0..8).flat_map(|seed| [seed, CLUSTER_SEEDS_FROM + seed]) {
-            let [first, second] = [(); 2].map(|()| run(seed, Trace::default()));
-            assert_eq!(
-                first.trace_hash,
-                second.trace_hash,
-                "{}",
-                reproduce_command(seed)
-            );
-            assert_eq!(first.coverage, second.coverage);
-        }
-    }
-
-    #[test]
-    fn different_seeds_give_different_traces() {
-        assert_ne!(
-            run(1, Trace::default()).trace_hash,
-            run(2, Trace::default()).trace_hash
-        );
-    }
-}

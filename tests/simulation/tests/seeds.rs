@@ -66,6 +66,28 @@ fn all_seeds_pass_and_cover_every_path() {
     assert!(idle.is_empty(), "these checks never applied: {idle:?}");
 }
 
+#[test]
+fn the_same_seed_gives_the_same_trace() {
+    for seed in (0..8).flat_map(|seed| [seed, CLUSTER_SEEDS_FROM + seed]) {
+        let [first, second] = [(); 2].map(|()| run(seed, Trace::default()));
+        assert_eq!(
+            first.trace_hash,
+            second.trace_hash,
+            "{}",
+            reproduce_command(seed)
+        );
+        assert_eq!(first.coverage, second.coverage);
+    }
+}
+
+#[test]
+fn different_seeds_give_different_traces() {
+    assert_ne!(
+        run(1, Trace::default()).trace_hash,
+        run(2, Trace::default()).trace_hash
+    );
+}
+
 /// Returns the seeds of all worlds. The two kinds take turns.
 fn seeds() -> Vec<u64> {
     let mut seeds = Vec::new();
