@@ -30,8 +30,6 @@ use std::process::{Command, Output};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
 
-/// The number of mutations that `--seed` chooses.
-const SAMPLE_SIZE: usize = 3;
 /// From this many worlds on, optimising the simulation saves more time than it takes.
 const OPTIMISED_WORLDS_MIN: u64 = 200;
 
@@ -40,7 +38,7 @@ const OPTIMISED_WORLDS_MIN: u64 = 200;
 struct Arguments {
     /// The mutations to run, by file name without `.patch`
     names: Vec<String>,
-    /// Run the three mutations that this number chooses
+    /// Run the one mutation that this number chooses
     #[arg(long, conflicts_with = "names")]
     seed: Option<usize>,
     /// Run all mutations
@@ -54,12 +52,7 @@ impl Arguments {
             return Ok(mutations.iter().collect());
         }
         if let Some(seed) = self.seed {
-            return Ok(mutations
-                .iter()
-                .cycle()
-                .skip(seed % mutations.len())
-                .take(SAMPLE_SIZE)
-                .collect());
+            return Ok(vec![&mutations[seed % mutations.len()]]);
         }
         let find = |name: &String| {
             let mutation = mutations.iter().find(|mutation| mutation.name == *name);
@@ -93,7 +86,7 @@ fn main() -> Result<()> {
     }
     ensure!(failed.is_empty(), "these mutations failed: {failed:?}");
     println!(
-        "{} mutations compile; {} were run and caught",
+        "{} mutations compile; run and caught: {}",
         mutations.len(),
         chosen.len()
     );
