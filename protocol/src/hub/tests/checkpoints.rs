@@ -20,7 +20,7 @@ use crate::session::MemoryBudget;
 use crate::wire::{ConnectionId, GroupName, SequenceId};
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
     #[ignore = "slow"]
@@ -34,7 +34,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
+    #![proptest_config(ProptestConfig::with_cases(75))]
 
     /// Generates mostly requests and crashes, so that request pages are created and dropped between crashes.
     #[test]

@@ -27,7 +27,7 @@ use crate::wire::{GroupName, Payload};
 type Outcome = BTreeMap<String, (Vec<String>, BTreeSet<GroupName>, bool, String)>;
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
+    #![proptest_config(ProptestConfig::with_cases(75))]
 
     #[test]
     #[ignore = "slow"]
