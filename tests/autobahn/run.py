@@ -1,10 +1,10 @@
 """Checks the gateway's WebSocket framing with the Autobahn test suite.
 
 The suite expects an echo server, so each case is a raw client that publishes to a group that it has joined. There
-are two runs, each with its own gateway. One raises the message size limit and runs all cases except compression,
-which is not supported. The other has the default limit and also skips cases with larger messages. Any difference
-from the expected results fails, even an improvement. They are in the files next to this one, which `--update`
-rewrites.
+are two runs, each with its own gateway. One has the default message size limit, and runs all cases except those with
+larger messages and those of compression, which is not supported. The other raises the limit and runs the cases with
+larger messages. Any difference from the expected results fails, even an improvement. They are in the files next to
+this one, which `--update` rewrites.
 
 The suite needs CPython 2.7. Without it, this script prints a notice and succeeds.
 """
@@ -44,13 +44,15 @@ LARGER_THAN_1_MIB = [
 ]
 
 MIB = 1024 * 1024
+# The configuration of each run, its cases, and the exceptions among them.
 RUNS = {
     # The largest message of the suite has 16 MiB, and the client's own copy of it waits in its outbox.
     "raised-limit": (
         f"message_bytes_max = {16 * MIB}\noutbox_bytes_max = {64 * MIB}\n",
-        COMPRESSION,
+        LARGER_THAN_1_MIB,
+        [],
     ),
-    "default-limit": ("", COMPRESSION + LARGER_THAN_1_MIB),
+    "default-limit": ("", ["*"], COMPRESSION + LARGER_THAN_1_MIB),
 }
 
 
@@ -161,13 +163,15 @@ class Gateway:
             sys.exit(f"the gateway ended with {code}: {broken}")
 
 
-def measure(python: str, toml: str, exclude: list[str]) -> dict[str, dict]:
-    """The results of all cases but the excluded ones, by case."""
+def measure(
+    python: str, toml: str, cases: list[str], exclude: list[str]
+) -> dict[str, dict]:
+    """The results of the cases but the excluded ones, by case."""
     with tempfile.TemporaryDirectory(prefix="oncewire-autobahn-") as folder:
         gateway = Gateway(Path(folder), toml)
         try:
             arguments = json.dumps(
-                {"url": gateway.url(), "cases": ["*"], "exclude": exclude}
+                {"url": gateway.url(), "cases": cases, "exclude": exclude}
             )
             with (Path(folder) / "suite").open("w+") as said:
                 command = [python, str(HERE / "client.py"), str(SUITE), arguments]
