@@ -31,6 +31,8 @@
 //!   that state.
 //! * A session is the server-side state of one client. A reliable session outlives its socket: the client
 //!   can resume it on a new socket with a reconnection token, within the session's retention period.
+//! * A session has its roles from an access token. A renewal is a resume that replaces this token. A session is
+//!   suspended while it needs one: its token is revoked, or has expired and the session may not outlive it.
 //! * A sequence id numbers a message within the session that receives it. The client confirms receipt with
 //!   a sequence ack. Until then the message stays in the session's outbox.
 //! * A subscription is a durable queue of the messages of some groups. Its messages are divided into extents.
@@ -162,7 +164,8 @@
 //! ## R10: Refuse a resume only when certain
 //!
 //! A resume that is definitely refused gets HTTP 101 (the WebSocket upgrade) and then close code 1008. A
-//! resume that cannot be decided now gets HTTP 503, so that the client keeps trying.
+//! resume that cannot be decided now gets HTTP 503, so that the client keeps trying. If only its access token is
+//! refused, the close code is 4001, and the session goes on (R16).
 //!
 //! ## R11: There is only one fold
 //!

@@ -29,8 +29,8 @@ pub trait EventHandlers: Send + Sync + 'static {
     /// Returns true if the hub has a handler for `disconnected` events.
     fn has_disconnected_handler(&self, hub: &HubName) -> bool;
 
-    /// Asks the `connect` handler to accept a new session and to set its user, roles and groups. Without a
-    /// handler the session is accepted unchanged.
+    /// Asks the `connect` handler to accept a new session or a renewal, and to set its user, roles and groups.
+    /// Without a handler the request is accepted unchanged.
     fn connect(
         &self,
         request: ConnectRequest,

@@ -20,10 +20,10 @@
 //!   `features` to add one. These four know each other, because the state includes that of each feature, and a
 //!   feature's hooks get a view of the state.
 //! * `apply`: validates and applies records, a limited amount of work at a time.
-//! * `sessions`: ends sessions, and limits their rates.
+//! * `sessions`: ends and suspends sessions, and limits their rates.
 //! * `requests`: validates a client's requests, appends their records, and answers them.
 //! * `sockets`: opens sessions, and attaches and detaches their sockets.
-//! * `ownership`: moves sessions between gateways that share a log.
+//! * `ownership`: resumes sessions, and moves them between gateways that share a log.
 //! * `commands`: validates the application's requests.
 //! * `dispatch`: routes changes, timers and the outcomes of appends to the modules above.
 //! * `machine`: [`Hub`] itself.

@@ -81,7 +81,7 @@ pub(super) struct NewSessionParams {
     /// The group that the client's frames are published to. It applies only to a raw client. It is parsed for
     /// every client, because the `connect` handler may still change the subprotocol.
     pub raw_target: Option<RawTarget>,
-    /// The access token. Without one, the session counts as issued just before its `connect` handler is asked.
+    /// The access token. A client without one gets a blank token, issued just before the `connect` handler is asked.
     pub token: SessionToken,
 }
 

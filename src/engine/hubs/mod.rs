@@ -14,7 +14,7 @@
 //! handle to it and it then reports no sessions and nothing in flight. Everything acknowledged is therefore
 //! in its log, and a session that arrives meanwhile starts after the close.
 //!
-//! A hub has lasting state if it has producers or subscriptions, or if it has message ids, history or
+//! A hub has lasting state if it has producers, subscriptions or revocations, or if it has message ids, history or
 //! messages in its retained log that have not expired. Such a hub is never removed. In two cases it is not
 //! closed or evicted either:
 //!

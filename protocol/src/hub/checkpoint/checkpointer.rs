@@ -276,7 +276,7 @@ impl Checkpointer {
     }
 
     /// Returns the time at which the hub must take a step to start the next round or to save revocations, even if
-    /// nothing else happens. Returns `None` during a round, if the hub can't be checkpointed now, or if no round is needed.
+    /// nothing else happens. Returns `None` during a round, if the hub can't be checkpointed now, or if neither is needed.
     pub fn poll_timeout(&self, hub: &Hub) -> Option<Time> {
         if self.is_in_round() || !hub.can_checkpoint() {
             return None;

@@ -3,8 +3,8 @@
 use crate::hub::features::HubState;
 use crate::log::{CheckpointChange, CheckpointKey, Offset, Time};
 
-/// After a write, a further revocation waits one millisecond for each this many users that the hub remembers. The
-/// definitions list them all, so frequent revocations would otherwise keep the store busy.
+/// Sets the pause between two writes for revocations: a millisecond per this many remembered users, so at most a second.
+/// Each write lists all of those users, so frequent revocations would otherwise keep the store busy.
 const REVOKED_USERS_PER_MS: usize = 100;
 
 /// Tracks whether the stored definitions are current.

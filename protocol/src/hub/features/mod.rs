@@ -66,6 +66,7 @@ pub struct Shared {
     /// The reasons in clients' close frames, until their sessions' ends are proposed. They are here so that an idle
     /// session needs no room for one.
     pub close_reasons: BTreeMap<SessionKey, Box<str>>,
+    /// Converts the expiry of access tokens to the hub's time.
     pub clock_offset: ClockOffset,
 }
 

@@ -1,5 +1,5 @@
-//! Resumes sessions on new sockets. A single gateway decides at once. In a shared log, the order of
-//! `Attached` records determines which socket is the newest (R6):
+//! Resumes sessions on new sockets. A single gateway decides at once, except for a renewal. In a shared log,
+//! the order of `Attached` records determines which socket is the newest (R6):
 //!
 //! ```text
 //! the session's holder   the new socket gets messages    its requests are executed
@@ -142,8 +142,9 @@ fn validate_resume(
     Ok(Attach::Now(key))
 }
 
-/// Checks the token that a resume names against the session's. Returns `None` if the session's token stays and is valid.
-/// Ends a suspended session whose client names no token, because that client can't renew it.
+/// Checks the token that a resume names against the session's. Returns `None` if the session's token stays and is valid,
+/// and otherwise what the socket must wait for. Ends a suspended session whose client names no token, because that
+/// client can't renew it.
 fn check_token(
     ctx: &mut LiveContext,
     key: SessionKey,

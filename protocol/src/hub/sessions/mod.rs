@@ -1,4 +1,4 @@
-//! The decisions that this gateway makes about its sessions: when one ends, and when its requests must wait.
+//! This gateway's decisions about its sessions: when one ends or is suspended, and when its requests must wait.
 
 pub mod end;
 pub mod eviction;

@@ -1,5 +1,6 @@
 //! The unfinished steps of this boot's handoffs. A handoff moves a session between gateways: the new
-//! gateway appends an `Attached` record, and the previous owner responds with a `Released` record.
+//! gateway appends an `Attached` record, and the previous owner responds with a `Released` record. A renewal
+//! waits here for its `Attached` record too, also on a single gateway.
 
 use std::collections::BTreeMap;
 

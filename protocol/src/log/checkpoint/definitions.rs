@@ -7,8 +7,9 @@ use super::{CheckpointError, RevocationsCheckpoint, RulesCheckpoint, decode_part
 use crate::log::{Offset, Start, SubscriptionSettings};
 use crate::wire::SubscriptionName;
 
-/// A copy of a hub's rules, subscription settings, starts and revocations. It is saved at each change, and only a repair uses it.
-/// Without this copy, the loss of one record could make all later messages belong to no queue and no history.
+/// A copy of a hub's rules, subscription settings, starts and revocations. It is saved soon after each change, and only a
+/// repair uses it. Without this copy, the loss of one record could make all later messages belong to no queue and no
+/// history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DefinitionsCheckpoint {
     /// The rules.

@@ -15,7 +15,7 @@ use crate::wire::{GroupName, UserId};
 pub struct IssueTime(pub u64);
 
 impl IssueTime {
-    /// Stands for an issue time that can't be believed.
+    /// Stands for an issue time that is too far ahead to be believed.
     pub const OLDEST: Self = Self(0);
 
     /// Converts seconds since 1970-01-01 UTC.
@@ -29,7 +29,7 @@ impl IssueTime {
     }
 }
 
-/// Stands for a user id, which may be long.
+/// A hash that stands for a user id, which may be long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(transparent)]
 pub struct UserHash(u64);
@@ -43,7 +43,7 @@ impl UserHash {
     }
 }
 
-/// The access token from which a session has its roles.
+/// What a hub knows of the access token from which a session has its roles.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SessionToken {
     /// A hash of the token, which tells whether a resume names the same one.

@@ -26,7 +26,7 @@ pub(super) struct Entry<'a> {
 
 /// The entries that [`Entries::pop_run`] has removed.
 pub(super) enum Removed {
-    /// One entry, whose message had expired.
+    /// One entry, whose message had expired or been skipped.
     Expired,
     Messages {
         count: usize,

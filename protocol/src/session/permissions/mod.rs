@@ -74,8 +74,8 @@ static NO_GROUP_RULES: GroupRules = GroupRules {
 /// The approximate memory of an entry in bytes, excluding the text of its group's name.
 const LITERAL_BYTES: usize = allocation_bytes(2 * size_of::<(GroupName, bool)>());
 
-/// The most changes of one permission that a session remembers. Those that differ from its roles are fewer: each is an
-/// entry, or denies a group that a role names.
+/// The number of changes of one permission at which a session forgets those that agree with its roles. Until a renewal,
+/// the others are fewer: each is an entry, or denies a group that a role names.
 const CHANGES_MAX: usize = 3 * PERMISSION_LITERALS_MAX;
 
 /// Returns the approximate memory of an entry for this group, in bytes.

@@ -105,8 +105,8 @@ fn are_groups_within_limits(
         && group_name_bytes(all.into_iter()) <= 2 * GROUP_NAMES_BYTES_MAX
 }
 
-/// Returns true if the session's token gives it `group`, and a new token that names the sorted groups `named` and
-/// results in `permissions` does not.
+/// Returns true if a renewal takes `group` away: the current token names or allows it, the new one does neither, and the
+/// application has not granted it. `named` are the new token's groups, sorted, and `permissions` result from its roles.
 fn is_lost(
     session: &Session,
     group: &GroupName,
@@ -179,8 +179,8 @@ fn is_forbidden(
     matches!(&message.sender, Sender::Group { group, .. } if lost.contains(group))
 }
 
-/// Returns true if `body` is a join that a renewal has overtaken, and that the new token does not allow. The next renewal
-/// would take such a membership for one that the application has added, and keep it.
+/// Returns true if `body` is a join that a renewal has overtaken, and that the new token does not allow. If it took
+/// effect, later renewals would mistake the membership for one that the application has added, and keep it.
 #[inline]
 pub fn forbids_join(session: &Session, body: &Body) -> bool {
     let Body::Session(SessionRecord::Joined { groups, .. }) = body else {

@@ -106,6 +106,7 @@ impl Revocations {
         }
     }
 
+    /// Returns all revocations, oldest first, so that `merge` restores the order in which they are forgotten.
     pub fn to_checkpoint(&self) -> RevocationsCheckpoint {
         let mut aged = Vec::with_capacity(self.len());
         for (&user, &(issued_before, age)) in &self.by_user {

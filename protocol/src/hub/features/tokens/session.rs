@@ -92,7 +92,7 @@ impl TokenState {
         (self.deadline(offset)? <= now).then_some(TokenRefusal::Expired)
     }
 
-    /// Marks the token as revoked if it was issued before this time, and then returns its refusal.
+    /// Marks the token as revoked if it was issued before this time or has no issue time, and then returns its refusal.
     pub(super) fn revoke(&mut self, issued_before: IssueTime) -> Option<TokenRefusal> {
         if self.stored.token.issued_at >= Some(issued_before) {
             return None;
@@ -114,7 +114,7 @@ impl TokenState {
         }
     }
 
-    /// Returns `named_groups_bytes` for this token.
+    /// Returns the approximate memory of the groups that the token names, in bytes.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
         self.groups_bytes
