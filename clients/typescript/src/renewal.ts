@@ -105,9 +105,15 @@ export class Renewal {
     if (isNew || !this.#isUsable) this.#offered = url;
   }
 
-  /** Returns the token for a resume that is about to begin. */
-  nameToken(): string | undefined {
-    this.#named = this.#offered ?? this.#accepted;
+  /**
+   * Returns the token for a resume that follows this many failed ones. A new
+   * token needs the `connect` handler, which may be down, so every second
+   * attempt makes do with the session's own.
+   */
+  nameToken(failures: number): string | undefined {
+    const keepsToken = this.#isUsable && failures % 2 === 1;
+    const offered = keepsToken ? undefined : this.#offered;
+    this.#named = offered ?? this.#accepted;
     return this.#named?.token;
   }
 

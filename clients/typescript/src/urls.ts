@@ -132,7 +132,9 @@ export class Urls {
     const { current, codec } = this.#session;
     this.#attempts++;
     this.#isFresh = !current || (failures + 1) % RESUMES_PER_URL === 0;
-    const url = current ? this.#resumeUrl(current) : this.#openingUrl(failures);
+    const url = current
+      ? this.#resumeUrl(current, failures)
+      : this.#openingUrl(failures);
     this.#isPrefetched = false;
     return { url, codec, isResume: current !== undefined };
   }
@@ -171,7 +173,7 @@ export class Urls {
     return withParameters(url, { oncewire_rewind: opening.rewind });
   }
 
-  async #resumeUrl(session: StoredSession): Promise<string> {
+  async #resumeUrl(session: StoredSession, failures: number): Promise<string> {
     const attempt = this.#attempts;
     if (this.#renewal.needsUrl) {
       await this.#fetch();
@@ -183,7 +185,7 @@ export class Urls {
     if (attempt !== this.#attempts) throw new Error(URL_IS_LATE);
     const { storedId, receivedId } = this.#owner.sequenceIds();
     return withParameters(resumeUrlOf(session), {
-      oncewire_token: this.#renewal.nameToken(),
+      oncewire_token: this.#renewal.nameToken(failures),
       oncewire_sequence: storedId,
       // It lets the gateway notice that its log was rolled back. New messages
       // would otherwise be dropped here as redeliveries.

@@ -34,7 +34,7 @@ const FORBIDDEN = { code: "Forbidden" };
 const DENIED = { name: "AccessDeniedError" };
 
 /** These hubs have a `connect` handler. Each belongs to one test. */
-const HANDLED = ["roles", "slow", "cookie"];
+const HANDLED = ["roles", "slow", "down", "cookie"];
 const application = await Application.start(...HANDLED);
 const toml = CONFIG + HANDLED.map((name) => application.toml(name)).join("");
 const gateway = await Gateway.start({ after }, { toml });
@@ -289,6 +289,24 @@ describe("a renewal", { concurrency: true }, () => {
     await assertReceives(await open(client, "meanwhile"), "meanwhile", hub);
     await client.close();
     await application.seen("slow", 1, "disconnected");
+  });
+
+  test("that a connect handler fails does not keep the session from resuming", async (t) => {
+    const hub = hubOf("down");
+    const proxy = await proxies.open(gateway);
+    const claims = { roles: [JOIN], minutes: 1 / 60, endpoint: proxy.endpoint };
+    const client = await signIn(t, claims, { hub });
+    const reader = await open(client, "usable");
+    application.answer("down", "connect", refuse(429));
+    await until("a failed renewal", () => client.events.error.length > 0);
+    const plug = await unplug({ proxy }, client);
+    await plug();
+    await assertReceives(reader, "usable", hub);
+
+    const before = client.renewals();
+    application.answer("down", "connect", accept());
+    await until("the renewal", () => client.renewals() > before);
+    assert.deepEqual(client.events.sessionLost, []);
   });
 
   test("takes a group away that was lost offline, or whose join has lost its ack", async (t) => {
