@@ -255,16 +255,21 @@ test("the hooks of a lost group end with Forbidden, and a 403 closes the client"
   );
 
   // A hook that is mounted anew gets the right back, without a call from the server.
+  // The ended hook `answer` reads the same group, and stays as it is.
   scene.roles = roles;
   await scene.publish(1);
-  await page.show("ada", { connection: calls.connection, plain: calls.plain });
+  const { connection, plain, answer, room } = calls;
+  await page.show("ada", { connection, plain, answer });
   await page.expect(() => "room" in results, false);
-  await page.show("ada", {
-    connection: calls.connection,
-    plain: calls.plain,
-    room: calls.room,
-  });
+  await page.show("ada", { connection, plain, answer, room });
   await page.expect(() => results.room?.messages.length, 1);
+  await page.expect(() => results.answer.error?.code, "Forbidden");
+
+  // Its unmount does not disturb the new one.
+  await page.show("ada", { connection, plain, room });
+  await page.expect(() => "answer" in results, false);
+  await scene.publish(2);
+  await page.expect(shown, [1, 2]);
 
   scene.roles = null;
   await scene.hub.revokeTokens("ada");

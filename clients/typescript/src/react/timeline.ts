@@ -59,6 +59,9 @@ export class Source {
   readonly #group: string;
   readonly #rewind: number;
   readonly #key: string;
+  readonly #listeners = new Set<() => void>();
+  /** The timeline of those listeners. */
+  #subscribed: Timeline | undefined;
 
   constructor(
     client: OncewireClient | undefined,
@@ -78,16 +81,20 @@ export class Source {
     if (!this.#client) return () => {};
     const open = timelines.get(this.#client) ?? new Map<string, Timeline>();
     timelines.set(this.#client, open);
-    const timeline =
-      open.get(this.#key) ??
-      new Timeline(this.#client, this.#group, this.#rewind);
-    open.set(this.#key, timeline);
+    let timeline = this.#timeline();
+    if (!timeline) {
+      timeline = new Timeline(this.#client, this.#group, this.#rewind);
+      open.set(this.#key, timeline);
+    }
+    this.#subscribed = timeline;
+    this.#listeners.add(listener);
     timeline.listeners.add(listener);
     return () => {
-      if (!timeline.listeners.delete(listener) || timeline.listeners.size > 0) {
-        return;
-      }
-      open.delete(this.#key);
+      if (!timeline.listeners.delete(listener)) return;
+      this.#listeners.delete(listener);
+      if (this.#listeners.size === 0) this.#subscribed = undefined;
+      if (timeline.listeners.size > 0) return;
+      if (open.get(this.#key) === timeline) open.delete(this.#key);
       timeline.close();
     };
   };
@@ -98,8 +105,14 @@ export class Source {
     await this.#timeline()?.loadOlder(fetchHistory);
   }
 
+  /**
+   * A timeline that has ended keeps its readers, but gets no new ones, because
+   * the right to its group may be back.
+   */
   #timeline(): Timeline | undefined {
-    return this.#client && timelines.get(this.#client)?.get(this.#key);
+    if (this.#subscribed) return this.#subscribed;
+    const shared = this.#client && timelines.get(this.#client)?.get(this.#key);
+    return shared?.snapshot.failure ? undefined : shared;
   }
 }
 
