@@ -61,6 +61,8 @@ export class Groups {
    */
   #postponed: (() => void)[] | undefined = [];
   #isClosed = false;
+  /** Why the client has stopped, unless the application has stopped it. */
+  #failure: Error | undefined;
 
   constructor(journal: Journal, requests: Requests, owner: GroupsOwner) {
     this.#context = {
@@ -129,8 +131,8 @@ export class Groups {
     const frame = joinFrame(name, options);
     this.#context.requests.check(frame);
     if (this.#isClosed) {
-      listener.onEnd?.();
-      const error = new ClosedError("the client has stopped");
+      listener.onEnd?.(this.#failure);
+      const error = this.#failure ?? new ClosedError("the client has stopped");
       return { setMetadata: () => Promise.reject(error), close: ignore };
     }
     const membership = this.#membership(name);
@@ -324,6 +326,7 @@ export class Groups {
    */
   close(keep: boolean, failure?: Error): void {
     this.#isClosed = true;
+    this.#failure = failure;
     clearTimeout(this.#leaveTimer);
     for (const membership of this.#memberships.values()) {
       membership.endHandles(failure);

@@ -458,6 +458,7 @@ describe("a renewal", { concurrency: true }, () => {
         Promise.all(waits.map((wait) => assert.rejects(wait, DENIED))),
       );
       await assert.rejects(client.join("denied"), DENIED);
+      await assert.rejects(client.group("denied").ready, DENIED);
       assert.deepEqual(
         [client.status, client.events.error.at(-1).name],
         ["closed", DENIED.name],
