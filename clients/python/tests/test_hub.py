@@ -195,6 +195,9 @@ def test_bad_arguments_are_errors(hub):
     for error, call in [
         (TypeError, lambda: hub.client_url(roles="webpubsub.sendToGroup")),
         (ValueError, lambda: hub.client_url(user="")),
+        (ValueError, lambda: hub.client_url(user=".")),
+        (ValueError, lambda: hub.client_url(user="..")),
+        (ValueError, lambda: hub.client_url(user=" ")),
         (ValueError, lambda: hub.client_url(issued_at=without_zone)),
         (TypeError, lambda: hub.client_url(issued_at=1.5)),
         (ValueError, lambda: hub.revoke_tokens("")),
