@@ -43,7 +43,7 @@ mod text;
 use std::sync::Arc;
 
 pub use evaluate::set_bit_indexes;
-use program::{BoolNode, Program, TextNode};
+use program::{BoolNode, NumberNode, Program, TextNode};
 
 /// The maximum length of a filter, in bytes.
 pub const FILTER_BYTES_MAX: usize = 16 * 1024;
@@ -201,6 +201,17 @@ impl Filter {
     /// Returns the distinct group names that the filter tests as literals, such as `a` for `'a' in groups`.
     pub fn groups(&self) -> impl ExactSizeIterator<Item = &str> {
         self.program.groups.iter().map(|name| &**name)
+    }
+
+    /// Returns true if the filter's result can depend on a connection's groups.
+    pub fn tests_groups(&self) -> bool {
+        let Program {
+            bool_nodes,
+            numbers,
+            ..
+        } = &*self.program;
+        let is_test = |node| matches!(node, &BoolNode::InGroup(_) | &BoolNode::InGroupNamed(_));
+        bool_nodes.iter().any(is_test) || numbers.contains(&NumberNode::GroupCount)
     }
 
     /// Returns the group name at position `index` of those that `Filter::groups` yields.

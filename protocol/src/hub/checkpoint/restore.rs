@@ -298,11 +298,13 @@ impl NeededMessages {
             let MessageCheckpoint {
                 message,
                 expires_at,
+                filter,
             } = MessageCheckpoint::decode(stored.clone())?;
-            Ok(Some(SharedMessage::new(
+            Ok(Some(SharedMessage::with_filter(
                 *message_ref,
                 message,
                 expires_at,
+                filter,
                 budget,
             )))
         };

@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
+use crate::filter::{Filter, Subject};
 use crate::hub::base::ids::SessionKey;
 use crate::hub::features::{routes, streams};
 use crate::hub::input::NewToken;
@@ -134,13 +135,18 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
         steps += DELIVERY_STEPS + cost / MATCH_COST_PER_STEP;
         is_lost(&session, group, &renewal.groups, &permissions)
     });
-    session
-        .outbox
-        .lock()
-        .skip(|message| is_forbidden(message, &lost, &permissions));
     for group in &lost {
         session.leave(group);
     }
+    session.outbox.lock().skip(|message| {
+        if let Some(filter) = message.filter() {
+            steps += DELIVERY_STEPS * (filter.groups().len() + filter.cost());
+            if needs_lost_group(filter, &session, &lost) {
+                return true;
+            }
+        }
+        is_forbidden(message, &lost, &permissions)
+    });
 
     let mut joined = renewal.groups.clone();
     joined.retain(|group| !session.features.token.names(group));
@@ -161,8 +167,46 @@ fn groups_in_use(session: &Session) -> BTreeSet<GroupName> {
         if let Sender::Group { group, .. } = &message.message().sender {
             groups.insert(group.clone());
         }
+        if let Some(filter) = message.filter() {
+            groups.extend(filter.groups().filter_map(|name| GroupName::new(name).ok()));
+        }
     }
     groups
+}
+
+/// Returns true if `filter` would select the session only if it were still in the groups that it has `lost`.
+fn needs_lost_group(filter: &Filter, session: &Session, lost: &BTreeSet<GroupName>) -> bool {
+    !lost.is_empty()
+        && !filter.selects(&session)
+        && filter.selects(&WithLostGroups { session, lost })
+}
+
+/// A session as a filter has seen it before its renewal.
+struct WithLostGroups<'a> {
+    session: &'a Session,
+    lost: &'a BTreeSet<GroupName>,
+}
+
+impl Subject for WithLostGroups<'_> {
+    fn connection_id(&self) -> &str {
+        self.session.connection_id()
+    }
+
+    fn user_id(&self) -> Option<&str> {
+        self.session.user_id()
+    }
+
+    fn protocol(&self) -> Option<&str> {
+        self.session.protocol()
+    }
+
+    fn group_count(&self) -> usize {
+        self.session.group_count() + self.lost.len()
+    }
+
+    fn is_in_group(&self, group: &str) -> bool {
+        self.session.is_in_group(group) || self.lost.contains(group)
+    }
 }
 
 /// Returns true if a waiting message is from a group that is `lost`, or is a job that `permissions` don't allow.

@@ -66,6 +66,7 @@ fn the_encoding_of_messages_is_stable() {
     let part = |message, expires_at| MessageCheckpoint {
         message,
         expires_at,
+        filter: None,
     };
     let parts = [
         ("from-group", part(message(), Some(Time(0)))),
