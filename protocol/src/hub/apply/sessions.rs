@@ -1,7 +1,7 @@
 //! Applies the records that open sessions, publish to them, and move them from one boot to another.
 
 use crate::hub::base::messages::MessageSource;
-use crate::hub::features::Features;
+use crate::hub::features::{Features, routes};
 use crate::hub::state::context::{ApplyContext, Change, EndCause};
 use crate::log::{ClusterRecord, Opened, Ownership, Published, Release, SessionRecord};
 
@@ -21,6 +21,7 @@ pub fn apply_session_record(
             }
             ctx.update_session(|session| {
                 for group in groups {
+                    routes::apply_client_join(session, group);
                     session.join(group, metadata.as_ref());
                 }
             });

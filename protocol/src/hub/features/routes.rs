@@ -28,6 +28,12 @@ use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken};
 
 // Records
 
+/// Called right before a session joins a group at its client's request.
+#[inline]
+pub fn apply_client_join(session: &mut Session, group: &GroupName) {
+    tokens::renewal::note_join(session, group);
+}
+
 impl Features {
     /// Applies a feature's record to the sessions, and to the state that is kept per chunk.
     pub fn apply(&mut self, ctx: &mut ApplyContext) {

@@ -31,4 +31,8 @@ pub struct TokenCheckpoint {
     /// True if it is not the one that opened the session.
     #[n(3)]
     pub is_renewed: bool,
+    /// The groups that the session is in only by a permission that the application has granted, sorted. It may have left
+    /// some of them.
+    #[n(4)]
+    pub by_grant: Vec<GroupName>,
 }

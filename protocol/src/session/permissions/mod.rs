@@ -215,6 +215,11 @@ impl Permissions {
         self.join_leave.groups().changes.get(group) == Some(&true)
     }
 
+    /// Returns true if the application has granted or denied the permission to join `group`.
+    pub fn has_join_change(&self, group: &GroupName) -> bool {
+        self.join_leave.groups().changes.contains_key(group)
+    }
+
     /// Like `match_cost`, for joining `group`.
     pub(crate) fn join_cost(&self, group: &GroupName) -> usize {
         self.join_leave.match_cost(group.as_str().len())

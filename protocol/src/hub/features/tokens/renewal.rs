@@ -97,7 +97,7 @@ fn are_groups_within_limits(
     }
     let mut all = BTreeSet::from_iter(groups);
     for group in session.groups.iter() {
-        if !is_lost(session, group, groups, permissions) {
+        if permissions.has_join_grant(group) || !is_withdrawn(session, group, groups, permissions) {
             all.insert(group);
         }
     }
@@ -106,18 +106,29 @@ fn are_groups_within_limits(
         && group_name_bytes(all.into_iter()) <= 2 * GROUP_NAMES_BYTES_MAX
 }
 
-/// Returns true if a renewal takes `group` away: the current token names or allows it, the new one does neither, and the
-/// application has not granted it. `named` are the new token's groups, sorted, and `permissions` result from its roles.
-fn is_lost(
+/// Returns true if the session is in `group` by its token or by a grant, and a new token that names the sorted groups
+/// `named` and results in `permissions` does not give it that group. Only a grant can then keep it there.
+fn is_withdrawn(
     session: &Session,
     group: &GroupName,
     named: &[GroupName],
     permissions: &Permissions,
 ) -> bool {
-    let is_kept = named.binary_search(group).is_ok()
-        || permissions.has_join_role(group)
-        || permissions.has_join_grant(group);
-    !is_kept && (session.features.token.names(group) || session.permissions.has_join_role(group))
+    if named.binary_search(group).is_ok() || permissions.has_join_role(group) {
+        return false;
+    }
+    let token = &session.features.token;
+    token.names(group) || token.is_by_grant(group) || session.permissions.has_join_role(group)
+}
+
+/// Notes a client's join that only a grant allows, so that a renewal does not take it for one by the application.
+#[inline]
+pub fn note_join(session: &mut Session, group: &GroupName) {
+    let permissions = &session.permissions;
+    // The grant may have been taken back since the join was validated.
+    if permissions.has_join_change(group) && !permissions.has_join_role(group) {
+        session.features.token.add_by_grant(group, &session.groups);
+    }
 }
 
 /// Applies a renewal, except for its joins: replaces the token and the roles, leaves the groups that are lost, and
@@ -129,12 +140,20 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
     };
     let permissions = session.permissions.with_roles(&renewal.roles);
     let mut steps = DELIVERY_STEPS * session.outbox.lock().message_count();
-    let mut lost = groups_in_use(&session);
-    lost.retain(|group| {
-        let cost = session.permissions.join_cost(group) + permissions.join_cost(group);
+    let mut lost = BTreeSet::new();
+    let mut by_grant = Vec::new();
+    for group in groups_in_use(&session) {
+        let cost = session.permissions.join_cost(&group) + permissions.join_cost(&group);
         steps += DELIVERY_STEPS + cost / MATCH_COST_PER_STEP;
-        is_lost(&session, group, &renewal.groups, &permissions)
-    });
+        if !is_withdrawn(&session, &group, &renewal.groups, &permissions) {
+            continue;
+        }
+        if permissions.has_join_grant(&group) {
+            by_grant.push(group);
+        } else {
+            lost.insert(group);
+        }
+    }
     for group in &lost {
         session.leave(group);
     }
@@ -150,7 +169,7 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
 
     let mut joined = renewal.groups.clone();
     joined.retain(|group| !session.features.token.names(group));
-    session.features.token.renew(renewal);
+    session.features.token.renew(renewal, by_grant);
     session.permissions = permissions;
     session.producer = producer.map(Box::new);
     if let Some(state) = &renewal.state {

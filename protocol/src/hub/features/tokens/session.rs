@@ -4,7 +4,7 @@ use super::TokenRefusal;
 use crate::log::{
     IssueTime, Opened, Renewal, SessionIdentity, SessionToken, Time, TokenCheckpoint, TokenStamp,
 };
-use crate::session::group_name_bytes;
+use crate::session::{Memberships, group_name_bytes};
 use crate::wire::{GroupName, allocation_bytes};
 
 /// The amount by which the wall clock is ahead of a hub's time, in milliseconds. Tokens expire by the wall clock.
@@ -42,6 +42,7 @@ impl TokenState {
             groups,
             is_revoked: false,
             is_renewed: false,
+            by_grant: Vec::new(),
         };
         Self::restore(&opened.identity, stored)
     }
@@ -49,7 +50,7 @@ impl TokenState {
     pub fn restore(identity: &SessionIdentity, stored: TokenCheckpoint) -> Self {
         Self {
             stamp: TokenStamp::new(identity.user_id.as_ref(), &stored.token),
-            groups_bytes: named_groups_bytes(&stored.groups),
+            groups_bytes: named_groups_bytes(&stored.groups) + named_groups_bytes(&stored.by_grant),
             stored,
             timer: None,
         }
@@ -79,6 +80,25 @@ impl TokenState {
         self.stored.groups.binary_search(group).is_ok()
     }
 
+    /// Returns true if the session has joined `group`, or stayed in it, only because the application had granted that.
+    pub(super) fn is_by_grant(&self, group: &GroupName) -> bool {
+        self.stored.by_grant.binary_search(group).is_ok()
+    }
+
+    /// Notes a join that only a grant allows. Forgets the groups that the session has left, once they are the majority.
+    pub(super) fn add_by_grant(&mut self, group: &GroupName, memberships: &Memberships) {
+        let by_grant = &mut self.stored.by_grant;
+        if by_grant.len() > 2 * memberships.len() {
+            self.groups_bytes -= named_groups_bytes(by_grant);
+            by_grant.retain(|group| memberships.contains(group));
+            self.groups_bytes += named_groups_bytes(by_grant);
+        }
+        if let Err(index) = by_grant.binary_search(group) {
+            by_grant.insert(index, group.clone());
+            self.groups_bytes += named_groups_bytes(&by_grant[index..=index]);
+        }
+    }
+
     /// Returns the hub's time from which the session needs a newer token, if there is one.
     pub fn deadline(&self, offset: ClockOffset) -> Option<Time> {
         Some(offset.to_hub_time(self.stored.token.expires_at?))
@@ -101,14 +121,15 @@ impl TokenState {
         Some(TokenRefusal::of_revoked(&self.stored.token))
     }
 
-    pub(super) fn renew(&mut self, renewal: &Renewal) {
+    pub(super) fn renew(&mut self, renewal: &Renewal, by_grant: Vec<GroupName>) {
+        self.groups_bytes = named_groups_bytes(&renewal.groups) + named_groups_bytes(&by_grant);
         self.stored = TokenCheckpoint {
             token: renewal.token,
             groups: renewal.groups.as_slice().into(),
             is_revoked: false,
             is_renewed: true,
+            by_grant,
         };
-        self.groups_bytes = named_groups_bytes(&renewal.groups);
         if let Some(stamp) = &mut self.stamp {
             stamp.issued_at = renewal.token.issued_at;
         }

@@ -140,6 +140,28 @@ fn grants_and_denials_of_the_application_outlast_tokens() {
 }
 
 #[test]
+fn a_membership_that_rests_on_a_grant_ends_with_the_first_renewal_after_the_grant() {
+    for first_roles in [&[][..], &[JOIN_A]] {
+        let mut world = World::new();
+        let ann = world.open_ann(token(1, first_roles));
+        world.change_rule("ann", Permission::JoinLeaveGroup, "a", true);
+        add_ann(&mut world, "s");
+        world.round_trip(&ann, join(1, "a"));
+        let ann = world.renew(&ann, token(2, &[]));
+        assert_eq!(world.read_frames(&ann), ["renewed [a s]"]);
+
+        for name in ["a", "s"] {
+            world.change_rule("ann", Permission::JoinLeaveGroup, name, false);
+        }
+        world.revoke_before(3);
+        world.send_each(&["a1", "s1"]);
+        world.restart_from_checkpoint();
+        let ann = world.renew(&ann, token(3, &[]));
+        assert_eq!(world.read_texts(&ann), ["renewed [s]", "s1"]);
+    }
+}
+
+#[test]
 fn a_join_that_a_renewal_overtakes_keeps_no_right() {
     let mut cluster = Cluster::new(2);
     let ann = cluster.open_with(A, session_with("ann", token(1, &[JOIN_A])));

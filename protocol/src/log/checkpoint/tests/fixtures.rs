@@ -423,6 +423,7 @@ fn session() -> SessionCheckpoint {
             groups: [group("lobby")].into(),
             is_revoked: true,
             is_renewed: false,
+            by_grant: vec![group("g")],
         },
         sequence_ids: SequenceIdGenerator {
             last: 9,
