@@ -207,7 +207,8 @@ fn confirm_attachment(ctx: &mut LiveContext, key: SessionKey) {
         ..
     } = ctx.sessions[key].identity.clone();
     if add_socket(ctx, &connection_id, None) {
-        propose_attached(ctx, connection_id, subprotocol, None);
+        let options = current_token(ctx, key);
+        propose_attached(ctx, connection_id, subprotocol, None, options);
     }
 }
 
@@ -219,8 +220,22 @@ fn wait_for_record(
 ) {
     let connection_id = request.connection_id.clone();
     let subprotocol = request.subprotocol;
+    let (renewal, options) = match (renewal, ctx.sessions.key_of(&connection_id)) {
+        (Some((renewal, options)), _) => (Some(renewal), options),
+        (None, Some(key)) if request.options.token_id.is_some() => (None, current_token(ctx, key)),
+        (None, _) => (None, RecordOptions::default()),
+    };
     if add_socket(ctx, &connection_id, Some(request)) {
-        propose_attached(ctx, connection_id, subprotocol, renewal);
+        propose_attached(ctx, connection_id, subprotocol, renewal, options);
+    }
+}
+
+/// Returns the options by which an `Attached` record is ignored if the session's token, as this gateway knows it, has been
+/// revoked. The record would otherwise take the session from a socket that has renewed it.
+fn current_token(ctx: &LiveContext, key: SessionKey) -> RecordOptions {
+    RecordOptions {
+        token: ctx.sessions[key].features.token.stamp(),
+        ..RecordOptions::default()
     }
 }
 
@@ -245,20 +260,16 @@ fn propose_attached(
     ctx: &mut LiveContext,
     connection_id: ConnectionId,
     subprotocol: Subprotocol,
-    renewal: Option<PreparedRenewal>,
+    renewal: Option<Box<Renewal>>,
+    options: RecordOptions,
 ) {
-    let (renewal, options) = renewal.unzip();
     let purpose = Purpose::Attach(connection_id.clone());
     let attached = ClusterRecord::Attached {
         connection_id,
         subprotocol,
         renewal,
     };
-    ctx.propose_with(
-        Body::Cluster(attached),
-        options.unwrap_or_default(),
-        purpose,
-    );
+    ctx.propose_with(Body::Cluster(attached), options, purpose);
 }
 
 /// Continues a resume once the `Attached` record of the session `id` is resolved. `outcome` is `Ok` if the

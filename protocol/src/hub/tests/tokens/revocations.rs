@@ -174,6 +174,27 @@ fn a_lagging_gateway_renews_nothing_with_a_revoked_token_and_takes_over_nothing(
 }
 
 #[test]
+fn a_lagging_gateway_that_takes_the_revoked_token_for_the_current_one_takes_over_nothing() {
+    // The first gateway lags either as a stranger to the session, or as its former holder.
+    for opener in [A, B] {
+        let mut cluster = Cluster::new(2);
+        let ann = cluster.open_with(opener, session_with("ann", token(1, &[])));
+        cluster[B].command(revoke("ann", 2));
+        cluster.store_next_append(B);
+        let renewal = cluster[B].request_renewal(&ann, naming(&["a"], token(2, &[])));
+        cluster.store_next_append(B);
+        cluster.catch_up(B);
+        let renewed = cluster.take_resumed_client(B, &ann, renewal);
+        cluster[A].request_renewal(&ann, token(1, &[]));
+        assert_eq!(cluster.store_next_append(A), ["ann attached"]);
+        cluster
+            .execute(B, send_action(to_group("a"), "a1"))
+            .unwrap();
+        assert_eq!(cluster[B].read_texts(&renewed), ["renewed [a]", "a1"]);
+    }
+}
+
+#[test]
 fn a_lagging_gateway_does_not_end_a_session_that_has_been_renewed_elsewhere() {
     let mut cluster = Cluster::new(2);
     let ann = cluster.open_with(A, session_with("ann", token(1, &[])));
