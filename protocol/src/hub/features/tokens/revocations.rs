@@ -30,8 +30,8 @@ const USER_BYTES: usize = 80;
 pub struct Revocations {
     /// Each user's `issued_before`, and the user's key in `by_age`.
     by_user: BTreeMap<UserHash, (IssueTime, u64)>,
-    /// The users, in the order of their last revocation.
-    by_age: BTreeMap<u64, UserHash>,
+    /// The same revocations, in the order in which they were last made.
+    by_age: BTreeMap<u64, Revocation>,
     /// The number of revocations that have been added, which is the next key in `by_age`.
     count: u64,
     /// The latest `issued_before` among the forgotten revocations. No older token opens or renews a session.
@@ -85,13 +85,19 @@ impl Revocations {
             self.by_age.remove(&age);
         }
         self.by_user.insert(user, (issued_before, self.count));
-        self.by_age.insert(self.count, user);
+        self.by_age.insert(
+            self.count,
+            Revocation {
+                user,
+                issued_before,
+            },
+        );
         self.count += 1;
         if self.by_user.len() > REVOKED_USERS_MAX
             && let Some((_, oldest)) = self.by_age.pop_first()
-            && let Some((forgotten, _)) = self.by_user.remove(&oldest)
         {
-            self.floor = self.floor.max(forgotten);
+            self.by_user.remove(&oldest.user);
+            self.floor = self.floor.max(oldest.issued_before);
         }
     }
 
@@ -108,19 +114,8 @@ impl Revocations {
 
     /// Returns all revocations, oldest first, so that `merge` restores the order in which they are forgotten.
     pub fn to_checkpoint(&self) -> RevocationsCheckpoint {
-        let mut aged = Vec::with_capacity(self.len());
-        for (&user, &(issued_before, age)) in &self.by_user {
-            aged.push((
-                age,
-                Revocation {
-                    user,
-                    issued_before,
-                },
-            ));
-        }
-        aged.sort_unstable_by_key(|(age, _)| *age);
         RevocationsCheckpoint {
-            users: aged.into_iter().map(|(_, revocation)| revocation).collect(),
+            users: self.by_age.values().copied().collect(),
             floor: self.floor,
         }
     }
