@@ -116,10 +116,10 @@ fn is_for_same_user(new: &SessionToken, current: &SessionToken, user_id: Option<
     new.subject == current.subject || new.subject == user_id.map(UserHash::of)
 }
 
-/// Returns true if the handler has decided against the client. A timeout or a rate limit on the way to it has not.
+/// Returns true if the handler has decided against the client. Other statuses, such as 404 and 429, often come from a proxy
+/// in front of it, for example during a deployment.
 fn is_refusal(error: ConnectError) -> bool {
-    const UNDECIDED: [StatusCode; 2] = [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS];
-    matches!(error, ConnectError::Refused(status) if !UNDECIDED.iter().any(|other| *other == status))
+    matches!(error, ConnectError::Refused(400 | 401 | 403))
 }
 
 /// Ends a session whose renewal the handler has refused, and returns the answer to its resume.

@@ -220,6 +220,7 @@ async fn a_failure_of_connect_postpones_a_renewal_and_its_refusal_ends_the_sessi
     for status in [
         StatusCode::INTERNAL_SERVER_ERROR,
         StatusCode::TOO_MANY_REQUESTS,
+        StatusCode::NOT_FOUND,
     ] {
         handler.answer(status, json!({}));
         let result = deployment.try_renew(&id, &issued_at(2)).await;
