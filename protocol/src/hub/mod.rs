@@ -65,6 +65,7 @@ pub use base::ids::{AppendId, CommandId, OpenId, SessionKey};
 pub use base::retry_order::{RETRIES_MAX, RETRY_WAIT_MS, STRICT_RETRY_WAIT_MS};
 pub use base::space::{FreeSpace, PAGE_OVERHEAD_BYTES, SpaceReport, SpaceUse, StoreSpace};
 pub use base::stats::{Stats, StreamStats, Traffic};
+pub use base::token_refusal::TokenRefusal;
 pub use checkpoint::checkpointer::{CheckpointStep, Checkpointer};
 pub use checkpoint::config::{CheckpointConfig, StoragePressure};
 pub use checkpoint::restore::{CheckpointLoader, MessageResolver, RestoredHub};

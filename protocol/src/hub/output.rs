@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use super::base::ids::{AppendId, CommandId, OpenId};
-use super::features::exports::{BacklogFull, BacklogRead, PRODUCERS_MAX, Sweep, TokenRefusal};
+use super::base::token_refusal::TokenRefusal;
+use super::features::exports::{BacklogFull, BacklogRead, PRODUCERS_MAX, Sweep};
 use super::input::{CallId, MEMBERSHIPS_PER_REQUEST_MAX, SessionHandle};
 use crate::log::{
     Disconnected, EndReason, EventId, EventSubject, Page, Position, PresenceNotification, Record,

@@ -45,12 +45,8 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     if !ctx.role.is_live() {
         return ctx.refuse_open(open_id, OpenError::Unavailable);
     }
-    if let Err(refusal) = ctx
-        .state
-        .tokens
-        .check_token(identity.user_id.as_ref(), &access_token)
-    {
-        return ctx.refuse_open(open_id, OpenError::Token(refusal));
+    if let Err(error) = routes::check_token(ctx, identity.user_id.as_ref(), &access_token) {
+        return ctx.refuse_open(open_id, error);
     }
     let groups: BTreeSet<GroupName> = groups.into_iter().collect();
     if !is_within_group_limits(groups.iter(), ctx.config.groups_per_session_max) {

@@ -14,6 +14,7 @@ mod new_session;
 mod renewal;
 mod request;
 mod resume;
+mod resume_failure;
 
 use std::sync::Arc;
 

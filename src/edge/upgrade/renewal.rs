@@ -9,7 +9,7 @@ use oncewire_protocol::wire::{Close, ConnectionId, UserId};
 use super::Handshake;
 use super::connect_event::{accepted_roles, build_renewal_event};
 use super::request::{NewSessionParams, ResumeParams, verify};
-use super::resume::Failure;
+use super::resume_failure::Failure;
 use crate::auth::TokenError;
 use crate::edge::refusal::Refusal;
 use crate::engine::{self, Action, ConnectError, HubHandle};

@@ -12,27 +12,12 @@ use oncewire_protocol::hub::{NewToken, OpenError};
 use oncewire_protocol::wire::{Close, ReconnectionToken};
 
 use super::request::{ResumeParams, SubprotocolSelection};
+use super::resume_failure::Failure;
 use super::{AttachedClient, Handshake, Outcome, renewal};
 use crate::auth::ReconnectionError;
 use crate::edge::refusal::Refusal;
 use crate::engine::HubHandle;
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
-
-/// The reason why a resume gets no session.
-pub(super) enum Failure {
-    /// The session can never be resumed.
-    Session(RecoveryRefusal),
-    /// The session needs another access token. The socket is closed with this frame.
-    Token(Close),
-    /// The resume can't be decided now.
-    Undecided(Refusal),
-}
-
-impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        Self::Undecided(refusal)
-    }
-}
 
 /// Resumes a session and counts the result.
 pub(super) async fn resume(

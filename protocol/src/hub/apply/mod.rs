@@ -18,13 +18,11 @@ use super::base::class::{RecordClass, classify};
 use super::base::ids::SessionKey;
 use super::base::messages::MessageSource;
 use super::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
-use super::features::tokens::renewal::forbids_join;
-use super::features::{Features, HubState};
+use super::features::{Features, HubState, routes};
 use super::state::context::ApplyContext;
 use super::state::session::Session;
 use super::state::table::SessionTable;
 use crate::log::{Body, MessageRecord, Offset, Record};
-use crate::session::Rejection;
 
 /// Decides whether the next record of the log takes effect, and applies it to the hub-wide state.
 /// `recipients` holds the sessions that the record addresses.
@@ -79,8 +77,10 @@ fn validate_for_session(record: &Record, session: Option<&Session>) -> Verdict {
     {
         return Verdict::Ignored(IgnoreReason::ConditionFailed);
     }
-    if session.is_some_and(|session| forbids_join(session, &record.body)) {
-        return Verdict::Ignored(IgnoreReason::Rejected(Rejection::RoleLost));
+    if let Some(session) = session
+        && let Some(rejection) = routes::rejection_by(session, &record.body)
+    {
+        return Verdict::Ignored(IgnoreReason::Rejected(rejection));
     }
     Verdict::TakesEffect
 }

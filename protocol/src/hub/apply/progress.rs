@@ -5,7 +5,6 @@ use super::bulk::BulkProgress;
 use crate::hub::base::class::RecordClass;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::base::verdict::ValidatedRecord;
-use crate::hub::features::tokens::revocations;
 use crate::hub::features::{Features, routes};
 use crate::hub::state::context::ApplyContext;
 use crate::log::Offset;
@@ -62,7 +61,7 @@ impl Progress {
         match self {
             Self::Selection(progress) => progress.advance(ctx, features, steps),
             Self::Messages(next_part) => routes::deliver_messages(ctx, next_part, steps),
-            Self::Revocation(next) => revocations::advance(ctx, next, steps),
+            Self::Revocation(next) => routes::apply_revocation(ctx, next, steps),
         }
     }
 }

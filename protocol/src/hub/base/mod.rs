@@ -14,4 +14,5 @@ pub mod retry_order;
 pub mod space;
 pub mod stats;
 pub mod timer;
+pub mod token_refusal;
 pub mod verdict;

@@ -15,8 +15,10 @@ pub(super) struct DefinitionsWriter {
     covered_offset: Option<Offset>,
     /// The offset of the last start that has been written.
     started_at: Option<Offset>,
-    /// The version of the revocations that have been written, and the time until which a newer one waits.
-    revocations: (u64, Time),
+    /// The version of the revocations that have been written.
+    revocations_version: u64,
+    /// The time until which a newer version waits.
+    revocations_due_at: Time,
     /// True if the last write must be repeated.
     is_in_doubt: bool,
     /// After a failed write, the time of the next attempt.
@@ -28,7 +30,8 @@ impl DefinitionsWriter {
         Self {
             covered_offset,
             started_at: None,
-            revocations: (0, Time(0)),
+            revocations_version: 0,
+            revocations_due_at: Time(0),
             is_in_doubt: false,
             retry_at: None,
         }
@@ -53,8 +56,7 @@ impl DefinitionsWriter {
 
     /// Returns the time at which the revocations are to be written, if they have changed.
     pub fn revocations_due_at(&self, state: &HubState) -> Option<Time> {
-        let (version, due_at) = self.revocations;
-        (state.tokens.version() != version).then_some(due_at)
+        (state.revocations_version() != self.revocations_version).then_some(self.revocations_due_at)
     }
 
     /// Returns the change that stores the definitions in `state`, which has applied the log up to `applied`.
@@ -70,8 +72,9 @@ impl DefinitionsWriter {
         };
         self.covered_offset = Some(covered_offset);
         self.started_at = state.last_needed_start();
-        let pause_ms = (state.tokens.len() / REVOKED_USERS_PER_MS) as u64;
-        self.revocations = (state.tokens.version(), now.plus_ms(pause_ms));
+        let pause_ms = (state.revoked_user_count() / REVOKED_USERS_PER_MS) as u64;
+        self.revocations_version = state.revocations_version();
+        self.revocations_due_at = now.plus_ms(pause_ms);
         self.is_in_doubt = false;
         save_definitions(state, covered_offset)
     }
@@ -84,7 +87,7 @@ impl DefinitionsWriter {
     pub fn on_write_failed(&mut self, retry_at: Time) {
         self.is_in_doubt = true;
         self.retry_at = Some(retry_at);
-        self.revocations.1 = self.revocations.1.max(retry_at);
+        self.revocations_due_at = self.revocations_due_at.max(retry_at);
     }
 }
 

@@ -5,6 +5,16 @@ use super::state::State as _;
 use crate::log::{DefinitionsCheckpoint, HubCheckpoint, Offset};
 
 impl HubState {
+    /// Returns a number that grows with each revocation.
+    pub fn revocations_version(&self) -> u64 {
+        self.tokens.version()
+    }
+
+    /// Returns the number of users whose revocations the definitions list.
+    pub fn revoked_user_count(&self) -> usize {
+        self.tokens.len()
+    }
+
     /// Returns the rules, the settings of the subscriptions, the starts and the revocations.
     pub fn definitions(&self) -> DefinitionsCheckpoint {
         let mut hub = HubCheckpoint::default();

@@ -37,6 +37,4 @@ pub use super::subscriptions::state::SUBSCRIPTIONS_MAX;
 pub use super::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
 pub use super::subscriptions::sweep::Sweep;
 pub use super::subscriptions::workers::WORKERS_MAX;
-pub use super::tokens::TokenRefusal;
-pub use super::tokens::revocations::REVOKED_USERS_MAX;
 pub use super::tokens::session::ClockOffset;

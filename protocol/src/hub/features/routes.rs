@@ -15,18 +15,29 @@ use crate::hub::base::ids::{AppendId, SessionKey};
 use crate::hub::base::proposals::FeaturePurpose;
 use crate::hub::base::timer::FeatureTimer;
 use crate::hub::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
-use crate::hub::input::{CallId, EventError, HandlerResponse, Input, ResumeOptions};
+use crate::hub::input::{CallId, EventError, HandlerResponse, Input, NewToken, ResumeOptions};
 use crate::hub::output::OpenError;
-use crate::hub::state::context::{ApplyContext, LiveContext};
+use crate::hub::state::context::{ApplyContext, LiveContext, RecordOptions};
 use crate::hub::state::session::Session;
 use crate::log::{
     AckRecord, Body, FailureCertainty, LogEpoch, MessageRecord, Renewal, Rewind, RewindError,
-    RewindPlan, WebhookRecord,
+    RewindPlan, SessionToken, WebhookRecord,
 };
 use crate::session::{AckFloorQueue, AppendOutcome, OutboxLimits, Rejection, Request};
-use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken};
+use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken, UserId};
 
 // Records
+
+/// Returns the reason why the session that a record names rejects it, if it does.
+#[inline]
+pub fn rejection_by(session: &Session, body: &Body) -> Option<Rejection> {
+    tokens::renewal::forbids_join(session, body).then_some(Rejection::RoleLost)
+}
+
+/// Applies a revocation to its sessions from index `next` on, as far as `steps` allow. Returns true once it is complete.
+pub fn apply_revocation(ctx: &mut ApplyContext, next: &mut usize, steps: &mut usize) -> bool {
+    tokens::revocations::advance(ctx, next, steps)
+}
 
 /// Called right before a session joins a group at its client's request.
 #[inline]
@@ -248,6 +259,27 @@ pub fn position_of_new_session(
     opened: &Body,
 ) -> Option<Box<PositionFields>> {
     positions::of_new_session(ctx, session, opened)
+}
+
+/// Checks the token of a new session of `user_id`.
+pub fn check_token(
+    ctx: &LiveContext,
+    user_id: Option<&UserId>,
+    token: &SessionToken,
+) -> Result<(), OpenError> {
+    ctx.state
+        .tokens
+        .check_token(user_id, token)
+        .map_err(OpenError::Token)
+}
+
+/// Checks a session's new token. Returns the renewal, and the other fields of its record.
+pub fn prepare_renewal(
+    ctx: &mut LiveContext,
+    key: SessionKey,
+    new: &NewToken,
+) -> Result<(Box<Renewal>, RecordOptions), OpenError> {
+    tokens::renewal::prepare(ctx, key, new)
 }
 
 /// Called when any socket has been attached.

@@ -9,7 +9,7 @@ use super::retry_guard::session::RetryGuard;
 use super::streams::pending::PendingStreams;
 use super::streams::session::SessionStreams;
 use super::subscriptions::backpressure::Admission;
-use super::tokens::session::TokenState;
+use super::tokens::session::{TokenState, named_groups_bytes};
 use super::{HubRules, HubState, Shared};
 use crate::hub::base::config::HubConfig;
 use crate::log::{MessageRef, Opened, Proposer, SessionCheckpoint, Time};
@@ -50,6 +50,11 @@ impl SessionFeatures {
         let mut features = Self::default();
         *features.token = TokenState::new(opened);
         features
+    }
+
+    /// Returns the `memory_bytes` of the session that this record would open.
+    pub fn initial_bytes(opened: &Opened) -> usize {
+        named_groups_bytes(&opened.groups)
     }
 
     /// Takes the features' state out of a session's checkpoint. `find` returns the messages that it refers to.

@@ -3,6 +3,7 @@
 use crate::hub::base::holder_counts::HolderCounts;
 use crate::hub::base::ids::{CommandId, SessionKey};
 use crate::hub::base::proposals::Purpose;
+use crate::hub::base::token_refusal::TokenRefusal;
 use crate::hub::features::audit;
 use crate::hub::features::dedup::requests::Lookup;
 use crate::hub::features::history::buffers::{HistorySize, HistoryView};
@@ -13,7 +14,6 @@ use crate::hub::features::streams::append::{AppendError, AppendStep, StreamAppen
 use crate::hub::features::subscriptions::listing::Backlogs;
 use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::features::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
-use crate::hub::features::tokens::TokenRefusal;
 use crate::hub::input::SessionHandle;
 use crate::hub::machine::Hub;
 use crate::hub::output::CommandResult;

@@ -29,7 +29,6 @@ use crate::hub::base::ids::SessionKey;
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::verdict::{Condition, ValidatedRecord};
 use crate::hub::features::routes;
-use crate::hub::features::tokens::renewal;
 use crate::hub::input::ResumeRequest;
 use crate::hub::output::OpenError;
 use crate::hub::sessions::{end, expiry};
@@ -156,7 +155,7 @@ fn check_token(
     if named_id.is_some_and(|id| id != token.current().id) {
         // Without `new_token`, the session has been renewed since the driver looked. The client's retry gets further.
         let new_token = request.new_token.as_ref().ok_or(OpenError::Unavailable)?;
-        let renewal = renewal::prepare(ctx, key, new_token)?;
+        let renewal = routes::prepare_renewal(ctx, key, new_token)?;
         return Ok(Some(Attach::AfterRenewal(renewal)));
     }
     let Some(refusal) = token.refusal(ctx.now, ctx.shared.clock_offset) else {

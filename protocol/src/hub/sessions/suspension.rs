@@ -5,7 +5,7 @@
 use super::end;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::Timer;
-use crate::hub::features::tokens::TokenRefusal;
+use crate::hub::base::token_refusal::TokenRefusal;
 use crate::hub::state::context::LiveContext;
 use crate::hub::state::session::Phase;
 

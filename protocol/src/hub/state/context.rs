@@ -21,8 +21,8 @@ use crate::hub::base::messages::MessageSource;
 use crate::hub::base::proposals::{Proposal, Proposals, Purpose};
 use crate::hub::base::stats::Stats;
 use crate::hub::base::timer::Timers;
+use crate::hub::base::token_refusal::TokenRefusal;
 use crate::hub::base::verdict::ValidatedRecord;
-use crate::hub::features::tokens::TokenRefusal;
 use crate::hub::features::{HubRules, HubState, Shared};
 use crate::hub::output::{OpenError, Output};
 use crate::log::{

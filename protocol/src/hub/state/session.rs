@@ -7,7 +7,6 @@ use parking_lot::Mutex;
 use crate::hub::base::retry_order::RetryOrder;
 use crate::hub::base::verdict::Condition;
 use crate::hub::features::session::SessionFeatures;
-use crate::hub::features::tokens::session::named_groups_bytes;
 use crate::log::{
     DeliveryCounts, Disconnected, EndReason, EventSubject, MemberState, MessageRef, Offset, Opened,
     Ownership, Permission, ProducerEpoch, SessionCheckpoint, SessionIdentity, Time, chunk_of,
@@ -197,7 +196,7 @@ impl Session {
     /// outbox.
     pub fn initial_state_bytes(opened: &Opened) -> usize {
         opened.groups.iter().map(membership_bytes).sum::<usize>()
-            + named_groups_bytes(&opened.groups)
+            + SessionFeatures::initial_bytes(opened)
             + Permissions::from_roles(&opened.roles).memory_bytes()
             + opened
                 .identity

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::TokenRefusal;
+use crate::hub::base::token_refusal::TokenRefusal;
 use crate::hub::base::verdict::IgnoreReason;
 use crate::hub::features::HubState;
 use crate::hub::features::state::{Entry, State, StoredState};

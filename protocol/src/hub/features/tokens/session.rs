@@ -1,6 +1,6 @@
 //! A session's access token.
 
-use super::TokenRefusal;
+use crate::hub::base::token_refusal::TokenRefusal;
 use crate::log::{
     IssueTime, Opened, Renewal, SessionIdentity, SessionToken, Time, TokenCheckpoint, TokenStamp,
 };

@@ -1,0 +1,22 @@
+//! The ways in which a resume can fail.
+
+use oncewire_protocol::wire::Close;
+
+use crate::edge::refusal::Refusal;
+use crate::telemetry::RecoveryRefusal;
+
+/// The reason why a resume gets no session.
+pub(super) enum Failure {
+    /// The session can never be resumed.
+    Session(RecoveryRefusal),
+    /// The session needs another access token. The socket is closed with this frame.
+    Token(Close),
+    /// The resume can't be decided now.
+    Undecided(Refusal),
+}
+
+impl From<Refusal> for Failure {
+    fn from(refusal: Refusal) -> Self {
+        Self::Undecided(refusal)
+    }
+}
