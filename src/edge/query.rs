@@ -35,7 +35,7 @@ pub(super) struct Query<'a> {
     /// The token that authorizes the resume.
     pub reconnection_token: Option<Cow<'a, str>>,
     /// The `oncewire_token` of a resume: the client's current access token.
-    pub resume_token: Option<Cow<'a, str>>,
+    pub oncewire_token: Option<Cow<'a, str>>,
     /// The `webpubsub_mode` of a raw client: `sendEvent` or `sendToGroup`.
     mode: Option<Cow<'a, str>>,
     /// The group to publish to in `sendToGroup` mode.
@@ -96,7 +96,7 @@ impl<'a> Query<'a> {
             ("webpubsub_mode", &mut self.mode),
             ("group", &mut self.group),
             ("noEcho", &mut self.no_echo),
-            ("oncewire_token", &mut self.resume_token),
+            ("oncewire_token", &mut self.oncewire_token),
             ("oncewire_sequence", &mut self.sequence),
             ("oncewire_received", &mut self.received),
             ("oncewire_guard", &mut self.guard),
@@ -145,7 +145,7 @@ impl<'a> Query<'a> {
             acknowledged: id(self.sequence.as_deref(), "oncewire_sequence")?,
             received: id(self.received.as_deref(), "oncewire_received")?,
             is_guard_off,
-            token_id: self.resume_token.as_deref().map(token_id),
+            token_id: self.oncewire_token.as_deref().map(token_id),
         })
     }
 

@@ -122,7 +122,7 @@ impl Dispatcher<'_> {
             features.on_change(ctx, &change);
             match change {
                 Change::Added(key) => sockets::on_session_added(ctx, key),
-                Change::Suspended(key, refusal) => suspension::suspend(ctx, key, refusal),
+                Change::TokenRevoked(key, refusal) => suspension::suspend(ctx, key, refusal),
                 Change::Ended(ended) => {
                     expiry.remove(ended.key);
                     end::on_session_ended(ctx, *ended);

@@ -341,7 +341,7 @@ impl From<Rejection> for CommandResult {
             Rejection::StreamOutOfStep => Err(CommandError::Outdated),
             Rejection::NoMemory
             | Rejection::CompanionGroup
-            | Rejection::Revoked
+            | Rejection::TokenRevoked
             | Rejection::RoleLost => Err(CommandError::Unavailable),
             Rejection::Subscription(error) => Err(error.into()),
         }

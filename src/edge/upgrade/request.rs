@@ -213,7 +213,7 @@ fn parse_resume(
             hub,
             connection_id: ConnectionId::new(connection_id),
             reconnection_token: token.clone().into_owned(),
-            access_token: query.resume_token.as_deref().map(str::to_owned),
+            access_token: query.oncewire_token.as_deref().map(str::to_owned),
             options: query.resume_options()?,
         }));
     }

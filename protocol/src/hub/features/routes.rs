@@ -245,7 +245,7 @@ pub fn plan_opening(
 
 /// Returns the error for a socket whose `Opened` or `Attached` record the fold has ignored, if a feature is the cause.
 pub fn open_error(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<OpenError> {
-    if validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::Revoked)) {
+    if validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::TokenRevoked)) {
         let refusal = tokens::revocations::refusal_of(&validated.record.body);
         return Some(OpenError::Token(refusal));
     }

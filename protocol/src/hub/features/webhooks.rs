@@ -289,7 +289,7 @@ fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
             close_reason.as_deref().unwrap_or(reason_text(*reason)),
         ),
         EndCause::Closed { message, notify } => (notify.then_some(last_number)?, message.as_str()),
-        EndCause::Revoked { notify, .. } => (
+        EndCause::TokenRevoked { notify, .. } => (
             notify.then_some(last_number)?,
             reason_text(EndReason::TokenRevoked),
         ),

@@ -339,7 +339,7 @@ fn check_behind_hole(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason
     let is_certain = matches!(
         reason,
         IgnoreReason::DuplicateRequest(_)
-            | IgnoreReason::Rejected(Rejection::DuplicateMessage | Rejection::Revoked)
+            | IgnoreReason::Rejected(Rejection::DuplicateMessage | Rejection::TokenRevoked)
     );
     if is_certain || !is_publish {
         return Err(reason);

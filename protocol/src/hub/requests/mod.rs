@@ -247,7 +247,7 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
             end::close_for_refusal(ctx, key, CloseRequest::Now(Close::RAW_SEND_REFUSED));
         }
     }
-    if let AppendOutcome::Rejected(Rejection::Revoked, _) = outcome {
+    if let AppendOutcome::Rejected(Rejection::TokenRevoked, _) = outcome {
         drop_renewed_socket(ctx, key);
     }
     respond_to_resolved(ctx, key);

@@ -185,7 +185,7 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
                 ctx.role.is_live_as(notifier),
             )
         }
-        EndCause::Revoked { refusal, .. } => {
+        EndCause::TokenRevoked { refusal, .. } => {
             ctx.wakers.extend(outbox.refuse_token(refusal.to_close()));
             (Some(refusal.to_end_reason()), ctx.role.is_live_as(notifier))
         }

@@ -242,7 +242,7 @@ pub enum Change {
         is_by_client: bool,
     },
     /// A reliable session's token has been revoked.
-    Suspended(SessionKey, TokenRefusal),
+    TokenRevoked(SessionKey, TokenRefusal),
     /// A record of this principal will cause further records or notifications.
     Caused(Principal, Caused),
     /// A boot has started, a boot is gone, a new boot has replaced an old one, or the leader has resigned.
@@ -279,7 +279,7 @@ pub enum EndCause {
     /// The application closed it. The client receives `message`.
     Closed { message: String, notify: bool },
     /// The application revoked its token, and it can't resume with another.
-    Revoked { refusal: TokenRefusal, notify: bool },
+    TokenRevoked { refusal: TokenRefusal, notify: bool },
     /// The boot that held the session is gone, and the session can't be resumed on another boot.
     BootGone { notify: bool },
 }

@@ -14,7 +14,7 @@ pub enum Rejection {
     /// The session's producer epoch is not the current one.
     Fenced,
     /// The token that allowed the record has been revoked since.
-    Revoked,
+    TokenRevoked,
     /// The record is a join, which the session's new token does not allow.
     RoleLost,
     /// The record's stream has ended, or expects another part number than the one in the record.
@@ -82,7 +82,7 @@ impl Rejection {
                 ErrorName::Stale,
                 "This producer has been replaced or removed. Nothing was changed or published.",
             ),
-            Self::Revoked => (
+            Self::TokenRevoked => (
                 ErrorName::InternalServerError,
                 "The access token has been revoked. The request may be sent again with a newer one.",
             ),

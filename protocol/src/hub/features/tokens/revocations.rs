@@ -145,7 +145,7 @@ impl State for Revocations {
         let is_new_token =
             matches!(body, Body::Session(SessionRecord::Opened(_))) || body.renewal().is_some();
         if revocations.is_revoked(stamp) || (is_new_token && revocations.is_below_floor(stamp)) {
-            return Err(IgnoreReason::Rejected(Rejection::Revoked));
+            return Err(IgnoreReason::Rejected(Rejection::TokenRevoked));
         }
         Ok(())
     }
@@ -182,9 +182,9 @@ pub fn advance(ctx: &mut ApplyContext, next: &mut usize, steps: &mut usize) -> b
             && let Some(refusal) = session.features.token.revoke(revocation.issued_before)
         {
             if session.identity.subprotocol.is_reliable() {
-                ctx.report(Change::Suspended(key, refusal));
+                ctx.report(Change::TokenRevoked(key, refusal));
             } else {
-                ctx.end_session(key, EndCause::Revoked { refusal, notify });
+                ctx.end_session(key, EndCause::TokenRevoked { refusal, notify });
             }
         }
         *steps = steps.saturating_sub(INDEXING_STEPS + ctx.sessions.take_steps());
