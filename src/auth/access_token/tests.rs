@@ -65,9 +65,38 @@ fn verify_claims(changes: Value) -> Result<ClientClaims, TokenError> {
     verify(&token(&hs256(), &claims(changes), PRIMARY))
 }
 
+/// Returns the claims of a token that has only `aud` and `exp`.
+fn minimal_claims() -> ClientClaims {
+    ClientClaims {
+        times: TokenTimes {
+            issued_at: None,
+            expires_at: Some(Time((NOW + 3600) * 1000)),
+        },
+        ..ClientClaims::default()
+    }
+}
+
+#[test]
+fn iat_counts_to_the_microsecond_and_as_oldest_if_it_is_too_far_ahead() {
+    let issued_at = |iat| verify_claims(json!({"iat": iat})).unwrap().times.issued_at;
+    let latest = NOW + CLOCK_SKEW_SECONDS;
+    assert_eq!(
+        issued_at(json!(1_900_000_000.123)),
+        Some(IssueTime(issued_now().0 + 123_000))
+    );
+    assert_eq!(
+        issued_at(json!(latest)),
+        Some(IssueTime::from_unix_seconds(latest))
+    );
+    for iat in [json!(latest + 1), json!(1e300), json!(-1)] {
+        assert_eq!(issued_at(iat), Some(IssueTime::OLDEST));
+    }
+    assert_eq!(issued_at(json!("now")), None);
+}
+
 #[test]
 fn a_minimal_token_is_an_anonymous_user_without_roles() {
-    assert_eq!(verify_claims(json!({})), Ok(ClientClaims::default()));
+    assert_eq!(verify_claims(json!({})), Ok(minimal_claims()));
 }
 
 #[test]
@@ -400,7 +429,7 @@ fn roles_and_groups_are_a_string_or_a_list() {
 #[test]
 fn other_claims_are_ignored() {
     let claims = verify_claims(json!({"group": "g", "roles": ["r"], "scope": {"deep": [1, 2]}}));
-    assert_eq!(claims, Ok(ClientClaims::default()));
+    assert_eq!(claims, Ok(minimal_claims()));
 }
 
 #[test]
@@ -442,7 +471,10 @@ fn a_signed_token_verifies_for_its_lifetime() {
         user_id: Some("ann".into()),
         roles: vec!["r1".into(), "r2".into()],
         groups: vec!["g".into()],
-        times: Default::default(),
+        times: TokenTimes {
+            issued_at: Some(issued_now()),
+            expires_at: Some(Time((NOW + 60) * 1000)),
+        },
     };
     assert_eq!(
         keys.verify_client_token(&token, &audience, NOW),

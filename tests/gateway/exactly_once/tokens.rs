@@ -18,7 +18,9 @@ const SECOND: f64 = 1_577_836_800.0;
 /// Returns a token of ann without roles.
 fn issued_at(millisecond: u32) -> Token {
     let iat = SECOND + f64::from(millisecond) / 1000.0;
-    Token::bare().named("ann").claim("iat", json!(iat))
+    let token = Token::bare().named("ann").claim("iat", json!(iat));
+    // The default would make each call return another token.
+    token.claim("exp", json!(4_000_000_000_u64))
 }
 
 impl Deployment {
@@ -131,7 +133,7 @@ async fn a_token_that_is_refused_in_a_resume_takes_over_nothing_and_ends_nothing
     }
     let mut bob = deployment.open(&Token::user("bob")).await;
     bob.expect(publish("g", 1, "a"), "ok").await;
-    assert_eq!(ann.texts().await, ["a"]);
+    assert_eq!(ann.message().await["data"], "a");
 }
 
 #[tokio::test]
@@ -233,7 +235,7 @@ async fn a_failure_of_connect_postpones_a_renewal_and_its_refusal_ends_the_sessi
         .await
         .expect_close(4001)
         .await;
-    assert!(ann.texts().await.is_empty());
+    ann.expect(publish("g", 1, "still open"), "Forbidden").await;
 
     deployment
         .name_token(&id, &issued_at(2))
