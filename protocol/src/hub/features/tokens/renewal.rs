@@ -139,7 +139,7 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
         return Vec::new();
     };
     let permissions = session.permissions.with_roles(&renewal.roles);
-    let mut steps = DELIVERY_STEPS * session.outbox.lock().message_count();
+    let mut steps = skipping_steps(&session);
     let mut lost = BTreeSet::new();
     let mut by_grant = Vec::new();
     for group in groups_in_use(&session) {
@@ -158,11 +158,10 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
         session.leave(group);
     }
     session.outbox.lock().skip(|message| {
-        if let Some(filter) = message.filter() {
-            steps += DELIVERY_STEPS * (filter.groups().len() + filter.cost());
-            if needs_lost_group(filter, &session, &lost) {
-                return true;
-            }
+        if let Some(filter) = message.filter()
+            && needs_lost_group(filter, &session, &lost)
+        {
+            return true;
         }
         is_forbidden(message, &lost, &permissions)
     });
@@ -177,6 +176,18 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
     }
     ctx.sessions.add_steps(steps);
     joined
+}
+
+/// Returns the cost of checking the messages that wait for a session, in steps of the fold.
+fn skipping_steps(session: &Session) -> usize {
+    let mut checks = 0;
+    for (_, message) in session.outbox.lock().unacknowledged() {
+        checks += 1;
+        if let Some(filter) = message.filter() {
+            checks += filter.groups().len() + filter.cost();
+        }
+    }
+    DELIVERY_STEPS * checks
 }
 
 /// Returns the groups that a session is in, and those from which messages wait for it, since it may have left some.
