@@ -85,7 +85,11 @@ impl<'a> MessageSource<'a> {
         let sent = match self {
             Self::Sent(sent) => sent,
             Self::Transaction(transaction) => &transaction.items.get(part as usize)?.message,
-            _ => return None,
+            Self::Published(_)
+            | Self::Presence(_)
+            | Self::Reply(_)
+            | Self::Streamed(_)
+            | Self::Assigned(_) => return None,
         };
         let filter = sent.selection.filter.as_ref()?;
         filter.tests_groups().then(|| Box::new(filter.clone()))
