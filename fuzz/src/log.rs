@@ -149,6 +149,7 @@ fn outcome(hub: &mut Hub, names: &[(String, Subprotocol)]) -> Outcome {
             subprotocol: *subprotocol,
             token: ReconnectionToken("token".to_owned()),
             has_waited: true,
+            new_token: None,
             options: ResumeOptions::default(),
         };
         hub.handle(Time(0), Input::Resume(resuming));
