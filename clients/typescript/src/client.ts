@@ -490,6 +490,7 @@ export class OncewireClient {
   ): Promise<Presence> {
     checkOptions(options, ["suffix"]);
     const { suffix = "!presence" } = options;
+    if (this.#denial) throw this.#denial;
     if (this.#stopped) throw new ClosedError("the client has stopped");
     this.#allowUnread();
     return this.#watchers.watch(group + suffix, (presence) =>

@@ -459,6 +459,7 @@ describe("a renewal", { concurrency: true }, () => {
       );
       await assert.rejects(client.join("denied"), DENIED);
       await assert.rejects(client.group("denied").ready, DENIED);
+      await assert.rejects(client.watch("denied"), DENIED);
       assert.deepEqual(
         [client.status, client.events.error.at(-1).name],
         ["closed", DENIED.name],
