@@ -7,30 +7,30 @@ pub mod history;
 pub mod leaders;
 mod message_ids;
 pub mod presence;
+mod session;
 pub mod streams;
 pub mod subscriptions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use oncewire_protocol::filter::Subject;
 use oncewire_protocol::log::{
     AckRecord, Audience, Body, BootId, ClusterRecord, CommandRecord, Configured, HistoryRecord,
-    Invoked, MessageRecord, MessageRef, NodeName, NotificationsSent, Offset, PresenceMessage,
-    ProducerEpoch, Record, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord,
-    Streamed, Time, WebhookRecord,
+    MessageRecord, MessageRef, NodeName, NotificationsSent, Offset, PresenceMessage, ProducerEpoch,
+    Record, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord, Streamed, Time,
+    WebhookRecord,
 };
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, GroupName, Message, MessageDetail, Metadata, PayloadKind, StreamPart,
-    Subprotocol,
+    ConnectionId, GroupName, Message, MessageDetail, Metadata, PayloadKind, StreamPart,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::coverage::Path;
-use history::{Entry, EntryState, History, Rewound};
+use history::{Entry, EntryState, History};
 use leaders::Leaders;
 use message_ids::MessageIds;
 use presence::Presence;
+pub use session::{Execution, Session};
 use streams::Streams;
 use subscriptions::{Applied, Subscriptions, matches};
 
@@ -173,79 +173,6 @@ struct Gateway {
     boot: BootId,
     is_live: bool,
     changed_at: Offset,
-}
-
-/// The history of a session.
-pub struct Session {
-    id: ConnectionId,
-    subprotocol: Subprotocol,
-    pub groups: BTreeSet<GroupName>,
-    /// The groups that `Presence` knows it to be in.
-    reported_groups: BTreeSet<GroupName>,
-    pub opened_at: Offset,
-    opened_by: BootId,
-    /// Its holders, each with the offset from which it held the session. The end of the session is `None`.
-    holders: Vec<(Offset, Option<BootId>)>,
-    /// The messages that it must receive.
-    pub deliveries: Vec<Delivery>,
-    /// The results of its rewinds, by the offset of the join.
-    pub rewinds: BTreeMap<Offset, Rewound>,
-    /// The requests that took effect or were suppressed.
-    pub requests: BTreeMap<AckId, Execution>,
-    /// The stored invocations, by the hash of their id.
-    pub invocations: BTreeMap<u64, Invoked>,
-    /// The first payload of each of its transactions.
-    pub transactions: Vec<Bytes>,
-}
-
-impl Session {
-    /// Returns true if `boot` held the session at any offset from `first` to `last`.
-    pub fn was_held_by(&self, boot: BootId, first: Option<Offset>, last: Option<Offset>) -> bool {
-        let count_until = |limit| {
-            self.holders
-                .partition_point(|(offset, _)| Some(*offset) <= limit)
-        };
-        let holders = &self.holders[count_until(first).saturating_sub(1)..count_until(last)];
-        holders.iter().any(|(_, holder)| *holder == Some(boot))
-    }
-
-    fn is_selected_by(&self, selection: &Selection) -> bool {
-        let is_addressed = || match &selection.audience {
-            Audience::All => true,
-            Audience::Group(group) => self.groups.contains(group),
-            Audience::Connection(id) => *id == self.id,
-            Audience::User(_) => false,
-        };
-        !self.is_ended()
-            && is_addressed()
-            && !selection.excluded.contains(&self.id)
-            && selection
-                .filter
-                .as_ref()
-                .is_none_or(|filter| filter.selects(self))
-    }
-
-    fn is_ended(&self) -> bool {
-        matches!(self.holders.last(), Some((_, None)))
-    }
-
-    /// Moves the session to a holder, or ends it. An ended session stays ended.
-    fn set_holder(&mut self, offset: Offset, holder: Option<BootId>) {
-        if !self.is_ended() {
-            self.holders.push((offset, holder));
-        }
-    }
-}
-
-/// The circumstances in which a request's record was applied.
-#[derive(Debug, Clone, Copy)]
-pub struct Execution {
-    pub offset: Offset,
-    /// The world's time when the record became durable.
-    pub at_us: u64,
-    pub is_guard_on: bool,
-    /// The offset of the request that this one was suppressed as a retry of.
-    pub original: Option<Offset>,
 }
 
 impl Oracle {
@@ -871,27 +798,5 @@ fn rewind_in(body: &Body) -> Option<&RewindPlan> {
         Body::Session(SessionRecord::Joined { rewind, .. })
         | Body::Command(CommandRecord::Added { rewind, .. }) => rewind.as_deref(),
         _ => None,
-    }
-}
-
-impl Subject for Session {
-    fn connection_id(&self) -> &str {
-        self.id.as_str()
-    }
-
-    fn user_id(&self) -> Option<&str> {
-        None
-    }
-
-    fn protocol(&self) -> Option<&str> {
-        None
-    }
-
-    fn group_count(&self) -> usize {
-        self.groups.len()
-    }
-
-    fn is_in_group(&self, group: &str) -> bool {
-        self.groups.contains(group)
     }
 }

@@ -1,0 +1,106 @@
+//! The oracle's sessions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use oncewire_protocol::filter::Subject;
+use oncewire_protocol::log::{Audience, BootId, Invoked, Offset, Selection};
+use oncewire_protocol::wire::{AckId, ConnectionId, GroupName, Subprotocol};
+
+use super::Delivery;
+use super::history::Rewound;
+
+/// The history of a session.
+pub struct Session {
+    pub(super) id: ConnectionId,
+    pub(super) subprotocol: Subprotocol,
+    pub groups: BTreeSet<GroupName>,
+    /// The groups that `Presence` knows it to be in.
+    pub(super) reported_groups: BTreeSet<GroupName>,
+    pub opened_at: Offset,
+    pub(super) opened_by: BootId,
+    /// Its holders, each with the offset from which it held the session. The end of the session is `None`.
+    pub(super) holders: Vec<(Offset, Option<BootId>)>,
+    /// The messages that it must receive.
+    pub deliveries: Vec<Delivery>,
+    /// The results of its rewinds, by the offset of the join.
+    pub rewinds: BTreeMap<Offset, Rewound>,
+    /// The requests that took effect or were suppressed.
+    pub requests: BTreeMap<AckId, Execution>,
+    /// The stored invocations, by the hash of their id.
+    pub invocations: BTreeMap<u64, Invoked>,
+    /// The first payload of each of its transactions.
+    pub transactions: Vec<Bytes>,
+}
+
+impl Session {
+    /// Returns true if `boot` held the session at any offset from `first` to `last`.
+    pub fn was_held_by(&self, boot: BootId, first: Option<Offset>, last: Option<Offset>) -> bool {
+        let count_until = |limit| {
+            self.holders
+                .partition_point(|(offset, _)| Some(*offset) <= limit)
+        };
+        let holders = &self.holders[count_until(first).saturating_sub(1)..count_until(last)];
+        holders.iter().any(|(_, holder)| *holder == Some(boot))
+    }
+
+    pub(super) fn is_selected_by(&self, selection: &Selection) -> bool {
+        let is_addressed = || match &selection.audience {
+            Audience::All => true,
+            Audience::Group(group) => self.groups.contains(group),
+            Audience::Connection(id) => *id == self.id,
+            Audience::User(_) => false,
+        };
+        !self.is_ended()
+            && is_addressed()
+            && !selection.excluded.contains(&self.id)
+            && selection
+                .filter
+                .as_ref()
+                .is_none_or(|filter| filter.selects(self))
+    }
+
+    pub(super) fn is_ended(&self) -> bool {
+        matches!(self.holders.last(), Some((_, None)))
+    }
+
+    /// Moves the session to a holder, or ends it. An ended session stays ended.
+    pub(super) fn set_holder(&mut self, offset: Offset, holder: Option<BootId>) {
+        if !self.is_ended() {
+            self.holders.push((offset, holder));
+        }
+    }
+}
+
+/// The circumstances in which a request's record was applied.
+#[derive(Debug, Clone, Copy)]
+pub struct Execution {
+    pub offset: Offset,
+    /// The world's time when the record became durable.
+    pub at_us: u64,
+    pub is_guard_on: bool,
+    /// The offset of the request that this one was suppressed as a retry of.
+    pub original: Option<Offset>,
+}
+
+impl Subject for Session {
+    fn connection_id(&self) -> &str {
+        self.id.as_str()
+    }
+
+    fn user_id(&self) -> Option<&str> {
+        None
+    }
+
+    fn protocol(&self) -> Option<&str> {
+        None
+    }
+
+    fn group_count(&self) -> usize {
+        self.groups.len()
+    }
+
+    fn is_in_group(&self, group: &str) -> bool {
+        self.groups.contains(group)
+    }
+}
