@@ -262,9 +262,9 @@ impl World {
                     EndReason::OutboxFull => Path::EndedByOverflow,
                     EndReason::Expired => Path::EndedByExpiry,
                     EndReason::Evicted => Path::EndedByEviction,
+                    EndReason::TokenRevoked => Path::EndedByRevocation,
                     EndReason::ClosedByApplication
                     | EndReason::Stopped
-                    | EndReason::TokenRevoked
                     | EndReason::TokenExpired => continue,
                 };
                 self.cover(path);
@@ -315,6 +315,9 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             Body::Cluster(ClusterRecord::NodeGone(_)) => "gone",
             Body::Cluster(ClusterRecord::Resigned { .. }) => "resigned",
             Body::Cluster(ClusterRecord::Heartbeat(_)) => "heartbeat",
+            Body::Cluster(ClusterRecord::Attached {
+                renewal: Some(_), ..
+            }) => "renewed",
             Body::Cluster(ClusterRecord::Attached { .. }) => "attached",
             Body::Cluster(ClusterRecord::Released { .. }) => "released",
         };

@@ -31,6 +31,7 @@ impl World {
             paths.append(&mut oracle.message_ids.paths);
             paths.append(&mut oracle.history.paths);
             paths.append(&mut oracle.streams.paths);
+            paths.append(&mut oracle.tokens.paths);
             for path in paths {
                 self.cover(path);
             }

@@ -73,6 +73,7 @@ impl World {
                 publishes_to: _,
                 producer,
                 rewind,
+                access_token,
             } => {
                 let connection_id = ConnectionId::new(&session_name(self.hubs[at.hub].name, conn));
                 self.hubs[at.hub]
@@ -94,7 +95,7 @@ impl World {
                     reconnection_token,
                     state,
                     producer,
-                    token: Default::default(),
+                    token: access_token,
                 };
                 self.send(
                     at,
@@ -112,16 +113,17 @@ impl World {
                 connection_id,
                 token: proof,
                 subprotocol,
+                access_token,
             } => {
                 let is_old = proof != token(&connection_id, epoch);
                 let is_bad = !proof.0.starts_with(&format!("{connection_id}|"));
                 if is_bad {
                     self.cover(Path::ResumeBadProof);
-                    return self.refuse(conn);
+                    return self.refuse(conn, &Close::RECOVERY_REFUSED);
                 }
                 if is_old {
                     self.cover(Path::ResumeOldEpoch);
-                    return self.refuse(conn);
+                    return self.refuse(conn, &Close::RECOVERY_REFUSED);
                 }
                 let connection_id = ConnectionId::new(&connection_id);
                 // Faults make honest clients look like they are in a reconnect loop, so skip the delay for
@@ -132,18 +134,21 @@ impl World {
                     subprotocol,
                     token: proof,
                     has_waited: true,
-                    options: ResumeOptions::default(),
-                    new_token: None,
+                    options: ResumeOptions {
+                        token_id: access_token.as_ref().map(|named| named.token.id),
+                        ..ResumeOptions::default()
+                    },
+                    new_token: access_token,
                 };
                 self.send(at, Input::Resume(resuming), None);
             }
         }
     }
 
-    /// Refuses a resume permanently: responds with 101, then closes with 1008.
-    fn refuse(&mut self, conn: u64) {
+    /// Refuses a resume: responds with 101, then closes the socket.
+    fn refuse(&mut self, conn: u64, close: &Close) {
         self.reply(conn, UpgradeResponse::Switched);
-        self.gateway_write(conn, &frames::close(&Close::RECOVERY_REFUSED));
+        self.gateway_write(conn, &frames::close(close));
         self.close_gateway_end(conn);
     }
 
@@ -157,6 +162,10 @@ impl World {
             .conns
             .get(&conn)
             .is_some_and(|state| matches!(state.gateway, GatewayEnd::Attaching));
+        let is_resume = self
+            .conns
+            .get(&conn)
+            .is_some_and(|state| matches!(state.upgrade, Upgrade::Resume { .. }));
         match outcome {
             Ok(attachment) if is_waiting => {
                 let bound = self.profile.settings[at.hub].outbox.messages_max;
@@ -177,7 +186,8 @@ impl World {
                 );
             }
             Err(_) if !is_waiting => {}
-            Err(OpenError::Refused) => self.refuse(conn),
+            Err(OpenError::Refused) => self.refuse(conn, &Close::RECOVERY_REFUSED),
+            Err(OpenError::Token(refusal)) if is_resume => self.refuse(conn, &refusal.to_close()),
             Err(
                 OpenError::Unavailable
                 | OpenError::AtCapacity

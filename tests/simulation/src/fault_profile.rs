@@ -360,6 +360,12 @@ impl FaultProfile {
         self.is_fast && self.append_refused == 0 && self.append_in_doubt == 0
     }
 
+    /// Returns true if no request fails for lack of a store or of memory. Ask before the world heals.
+    pub fn stores_every_request(&self) -> bool {
+        let has_failures = self.append_refused > 0 || self.append_in_doubt > 0;
+        !has_failures && !self.has(Fault::StoreOutage) && self.has_memory()
+    }
+
     /// Returns true if a fault is enabled.
     pub fn has(&self, fault: Fault) -> bool {
         self.faults.iter().any(|(on, _)| *on == fault)

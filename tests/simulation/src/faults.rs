@@ -190,6 +190,7 @@ impl World {
                 connection_id,
                 token,
                 subprotocol,
+                access_token: None,
             },
         ))
     }

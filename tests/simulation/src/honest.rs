@@ -506,6 +506,7 @@ impl HonestClient {
                         connection_id: recovery.connection_id.to_string(),
                         token: recovery.reconnection_token,
                         subprotocol: self.settings.subprotocol,
+                        access_token: None,
                     },
                     None => Upgrade::Open {
                         subprotocol: self.settings.subprotocol,
@@ -515,6 +516,7 @@ impl HonestClient {
                         publishes_to: None,
                         producer: None,
                         rewind: None,
+                        access_token: Default::default(),
                     },
                 };
                 let conn = world.connect(self.index, self.hub, upgrade);

@@ -19,6 +19,8 @@ impl World {
             (Ok(_), true) => Path::Resumed,
             (Ok(_), false) => Path::Opened,
             (Err(OpenError::Refused), _) => Path::ResumeRefused,
+            (Err(OpenError::Token(_)), true) => Path::ResumeTokenRefused,
+            (Err(OpenError::Token(_)), false) => Path::OpenTokenRefused,
             (Err(_), true) if is_live => Path::ResumeUnavailable,
             (Err(_), true) => Path::ResumeNotLive,
             (Err(_), false) => Path::OpenUnavailable,

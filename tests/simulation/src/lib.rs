@@ -16,13 +16,14 @@
 //! - the application is notified of the end of each session,
 //! - a restart does not redeliver messages that were acknowledged long before,
 //! - every stream ends once, and a job's stream before the next attempt begins,
+//! - a revoked token allows nothing, and a renewal loses nothing that is still allowed,
 //! - nothing is kept or sent after it expires,
 //! - subscriptions keep all their messages, in the log or in pages, and don't keep the log from being trimmed,
 //! - every gateway's delivery audit balances, and agrees with the *oracle*, a naive fold of the log.
 //!
 //! In every world, the hubs have random rules for the retry guard, message ids, history, log retention and
 //! presence. Most worlds also have workloads: clients that use those features, invocations, transactions,
-//! producers, streams and subscriptions, and that are checked against the oracle.
+//! producers, streams, subscriptions and renewals, and that are checked against the oracle.
 //!
 //! The fuzz target `hub` runs short worlds, whose first random choices it makes itself: see [`run_input`].
 //!

@@ -293,6 +293,7 @@ impl MaliciousClient {
                     publishes_to: None,
                     producer: None,
                     rewind: None,
+                    access_token: Default::default(),
                 }
             }
         };
@@ -503,6 +504,7 @@ fn resume(connection_id: String, token: ReconnectionToken) -> Upgrade {
         connection_id,
         token,
         subprotocol: Subprotocol::JsonReliable,
+        access_token: None,
     }
 }
 

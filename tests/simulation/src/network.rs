@@ -1,7 +1,8 @@
 //! The simulated network: sockets with two pipes each, the HTTP upgrade, and the client's end of both.
 
 use bytes::BytesMut;
-use oncewire_protocol::log::{ProducerEpoch, Rewind};
+use oncewire_protocol::hub::NewToken;
+use oncewire_protocol::log::{ProducerEpoch, Rewind, SessionToken};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{GroupName, Opcode, ReconnectionToken, Subprotocol, UserId};
 
@@ -30,6 +31,8 @@ pub enum Upgrade {
         producer: Option<ProducerEpoch>,
         /// The rewind in the URL.
         rewind: Option<Rewind>,
+        /// The identity and the issue time of the access token.
+        access_token: SessionToken,
     },
     /// Resumes an existing session.
     Resume {
@@ -39,6 +42,8 @@ pub enum Upgrade {
         token: ReconnectionToken,
         /// The requested subprotocol.
         subprotocol: Subprotocol,
+        /// The access token that it names.
+        access_token: Option<Box<NewToken>>,
     },
 }
 
@@ -439,6 +444,11 @@ fn describe(upgrade: &Upgrade) -> String {
             groups,
             ..
         } => format!("open {subprotocol:?} in {groups:?}"),
+        Upgrade::Resume {
+            connection_id,
+            access_token: Some(named),
+            ..
+        } => format!("resume {connection_id} with {named:?}"),
         Upgrade::Resume { connection_id, .. } => format!("resume {connection_id}"),
     }
 }

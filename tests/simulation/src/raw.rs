@@ -145,6 +145,7 @@ impl RawClient {
             publishes_to: self.target.clone(),
             producer: None,
             rewind: None,
+            access_token: Default::default(),
         };
         self.opening = Some(world.connect(self.index, self.hub, upgrade));
     }

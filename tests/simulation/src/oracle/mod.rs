@@ -10,6 +10,7 @@ pub mod presence;
 mod session;
 pub mod streams;
 pub mod subscriptions;
+pub mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +18,8 @@ use bytes::Bytes;
 use oncewire_protocol::log::{
     AckRecord, Audience, Body, BootId, ClusterRecord, CommandRecord, Configured, HistoryRecord,
     MessageRecord, MessageRef, NodeName, NotificationsSent, Offset, PresenceMessage, ProducerEpoch,
-    Record, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord, Streamed, Time,
-    WebhookRecord,
+    Record, Renewal, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord, Streamed,
+    Time, WebhookRecord,
 };
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, MessageDetail, Metadata, PayloadKind, StreamPart,
@@ -33,6 +34,7 @@ use presence::Presence;
 pub use session::{Execution, Session};
 use streams::Streams;
 use subscriptions::{Applied, Subscriptions, matches};
+use tokens::Tokens;
 
 /// The coverage path that a record took, or a description of the invariant that it violated.
 type Finding = Result<Option<Path>, &'static str>;
@@ -53,6 +55,7 @@ pub struct Oracle {
     pub subscriptions: Subscriptions,
     pub streams: Streams,
     pub presence: Presence,
+    pub tokens: Tokens,
     pub configured_at: Option<Offset>,
     /// The offset of the last record.
     pub last_offset: Offset,
@@ -106,6 +109,10 @@ pub struct Delivery {
     pub content: Content,
     /// The end of its time-to-live.
     pub expires_at: Option<Time>,
+    /// The group that it was published to.
+    pub group: Option<GroupName>,
+    /// The offset of the first renewal that took its group from the session.
+    pub skipped_at: Option<Offset>,
 }
 
 /// The parts of a message that are compared with what clients receive.
@@ -126,7 +133,14 @@ impl Delivery {
                 detail: None,
             },
             expires_at: None,
+            group: None,
+            skipped_at: None,
         }
+    }
+
+    /// Returns true if the session must receive it, because it neither expires nor is skipped.
+    pub fn is_required(&self) -> bool {
+        self.expires_at.is_none() && self.skipped_at.is_none()
     }
 
     fn with_ttl(self, record: &Record, ttl_seconds: u16) -> Self {
@@ -271,6 +285,7 @@ impl Oracle {
         if let Body::Message(_) = record.body {
             self.history.last_message = (offset, self.time);
         }
+        self.tokens.apply(offset, &record.body)?;
         let path = self.apply_body(offset, record, &left_out)?;
         let applied = Applied {
             offset,
@@ -286,9 +301,8 @@ impl Oracle {
                 .filter(|session| !session.is_ended())
             {
                 session.deliveries.push(Delivery {
-                    offset,
                     content: Content::of(&message),
-                    expires_at: None,
+                    ..Delivery::new(offset, &message.payload.bytes)
                 });
             }
         }
@@ -363,6 +377,7 @@ impl Oracle {
         {
             return Err(Some(Path::RewindAheadOfLog));
         }
+        self.tokens.admit(record)?;
         self.subscriptions.admit(&record.body, offset)?;
         self.streams.admit(&record.body)?;
         let mut checked = None;
@@ -392,6 +407,7 @@ impl Oracle {
                     id: opened.identity.connection_id.clone(),
                     subprotocol: opened.identity.subprotocol,
                     groups: BTreeSet::new(),
+                    added_groups: BTreeSet::new(),
                     reported_groups: BTreeSet::new(),
                     opened_at: offset,
                     opened_by: boot,
@@ -456,8 +472,13 @@ impl Oracle {
             }
             (Body::Cluster(ClusterRecord::Attached { subprotocol, .. }), Some(session)) => {
                 let can_resume = subprotocol.is_reliable() && *subprotocol == session.subprotocol;
-                if can_resume {
+                if can_resume && !session.is_ended() {
                     session.set_holder(offset, Some(boot));
+                    if let Some(renewal) = record.body.renewal() {
+                        let groups = self.tokens.renew(offset, session, renewal)?;
+                        let id = session.id.clone();
+                        self.change_groups(offset, &id, renewal, groups);
+                    }
                 }
             }
             (Body::Session(SessionRecord::Ended { attach_offset, .. }), Some(session))
@@ -540,7 +561,12 @@ impl Oracle {
                     rewind,
                 }),
                 _,
-            ) => self.join(offset, selection, groups, rewind.as_deref(), false),
+            ) => {
+                for session in self.selected(selection) {
+                    session.added_groups.extend(groups.iter().cloned());
+                }
+                self.join(offset, selection, groups, rewind.as_deref(), false);
+            }
             (Body::Command(cancel @ CommandRecord::StreamsCancelled { .. }), _) => {
                 let jobs = &mut self.subscriptions;
                 self.streams.cancel(cancel, (offset, self.time), jobs)?;
@@ -614,6 +640,22 @@ impl Oracle {
             if session.opened_by == boot && !session.subprotocol.is_reliable() {
                 session.set_holder(offset, None);
             }
+        }
+    }
+
+    /// Rewinds the groups that are new in a renewal, and leaves its session in `groups`.
+    fn change_groups(
+        &mut self,
+        offset: Offset,
+        id: &ConnectionId,
+        renewal: &Renewal,
+        groups: BTreeSet<GroupName>,
+    ) {
+        let own = Selection::unfiltered(Audience::Connection(id.clone()));
+        let plan = renewal.rewind.as_deref();
+        self.join(offset, &own, &renewal.new_groups, plan, false);
+        if let Some(session) = self.sessions.get_mut(id) {
+            session.groups = groups;
         }
     }
 
@@ -753,6 +795,7 @@ impl Oracle {
         mut delivery: Delivery,
     ) {
         if let Audience::Group(group) = &to.audience {
+            delivery.group = Some(group.clone());
             let has_history = history::rule_for(&self.rules, group).is_some();
             delivery.content.revision = has_history.then_some(delivery.offset.0);
             if to.filter.is_none() && to.excluded.is_empty() {

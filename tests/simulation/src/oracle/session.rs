@@ -15,6 +15,8 @@ pub struct Session {
     pub(super) id: ConnectionId,
     pub(super) subprotocol: Subprotocol,
     pub groups: BTreeSet<GroupName>,
+    /// The groups that the application has ever added it to.
+    pub added_groups: BTreeSet<GroupName>,
     /// The groups that `Presence` knows it to be in.
     pub(super) reported_groups: BTreeSet<GroupName>,
     pub opened_at: Offset,

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use oncewire_protocol::hub::Action;
+use oncewire_protocol::hub::{Action, NewToken};
 use oncewire_protocol::log::{ProducerEpoch, Rewind};
 use oncewire_protocol::wire::{
     AckId, ConnectionId, Encoding, ErrorName, GroupName, Message, Opcode, ReconnectionToken,
@@ -19,7 +19,7 @@ use crate::pipe::frame_bytes;
 use crate::random::Random;
 use crate::world::World;
 
-/// The roles of every workload's session.
+/// The roles of a session whose workload has no access token of its own.
 const ROLES: [&str; 3] = [
     "webpubsub.sendToGroup",
     "webpubsub.joinLeaveGroup",
@@ -44,6 +44,8 @@ pub struct Link {
     pub drop_permille: u64,
     /// The user of new sessions.
     pub user_id: Option<UserId>,
+    /// The access token that opens sessions, and that resumes name. Change it only while there is no socket.
+    pub access_token: Option<NewToken>,
     /// The epoch that new sessions present.
     pub producer: Option<ProducerEpoch>,
     /// The rewind that new sessions ask for.
@@ -78,6 +80,7 @@ impl Link {
             groups,
             drop_permille: random.pick(&[10, 60, 200]),
             user_id: None,
+            access_token: None,
             producer: None,
             rewind: None,
             is_suspended: false,
@@ -119,27 +122,8 @@ impl Link {
             self.close_socket(world);
         }
         if self.conn.is_none() && !self.is_suspended {
-            let subprotocol = self.subprotocol;
-            let groups = self.groups.clone();
-            let upgrade = match self.session.clone() {
-                Some((id, token)) => Upgrade::Resume {
-                    connection_id: id.to_string(),
-                    token,
-                    subprotocol,
-                },
-                None => {
-                    let roles = ROLES.map(str::to_owned).to_vec();
-                    Upgrade::Open {
-                        subprotocol,
-                        user_id: self.user_id.clone(),
-                        roles,
-                        groups,
-                        publishes_to: None,
-                        producer: self.producer,
-                        rewind: self.rewind,
-                    }
-                }
-            };
+            let resume = self.resume_with(self.access_token.clone());
+            let upgrade = resume.unwrap_or_else(|| self.open());
             (self.conn, self.connected_us) = (
                 Some(world.connect(self.actor, self.hub, upgrade)),
                 world.now_us,
@@ -153,6 +137,35 @@ impl Link {
             self.send(world, &Upstream::SequenceAck { sequence_id });
         }
         self.flush(world);
+    }
+
+    /// Returns the upgrade that resumes the session and names `access_token`, if there is a session.
+    pub fn resume_with(&self, access_token: Option<NewToken>) -> Option<Upgrade> {
+        let (id, token) = self.session.clone()?;
+        Some(Upgrade::Resume {
+            connection_id: id.to_string(),
+            token,
+            subprotocol: self.subprotocol,
+            access_token: access_token.map(Box::new),
+        })
+    }
+
+    fn open(&self) -> Upgrade {
+        let rights = self.access_token.clone().unwrap_or_else(|| NewToken {
+            roles: ROLES.map(str::to_owned).to_vec(),
+            groups: self.groups.clone(),
+            ..NewToken::default()
+        });
+        Upgrade::Open {
+            subprotocol: self.subprotocol,
+            user_id: self.user_id.clone(),
+            roles: rights.roles,
+            groups: rights.groups,
+            publishes_to: None,
+            producer: self.producer,
+            rewind: self.rewind,
+            access_token: rights.token,
+        }
     }
 
     fn flush(&mut self, world: &mut World) {
@@ -297,7 +310,7 @@ impl Link {
     }
 
     /// Checks that a message is a redelivery under its first id, or else the session's next one. Only
-    /// messages with a time-to-live may be skipped. Returns true if the message is new.
+    /// messages that expire, or whose group is lost, may be skipped. Returns true if the message is new.
     pub fn check_message(
         &mut self,
         world: &World,
@@ -314,10 +327,7 @@ impl Link {
             return Err(format!("message {id} is {content:?}, not {expected:?}"));
         }
         let skipped = &self.outstanding(world)[..index.saturating_sub(self.received_count())];
-        if let Some(lost) = skipped
-            .iter()
-            .find(|delivery| delivery.expires_at.is_none())
-        {
+        if let Some(lost) = skipped.iter().find(|delivery| delivery.is_required()) {
             return Err(format!("{lost:?} is missing before message {id}"));
         }
         self.received.extend(is_new.then_some(id));
@@ -331,7 +341,7 @@ impl Link {
             Some(_) => self
                 .outstanding(world)
                 .iter()
-                .any(|it| it.expires_at.is_none())
+                .any(Delivery::is_required)
                 .then_some("waits for messages"),
         }
     }

@@ -11,6 +11,8 @@
 //! honest clients -------> groups "g0", "g1" --------> rewinders, pager
 //!                         their companion groups ---> watchers
 //!
+//! token users <--> groups "room0", "room1", "orders", "desk"
+//!
 //! task publishers --> groups "task0", "task1", "bulk" --> subscriptions --> consumers --> group "outputs"
 //!                                            operator ----^
 //! ```
@@ -29,6 +31,7 @@ mod retries;
 mod rewinder;
 mod streamer;
 mod task_publisher;
+mod token_user;
 mod watcher;
 mod worker;
 mod writer;
@@ -51,6 +54,7 @@ use link::Link;
 pub use operator::UNREAD;
 use operator::{BULK, MIXED, Operator, TASKS};
 use task_publisher::TaskPublisher;
+use token_user::TokenUser;
 
 /// The group of the worker's inputs.
 const JOBS: &str = "jobs";
@@ -74,6 +78,11 @@ trait Workload {
         _id: SequenceId,
         _payload: Bytes,
     ) {
+    }
+
+    /// Checks a message further, after the link has found it to be the oracle's.
+    fn check_message(&self, _link: &Link, _world: &World, _id: SequenceId) -> Check {
+        Ok(())
     }
 
     /// Like `on_message`, but not for redeliveries.
@@ -110,6 +119,11 @@ trait Workload {
 
     /// Called before the link forgets a socket that was open.
     fn on_socket_lost(&mut self, _link: &mut Link, _world: &mut World) {}
+
+    /// Handles the close code 4001.
+    fn on_token_refused(&mut self, _link: &Link, _world: &mut World) -> Check {
+        Err("it got 4001, but its tokens are never revoked".to_owned())
+    }
 
     /// Forgets the unfinished work of a session that has ended.
     fn on_session_lost(&mut self) {}
@@ -180,6 +194,12 @@ impl World {
         for (workload, groups) in all {
             if self.random.permille(self.profile.workload_chance) {
                 self.add_workload(hub, workload, groups);
+            }
+        }
+        if self.random.permille(self.profile.workload_chance) {
+            for user in ["courier", self.random.pick(&["courier", "customer"])] {
+                let workload = TokenUser::new(user, &self.profile);
+                self.add_workload(hub, Box::new(workload), vec![]);
             }
         }
         if self.profile.has_subscriptions {
@@ -274,6 +294,10 @@ impl WorkloadClient {
             return;
         }
         self.drop_socket(world);
+        if code == Some(CloseCode::TokenRefused as u16) {
+            let check = self.workload.on_token_refused(&self.link, world);
+            self.report(world, check);
+        }
         if [CloseCode::Normal, CloseCode::PolicyViolation]
             .iter()
             .any(|fatal| code == Some(*fatal as u16))
@@ -317,6 +341,7 @@ impl WorkloadClient {
                         world.record(event);
                     }
                 }
+                workload.check_message(link, world, id)?;
                 workload.on_message(link, world, id, message.payload.bytes);
             }
             Ok(ServerMessage::Control(response)) => {

@@ -1,0 +1,339 @@
+//! A client whose rights change with each access token. It renews its session, and also tries old tokens and
+//! none. As the application, it revokes its user's tokens and publishes to its groups.
+//!
+//! The link checks that no message is lost. This module checks that none arrives without a right to it.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use oncewire_protocol::hub::{Action, NewToken};
+use oncewire_protocol::log::{Audience, IssueTime, Offset, Selection, Sent, SessionToken};
+use oncewire_protocol::wire::{
+    AckId, Downstream, ErrorName, GroupName, Metadata, SequenceId, Upstream, UserId,
+};
+
+use super::link::position_of;
+use super::{Check, CommandResult, Link, ROOMS, Workload, group, text};
+use crate::coverage::Path;
+use crate::fault_profile::FaultProfile;
+use crate::heal::Stage;
+use crate::oracle::tokens::{JOIN_ROLE, SEND_ROLE};
+use crate::world::World;
+
+/// The groups that a token may give. The rooms have history and presence.
+const GROUPS: [&str; 3] = [ROOMS[0], ROOMS[1], "orders"];
+/// The group that only the application adds sessions to, and that every token may publish to.
+const DESK: &str = "desk";
+
+pub struct TokenUser {
+    user_id: UserId,
+    /// All its tokens, oldest first.
+    tokens: Vec<NewToken>,
+    /// True if it has got 4001 since its newest token was issued.
+    is_refused: bool,
+    /// The `issued_before` of each revocation without a response, by command.
+    revocations: BTreeMap<u64, IssueTime>,
+    /// True if its publishes to `DESK` must take effect in order, because no append fails.
+    is_ordered: bool,
+    /// The offsets of those that have succeeded in this session.
+    desk_offsets: BTreeMap<AckId, Offset>,
+    /// The payloads of all publishes that have succeeded.
+    published: Vec<Bytes>,
+}
+
+impl TokenUser {
+    pub fn new(user: &str, profile: &FaultProfile) -> Self {
+        Self {
+            user_id: UserId::new(user),
+            tokens: Vec::new(),
+            is_refused: false,
+            revocations: BTreeMap::new(),
+            is_ordered: profile.stores_every_request(),
+            desk_offsets: BTreeMap::new(),
+            published: Vec::new(),
+        }
+    }
+
+    /// Returns a new token with random rights.
+    fn issue(&mut self, world: &mut World) -> NewToken {
+        let mut new = NewToken {
+            token: SessionToken {
+                id: world.random.number(),
+                issued_at: Some(IssueTime(world.now_us)),
+                ..SessionToken::default()
+            },
+            roles: vec![format!("{SEND_ROLE}{DESK}")],
+            ..NewToken::default()
+        };
+        for name in GROUPS {
+            for role in [JOIN_ROLE, SEND_ROLE] {
+                if world.random.permille(500) {
+                    new.roles.push(format!("{role}{name}"));
+                }
+            }
+            if world.random.permille(400) {
+                new.groups.push(group(name));
+            }
+        }
+        self.is_refused = false;
+        self.tokens.push(new.clone());
+        new
+    }
+
+    /// Chooses the token for the next socket.
+    fn choose_token(&mut self, link: &Link, world: &mut World) -> Option<NewToken> {
+        if world.stage != Stage::Faulty || self.tokens.is_empty() {
+            return Some(self.issue(world));
+        }
+        match world.random.below(100) {
+            0..8 if link.session.is_some() => None,
+            0..25 => {
+                let index = world.random.index(self.tokens.len());
+                Some(self.tokens[index].clone())
+            }
+            25..70 if !self.is_refused => self.tokens.last().cloned(),
+            _ => Some(self.issue(world)),
+        }
+    }
+
+    /// Renews the session on a second socket, whose frames are lost, while the first one is in use.
+    fn renew_aside(&mut self, link: &Link, world: &mut World) {
+        let token = self.issue(world);
+        if let Some(upgrade) = link.resume_with(Some(token)) {
+            world.duplicate_upgrade(link.hub, upgrade);
+        }
+    }
+
+    fn revoke(&mut self, link: &Link, world: &mut World) {
+        // An earlier time spares some tokens, and must not undo a later one.
+        let age_us = world.random.pick(&[0, 0, 0, 2_000_000]);
+        let issued_before = IssueTime((world.now_us + 1).saturating_sub(age_us));
+        let action = Action::RevokeTokens {
+            user_id: self.user_id.clone(),
+            issued_before,
+        };
+        if let Some(command) = link.send_command(world, action) {
+            self.revocations.insert(command, issued_before);
+        }
+    }
+}
+
+fn random_group(world: &mut World) -> GroupName {
+    let name = world.random.pick(&[GROUPS[0], GROUPS[1], GROUPS[2], DESK]);
+    group(name)
+}
+
+fn publish(link: &mut Link, world: &mut World, group: GroupName) {
+    let request = Upstream::SendToGroup {
+        group,
+        payload: text(world.fresh_marker()),
+        metadata: Metadata::default(),
+        ack_id: Some(link.next_ack_id()),
+        no_echo: false,
+        ttl_seconds: 0,
+    };
+    link.submit(world, request);
+}
+
+fn join(link: &mut Link, world: &mut World) {
+    let request = Upstream::JoinGroup {
+        group: group(world.random.pick(&GROUPS)),
+        ack_id: Some(link.next_ack_id()),
+        rewind: None,
+        metadata: Metadata::default(),
+    };
+    link.submit(world, request);
+}
+
+fn leave(link: &mut Link, world: &mut World) {
+    let request = Upstream::LeaveGroup {
+        group: group(world.random.pick(&GROUPS)),
+        ack_id: Some(link.next_ack_id()),
+    };
+    link.submit(world, request);
+}
+
+fn send_as_application(link: &Link, world: &mut World) {
+    let sent = Sent {
+        selection: Selection::unfiltered(Audience::Group(random_group(world))),
+        ttl_seconds: 0,
+        payload: text(world.fresh_marker()),
+        metadata: Metadata::default(),
+    };
+    link.send_command(world, Action::send(sent));
+}
+
+fn add_to_desk(link: &Link, world: &mut World) {
+    let Some(id) = link.session_id() else { return };
+    let action = Action::Add {
+        selection: Selection::unfiltered(Audience::Connection(id.clone())),
+        groups: vec![group(DESK)],
+        rewind: None,
+    };
+    link.send_command(world, action);
+}
+
+impl Workload for TokenUser {
+    fn act(&mut self, link: &mut Link, world: &mut World) {
+        if link.conn.is_none() {
+            link.user_id = Some(self.user_id.clone());
+            link.access_token = self.choose_token(link, world);
+        }
+        if world.stage != Stage::Faulty {
+            return;
+        }
+        if world.random.permille(500) {
+            send_as_application(link, world);
+        }
+        // The request or the upgrade that follows races with the revocation.
+        if world.random.permille(60) {
+            self.revoke(link, world);
+        }
+        if !link.accepts_work(world) {
+            return;
+        }
+        match world.random.below(100) {
+            0..25 => {
+                let group = random_group(world);
+                publish(link, world, group);
+            }
+            25..45 => {
+                publish(link, world, group(DESK));
+                publish(link, world, group(DESK));
+            }
+            45..60 => join(link, world),
+            60..65 => leave(link, world),
+            65..70 => add_to_desk(link, world),
+            70..78 => {
+                self.renew_aside(link, world);
+                join(link, world);
+            }
+            78..81 => {
+                link.abandon_session(world);
+                self.on_session_lost();
+                link.access_token = self.tokens.last().cloned();
+            }
+            _ => {}
+        }
+    }
+
+    fn check_message(&self, link: &Link, world: &World, id: SequenceId) -> Check {
+        let (Some(session_id), Some(session)) = (link.session_id(), link.history(world)) else {
+            return Err("it has no session".to_owned());
+        };
+        let tokens = &world.hubs[link.hub].oracle.tokens;
+        let delivery = &session.deliveries[position_of(id) - 1];
+        if !tokens.allows(session, delivery) {
+            return Err(format!("no valid token allows {delivery:?}"));
+        }
+        // The gateway of this socket has applied at least the record that brought the socket's token.
+        let applied = link
+            .access_token
+            .as_ref()
+            .and_then(|named| tokens.first_offset(session_id, &named.token));
+        if delivery.skipped_at.is_some() && delivery.skipped_at <= applied {
+            return Err(format!("a renewal has not skipped {delivery:?}"));
+        }
+        Ok(())
+    }
+
+    fn on_outcome(
+        &mut self,
+        link: &mut Link,
+        world: &mut World,
+        request: Upstream,
+        error: Option<ErrorName>,
+    ) -> Check {
+        let Upstream::SendToGroup {
+            group,
+            payload,
+            ack_id: Some(ack_id),
+            ..
+        } = request
+        else {
+            return Ok(());
+        };
+        let is_desk = group.as_str() == DESK;
+        let session = link.history(world).ok_or("it has no session")?;
+        let offset = match (error, session.requests.get(&ack_id)) {
+            (None | Some(ErrorName::Duplicate), Some(execution)) => execution.offset,
+            (Some(ErrorName::Forbidden), _) if !is_desk => return Ok(()),
+            _ => return Err(format!("publish {ack_id} was answered {error:?}")),
+        };
+        self.published.push(payload.bytes);
+        if is_desk && self.is_ordered {
+            self.desk_offsets.insert(ack_id, offset);
+            if !self.desk_offsets.values().is_sorted() {
+                return Err(format!("publishes are reordered: {:?}", self.desk_offsets));
+            }
+        }
+        Ok(())
+    }
+
+    fn on_response(&mut self, link: &mut Link, world: &mut World, response: Downstream) -> Check {
+        let Downstream::Renewed { groups } = response else {
+            return Ok(());
+        };
+        let named = link.access_token.as_ref().ok_or("it has named no token")?;
+        let session = link.history(world).ok_or("it has no session")?;
+        for group in groups {
+            let has_role = named.roles.contains(&format!("{JOIN_ROLE}{group}"));
+            if !has_role && !named.groups.contains(&group) && !session.added_groups.contains(&group)
+            {
+                return Err(format!("it is still in {group} with {named:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn on_token_refused(&mut self, link: &Link, world: &mut World) -> Check {
+        self.is_refused = true;
+        world.cover(Path::ClosedForToken);
+        let (Some(id), Some(named)) = (link.session_id(), &link.access_token) else {
+            return Ok(());
+        };
+        let tokens = &world.hubs[link.hub].oracle.tokens;
+        // A delayed upgrade may have given the session an older token since.
+        let is_replaced_by_revoked = tokens
+            .first_offset(id, &named.token)
+            .is_some_and(|first| tokens.has_revoked_since(id, first));
+        if tokens.is_revoked(&self.user_id, named.token.issued_at) || is_replaced_by_revoked {
+            return Ok(());
+        }
+        Err(format!("it got 4001 for the valid {:?}", named.token))
+    }
+
+    fn on_command_done(
+        &mut self,
+        link: &mut Link,
+        world: &mut World,
+        command: u64,
+        result: CommandResult,
+    ) -> Check {
+        let (Some(issued_before), Ok(_)) = (self.revocations.remove(&command), result) else {
+            return Ok(());
+        };
+        world.cover(Path::TokensRevoked);
+        let last_revoked = issued_before.0.checked_sub(1).map(IssueTime);
+        let tokens = &world.hubs[link.hub].oracle.tokens;
+        if !tokens.is_revoked(&self.user_id, last_revoked) {
+            return Err(format!("revocation {command} succeeded without an effect"));
+        }
+        Ok(())
+    }
+
+    fn on_session_lost(&mut self) {
+        self.desk_offsets.clear();
+    }
+
+    fn finish(&self, link: &Link, world: &mut World) -> Check {
+        let all = &world.hubs[link.hub].oracle.published;
+        for payload in &self.published {
+            let copies = all.iter().filter(|it| it.content.payload == *payload);
+            if copies.count() != 1 {
+                return Err(format!("{payload:?} was not published exactly once"));
+            }
+        }
+        Ok(())
+    }
+}
