@@ -14,6 +14,7 @@ mod dev;
 mod fixture;
 mod health;
 mod log;
+mod rest_client;
 mod rules;
 mod serve;
 mod subscription;

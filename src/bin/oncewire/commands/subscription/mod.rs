@@ -2,7 +2,6 @@
 //! the settings and supplies their defaults.
 
 mod messages;
-mod rest_client;
 mod settings;
 
 use std::time::Duration;
@@ -17,11 +16,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::client::{escape_controls, json_line};
+use super::rest_client::{RestArgs, RestClient};
 use super::table::format_table;
 use crate::failure::{Failure, print};
 use crate::process::block_on;
 use messages::{MessagesArgs, PurgeArgs, ReplayArgs};
-use rest_client::{RestArgs, RestClient};
 use settings::Settings;
 
 /// The last section of `subscription --help`.
