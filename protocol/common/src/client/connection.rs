@@ -221,7 +221,9 @@ impl Client {
 
     pub(super) fn on_closed(&mut self, now: ClientTime, socket: SocketId, code: Option<u16>) {
         if self.current_socket() == Some(socket) {
-            self.on_socket_lost(now, code == Some(CloseCode::PolicyViolation as u16));
+            let is_session_over = code == Some(CloseCode::PolicyViolation as u16)
+                || code == Some(CloseCode::TokenRefused as u16);
+            self.on_socket_lost(now, is_session_over);
         }
     }
 
@@ -312,7 +314,8 @@ impl Client {
     }
 
     /// Handles the loss of a socket or a failed attempt: reconnects, pauses, or abandons the session.
-    /// `is_session_over` is true if the gateway closed with 1008, after which no resume can succeed.
+    /// `is_session_over` is true if the gateway closed with 1008, after which no resume can succeed, or with 4001,
+    /// after which only a renewal can. This client does not renew.
     fn on_socket_lost(&mut self, now: ClientTime, is_session_over: bool) {
         let retry_ms = self.settings.connect_retry_ms;
         let was_useful = match &self.state {

@@ -30,7 +30,7 @@ fn the_session_is_resumed_immediately_after_a_socket_is_lost() {
 }
 
 #[test]
-fn every_close_code_but_1008_is_followed_by_a_recovery() {
+fn every_close_code_but_1008_and_4001_is_followed_by_a_recovery() {
     for code in [1000, 1001, 1002, 1003, 1006, 1007, 1009, 1011, 1012, 4000] {
         let mut harness = Harness::connected();
         harness.close_with(code);
@@ -47,6 +47,14 @@ fn close_code_1008_ends_the_session_at_once() {
     harness.open();
     harness.receive(&connected("c2"));
     harness.expect(&["connected c2"]);
+}
+
+#[test]
+fn close_code_4001_ends_the_session_at_once() {
+    let mut harness = Harness::connected();
+    harness.wait_ms(5_000);
+    harness.close_with(4001);
+    harness.expect(&["lost c1", "connect"]);
 }
 
 #[test]
