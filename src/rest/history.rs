@@ -159,7 +159,7 @@ pub(super) fn parse_nanoseconds(text: &str) -> Option<u64> {
 }
 
 /// Formats a time as RFC 3339, in UTC and with milliseconds.
-pub(super) fn format_time(Time(ms): Time) -> String {
+pub fn format_time(Time(ms): Time) -> String {
     let time = OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::milliseconds(ms as i64));
     let (year, month, day) = time.to_calendar_date();
     let (hour, minute, second, ms) = time.to_hms_milli();

@@ -66,6 +66,7 @@ use body::{ChargedBody, MemoryCharge};
 use dedup::RepeatabilityHeaders;
 use error::ErrorSummary;
 pub(crate) use error::RestError;
+pub use history::format_time;
 use metrics::RequestMetrics;
 pub(crate) use operator::serve_operator;
 use query::Query;

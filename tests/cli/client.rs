@@ -85,7 +85,7 @@ impl Dev {
         command
     }
 
-    fn client_url(&self, flags: &[&str]) -> String {
+    pub fn client_url(&self, flags: &[&str]) -> String {
         let token = [
             "token",
             "--hub",

@@ -7,6 +7,7 @@ mod event_handlers;
 mod first_use;
 mod guessable_keys;
 mod log;
+mod revoke;
 mod secrets;
 mod streams;
 mod subscription;

@@ -15,6 +15,7 @@ mod fixture;
 mod health;
 mod log;
 mod rest_client;
+mod revoke;
 mod rules;
 mod serve;
 mod subscription;
@@ -45,6 +46,7 @@ pub fn run() -> Result<(), Failure> {
         Command::Send(args) => send::run(&args),
         Command::Listen(args) => listen::run(&args),
         Command::Token(args) => token::run(&args),
+        Command::Revoke(args) => revoke::run(&args),
         Command::Subscription(command) => subscription::run(&command),
         Command::Config(command) => config::run(&command),
         Command::Rules(command) => rules::run(&command),
@@ -89,6 +91,9 @@ enum Command {
     /// Print a client URL with an access token.
     #[command(after_help = token::EXAMPLES)]
     Token(token::TokenArgs),
+    /// Revoke a user's access tokens.
+    #[command(after_help = revoke::NOTES)]
+    Revoke(revoke::RevokeArgs),
     /// Manage durable subscriptions, and list, replay or purge their messages.
     #[command(subcommand, after_help = subscription::EXAMPLES)]
     Subscription(Box<subscription::SubscriptionCommand>),

@@ -37,7 +37,7 @@ pub struct RestArgs {
     #[arg(long, env = "ONCEWIRE_LISTEN", default_value = DEVELOPMENT_ADDRESS, value_parser = parse_listen_address, hide = true)]
     dev_address: SocketAddr,
 
-    /// The hub of the subscriptions
+    /// The hub's name
     #[arg(long, value_name = "HUB", default_value = DEVELOPMENT_HUB, value_parser = HubName::new)]
     hub: HubName,
 
@@ -65,7 +65,7 @@ impl RestClient {
         } = parse_gateway(args.connect.as_ref(), args.dev_address)?
         else {
             return Err(usage_failure(
-                "--connect or ONCEWIRE_CONNECT: a client URL can't manage subscriptions; give a connection string",
+                "--connect or ONCEWIRE_CONNECT: a client URL can't call the REST API; give a connection string",
             ));
         };
         let http = HttpClient::new(endpoint.scheme() == "https", args.tls_ca.as_deref())
