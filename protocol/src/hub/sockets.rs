@@ -64,7 +64,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         return ctx.refuse_open(open_id, OpenError::Delayed { delay_ms });
     }
     let check_cost = Cell::new(0);
-    let plan = routes::plan_opening(ctx, rewind, &groups, ctx.config.outbox, &check_cost);
+    let plan = routes::plan_opening(ctx, rewind, &groups, &check_cost);
     ctx.debts
         .charge_opening(ctx.now, principal, check_cost.get());
     let rewind = match plan {

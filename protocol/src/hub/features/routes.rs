@@ -23,7 +23,7 @@ use crate::log::{
     AckRecord, Body, FailureCertainty, LogEpoch, MessageRecord, Renewal, Rewind, RewindError,
     RewindPlan, SessionToken, WebhookRecord,
 };
-use crate::session::{AckFloorQueue, AppendOutcome, OutboxLimits, Rejection, Request};
+use crate::session::{AckFloorQueue, AppendOutcome, Rejection, Request};
 use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken, UserId};
 
 // Records
@@ -231,16 +231,14 @@ impl Features {
 
 // Sockets
 
-/// Returns the plan for the rewind of the `groups` that a token names, into an outbox with `free` space. Adds its work
-/// to `cost`.
+/// Returns the plan for the rewind of a new session's `groups`. Adds its work to `cost`.
 pub fn plan_opening(
     ctx: &LiveContext,
     asked: Option<Rewind>,
     groups: &[GroupName],
-    free: OutboxLimits,
     cost: &Cell<usize>,
 ) -> Result<Option<Box<RewindPlan>>, RewindError> {
-    RewindCheck::new(ctx).plan(asked, groups, |_| true, || free, cost)
+    RewindCheck::new(ctx).plan(asked, groups, |_| true, || ctx.config.outbox, cost)
 }
 
 /// Returns the error for a socket whose `Opened` or `Attached` record the fold has ignored, if a feature is the cause.

@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 
 use crate::filter::{Filter, Subject};
 use crate::hub::base::ids::SessionKey;
-use crate::hub::features::{routes, streams};
+use crate::hub::features::history::check::RewindCheck;
+use crate::hub::features::streams;
 use crate::hub::input::NewToken;
 use crate::hub::output::OpenError;
 use crate::hub::state::context::{ApplyContext, LiveContext, RecordOptions};
@@ -58,7 +59,7 @@ pub fn prepare(
     new_groups.retain(|group| !session.features.token.names(group));
     let check_cost = Cell::new(0);
     let free = session.outbox.lock().free_capacity();
-    let rewind = routes::plan_opening(ctx, None, &new_groups, free, &check_cost);
+    let rewind = RewindCheck::new(ctx).plan(None, &new_groups, |_| true, || free, &check_cost);
     let refusal = session
         .features
         .token
