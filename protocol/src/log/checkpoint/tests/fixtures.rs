@@ -420,7 +420,7 @@ fn session() -> SessionCheckpoint {
                 issued_at: Some(IssueTime(12)),
                 expires_at: Some(Time(5_000)),
             },
-            groups: [group("lobby")].into(),
+            groups: [group("named")].into(),
             is_revoked: true,
             is_renewed: false,
             by_grant: vec![group("g")],
