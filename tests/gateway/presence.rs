@@ -103,3 +103,20 @@ async fn a_member_is_away_and_back_once_across_a_crash() {
     ada.request_ok(leave("g", 2)).await;
     assert_eq!(watcher.next().await["event"], "left");
 }
+
+#[tokio::test]
+async fn a_member_that_answers_no_ping_is_away_and_comes_back_on_the_same_socket() {
+    let site = Site::start(
+        Store::Memory,
+        &format!("websocket_ping_seconds = 10\n{SETTINGS}"),
+    )
+    .await;
+    let mut watcher = Watcher::open(&site).await;
+    assert_eq!(watcher.next().await["event"], "present");
+    // A socket answers pings only while the test reads it.
+    let mut ada = site.reliable(&Token::user("ada").group("g")).await;
+    assert_eq!(watcher.next().await["event"], "joined");
+    assert_eq!(watcher.next().await["event"], "away");
+    ada.request_ok(join("other", 1)).await;
+    assert_eq!(watcher.next().await["event"], "back");
+}

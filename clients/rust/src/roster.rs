@@ -19,7 +19,7 @@ pub struct Member {
     /// The metadata of the session's last join.
     #[serde(default)]
     pub metadata: BTreeMap<String, String>,
-    /// True while the session has had no socket for 5 s or more.
+    /// True after 5 s without a socket, or 7 s without an answer to a ping.
     #[serde(default, rename = "away")]
     pub is_away: bool,
 }

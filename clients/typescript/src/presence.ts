@@ -13,7 +13,7 @@ export interface Member {
   readonly userId?: string;
   /** The metadata of the session's last join. */
   readonly metadata: Metadata;
-  /** True while the session has had no socket for 5 s or more. */
+  /** True after 5 s without a socket, or 7 s without an answer to a ping. */
   readonly away: boolean;
 }
 

@@ -38,6 +38,8 @@ pub enum Input {
     /// A client has answered a ping, which proves that earlier acks and ends of streams have reached it. Pass
     /// this input after the requests that preceded the pong.
     Pong(SessionHandle, Ping),
+    /// `Outbox::is_silent` may have changed for this session.
+    SilenceChanged(SessionKey),
     /// A socket ended.
     SocketClosed {
         /// The session and socket concerned.

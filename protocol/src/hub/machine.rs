@@ -239,6 +239,7 @@ impl Hub {
             Input::SetWritersBehind(are_behind) => ctx.debts.are_writers_behind = are_behind,
             Input::Timeout => dispatcher.fire_timers(),
             Input::Pong(..)
+            | Input::SilenceChanged(_)
             | Input::Pull(_)
             | Input::CancelPull(_)
             | Input::Read(_)

@@ -194,11 +194,17 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let mut inbound = InboundBuffer::default();
         match inbound.poll_fill(&mut self.io, context) {
             Poll::Pending => {
+                if self.link.begin_silence() {
+                    self.socket.report_silence(true);
+                }
                 ready!(self.link.poll_reader_stop(context));
                 Poll::Ready(ended(self.interruption_reason()))
             }
             Poll::Ready(Ok(1..)) => {
                 self.link.record_activity();
+                if self.link.end_silence() {
+                    self.socket.report_silence(false);
+                }
                 match &mut self.parser {
                     Some(parser) => *parser.websocket.get_mut() = inbound,
                     None => self.parser = Some(Parser::new(inbound, self.message_bytes_max)),

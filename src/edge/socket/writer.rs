@@ -29,6 +29,9 @@ use super::CLOSE_TIMEOUT;
 use crate::edge::admission::SocketSlot;
 use crate::engine::{HubClock, Lane, QueuedSocket, WriteQueue};
 
+/// The time after a ping from which a client that has not answered counts as silent. Its socket stays open.
+const PONG_WAIT: Duration = Duration::from_secs(2);
+
 thread_local! {
     /// Write buffers shared by all sockets of a thread.
     static SCRATCH: Cell<Option<Box<Scratch>>> = const { Cell::new(None) };
@@ -135,7 +138,14 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
                     if timer.as_mut().poll(context).is_pending() {
                         break;
                     }
-                    timer.as_mut().reset(Instant::now() + ping_interval);
+                    let pong_wait = PONG_WAIT.min(ping_interval / 2);
+                    if driver.expect_pong() {
+                        timer
+                            .as_mut()
+                            .reset(Instant::now() + ping_interval.saturating_sub(pong_wait));
+                        continue;
+                    }
+                    timer.as_mut().reset(Instant::now() + pong_wait);
                     match driver.tick() {
                         Some(close_mode) => state.end(close_mode),
                         None => self.wake_by_ref(),
@@ -350,6 +360,26 @@ mod tests {
         let mut written = Vec::new();
         client.read_to_end(&mut written).await.unwrap();
         assert_eq!(written, b"\x89\x00".repeat(3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_is_silent_from_two_seconds_after_a_ping_until_it_is_heard() {
+        let (_client, io) = tokio::io::duplex(100);
+        let (writer, link, _outbox) = writer(io);
+        let _guard = link.reader_guard();
+        tokio::spawn(writer.run(PING_INTERVAL, slot(), link.writer_guard()));
+        sleep(Duration::from_millis(21_999)).await;
+        assert!(!link.begin_silence());
+        sleep(Duration::from_millis(2)).await;
+        assert!(link.begin_silence());
+        sleep(PING_INTERVAL).await;
+        assert!(!link.begin_silence(), "it is the same silence");
+        assert!(link.end_silence());
+
+        sleep(Duration::from_secs(19)).await;
+        link.record_activity();
+        sleep(Duration::from_secs(2)).await;
+        assert!(!link.begin_silence());
     }
 
     #[tokio::test(start_paused = true)]

@@ -138,6 +138,14 @@ impl AttachedSocket {
         send_from_drop(&self.inbox, Input::CloseReason { session, reason });
     }
 
+    /// Tells the hub, without waiting, that the client is late with its answer to a ping, or has been heard again.
+    pub fn report_silence(&self, is_silent: bool) {
+        let Attachment { session, outbox } = &self.attachment;
+        // The outbox has the value, because reports to a full inbox may overtake each other.
+        outbox.lock().set_silent(session.attach_id, is_silent);
+        send_from_drop(&self.inbox, Input::SilenceChanged(session.key));
+    }
+
     /// Like [`close`](Self::close), but keeps the handle, so that the caller can correct `end` later. For
     /// example, `Closed` may be followed by `ClosedWithoutCode` once the close handshake is complete.
     pub async fn report_end(&self, end: SocketEnd) {

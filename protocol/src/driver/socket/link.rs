@@ -40,6 +40,10 @@ struct State {
     /// Set at each sign of life from the client: bytes arrive, or a blocked write makes progress. Cleared by
     /// the writer at the end of each ping interval.
     has_activity: AtomicBool,
+    /// Set when the client should have answered the last ping. Cleared by the reader once it has nothing left to read.
+    is_pong_due: AtomicBool,
+    /// Set from then on, if there was no sign of life, until the reader gets bytes.
+    is_silent: AtomicBool,
     /// Set while backpressure pauses reading, so that the writer does not mistake the client for silent.
     is_reading_paused: AtomicBool,
     /// Set when the writer has finished. The reader then stops, because the client can get no responses.
@@ -103,6 +107,24 @@ impl Link {
         self.0.has_activity.store(true, Ordering::Relaxed);
     }
 
+    /// Returns true if the client has just fallen silent: it has shown no sign of life since a ping whose answer is due. Call
+    /// it when there is nothing to read, so that a gateway that is behind blames no client.
+    pub fn begin_silence(&self) -> bool {
+        if !self.0.is_pong_due.load(Ordering::Relaxed) {
+            return false;
+        }
+        self.0.is_pong_due.store(false, Ordering::Relaxed);
+        if self.0.has_activity.load(Ordering::Relaxed) {
+            return false;
+        }
+        !self.0.is_silent.swap(true, Ordering::Relaxed)
+    }
+
+    /// Returns true if the client has been silent until now. Call it when bytes have arrived.
+    pub fn end_silence(&self) -> bool {
+        self.0.is_silent.load(Ordering::Relaxed) && self.0.is_silent.swap(false, Ordering::Relaxed)
+    }
+
     /// Records that reading is paused or has resumed.
     pub fn set_reading_paused(&self, is_paused: bool) {
         self.0.is_reading_paused.store(is_paused, Ordering::Relaxed);
@@ -163,6 +185,14 @@ impl Link {
     /// Returns true if the client has shown a sign of life since the last call.
     pub fn take_activity(&self) -> bool {
         self.0.has_activity.swap(false, Ordering::Relaxed)
+    }
+
+    /// Notes that the client should have answered the last ping by now, and wakes the reader.
+    pub fn set_pong_due(&self) {
+        if !self.0.has_activity.load(Ordering::Relaxed) {
+            self.0.is_pong_due.store(true, Ordering::Relaxed);
+            wake(&mut self.0.mailbox.lock().reader_waker);
+        }
     }
 
     /// Returns true if reading is paused.

@@ -105,6 +105,8 @@ pub struct SocketWriter {
     /// Set if there is nothing more to write but the connection still buffers bytes, as TLS may.
     is_unflushed: bool,
     is_ping_due: bool,
+    /// True from a ping until its answer is due.
+    is_awaiting_pong: bool,
     /// The number of consecutive ping intervals without a sign of life from the client.
     silent_intervals: u8,
     /// True until the first `poll` has registered the waker with the link.
@@ -147,6 +149,7 @@ impl SocketWriter {
             is_blocked: false,
             is_unflushed: false,
             is_ping_due: false,
+            is_awaiting_pong: false,
             silent_intervals: 0,
             needs_registration: true,
             timeout: None,
@@ -177,12 +180,23 @@ impl SocketWriter {
         let is_silence_expected = self.link.is_reading_paused() && !self.is_blocked;
         let is_alive = self.link.take_activity() || is_silence_expected;
         self.is_ping_due = true;
+        self.is_awaiting_pong = true;
         if is_alive {
             self.silent_intervals = 0;
             return None;
         }
         self.silent_intervals += 1;
         (self.silent_intervals >= SILENT_INTERVALS_MAX).then_some(CloseMode::Abort)
+    }
+
+    /// Handles the time at which the answer to the ping of the last `tick` is due. Returns false, and does nothing, if it has
+    /// been called since that tick.
+    pub fn expect_pong(&mut self) -> bool {
+        let is_awaiting_pong = std::mem::take(&mut self.is_awaiting_pong);
+        if is_awaiting_pong {
+            self.link.set_pong_due();
+        }
+        is_awaiting_pong
     }
 
     /// Writes as much as the connection accepts, yielding after a limited number of writes. Completes when

@@ -150,6 +150,7 @@ impl Features {
                 retry_guard::on_pong(ctx, handle, ping);
                 self.streams.on_pong(ctx, handle, ping);
             }
+            Input::SilenceChanged(key) => presence::away::review(ctx, key),
             Input::Pull(request) => self.subscriptions.pulls.start(ctx, *request),
             Input::CancelPull(id) => self.subscriptions.pulls.end_wait(ctx, id),
             Input::Read(read) => self.subscriptions.on_read(ctx, *read),

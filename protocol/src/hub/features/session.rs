@@ -35,7 +35,7 @@ pub struct SessionFeatures {
     /// the client may have missed. The official JavaScript client waits for it before it continues its
     /// streams. `None` once the message is sent or can no longer be needed.
     pub resume_token: Option<Box<ReconnectionToken>>,
-    /// The time from which the session counts as away. Set while it has no socket and is not away yet, if the
+    /// The time from which the session counts as away. Set while it is unreachable and not away yet, if the
     /// hub has presence rules and this boot is responsible for the session (R5).
     pub away_at: Option<Time>,
     /// True while this boot has an `Away` record in flight for the session.

@@ -11,7 +11,7 @@ use crate::hub::{AWAY_AFTER_MS, AWAY_MEMBERSHIPS_IN_FLIGHT_MAX, Action, HubConfi
 use crate::log::{Audience, FailureCertainty, PresenceEventRule, Rules, Selection};
 use crate::session::Memberships;
 use crate::wire::limits::MEMBER_METADATA_BYTES_MAX;
-use crate::wire::{Metadata, Upstream};
+use crate::wire::{Metadata, Subprotocol, Upstream};
 
 /// Returns a join of `g` whose metadata has the key `name`.
 fn join_as(ack_id: u64, name: &str) -> Upstream {
@@ -317,4 +317,47 @@ fn a_list_that_metadata_made_too_large_is_resumed_only_at_90_percent_of_its_byte
     assert_eq!(rename(2, 900), ["suspended 1"]);
     assert_eq!(rename(3, 800), NOTHING);
     assert_eq!(rename(4, 700), ["resumed", "present ann"]);
+}
+
+fn set_silent(world: &mut World, client: &Client, is_silent: bool) {
+    let session = client.attachment.session;
+    client
+        .attachment
+        .outbox
+        .lock()
+        .set_silent(session.attach_id, is_silent);
+    world.handle(crate::hub::Input::SilenceChanged(session.key));
+    world.commit_all();
+}
+
+#[test]
+fn a_silent_member_is_away_after_five_seconds_and_back_when_it_is_heard() {
+    for subprotocol in [Subprotocol::JsonReliable, Subprotocol::Json] {
+        let (mut world, watcher) = watched_world(10);
+        let ann = world.open_with(new_session_with_user("ann", subprotocol, "ann"));
+        world.round_trip(&ann, join(1, "g"));
+        assert_eq!(read(&world, &watcher), ["joined ann 1"]);
+        set_silent(&mut world, &ann, true);
+        world.wait_ms(AWAY_AFTER_MS - 1);
+        set_silent(&mut world, &ann, false);
+        wait_until_away(&mut world);
+        assert!(read(&world, &watcher).is_empty(), "it was only slow");
+
+        set_silent(&mut world, &ann, true);
+        wait_until_away(&mut world);
+        assert_eq!(read(&world, &watcher), ["away ann 1"]);
+        set_silent(&mut world, &ann, false);
+        assert_eq!(read(&world, &watcher), ["back ann 1"]);
+    }
+}
+
+#[test]
+fn the_silence_of_a_replaced_socket_counts_for_nothing() {
+    let (mut world, watcher) = watched_world(10);
+    let old = world.open_in("ann", &["g"]);
+    set_silent(&mut world, &old, true);
+    world.resume(&old);
+    set_silent(&mut world, &old, true);
+    wait_until_away(&mut world);
+    assert_eq!(read(&world, &watcher), ["joined ann 1"]);
 }

@@ -35,6 +35,8 @@ pub(super) struct Socket {
     pub is_attached: bool,
     /// True if this socket has opened the session.
     is_first: bool,
+    /// True while the client is late with its answer to a keepalive ping.
+    is_silent: bool,
     /// The number of pings queued by `ping` on this socket that have not been answered.
     unanswered_pings: u32,
     /// Index of the next entry to transmit.
@@ -104,6 +106,18 @@ impl Outbox {
     /// Returns true if a socket is attached.
     pub fn is_attached(&self) -> bool {
         self.socket.is_attached
+    }
+
+    /// Returns true if a socket is attached, and its client is late with its answer to a keepalive ping.
+    pub fn is_silent(&self) -> bool {
+        self.socket.is_silent
+    }
+
+    /// Sets `is_silent`, if the socket with this id is the attached one.
+    pub fn set_silent(&mut self, attach_id: AttachId, is_silent: bool) {
+        if self.is_current(attach_id) {
+            self.socket.is_silent = is_silent;
+        }
     }
 
     /// Returns the id of the attached socket, if any.

@@ -1,6 +1,9 @@
 //! Decides when a session is away, and when it is back.
 //!
-//! Only the gateway that is responsible for a session (R5) knows whether it has a socket. When that differs
+//! A session is away when it has been unreachable for a while: it has no socket, or its client has not answered a ping. The
+//! socket of a silent client stays open much longer, so a client that is only busy loses nothing.
+//!
+//! Only the gateway that is responsible for a session (R5) knows whether it is reachable. When that differs
 //! from `Session::is_away`, it appends an `Away` record, and compares the two again once the record is read
 //! back. So a session has at most one such record in flight, and its records alternate. If a resume overtakes
 //! one in a shared log, the record is ignored. On a single gateway, where a resume has no record, it takes
@@ -16,13 +19,13 @@ use crate::hub::state::session::{Phase, Session};
 use crate::log::{Body, SessionRecord, Time};
 use crate::wire::ConnectionId;
 
-/// The time without a socket after which a session is away, in milliseconds.
+/// The time after which an unreachable session is away, in milliseconds.
 pub const AWAY_AFTER_MS: u64 = 5_000;
 /// No further session is reported as away while those whose record is in flight have this many memberships,
 /// so that other records don't wait long when many sockets are lost at once.
 pub const AWAY_MEMBERSHIPS_IN_FLIGHT_MAX: usize = 256;
 
-/// Paces the records of the sessions that have been without a socket for long enough.
+/// Paces the records of the sessions that have been unreachable for long enough.
 #[derive(Debug, Default)]
 pub struct AwayReporter {
     due: BTreeSet<SessionKey>,
@@ -88,11 +91,14 @@ pub fn review(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key) else {
         return;
     };
-    let has_socket = session.outbox.lock().is_attached();
-    let is_back = has_socket && session.is_away && may_report(ctx, session);
-    let needs_timer = !has_socket
+    let outbox = session.outbox.lock();
+    let is_silent = outbox.is_silent();
+    let is_reachable = outbox.is_attached() && !is_silent;
+    drop(outbox);
+    let is_back = is_reachable && session.is_away && may_report(ctx, session);
+    let needs_timer = !is_reachable
         && !session.is_away
-        && session.identity.subprotocol.is_reliable()
+        && (is_silent || session.identity.subprotocol.is_reliable())
         && ctx.role.is_responsible_for(session)
         && !ctx.state.rules.current().presence.is_empty();
     let deadline = match session.features.away_at {
