@@ -139,7 +139,8 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
                         break;
                     }
                     let pong_wait = PONG_WAIT.min(ping_interval / 2);
-                    if driver.expect_pong() {
+                    if driver.is_awaiting_pong() {
+                        driver.on_pong_due();
                         timer
                             .as_mut()
                             .reset(Instant::now() + ping_interval.saturating_sub(pong_wait));

@@ -189,14 +189,15 @@ impl SocketWriter {
         (self.silent_intervals >= SILENT_INTERVALS_MAX).then_some(CloseMode::Abort)
     }
 
-    /// Handles the time at which the answer to the ping of the last `tick` is due. Returns false, and does nothing, if it has
-    /// been called since that tick.
-    pub fn expect_pong(&mut self) -> bool {
-        let is_awaiting_pong = std::mem::take(&mut self.is_awaiting_pong);
-        if is_awaiting_pong {
-            self.link.set_pong_due();
-        }
-        is_awaiting_pong
+    /// Returns true between a `tick` and `on_pong_due`.
+    pub fn is_awaiting_pong(&self) -> bool {
+        self.is_awaiting_pong
+    }
+
+    /// Handles the time at which the answer to the ping of the last `tick` is due.
+    pub fn on_pong_due(&mut self) {
+        self.is_awaiting_pong = false;
+        self.link.set_pong_due();
     }
 
     /// Writes as much as the connection accepts, yielding after a limited number of writes. Completes when
