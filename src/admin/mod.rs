@@ -7,6 +7,7 @@ pub mod api;
 pub mod control;
 pub mod metrics;
 
+use std::collections::BTreeMap;
 use std::num::NonZero;
 use std::sync::Arc;
 
@@ -137,10 +138,14 @@ impl Health {
                 report.code = StatusCode::SERVICE_UNAVAILABLE;
             }
         }
-        for (hub, subscription) in degraded.iter().take(DAMAGED_NAMED_MAX) {
-            report
-                .degraded_subscriptions
-                .push(format!("{hub}/{subscription}"));
+        for (hub, subscription, group) in degraded.iter().take(DAMAGED_NAMED_MAX) {
+            let name = format!("{hub}/{subscription}");
+            if let Some(group) = group {
+                report
+                    .blocking_groups
+                    .insert(name.clone(), group.to_string());
+            }
+            report.degraded_subscriptions.push(name);
         }
         report
     }
@@ -198,6 +203,9 @@ struct HealthReport {
     /// The subscriptions that have lost messages or are stalled, each as `HUB/NAME`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     degraded_subscriptions: Vec<String>,
+    /// For each of those that has reached its limit of held messages, the group with the most.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    blocking_groups: BTreeMap<String, String>,
 }
 
 fn serialize_status<S: Serializer>(
@@ -251,6 +259,7 @@ fn evaluate_health(
         damaged_hubs: named_hubs.map(HubName::to_string).collect(),
         damaged_hub_count: NonZero::new(damaged.len()),
         degraded_subscriptions: Vec::new(),
+        blocking_groups: BTreeMap::new(),
     }
 }
 

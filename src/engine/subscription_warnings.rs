@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use oncewire_protocol::hub::SubscriptionStatus;
-use oncewire_protocol::wire::HubName;
+use oncewire_protocol::wire::{GroupName, HubName};
 use tokio::time::sleep;
 
 use super::Engine;
@@ -67,10 +67,11 @@ fn check(hub: &HubName, status: &SubscriptionStatus, before: Observed) -> Observ
         );
     }
     if now.is_stalled && !before.is_stalled {
+        let blocking_group = status.blocking_group.as_ref().map(GroupName::as_str);
         tracing::warn!(
-            %hub, %subscription, delayed = status.delayed, dead = status.dead,
-            "a subscription starts no further message, because too many are delayed or dead: repair its workers, \
-             and replay or purge its dead letters"
+            %hub, %subscription, held = status.held, delayed = status.delayed, dead = status.dead, blocking_group,
+            "a subscription starts no further message, because too many are held, delayed or dead: repair its \
+             workers, and replay or purge its dead letters"
         );
     }
     if now.is_nearly_full && !before.is_nearly_full {

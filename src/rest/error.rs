@@ -474,6 +474,9 @@ impl From<SubscriptionError> for RestError {
             SubscriptionError::GroupsChanged => Self::subscription_conflict(
                 "The subscription exists with other groups, which can't be changed. Create another one.",
             ),
+            SubscriptionError::OrderChanged => Self::subscription_conflict(
+                "The subscription exists with another value of ordered, which can't be changed. Create another one.",
+            ),
             SubscriptionError::Compacted => Self::new(
                 StatusCode::GONE,
                 "Error.History.Compacted",

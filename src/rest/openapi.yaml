@@ -1420,6 +1420,9 @@ components:
               retentionSeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/retentionSeconds" }
               backlogMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/backlogMax" }
               backlogBytesMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/backlogBytesMax" }
+              delaySeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/delaySeconds" }
+              paused: { $ref: "#/components/schemas/SubscriptionSettings/properties/paused" }
+              ordered: { $ref: "#/components/schemas/SubscriptionSettings/properties/ordered" }
     Replay:
       content:
         application/json:
@@ -1724,6 +1727,7 @@ components:
               damagedHubs: { type: array, items: { type: string } }
               damagedHubCount: { type: integer }
               degradedSubscriptions: { type: array, items: { type: string }, description: "As `HUB/NAME`, up to 100." }
+              blockingGroups: { type: object, additionalProperties: { type: string }, description: "The `blockingGroup` of each of those that has one." }
     BadRequest:
       description: A name, parameter, header or body is invalid.
       headers:
@@ -1899,7 +1903,7 @@ components:
           items: { type: integer, minimum: 0, maximum: 43200 }
           default: [1, 5, 30]
         outstandingMax:
-          description: The most leases. With 1, a delayed message counts too, so that messages are processed in order.
+          description: The most leases. With 1, and without `ordered`, a delayed message counts too, so that all messages are processed in order.
           type: integer
           minimum: 1
           maximum: 1000
@@ -1923,12 +1927,27 @@ components:
           type: integer
           minimum: 1
           maximum: 18446744073709551615
+        delaySeconds:
+          description: >
+            A message is due this long after its publish or replay, and counts as waiting until then. It must be below
+            `retentionSeconds`. A change applies to all waiting messages.
+          type: integer
+          minimum: 0
+          maximum: 2591999
+          default: 0
+        paused:
+          description: No lease is given. Current leases, publishing and retention go on. A `PUT` without it keeps it, and it is false at first.
+          type: boolean
+        ordered:
+          description: One message of each group is leased at a time, in order. It can't be changed later.
+          type: boolean
+          default: false
     Subscription:
       type: object
       required:
-        [name, groups, ackWaitSeconds, deliveriesMax, backoffSeconds, outstandingMax, retentionSeconds, backlogBytesMax, position,
-         waiting, outstanding, leased, delayed, dead, lost, oldestWaitingSeconds, stalled, completed, redelivered, released,
-         deadLettered, replayed, skipped, workers, backlogBytes]
+        [name, groups, ackWaitSeconds, deliveriesMax, backoffSeconds, outstandingMax, retentionSeconds, backlogBytesMax, delaySeconds,
+         paused, ordered, position, waiting, held, outstanding, leased, delayed, dead, lost, oldestWaitingSeconds, stalled,
+         completed, redelivered, released, deadLettered, replayed, skipped, workers, backlogBytes]
       properties:
         name: { type: string }
         groups: { type: array, items: { type: string } }
@@ -1939,15 +1958,20 @@ components:
         retentionSeconds: { type: integer }
         backlogMax: { type: integer }
         backlogBytesMax: { type: integer }
+        delaySeconds: { type: integer }
+        paused: { type: boolean }
+        ordered: { type: boolean }
         position: { $ref: "#/components/schemas/Position" }
         waiting: { type: integer, description: Messages that no worker has had yet. }
+        held: { type: integer, description: "Waiting messages that `ordered` has set aside, because their groups were busy." }
         outstanding: { type: integer, description: The sum of `leased` and `delayed`. }
         leased: { type: integer, description: Messages that a worker has now. }
         delayed: { type: integer, description: Messages that wait for their next attempt. }
         dead: { type: integer, description: Dead letters that the subscription has now. }
         lost: { type: integer, description: "Messages, in any of those states, that were found missing from the store, or damaged." }
         oldestWaitingSeconds: { type: integer, description: "The age of the oldest waiting message, or 0 if none waits." }
-        stalled: { type: boolean, description: "No further message is started, because too many are delayed or dead." }
+        stalled: { type: boolean, description: "No further message is started, because too many are held, delayed or dead." }
+        blockingGroup: { type: string, description: "While 10,000 messages are held: the group with the most." }
         completed: { type: integer }
         redelivered: { type: integer, description: Attempts after a message's first. }
         released: { type: integer, description: "Leases that a worker released, which count as no attempt." }

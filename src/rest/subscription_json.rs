@@ -23,8 +23,12 @@ pub struct SubscriptionReport {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backlog_max: Option<u64>,
     pub backlog_bytes_max: u64,
+    pub delay_seconds: u32,
+    pub paused: bool,
+    pub ordered: bool,
     pub position: String,
     pub waiting: u64,
+    pub held: u64,
     pub outstanding: u64,
     pub leased: u64,
     pub delayed: u64,
@@ -33,6 +37,8 @@ pub struct SubscriptionReport {
     /// The age of the oldest waiting message, or 0 if none waits.
     pub oldest_waiting_seconds: u64,
     pub stalled: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub blocking_group: Option<String>,
     pub completed: u64,
     pub redelivered: u64,
     pub released: u64,
@@ -58,8 +64,12 @@ impl SubscriptionReport {
             retention_seconds: settings.retention_seconds,
             backlog_max: settings.backlog_max,
             backlog_bytes_max: settings.backlog_bytes_max,
+            delay_seconds: settings.delay_seconds,
+            paused: settings.paused,
+            ordered: settings.ordered,
             position: status.position.to_string(),
             waiting: status.waiting,
+            held: status.held,
             outstanding,
             leased: status.leased,
             delayed: status.delayed,
@@ -67,6 +77,7 @@ impl SubscriptionReport {
             lost: status.lost,
             oldest_waiting_seconds: now.0.saturating_sub(oldest_waiting.0) / 1000,
             stalled: status.is_stalled,
+            blocking_group: status.blocking_group.map(|group| group.to_string()),
             completed: status.counts.completed,
             redelivered: status.counts.redelivered,
             released: status.counts.released,
@@ -137,6 +148,12 @@ pub(super) struct NamedSettings {
     backlog_max: Given<Option<u64>>,
     #[serde(skip_serializing_if = "Given::is_absent")]
     backlog_bytes_max: Given<u64>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
+    delay_seconds: Given<u32>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
+    pub paused: Given<bool>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
+    ordered: Given<bool>,
 }
 
 /// The reason why the settings in a request are refused.
@@ -168,6 +185,9 @@ impl NamedSettings {
             retention_seconds: self.retention_seconds.or(old.retention_seconds),
             backlog_max: self.backlog_max.or(old.backlog_max),
             backlog_bytes_max: self.backlog_bytes_max.or(old.backlog_bytes_max),
+            delay_seconds: self.delay_seconds.or(old.delay_seconds),
+            paused: self.paused.or(old.paused),
+            ordered: self.ordered.or(old.ordered),
         };
         settings.validate()?;
         Ok(settings)

@@ -132,7 +132,12 @@ pub(super) async fn put(
     let share_bytes = api.engine.backlog_share_bytes(&hub).min(bytes_max);
     settings.backlog_bytes_max = settings.backlog_bytes_max.min(share_bytes);
     let settings = named.apply(settings, bytes_max)?;
-    let action = Action::put_subscription(name.clone(), settings, start.in_log(hub.epoch()));
+    let start = start.in_log(hub.epoch());
+    // Workers put their subscription at each start, which must not end an operator's pause.
+    let action = match named.paused.0 {
+        Some(_) => Action::put_subscription(name.clone(), settings, start),
+        None => Action::put_subscription_keeping_pause(name.clone(), settings, start),
+    };
     let outcome = execute(api, request, action, &body.bytes).await?;
     change_response(request, &hub, outcome).await
 }

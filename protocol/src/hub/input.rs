@@ -395,6 +395,23 @@ impl Action {
             settings: Some(settings),
             start,
             replaces: None,
+            keeps_paused: false,
+        })
+    }
+
+    /// Like [`Action::put_subscription`], but a subscription that exists stays paused or not, as it is when the
+    /// record takes effect.
+    pub fn put_subscription_keeping_pause(
+        name: SubscriptionName,
+        settings: SubscriptionSettings,
+        start: SubscriptionStart,
+    ) -> Self {
+        Self::change_subscription(SubscriptionChange {
+            name,
+            settings: Some(settings),
+            start,
+            replaces: None,
+            keeps_paused: true,
         })
     }
 
@@ -410,6 +427,7 @@ impl Action {
             settings: Some(new),
             start: SubscriptionStart::New,
             replaces: Some(old),
+            keeps_paused: false,
         })
     }
 
@@ -420,6 +438,7 @@ impl Action {
             settings: None,
             start: SubscriptionStart::New,
             replaces: None,
+            keeps_paused: false,
         })
     }
 

@@ -51,11 +51,14 @@ impl SubscriptionMetrics {
         let total = labelled.len();
         labelled.sort_by_cached_key(|(_, status)| {
             let twentieths = (backlog_fill_ratio(status) * 20.0) as u64;
+            let delay_seconds = status.settings.delay_seconds.into();
+            let overdue_seconds = oldest_waiting_seconds(status).saturating_sub(delay_seconds);
             Reverse((
                 status.lost > 0 || status.is_stalled,
                 twentieths,
+                status.settings.paused,
                 status.dead > 0,
-                oldest_waiting_seconds(status) / 600,
+                overdue_seconds / 600,
                 status.counts.skipped > 0,
             ))
         });
@@ -78,9 +81,14 @@ impl SubscriptionMetrics {
             };
             labelled.push((labels, status));
         }
+        Self::register_gauges(registry, &labelled);
+        Self::register_counters(registry, &labelled);
+    }
+
+    fn register_gauges(registry: &mut Registry, labelled: &[(Labels, &SubscriptionStatus)]) {
         let mut gauge = |name: &str, help: &str, value: fn(&SubscriptionStatus) -> f64| {
             let family = Family::<Labels, Gauge<f64, AtomicU64>>::default();
-            for (labels, status) in &labelled {
+            for (labels, status) in labelled {
                 family.get_or_create(labels).set(value(status));
             }
             registry.register(name, help, family);
@@ -94,6 +102,19 @@ impl SubscriptionMetrics {
             "oldest_waiting_seconds",
             "Age of the oldest message that has not been delivered yet, or 0",
             |status| oldest_waiting_seconds(status) as f64,
+        );
+        gauge(
+            "delay_seconds",
+            "Time from a message's publish until it is due",
+            |status| status.settings.delay_seconds.into(),
+        );
+        gauge("paused", "1 while the subscription is paused", |status| {
+            f64::from(status.settings.paused)
+        });
+        gauge(
+            "held_messages",
+            "Waiting messages that are set aside, because their groups were busy",
+            |status| status.held as f64,
         );
         gauge(
             "outstanding_messages",
@@ -115,7 +136,7 @@ impl SubscriptionMetrics {
         );
         gauge(
             "stalled",
-            "1 if no further message is started, because too many are delayed or dead",
+            "1 if no further message is started, because too many are held, delayed or dead",
             |status| f64::from(status.is_stalled),
         );
         gauge(
@@ -130,10 +151,12 @@ impl SubscriptionMetrics {
         );
         let help = "Backlog as a share of its byte limit. At 1, publishes to the subscription's groups are refused";
         gauge("backlog_fill_ratio", help, backlog_fill_ratio);
+    }
 
+    fn register_counters(registry: &mut Registry, labelled: &[(Labels, &SubscriptionStatus)]) {
         let mut counter = |name: &str, help: &str, value: fn(&SubscriptionStatus) -> u64| {
             let family = Family::<Labels, Counter>::default();
-            for (labels, status) in &labelled {
+            for (labels, status) in labelled {
                 family.get_or_create(labels).inc_by(value(status));
             }
             registry.register(name, help, family);
@@ -190,12 +213,14 @@ mod tests {
             created: Offset(1),
             position: Position::new(LogEpoch(1), Offset(1)),
             waiting: 0,
+            held: 0,
             oldest_waiting: None,
             leased: 0,
             delayed: 0,
             dead: 0,
             lost: 0,
             is_stalled: false,
+            blocking_group: None,
             workers: 0,
             counts: Default::default(),
             backlog_bytes: number as u64 % 50,

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::wire::{HubName, SubscriptionName};
+use oncewire_protocol::wire::{GroupName, HubName, SubscriptionName};
 
 use super::{Entry, Phase};
 use crate::engine::stats::LiveCounts;
@@ -22,16 +22,16 @@ impl Engine {
         })
     }
 
-    /// Returns the sorted names of the subscriptions that have lost messages or are stalled, each with its hub.
-    /// Waits for no hub.
-    pub fn degraded_subscriptions(&self) -> Vec<(HubName, SubscriptionName)> {
+    /// Returns the sorted names of the subscriptions that have lost messages or are stalled, each with its hub,
+    /// and with the group that blocks it, if any. Waits for no hub.
+    pub fn degraded_subscriptions(&self) -> Vec<(HubName, SubscriptionName, Option<GroupName>)> {
         let mut degraded = Vec::new();
         for (hub, entry) in &self.0.hubs.lock().entries {
             let Some(handle) = entry.live_handle() else {
                 continue;
             };
-            for name in handle.0.counts.degraded_subscriptions.lock().iter() {
-                degraded.push((hub.clone(), name.clone()));
+            for (name, group) in handle.0.counts.degraded_subscriptions.lock().iter() {
+                degraded.push((hub.clone(), name.clone(), group.clone()));
             }
         }
         degraded.sort_unstable();

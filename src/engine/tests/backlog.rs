@@ -269,7 +269,7 @@ async fn a_missing_page_is_reported_until_its_jobs_are_given_up() {
     std::fs::remove_dir_all(directory.path().join("hubs/chat/pages")).unwrap();
     let fixture = Queue::on_disk(directory.path(), Faults::default()).await;
     let engine = &fixture.engine;
-    eventually(async || engine.degraded_subscriptions() == [(hub_name(), queue())]).await;
+    eventually(async || engine.degraded_subscriptions() == [(hub_name(), queue(), None)]).await;
     fixture.send("jobs", "c").await;
     assert_eq!(
         fixture.list(MessageState::Waiting).await,

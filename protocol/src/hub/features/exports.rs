@@ -27,6 +27,7 @@ pub use super::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, READS_MAX};
 pub use super::subscriptions::listing::{
     Backlogs, LIST_BYTES_MAX, ListError, ListedMessage, Listing, MessageList,
 };
+pub use super::subscriptions::order::HELD_MAX;
 pub use super::subscriptions::pulls::PULL_MESSAGES_MAX;
 pub use super::subscriptions::queue::OPEN_MESSAGES_MAX;
 pub use super::subscriptions::read::{BacklogRead, Source};

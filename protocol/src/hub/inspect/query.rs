@@ -160,12 +160,14 @@ impl Hub {
         Some(self.status_of(self.state.subscriptions()?.get(name)?))
     }
 
-    /// Returns the subscriptions that need an operator: they have lost messages, or are stalled.
-    pub fn degraded_subscriptions(&self) -> Vec<SubscriptionName> {
+    /// Returns the subscriptions that need an operator: they have lost messages, or are stalled. Each comes with its
+    /// [`SubscriptionStatus::blocking_group`].
+    pub fn degraded_subscriptions(&self) -> Vec<(SubscriptionName, Option<GroupName>)> {
         let mut names = Vec::new();
         for subscription in self.state.subscriptions.iter() {
             if subscription.is_degraded(&self.budget) {
-                names.push(subscription.name().clone());
+                let group = subscription.blocking_group().cloned();
+                names.push((subscription.name().clone(), group));
             }
         }
         names

@@ -53,8 +53,8 @@ pub use requests::{
 pub use retained_log::{LogSpan, OffsetRange, RetainedLogCheckpoint};
 pub use starts::Start;
 pub use subscriptions::{
-    BacklogCheckpoint, DeathCause, EarlierRetention, Lease, OpenMessage, ReasonRef,
-    SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint, Worker,
+    BacklogCheckpoint, DeathCause, EarlierRetention, Lease, OpenMessage, OrderCheckpoint,
+    ReasonRef, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint, Worker,
 };
 pub use tokens::{RevocationsCheckpoint, TokenCheckpoint};
 

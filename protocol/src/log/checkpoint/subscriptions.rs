@@ -1,7 +1,7 @@
 //! The state of subscriptions, as the hub part of a checkpoint stores it. It has no payloads or reasons: those
 //! stay in the log or in pages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU16;
 
 use minicbor::{Decode, Encode};
@@ -10,7 +10,7 @@ use crate::cbor;
 use crate::log::{
     BootId, DeliveryId, Extent, MessageRef, Offset, ProducerEpoch, SubscriptionSettings, Time,
 };
-use crate::wire::{ConnectionId, SubscriptionName, WorkerName};
+use crate::wire::{ConnectionId, GroupName, SubscriptionName, WorkerName};
 
 /// The state of a hub that has, or once had, a subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -63,6 +63,20 @@ pub struct SubscriptionCheckpoint {
     /// The workers, starting with the one that has waited longest.
     #[n(10)]
     pub workers: Vec<Worker>,
+    /// The order within each group. Empty unless the subscription is `ordered`.
+    #[cbor(n(11), default)]
+    pub order: OrderCheckpoint,
+}
+
+/// The busy groups of an `ordered` subscription.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct OrderCheckpoint {
+    /// The places of each group's leased, delayed and held messages, in order.
+    #[n(0)]
+    pub lines: BTreeMap<GroupName, VecDeque<MessageRef>>,
+    /// The messages that the cursor has passed, and that no worker has had yet, by their places.
+    #[n(1)]
+    pub held: BTreeMap<MessageRef, OpenMessage>,
 }
 
 /// Keeps a lower `retention_seconds` from applying to the messages that were there before it.
@@ -94,8 +108,8 @@ pub struct BacklogCheckpoint {
     pub lost: Vec<MessageRef>,
 }
 
-/// A message that no longer waits, and has not ended: it is leased, delayed or dead. A subscription may
-/// have very many, so the fields are small.
+/// A message that the cursor has passed, and that has not ended: it is held, leased, delayed or dead. A subscription
+/// may have very many, so the fields are small.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct OpenMessage {
     /// The serial number in the message's key.

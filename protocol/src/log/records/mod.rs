@@ -77,9 +77,9 @@ pub use stream::{
     StreamOwner, Streamed,
 };
 pub use subscription::{
-    Advanced, AgedMessage, Assigned, DELAY_SECONDS_MAX, DeliveryId, Settlement, SettlementError,
-    SubscriptionChange, SubscriptionError, SubscriptionRecord, SubscriptionSettings,
-    SubscriptionStart, WorkerChange,
+    Advanced, AgedMessage, Assigned, DELAY_SECONDS_MAX, DeliveryId, HeldMessage, Settlement,
+    SettlementError, SubscriptionChange, SubscriptionError, SubscriptionRecord,
+    SubscriptionSettings, SubscriptionStart, WorkerChange,
 };
 pub use token::{IssueTime, Renewal, Revocation, SessionToken, TokenStamp, UserHash};
 pub use transaction::{PartSet, Transaction, TransactionItem};

@@ -15,7 +15,8 @@ use crate::cbor;
 use crate::log::{MessageRef, Offset, Time};
 use crate::wire::limits::{REASON_BYTES_MAX, TRANSACTION_SETTLEMENTS_MAX};
 use crate::wire::{
-    ConnectionId, Delivery, Message, MessageDetail, Outcome, SubscriptionName, WorkerName,
+    ConnectionId, Delivery, GroupName, Message, MessageDetail, Outcome, SubscriptionName,
+    WorkerName,
 };
 
 /// A record that concerns only a subscription.
@@ -79,9 +80,7 @@ impl SubscriptionRecord {
         match self {
             Self::Changed(change) => change.size(),
             Self::Worker(change) => change.size(),
-            Self::Assigned(assigned) => {
-                messages_size(&assigned.messages).add_text(assigned.subscription.as_str())
-            }
+            Self::Assigned(assigned) => assigned.size(),
             Self::Advanced(advanced) => advanced.size(),
             Self::Sealed => Size::default(),
             Self::Paged(paged) => extents_size(paged.pages.len()),
@@ -97,7 +96,7 @@ impl SubscriptionRecord {
 /// The longest ack wait, backoff or delay, in seconds: 12 hours.
 pub const DELAY_SECONDS_MAX: u32 = 12 * 3_600;
 
-/// The settings of a subscription. All but `groups` can be changed.
+/// The settings of a subscription. All but `groups` and `ordered` can be changed.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct SubscriptionSettings {
     /// Wildcard patterns for the groups whose messages the subscription takes.
@@ -113,8 +112,8 @@ pub struct SubscriptionSettings {
     /// to all later attempts.
     #[n(3)]
     pub backoff_seconds: Vec<u32>,
-    /// The maximum number of leases. With 1, a delayed message counts too, so that messages are processed in
-    /// order.
+    /// The maximum number of leases. With 1, and unless `ordered` is set, a delayed message counts too, so that
+    /// all messages are processed in order.
     #[n(4)]
     pub outstanding_max: u32,
     /// The age at which a message without a lease becomes a dead letter, and the time for which a dead letter
@@ -129,6 +128,15 @@ pub struct SubscriptionSettings {
     /// means no limit.
     #[n(7)]
     pub backlog_max: Option<u64>,
+    /// The time from a message's publish or replay until its first attempt is due, in seconds.
+    #[cbor(n(8), default)]
+    pub delay_seconds: u32,
+    /// If true, no lease is given.
+    #[cbor(n(9), default)]
+    pub paused: bool,
+    /// If true, a message is leased only when all earlier ones of its group are completed, dead or dropped.
+    #[cbor(n(10), default)]
+    pub ordered: bool,
 }
 
 impl Default for SubscriptionSettings {
@@ -142,6 +150,9 @@ impl Default for SubscriptionSettings {
             retention_seconds: 7 * 86_400,
             backlog_max: None,
             backlog_bytes_max: 1 << 30,
+            delay_seconds: 0,
+            paused: false,
+            ordered: false,
         }
     }
 }
@@ -177,6 +188,9 @@ pub struct SubscriptionChange {
     /// If set, the record is ignored unless the subscription exists and has these settings.
     #[n(3)]
     pub replaces: Option<SubscriptionSettings>,
+    /// If true, a subscription that exists keeps its `paused`, whatever `settings` say.
+    #[cbor(n(4), default)]
+    pub keeps_paused: bool,
 }
 
 /// A worker joins or leaves a subscription. A worker is identified by the offset of its `Join` record.
@@ -249,16 +263,31 @@ pub struct Assigned {
     /// The duration of the leases, in seconds.
     #[n(3)]
     pub wait_seconds: u32,
-    /// Delayed messages that are due for another attempt, and then the next waiting messages.
+    /// Delayed messages that are due for another attempt, then held messages, and then the next waiting messages.
     #[n(4)]
     pub messages: Vec<QueuedMessage>,
     /// If true, the session with the fewest leases gets only an exclusive one, because a message waits for a
     /// worker without any.
     #[n(5)]
     pub spares_worker: bool,
-    /// The place and the time of the waiting message after `messages`, if the leader knows them.
+    /// The place and the time of the waiting message after `messages` and `held`, if the leader knows them.
     #[n(6)]
     pub next_waiting: Option<(MessageRef, Time)>,
+    /// The waiting messages that get no lease yet, because their groups are busy, in the order of their places. Each
+    /// is held once all waiting messages before it are leased or held.
+    #[cbor(n(7), default)]
+    pub held: Vec<HeldMessage>,
+}
+
+/// What an `ordered` subscription remembers of a waiting message that its cursor passes.
+#[derive(Debug, Clone, PartialEq, Encode, Decode)]
+pub struct HeldMessage {
+    /// The message without its content.
+    #[n(0)]
+    pub message: AgedMessage,
+    /// The group that it was published to.
+    #[n(1)]
+    pub group: GroupName,
 }
 
 /// The leader ends what has run out in a subscription.
@@ -274,8 +303,7 @@ pub struct Advanced {
     /// rather than the leases, so a lease survives if its renewal reaches the log before this record.
     #[n(2)]
     pub expired_through: Time,
-    /// The delayed messages and dead letters whose retention has ended. The former die, and the latter are
-    /// dropped.
+    /// The open messages whose retention has ended. Delayed and held ones die, and dead letters are dropped.
     #[n(3)]
     pub aged_open: Vec<MessageRef>,
     /// The next waiting messages, whose retention has ended. They die.
@@ -286,7 +314,7 @@ pub struct Advanced {
     pub next_waiting: Option<(MessageRef, Time)>,
 }
 
-/// What a subscription remembers of a waiting message that dies.
+/// What a subscription remembers of a waiting message that dies, or is held.
 #[derive(Debug, Clone, Copy, PartialEq, Encode, Decode)]
 pub struct AgedMessage {
     /// The place at which the message was published.
@@ -375,6 +403,9 @@ pub enum SubscriptionError {
     /// The subscription already exists with other group patterns, which can't be changed.
     #[error("The subscription exists, and its groups can't be changed.")]
     GroupsChanged,
+    /// The subscription already exists with another value of `ordered`, which can't be changed.
+    #[error("The subscription exists, and whether it is ordered can't be changed.")]
+    OrderChanged,
     /// The position to start from is before the log start, or the log has not reached it.
     #[error("The hub does not have the messages from this position on.")]
     Compacted,
@@ -488,6 +519,26 @@ impl Assigned {
             attempt: queued.attempt,
             wait_seconds: self.wait_seconds,
         })))
+    }
+
+    fn size(&self) -> Size {
+        let mut size = messages_size(&self.messages).add_text(self.subscription.as_str());
+        for held in &self.held {
+            size = held.add_size(size);
+        }
+        size
+    }
+}
+
+impl HeldMessage {
+    /// Returns the approximate size in a record, in bytes.
+    pub fn encoded_bytes(&self) -> usize {
+        self.add_size(Size::default()).encoded
+    }
+
+    fn add_size(&self, size: Size) -> Size {
+        size.add_text(self.group.as_str())
+            .add_field(size_of::<Self>())
     }
 }
 

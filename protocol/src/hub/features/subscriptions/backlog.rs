@@ -185,6 +185,12 @@ impl Backlog {
         self.lost.contains(&extent.id.first)
     }
 
+    /// Returns true if the item at `place` lies in an extent that is not lost.
+    pub fn is_readable(&self, place: MessageRef) -> bool {
+        self.extent_of(place)
+            .is_some_and(|extent| !self.is_lost(extent))
+    }
+
     /// Returns the extents that could not be read, in order.
     pub fn lost(&self) -> impl Iterator<Item = &Extent> {
         self.lost.iter().filter_map(|first| self.extents.get(first))

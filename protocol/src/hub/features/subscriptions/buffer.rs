@@ -55,9 +55,10 @@ impl Messages {
         self.list.push_back(message);
     }
 
-    fn remove_before(&mut self, place: MessageRef) {
+    fn remove_before(&mut self, place: MessageRef, mut on_removed: impl FnMut(QueuedMessage)) {
         while let Some(message) = self.list.pop_front_if(|message| message.origin < place) {
             self.bytes -= message.memory_bytes();
+            on_removed(message);
         }
     }
 }
@@ -83,11 +84,17 @@ impl Buffer {
     }
 
     /// Frees the messages that are no longer needed, and closes the gap if that is possible. Call it before
-    /// using the buffer. `is_reading` is true while a read for this buffer is in flight.
-    pub fn update(&mut self, subscription: &Subscription, is_reading: bool) {
+    /// using the buffer. `is_reading` is true while a read for this buffer is in flight. `on_passed` gets each
+    /// message that the cursor has passed.
+    pub fn update(
+        &mut self,
+        subscription: &Subscription,
+        is_reading: bool,
+        mut on_passed: impl FnMut(QueuedMessage),
+    ) {
         let backlog = &subscription.backlog;
-        self.head.remove_before(backlog.cursor());
-        self.tail.remove_before(backlog.cursor());
+        self.head.remove_before(backlog.cursor(), &mut on_passed);
+        self.tail.remove_before(backlog.cursor(), &mut on_passed);
         let count = self.head.list.len() + self.tail.list.len();
         self.has_gap = (count as u64) < backlog.waiting() || backlog.import().is_some();
         if !self.has_gap {

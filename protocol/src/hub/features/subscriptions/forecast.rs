@@ -6,10 +6,10 @@
 //! share one write to the store. A wrong prediction is harmless, because the fold leases only as many
 //! messages as it can.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use super::state::Subscriptions;
-use crate::log::{Body, MessageRecord, Offset, SubscriptionRecord, WorkerChange};
+use crate::log::{Body, MessageRecord, MessageRef, Offset, SubscriptionRecord, WorkerChange};
 use crate::wire::Outcome;
 
 /// The number of further messages that can be leased, under each of the two limits on leases.
@@ -21,14 +21,22 @@ pub struct Capacity {
     pub lease_room: usize,
 }
 
+/// What a join or a completion in flight will do for one subscription.
+#[derive(Debug, Clone, Copy)]
+pub struct Gain {
+    capacity: Capacity,
+    /// In an `ordered` subscription, the place of the message that is completed.
+    completes: Option<MessageRef>,
+}
+
 /// The capacity that each record in flight will add to one subscription. A record is identified by its
 /// counter (`AppendKey::counter`), which increases with each record that the hub proposes.
 #[derive(Debug, Default)]
-pub struct Forecast(VecDeque<(u64, Capacity)>);
+pub struct Forecast(VecDeque<(u64, Gain)>);
 
 impl Forecast {
-    pub fn add(&mut self, counter: u64, capacity: Capacity) {
-        self.0.push_back((counter, capacity));
+    pub fn add(&mut self, counter: u64, gain: Gain) {
+        self.0.push_back((counter, gain));
     }
 
     /// Forgets the records up to and including `counter`, which are no longer in flight.
@@ -39,16 +47,22 @@ impl Forecast {
     pub fn total(&self) -> Capacity {
         let mut total = Capacity::default();
         for (_, added) in &self.0 {
-            total.credit += added.credit;
-            total.lease_room += added.lease_room;
+            total.credit += added.capacity.credit;
+            total.lease_room += added.capacity.lease_room;
         }
         total
+    }
+
+    /// Returns the places of the messages that are being completed, if the subscription is `ordered`.
+    pub fn completing(&self) -> BTreeSet<MessageRef> {
+        let gains = self.0.iter();
+        gains.filter_map(|(_, gain)| gain.completes).collect()
     }
 }
 
 /// Predicts the capacity that a record will add if it takes effect. Calls `add` with a subscription's id and
-/// the capacity, for each worker that the record adds and each delivery that it completes.
-pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(Offset, Capacity)) {
+/// the gain, for each worker that the record adds and each delivery that it completes.
+pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(Offset, Gain)) {
     if let Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join {
         subscription,
         credit,
@@ -60,7 +74,14 @@ pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(O
             credit: *credit as usize,
             lease_room: 0,
         };
-        add(subscription.created(), capacity);
+        let completes = None;
+        add(
+            subscription.created(),
+            Gain {
+                capacity,
+                completes,
+            },
+        );
     }
     let Body::Message(MessageRecord::Transaction(transaction)) = body else {
         return;
@@ -80,7 +101,14 @@ pub fn predict(body: &Body, subscriptions: &Subscriptions, mut add: impl FnMut(O
                 credit: is_subscribed.into(),
                 lease_room: 1,
             };
-            add(subscription.created(), capacity);
+            let completes = subscription.settings().ordered.then_some(lease.origin);
+            add(
+                subscription.created(),
+                Gain {
+                    capacity,
+                    completes,
+                },
+            );
         }
     }
 }

@@ -1,8 +1,33 @@
 //! Finds the subscriptions that may match a group, so that a publish need not try every pattern (R15).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use crate::log::Offset;
+use crate::log::{Offset, SubscriptionSettings};
+use crate::session::GroupPattern;
+use crate::wire::GroupName;
+
+/// The parsed patterns of a subscription's groups.
+#[derive(Debug, Clone)]
+pub struct Patterns(Arc<[GroupPattern]>);
+
+impl Patterns {
+    pub fn new(settings: &SubscriptionSettings) -> Self {
+        Self(
+            settings
+                .groups
+                .iter()
+                .filter_map(|text| GroupPattern::parse(text))
+                .collect(),
+        )
+    }
+
+    pub fn matches(&self, group: &GroupName) -> bool {
+        self.0
+            .iter()
+            .any(|pattern| pattern.matches_name(group.as_str()))
+    }
+}
 
 /// The subscriptions by the prefixes of their patterns: the text before the first wildcard or escape. The
 /// outer key is the prefix's length in bytes, and the inner key is the prefix. Each `Offset` is a

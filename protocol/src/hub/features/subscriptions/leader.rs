@@ -6,10 +6,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::buffer::{Buffer, has_spare_memory};
 use super::forecast;
 use super::forecast::Forecast;
+use super::held::HeldCopies;
 use super::paging::Paging;
 use super::plan::{Plan, Planner, record_bytes_max};
 use super::queue::Subscription;
-use super::read::{BacklogRead, messages_of, queued_message};
+use super::read::{BacklogRead, Owner, messages_of, queued_message};
 use super::releases::ReleaseDebt;
 use super::state::Subscriptions;
 use crate::hub::base::proposals::{FeaturePurpose, Purpose};
@@ -34,6 +35,9 @@ const APPENDING_BYTES_MAX: usize = 8 << 20;
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The memory that the buffers of a hub's subscriptions share equally, in bytes.
 const HUB_BUFFER_BYTES_MAX: usize = 8 << 20;
+/// The ratio of the limit on a subscription's copies of held messages to that on its buffer. One read adds a buffer's
+/// worth.
+const HELD_BUFFERS: usize = 4;
 /// The maximum grace period, in seconds: the time in which no lease expires after a gateway has become the
 /// leader, or after an outage. A subscription's grace period is the length of its leases, up to this maximum.
 /// Workers need that time to reconnect and renew their leases.
@@ -76,7 +80,8 @@ pub struct Leader {
 #[derive(Debug)]
 struct LeaderEntry {
     buffer: Buffer,
-    /// The memory of `buffer` when the subscription was last planned, in bytes.
+    held: HeldCopies,
+    /// The memory of `buffer` and `held` when the subscription was last planned, in bytes.
     counted_bytes: usize,
     forecast: Forecast,
     release_debt: ReleaseDebt,
@@ -85,7 +90,7 @@ struct LeaderEntry {
     available_since: Time,
     /// True while the subscription is in `Leader::append_queue`.
     is_queued: bool,
-    /// The read in flight, if any.
+    /// The read in flight, if any, apart from that of `held`.
     read: Option<ReadKind>,
     /// True once a plan has asked for waiting messages. The buffer then keeps at least the first one.
     is_active: bool,
@@ -120,6 +125,7 @@ impl LeaderEntry {
     fn new(now: Time) -> Self {
         Self {
             buffer: Buffer::default(),
+            held: HeldCopies::default(),
             counted_bytes: 0,
             forecast: Forecast::default(),
             release_debt: ReleaseDebt::default(),
@@ -150,6 +156,17 @@ impl LeaderEntry {
                 self.read = Some(ReadKind::Outdated);
             }
         }
+    }
+
+    /// Frees the messages that are no longer needed, and moves those that have been held out of the buffer.
+    fn update_messages(&mut self, ctx: &LiveContext, subscription: &Subscription) {
+        let mut bytes_max = 0;
+        if subscription.settings().ordered {
+            bytes_max = held_bytes_max(ctx);
+        }
+        let keep = |message| self.held.offer(subscription, message, bytes_max);
+        self.buffer.update(subscription, self.read.is_some(), keep);
+        self.counted_bytes = self.buffer.bytes() + self.held.bytes();
     }
 
     /// Returns the record that reports the first findings, and forgets those that the log shows already.
@@ -213,6 +230,25 @@ impl LeaderEntry {
         read.add_whole(ctx.state, subscription, &[*lost]);
         Some((ReadKind::Recheck(lost.id), read))
     }
+
+    /// Returns the read of held messages that the subscription needs next, if any.
+    fn plan_held_read(
+        &self,
+        ctx: &LiveContext,
+        subscription: &Subscription,
+        plan: &Plan,
+    ) -> Option<BacklogRead> {
+        if plan.held_to_read.is_empty() || self.held.is_reading || ctx.now < self.held.retry_at {
+            return None;
+        }
+        let bytes_max = buffer_bytes_max(&ctx.state.subscriptions);
+        let places = self
+            .held
+            .places_to_read(subscription, &plan.held_to_read, bytes_max);
+        let mut read = BacklogRead::new(ctx.state, *ctx.epoch, usize::MAX);
+        read.add_open(ctx.state, subscription, &places);
+        (!read.is_empty()).then_some(read)
+    }
 }
 
 impl Leader {
@@ -270,6 +306,9 @@ impl Leader {
             && let Some(entry) = self.entries.get_mut(id)
         {
             entry.on_record(own, record.time, ctx.now);
+            if let Some(subscription) = subscriptions.by_id(*id) {
+                entry.held.on_record(subscription, own);
+            }
         }
         for (id, bytes) in &effects.releases {
             if let Some(entry) = self.entries.get_mut(id) {
@@ -369,9 +408,9 @@ impl Leader {
         for record in newest_first.take_while(|record| record.key.append.counter > known) {
             let counter = record.key.append.counter;
             *forecast_through = counter.max(*forecast_through);
-            forecast::predict(&record.body, subscriptions, |id, capacity| {
+            forecast::predict(&record.body, subscriptions, |id, gain| {
                 if let Some(entry) = entries.get_mut(&id) {
-                    entry.forecast.add(counter, capacity);
+                    entry.forecast.add(counter, gain);
                 }
                 changed.insert(id);
             });
@@ -405,7 +444,7 @@ impl Leader {
             return;
         };
         self.changed.insert(id);
-        let has_failed = read.next_source().is_some() || !read.lost_extents().is_empty();
+        let has_failed = read.has_failed();
         match entry.read.take() {
             Some(ReadKind::Gap) => entry.buffer.fill_gap(messages_of(read.take_items())),
             Some(ReadKind::Retries) => entry.buffer.set_retries(messages_of(read.take_items())),
@@ -426,6 +465,22 @@ impl Leader {
         if has_failed {
             entry.paused_until = now.plus_ms(APPEND_RETRY_MS);
         }
+    }
+
+    /// Takes the result of a read of held messages for the subscription `id`. A failure pauses only such reads.
+    pub fn on_held_read(&mut self, ctx: &LiveContext, id: Offset, mut read: BacklogRead) {
+        self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
+        let subscription = ctx.state.subscriptions.by_id(id);
+        let Some((entry, subscription)) = self.entries.get_mut(&id).zip(subscription) else {
+            return;
+        };
+        self.changed.insert(id);
+        entry.held.is_reading = false;
+        if read.has_failed() {
+            entry.held.retry_at = ctx.now.plus_ms(APPEND_RETRY_MS);
+        }
+        let messages = messages_of(read.take_items()).collect();
+        entry.held.fill(subscription, messages, held_bytes_max(ctx));
     }
 
     /// Proposes the records and starts the reads that are due, for the subscriptions that have changed or are
@@ -468,9 +523,8 @@ impl Leader {
             self.entries.remove(&id);
             return;
         };
-        entry.buffer.update(subscription, entry.read.is_some());
+        entry.update_messages(ctx, subscription);
         entry.forecast.remove_through(self.resolved_through);
-        entry.counted_bytes = entry.buffer.bytes();
         self.buffered_bytes += entry.counted_bytes;
         if entry.is_queued || self.appending.contains_key(&id) {
             return;
@@ -497,7 +551,9 @@ impl Leader {
             ctx,
             subscription,
             buffer: &entry.buffer,
+            held: &entry.held,
             expected: entry.forecast.total(),
+            completing: entry.forecast.completing(),
             grace_end,
             retries_from: entry.release_debt.ready_at(),
         };
@@ -528,25 +584,53 @@ impl Leader {
             ctx.timers
                 .set_earlier(&mut entry.deadline, entry.recheck_at, timer);
         }
-
-        if entry.read.is_some() || !entry.findings.is_empty() {
-            return;
+        if ctx.now < entry.held.retry_at {
+            ctx.timers
+                .set_earlier(&mut entry.deadline, entry.held.retry_at, timer);
         }
-        let bytes_max = buffer_bytes_max(&state.subscriptions) / 2;
-        let Some((kind, mut read)) = entry.plan_read(ctx, subscription, &plan, bytes_max) else {
+        self.start_reads(ctx, subscription, &plan);
+    }
+
+    /// Starts the reads that a subscription needs next, or queues it if the limit on reads is reached.
+    fn start_reads(&mut self, ctx: &mut LiveContext, subscription: &Subscription, plan: &Plan) {
+        let id = subscription.created();
+        let Some(entry) = self.entries.get_mut(&id) else {
             return;
         };
-        if self.reads_in_flight >= READS_MAX {
-            if !self.read_queue.contains(&id) {
-                self.read_queue.push_back(id);
-            }
+        if !entry.findings.is_empty() {
             return;
         }
-        read.owner = Some(id);
-        entry.read = Some(kind);
-        self.reads_in_flight += 1;
-        ctx.outputs.push_back(Output::Read(Box::new(read)));
+        let mut start = |ctx: &mut LiveContext, mut read: BacklogRead, owner| {
+            if self.reads_in_flight >= READS_MAX {
+                if !self.read_queue.contains(&id) {
+                    self.read_queue.push_back(id);
+                }
+                return false;
+            }
+            read.owner = Some(owner);
+            self.reads_in_flight += 1;
+            ctx.outputs.push_back(Output::Read(Box::new(read)));
+            true
+        };
+        let bytes_max = buffer_bytes_max(&ctx.state.subscriptions) / 2;
+        if entry.read.is_none()
+            && let Some((kind, read)) = entry.plan_read(ctx, subscription, plan, bytes_max)
+            && start(ctx, read, Owner::Buffer(id))
+        {
+            entry.read = Some(kind);
+        }
+        if let Some(read) = entry.plan_held_read(ctx, subscription, plan) {
+            entry.held.is_reading = start(ctx, read, Owner::Held(id));
+        }
     }
+}
+
+/// Returns the limit on the memory of one subscription's copies of held messages, in bytes.
+fn held_bytes_max(ctx: &LiveContext) -> usize {
+    if !has_spare_memory(ctx.budget) {
+        return 0;
+    }
+    HELD_BUFFERS * buffer_bytes_max(&ctx.state.subscriptions)
 }
 
 fn buffer_bytes_max(subscriptions: &Subscriptions) -> usize {

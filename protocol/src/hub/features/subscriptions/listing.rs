@@ -29,7 +29,7 @@ pub struct Listing {
     /// The items that the step needs.
     pub read: BacklogRead,
     subscription: Offset,
-    /// The open messages of the step. Empty if waiting messages are listed.
+    /// The open messages of the step. Empty if the messages from the cursor on are listed.
     open: Vec<OpenEntry>,
     /// The maximum number of waiting messages to list. The read may find more.
     count_max: usize,
@@ -42,6 +42,7 @@ struct OpenEntry {
     place: MessageRef,
     message: OpenMessage,
     lease: Option<Lease>,
+    is_held: bool,
 }
 
 /// Messages of a subscription, in the order of their places.
@@ -111,6 +112,7 @@ impl Backlogs<'_> {
                     place: lease.origin,
                     message: lease.message,
                     lease: Some(lease.clone()),
+                    is_held: false,
                 });
                 return Ok(self.list_open(subscription, entries, count_max, LIST_BYTES_MAX));
             }
@@ -209,6 +211,18 @@ impl Backlogs<'_> {
         count_max: usize,
     ) -> Listing {
         let backlog = &subscription.backlog;
+        let mut held = subscription.order.held().range(from..).peekable();
+        if held.peek().is_some() {
+            let entries = held.map(|entry| OpenEntry {
+                is_held: true,
+                ..parked_entry(entry)
+            });
+            let mut listing = self.list_open(subscription, entries, count_max, LIST_BYTES_MAX);
+            if backlog.waiting() > 0 {
+                listing.next.get_or_insert(backlog.cursor());
+            }
+            return listing;
+        }
         let from = from.max(backlog.cursor());
         let mut read = BacklogRead::new(self.state, self.epoch, LIST_BYTES_MAX);
         let mut known_count = 0;
@@ -279,6 +293,7 @@ fn parked_entry((place, message): (&MessageRef, &OpenMessage)) -> OpenEntry {
         place: *place,
         message: *message,
         lease: None,
+        is_held: false,
     }
 }
 
@@ -334,7 +349,7 @@ impl Listing {
         }
         Some(ListedMessage {
             message,
-            open: Some(entry.message),
+            open: (!entry.is_held).then_some(entry.message),
             lease: entry.lease,
             reason,
         })

@@ -12,13 +12,14 @@
 //!
 //! * [`state`]: all subscriptions, and the validation of their records. `index` finds them by group.
 //! * [`queue`]: one subscription. Its `backlog` knows where the messages are, and `parked` holds the delayed
-//!   and the dead ones. `workers` chooses among its workers, and [`settings`] has its limits.
+//!   and the dead ones. `workers` chooses among its workers, and [`settings`] has its limits. [`order`] holds the
+//!   messages of busy groups.
 //!
 //! The live side:
 //!
 //! * [`leader`]: appends the records that `plan` chooses: deliveries and expiries. It keeps messages in a
 //!   `buffer`, which a [`read`] fills. `forecast` lets a settlement and the next delivery share one write.
-//!   `releases` paces the deliveries that releases cause.
+//!   `releases` paces the deliveries that releases cause. `offer` fills a record, and `held` has copies of held messages.
 //! * [`paging`]: copies messages into pages, and starts the [`sweep`]s that delete them.
 //! * [`pulls`]: answers the application's pulls.
 //! * [`requests`]: validates a worker's requests. [`sockets`] removes a session's workers when its socket ends.
@@ -31,9 +32,12 @@ mod backlog;
 pub mod backpressure;
 mod buffer;
 mod forecast;
+mod held;
 mod index;
 pub mod leader;
 pub mod listing;
+mod offer;
+pub mod order;
 pub mod paging;
 mod parked;
 mod plan;
@@ -67,7 +71,7 @@ use crate::log::{FailureCertainty, Offset, PageId, SubscriptionRecord, Time};
 use crate::session::{Charge, MemoryBudget};
 use leader::Leader;
 use pulls::Pulls;
-use read::BacklogRead;
+use read::{BacklogRead, Owner};
 
 /// Delivers the messages of an `Assigned` record to the sessions that the fold has leased them to.
 pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
@@ -280,7 +284,8 @@ impl SubscriptionUpkeep {
             leader.on_suspect(subscription, extent);
         }
         match read.owner {
-            Some(subscription) => leader.on_read(ctx.now, subscription, read),
+            Some(Owner::Held(subscription)) => leader.on_held_read(ctx, subscription, read),
+            Some(Owner::Buffer(subscription)) => leader.on_read(ctx.now, subscription, read),
             None => leader.paging.on_read(ctx, read),
         }
     }

@@ -402,7 +402,7 @@ impl Paging {
         let Some(Job::Reading { planned_at, task }) = self.job.take() else {
             return;
         };
-        if read.next_source().is_some() || !read.lost_extents().is_empty() {
+        if read.has_failed() {
             self.paused_until = ctx.now.plus_ms(RETRY_MS);
             return;
         }

@@ -1,21 +1,24 @@
 //! Decides the leader's next record for a subscription. The decision uses the fold, the time, and state that
 //! any leader builds for itself, such as the buffered messages. So a new leader needs no handover.
 
+use std::collections::BTreeSet;
+
 use super::buffer::{Buffer, has_spare_memory};
 use super::forecast::Capacity;
+use super::held::HeldCopies;
+use super::offer::{Offer, Room};
+use super::order::HELD_MAX;
 use super::queue::Subscription;
-use super::read::READ_EXTENTS_MAX;
+use super::read::one_read_of;
 use super::settings::OUTSTANDING_MAX;
 use crate::hub::base::config::HubConfig;
 use crate::hub::state::context::LiveContext;
-use crate::log::{
-    Advanced, AgedMessage, Assigned, MessageRef, QueuedMessage, SubscriptionRecord, Time,
-};
+use crate::log::{Advanced, AgedMessage, Assigned, MessageRef, SubscriptionRecord, Time};
 
 /// The size up to which messages share a record, in bytes. A larger message gets a record of its own.
 const RECORD_BYTES_MAX: usize = 256 << 10;
-/// The maximum number of delayed messages that one plan looks at (R15).
-const RETRIES_EXAMINED_MAX: usize = 2 * OUTSTANDING_MAX as usize;
+/// The maximum number of delayed messages, and of held ones, that one plan looks at (R15).
+const EXAMINED_MAX: usize = 2 * OUTSTANDING_MAX as usize;
 /// The fold's age of the first waiting message is corrected once it is wrong by this many milliseconds.
 const AGE_ERROR_MS: u64 = 1_000;
 /// The time after which a subscription is planned again if it is stalled, or may be sparing a worker, in
@@ -35,8 +38,11 @@ pub struct Planner<'a> {
     pub ctx: &'a LiveContext<'a>,
     pub subscription: &'a Subscription,
     pub buffer: &'a Buffer,
+    pub held: &'a HeldCopies,
     /// The further leases that this gateway's records in flight are expected to make possible.
     pub expected: Capacity,
+    /// The messages that those records complete, if the subscription is `ordered`.
+    pub completing: BTreeSet<MessageRef>,
     /// No lease expires before this time.
     pub grace_end: Time,
     /// No delayed message is due before this time.
@@ -50,12 +56,20 @@ pub struct Plan {
     pub record: Option<SubscriptionRecord>,
     /// Delayed messages that are needed now and must be read, in the order of their places.
     pub retries_to_read: Vec<MessageRef>,
+    /// Held messages that are needed now and are not in memory, the most urgent first.
+    pub held_to_read: Vec<MessageRef>,
     /// True if the buffer should be filled with more waiting messages, because they are being delivered or
     /// are dying.
     pub needs_refill: bool,
-    /// The next time at which a lease, a delay or a message's retention ends. `None` if there is no such
-    /// time, or if `record` is set.
+    /// The next time at which a lease, a delay or a message's retention ends. If `record` is set, it may
+    /// be later or missing, because the subscription is planned again after that record.
     pub deadline: Option<Time>,
+}
+
+impl Plan {
+    fn wake_at(&mut self, time: Time) {
+        self.deadline = Some(self.deadline.map_or(time, |other| other.min(time)));
+    }
 }
 
 /// The delayed messages to deliver next.
@@ -75,18 +89,21 @@ impl Planner<'_> {
     pub fn plan(&self) -> Plan {
         let mut plan = Plan::default();
         let has_credit = self.expected.credit > 0 || self.subscription.workers.has_credit();
+        let may_lease = has_credit && !self.subscription.settings().paused;
         plan.record = self.advance();
-        if plan.record.is_none() && has_credit {
-            plan.record = self.assign(&mut plan.retries_to_read);
+        if plan.record.is_none() && may_lease {
+            plan.record = self.assign(&mut plan);
         }
-        if plan.record.is_none() {
-            plan.deadline = self.next_deadline();
+        if plan.record.is_none()
+            && let Some(deadline) = self.next_deadline()
+        {
+            plan.wake_at(deadline);
         }
         let is_overdue = self
             .waiting_retention_end()
             .is_some_and(|end| end <= self.ctx.now);
         let has_room = self.lease_room() > 0 || has_spare_memory(self.ctx.budget);
-        plan.needs_refill = is_overdue || (has_credit && has_room);
+        plan.needs_refill = is_overdue || (may_lease && has_room);
         plan
     }
 
@@ -161,14 +178,19 @@ impl Planner<'_> {
         })))
     }
 
-    /// Returns up to `count_max` delayed messages, and as many dead letters, whose retention has ended.
+    /// Returns up to `count_max` delayed messages, and as many held and dead ones, whose retention has ended.
     fn aged_open(&self, count_max: usize) -> Vec<MessageRef> {
         let mut aged = Vec::new();
-        for (&place, message) in self.subscription.delayed.by_place().iter().take(count_max) {
-            if !self.is_past_retention(place, message.published_at) {
-                break;
+        for messages in [
+            self.subscription.delayed.by_place(),
+            self.subscription.order.held(),
+        ] {
+            for (&place, message) in messages.iter().take(count_max) {
+                if !self.is_past_retention(place, message.published_at) {
+                    break;
+                }
+                aged.push(place);
             }
-            aged.push(place);
         }
         for (died_at, place) in self.subscription.dead.by_time().take(count_max) {
             if !self.is_past_retention(place, died_at) {
@@ -201,12 +223,11 @@ impl Planner<'_> {
         }
         // Counted only if needed, because that visits every worker.
         let mut idle_count = None;
-        for (due_at, place) in subscription.delayed.by_time().take(RETRIES_EXAMINED_MAX) {
+        for (due_at, place) in subscription.delayed.by_time().take(EXAMINED_MAX) {
             if due_at > self.ctx.now || retries.places.len() >= self.lease_room() {
                 break;
             }
-            let extent = backlog.extent_of(place);
-            if extent.is_none_or(|extent| backlog.is_lost(extent)) {
+            if !backlog.is_readable(place) {
                 continue;
             }
             let message = subscription.delayed.by_place().get(&place);
@@ -233,28 +254,10 @@ impl Planner<'_> {
         (self.ctx.now.0.saturating_sub(due_at.0) / period_ms).is_multiple_of(SPARE_PERIODS)
     }
 
-    /// Returns the places of the first `retries`, as many as one read covers, in the order of their places.
-    fn one_read_of(&self, retries: &[MessageRef]) -> Vec<MessageRef> {
-        let mut places = Vec::new();
-        let mut extents = Vec::new();
-        for &place in retries {
-            let extent = self.subscription.backlog.extent_of(place);
-            if !extents.contains(&extent) {
-                extents.push(extent);
-            }
-            if extents.len() > READ_EXTENTS_MAX {
-                break;
-            }
-            places.push(place);
-        }
-        places.sort_unstable();
-        places
-    }
-
-    /// Returns an `Assigned` record with the delayed messages that are due, followed by waiting messages.
-    /// Returns `None` if no message can be assigned. Waiting messages don't overtake a due one that is not in
-    /// memory. If that stops all deliveries, this fills `retries_to_read`.
-    fn assign(&self, retries_to_read: &mut Vec<MessageRef>) -> Option<SubscriptionRecord> {
+    /// Returns an `Assigned` record with the delayed messages that are due, followed by held and by waiting messages.
+    /// Returns `None` if no message can be assigned. No message overtakes a delayed one that is due but not in
+    /// memory. If that stops all deliveries, this fills `plan.retries_to_read`.
+    fn assign(&self, plan: &mut Plan) -> Option<SubscriptionRecord> {
         let subscription = self.subscription;
         let retries = self.due_retries();
         // No other message may take the idle worker that an exclusive lease has waited for.
@@ -262,7 +265,7 @@ impl Planner<'_> {
             && retries.exclusive_count > 0
             && self.buffer.retry(first).is_none()
         {
-            retries_to_read.push(first);
+            plan.retries_to_read.push(first);
             return None;
         }
         let mut candidates = Vec::new();
@@ -270,72 +273,114 @@ impl Planner<'_> {
             candidates.extend(self.buffer.retry(*place));
         }
         if candidates.is_empty() && !retries.places.is_empty() {
-            *retries_to_read = self.one_read_of(&retries.places);
+            plan.retries_to_read = one_read_of(subscription, &retries.places);
             return None;
         }
-        let retry_count = candidates.len();
-        let mut waiting_max = self.open_room().min(self.lease_room() - retry_count);
-        if retry_count < retries.places.len() || subscription.is_held_for_order() {
-            waiting_max = 0;
-        }
-        let waiting = self.buffer.waiting().take(waiting_max);
-        let candidates = candidates.into_iter().chain(waiting);
         let spares_worker = retries
             .waiting_since
             .is_some_and(|since| self.is_time_to_spare(since));
-        // A pull that got other messages as it joins would never be seen idle.
-        let expected_credit = match retries.waiting_since {
-            Some(_) => 0,
-            None => self.expected.credit,
-        };
-        let messages = self.fit(candidates, expected_credit, spares_worker);
-        if messages.is_empty() {
+        let mut offer = Offer::new(subscription, self.offer_room(&retries), spares_worker);
+        for message in &candidates {
+            if !offer.lease(message) {
+                break;
+            }
+        }
+        if candidates.len() < retries.places.len() || subscription.waits_for_retry() {
+            offer.close();
+        }
+        let unheld_count = self.offer_held(&mut offer, plan);
+        let passed_count = self.offer_waiting(&mut offer, plan, unheld_count);
+        if offer.is_empty() {
             return None;
         }
-        let waiting_count = messages.len().saturating_sub(retry_count);
         let state = self.ctx.state;
         Some(SubscriptionRecord::Assigned(Box::new(Assigned {
             subscription: subscription.name().clone(),
             previous: subscription.previous(),
             shift: state.starts.shift_at(state.applied()?),
             wait_seconds: subscription.settings().ack_wait_seconds,
-            messages,
+            messages: offer.messages,
             spares_worker,
-            next_waiting: self.waiting_after(waiting_count),
+            next_waiting: self.waiting_after(passed_count),
+            held: offer.held,
         })))
     }
 
-    /// Returns the first `candidates`, each with its attempt, as many as fit into a record and the workers are
-    /// expected to take.
-    fn fit<'m>(
-        &self,
-        candidates: impl Iterator<Item = &'m QueuedMessage>,
-        mut expected_credit: usize,
-        spares_worker: bool,
-    ) -> Vec<QueuedMessage> {
-        let subscription = self.subscription;
-        let mut picker = subscription.workers.picker(spares_worker);
-        let mut messages = Vec::new();
-        let mut bytes = 0;
-        for message in candidates {
-            bytes += message.encoded_bytes();
-            if bytes > record_bytes_max(self.ctx.config) && !messages.is_empty() {
+    fn offer_room(&self, retries: &Retries) -> Room {
+        // A pull that got other messages as it joins would never be seen idle.
+        let expected_credit = match retries.waiting_since {
+            Some(_) => 0,
+            None => self.expected.credit,
+        };
+        let mut leases = self.lease_room();
+        // Messages are held only to reach one that a worker can take.
+        if self.subscription.settings().ordered {
+            leases = leases.min(self.subscription.workers.free_credit() + expected_credit);
+        }
+        Room {
+            leases,
+            expected_credit,
+            bytes: record_bytes_max(self.ctx.config),
+        }
+    }
+
+    /// Offers the held messages that are the first of their lines, or will be after the completions in flight.
+    /// Returns their number. Those that are not in memory go to `plan.held_to_read`, and others overtake them.
+    fn offer_held(&self, offer: &mut Offer, plan: &mut Plan) -> usize {
+        let order = &self.subscription.order;
+        let completing = self.completing.iter();
+        let successors = completing.filter_map(|place| order.next_after(*place));
+        let mut count = 0;
+        for place in order.ready().chain(successors).take(EXAMINED_MAX) {
+            if offer.is_closed() {
                 break;
             }
-            let attempt = subscription.next_attempt(message);
-            if picker.pick(message.backlog_bytes(), attempt).is_none() {
-                if expected_credit == 0 {
-                    break;
-                }
-                expected_credit -= 1;
+            let held = order.held().get(&place);
+            if !held.is_some_and(|message| self.is_due(message.published_at, plan)) {
+                continue;
             }
-            let delayed = subscription.delayed.by_place().get(&message.origin);
-            messages.push(QueuedMessage {
-                attempt: delayed.map_or(0, |open| u32::from(open.attempts)) + 1,
-                ..message.clone()
-            });
+            match self.held.get(place) {
+                Some(message) => count += usize::from(offer.lease(message)),
+                None => plan.held_to_read.push(place),
+            }
         }
-        messages
+        count
+    }
+
+    /// Offers the next waiting messages that are due, or holds them if their groups are busy. Returns their number.
+    /// `unheld_count` is the number of held messages that the record leases before.
+    fn offer_waiting(&self, offer: &mut Offer, plan: &mut Plan, unheld_count: usize) -> usize {
+        let order = &self.subscription.order;
+        let is_ordered = self.subscription.settings().ordered;
+        let held_room = (HELD_MAX + unheld_count).saturating_sub(order.held().len());
+        let mut offered_groups = BTreeSet::new();
+        let mut count = 0;
+        for message in self.buffer.waiting().take(self.open_room()) {
+            let must_stop = offer.is_closed() || offer.held.len() >= held_room;
+            if must_stop || !self.is_due(message.published_at, plan) {
+                break;
+            }
+            let last = order.last_of(&message.group);
+            let is_busy = last.is_some_and(|place| !self.completing.contains(&place))
+                || (is_ordered && !offered_groups.insert(&message.group));
+            let is_taken = if is_busy {
+                offer.hold(message)
+            } else {
+                offer.lease(message)
+            };
+            count += usize::from(is_taken);
+        }
+        count
+    }
+
+    /// Returns true if a message's first attempt is due. Otherwise sets the plan's deadline for it.
+    fn is_due(&self, published_at: Time, plan: &mut Plan) -> bool {
+        let due_at = self.subscription.settings().due_at(published_at);
+        if due_at <= self.ctx.now {
+            return true;
+        }
+        plan.wake_at(due_at);
+        false
     }
 
     fn next_deadline(&self) -> Option<Time> {
@@ -344,6 +389,7 @@ impl Planner<'_> {
         let leases = subscription.leases.values();
         let lease_end = leases.map(|lease| lease.message.time).min();
         let oldest_delayed = subscription.delayed.by_place().first_key_value();
+        let oldest_held = subscription.order.held().first_key_value();
         let oldest_dead = subscription.dead.by_time().next();
         let is_stalled = subscription.is_stalled(self.ctx.budget);
         let first_due = subscription.delayed.by_time().next();
@@ -353,6 +399,7 @@ impl Planner<'_> {
             subscription.delayed.next_time_after(now),
             Some(self.retries_from),
             oldest_delayed.map(|(place, message)| self.retention_end(*place, message.published_at)),
+            oldest_held.map(|(place, message)| self.retention_end(*place, message.published_at)),
             oldest_dead.map(|(died_at, place)| self.retention_end(place, died_at)),
             self.waiting_retention_end(),
             (is_stalled || may_be_sparing).then(|| now.plus_ms(STALL_CHECK_MS)),

@@ -17,28 +17,30 @@
 //! retention with an `Advanced` record. A purge skips messages in any state.
 //!
 //! Leased, delayed and dead messages are called open, and each has a small entry here. Waiting messages are
-//! only counted, by the [`Backlog`].
+//! only counted, by the [`Backlog`]. The exception are those that an [`Order`] holds: they are open too, although users
+//! see them as waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
-use std::sync::Arc;
 
 use super::backlog::Backlog;
+use super::index::Patterns;
+use super::order::Order;
 use super::parked::Parked;
 use super::workers::{Attempt, Workers};
 use crate::log::{
     Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, EarlierRetention, Extent, ExtentId,
-    Item, Lease, Loss, MessageKey, MessageRef, MessageState, Offset, OpenMessage, PurgeTarget,
-    QueuedMessage, ReasonRef, Settlement, SubscriptionCheckpoint, SubscriptionCounts,
-    SubscriptionSettings, Time,
+    HeldMessage, Item, Lease, Loss, MessageKey, MessageRef, MessageState, Offset, OpenMessage,
+    OrderCheckpoint, PurgeTarget, QueuedMessage, ReasonRef, Settlement, SubscriptionCheckpoint,
+    SubscriptionCounts, SubscriptionSettings, Time,
 };
-use crate::session::{GroupPattern, MemoryBudget};
+use crate::session::MemoryBudget;
 use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName, WorkerName};
 
 /// The number of open messages at which a subscription starts no further one. All gateways must lease the
 /// same messages, so changing this number needs a new record version.
 pub const OPEN_MESSAGES_MAX: usize = 100_000;
-/// The number of delayed and dead messages that a subscription may have even if memory is short.
+/// The number of held, delayed and dead messages that a subscription may have even if memory is short.
 const PARKED_MESSAGES_RESERVED: usize = 1_000;
 /// The delay of a released message whose settlement names none, in seconds. Changing it needs a new record version.
 const RELEASE_DELAY_SECONDS: u32 = 1;
@@ -47,7 +49,7 @@ const RELEASE_DELAY_SECONDS: u32 = 1;
 const SUBSCRIPTION_BYTES: usize = 1_024;
 /// The approximate memory of a lease, in bytes.
 const LEASE_BYTES: usize = 256;
-/// The approximate memory of a delayed or dead message, in bytes.
+/// The approximate memory of a held, delayed or dead message, in bytes.
 const PARKED_MESSAGE_BYTES: usize = 160;
 /// The approximate memory of an extent's entry, in bytes.
 const EXTENT_ENTRY_BYTES: usize = 256;
@@ -56,28 +58,6 @@ const WORKER_BYTES: usize = 200;
 /// The approximate ratio of a group pattern's memory to the length of its text. The memory includes the
 /// parsed pattern, and its entry in the `PrefixIndex` that finds subscriptions by group name.
 const PATTERN_SIZE_FACTOR: usize = 8;
-
-/// The parsed patterns of a subscription's groups.
-#[derive(Debug, Clone)]
-pub struct Patterns(Arc<[GroupPattern]>);
-
-impl Patterns {
-    pub fn new(settings: &SubscriptionSettings) -> Self {
-        Self(
-            settings
-                .groups
-                .iter()
-                .filter_map(|text| GroupPattern::parse(text))
-                .collect(),
-        )
-    }
-
-    pub fn matches(&self, group: &GroupName) -> bool {
-        self.0
-            .iter()
-            .any(|pattern| pattern.matches_name(group.as_str()))
-    }
-}
 
 /// The worker that a record has leased a message to.
 #[derive(Debug, Clone)]
@@ -105,6 +85,7 @@ pub struct Subscription {
     pub(super) delayed: Parked,
     pub(super) dead: Parked,
     pub(super) workers: Workers,
+    pub(super) order: Order,
     /// The messages whose leases the current record has ended, until `Subscriptions` takes them.
     pub(super) ended_leases: Vec<MessageKey>,
     /// The cause of the last death in the current record, until `Subscriptions` takes it.
@@ -143,6 +124,7 @@ impl Subscription {
             delayed: BTreeMap::new(),
             dead: BTreeMap::new(),
             workers: Vec::new(),
+            order: OrderCheckpoint::default(),
         })
     }
 
@@ -164,6 +146,7 @@ impl Subscription {
             delayed: Parked::restore(stored.delayed),
             dead: Parked::restore(stored.dead),
             workers,
+            order: Order::restore(stored.order),
             ended_leases: Vec::new(),
             last_death: None,
             released_bytes: Vec::new(),
@@ -183,6 +166,7 @@ impl Subscription {
             delayed: self.delayed.by_place().clone(),
             dead: self.dead.by_place().clone(),
             workers: self.workers.iter().cloned().collect(),
+            order: self.order.to_checkpoint(),
         }
     }
 
@@ -219,20 +203,26 @@ impl Subscription {
             + self.parked_count() * PARKED_MESSAGE_BYTES
             + self.backlog.extent_count() * EXTENT_ENTRY_BYTES
             + self.workers.len() * WORKER_BYTES
+            + self.order.memory_bytes()
+    }
+
+    /// Returns the number of messages that no worker has had yet, including the held ones.
+    pub fn waiting_count(&self) -> u64 {
+        self.backlog.waiting() + self.order.held().len() as u64
     }
 
     /// Returns the number of messages that count against `backlog_max`: all but the dead letters.
     pub fn unfinished_count(&self) -> u64 {
-        self.backlog.waiting() + (self.leases.len() + self.delayed.len()) as u64
+        self.waiting_count() + (self.leases.len() + self.delayed.len()) as u64
     }
 
-    /// Returns true if the subscription has unfinished messages, and a worker for them.
+    /// Returns true if the subscription has unfinished messages, and a worker that may get them.
     pub fn is_being_drained(&self) -> bool {
-        self.unfinished_count() > 0 && self.workers.len() > 0
+        self.unfinished_count() > 0 && self.workers.len() > 0 && !self.settings.paused
     }
 
     fn parked_count(&self) -> usize {
-        self.delayed.len() + self.dead.len()
+        self.order.held().len() + self.delayed.len() + self.dead.len()
     }
 
     /// Returns the number of further leases that `outstanding_max` allows.
@@ -252,11 +242,11 @@ impl Subscription {
     }
 
     /// Returns true if no waiting message may be leased, because it would overtake a delayed one.
-    pub fn is_held_for_order(&self) -> bool {
-        self.settings.outstanding_max == 1 && self.delayed.len() > 0
+    pub fn waits_for_retry(&self) -> bool {
+        self.settings.outstanding_max == 1 && !self.settings.ordered && self.delayed.len() > 0
     }
 
-    /// Returns true if the subscription must open no further message, because too many are delayed or dead.
+    /// Returns true if the subscription must open no further message, because too many are held, delayed or dead.
     /// The limit is lower unless the application fits into three quarters of the pool for hub-wide state, so
     /// that failing messages leave room for other state.
     pub fn is_stalled(&self, budget: &MemoryBudget) -> bool {
@@ -269,7 +259,12 @@ impl Subscription {
 
     /// Returns true if the subscription needs an operator: it has lost messages, or is stalled.
     pub fn is_degraded(&self, budget: &MemoryBudget) -> bool {
-        self.is_stalled(budget) || self.backlog.lost().next().is_some()
+        self.is_stalled(budget) || self.order.is_full() || self.backlog.lost().next().is_some()
+    }
+
+    /// Returns the group with the most held messages, if so many are held that the cursor has stopped.
+    pub fn blocking_group(&self) -> Option<&GroupName> {
+        self.order.blocking_group()
     }
 
     /// Returns true if the next attempt of a delayed message needs a worker to itself. Its lease has run out
@@ -293,6 +288,7 @@ impl Subscription {
         let leased = self.leases.values();
         let leased = leased.map(|lease| (lease.origin, &lease.message));
         let parked = self.delayed.by_place().iter().chain(self.dead.by_place());
+        let parked = parked.chain(self.order.held());
         leased.chain(parked.map(|(place, message)| (*place, message)))
     }
 
@@ -319,6 +315,7 @@ impl Subscription {
         let leased = self.leases.values();
         let open = leased.filter(|lease| range.contains(&lease.origin)).count()
             + self.delayed.by_place().range(range.clone()).count()
+            + self.order.held().range(range.clone()).count()
             + self.dead.by_place().range(range).count();
         extent.waiting + open as u64
     }
@@ -367,8 +364,12 @@ impl Subscription {
     ) -> Vec<Lessee> {
         let mut lessees = self.choose_workers(assigned);
         let mut leased_count = 0;
+        let mut to_hold = assigned.held.as_slice();
         for (queued, lessee) in assigned.messages.iter().zip(&lessees) {
-            let Some(mut message) = self.take_for_lease(queued) else {
+            if !self.hold_before(&mut to_hold, Some(queued.origin)) {
+                break;
+            }
+            let Some(mut message) = self.take_for_lease(queued, time) else {
                 break;
             };
             let is_exclusive = self.needs_exclusive_lease(&message);
@@ -396,9 +397,31 @@ impl Subscription {
         let cursor = self.backlog.cursor();
         let mut unleased = assigned.messages[leased_count..].iter();
         let first_waiting = unleased.find(|message| message.origin >= cursor);
-        let first_waiting = first_waiting.map(|message| (message.origin, message.published_at));
+        let mut first_waiting = first_waiting.map(|message| (message.origin, message.published_at));
+        if !self.hold_before(&mut to_hold, first_waiting.map(|(place, _)| place)) {
+            let unheld = to_hold.first().map(|held| held.message);
+            first_waiting = unheld.map(|message| (message.origin, message.published_at));
+        }
         self.finish_leader_record(offset, first_waiting.or(assigned.next_waiting));
         lessees
+    }
+
+    /// Holds the first of `messages` up to the place `end`, or all, and removes those from the list. Returns false if
+    /// one can't be held.
+    fn hold_before(&mut self, messages: &mut &[HeldMessage], end: Option<MessageRef>) -> bool {
+        while let Some((held, rest)) = messages.split_first()
+            && end.is_none_or(|end| held.message.origin < end)
+        {
+            if !self.settings.ordered || self.order.is_full() {
+                return false;
+            }
+            let Some(message) = self.open(held.message) else {
+                return false;
+            };
+            self.order.hold(&held.group, held.message.origin, message);
+            *messages = rest;
+        }
+        true
     }
 
     /// Chooses a worker for each of a record's messages, up to the first that no worker can take.
@@ -428,15 +451,28 @@ impl Subscription {
         }
     }
 
-    /// Takes a delayed message, or else the first waiting one. Returns `None` if it may not be leased.
-    fn take_for_lease(&mut self, queued: &QueuedMessage) -> Option<OpenMessage> {
+    /// Takes a delayed or held message, or else the first waiting one. Returns `None` if it may not be leased at `time`.
+    fn take_for_lease(&mut self, queued: &QueuedMessage, time: Time) -> Option<OpenMessage> {
+        if self.settings.paused {
+            return None;
+        }
         if let Some(message) = self.delayed.remove(queued.origin) {
             return Some(message);
         }
-        if self.is_held_for_order() {
+        if time < self.settings.due_at(queued.published_at) || self.waits_for_retry() {
             return None;
         }
-        self.open(AgedMessage::from(queued))
+        if let Some(message) = self.order.take_ready(queued.origin) {
+            return Some(message);
+        }
+        if self.order.is_full() || self.order.last_of(&queued.group).is_some() {
+            return None;
+        }
+        let message = self.open(AgedMessage::from(queued))?;
+        if self.settings.ordered {
+            self.order.push(&queued.group, queued.origin);
+        }
+        Some(message)
     }
 
     /// Opens the first waiting message. Returns `None` if it is not waiting, or too many messages are open.
@@ -540,7 +576,8 @@ impl Subscription {
     /// Applies the `Advanced` record at `offset`.
     pub(super) fn advance(&mut self, offset: Offset, advanced: &Advanced, time: Time) {
         for &place in &advanced.aged_open {
-            if let Some(message) = self.delayed.remove(place) {
+            let held = self.order.held().get(&place).copied();
+            if let Some(message) = self.delayed.remove(place).or(held) {
                 self.bury(place, message, DeathCause::Expired, time);
             } else if let Some(message) = self.dead.remove(place) {
                 self.free(place, &message);
@@ -592,6 +629,7 @@ impl Subscription {
     fn bury(&mut self, place: MessageRef, mut message: OpenMessage, cause: DeathCause, time: Time) {
         message.time = time;
         message.cause = Some(cause);
+        self.order.remove(place);
         self.dead.insert(place, message);
         self.counts.dead_lettered += 1;
         self.last_death = Some(cause);
@@ -608,15 +646,18 @@ impl Subscription {
     /// Applies the purge at `offset`, and returns the number of messages that it drops.
     pub(super) fn purge(&mut self, offset: Offset, target: &PurgeTarget) -> u64 {
         let count = match target {
-            PurgeTarget::State(MessageState::Waiting) => self.backlog.purge_waiting(offset),
+            PurgeTarget::State(MessageState::Waiting) => {
+                let held = self.order.held().clone();
+                self.backlog.purge_waiting(offset) + self.free_all(&held)
+            }
             PurgeTarget::State(MessageState::Leased) => self.drop_leases(|_| true),
             PurgeTarget::State(MessageState::Delayed) => {
                 let delayed = std::mem::take(&mut self.delayed);
-                self.free_all(&delayed)
+                self.free_all(delayed.by_place())
             }
             PurgeTarget::State(MessageState::Dead) => {
                 let dead = std::mem::take(&mut self.dead);
-                self.free_all(&dead)
+                self.free_all(dead.by_place())
             }
             PurgeTarget::Lost(losses) => self.give_up(losses),
         };
@@ -697,6 +738,7 @@ impl Subscription {
         }
         self.drop_leases(|lease| missing.contains(&lease.origin));
         for place in missing {
+            self.order.remove(place);
             let parked = self.delayed.remove(place).or(self.dead.remove(place));
             if let Some(message) = parked {
                 self.free_reason(&message);
@@ -740,15 +782,16 @@ impl Subscription {
         ended
     }
 
-    fn free_all(&mut self, messages: &Parked) -> u64 {
-        for (place, message) in messages.by_place() {
+    fn free_all(&mut self, messages: &BTreeMap<MessageRef, OpenMessage>) -> u64 {
+        for (place, message) in messages {
             self.free(*place, message);
         }
         messages.len() as u64
     }
 
-    /// Frees the stored items of a message that has ended.
+    /// Frees the stored items of a message that has ended, and its place in its group's line.
     fn free(&mut self, place: MessageRef, message: &OpenMessage) {
+        self.order.remove(place);
         self.backlog.free(place, message.bytes);
         self.free_reason(message);
     }

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-use super::index::PrefixIndex;
-use super::queue::{Patterns, Subscription};
+use super::index::{Patterns, PrefixIndex};
+use super::queue::Subscription;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::features::HubState;
 use crate::hub::features::starts::Starts;
@@ -35,8 +35,8 @@ pub enum Source {
 /// about them. So it stays correct however the hub changes meanwhile.
 #[derive(Debug)]
 pub struct BacklogRead {
-    /// The subscription that gets the result, in a read of the `leader`. `None` in a read for pages or operators.
-    pub(super) owner: Option<Offset>,
+    /// What gets the result, in a read of the `leader`. `None` in a read for pages or operators.
+    pub(super) owner: Option<Owner>,
     /// What to collect for each subscription, by the offset of the record that created it.
     collectors: BTreeMap<Offset, Collector>,
     index: PrefixIndex,
@@ -51,6 +51,13 @@ pub struct BacklogRead {
     epoch: LogEpoch,
     /// The memory that further messages may use, in bytes. The last message may exceed it.
     bytes_left: usize,
+}
+
+/// The part of the leader's state that a read is for, with the id of its subscription.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Owner {
+    Buffer(Offset),
+    Held(Offset),
 }
 
 #[derive(Debug)]
@@ -376,6 +383,11 @@ impl BacklogRead {
         lost.map(|part| (part.subscription, part.extent)).collect()
     }
 
+    /// Returns true if the read was not served to its end, or lacks items.
+    pub(super) fn has_failed(&self) -> bool {
+        self.next_source().is_some() || !self.lost_extents().is_empty()
+    }
+
     /// Returns the extents in which a probe has met a hole, each with the id of its subscription. Only reading
     /// their items tells whether they lack any.
     pub(super) fn suspect_extents(&self) -> Vec<(Offset, ExtentId)> {
@@ -585,6 +597,24 @@ impl BacklogRead {
         }
         true
     }
+}
+
+/// Returns the first places of `wanted`, as many as one read covers, in order.
+pub fn one_read_of(subscription: &Subscription, wanted: &[MessageRef]) -> Vec<MessageRef> {
+    let mut places = Vec::new();
+    let mut extents = Vec::new();
+    for &place in wanted {
+        let extent = subscription.backlog.extent_of(place);
+        if !extents.contains(&extent) {
+            extents.push(extent);
+        }
+        if extents.len() > READ_EXTENTS_MAX {
+            break;
+        }
+        places.push(place);
+    }
+    places.sort_unstable();
+    places
 }
 
 /// Returns the message that `record` adds to subscriptions at `origin`, as it is first delivered. Returns

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::log::{DELAY_SECONDS_MAX, SubscriptionSettings};
+use crate::log::{DELAY_SECONDS_MAX, SubscriptionError, SubscriptionSettings, Time};
 use crate::session::GroupPattern;
 
 /// The maximum number of group patterns in a subscription.
@@ -39,6 +39,9 @@ pub enum SettingsError {
     /// The limit with this name is 0, which would refuse every publish.
     #[error("'{0}' must be at least 1.")]
     EmptyBacklog(&'static str),
+    /// Every message would die before it is due.
+    #[error("'delaySeconds' must be below 'retentionSeconds'.")]
+    DelayTooLong,
 }
 
 impl SubscriptionSettings {
@@ -81,9 +84,35 @@ impl SubscriptionSettings {
         let fault = numbers
             .into_iter()
             .find(|(_, value, range)| !range.contains(value));
-        fault.map_or(Ok(()), |(name, _, range)| {
-            Err(SettingsError::Range { name, range })
-        })
+        if let Some((name, _, range)) = fault {
+            return Err(SettingsError::Range { name, range });
+        }
+        if self.delay_seconds >= self.retention_seconds {
+            return Err(SettingsError::DelayTooLong);
+        }
+        Ok(())
+    }
+
+    /// Checks that `new` keeps what is fixed at creation. The order of the group patterns does not matter.
+    pub(super) fn check_change_to(&self, new: &Self) -> Result<(), SubscriptionError> {
+        let has_same_groups = self.groups.iter().all(|text| new.groups.contains(text))
+            && new.groups.iter().all(|text| self.groups.contains(text));
+        if !has_same_groups {
+            return Err(SubscriptionError::GroupsChanged);
+        }
+        if self.ordered != new.ordered {
+            return Err(SubscriptionError::OrderChanged);
+        }
+        Ok(())
+    }
+
+    /// Returns the time from which the first attempt of a message is due.
+    pub(super) fn due_at(&self, published_at: Time) -> Time {
+        // Without a delay, a message must not wait because its publisher's gateway has a clock that is ahead.
+        if self.delay_seconds == 0 {
+            return Time(0);
+        }
+        published_at.plus_seconds(self.delay_seconds.into())
     }
 
     /// Returns the delay after a message's attempt number `attempt` has failed, in seconds. Attempts are

@@ -15,8 +15,7 @@ use crate::log::{
     Body, BootId, ClusterRecord, DeathCause, DeliveryId, Extent, HubCheckpoint, MessageKey,
     MessageRecord, MessageRef, NewPage, Offset, Paged, PurgeTarget, Replayed, Settlement,
     SubscriptionChange, SubscriptionDefinition, SubscriptionError, SubscriptionRecord,
-    SubscriptionSettings, SubscriptionStart, SubscriptionsCheckpoint, Time, Transaction, Worker,
-    WorkerChange,
+    SubscriptionStart, SubscriptionsCheckpoint, Time, Transaction, Worker, WorkerChange,
 };
 use crate::session::Rejection;
 use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName};
@@ -548,9 +547,7 @@ impl Subscriptions {
             return Ok(());
         };
         if let Some(existing) = self.get(&change.name) {
-            if !has_same_groups(existing.settings(), settings) {
-                return Err(SubscriptionError::GroupsChanged.into());
-            }
+            existing.settings().check_change_to(settings)?;
             return require(
                 change
                     .replaces
@@ -574,10 +571,13 @@ impl Subscriptions {
     /// Applies a record that has passed `check_change`.
     fn change(&mut self, offset: Offset, change: &SubscriptionChange, log_start: Offset) {
         self.changed_at = Some(offset);
-        let Some(settings) = change.settings.clone() else {
+        let Some(mut settings) = change.settings.clone() else {
             return self.delete(&change.name);
         };
-        if self.ids.contains_key(&change.name) {
+        if let Some(existing) = self.get(&change.name) {
+            if change.keeps_paused {
+                settings.paused = existing.settings().paused;
+            }
             self.update(&change.name, |found| found.set_settings(settings, offset));
             return;
         }
@@ -875,10 +875,4 @@ impl Subscriptions {
         self.update_by_id(id, |found| found.receive(place, bytes, time, sealed_at));
         self.last_record.received.push((id, place.part));
     }
-}
-
-/// Returns true if both settings have the same group patterns, in any order.
-fn has_same_groups(old: &SubscriptionSettings, new: &SubscriptionSettings) -> bool {
-    old.groups.iter().all(|text| new.groups.contains(text))
-        && new.groups.iter().all(|text| old.groups.contains(text))
 }

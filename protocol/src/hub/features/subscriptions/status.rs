@@ -7,7 +7,7 @@ use crate::log::{
     Worker,
 };
 use crate::session::MemoryBudget;
-use crate::wire::SubscriptionName;
+use crate::wire::{GroupName, SubscriptionName};
 
 /// A subscription's settings and counts, as one gateway has folded them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +24,8 @@ pub struct SubscriptionStatus {
     /// The number of messages that no worker has got yet. Those that were published before the subscription
     /// was created count once the leader has copied them.
     pub waiting: u64,
+    /// The number of waiting messages that the cursor has passed, because their groups were busy.
+    pub held: u64,
     /// The hub's time at which the oldest waiting message was published, if one waits.
     pub oldest_waiting: Option<Time>,
     /// The number of messages that workers have now.
@@ -35,8 +37,10 @@ pub struct SubscriptionStatus {
     /// The number of messages, among all those, that are known to be unreadable. It is at least 1 while any
     /// part of the backlog is.
     pub lost: u64,
-    /// True if the subscription starts no further message, because too many are delayed or dead.
+    /// True if the subscription starts no further message, because too many are held, delayed or dead.
     pub is_stalled: bool,
+    /// The group with the most held messages, if the subscription is stalled because `HELD_MAX` are held.
+    pub blocking_group: Option<GroupName>,
     /// The number of subscribed sessions and waiting pulls.
     pub workers: u64,
     /// The totals since the subscription's creation.
@@ -74,18 +78,22 @@ impl SubscriptionStatus {
             Some(offset) => Offset(offset.0.saturating_sub(1)),
             None => state.applied().unwrap_or_default(),
         };
+        let held = subscription.order.held();
+        let oldest_held = held.values().next().map(|message| message.published_at);
         Self {
             name: subscription.name().clone(),
             settings: subscription.settings().clone(),
             created: subscription.created(),
             position: Position::new(epoch, ended_through),
-            waiting: backlog.waiting(),
-            oldest_waiting: backlog.first_published_at(),
+            waiting: subscription.waiting_count(),
+            held: held.len() as u64,
+            oldest_waiting: oldest_held.or(backlog.first_published_at()),
             leased: subscription.leases.len() as u64,
             delayed: subscription.delayed.len() as u64,
             dead: subscription.dead.len() as u64,
             lost,
-            is_stalled: subscription.is_stalled(budget),
+            is_stalled: subscription.is_stalled(budget) || subscription.order.is_full(),
+            blocking_group: subscription.blocking_group().cloned(),
             workers: subscription.workers.len() as u64,
             counts: subscription.counts(),
             backlog_bytes: backlog.bytes(),
@@ -118,6 +126,7 @@ fn first_unfinished(subscription: &Subscription) -> Option<Offset> {
         is_waiting.then_some(first_waiting).flatten(),
         subscription.leases.values().map(|lease| lease.origin).min(),
         subscription.delayed.by_place().keys().next().copied(),
+        subscription.order.held().keys().next().copied(),
     ];
     places.into_iter().flatten().min().map(|place| place.offset)
 }

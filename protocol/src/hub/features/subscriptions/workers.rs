@@ -210,6 +210,12 @@ impl Workers {
             .any(|worker| self.load_of(worker).allows(worker, 0))
     }
 
+    /// Returns the number of further leases that the workers' credit allows.
+    pub fn free_credit(&self) -> usize {
+        let free = |worker: &Worker| worker.credit.saturating_sub(self.load_of(worker).leases);
+        self.iter().map(|worker| free(worker) as usize).sum()
+    }
+
     /// Returns the number of workers without a lease.
     pub fn idle_count(&self) -> usize {
         self.iter()

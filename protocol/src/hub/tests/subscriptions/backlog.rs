@@ -199,6 +199,7 @@ fn the_copies_of_a_message_for_many_subscriptions_are_appended_a_few_at_a_time()
             settings: None,
             start: SubscriptionStart::New,
             replaces: None,
+            keeps_paused: false,
         },
     ))));
     world.apply();

@@ -159,6 +159,7 @@ fn records_for_a_deleted_subscription_do_not_affect_a_new_one_of_the_same_name()
         settings: None,
         start: SubscriptionStart::New,
         replaces: None,
+        keeps_paused: false,
     };
     world.store_foreign(Body::Subscription(SubscriptionRecord::Changed(Box::new(
         deletion,
@@ -262,6 +263,7 @@ impl World {
             settings: Some(over("g")),
             start,
             replaces: None,
+            keeps_paused: false,
         };
         self.store_foreign(Body::Subscription(SubscriptionRecord::Changed(Box::new(
             change,

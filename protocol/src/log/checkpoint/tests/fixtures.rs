@@ -305,6 +305,10 @@ pub(super) fn subscription() -> SubscriptionCheckpoint {
         backlog: backlog(),
         leases: [(DeliveryId { key, lease: 6 }, lease)].into(),
         delayed: [(place(6), open(None))].into(),
+        order: OrderCheckpoint {
+            lines: [(GroupName::new("g").unwrap(), [place(6), place(7)].into())].into(),
+            held: [(place(7), open(None))].into(),
+        },
         dead: [
             (place(2), open(Some(DeathCause::Rejected))),
             (place(3), open(Some(DeathCause::DeliveriesExceeded))),

@@ -47,6 +47,13 @@ fn queued() -> QueuedMessage {
     }
 }
 
+fn held(message: &QueuedMessage) -> HeldMessage {
+    HeldMessage {
+        message: AgedMessage::from(message),
+        group: message.group.clone(),
+    }
+}
+
 fn settings() -> SubscriptionSettings {
     SubscriptionSettings {
         groups: vec!["jobs.*".to_owned()],
@@ -57,6 +64,9 @@ fn settings() -> SubscriptionSettings {
         retention_seconds: 600,
         backlog_max: Some(1_000),
         backlog_bytes_max: 4_096,
+        delay_seconds: 90,
+        paused: true,
+        ordered: true,
     }
 }
 
@@ -103,6 +113,7 @@ fn changes() -> Vec<(&'static str, SubscriptionRecord)> {
             settings,
             start,
             replaces,
+            keeps_paused: start == SubscriptionStart::First,
         }))
     };
     let join = WorkerChange::Join {
@@ -155,6 +166,7 @@ fn deliveries() -> Vec<(&'static str, SubscriptionRecord)> {
         wait_seconds: 30,
         messages: vec![queued()],
         spares_worker: true,
+        held: vec![held(&queued())],
         next_waiting: Some((MessageRef::at(Offset(30)), Time(1_500))),
     };
     let advanced = Advanced {
@@ -273,6 +285,7 @@ fn any_change() -> impl Strategy<Value = SubscriptionRecord> {
                 settings,
                 start: SubscriptionStart::After(after),
                 replaces,
+                keeps_paused: after.0 % 2 == 0,
             }))
         });
     let join = (
@@ -306,6 +319,7 @@ fn any_delivery() -> impl Strategy<Value = SubscriptionRecord> {
                 previous,
                 shift,
                 wait_seconds,
+                held: messages.iter().map(held).collect(),
                 messages,
                 spares_worker,
                 next_waiting,

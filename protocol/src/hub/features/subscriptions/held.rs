@@ -1,0 +1,122 @@
+//! The leader's copies of a subscription's held messages, which [`order`](super::order) describes.
+//!
+//! The leader has a message in memory when the cursor passes it, and keeps it if there is room. It reads the others
+//! back when their turn comes, together with those that follow them in their lines. Such a read runs beside the
+//! subscription's other reads, and no other group waits for it.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::queue::Subscription;
+use super::read::one_read_of;
+use crate::log::{MessageRef, QueuedMessage, SubscriptionRecord, Time};
+
+/// The held messages of one subscription that the leader has in memory.
+#[derive(Debug, Default)]
+pub struct HeldCopies {
+    messages: BTreeMap<MessageRef, QueuedMessage>,
+    /// The memory of `messages`, in bytes.
+    bytes: usize,
+    /// True while a read is in flight.
+    pub is_reading: bool,
+    /// After a failed read, the time of the next one.
+    pub retry_at: Time,
+}
+
+impl HeldCopies {
+    /// Returns the approximate memory of the messages, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn get(&self, place: MessageRef) -> Option<&QueuedMessage> {
+        self.messages.get(&place)
+    }
+
+    /// Keeps a message if it is held, and either is ready or fits into `bytes_max` of memory with the others.
+    pub fn offer(&mut self, subscription: &Subscription, message: QueuedMessage, bytes_max: usize) {
+        let order = &subscription.order;
+        let place = message.origin;
+        if !order.held().contains_key(&place) || self.messages.contains_key(&place) {
+            return;
+        }
+        let bytes = self.bytes + message.memory_bytes();
+        if bytes <= bytes_max || order.is_ready(place) {
+            self.bytes = bytes;
+            self.messages.insert(place, message);
+        }
+    }
+
+    /// Adds the messages that a read has found. If they don't fit into `bytes_max`, all that are not ready make room:
+    /// they may belong to a group that is stuck.
+    pub fn fill(
+        &mut self,
+        subscription: &Subscription,
+        messages: Vec<QueuedMessage>,
+        bytes_max: usize,
+    ) {
+        let added_bytes: usize = messages.iter().map(QueuedMessage::memory_bytes).sum();
+        if self.bytes + added_bytes > bytes_max {
+            self.retain(|place| subscription.order.is_ready(place));
+        }
+        for message in messages {
+            self.offer(subscription, message, usize::MAX);
+        }
+    }
+
+    /// Frees the messages that are no longer held after a record of the subscription.
+    pub fn on_record(&mut self, subscription: &Subscription, record: &SubscriptionRecord) {
+        if self.messages.is_empty() {
+            return;
+        }
+        let held = subscription.order.held();
+        let mut places = Vec::new();
+        match record {
+            SubscriptionRecord::Assigned(assigned) => {
+                places.extend(assigned.messages.iter().map(|message| message.origin));
+            }
+            SubscriptionRecord::Advanced(advanced) => places.extend(&advanced.aged_open),
+            SubscriptionRecord::Purged(_) => self.retain(|place| held.contains_key(&place)),
+            _ => {}
+        }
+        for place in places {
+            if !held.contains_key(&place)
+                && let Some(message) = self.messages.remove(&place)
+            {
+                self.bytes -= message.memory_bytes();
+            }
+        }
+    }
+
+    /// Returns the places to read next, in order: those of `needed`, and then the next of each of their lines in
+    /// turn, until the messages use `bytes_max` of memory.
+    pub fn places_to_read(
+        &self,
+        subscription: &Subscription,
+        needed: &[MessageRef],
+        bytes_max: usize,
+    ) -> Vec<MessageRef> {
+        let order = &subscription.order;
+        let mut turns = VecDeque::from_iter(needed.iter().copied());
+        let mut places = Vec::new();
+        let mut bytes = 0;
+        while bytes < bytes_max
+            && let Some(place) = turns.pop_front()
+        {
+            if let Some(message) = order.held().get(&place)
+                && !self.messages.contains_key(&place)
+                && subscription.backlog.is_readable(place)
+            {
+                bytes += message.bytes as usize + size_of::<QueuedMessage>();
+                places.push(place);
+                turns.extend(order.next_after(place));
+            }
+        }
+        one_read_of(subscription, &places)
+    }
+
+    fn retain(&mut self, is_kept: impl Fn(MessageRef) -> bool) {
+        for (_, message) in self.messages.extract_if(.., |place, _| !is_kept(*place)) {
+            self.bytes -= message.memory_bytes();
+        }
+    }
+}
