@@ -46,8 +46,7 @@ impl HeldCopies {
         }
     }
 
-    /// Adds the messages that a read has found. If they don't fit into `bytes_max`, all that are not ready make room:
-    /// they may belong to a group that is stuck.
+    /// Adds the messages that a read has found. Those that are furthest back in their lines make room for them.
     pub fn fill(
         &mut self,
         subscription: &Subscription,
@@ -56,7 +55,11 @@ impl HeldCopies {
     ) {
         let added_bytes: usize = messages.iter().map(QueuedMessage::memory_bytes).sum();
         if self.bytes + added_bytes > bytes_max {
-            self.retain(|place| subscription.order.is_ready(place));
+            // A quarter stays free, so that not every read causes this work.
+            self.shrink(
+                subscription,
+                (bytes_max / 4 * 3).saturating_sub(added_bytes),
+            );
         }
         for message in messages {
             self.offer(subscription, message, usize::MAX);
@@ -75,14 +78,12 @@ impl HeldCopies {
                 places.extend(assigned.messages.iter().map(|message| message.origin));
             }
             SubscriptionRecord::Advanced(advanced) => places.extend(&advanced.aged_open),
-            SubscriptionRecord::Purged(_) => self.retain(|place| held.contains_key(&place)),
+            SubscriptionRecord::Purged(_) => places.extend(self.messages.keys()),
             _ => {}
         }
         for place in places {
-            if !held.contains_key(&place)
-                && let Some(message) = self.messages.remove(&place)
-            {
-                self.bytes -= message.memory_bytes();
+            if !held.contains_key(&place) {
+                self.remove(place);
             }
         }
     }
@@ -114,8 +115,22 @@ impl HeldCopies {
         one_read_of(subscription, &places)
     }
 
-    fn retain(&mut self, is_kept: impl Fn(MessageRef) -> bool) {
-        for (_, message) in self.messages.extract_if(.., |place, _| !is_kept(*place)) {
+    /// Frees messages until the others fit into `bytes_max`, or are all ready.
+    fn shrink(&mut self, subscription: &Subscription, bytes_max: usize) {
+        let mut turns = Vec::new();
+        for &place in self.messages.keys() {
+            turns.push((subscription.order.count_before(place), place));
+        }
+        turns.sort_unstable();
+        while self.bytes > bytes_max
+            && let Some((Some(1..), place)) = turns.pop()
+        {
+            self.remove(place);
+        }
+    }
+
+    fn remove(&mut self, place: MessageRef) {
+        if let Some(message) = self.messages.remove(&place) {
             self.bytes -= message.memory_bytes();
         }
     }

@@ -101,9 +101,18 @@ impl Order {
 
     /// Returns the message that follows the one at `place` in its line.
     pub fn next_after(&self, place: MessageRef) -> Option<MessageRef> {
-        let line = self.lines.get(self.groups.get(&place)?)?;
-        let index = line.binary_search(&place).ok()?;
+        let (line, index) = self.find(place)?;
         line.get(index + 1).copied()
+    }
+
+    /// Returns the number of messages before the one at `place` in its line.
+    pub fn count_before(&self, place: MessageRef) -> Option<usize> {
+        self.find(place).map(|(_, index)| index)
+    }
+
+    fn find(&self, place: MessageRef) -> Option<(&VecDeque<MessageRef>, usize)> {
+        let line = self.lines.get(self.groups.get(&place)?)?;
+        Some((line, line.binary_search(&place).ok()?))
     }
 
     /// Adds a message that the cursor has just passed to the end of its group's line.

@@ -56,7 +56,7 @@ pub struct Plan {
     pub record: Option<SubscriptionRecord>,
     /// Delayed messages that are needed now and must be read, in the order of their places.
     pub retries_to_read: Vec<MessageRef>,
-    /// Held messages that are needed now and are not in memory, the most urgent first.
+    /// Held messages that are needed now or next, and are not in memory.
     pub held_to_read: Vec<MessageRef>,
     /// True if the buffer should be filled with more waiting messages, because they are being delivered or
     /// are dying.
@@ -339,10 +339,18 @@ impl Planner<'_> {
             if !held.is_some_and(|message| self.is_due(message.published_at, plan)) {
                 continue;
             }
-            match self.held.get(place) {
-                Some(message) => count += usize::from(offer.lease(message)),
-                None => plan.held_to_read.push(place),
+            let Some(message) = self.held.get(place) else {
+                plan.held_to_read.push(place);
+                continue;
+            };
+            if !offer.lease(message) {
+                break;
             }
+            count += 1;
+            // The next of the line is read while a worker has this one.
+            let next = order.next_after(place);
+            plan.held_to_read
+                .extend(next.filter(|next| self.held.get(*next).is_none()));
         }
         count
     }
