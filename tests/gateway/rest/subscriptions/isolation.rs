@@ -585,6 +585,31 @@ async fn with_100_000_failed_jobs_a_subscription_starts_no_further_one_and_healt
     wait_for_health(&site, true).await;
 }
 
+#[tokio::test]
+async fn with_10_000_held_jobs_the_status_and_health_name_the_group() {
+    let (site, api) = start("").await;
+    let settings =
+        json!({"groups": ["*"], "ordered": true, "ackWaitSeconds": 600, "delaySeconds": 1});
+    api.create("jobs", settings).await;
+    for _ in 0..101 {
+        api.publish("stuck", &["job"; 100]).await;
+    }
+    let _worker = subscribe(&site, Token::user("worker"), 8).await;
+    let stopped = json!({"leased": 1, "held": 10_000, "stalled": true, "blockingGroup": "stuck"});
+    api.wait_for("jobs", stopped).await;
+    let health = r#"{"status":"degraded","degradedSubscriptions":["chat/jobs"],"blockingGroups":{"chat/jobs":"stuck"}}"#;
+    wait_until(async || read_endpoint(&site, "/api/health").await == health).await;
+    for (gauge, value) in [
+        ("held_messages", 10_000),
+        ("delay_seconds", 1),
+        ("paused", 0),
+    ] {
+        wait_for_gauge(&site, gauge, value).await;
+    }
+    assert_eq!(api.purge("jobs", "waiting").await, 10_099);
+    wait_for_health(&site, true).await;
+}
+
 /// Runs a worker with a credit of 8 until it starts the job `poison`. Returns the jobs that it then holds.
 async fn work_until_poisoned(site: &Site, api: &Api) -> Vec<Value> {
     let mut worker = subscribe(site, Token::user("worker"), 8).await;

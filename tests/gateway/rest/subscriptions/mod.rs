@@ -6,6 +6,7 @@ mod operators;
 mod pulls;
 mod queues;
 mod requests;
+mod scheduling;
 
 use std::time::Duration;
 

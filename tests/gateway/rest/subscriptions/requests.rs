@@ -17,7 +17,7 @@ async fn a_subscription_is_created_changed_listed_and_deleted() {
         "backlogBytesMax": created["backlogBytesMax"], "position": created["position"], "waiting": 0,
         "outstanding": 0, "leased": 0, "delayed": 0, "dead": 0, "lost": 0, "oldestWaitingSeconds": 0,
         "stalled": false, "completed": 0, "redelivered": 0, "released": 0, "deadLettered": 0, "replayed": 0,
-        "skipped": 0, "workers": 0, "backlogBytes": 0});
+        "skipped": 0, "workers": 0, "backlogBytes": 0, "delaySeconds": 0, "paused": false, "ordered": false, "held": 0});
     assert_eq!(created, defaults);
 
     api.create("a", json!({"groups": ["other"]})).await;
@@ -131,6 +131,9 @@ async fn invalid_settings_get_an_error_that_names_them_and_create_no_hub() {
         ("outstandingMax", json!([0, 1001])),
         ("deadLetterGroup", json!(["dead"])),
         ("retentionSeconds", json!([59, 2_592_001])),
+        ("delaySeconds", json!([-1, 604_800, 1.5, "1", null])),
+        ("paused", json!([1, "true", null])),
+        ("ordered", json!([1, "true", null])),
         ("backlogMax", json!([0, -1])),
         ("onBacklogFull", json!(["refuse"])),
         ("maxDeliveries", json!([3])),

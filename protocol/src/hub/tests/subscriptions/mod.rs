@@ -3,13 +3,16 @@
 mod answers;
 mod backlog;
 mod dead_letters;
+mod delays;
 mod failing_jobs;
 mod imports;
 mod leases;
 mod loss;
 mod model;
 mod operators;
+mod order;
 mod pages;
+mod pauses;
 mod races;
 mod repair;
 mod restarts;
@@ -209,12 +212,32 @@ fn item(to: &str, text: &str) -> TransactionItem {
     }
 }
 
+impl Cluster {
+    /// Lets the leader plan a delivery, and stores `action` of the other gateway before that.
+    fn race_with_delivery(&mut self, action: Action) {
+        self.execute(A, send_action(to_group("g"), "a")).unwrap();
+        self[B].start_pull("q", 1);
+        self.store_next_append(B);
+        self.catch_up_all();
+        self[B].command(action);
+        self.store_next_append(B);
+        assert_eq!(self.store_next_append(A), ["assigned 1"]);
+        self.commit_all();
+    }
+}
+
 impl World {
     fn create(&mut self, subscription: &str, settings: SubscriptionSettings) {
         assert_eq!(
             self.execute(put(subscription, settings, SubscriptionStart::New)),
             CREATED
         );
+    }
+
+    /// Replaces the settings of `q`.
+    fn change(&mut self, settings: SubscriptionSettings) {
+        self.execute(put("q", settings, SubscriptionStart::New))
+            .unwrap();
     }
 
     fn publish_to(&mut self, to: &str, text: &str) {

@@ -11,13 +11,16 @@ use MessageState::{Dead, Delayed, Leased, Waiting};
 
 const RETENTION_SECONDS: u64 = 60;
 const BACKOFF_SECONDS: [u32; 2] = [0, 7];
+const GROUPS: [&str; 3] = ["a", "b", "c"];
 /// The size with which a reason counts without its text. A message counts its group's name too.
 const ITEM_BYTES: usize = 48;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// Publishes this many messages in one transaction, each of this size.
-    Publish(usize, usize),
+    /// Publishes this many messages in one transaction, each of this size, to this group.
+    Publish(usize, usize, &'static str),
+    /// Sets `delay_seconds` and `paused`.
+    Change(u32, bool),
     Pull(u32),
     /// Settles a recent delivery, with an optional delay in seconds and an optional reason.
     Settle(Index, Outcome, Option<u32>, Option<String>),
@@ -38,7 +41,10 @@ fn step() -> impl Strategy<Value = Step> {
     let outcome = select(Outcome::ALL.to_vec());
     let sizes = select(vec![0, 0, 0, 0, 100_000, 300_000]);
     prop_oneof![
-        8 => (1..4_usize, sizes).prop_map(|(count, bytes)| Step::Publish(count, bytes)),
+        8 => (1..4_usize, sizes, select(GROUPS.to_vec()))
+            .prop_map(|(count, bytes, group)| Step::Publish(count, bytes, group)),
+        2 => (select(vec![0, 0, 9]), prop::bool::weighted(0.2))
+            .prop_map(|(delay_seconds, paused)| Step::Change(delay_seconds, paused)),
         12 => (1..4_u32).prop_map(Step::Pull),
         16 => (any::<Index>(), outcome, option::of(0..9_u32), option::of("[a-z]{0,9}"))
             .prop_map(|(index, outcome, delay, reason)| Step::Settle(index, outcome, delay, reason)),
@@ -56,6 +62,7 @@ fn step() -> impl Strategy<Value = Step> {
 struct Task {
     /// The number in the message's text. A replayed message keeps it.
     number: usize,
+    group: &'static str,
     /// The size of the text, in bytes.
     bytes: usize,
     published_at: Time,
@@ -69,9 +76,10 @@ struct Task {
 }
 
 impl Task {
-    fn new(number: usize, bytes: usize, now: Time) -> Self {
+    fn new(number: usize, group: &'static str, bytes: usize, now: Time) -> Self {
         Self {
             number,
+            group,
             bytes,
             published_at: now,
             state: Some(Waiting),
@@ -100,7 +108,7 @@ impl Task {
             .reason
             .as_ref()
             .map_or(0, |text| ITEM_BYTES + text.len());
-        ITEM_BYTES + "g".len() + self.bytes + reason_bytes
+        ITEM_BYTES + self.group.len() + self.bytes + reason_bytes
     }
 }
 
@@ -129,26 +137,48 @@ impl Model {
     /// Returns the indexes of the tasks of which one must be delivered next.
     fn available(&self) -> Vec<usize> {
         let outstanding_max = self.settings.outstanding_max as usize;
-        if self.indexes(Leased).len() == outstanding_max {
+        if self.settings.paused || self.indexes(Leased).len() == outstanding_max {
             return Vec::new();
         }
         let mut due = self.indexes(Delayed);
-        let is_held = outstanding_max == 1 && !due.is_empty();
+        let is_held = outstanding_max == 1 && !self.settings.ordered && !due.is_empty();
         due.retain(|index| self.tasks[*index].time <= self.world.now);
         if is_held || !due.is_empty() {
             return due;
         }
-        self.indexes(Waiting).into_iter().take(1).collect()
+        let mut waiting = self.indexes(Waiting);
+        let delay_seconds = self.settings.delay_seconds.into();
+        waiting.retain(|index| {
+            self.tasks[*index].published_at.plus_seconds(delay_seconds) <= self.world.now
+        });
+        if self.settings.ordered {
+            waiting.retain(|index| self.is_first_of_group(*index));
+        } else {
+            waiting.truncate(1);
+        }
+        waiting
     }
 
-    fn publish(&mut self, count: usize, bytes: usize) {
+    fn is_first_of_group(&self, index: usize) -> bool {
+        let group = self.tasks[index].group;
+        let mut earlier = self.tasks[..index].iter();
+        earlier.all(|task| task.group != group || matches!(task.state, None | Some(Dead)))
+    }
+
+    fn change(&mut self, delay_seconds: u32, paused: bool) {
+        self.settings.delay_seconds = delay_seconds;
+        self.settings.paused = paused;
+        self.world.change(self.settings.clone());
+    }
+
+    fn publish(&mut self, count: usize, bytes: usize, group: &'static str) {
         let mut items = Vec::new();
         for _ in 0..count {
             let number = self.tasks.len();
             let text = numbered(number, bytes);
-            items.extend([item("g", &text), item("other", "x")]);
+            items.extend([item(group, &text), item("other", "x")]);
             self.tasks
-                .push(Task::new(number, text.len(), self.world.now));
+                .push(Task::new(number, group, text.len(), self.world.now));
         }
         self.world
             .execute(Action::transact(items, Vec::new()))
@@ -237,7 +267,7 @@ impl Model {
         for index in dead {
             let old = &mut self.tasks[index];
             old.state = None;
-            let new = Task::new(old.number, old.bytes, self.world.now);
+            let new = Task::new(old.number, old.group, old.bytes, self.world.now);
             self.tasks.push(new);
         }
     }
@@ -341,7 +371,8 @@ impl Model {
 
     fn apply(&mut self, step: Step) {
         match step {
-            Step::Publish(count, bytes) => self.publish(count, bytes),
+            Step::Publish(count, bytes, group) => self.publish(count, bytes, group),
+            Step::Change(delay_seconds, paused) => self.change(delay_seconds, paused),
             Step::Pull(count_max) => self.pull(count_max),
             Step::Settle(pick, outcome, delay, reason) => self.settle(pick, outcome, delay, reason),
             Step::Replay(pick) => self.replay(pick),
@@ -357,13 +388,14 @@ impl Model {
     }
 }
 
-fn run(deliveries_max: u32, outstanding_max: u32, steps: Vec<Step>) {
+fn run(deliveries_max: u32, outstanding_max: u32, ordered: bool, steps: Vec<Step>) {
     let settings = SubscriptionSettings {
         deliveries_max,
         outstanding_max,
+        ordered,
         backoff_seconds: BACKOFF_SECONDS.to_vec(),
         retention_seconds: RETENTION_SECONDS as u32,
-        ..over("g")
+        ..over("?")
     };
     let mut model = Model {
         world: world_with(settings.clone()),
@@ -399,8 +431,9 @@ proptest! {
     fn a_subscription_behaves_like_a_naive_queue(
         deliveries_max in 1..4_u32,
         outstanding_max in 1..6_u32,
+        ordered in any::<bool>(),
         steps in vec(step(), 0..150),
     ) {
-        run(deliveries_max, outstanding_max, steps);
+        run(deliveries_max, outstanding_max, ordered, steps);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::order::ordered;
 use super::*;
 use crate::hub::checkpoint::definitions::save_definitions;
 use crate::hub::tests::streams::appends::{cancel_for, end_of, last_parts, parts};
@@ -235,6 +236,32 @@ fn whichever_record_is_lost_every_unfinished_job_with_intact_bytes_arrives_once(
                 "{hole:?}: job {number} in {numbers:?}"
             );
         }
+    }
+}
+
+#[test]
+fn a_repair_keeps_the_order_of_each_group_and_the_pause() {
+    let mut world = world_with(ordered());
+    world.publish_jobs("a1 a2 b1");
+    let jobs = world.expect_jobs(&["a1/1", "b1/1"]);
+    world.settle_job(&jobs[1], Outcome::Complete);
+    world.write_checkpoint();
+    let publish = world.log_end();
+    world.publish_jobs("a3 a4");
+    world.expect_jobs(&[]);
+    world.trim();
+    let pause = world.log_end();
+    world.change(SubscriptionSettings {
+        paused: true,
+        ..ordered()
+    });
+    world.publish_jobs("a5");
+    world.repair(&records([publish, pause])).unwrap();
+    world.expect_jobs(&[]);
+    world.change(ordered());
+    for expected in ["a1/2", "a2/1", "a3/1", "a4/1", "a5/1"] {
+        let jobs = world.expect_jobs(&[expected]);
+        world.settle_job(&jobs[0], Outcome::Complete);
     }
 }
 
