@@ -20,7 +20,7 @@ import {
   type MessagesResult,
   useMessages,
 } from "../react/hooks.js";
-import { useConnection, useLatest } from "../react/provider.js";
+import { useConnection, useCurrent } from "../react/provider.js";
 import { DEFAULT_REWIND } from "../react/timeline.js";
 import { useGate } from "./gate.js";
 import { Responses } from "./responses.js";
@@ -98,8 +98,8 @@ export function useOncewireChat(given: ChatOptions): ChatResult {
     error: groupError,
     ...group
   } = useMessages(id, { rewind, fetchHistory });
-  const options = useLatest({ ...request, replacesAttempts: true });
-  const callbacks = useLatest({ onFinish, onError, onData });
+  const options = useCurrent({ ...request, replacesAttempts: true });
+  const callbacks = useCurrent({ onFinish, onError, onData });
   const previous = useRef<ChatMessage[]>([]);
   // A chat that `useChat` makes itself always uses the latest transport, and so
   // could post a question to the next room.
@@ -189,7 +189,7 @@ function useActions(
   isLoaded: boolean,
 ): Actions {
   const { id, client, room, responses } = state;
-  const latest = useLatest(state);
+  const latest = useCurrent(state);
   const [stopFailure, setStopFailure] = useState<{
     room: Room;
     error: Error;

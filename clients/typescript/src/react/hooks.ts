@@ -12,7 +12,7 @@ import { checkOptions } from "../arguments.js";
 import type { Group, Member, Metadata, StreamText } from "../index.js";
 import type { Entry } from "./entries.js";
 import type { FetchHistory } from "./history.js";
-import { useConnection, useLatest } from "./provider.js";
+import { useConnection, useCurrent } from "./provider.js";
 import { DEFAULT_REWIND, LOADING, type Snapshot, Source } from "./timeline.js";
 
 /** The options of `useMessages`. */
@@ -64,7 +64,7 @@ export function useMessages<Json = any>(
     gapAfter: _,
     ...snapshot
   } = useSyncExternalStore(source.subscribe, source.snapshot, () => LOADING);
-  const latest = useLatest(fetchHistory);
+  const latest = useCurrent(fetchHistory);
   const loadOlder = useCallback(async () => {
     if (!latest.current) {
       throw new TypeError("loadOlder needs the option fetchHistory");

@@ -69,7 +69,7 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
     "messageBytesMax",
     "responseTimeoutMs",
   ]);
-  const latest = useLatest(options);
+  const latest = useCurrent(options);
   const [state, setState] = useState<{
     user: typeof user;
     connection: Connection;
@@ -139,7 +139,7 @@ export function useConnection(): Connection {
 }
 
 /** Lets later effects and callbacks use a value without depending on it. */
-export function useLatest<T>(value: T): { readonly current: T } {
+export function useCurrent<T>(value: T): { readonly current: T } {
   const latest = useRef(value);
   useEffect(() => {
     latest.current = value;
