@@ -46,6 +46,7 @@ import type { JoinOptions } from "./membership.js";
 import type * as Api from "./options.js";
 import type { Payload } from "./payload.js";
 import { type Presence, Watchers } from "./presence.js";
+import { MESSAGE_OPTIONS, publishRequest } from "./publish.js";
 import { Renewal } from "./renewal.js";
 import { Reporter } from "./reporter.js";
 import { Requests, STATE_KEY, type SubmitOptions } from "./requests.js";
@@ -74,8 +75,6 @@ import {
 } from "./translator.js";
 import { Urls } from "./urls.js";
 import { type JobHandler, work, type WorkOptions } from "./work.js";
-
-const MESSAGE_OPTIONS = ["metadata", "noEcho", "ttlSeconds", "state"] as const;
 
 /**
  * A client whose session survives dropped sockets, restarts of the gateway and,
@@ -322,15 +321,16 @@ export class OncewireClient {
 
   /**
    * Publishes to a group, and resolves when the hub has stored the message. At
-   * `maxOutstanding`, it first waits for a place.
+   * `maxOutstanding`, it first waits for a place. See also the options `latest`
+   * and `ttlSeconds`.
    */
   async publish(
     group: string,
     data: Payload,
     options: Api.PublishOptions = {},
   ): Promise<Api.PublishResult> {
-    const frame = this.#publishFrame(group, data, options);
-    return publishResult(await this.#request(frame, { state: options.state }));
+    const request = publishRequest(this.#translator, group, data, options);
+    return publishResult(await this.#request(...request));
   }
 
   /**
@@ -343,10 +343,9 @@ export class OncewireClient {
     options: Api.PublishOptions = {},
   ): Promise<Api.PublishResult> {
     this.#checkRunning();
-    const frame = this.#publishFrame(group, data, options);
-    const bytes = this.#requests.check(frame);
-    if (!this.#requests.hasCapacity(bytes)) throw new OutstandingLimitError();
-    return publishResult(await this.#request(frame, { state: options.state }));
+    const request = publishRequest(this.#translator, group, data, options);
+    if (this.#requests.wouldWait(...request)) throw new OutstandingLimitError();
+    return publishResult(await this.#request(...request));
   }
 
   /**
@@ -564,16 +563,6 @@ export class OncewireClient {
 
   #acknowledge(sequenceId: number): void {
     if (sequenceId > 0) this.#sendOnce({ type: "sequenceAck", sequenceId });
-  }
-
-  #publishFrame(
-    group: string,
-    data: Payload,
-    options: Api.PublishOptions,
-  ): Upstream {
-    checkOptions(options, ["id", ...MESSAGE_OPTIONS]);
-    const message = this.#translator.toPublish(group, data, options);
-    return { type: "sendToGroup", ...message };
   }
 
   async #restore(): Promise<Omit<Api.StartResult, "resumed">> {

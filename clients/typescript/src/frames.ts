@@ -98,6 +98,8 @@ export interface Response extends Content {
   rewound?: number;
   rewoundAfter?: number;
   complete?: boolean;
+  /** Set by the client, in place of a response. */
+  dropped?: boolean;
 }
 
 /** The place of a message in a stream. */

@@ -83,6 +83,9 @@ export interface MessageOptions {
   noEcho?: boolean;
   /**
    * How long the message may wait for a member, up to 300. Default: no limit.
+   *
+   * For `publish` without `state`, the time in the client's queue counts. If it
+   * runs out there, the call rejects with the code `Expired`.
    */
   ttlSeconds?: number;
 }
@@ -93,6 +96,14 @@ export interface PublishOptions extends MessageOptions, StateOption {
    * whichever session sends it.
    */
   id?: string;
+  /**
+   * If true, only the group's newest value matters. One such publish is in
+   * flight, and one waits, until a newer one replaces it. After a lost session,
+   * the newest is sent again, so it may arrive twice. The call resolves with
+   * `dropped` if it is replaced or expires. With `id` or `state`, it is a
+   * `TypeError`.
+   */
+  latest?: boolean;
 }
 
 export interface StreamOptions extends MessageOptions, StateOption {
@@ -138,6 +149,11 @@ export interface PublishResult {
   duplicate: boolean;
   /** The request's place in the hub's log, if history keeps its message. */
   position?: string;
+  /**
+   * True if the client has given up a publish with `latest`. One that was in
+   * flight when its session was lost may have arrived all the same.
+   */
+  dropped?: boolean;
 }
 
 /** The properties are set for a group with history. */
@@ -172,7 +188,7 @@ export interface Transaction {
   publish(
     group: string,
     data: Payload,
-    options?: Omit<PublishOptions, "state">,
+    options?: Omit<PublishOptions, "state" | "latest">,
   ): void;
   /**
    * Acknowledges the message with the transaction, which is sent once all
@@ -231,7 +247,8 @@ export interface SessionLost {
   reason: string;
   /**
    * The requests that were sent and have no outcome, in order. They are not
-   * resent. Requests that were never sent are.
+   * resent. Requests that were never sent are. Publishes with `latest` are left
+   * out.
    */
   unknown: RequestInfo[];
   /**

@@ -5,8 +5,10 @@
  */
 import { backoff, type Deferred, deferred, ignore } from "./async.js";
 import { RefusedError, SessionLostError } from "./errors.js";
+import { Expiry } from "./expiry.js";
 import type { Response, Upstream } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
+import { latestByGroup, LatestGate, publishesTo } from "./latest.js";
 import { copyJson } from "./payload.js";
 import { check, validate } from "./validation.js";
 
@@ -59,6 +61,10 @@ export interface SubmitOptions {
    * Such a request is not stored.
    */
   scope?: "socket" | "process";
+  /** The group, if this is a publish with `latest`. */
+  latestOf?: string;
+  /** The frame's time to live, if the time until it is sent counts. */
+  ttlSeconds?: number;
   /**
    * Called when the request gets its place. Changes to the journal are stored
    * in the same write as the request.
@@ -71,12 +77,24 @@ export interface SubmitOptions {
 /** The part of a request that is stored. */
 interface StoredRequest extends Pick<
   SubmitOptions,
-  "state" | "isUrgent" | "isRejoin"
+  "state" | "isUrgent" | "isRejoin" | "latestOf" | "ttlSeconds"
 > {
   frame: Upstream;
+  /** See `Expiry.endsAt`. */
+  endsAt?: number;
+  /** True if the frame's time to live may still change: it was not sent. */
+  isCounting?: boolean;
 }
 
-export interface Request extends StoredRequest, SubmitOptions {
+export interface Request extends SubmitOptions {
+  frame: Upstream;
+  expiry?: Expiry;
+  /**
+   * Set until a request with an expiry is sent in this session. The gateway
+   * takes a resend with another time to live for another request. So the time
+   * that is left is `fixed` in the stored frame, before that is sent.
+   */
+  countdown?: "running" | "fixed";
   id: number;
   bytes: number;
   result: Deferred<Response>;
@@ -149,20 +167,28 @@ export class Requests {
   restore(stored: Stored, hasSession: boolean): Request[] {
     const restored = stored
       .list<StoredRequest>(KEY_PREFIX)
-      .map(([id, record]): Request => {
-        const bytes = this.#owner.measure(record.frame);
+      .map(([id, { endsAt, isCounting, ...record }]): Request => {
+        const { frame, ttlSeconds } = record;
+        const bytes = this.#owner.measure(frame);
         return {
           ...record,
+          expiry: ttlSeconds ? new Expiry(ttlSeconds, endsAt) : undefined,
+          countdown: isCounting ? "running" : undefined,
           id: Number(id),
           bytes,
           result: deferred(),
           phase: "ready",
-          copies: hasSession ? 1 : 0,
+          copies: hasSession && !isCounting ? 1 : 0,
           age: 0,
         };
       });
     for (const request of restored.sort((one, other) => one.id - other.id)) {
       this.#place(request);
+      if (request.copies === 0) this.#startCountdown(request);
+    }
+    // The application may have published while the store was being read.
+    for (const values of this.#latest().values()) {
+      this.#drop(values.slice(1, -1));
     }
     const nextId = stored.get<number>(NEXT_ID_KEY);
     this.#nextId = nextId === undefined ? 1 : nextId + RESTART_ID_GAP;
@@ -182,6 +208,7 @@ export class Requests {
       ...options,
       state,
       frame,
+      expiry: options.ttlSeconds ? new Expiry(options.ttlSeconds) : undefined,
       id: 0,
       bytes,
       result: deferred(),
@@ -189,8 +216,11 @@ export class Requests {
       copies: 0,
       age: 0,
     };
+    this.#startCountdown(request);
     if (request.isUrgent && this.#nextId > 0) {
       this.#admit(request);
+    } else if (request.latestOf !== undefined) {
+      this.#queueLatest(request, request.latestOf);
     } else {
       this.#waiting.push(request);
       if (this.#waiting.length === 1) this.#admitWaiting();
@@ -214,14 +244,25 @@ export class Requests {
     return bytes;
   }
 
-  /** Returns true if a request of this size would not have to wait. */
-  hasCapacity(bytes: number): boolean {
-    return this.#waiting.length === 0 && this.#fits(bytes);
+  /**
+   * Returns true if a request would have to wait for a place. Throws if it is
+   * invalid.
+   */
+  wouldWait(frame: Upstream, { latestOf }: SubmitOptions): boolean {
+    const bytes = this.check(frame);
+    if (latestOf === undefined) return !this.#hasCapacity(bytes);
+    const replaced = this.#latest().get(latestOf)?.[1];
+    if (!replaced) return !this.#hasCapacity(bytes);
+    return (
+      replaced.phase === "waiting" ||
+      this.#used.bytes - replaced.bytes + bytes > OUTSTANDING_BYTES_MAX ||
+      this.#waiting.some((other) => publishesTo(other, latestOf))
+    );
   }
 
   async capacity(): Promise<void> {
     if (this.#closedBy) throw this.#closedBy;
-    if (this.hasCapacity(1)) return;
+    if (this.#hasCapacity(1)) return;
     const waiter = deferred();
     this.#capacityWaiters.push(waiter);
     return waiter.promise;
@@ -303,6 +344,8 @@ export class Requests {
       }
       this.#sendReady();
     }, backoff(this.#retries++));
+    // Only publishes wait behind a refusal, so others need not wait any more.
+    if (request.latestOf !== undefined) this.#sendReady();
   }
 
   /** Ends a request with the gateway's final response. */
@@ -322,7 +365,10 @@ export class Requests {
       request.result.resolve(response);
     }
     this.#owner.onOutcome(request, response);
-    if (startedStreamOf(request.frame) !== undefined) this.#sendReady();
+    const isAwaited =
+      request.latestOf !== undefined ||
+      startedStreamOf(request.frame) !== undefined;
+    if (isAwaited) this.#sendReady();
     this.#admitWaiting();
   }
 
@@ -330,9 +376,7 @@ export class Requests {
    * Ends a request without a response, whether it is outstanding or waiting.
    */
   fail(request: Request, error: unknown): void {
-    if (!this.#remove(request)) {
-      this.#waiting = this.#waiting.filter((other) => other !== request);
-    }
+    this.#withdraw(request);
     request.result.reject(error);
     this.#admitWaiting();
   }
@@ -347,6 +391,7 @@ export class Requests {
     this.#waiting = this.#waiting.filter((request) => !matches(request));
     for (const request of outstanding) this.#remove(request);
     for (const request of [...outstanding, ...waiting]) {
+      request.expiry?.unwatch();
       request.result.reject(error);
     }
     this.#admitWaiting();
@@ -355,14 +400,20 @@ export class Requests {
 
   /**
    * Fails the requests that may have taken effect in the lost session, and
-   * returns them. The others, and joins and leaves, which are safe to repeat,
-   * go to the next session. Streams end with their session.
+   * returns them. The others go to the next session, and so do those that are
+   * safe to repeat: joins, leaves, and each group's newest publish with
+   * `latest`. Streams end with their session.
    */
   onSessionLost(): Request[] {
-    const isMembership = ({ frame }: Request) =>
-      frame.type === "joinGroup" || frame.type === "leaveGroup";
+    for (const values of this.#latest().values()) {
+      this.#drop(values.slice(0, -1));
+    }
+    const isRepeatable = ({ frame, latestOf }: Request) =>
+      frame.type === "joinGroup" ||
+      frame.type === "leaveGroup" ||
+      latestOf !== undefined;
     const isUnknown = (request: Request) =>
-      request.copies > 0 && !isMembership(request);
+      request.copies > 0 && !isRepeatable(request);
     const isOver = (request: Request) =>
       isUnknown(request) ||
       request.isRejoin ||
@@ -370,6 +421,11 @@ export class Requests {
     const failed = this.failAll(isOver, new SessionLostError());
     for (const request of [...this.#outstanding, ...this.#waiting]) {
       request.copies = 0;
+      // The next session has seen no frame that this one would have to match.
+      if (request.expiry && !request.countdown) {
+        this.#startCountdown(request);
+        this.#store(request);
+      }
       if (
         request.frame.type !== "transaction" ||
         request.frame.sequenceId === undefined
@@ -387,6 +443,7 @@ export class Requests {
 
   /** Fails all requests and forgets the state, which are another user's. */
   disown(error: Error): void {
+    for (const values of this.#latest().values()) this.#drop(values);
     this.failAll(() => true, error);
     this.#journal.set(STATE_KEY, undefined);
   }
@@ -422,10 +479,78 @@ export class Requests {
     for (const waiter of this.#capacityWaiters.splice(0)) waiter.reject(error);
     if (keep) {
       for (const request of this.#outstanding.splice(0)) {
+        this.#resumeCountdown(request);
+        request.expiry?.unwatch();
         request.result.reject(error);
       }
     }
     this.failAll(() => true, error);
+  }
+
+  #latest(): Map<string, Request[]> {
+    return latestByGroup([...this.#outstanding, ...this.#waiting]);
+  }
+
+  /**
+   * A value inherits the turn of the one that it replaces. At the end of a long
+   * queue, each would be replaced before it got a place.
+   */
+  #queueLatest(request: Request, group: string): void {
+    const replaced = this.#latest().get(group)?.[1];
+    let turn = this.#waiting.length;
+    if (replaced) {
+      turn = 0;
+      for (const [index, other] of this.#waiting.entries()) {
+        if (publishesTo(other, group)) turn = index + 1;
+      }
+    }
+    this.#waiting.splice(turn, 0, request);
+    if (replaced) this.#drop([replaced]);
+    this.#admitWaiting();
+  }
+
+  /** Gives up publishes with `latest`. */
+  #drop(requests: Request[]): void {
+    for (const request of requests) {
+      this.#withdraw(request);
+      request.result.resolve({ dropped: true });
+    }
+  }
+
+  #startCountdown(request: Request): void {
+    if (!request.expiry) return;
+    request.countdown = "running";
+    request.expiry.watch(() => {
+      this.#expire(request);
+      if (request.latestOf !== undefined) this.#sendReady();
+    });
+  }
+
+  /** Takes back a fixed time to live, because the frame can't be sent now. */
+  #resumeCountdown(request: Request): void {
+    if (request.countdown !== "fixed") return;
+    request.countdown = "running";
+    this.#store(request);
+  }
+
+  #fixCountdown(request: Request, ttlSeconds: number): void {
+    Object.assign(request.frame, { ttlSeconds });
+    request.countdown = "fixed";
+    this.#store(request);
+    this.#sendWhenStored(request);
+  }
+
+  #expire(request: Request): void {
+    if (request.latestOf === undefined) {
+      const reason = "ttlSeconds ran out before the message could be sent";
+      return this.fail(request, new RefusedError("Expired", reason));
+    }
+    this.#drop([request]);
+    this.#admitWaiting();
+  }
+
+  #hasCapacity(bytes: number): boolean {
+    return this.#waiting.length === 0 && this.#fits(bytes);
   }
 
   #fits(bytes: number): boolean {
@@ -441,7 +566,7 @@ export class Requests {
     while (this.#waiting[0] && this.#fits(this.#waiting[0].bytes)) {
       this.#admit(this.#waiting.shift()!);
     }
-    if (this.hasCapacity(1)) {
+    if (this.#hasCapacity(1)) {
       for (const waiter of this.#capacityWaiters.splice(0)) waiter.resolve();
     }
   }
@@ -450,7 +575,6 @@ export class Requests {
     const { frame } = request;
     const input = frame.type === "transaction" ? frame.sequenceId : undefined;
     request.id = this.#nextId++;
-    request.phase = "storing";
     if (frame.type !== "invoke" && !("streamId" in frame)) {
       frame.ackId =
         input === undefined ? request.id : INPUT_ACK_ID_BASE + input;
@@ -463,27 +587,44 @@ export class Requests {
     this.#store(request);
     this.#place(request);
     request.onAdmit?.();
+    this.#sendWhenStored(request);
+  }
+
+  #sendWhenStored(request: Request): void {
+    request.phase = "storing";
     this.#journal.flush().then(() => {
       request.phase = "ready";
       this.#sendReady();
     }, ignore);
   }
 
-  #store({ id, frame, state, isUrgent, isRejoin, scope }: Request): void {
-    if (!scope) {
-      this.#journal.set(KEY_PREFIX + id, {
-        frame,
-        state,
-        isUrgent,
-        isRejoin,
-      } satisfies StoredRequest);
-    }
+  #store(request: Request): void {
+    if (request.scope) return;
+    const { frame, state, isUrgent, isRejoin, latestOf, ttlSeconds } = request;
+    this.#journal.set(KEY_PREFIX + request.id, {
+      frame,
+      state,
+      isUrgent,
+      isRejoin,
+      latestOf,
+      ttlSeconds,
+      endsAt: request.expiry?.endsAt,
+      isCounting: request.countdown === "running" || undefined,
+    } satisfies StoredRequest);
   }
 
   #place(request: Request): void {
     if (request.isRejoin) this.#outstanding.unshift(request);
     else this.#outstanding.push(request);
     this.#charge(request, 1);
+  }
+
+  /** Removes a request, whether it is outstanding or waiting. */
+  #withdraw(request: Request): void {
+    request.expiry?.unwatch();
+    if (this.#remove(request)) return;
+    const index = this.#waiting.indexOf(request);
+    if (index >= 0) this.#waiting.splice(index, 1);
   }
 
   #remove(request: Request): boolean {
@@ -508,8 +649,14 @@ export class Requests {
    * earlier stream with that id.
    */
   #sendReady(): void {
+    // After a sleep, the timers are late.
+    for (const request of this.#outstanding.filter(isExpired)) {
+      this.#expire(request);
+    }
     let isBehindRefusal = false;
+    let isBehindWrite = false;
     const starting = new Set<string | undefined>();
+    const gate = new LatestGate();
     for (const request of [...this.#outstanding]) {
       if ("streamId" in request.frame && starting.has(request.frame.streamId)) {
         continue;
@@ -520,23 +667,35 @@ export class Requests {
         (request.frame.type === "sendToGroup" ||
           request.frame.type === "transaction");
       isBehindRefusal ||= isOrdered && request.phase === "refused";
-      if (
-        this.#isAttached &&
-        request.phase === "ready" &&
-        !(isOrdered && isBehindRefusal)
-      ) {
-        this.#send(request);
+      const isHeld =
+        !this.#isAttached ||
+        (isOrdered && isBehindRefusal) ||
+        (!request.isUrgent && gate.holds(request));
+      if (isHeld) {
+        this.#resumeCountdown(request);
+        continue;
       }
+      if (request.phase === "ready" && request.countdown === "running") {
+        this.#fixCountdown(request, request.expiry!.secondsLeft || 1);
+      }
+      isBehindWrite ||= request.phase === "storing" && !!request.countdown;
+      if (request.phase === "ready" && !isBehindWrite) this.#send(request);
     }
   }
 
   #send(request: Request): void {
+    request.expiry?.unwatch();
+    request.countdown = undefined;
     request.phase = "sent";
     request.age = 0;
     const isRepeat = request.copies > 0;
     request.copies++;
     this.#owner.send(request.frame, isRepeat);
   }
+}
+
+function isExpired({ countdown, expiry }: Request): boolean {
+  return countdown !== undefined && expiry?.secondsLeft === 0;
 }
 
 /** Returns the id of the stream that a frame starts, continues or ends. */

@@ -117,7 +117,9 @@ export function contentOf(
 export function publishResult({
   duplicate = false,
   position,
+  dropped,
 }: Response): Api.PublishResult {
+  if (dropped) return { duplicate, dropped };
   return position === undefined ? { duplicate } : { duplicate, position };
 }
 

@@ -97,6 +97,44 @@ test("at maxOutstanding, publish waits and tryPublish fails", async (t) => {
     );
 });
 
+test("a refused value keeps its time to live, and holds up only publishes", async (t) => {
+  const { client, peer, publish } = await setUp(t);
+  const options = { latest: true, ttlSeconds: 300 };
+  for (const text of ["first", "second"])
+    client.publish("g", { text }, options).catch(() => {});
+  void publish("plain");
+  client.leave("other").catch(() => {});
+  await until("the first", () => peer.frames.length === 1);
+  const later = Date.now() + 100_000;
+  t.mock.method(Date, "now", () => later);
+  peer.ack(1, "TooManyRequests");
+  await until("the retry", () => peer.frames.length === 3);
+  assert.deepEqual(peer.frames[2], peer.frames[0]);
+  peer.ack(1);
+  await until("the others", () => peer.frames.length === 5);
+  assert.deepEqual(peer.ackIds(), [1, 4, 1, 2, 3]);
+  assert.ok(peer.frames[3].ttlSeconds <= 200);
+});
+
+test("a value that replaces another takes its turn in a full queue", async (t) => {
+  const { client, peer } = await setUp(t, { maxOutstanding: 2 });
+  const latest = (method, text) =>
+    client[method]("g", { text }, { latest: true }).catch(({ name }) => name);
+  void latest("publish", "first");
+  const replaced = [latest("publish", "second")];
+  client.publish("other", { text: "plain" }).catch(() => {});
+  replaced.push(latest("tryPublish", "third"));
+  void latest("publish", "fourth");
+  for (const { dropped } of await Promise.all(replaced)) assert.ok(dropped);
+  await until("the first", () => peer.frames.length === 1);
+  peer.ack(1);
+  await until("the others", () => peer.frames.length === 3);
+  assert.deepEqual(
+    peer.frames.map(({ data }) => data),
+    ["first", "fourth", "plain"],
+  );
+});
+
 test("outstanding requests may have 2 MiB", async (t) => {
   const { client, publish } = await setUp(t);
   const overhead = JSON.stringify({

@@ -1,0 +1,49 @@
+/** The time to live of a publish that is still in the client's queue. */
+
+/**
+ * Counts down on two clocks, and believes the one that has advanced more: the
+ * monotonic one stands still while the machine sleeps, and the wall clock can
+ * be set back.
+ */
+export class Expiry {
+  readonly #ttlSeconds: number;
+  readonly #end: { monotonic: number; wall: number };
+  #timer: ReturnType<typeof setTimeout> | undefined;
+
+  /** `endsAt` is that of an earlier client's countdown. */
+  constructor(ttlSeconds: number, endsAt = Infinity) {
+    const now = Date.now();
+    const leftMs = Math.min(ttlSeconds * 1_000, endsAt - now);
+    this.#ttlSeconds = ttlSeconds;
+    this.#end = { monotonic: performance.now() + leftMs, wall: now + leftMs };
+  }
+
+  /** By `Date.now`, which is the only clock that outlasts a restart. */
+  get endsAt(): number {
+    return Date.now() + this.#leftMs;
+  }
+
+  /**
+   * It is 0 only once the time has run out. It is rounded up, because on the
+   * wire 0 means no limit.
+   */
+  get secondsLeft(): number {
+    const seconds = Math.ceil(this.#leftMs / 1_000);
+    return Math.max(0, Math.min(seconds, this.#ttlSeconds));
+  }
+
+  get #leftMs(): number {
+    const { monotonic, wall } = this.#end;
+    return Math.min(monotonic - performance.now(), wall - Date.now());
+  }
+
+  /** Calls `onEnd` when the time has run out, or later if the machine sleeps. */
+  watch(onEnd: () => void): void {
+    this.unwatch();
+    this.#timer = setTimeout(onEnd, Math.max(0, this.#leftMs));
+  }
+
+  unwatch(): void {
+    clearTimeout(this.#timer);
+  }
+}

@@ -1,0 +1,56 @@
+/**
+ * The order of publishes with `latest`. They stand in the queue of all
+ * requests. A group's first one is in flight, and its second one waits for the
+ * outcome of the first.
+ */
+import type { Upstream } from "./frames.js";
+
+interface Queued {
+  frame: Upstream;
+  /** The group, if this is a publish with `latest`. */
+  latestOf?: string;
+}
+
+/** Returns each group's publishes with `latest`, oldest first. */
+export function latestByGroup<T extends Queued>(queue: T[]): Map<string, T[]> {
+  const groups = new Map<string, T[]>();
+  for (const request of queue) {
+    const group = request.latestOf;
+    if (group === undefined) continue;
+    groups.set(group, [...(groups.get(group) ?? []), request]);
+  }
+  return groups;
+}
+
+export function publishesTo({ frame }: Queued, group: string): boolean {
+  return groupsOf(frame).includes(group);
+}
+
+/** Decides which requests have to wait, in one pass through the queue. */
+export class LatestGate {
+  readonly #inFlight = new Set<string>();
+  readonly #waiting = new Set<string>();
+  #isShut = false;
+
+  /** Call it for each request, in sending order. */
+  holds({ frame, latestOf }: Queued): boolean {
+    if (this.#isShut) return true;
+    if (latestOf === undefined) {
+      // Plain requests keep their order, so all wait behind one that does.
+      this.#isShut = groupsOf(frame).some((group) => this.#waiting.has(group));
+      return this.#isShut;
+    }
+    if (this.#inFlight.has(latestOf)) {
+      this.#waiting.add(latestOf);
+      return true;
+    }
+    this.#inFlight.add(latestOf);
+    return false;
+  }
+}
+
+function groupsOf(frame: Upstream): string[] {
+  if (frame.type === "sendToGroup") return [frame.group];
+  if (frame.type !== "transaction") return [];
+  return frame.messages.map(({ group }) => group);
+}
