@@ -29,10 +29,12 @@ export interface Group<Json = any> extends AsyncIterable<GroupMessage<Json>> {
    */
   readonly ready: Promise<Omit<JoinResult, "rewoundAfter">>;
   /**
-   * Becomes false if history can't supply all of the rewind, or of the gap
-   * after a lost session.
+   * How often messages may have been missed: history could not supply all of
+   * the rewind, or all since a lost session. It grows once the handle is in the
+   * group again, right before the client's event `rejoined`. So what you load
+   * then lacks nothing that the handle won't get.
    */
-  readonly complete: boolean;
+  readonly gaps: number;
   /**
    * Iterates like the handle, but gives a stream's text so far for each of its
    * parts and its end. Other messages are skipped.
@@ -56,7 +58,8 @@ export function openGroup(
 ): Group {
   const ready = deferred<JoinResult>();
   const feed = new Feed<GroupMessage>();
-  let isComplete = true;
+  let gaps = 0;
+  let hasOverflowed = false;
   let isIterated = false;
   const end = (error?: Error) => {
     ready.reject(error ?? new ClosedError("the handle is closed"));
@@ -64,14 +67,14 @@ export function openGroup(
   };
   const handle = groups.open(name, "handle", options, {
     onJoined({ position, rewound, complete }) {
-      isComplete &&= complete !== false;
+      if (complete === false) gaps++;
       ready.resolve({ position, rewound, complete });
     },
     onMessage(frame, bytes) {
-      if (!feed.push(toMessage(frame), bytes)) isComplete = false;
+      if (!feed.push(toMessage(frame), bytes)) hasOverflowed = true;
     },
     onGap() {
-      isComplete = false;
+      gaps++;
     },
     onEnd: end,
   });
@@ -106,8 +109,8 @@ export function openGroup(
   return {
     name,
     ready: ready.promise,
-    get complete() {
-      return isComplete;
+    get gaps() {
+      return hasOverflowed ? gaps + 1 : gaps;
     },
     [ASYNC_ITERATOR]: () => iterate((message) => message),
     streams() {

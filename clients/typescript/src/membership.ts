@@ -398,6 +398,7 @@ export class Membership {
     const isAboutRewind = code === "Compacted" || code === "BadRequest";
     if (rewind === undefined || !isAboutRewind) {
       if (this.#rejoined) this.#rejoined.error = error;
+      reader.reportGap();
       this.#end(reader, error);
     } else if (position && reader.cursor.precedes(position)) {
       const kept = rewindAfter(epochOf(position), revisionOf(position));
@@ -560,7 +561,7 @@ export class Membership {
 
   #noteGap(reader: Reader): void {
     if (this.#rejoined) this.#rejoined.complete = false;
-    reader.listener.onGap?.();
+    reader.noteGap();
   }
 
   /** Reports the outcome for the group, once no reader waits for its own. */
@@ -569,6 +570,7 @@ export class Membership {
     if (!rejoined) return;
     if ([...this.#joins.keys()].some(({ isRejoin }) => isRejoin)) return;
     this.#rejoined = undefined;
+    for (const reader of this.#readers) reader.reportGap();
     // A companion group concerns the application only if it is lost.
     if (rejoined.error || !this.#has("presence")) {
       this.#context.onRejoined(rejoined);

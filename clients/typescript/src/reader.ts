@@ -36,7 +36,7 @@ export interface Listener {
   onMessage(frame: MessageFrame, bytes: number): void;
   /** The gateway has accepted the reader's first join. */
   onJoined?(response: Response): void;
-  /** Messages may be missing. */
+  /** Messages may be missing, but none from here on. */
   onGap?(): void;
   /**
    * The reader can't be in the group, or without an error, the client has
@@ -96,6 +96,8 @@ export class Reader {
   #skipped = NO_MESSAGE;
   /** The number of messages that its rewinds have yet to bring. */
   #awaited = 0;
+  /** A gap between the last session and this one, and whether it was reported. */
+  #gap: "noted" | "reported" | undefined;
 
   constructor(kind: ReaderKind, listener: Listener, rewind?: string) {
     this.kind = kind;
@@ -137,7 +139,8 @@ export class Reader {
     // A count or a time that is asked for again in a new session may no longer
     // reach back to the first join.
     if (!this.cursor.progress && revision > this.#joinedAt) {
-      this.listener.onGap?.();
+      this.noteGap();
+      this.reportGap();
     }
     const news = this.cursor.accept(frame, revision);
     if (rewind) {
@@ -145,6 +148,18 @@ export class Reader {
       if (this.#awaited === 0) this.cursor.advanceTo(rewind.revision);
     }
     if (news) this.listener.onMessage(news, bytes);
+  }
+
+  /** Several signs of a gap before this session count as one. */
+  noteGap(): void {
+    this.#gap ??= "noted";
+  }
+
+  /** Tells the listener of a noted gap, which must have ended. */
+  reportGap(): void {
+    if (this.#gap !== "noted") return;
+    this.#gap = "reported";
+    this.listener.onGap?.();
   }
 
   /** Starts a waiting reader without a join, from where `other` has read to. */
@@ -201,6 +216,7 @@ export class Reader {
   onSessionLost(epoch: string | undefined): void {
     this.cursor.epoch ??= epoch;
     this.cursor.onSessionLost();
+    if (this.#gap === "reported") this.#gap = undefined;
     this.#skipped = NO_MESSAGE;
     this.#awaited = 0;
   }

@@ -127,8 +127,8 @@ test("group handles", async (t) => {
           /^2?34567$/,
         );
         assert.deepEqual(
-          [late.complete, client.events.rejoined],
-          [true, [{ group, complete: true }]],
+          [late.gaps, client.events.rejoined],
+          [0, [{ group, complete: true }]],
         );
         const { body } = await fetchRest(
           gateway,
@@ -180,7 +180,24 @@ test("group handles", async (t) => {
       );
       await assertValues(read(long), numbers(1_100));
       await assertValues(read(short), numbers(30).slice(10));
-      assert.deepEqual([long.complete, short.complete], [true, false]);
+      assert.deepEqual([long.gaps, short.gaps], [0, 1]);
+    },
+  );
+
+  await t.test(
+    "each gap counts once, and only when the handle is in its group again",
+    async (t) => {
+      for (const claims of [{}, { groups: ["counted"], roles: [] }]) {
+        const route = await deployment.route();
+        const client = await connect(t, route, { claims });
+        const handle = client.group("counted");
+        await handle.ready;
+        const counts = [];
+        client.on("connected", () => counts.push(handle.gaps));
+        client.on("rejoined", () => counts.push(handle.gaps));
+        for (const _ of numbers(3)) await loseSession(route, client, () => {});
+        assert.deepEqual(counts, [0, 1, 1, 2, 2, 3]);
+      }
     },
   );
 
@@ -207,8 +224,8 @@ test("group handles", async (t) => {
         await until("the end", () => states.at(-1).status === "complete");
         const { text, truncated, attempt } = states.at(-1);
         assert.deepEqual(
-          [text, truncated, attempt, handle.complete],
-          ["abcdef", false, 1, true],
+          [text, truncated, attempt, handle.gaps],
+          ["abcdef", false, 1, 0],
         );
       }
     },
@@ -312,9 +329,9 @@ test("group handles", async (t) => {
   await t.test(
     "a handle whose session is lost before its rewind arrives does not skip messages in silence",
     async (t) => {
-      for (const [missed, complete] of [
-        [1, true],
-        [5, false],
+      for (const [missed, gaps] of [
+        [1, 0],
+        [5, 1],
       ]) {
         const [route, group] = [
           await deployment.route(),
@@ -329,7 +346,7 @@ test("group handles", async (t) => {
           publishAll(producer, group, numbers(missed)),
         );
         await assertValues(read(handle), [missed - 1, missed]);
-        assert.equal(handle.complete, complete);
+        assert.equal(handle.gaps, gaps);
       }
     },
   );
@@ -343,8 +360,8 @@ test("group handles", async (t) => {
       await loseSession(route, client, () => (handle = client.group(group)));
       await handle.ready;
       assert.deepEqual(
-        [handle.complete, client.events.rejoined],
-        [true, [{ group, complete: true }]],
+        [handle.gaps, client.events.rejoined],
+        [0, [{ group, complete: true }]],
       );
     },
   );

@@ -594,9 +594,9 @@ test("an unread handle holds 30,000 messages, and never holds up the session", a
     );
   };
   await deliver(numbers(30_000));
-  assert.ok(handle.complete);
+  assert.equal(handle.gaps, 0);
   await deliver([30_001]);
-  assert.ok(!handle.complete);
+  assert.equal(handle.gaps, 1);
   await assert.rejects(next(handle[Symbol.asyncIterator]()), {
     name: "MessagesDroppedError",
   });

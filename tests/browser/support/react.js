@@ -1,7 +1,7 @@
 /** Applications that use `oncewire-client/react` and `oncewire-client/ai`, with a server and a worker as the guide describes them. */
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { cp, mkdtemp, rm } from "node:fs/promises";
+import { cp, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { createRequire } from "node:module";
 import path from "node:path";
 
@@ -51,13 +51,25 @@ export async function applicationFolder(t) {
   return folder;
 }
 
+/** Bundles an application's files, the first of which is its entry point. */
+export async function bundleFiles(t, files, alias = {}) {
+  const folder = await applicationFolder(t);
+  for (const [name, text] of Object.entries(files))
+    await writeFile(path.join(folder, name), text);
+  const options = {
+    absWorkingDir: folder,
+    entryPoints: Object.keys(files).slice(0, 1),
+    bundle: true,
+    jsx: "automatic",
+    alias,
+    write: false,
+  };
+  return (await require("esbuild").build(options)).outputFiles[0].text;
+}
+
 /** Bundles `react/page.jsx` with React's development build. The client's own folder has version 6 of the AI SDK. */
 async function bundlePage(t, aiVersion) {
-  const folder = await applicationFolder(t);
-  await cp(
-    repositoryFile("tests/browser/react/page.jsx"),
-    path.join(folder, "page.jsx"),
-  );
+  const page = await readFile(repositoryFile("tests/browser/react/page.jsx"));
   const older = (name) => [name, path.join(CLIENT, "node_modules", name)];
   const alias =
     aiVersion === 6
@@ -67,15 +79,7 @@ async function bundlePage(t, aiVersion) {
           ["react", path.join(PACKAGES, "react")],
         ])
       : {};
-  const options = {
-    absWorkingDir: folder,
-    entryPoints: ["page.jsx"],
-    bundle: true,
-    jsx: "automatic",
-    alias,
-    write: false,
-  };
-  return (await require("esbuild").build(options)).outputFiles[0].text;
+  return bundleFiles(t, { "page.jsx": page }, alias);
 }
 
 const bundles = new Map();

@@ -171,12 +171,8 @@ test("after a sleep that history does not cover, no answer is awaited for ever, 
   });
   await page.expect(statuses, ["failed", "failed", "failed"]);
   await page.expect(
-    () => [
-      results.chat.status,
-      results.chat.error?.code,
-      results.chat.complete,
-    ],
-    ["error", "Gap", false],
+    () => [results.chat.status, results.chat.error?.code, results.chat.gaps],
+    ["error", "Gap", 1],
   );
   await slow.write(["Yes."], { end: true });
   await page.expect(statuses, ["failed", "complete", "failed"]);
@@ -210,6 +206,6 @@ test("with sessionStore, an answer is exact after a reload, a killed gateway, a 
     await (await scene.job()).write(["So", "."], { end: true });
   });
   await page.expect(chat, ["ready", "Why?", "So."]);
-  await page.expect(() => [finished, results.chat.complete], [["So."], true]);
+  await page.expect(() => [finished, results.chat.gaps], [["So."], 0]);
   await scene.hasMembers(1);
 });

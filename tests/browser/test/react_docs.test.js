@@ -11,6 +11,7 @@ import { BUILD_PATIENCE_MS, dev, Reader } from "../../sdk/js/support/reader.js";
 import { Browser } from "../support/browser.js";
 import {
   applicationFolder,
+  bundleFiles,
   installClient,
   PACKAGES,
   Scene,
@@ -106,6 +107,58 @@ test("the chat room has messages, presence and older messages, and outlasts a ki
   await bob.getByText("ada: m1", { exact: true }).waitFor();
   assert.deepEqual(await bob.locator("li").allTextContents(), lines);
   assert.deepEqual(tutorial.leftOut(), []);
+});
+
+test("the page of a database loads once it has joined, on each change, and after each gap", async (t) => {
+  const guide = docsPage("docs/guides/live-data.md");
+  const scene = await Scene.start(t);
+  scene.roles = ["webpubsub.joinLeaveGroup.orders.ada"];
+  const script = await bundleFiles(t, {
+    "page.jsx": `import { OncewireProvider } from "oncewire-client/react";
+      import { createRoot } from "react-dom/client";
+      import { Orders } from "./orders.jsx";
+      createRoot(document.getElementById("root")).render(
+        <OncewireProvider user="ada" getUrl={() => fetch("/api/url?user=ada")}>
+          <Orders user="ada" />
+        </OncewireProvider>,
+      );`,
+    "orders.jsx": guide.block("jsx", "useMessages"),
+  });
+  const orders = [];
+  const addOrder = async () => {
+    const id = orders.length + 1;
+    orders.push({ id, status: `order ${id}` });
+    await scene.hub.publish("orders.ada", { json: { id } });
+  };
+  const page = await scene.browser.page();
+  await page.route("**/page.js", (route) => route.fulfill({ body: script }));
+  let loads = 0;
+  await page.route("**/api/orders", (route) => {
+    loads++;
+    return route.fulfill({ json: orders });
+  });
+  // An order comes right before each join, and so is announced to nobody.
+  await page.routeWebSocket(/client/, (socket) => {
+    const server = socket.connectToServer();
+    socket.onMessage(async (text) => {
+      if (JSON.parse(text).type === "joinGroup") await addOrder();
+      server.send(text);
+    });
+  });
+  const shows = async (count) => {
+    await page.getByText(`order ${count}`).waitFor();
+    assert.equal(loads, count);
+  };
+
+  await page.goto(scene.origin);
+  await shows(1);
+  for (const count of [2, 4, 6]) {
+    await addOrder();
+    await shows(count);
+    await scene.hub.request("POST", ":closeConnections");
+    await shows(count + 1);
+  }
+  assert.deepEqual(guide.leftOut(), []);
 });
 
 test("Next.js renders the guide's provider and chat on the server, and they work in the browser", async (t) => {

@@ -81,6 +81,8 @@ export class Entries {
    */
   readonly #unfinished = new Map<string, number[]>();
   #gapAfter = 0;
+  /** The result of `list`, until the next change. */
+  #list: readonly Entry[] | undefined;
 
   /** The entries up to this key were there before the last gap. */
   get gapAfter(): number {
@@ -91,8 +93,9 @@ export class Entries {
     return this.#entries.size;
   }
 
-  list(): Entry[] {
-    return [...this.#entries.values()];
+  list(): readonly Entry[] {
+    this.#list ??= [...this.#entries.values()];
+    return this.#list;
   }
 
   /** Returns true if the oldest entry had to go. */
@@ -206,6 +209,7 @@ export class Entries {
     }
     const all = [...older, ...known].slice(-ENTRIES_MAX);
     this.#entries = new Map(all.map((entry) => [entry.key, entry]));
+    this.#list = undefined;
     return all.length - known.length;
   }
 
@@ -233,6 +237,7 @@ export class Entries {
   }
 
   #set(entry: Entry): boolean {
+    this.#list = undefined;
     this.#entries.set(entry.key, entry);
     if (this.#entries.size <= ENTRIES_MAX) return false;
     const { key, stream } = this.#entries.values().next().value!;

@@ -15,15 +15,16 @@ export const DEFAULT_REWIND = 50;
 const BATCH_MS = 30;
 
 export interface Snapshot<Json = any> {
-  /** Oldest first. */
+  /** Oldest first. It is another array only after a change. */
   readonly messages: readonly Entry<Json>[];
-  /** True until the rewind has arrived, or has failed. */
+  /** True until the group is joined and the rewind has arrived, or that has failed. */
   readonly isLoading: boolean;
   /**
-   * False if history could not supply all of the rewind, or of the gap after a
-   * lost session.
+   * How often messages may have been missed: history could not supply all of
+   * the rewind, or all since a lost session. It grows once the group is joined
+   * again, which is the time to reload what you show.
    */
-  readonly complete: boolean;
+  readonly gaps: number;
   /**
    * The entries up to this key were there before the last gap that history
    * could not fill.
@@ -42,7 +43,7 @@ export interface Snapshot<Json = any> {
 export const LOADING: Snapshot = {
   messages: [],
   isLoading: true,
-  complete: true,
+  gaps: 0,
   gapAfter: 0,
   hasOlder: false,
   isLoadingOlder: false,
@@ -128,6 +129,8 @@ class Timeline {
   readonly #stopListening: () => void;
   #timer?: ReturnType<typeof setTimeout>;
   #isLoading = true;
+  /** The handle's gaps at its last join. */
+  #gaps = 0;
   #failure?: Error;
   /** Absent if the group has no history. */
   #joinPosition?: string;
@@ -144,7 +147,9 @@ class Timeline {
       if (rejoined.group !== group) return;
       // The rest of the rewind may now come in fewer messages, or not at all.
       if (this.#joinPosition !== undefined) this.#isLoading = false;
-      if (!rejoined.complete && !this.#group.complete) this.#entries.addGap();
+      const { gaps } = this.#group;
+      if (!rejoined.complete && gaps > this.#gaps) this.#entries.addGap();
+      this.#gaps = gaps;
       this.#notifySoon();
     });
     void this.#read();
@@ -175,6 +180,7 @@ class Timeline {
     try {
       const { position, rewound = 0 } = await this.#group.ready;
       this.#joinPosition = position;
+      this.#gaps = this.#group.gaps;
       this.#isLoading = rewound > 0;
       this.#notifySoon();
       let count = 0;
@@ -228,7 +234,7 @@ class Timeline {
     this.snapshot = {
       messages: this.#entries.list(),
       isLoading: false,
-      complete: this.#group.complete,
+      gaps: this.#group.gaps,
       gapAfter: this.#entries.gapAfter,
       hasOlder: this.#hasOlder(),
       isLoadingOlder: this.#loadingOlder !== undefined,
