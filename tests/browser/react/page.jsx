@@ -6,6 +6,7 @@ import { OncewireChatTransport, useOncewireChat } from "oncewire-client/ai";
 import {
   OncewireProvider,
   useConnection,
+  useLatest,
   useMessages,
   usePresence,
   useStream,
@@ -31,6 +32,7 @@ const HOOKS = {
   connection: useConnection,
   messages: (group, options) =>
     useMessages(group, { fetchHistory, ...options }),
+  latest: useLatest,
   stream: useStream,
   presence: usePresence,
   chat: (id, options) =>

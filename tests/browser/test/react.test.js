@@ -206,6 +206,56 @@ test("StrictMode's trial unmount does not end the stored session", async (t) => 
   assert.equal(await connectionId(), before);
 });
 
+test("useLatest has the newest message after a burst, a reload and a lost session, until its right is gone", async (t) => {
+  const scene = await Scene.start(t, { isStored: true });
+  const value = () => results.latest.data?.json ?? null;
+  const takeRendered = () => [
+    ...new Set(
+      commits.splice(0).flatMap(({ result }) => result.data?.json ?? []),
+    ),
+  ];
+  const page = await scene.open("ada", { latest: ["latest", ROOM] });
+  await page.expect(value, null);
+  await scene.publish(...Array.from({ length: 100 }, (_, index) => index + 1));
+  await page.expect(value, 100);
+  const { length } = await page.evaluate(takeRendered);
+  assert.ok(length < 50, `${length} renders for 100 messages`);
+
+  let received = 0;
+  page.on("websocket", (socket) =>
+    socket.on("framereceived", ({ payload }) => {
+      if (JSON.parse(payload).data > 100) received++;
+    }),
+  );
+  await page.again();
+  assert.deepEqual(await page.evaluate(takeRendered), [100]);
+  await scene.sleep(() => scene.publish(101, 102, 103));
+  await page.expect(value, 103);
+  assert.equal(received, 1);
+
+  const state = () => {
+    const { data, isLoading, error } = results.latest;
+    return [data?.json ?? null, isLoading, error?.code ?? null];
+  };
+  await page.show("ada", { latest: ["latest", undefined] });
+  await page.expect(state, [null, false, null]);
+  await scene.hasMembers(0);
+  await page.evaluate(takeRendered);
+  await page.show("ada", { latest: ["latest", "plain"] });
+  await page.expect(state, [null, false, "BadRequest"]);
+  assert.match(
+    await page.evaluate(() => results.latest.error.message),
+    /useLatest needs a history rule for the group plain/,
+  );
+  assert.deepEqual(await page.evaluate(takeRendered), []);
+
+  await page.show("ada", { latest: ["latest", ROOM] });
+  await page.expect(state, [103, false, null]);
+  scene.roles = ["webpubsub.joinLeaveGroup.plain"];
+  await scene.hub.revokeTokens("ada");
+  await page.expect(state, [103, false, "Forbidden"]);
+});
+
 test("a refusal is the hook's error", async (t) => {
   const scene = await Scene.start(t);
   const page = await scene.open("ada", {

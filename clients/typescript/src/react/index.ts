@@ -12,6 +12,7 @@ export {
   usePresence,
   useStream,
 } from "./hooks.js";
+export { type LatestResult, useLatest } from "./latest.js";
 export {
   type Connection,
   OncewireProvider,

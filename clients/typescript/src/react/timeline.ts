@@ -12,7 +12,7 @@ export const DEFAULT_REWIND = 50;
  * Messages that arrive within this time share a render. A timer also fires in a
  * hidden tab, unlike an animation frame.
  */
-const BATCH_MS = 30;
+export const BATCH_MS = 30;
 
 export interface Snapshot<Json = any> {
   /** Oldest first. It is another array only after a change. */

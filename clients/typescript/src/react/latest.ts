@@ -1,0 +1,156 @@
+/** The hook for a group's newest message. */
+import { useEffect, useMemo, useState } from "react";
+
+import {
+  ClosedError,
+  type Group,
+  type Metadata,
+  type OncewireClient,
+  type Payload,
+  RefusedError,
+} from "../index.js";
+import { useConnection } from "./provider.js";
+import { BATCH_MS } from "./timeline.js";
+
+/** The result of `useLatest`. */
+export interface LatestResult<Json = any> {
+  /** Such as `{ json }`. Absent until the group has a message. */
+  readonly data?: Payload<Json>;
+  readonly metadata?: Metadata;
+  readonly fromUserId?: string;
+  /** True until history has answered. False without a group. */
+  readonly isLoading: boolean;
+  /**
+   * Why no more messages will come: a `RefusedError` with the code `BadRequest`
+   * if the group has no history rule, or `Forbidden` if the right to join is
+   * missing or lost, or the error that has stopped the client.
+   */
+  readonly error?: Error;
+}
+
+const LOADING: LatestResult = { isLoading: true };
+const NO_GROUP: LatestResult = { isLoading: false };
+
+/**
+ * Joins a group with history, and returns its newest message that is not part
+ * of a stream. Without a group, it joins none.
+ */
+export function useLatest<Json = any>(
+  group: string | null | undefined,
+): LatestResult<Json> {
+  const { client } = useConnection();
+  // Results are tagged with this, so that those of an earlier client or group
+  // are never returned.
+  const target = useMemo(() => ({ client, group }), [client, group]);
+  const [shown, setShown] = useState<{
+    target: object;
+    result: LatestResult;
+  }>();
+  useEffect(() => {
+    const { client, group } = target;
+    if (!client || group === undefined || group === null) return;
+    const follower = new Follower(client, group, (result) =>
+      setShown({ target, result }),
+    );
+    return () => follower.close();
+  }, [target]);
+
+  if (group === undefined || group === null) return NO_GROUP;
+  return shown?.target === target ? shown.result : LOADING;
+}
+
+/**
+ * Reads a group with one handle for each session. A handle that continued in
+ * the next session would get all that it has missed, or nothing if that is too
+ * much for a rewind.
+ */
+class Follower {
+  readonly #client: OncewireClient;
+  readonly #group: string;
+  readonly #onChange: (result: LatestResult) => void;
+  readonly #listeners: (() => void)[];
+  /** Absent between two sessions. */
+  #handle: Group | undefined;
+  #result = LOADING;
+  #timer: ReturnType<typeof setTimeout> | undefined;
+
+  constructor(
+    client: OncewireClient,
+    group: string,
+    onChange: (result: LatestResult) => void,
+  ) {
+    this.#client = client;
+    this.#group = group;
+    this.#onChange = onChange;
+    this.#listeners = [
+      client.on("sessionLost", () => this.#leave()),
+      client.on("connected", () => this.#join()),
+      // Only a handle tells why the client has stopped.
+      client.on("status", (status) => status === "closed" && this.#join()),
+    ];
+    this.#join();
+  }
+
+  close(): void {
+    for (const remove of this.#listeners) remove();
+    clearTimeout(this.#timer);
+    this.#leave();
+  }
+
+  #join(): void {
+    if (this.#handle) return;
+    try {
+      this.#handle = this.#client.group(this.#group, { rewind: 1 });
+      void this.#read(this.#handle);
+    } catch (error) {
+      this.#fail(error as Error);
+    }
+  }
+
+  #leave(): void {
+    this.#handle?.close();
+    this.#handle = undefined;
+  }
+
+  async #read(handle: Group): Promise<void> {
+    let failure: Error = new ClosedError("the client has stopped");
+    try {
+      const { rewound } = await handle.ready;
+      if (!rewound) this.#endLoading();
+      for await (const { data, metadata, fromUserId, stream } of handle) {
+        if (stream) this.#endLoading();
+        else this.#showSoon({ data, metadata, fromUserId, isLoading: false });
+      }
+    } catch (error) {
+      failure = explain(error as Error, this.#group);
+    }
+    if (handle === this.#handle) this.#fail(failure);
+  }
+
+  #endLoading(): void {
+    if (this.#result.isLoading) this.#showSoon({ isLoading: false });
+  }
+
+  #showSoon(result: LatestResult): void {
+    this.#result = result;
+    this.#timer ??= setTimeout(() => {
+      this.#timer = undefined;
+      this.#onChange(this.#result);
+    }, BATCH_MS);
+  }
+
+  #fail(error: Error): void {
+    this.close();
+    this.#onChange({ ...this.#result, isLoading: false, error });
+  }
+}
+
+/** Names the hook and the group if the gateway has refused the rewind. */
+function explain(error: Error, group: string): Error {
+  if (!(error instanceof RefusedError)) return error;
+  if (!error.message.includes("keeps no history")) return error;
+  return new RefusedError(
+    error.code,
+    `useLatest needs a history rule for the group ${group} (${error.message})`,
+  );
+}
