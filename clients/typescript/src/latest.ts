@@ -26,26 +26,24 @@ export function publishesTo({ frame }: Queued, group: string): boolean {
   return groupsOf(frame).includes(group);
 }
 
-/** Decides which requests have to wait, in one pass through the queue. */
+/**
+ * Decides which requests have to wait, in one pass through the queue. A publish
+ * waits for the outcome of its group's earlier values, also of one in flight:
+ * a new session would send that again, and so put it last.
+ */
 export class LatestGate {
-  readonly #inFlight = new Set<string>();
-  readonly #waiting = new Set<string>();
+  /** The groups that have a value without an outcome. */
+  readonly #busy = new Set<string>();
   #isShut = false;
 
   /** Call it for each request, in sending order. */
   holds({ frame, latestOf }: Queued): boolean {
     if (this.#isShut) return true;
-    if (latestOf === undefined) {
-      // Plain requests keep their order, so all wait behind one that does.
-      this.#isShut = groupsOf(frame).some((group) => this.#waiting.has(group));
-      return this.#isShut;
-    }
-    if (this.#inFlight.has(latestOf)) {
-      this.#waiting.add(latestOf);
-      return true;
-    }
-    this.#inFlight.add(latestOf);
-    return false;
+    const isBusy = groupsOf(frame).some((group) => this.#busy.has(group));
+    // Plain requests keep their order, so all wait behind one that does.
+    if (latestOf === undefined) this.#isShut = isBusy;
+    else this.#busy.add(latestOf);
+    return isBusy;
   }
 }
 

@@ -111,7 +111,9 @@ test("a refused value keeps its time to live, and holds up only publishes", asyn
   await until("the retry", () => peer.frames.length === 3);
   assert.deepEqual(peer.frames[2], peer.frames[0]);
   peer.ack(1);
-  await until("the others", () => peer.frames.length === 5);
+  await until("the second", () => peer.frames.length === 4);
+  peer.ack(2);
+  await until("the plain one", () => peer.frames.length === 5);
   assert.deepEqual(peer.ackIds(), [1, 4, 1, 2, 3]);
   assert.ok(peer.frames[3].ttlSeconds <= 200);
 });
