@@ -9,6 +9,7 @@ interface Queued {
   frame: Upstream;
   /** The group, if this is a publish with `latest`. */
   latestOf?: string;
+  isUrgent?: boolean;
 }
 
 /** Returns each group's publishes with `latest`, oldest first. */
@@ -37,9 +38,11 @@ export class LatestGate {
   #isShut = false;
 
   /** Call it for each request, in sending order. */
-  holds({ frame, latestOf }: Queued): boolean {
+  holds({ frame, latestOf, isUrgent }: Queued): boolean {
+    const groups = groupsOf(frame);
+    if (isUrgent && groups.length === 0) return false;
     if (this.#isShut) return true;
-    const isBusy = groupsOf(frame).some((group) => this.#busy.has(group));
+    const isBusy = groups.some((group) => this.#busy.has(group));
     // Plain requests keep their order, so all wait behind one that does.
     if (latestOf === undefined) this.#isShut = isBusy;
     else this.#busy.add(latestOf);

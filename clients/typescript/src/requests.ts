@@ -218,6 +218,7 @@ export class Requests {
     };
     this.#startCountdown(request);
     if (request.isUrgent && this.#nextId > 0) {
+      this.#dropOvertaken(request);
       this.#admit(request);
     } else if (request.latestOf !== undefined) {
       this.#queueLatest(request, request.latestOf);
@@ -509,6 +510,19 @@ export class Requests {
     this.#admitWaiting();
   }
 
+  /**
+   * An urgent request passes the values that wait for a place. Those of its own
+   * groups would arrive after it, although they are older.
+   */
+  #dropOvertaken(urgent: Request): void {
+    const overtaken = this.#waiting.filter(
+      ({ latestOf }) => latestOf !== undefined && publishesTo(urgent, latestOf),
+    );
+    if (overtaken.length === 0) return;
+    this.#drop(overtaken);
+    this.#admitWaiting();
+  }
+
   /** Gives up publishes with `latest`. */
   #drop(requests: Request[]): void {
     for (const request of requests) {
@@ -667,11 +681,9 @@ export class Requests {
         (request.frame.type === "sendToGroup" ||
           request.frame.type === "transaction");
       isBehindRefusal ||= isOrdered && request.phase === "refused";
-      const isHeld =
-        !this.#isAttached ||
-        (isOrdered && isBehindRefusal) ||
-        (!request.isUrgent && gate.holds(request));
-      if (isHeld) {
+      // A refusal may last until an urgent request has drained a backlog.
+      const isHeld = isBehindRefusal ? isOrdered : gate.holds(request);
+      if (isHeld || !this.#isAttached) {
         this.#resumeCountdown(request);
         continue;
       }

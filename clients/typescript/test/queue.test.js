@@ -13,6 +13,7 @@ import {
   observe,
   PROTOCOLS,
   serviceOf,
+  subscriptionsOf,
   unplug,
   until,
   UP,
@@ -41,6 +42,12 @@ const outcomes = (calls) =>
       calls.map((call) => call.catch((error) => error.code ?? error.name)),
     ),
   );
+
+async function takeJob(client, queue) {
+  await client.publish(queue, { text: "job" });
+  const jobs = client.subscribe(queue)[Symbol.asyncIterator]();
+  return (await within("the job", jobs.next())).value;
+}
 
 test("the client's queue", async (t) => {
   const deployment = await Deployment.start(t, 1, { toml: CONFIG });
@@ -99,6 +106,46 @@ test("the client's queue", async (t) => {
       },
     );
   }
+
+  for (const [maxOutstanding, values] of [
+    [1, [1, 3]],
+    [100, [1, 2, 3]],
+  ]) {
+    await t.test(
+      `a job's result follows its progress, with ${maxOutstanding} places`,
+      async (t) => {
+        const { group, received, client, publish } = await setUp(t, {
+          maxOutstanding,
+        });
+        const queue = await subscriptionsOf(gateway).create();
+        const job = await takeJob(client, queue);
+        await outcomes([
+          publish(1, LATEST),
+          publish(2, LATEST),
+          client.transaction((one) => {
+            one.publish(group, { json: 3 });
+            one.complete(job);
+          }),
+        ]);
+        assert.deepEqual(await received(), values);
+      },
+    );
+  }
+
+  await t.test(
+    "a job's result does not wait for values that its own backlog refuses",
+    async (t) => {
+      const { client } = await setUp(t);
+      const queue = await subscriptionsOf(gateway).create({ backlogMax: 1 });
+      const job = await takeJob(client, queue);
+      client.publish(queue, { json: 1 }, LATEST).catch(() => {});
+      const result = client.transaction((one) => {
+        one.publish(queue, { json: 2 });
+        one.complete(job);
+      });
+      assert.deepEqual(await outcomes([result]), [SENT]);
+    },
+  );
 
   await t.test(
     "a value that is sent again in a new session still precedes a later publish",
