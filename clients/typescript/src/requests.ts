@@ -205,9 +205,11 @@ export class Requests {
     const bytes = this.check(frame);
     const state = copyJson(options.state);
     const request: Request = {
+      // V8 gives each object that begins with a spread a shape of its own,
+      // which makes searching the queue slow.
+      frame,
       ...options,
       state,
-      frame,
       expiry: options.ttlSeconds ? new Expiry(options.ttlSeconds) : undefined,
       id: 0,
       bytes,
@@ -252,7 +254,7 @@ export class Requests {
   wouldWait(frame: Upstream, { latestOf }: SubmitOptions): boolean {
     const bytes = this.check(frame);
     if (latestOf === undefined) return !this.#hasCapacity(bytes);
-    const replaced = this.#latest().get(latestOf)?.[1];
+    const replaced = this.#replaceable(latestOf);
     if (!replaced) return !this.#hasCapacity(bytes);
     return (
       replaced.phase === "waiting" ||
@@ -492,12 +494,20 @@ export class Requests {
     return latestByGroup([...this.#outstanding, ...this.#waiting]);
   }
 
+  /** Returns the value that waits behind the group's one in flight. */
+  #replaceable(group: string): Request | undefined {
+    const isOfGroup = ({ latestOf }: Request) => latestOf === group;
+    const outstanding = this.#outstanding.filter(isOfGroup);
+    const [, second] = [...outstanding, ...this.#waiting.filter(isOfGroup)];
+    return second;
+  }
+
   /**
    * A value inherits the turn of the one that it replaces. At the end of a long
    * queue, each would be replaced before it got a place.
    */
   #queueLatest(request: Request, group: string): void {
-    const replaced = this.#latest().get(group)?.[1];
+    const replaced = this.#replaceable(group);
     let turn = this.#waiting.length;
     if (replaced) {
       turn = 0;
