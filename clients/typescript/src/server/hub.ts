@@ -20,6 +20,9 @@ const SETTINGS = [
   "retentionSeconds",
   "backlogMax",
   "backlogBytesMax",
+  "delaySeconds",
+  "paused",
+  "ordered",
 ] as const;
 
 /**
@@ -221,7 +224,9 @@ export class Hub {
 
   /**
    * Creates a subscription to these groups or patterns, or replaces all its
-   * settings.
+   * settings. A pause goes on unless `paused` is given, so a worker can call this
+   * at each start. The code is `Conflict` if the groups or `ordered` differ from
+   * those of the existing subscription.
    */
   async putSubscription(
     name: string,
@@ -235,7 +240,7 @@ export class Hub {
     return this.request("PUT", subscriptionPath(name), body, { signal });
   }
 
-  /** Changes only the given settings. */
+  /** Changes only the given settings, such as `{ paused: true }`. */
   async updateSubscription(
     name: string,
     options: Api.SubscriptionSettings & Api.CallOptions,

@@ -113,6 +113,15 @@ export interface SubscriptionSettings {
   /** `null` removes the limit. */
   backlogMax?: number | null;
   backlogBytesMax?: number;
+  /** A job is due this long after its publish. Below `retentionSeconds`. */
+  delaySeconds?: number;
+  /** No new leases are given. Current ones, and publishing, go on. */
+  paused?: boolean;
+  /**
+   * Each group's jobs are leased one at a time, in order. It can't be changed
+   * after the creation.
+   */
+  ordered?: boolean;
 }
 
 export interface PutSubscriptionOptions
