@@ -368,6 +368,68 @@ test("subscriptions are managed although responses are lost", async (t) => {
   await assert.rejects(hub.getSubscription("jobs"), { code: "NotFound" });
 });
 
+test("a worker's start keeps a pause, and fails if it disagrees about the order", async (t) => {
+  const { hub } = await setUp(t);
+  const start = (settings) => hub.putSubscription("jobs", ["jobs"], settings);
+  const settings = { ordered: true, delaySeconds: 600 };
+  await start(settings);
+  await hub.updateSubscription("jobs", { paused: true });
+  const { paused, ordered, delaySeconds } = await start(settings);
+  assert.deepEqual([paused, ordered, delaySeconds], [true, true, 600]);
+  await assert.rejects(start({ ordered: false }), { code: "Conflict" });
+  assert.equal((await start({ ...settings, paused: false })).paused, false);
+});
+
+test("concurrent workers keep each group's order through failures, releases and a stop", async (t) => {
+  const { gateway, hub } = await setUp(t);
+  await hub.putSubscription("jobs", ["jobs.*"], {
+    ordered: true,
+    ackWaitSeconds: 3_600,
+    backoffSeconds: [0],
+  });
+  const runs = { "jobs.a": [], "jobs.b": [], "jobs.c": [] };
+  for (const group of Object.keys(runs)) {
+    await hub.transaction(messagesOf(numbers(4), group));
+  }
+
+  // It takes one job of each group, begins one, and releases the others as it stops.
+  const leaving = await connect(t, gateway);
+  for await (const job of leaving.subscribe("jobs", { credit: 10 })) {
+    await until(
+      "a lease of each group",
+      async () => (await hub.getSubscription("jobs")).leased === 3,
+    );
+    await job.release({ delaySeconds: 0 });
+    break;
+  }
+
+  async function handle(job) {
+    const seen = runs[job.group];
+    const number = job.data.json;
+    const isRepeat = seen.includes(number);
+    seen.push(number);
+    await until("all groups at once", () =>
+      Object.values(runs).every(({ length }) => length > 0),
+    );
+    if (isRepeat) return;
+    if (number === 1) throw new Error("the first attempt fails");
+    if (number === 3) await job.release({ delaySeconds: 0 });
+  }
+  const stop = new AbortController();
+  const options = { concurrency: 8, signal: stop.signal };
+  const clients = [await connect(t, gateway), await connect(t, gateway)];
+  const workers = clients.map((client) => client.work("jobs", handle, options));
+  await until(
+    "all jobs",
+    async () => (await hub.getSubscription("jobs")).completed === 12,
+  );
+  stop.abort();
+  await Promise.all(workers);
+  for (const seen of Object.values(runs)) {
+    assert.deepEqual(seen, [1, 1, 2, 3, 3, 4]);
+  }
+});
+
 test("bad arguments are errors", async (t) => {
   const { hub } = await setUp(t);
   const data = { json: 1 };
