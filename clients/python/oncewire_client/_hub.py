@@ -41,6 +41,9 @@ class SubscriptionSettings(TypedDict, total=False):
     retention_seconds: int
     backlog_max: int | None
     backlog_bytes_max: int
+    delay_seconds: int
+    paused: bool
+    ordered: bool
 
 
 class Operations:
@@ -232,6 +235,10 @@ class Operations:
 
         `start` applies only when the subscription is created. It is `new` (the
         default), `first` or a position.
+
+        A pause goes on unless `paused` is given, so a worker can call this at each
+        start. Raises Refused if the groups or `ordered` differ from those of the
+        existing subscription.
         """
         body = {"groups": _strings("groups", groups), **_encode_settings(settings)}
         if start is not None:
@@ -241,7 +248,9 @@ class Operations:
     async def update_subscription(
         self, name: str, **settings: Unpack[SubscriptionSettings]
     ) -> dict[str, Any]:
-        """Changes only the given settings. `backlog_max=None` removes that limit."""
+        """Changes only the given settings, such as `paused=True`. `backlog_max=None`
+        removes that limit.
+        """
         return await self._object(
             "PATCH", _subscription_path(name), _encode_settings(settings)
         )

@@ -190,6 +190,17 @@ def test_subscriptions_are_managed_although_responses_are_lost(connect, proxy):
         hub.get_subscription("jobs")
 
 
+def test_a_workers_start_keeps_a_pause_and_fails_if_it_disagrees_about_the_order(hub):
+    hub.put_subscription("jobs", ["jobs"], ordered=True, delay_seconds=600)
+    hub.update_subscription("jobs", paused=True)
+    again = hub.put_subscription("jobs", ["jobs"], ordered=True, delay_seconds=600)
+    assert (again["paused"], again["ordered"]) == (True, True)
+    assert again["delaySeconds"] == 600
+    with pytest.raises(Refused, match="ordered"):
+        hub.put_subscription("jobs", ["jobs"], ordered=False)
+    assert not hub.update_subscription("jobs", paused=False)["paused"]
+
+
 def test_bad_arguments_are_errors(hub):
     without_zone = datetime.now(UTC).replace(tzinfo=None)
     for error, call in [

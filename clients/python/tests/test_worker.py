@@ -591,3 +591,27 @@ def test_a_rolling_deploy_starts_no_job_twice(gateway, tmp_path):
     rolling_deploy.run(
         gateway, tmp_path, jobs=120, deploys=1, job_seconds_max=1, lease_seconds=3600
     )
+
+
+def test_a_concurrent_worker_keeps_each_groups_order(gateway, admin):
+    runs = {"steps.a": [], "steps.b": [], "steps.c": []}
+    admin.put_subscription(
+        "steps", ["steps.*"], ordered=True, ack_wait_seconds=3600, backoff_seconds=[0]
+    )
+    for group in runs:
+        admin.transaction(Message(group, number) for number in [1, 2, 3, 4])
+
+    def handle(job):
+        is_repeat = job.data in runs[job.group]
+        runs[job.group].append(job.data)
+        # No job ends before all groups have one that runs.
+        until(lambda: all(runs.values()))
+        if job.data == 1 and not is_repeat:
+            raise ValueError("the first attempt fails")
+        if job.data == 3 and not is_repeat:
+            job.release(delay_seconds=0)
+
+    with ThreadPoolExecutor() as threads, Hub("chat", gateway.connection_string) as hub:
+        threads.submit(hub.work, "steps", handle, concurrency=8)
+        until(lambda: admin.get_subscription("steps")["completed"] == 12)
+    assert list(runs.values()) == [[1, 1, 2, 3, 3, 4]] * 3

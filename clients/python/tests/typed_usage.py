@@ -29,6 +29,8 @@ def blocking(hub: Hub) -> None:
     assert_type(hub.history_after("room"), Iterator[dict[str, Any]])
     hub.put_subscription("jobs", ["jobs"], ack_wait_seconds=5)
     hub.put_subscription("jobs", ["jobs"], ack_wait_seconds="5")  # type: ignore[arg-type]
+    hub.put_subscription("jobs", ["jobs"], delay_seconds=5, ordered=True)
+    hub.update_subscription("jobs", paused="yes")  # type: ignore[arg-type]
     hub.purge("jobs", "gone")  # type: ignore[arg-type]
     hub.work("jobs", handle, around=hook)
     hub.work("jobs", handle, around=async_hook)  # type: ignore[arg-type]
