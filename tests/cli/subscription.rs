@@ -154,6 +154,7 @@ fn a_subscription_is_created_changed_listed_and_deleted() {
         "backoff-seconds",
         "outstanding-max",
         "retention-seconds",
+        "delay-seconds",
     ] {
         let value = created
             .lines()
@@ -224,6 +225,10 @@ fn errors_say_what_is_wrong() {
         ("create x --group g --deliveries-max 0", 2, "deliveriesMax"),
         ("create x --group g --from yesterday", 2, "from"),
         ("create mailer --group other", 1, "groups"),
+        ("create mailer --group mail --ordered", 1, "ordered"),
+        ("update mailer --ordered", 2, "--ordered"),
+        ("update mailer --delay-seconds 604800", 2, "delaySeconds"),
+        ("pause nobody", 1, "not found"),
         ("show nobody", 1, "not found"),
         ("delete mailer --hub other", 1, "hub other"),
         ("update nobody --deliveries-max 2", 1, "not found"),
@@ -296,6 +301,9 @@ fn an_update_changes_only_the_given_settings() {
     for (flags, name, value) in [
         ("--deliveries-max 2", "deliveriesMax", json!(2)),
         ("--backlog-bytes-max 70000", "backlogBytesMax", json!(70000)),
+        ("--paused", "paused", json!(true)),
+        ("--delay-seconds 60", "delaySeconds", json!(60)),
+        ("--paused false", "paused", json!(false)),
         ("--backlog-max none", "backlogMax", Value::Null),
     ] {
         let output = dev.subscription_ok(&format!("update mailer {flags}"));
@@ -310,6 +318,28 @@ fn an_update_changes_only_the_given_settings() {
             assert_eq!(&actual[name], value, "{name} after {flags}");
         }
     }
+}
+
+#[test]
+fn a_pause_outlasts_create_and_ends_with_resume() {
+    let dev = Dev::start(&[]);
+    let create = "create mailer --group mail --ordered --delay-seconds 600";
+    dev.subscription_ok(create);
+    dev.publish_numbers(1..=2);
+    assert_eq!(
+        dev.subscription_ok("pause mailer"),
+        "paused subscription mailer in hub chat; waiting messages: 2, leased: 0\n"
+    );
+    let details = dev.subscription_ok(create);
+    let settings = "  delay-seconds: 600\n  paused: yes\n  ordered: yes\n";
+    assert!(details.contains(settings), "{details}");
+    let list = dev.subscription_ok("list");
+    assert!(list.contains(" paused,ordered,delay=600s "), "{list}");
+
+    dev.subscription_ok("update mailer --delay-seconds 0");
+    let resumed = dev.subscription_ok("resume mailer");
+    assert!(resumed.starts_with("resumed subscription"), "{resumed}");
+    assert_eq!(dev.work("mailer", "complete"), 1);
 }
 
 #[test]

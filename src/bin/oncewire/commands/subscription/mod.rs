@@ -13,6 +13,7 @@ use indicatif::{HumanBytes, HumanCount, HumanDuration};
 use oncewire::rest::{List, SubscriptionReport};
 use oncewire_protocol::wire::SubscriptionName;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::client::{escape_controls, json_line};
@@ -42,7 +43,7 @@ Examples:
 pub enum SubscriptionCommand {
     /// Create a subscription, or replace the settings of an existing one.
     #[command(
-        after_help = "A setting that is not given gets its default, also in an existing subscription."
+        after_help = "A setting that is not given gets its default, also in an existing subscription. Only a pause is kept."
     )]
     Create(CreateArgs),
     /// Change some settings of a subscription.
@@ -50,6 +51,10 @@ pub enum SubscriptionCommand {
         after_help = "A setting that is not given keeps its value. The defaults apply only to `create`."
     )]
     Update(UpdateArgs),
+    /// Give workers no new leases. Current leases, publishing and retention go on.
+    Pause(Target),
+    /// End a pause.
+    Resume(Target),
     /// List the subscriptions of a hub, with their backlogs.
     List(ListArgs),
     /// Show a subscription's settings and counters.
@@ -92,6 +97,10 @@ pub struct CreateArgs {
     /// existing subscription can't be changed
     #[arg(long = "group", value_name = "PATTERN", required = true)]
     groups: Vec<String>,
+
+    /// Lease each group's messages one at a time, in order. This can't be changed later
+    #[arg(long)]
+    ordered: bool,
 
     #[command(flatten)]
     settings: Settings,
@@ -141,6 +150,7 @@ pub struct ShowArgs {
 #[derive(Serialize)]
 struct CreateBody<'a> {
     groups: &'a [String],
+    ordered: bool,
     #[serde(flatten)]
     settings: &'a Settings,
     /// The value of `--from`, which says where in the log a new subscription starts.
@@ -154,6 +164,8 @@ pub fn run(command: &SubscriptionCommand) -> Result<(), Failure> {
         match command {
             SubscriptionCommand::Create(args) => create(args).await,
             SubscriptionCommand::Update(args) => update(args).await,
+            SubscriptionCommand::Pause(target) => set_paused(target, true).await,
+            SubscriptionCommand::Resume(target) => set_paused(target, false).await,
             SubscriptionCommand::List(args) => list(args).await,
             SubscriptionCommand::Show(args) => show(args).await,
             SubscriptionCommand::Messages(args) => messages::list(args).await,
@@ -167,6 +179,7 @@ pub fn run(command: &SubscriptionCommand) -> Result<(), Failure> {
 async fn create(args: &CreateArgs) -> Result<(), Failure> {
     let body = serde_json::to_string(&CreateBody {
         groups: &args.groups,
+        ordered: args.ordered,
         settings: &args.settings,
         from: args.from.as_deref(),
     })?;
@@ -197,6 +210,23 @@ async fn store_settings(args: &ShowArgs, method: Method, body: String) -> Result
     ))
 }
 
+async fn set_paused(target: &Target, paused: bool) -> Result<(), Failure> {
+    let client = target.client()?;
+    let body = json!({ "paused": paused }).to_string();
+    let response = client
+        .call(Method::PATCH, &target.path(), &[], body)
+        .await?;
+    let after: SubscriptionReport = parse(response.body())?;
+    let verb = if paused { "paused" } else { "resumed" };
+    print(&format!(
+        "{verb} subscription {} in hub {}; waiting messages: {}, leased: {}",
+        target.name,
+        client.hub,
+        HumanCount(after.waiting),
+        HumanCount(after.leased)
+    ))
+}
+
 async fn list(ListArgs { json, rest }: &ListArgs) -> Result<(), Failure> {
     let client = RestClient::new(rest)?;
     let body = client.get(&["subscriptions"]).await?;
@@ -212,7 +242,7 @@ async fn list(ListArgs { json, rest }: &ListArgs) -> Result<(), Failure> {
     }
     let header = [
         "NAME", "WAITING", "OLDEST", "LEASED", "DELAYED", "DEAD", "LOST", "STALLED", "WORKERS",
-        "BACKLOG", "GROUPS",
+        "BACKLOG", "MODE", "GROUPS",
     ];
     print(&format_table(header, subscriptions.iter().map(table_row)))
 }
@@ -268,11 +298,29 @@ fn format_oldest_waiting(subscription: &SubscriptionReport) -> String {
     format_age(subscription.oldest_waiting_seconds)
 }
 
-fn format_stalled(subscription: &SubscriptionReport) -> String {
-    if subscription.stalled { "yes" } else { "no" }.to_owned()
+fn format_bool(value: bool) -> String {
+    if value { "yes" } else { "no" }.to_owned()
 }
 
-fn table_row(subscription: &SubscriptionReport) -> [String; 11] {
+/// Names the settings that keep a waiting message from a worker that is free.
+fn format_mode(subscription: &SubscriptionReport) -> String {
+    let mut modes = Vec::new();
+    if subscription.paused {
+        modes.push("paused".to_owned());
+    }
+    if subscription.ordered {
+        modes.push("ordered".to_owned());
+    }
+    if subscription.delay_seconds > 0 {
+        modes.push(format!("delay={}s", subscription.delay_seconds));
+    }
+    if modes.is_empty() {
+        return "-".to_owned();
+    }
+    modes.join(",")
+}
+
+fn table_row(subscription: &SubscriptionReport) -> [String; 12] {
     let count = |count| HumanCount(count).to_string();
     [
         escape_controls(&subscription.name),
@@ -282,9 +330,10 @@ fn table_row(subscription: &SubscriptionReport) -> [String; 11] {
         count(subscription.delayed),
         count(subscription.dead),
         count(subscription.lost),
-        format_stalled(subscription),
+        format_bool(subscription.stalled),
         count(subscription.workers),
         HumanBytes(subscription.backlog_bytes).to_string(),
+        format_mode(subscription),
         escape_controls(&subscription.groups.join(", ")),
     ]
 }
@@ -318,6 +367,9 @@ fn format_details(subscription: &SubscriptionReport) -> String {
             "backlog-bytes-max",
             subscription.backlog_bytes_max.to_string(),
         ),
+        ("delay-seconds", subscription.delay_seconds.to_string()),
+        ("paused", format_bool(subscription.paused)),
+        ("ordered", format_bool(subscription.ordered)),
         ("position", subscription.position.clone()),
         (
             "backlog",
@@ -326,11 +378,13 @@ fn format_details(subscription: &SubscriptionReport) -> String {
         ("workers", count(subscription.workers)),
         ("waiting", count(subscription.waiting)),
         ("oldest-waiting", format_oldest_waiting(subscription)),
+        ("held", count(subscription.held)),
+        ("blocking-group", list(subscription.blocking_group.as_ref())),
         ("leased", count(subscription.leased)),
         ("delayed", count(subscription.delayed)),
         ("dead", count(subscription.dead)),
         ("lost", count(subscription.lost)),
-        ("stalled", format_stalled(subscription)),
+        ("stalled", format_bool(subscription.stalled)),
         ("completed", count(subscription.completed)),
         ("redelivered", count(subscription.redelivered)),
         ("released", count(subscription.released)),

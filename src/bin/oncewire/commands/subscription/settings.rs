@@ -24,7 +24,7 @@ pub struct Settings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backoff_seconds: Vec<u32>,
 
-    /// Number of messages that may be leased at once. 1 keeps their order [default: 100]
+    /// Number of messages that may be leased at once [default: 100]
     #[arg(long, value_name = "COUNT")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outstanding_max: Option<u32>,
@@ -45,6 +45,16 @@ pub struct Settings {
     #[arg(long, value_name = "BYTES")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backlog_bytes_max: Option<u64>,
+
+    /// Time from a message's publish until a worker may get it. Less than the retention [default: 0]
+    #[arg(long, value_name = "SECONDS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delay_seconds: Option<u32>,
+
+    /// Whether workers get no new leases. Without this flag, a pause goes on
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub paused: Option<bool>,
 }
 
 /// A limit, or `None` for no limit, which is `null` in JSON.
