@@ -112,6 +112,7 @@ function workers(row) {
 function backlog(row) {
   if (row.lost > 0) return badge(`${count(row.lost)} lost`, "bad");
   if (row.stalled) return badge("stalled", "bad");
+  if (row.paused) return badge("paused", "warn");
   return usageBar((100 * row.backlogBytes) / row.backlogBytesMax);
 }
 

@@ -71,7 +71,7 @@ const ADVICE = {
   full: "Storage is full, so publishes and new sessions are refused. If this lasts, add space or close the slowest sessions.",
   damaged: "A hub can't be served. Run oncewire log repair.",
   degraded:
-    "A subscription has lost messages, or is stalled by its dead or delayed ones. See the subscriptions.",
+    "A subscription has lost messages, or is stalled by its dead, delayed or held ones. See the subscriptions.",
 };
 
 export function overview(_, signal) {

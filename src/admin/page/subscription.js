@@ -1,4 +1,4 @@
-/** The dialog that shows one subscription, lists its messages, replays or purges them, and changes its settings. */
+/** The dialog that shows one subscription, lists its messages, replays or purges them, pauses it, and changes its settings. */
 import { poll, request } from "./api.js";
 import { h, setChildren } from "./dom.js";
 import { badge, bytes, count, duration, name, plural, user } from "./format.js";
@@ -9,6 +9,16 @@ const STATES = ["waiting", "leased", "delayed", "dead"];
 const FIELDS = {
   Hub: (subscription) => subscription.hub,
   Groups: ({ groups }) => groups.map((group) => h("div", {}, name(group))),
+  Order: ({ ordered }) =>
+    ordered && "One message of each group at a time, in order.",
+  Delay: ({ delaySeconds }) =>
+    delaySeconds > 0 &&
+    `A message is due ${count(delaySeconds)} s after its publish.`,
+  Paused: ({ paused }) =>
+    paused && [
+      badge("paused", "warn"),
+      " Workers get no new leases. Publishing and retention go on.",
+    ],
   Backlog: ({ backlogBytes, backlogBytesMax }) =>
     `${bytes(backlogBytes)}. At ${bytes(backlogBytesMax)}, publishes to its groups are refused.`,
   Messages: (subscription) =>
@@ -17,16 +27,16 @@ const FIELDS = {
       .join(", "),
   "Oldest waiting": ({ waiting, oldestWaitingSeconds }) =>
     waiting > 0 && duration(oldestWaitingSeconds),
+  Held: ({ held }) =>
+    held > 0 &&
+    `${plural(held, "waiting message")} behind an earlier one of the same group.`,
   Lost: ({ lost }) =>
     lost > 0 && [
       badge(count(lost), "bad"),
       " The store no longer has them. Restore a backup, or give them up.",
     ],
-  Stalled: ({ stalled }) =>
-    stalled && [
-      badge("stalled", "bad"),
-      " Too many messages are delayed or dead, so no further one is started.",
-    ],
+  Stalled: ({ stalled, blockingGroup }) =>
+    stalled && [badge("stalled", "bad"), ...explainStall(blockingGroup)],
 };
 
 const MESSAGE_FIELDS = {
@@ -57,6 +67,7 @@ const SETTINGS = {
     parse: (text) => (text ? Number(text) : null),
   },
   backlogBytesMax: NUMBER,
+  delaySeconds: NUMBER,
 };
 
 export function openSubscription(subscription) {
@@ -144,6 +155,7 @@ export function openSubscription(subscription) {
     drawer,
   );
   const settingsButton = h("button", { click: showSettings }, "Settings…");
+  const pauseButton = h("button", { click: togglePause });
   const backButton = h("button", { click: () => dialog.close() }, "Back");
   const dialog = h(
     "dialog",
@@ -156,13 +168,15 @@ export function openSubscription(subscription) {
     fields,
     controls,
     note,
-    h("div", { class: "actions" }, backButton, settingsButton),
+    h("div", { class: "actions" }, backButton, pauseButton, settingsButton),
   );
 
   function show(current) {
     subscription = { hub: subscription.hub, ...current };
     setChildren(fields, describe(FIELDS, subscription));
     giveUp.hidden = subscription.lost === 0;
+    const verb = subscription.paused ? "Resume" : "Pause";
+    setChildren(pauseButton, `${verb} deliveries`);
   }
 
   /** Polls the last of `newPages` of the messages in `newState`. */
@@ -256,6 +270,13 @@ export function openSubscription(subscription) {
     );
   }
 
+  function togglePause() {
+    change(path, "PATCH", { paused: !subscription.paused }, (current) => {
+      show(current);
+      return current.paused ? "Deliveries are paused." : "Deliveries go on.";
+    });
+  }
+
   function showSettings() {
     const inputs = Object.entries(SETTINGS).map(([id, { pattern, required }]) =>
       h("input", {
@@ -324,7 +345,7 @@ export function openSubscription(subscription) {
 
   function showDeleted() {
     polling.abort();
-    controls.hidden = settingsButton.hidden = true;
+    controls.hidden = pauseButton.hidden = settingsButton.hidden = true;
     setChildren(note, "This subscription has been deleted.");
     backButton.focus();
   }
@@ -343,6 +364,19 @@ export function openSubscription(subscription) {
     intervalMs: 1000,
     onPermanentError: showDeleted,
   });
+}
+
+function explainStall(blockingGroup) {
+  if (blockingGroup === undefined) {
+    return [
+      " Too many messages are delayed or dead, so no further one is started.",
+    ];
+  }
+  return [
+    " Too many messages are held, so no later one is started. The group with the most is ",
+    name(blockingGroup),
+    ".",
+  ];
 }
 
 /** Returns the time until a message's lease or delay ends. It does not depend on the browser's clock. */

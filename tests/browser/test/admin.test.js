@@ -20,6 +20,7 @@ import {
   subscriptionCommand,
 } from "../../operations/support/subscriptions.js";
 import { refusal } from "../../sdk/js/support/json_client.js";
+import { fetchRest } from "../../sdk/js/support/service.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
@@ -378,6 +379,44 @@ test("an operator replays one dead letter and then all, purges, and changes a se
     [deliveriesMax, backlogMax, outstandingMax, ackWaitSeconds, leased],
     [3, undefined, 7, 600, 1],
   );
+});
+
+test("an operator finds the group that stalls an ordered subscription, pauses it, and sets a delay", async (t) => {
+  const gateway = await AdminGateway.start(t);
+  const rest = async (method, path, json) =>
+    (await fetchRest(gateway, method, `chat/${path}`, { json })).body;
+  const show = () => rest("GET", "subscriptions/mailer");
+  await rest("PUT", "subscriptions/mailer", {
+    groups: ["mail.*"],
+    ordered: true,
+    ackWaitSeconds: 600,
+  });
+  const page = await openSubscription(gateway, "mailer");
+  await page.getByText("One message of each group at a time").waitFor();
+
+  await click(page, "Pause deliveries");
+  await page.getByText("Workers get no new leases").waitFor();
+  await page.locator("tr", { hasText: /mailer.*paused/ }).waitFor();
+  assert.equal((await show()).paused, true);
+  await click(page, "Resume deliveries");
+  await page.getByText("Deliveries go on.").waitFor();
+  assert.equal((await show()).paused, false);
+
+  const messages = Array(100).fill({ group: "mail.<b>", data: 1 });
+  for (let sent = 0; sent <= 10_000; sent += messages.length)
+    await rest("POST", ":transaction", { messages });
+  await Worker.connect(t, gateway, "mailer", { credit: 2 });
+  await page.getByText("The group with the most is mail.<b>.").waitFor();
+  await page.getByText("10,000 waiting messages behind").waitFor();
+  assert.match(
+    await subscriptionCommand(gateway, "show", "mailer"),
+    /held: 10,000\n {2}blocking-group: mail\.<b>\n/,
+  );
+
+  await click(page, "Settings…");
+  await page.getByLabel("delaySeconds").fill("90");
+  await click(page, "Save");
+  await page.getByText("A message is due 90 s after its publish.").waitFor();
 });
 
 test("the page reports lost messages, and gives them up", async (t) => {
