@@ -128,6 +128,10 @@ tests:
         values: 0+60x30 0x10
       - series: oncewire_subscription_oldest_waiting_seconds{hub="shop",subscription="mailer",instance="b"}
         values: 0+60x30 0x10
+      - series: oncewire_subscription_delay_seconds{hub="shop",subscription="mailer",instance="a"}
+        values: 0x40
+      - series: oncewire_subscription_delay_seconds{hub="shop",subscription="mailer",instance="b"}
+        values: 0x40
     promql_expr_test:
       - eval_time: 15m
         expr: *firing
@@ -139,6 +143,46 @@ tests:
       - eval_time: 32m
         expr: *firing
         exp_samples: []
+
+  - name: the delay of a subscription does not count as waiting
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_oldest_waiting_seconds{hub="shop",subscription="mailer",instance="a"}
+        values: 0+60x90
+      - series: oncewire_subscription_delay_seconds{hub="shop",subscription="mailer",instance="a"}
+        values: 3600x90
+      - series: oncewire_subscription_paused{hub="shop",subscription="mailer",instance="a"}
+        values: 0x90
+    promql_expr_test:
+      - eval_time: 75m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 78m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionMessagesWaiting",hub="shop",subscription="mailer"}', value: 1 }
+
+  - name: a pause fires after an hour, and its messages only once it has ended
+    interval: 1m
+    input_series:
+      - series: oncewire_subscription_oldest_waiting_seconds{hub="shop",subscription="mailer",instance="a"}
+        values: 0+60x90
+      - series: oncewire_subscription_delay_seconds{hub="shop",subscription="mailer",instance="a"}
+        values: 0x90
+      - series: oncewire_subscription_paused{hub="shop",subscription="mailer",instance="a"}
+        values: 1x70 0x20
+    promql_expr_test:
+      - eval_time: 55m
+        expr: *firing
+        exp_samples: []
+      - eval_time: 65m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionPaused",hub="shop",subscription="mailer"}', value: 1 }
+      - eval_time: 75m
+        expr: *firing
+        exp_samples:
+          - { labels: '{alertname="OncewireSubscriptionMessagesWaiting",hub="shop",subscription="mailer"}', value: 1 }
 
   - name: a dead letter fires for as long as it is kept
     interval: 1m

@@ -157,13 +157,24 @@ groups:
           description: They were dead letters for retentionSeconds, or someone purged them. The audit log has each purge.
 
       - alert: OncewireSubscriptionMessagesWaiting
-        # Set this to the longest time that your jobs may wait.
-        expr: max without (instance) (oncewire_subscription_oldest_waiting_seconds) > 900
+        # Set this to the longest time that your jobs may wait once they are due. A pause has its own alert.
+        expr: |
+          max without (instance) (oncewire_subscription_oldest_waiting_seconds - oncewire_subscription_delay_seconds) > 900
+            unless max without (instance) (oncewire_subscription_paused) == 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: A message of subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has waited for {{ $value | humanizeDuration }}
-          description: Its workers are gone or too slow. Check oncewire subscription show.
+          summary: A message of subscription {{ $labels.subscription }} of hub {{ $labels.hub }} has been due for {{ $value | humanizeDuration }}
+          description: Its workers are gone or too slow, or it is held behind a job that keeps failing. Check oncewire subscription show.
+
+      - alert: OncewireSubscriptionPaused
+        # Set this to the longest pause that you plan.
+        expr: max without (instance) (oncewire_subscription_paused) == 1
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} is still paused
+          description: Its backlog grows, and its messages die after retentionSeconds. Run oncewire subscription resume.
 
       - alert: OncewireSubscriptionDeadLetters
         expr: max without (instance) (oncewire_subscription_dead_messages) > 0
@@ -187,7 +198,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} starts no further message
-          description: Too many of its messages are delayed or dead. Fix the cause, then replay or purge them.
+          description: Too many of its messages are delayed or dead, or held behind the group that oncewire subscription show names. Fix the cause, then replay or purge dead letters.
 
       - alert: OncewireHandlersFailing
         expr: |

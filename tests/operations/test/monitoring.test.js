@@ -371,6 +371,12 @@ const TROUBLES = {
     ];
   },
 
+  async forgottenPause(t) {
+    const gateway = await startGateway(t, 'store = "memory"');
+    await gateway.subscription("create", "paused", "--group", "g", "--paused");
+    return [{ ...gateway, name: "paused" }, { SubscriptionPaused() {} }];
+  },
+
   async failedMessages(t) {
     const gateway = await startGateway(t, 'store = "memory"');
     await gateway.subscription("create", "failing", "--group", "g");
