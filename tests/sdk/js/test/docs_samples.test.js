@@ -416,7 +416,7 @@ test("the samples for durable subscriptions do what the page says", async (t) =>
     await withOurClients(t),
     page("docs/guides/subscriptions.md"),
   ];
-  await reader.paste("worker.py", guide.block("python"));
+  await reader.paste("worker.py", guide.block("python", "resize"));
   await reader.run(guide.block("sh", "create resize")).done();
   const worker = reader.run(guide.block("sh", "worker.py"));
   await until("the dead letter", async () =>
@@ -436,6 +436,32 @@ test("the samples for durable subscriptions do what the page says", async (t) =>
     await reader.run("oncewire listen thumbnails --rewind 10 --count 1").done(),
     ["small-cat.png"],
   );
+});
+
+test("the samples for ordered and delayed jobs do what the page says", async (t) => {
+  const [{ reader, env }, guide] = [
+    await withOurClients(t),
+    page("docs/guides/subscriptions.md"),
+  ];
+  const show = async (name) =>
+    JSON.parse(
+      await reader.run(`oncewire subscription show ${name} --json`).done(),
+    );
+  await reader.run(guide.block("sh", "create unpaid")).done();
+  await reader.paste("events.py", guide.block("python", "ordered"));
+  const worker = reader.run("python events.py", { env });
+  // Two threads that print at once can share a line.
+  const eventsOf = (order) =>
+    worker.lines
+      .join()
+      .match(new RegExp(`(?<=order.${order} )(placed|paid|shipped)`, "g"));
+  for (const order of [1, 2]) {
+    await until("an order's events", () => eventsOf(order)?.length === 3);
+    assert.deepEqual(eventsOf(order), ["placed", "paid", "shipped"]);
+  }
+  assert.equal((await show("events")).ordered, true);
+  const { delaySeconds, waiting } = await show("unpaid");
+  assert.deepEqual([delaySeconds, waiting], [900, 6]);
 });
 
 test("the samples for history do what the page says", async (t) => {
@@ -869,6 +895,10 @@ test("the operator's guide to subscriptions lists, replays and purges a dead let
     "BACKLOG",
   ]);
   assert.ok((await run("subscription update")).includes("  deliveries-max: 3"));
+  assert.deepEqual(await run("subscription pause"), [
+    "paused subscription mailer in hub chat; waiting messages: 1, leased: 0",
+    "resumed subscription mailer in hub chat; waiting messages: 1, leased: 0",
+  ]);
   const worker = await Worker.connect(
     t,
     { endpoint: `http://127.0.0.1:${reader.port}` },
