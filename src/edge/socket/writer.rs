@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! Open --close frame due--> Closing --client has closed, or timeout--> Closed
-//!   '--broken, silent or evicted----------------------------------------^
+//!   '--broken, lost or evicted------------------------------------------^
 //! ```
 
 use std::cell::{Cell, LazyCell};
@@ -29,7 +29,8 @@ use super::CLOSE_TIMEOUT;
 use crate::edge::admission::SocketSlot;
 use crate::engine::{HubClock, Lane, QueuedSocket, WriteQueue};
 
-/// The time after a ping from which a client that has not answered counts as silent. Its socket stays open.
+/// The time after a ping from which a client that has not answered counts as silent. Its socket stays open, and
+/// presence reports it as away `AWAY_AFTER_MS` later.
 const PONG_WAIT: Duration = Duration::from_secs(2);
 
 thread_local! {
@@ -124,7 +125,8 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
         }
     }
 
-    /// Schedules pings while the socket is open, and then runs the closing handshake. `timer` serves both.
+    /// Schedules pings while the socket is open, and then runs the closing handshake. `timer` serves both. While the
+    /// socket is open, it fires twice in each interval: for the ping, and when its answer is due.
     fn poll_closed(
         self: &Arc<Self>,
         mut timer: Pin<&mut Sleep>,

@@ -42,7 +42,7 @@ struct State {
     has_activity: AtomicBool,
     /// Set when the client should have answered the last ping. Cleared by the reader once it has nothing left to read.
     is_pong_due: AtomicBool,
-    /// Set from then on, if there was no sign of life, until the reader gets bytes.
+    /// Set by the reader if a pong is due and there was no sign of life. Cleared when it gets bytes.
     is_silent: AtomicBool,
     /// Set while backpressure pauses reading, so that the writer does not mistake the client for silent.
     is_reading_paused: AtomicBool,

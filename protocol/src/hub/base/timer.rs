@@ -36,7 +36,7 @@ pub enum Timer {
 pub enum FeatureTimer {
     /// Ack floors are due to be written to the log.
     AckFloors,
-    /// A session has been without a socket for long enough to be away.
+    /// A session has been unreachable for long enough to be away.
     Away(SessionKey),
     /// A message in a group's history may have reached its maximum age, and be due for pruning.
     History,

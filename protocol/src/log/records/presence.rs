@@ -49,10 +49,10 @@ pub enum PresenceKind {
     /// The member has joined again with other metadata. Never sent to handlers.
     #[n(4)]
     Updated,
-    /// The member has been without a socket for a while. Never sent to handlers.
+    /// The member has been unreachable for a while: it has no socket, or answers no ping. Never sent to handlers.
     #[n(5)]
     Away,
-    /// The member was away, and has a socket again. Never sent to handlers.
+    /// The member was away, and is reachable again. Never sent to handlers.
     #[n(6)]
     Back,
 }

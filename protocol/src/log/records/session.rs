@@ -90,7 +90,7 @@ pub enum SessionRecord {
         #[n(4)]
         close_reason: Option<Box<str>>,
     },
-    /// A member of a watched group has been without a socket for a while, or has one again.
+    /// A member of a watched group has been unreachable for a while, or is reachable again.
     #[n(6)]
     Away {
         /// The session.

@@ -86,7 +86,7 @@ impl AwayReporter {
 }
 
 /// Starts or cancels a session's timer, or reports that the session is back. Call it when the session's socket,
-/// its ownership or its watched groups may have changed.
+/// its silence, its ownership or its watched groups may have changed.
 pub fn review(ctx: &mut LiveContext, key: SessionKey) {
     let Some(session) = ctx.sessions.get(key) else {
         return;

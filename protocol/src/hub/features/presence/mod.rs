@@ -15,7 +15,7 @@
 //! * `messages`: sends them to companion groups, and suspends and resumes groups.
 //! * `events`: sends them to event handlers.
 //! * `members`: the leader's lists of the watched groups' members.
-//! * `away`: decides when a session without a socket is away, and when it is back.
+//! * `away`: decides when an unreachable session is away, and when it is back.
 //! * `state`: the groups that are too large for presence messages.
 //! * `delivery`: applies the messages of a `NotificationsSent` record.
 
@@ -157,7 +157,7 @@ impl Feature for Presence {
         }
     }
 
-    /// New rules may watch the groups of sessions that have no socket.
+    /// New rules may watch the groups of sessions that are unreachable.
     #[inline]
     fn on_applied(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         if matches!(validated.record.body, Body::Configured(_)) && validated.takes_effect() {
