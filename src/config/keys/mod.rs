@@ -506,7 +506,7 @@ config_tables! {
         /// Cost: one small write per socket and interval.
         ///
         /// Danger: proxies close idle connections, often after 60 seconds. A longer interval also detects
-        /// dead clients later.
+        /// dead clients later, and delays `away` in presence.
         websocket_ping_seconds: u64 = 20, range: 1..=120;
 
         /// The REST requests that are executed only once when they are retried with the same
