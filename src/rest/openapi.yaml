@@ -839,7 +839,7 @@ paths:
     put:
       operationId: putSubscription
       summary: Create a durable subscription, or replace its settings
-      description: A setting that is left out gets its default. `groups` can't be changed.
+      description: A setting that is left out gets its default, but `paused` is kept. `groups` and `ordered` can't be changed.
       x-right: subscription/write
       requestBody: { $ref: "#/components/requestBodies/SubscriptionSettings" }
       responses:
@@ -858,7 +858,7 @@ paths:
     patch:
       operationId: updateSubscription
       summary: Change some of a subscription's settings
-      description: A setting that is left out stays as it is. `groups` can't be changed.
+      description: A setting that is left out stays as it is. `groups` and `ordered` can't be changed.
       x-right: subscription/write
       requestBody: { $ref: "#/components/requestBodies/SubscriptionChanges" }
       responses:
@@ -1709,7 +1709,7 @@ components:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
     SubscriptionConflict:
-      description: The subscription exists with other groups, or the hub has 1,000 subscriptions.
+      description: The subscription exists with other groups or another `ordered`, or the hub has 1,000 subscriptions.
       headers:
         x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
       content:
