@@ -93,7 +93,8 @@ impl SubscriptionRecord {
     }
 }
 
-/// The longest ack wait, backoff or delay, in seconds: 12 hours.
+/// The longest ack wait, backoff or delay of a settlement, in seconds: 12 hours. It does not limit
+/// [`SubscriptionSettings::delay_seconds`].
 pub const DELAY_SECONDS_MAX: u32 = 12 * 3_600;
 
 /// The settings of a subscription. All but `groups` and `ordered` can be changed.
