@@ -1,71 +1,9 @@
-/** Runs examples/ai-chat with a command of its tutorial, and operates its page in Chromium. */
-import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
-import { once } from "node:events";
-import { mkdtemp, readdir, rm } from "node:fs/promises";
-import os from "node:os";
-import path from "node:path";
+/** Runs examples/ai-chat, and operates its page in Chromium. */
+import { RunningExample } from "../support/example.js";
 
-import { chromium } from "playwright-core";
-
-import { freePort } from "../../sdk/js/support/ports.js";
-import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
-import { PATIENCE_MS, until, within } from "../../sdk/js/support/waiting.js";
-import { chromiumPath, FLAGS } from "../support/browser.js";
-
-export class Example {
-  output = "";
-  pageErrors = [];
-
-  /** Runs a shell command in a process group of its own, as a terminal does. It is ended after test `t`. */
-  static async start(t, command) {
-    const example = new Example();
-    t.after(() => example.#cleanUp());
-    await example.#start(command);
-    return example;
-  }
-
-  async #start(command) {
-    const port = await freePort();
-    this.origin = `http://127.0.0.1:${port}`;
-    this.folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-ai-chat-"));
-    const env = {
-      ...process.env,
-      ONCEWIRE_BIN_DIR: path.dirname(binary("oncewire")),
-      PORT: port,
-      TMPDIR: this.folder,
-      OPENAI_MODEL: "",
-    };
-    this.child = spawn("bash", ["-c", command], {
-      cwd: repositoryFile("."),
-      env,
-      detached: true,
-    });
-    // All its processes share its output, so this waits until none is left.
-    this.ended = once(this.child, "close");
-    for (const stream of [this.child.stdout, this.child.stderr])
-      stream.on("data", (text) => (this.output += text));
-    await until(
-      "the example's address",
-      () => this.output.includes(`Open ${this.origin}`) || !this.#isRunning,
-      4 * PATIENCE_MS,
-    );
-    assert.ok(this.#isRunning, this.output);
-    this.browser = await chromium.launch({
-      executablePath: chromiumPath(),
-      args: FLAGS,
-    });
-  }
-
-  get #isRunning() {
-    return this.child.exitCode === null && this.child.signalCode === null;
-  }
-
-  /** The ids of the processes that were started under this name, oldest first. */
-  processes(name) {
-    return [
-      ...this.output.matchAll(new RegExp(`^${name}: process (\\d+)`, "gm")),
-    ].map(([, id]) => Number(id));
+export class Example extends RunningExample {
+  static start(t, command) {
+    return super.start(t, command, { OPENAI_MODEL: "" });
   }
 
   /** The process id of the worker that began the latest attempt. */
@@ -75,46 +13,11 @@ export class Example {
 
   /** Signs in, with cookies of its own. */
   async join(name, contextOptions) {
-    const context = await this.browser.newContext({
-      baseURL: this.origin,
-      ...contextOptions,
-    });
-    context.setDefaultTimeout(PATIENCE_MS);
-    const page = await context.newPage();
-    page.on("pageerror", (error) => this.pageErrors.push(error.stack));
-    page.on("console", (message) => {
-      if (
-        message.type() === "error" &&
-        !message.text().startsWith("WebSocket connection to")
-      )
-        this.pageErrors.push(message.text());
-    });
-    await page.goto("/");
+    const page = await this.open(contextOptions);
     await page.getByLabel("Your name").fill(name);
     await page.getByRole("button", { name: "Join" }).click();
     await page.waitForSelector('[role="status"][data-status="connected"]');
     return new User(page);
-  }
-
-  /** Presses Ctrl-C, and returns the exit status and the data folders that are left. */
-  async interrupt() {
-    await this.browser?.close();
-    if (this.#isRunning) process.kill(-this.child.pid, "SIGINT");
-    const [status] = await within(
-      "the end of the example's processes",
-      this.ended,
-    );
-    return {
-      status,
-      left: (await readdir(this.folder)).filter((name) =>
-        name.startsWith("oncewire-"),
-      ),
-    };
-  }
-
-  async #cleanUp() {
-    await this.interrupt();
-    await rm(this.folder, { recursive: true, force: true });
   }
 }
 
