@@ -992,6 +992,7 @@ test("every code block is tested; docs/architecture/testing.md has the rules", (
     page("docs/clients/oncewire-server.md"),
   ];
   elsewhere.push(page("docs/tutorials/ai-chat.md"));
+  elsewhere.push(page("docs/tutorials/order-tracking.md"));
   assert.deepEqual(
     pages
       .filter((one) => !elsewhere.includes(one))

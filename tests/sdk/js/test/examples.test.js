@@ -90,6 +90,7 @@ describe("examples", { concurrency: 2 }, () => {
     for (const folder of [
       "",
       "ai-chat",
+      "order-tracking",
       "postgres-outbox",
       ...Object.keys(EXAMPLES),
     ].map((name) => repositoryFile(`examples/${name}`))) {
@@ -103,10 +104,16 @@ describe("examples", { concurrency: 2 }, () => {
   });
 
   test("each example is tested", () => {
-    // tests/browser/ai_chat tests the chat, and the step `outbox` of tests/run runs the outbox.
+    // tests/browser tests the chat and order tracking, and the step `outbox` of tests/run runs the outbox.
     const folders = readdirSync(repositoryFile("examples")).filter(
       (name) =>
-        !["README.md", "common", "ai-chat", "postgres-outbox"].includes(name),
+        ![
+          "README.md",
+          "common",
+          "ai-chat",
+          "order-tracking",
+          "postgres-outbox",
+        ].includes(name),
     );
     assert.deepEqual(folders.toSorted(), Object.keys(EXAMPLES));
   });

@@ -1,0 +1,67 @@
+"use client";
+import {
+  OncewireProvider,
+  useConnection,
+  useLatest,
+  useMessages,
+  usePresence,
+} from "oncewire-client/react";
+import { useEffect } from "react";
+import useSWR from "swr";
+import { watchPosition } from "../simulation/gps.js";
+import { CourierList, Pin, Screen, SignIn } from "./markup.jsx";
+
+async function load(url) {
+  const signal = AbortSignal.timeout(10_000);
+  return (await fetch(url, { signal })).json();
+}
+
+function act(action, what) {
+  const body = JSON.stringify({ action, what });
+  fetch("/api/shop", { method: "POST", body }).catch(alert);
+}
+
+function signIn(name) {
+  document.cookie = `user=${name}; SameSite=Strict`;
+  location.reload();
+}
+
+export default function Page() {
+  const { data, mutate } = useSWR("/api/shop", load);
+  if (!data?.me) return data && <SignIn onName={signIn} />;
+  return (
+    <OncewireProvider user={data.me.name} getUrl={() => fetch("/api/url")}>
+      <Shop {...data} reload={mutate} />
+      {data.me.role === "courier" && <Tracker name={data.me.name} />}
+    </OncewireProvider>
+  );
+}
+
+function Shop({ me, reload, ...rows }) {
+  const group = me.role === "customer" ? `customer.${me.name}` : "staff";
+  const { isLoading, messages, gaps, error } = useMessages(group, {
+    rewind: 0,
+  });
+  // After the join, after each change, and when changes may have been missed.
+  useEffect(() => void reload(), [reload, isLoading, messages, gaps, error]);
+  return <Screen {...{ ...rows, me, act, signIn, Courier, Staff }} />;
+}
+
+function Courier({ name }) {
+  const { data } = useLatest(`pos.${name}`);
+  return data && <Pin name={name} position={data.json} />;
+}
+
+function Staff(props) {
+  return <CourierList {...props} members={usePresence("staff").members} />;
+}
+
+function Tracker({ name }) {
+  const { client } = useConnection();
+  useEffect(() => {
+    return watchPosition((json) => {
+      const options = { latest: true, ttlSeconds: 2 };
+      client?.publish(`pos.${name}`, { json }, options).catch(console.warn);
+    });
+  }, [client, name]);
+}
