@@ -138,9 +138,9 @@ impl Health {
                 report.code = StatusCode::SERVICE_UNAVAILABLE;
             }
         }
-        for (hub, subscription, group) in degraded.iter().take(DAMAGED_NAMED_MAX) {
-            let name = format!("{hub}/{subscription}");
-            if let Some(group) = group {
+        for (hub, subscription) in degraded.iter().take(DAMAGED_NAMED_MAX) {
+            let name = format!("{hub}/{}", subscription.name);
+            if let Some(group) = &subscription.blocking_group {
                 report
                     .blocking_groups
                     .insert(name.clone(), group.to_string());
@@ -203,7 +203,7 @@ struct HealthReport {
     /// The subscriptions that have lost messages or are stalled, each as `HUB/NAME`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     degraded_subscriptions: Vec<String>,
-    /// For each of those that has reached its limit of held messages, the group with the most.
+    /// For each of those that its held messages have stalled, the group with the most.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     blocking_groups: BTreeMap<String, String>,
 }

@@ -1971,7 +1971,7 @@ components:
         lost: { type: integer, description: "Messages, in any of those states, that were found missing from the store, or damaged." }
         oldestWaitingSeconds: { type: integer, description: "The age of the oldest waiting message, or 0 if none waits." }
         stalled: { type: boolean, description: "No further message is started, because too many are held, delayed or dead." }
-        blockingGroup: { type: string, description: "While 10,000 messages are held: the group with the most." }
+        blockingGroup: { type: string, description: "If held messages stall it, at 10,000 or when memory is short: the group with the most." }
         completed: { type: integer }
         redelivered: { type: integer, description: Attempts after a message's first. }
         released: { type: integer, description: "Leases that a worker released, which count as no attempt." }

@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use oncewire_protocol::wire::{GroupName, HubName, SubscriptionName};
+use oncewire_protocol::hub::DegradedSubscription;
+use oncewire_protocol::wire::HubName;
 
 use super::{Entry, Phase};
 use crate::engine::stats::LiveCounts;
@@ -22,16 +23,16 @@ impl Engine {
         })
     }
 
-    /// Returns the sorted names of the subscriptions that have lost messages or are stalled, each with its hub,
-    /// and with the group that blocks it, if any. Waits for no hub.
-    pub fn degraded_subscriptions(&self) -> Vec<(HubName, SubscriptionName, Option<GroupName>)> {
+    /// Returns the sorted subscriptions that have lost messages or are stalled, each with its hub.
+    /// Waits for no hub.
+    pub fn degraded_subscriptions(&self) -> Vec<(HubName, DegradedSubscription)> {
         let mut degraded = Vec::new();
         for (hub, entry) in &self.0.hubs.lock().entries {
             let Some(handle) = entry.live_handle() else {
                 continue;
             };
-            for (name, group) in handle.0.counts.degraded_subscriptions.lock().iter() {
-                degraded.push((hub.clone(), name.clone(), group.clone()));
+            for subscription in handle.0.counts.degraded_subscriptions.lock().iter() {
+                degraded.push((hub.clone(), subscription.clone()));
             }
         }
         degraded.sort_unstable();

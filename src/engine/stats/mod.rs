@@ -15,9 +15,9 @@ pub use throughput::{Throughput, ThroughputMeter};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
-use oncewire_protocol::hub::HolderCounts;
+use oncewire_protocol::hub::{DegradedSubscription, HolderCounts};
 use oncewire_protocol::log::NodeName;
-use oncewire_protocol::wire::{GroupName, HubName, SubscriptionName};
+use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
 use progress::Progress;
@@ -82,8 +82,8 @@ pub(super) struct LiveCounts {
     pub progress: Progress,
     pub retained_bytes: AtomicU64,
     pub has_subscriptions: AtomicBool,
-    /// The subscriptions that have lost messages or are stalled, each with the group that blocks it, if any.
-    pub degraded_subscriptions: Mutex<Vec<(SubscriptionName, Option<GroupName>)>>,
+    /// The subscriptions that have lost messages or are stalled.
+    pub degraded_subscriptions: Mutex<Vec<DegradedSubscription>>,
     sessions: AtomicUsize,
     sockets: AtomicUsize,
     messages_in: AtomicU64,

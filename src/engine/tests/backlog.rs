@@ -4,6 +4,7 @@ use std::path::Path;
 
 use futures_util::future::ready;
 use futures_util::stream;
+use oncewire_protocol::hub::DegradedSubscription;
 use oncewire_protocol::log::{
     Audience, DeliveryId, IdempotencyKey, MessageRef, MessageState, PageId, RequestDigest,
     Selection, Sent, Settlement, SubscriptionSettings, SubscriptionStart,
@@ -269,7 +270,14 @@ async fn a_missing_page_is_reported_until_its_jobs_are_given_up() {
     std::fs::remove_dir_all(directory.path().join("hubs/chat/pages")).unwrap();
     let fixture = Queue::on_disk(directory.path(), Faults::default()).await;
     let engine = &fixture.engine;
-    eventually(async || engine.degraded_subscriptions() == [(hub_name(), queue(), None)]).await;
+    let degraded = [(
+        hub_name(),
+        DegradedSubscription {
+            name: queue(),
+            blocking_group: None,
+        },
+    )];
+    eventually(async || engine.degraded_subscriptions() == degraded).await;
     fixture.send("jobs", "c").await;
     assert_eq!(
         fixture.list(MessageState::Waiting).await,

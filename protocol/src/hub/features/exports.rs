@@ -35,7 +35,9 @@ pub use super::subscriptions::settings::{
     DELIVERIES_MAX, OUTSTANDING_MAX, SUBSCRIPTION_PATTERNS_MAX, SettingsError,
 };
 pub use super::subscriptions::state::SUBSCRIPTIONS_MAX;
-pub use super::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
+pub use super::subscriptions::status::{
+    DegradedSubscription, SubscriptionDetails, SubscriptionStatus,
+};
 pub use super::subscriptions::sweep::Sweep;
 pub use super::subscriptions::workers::WORKERS_MAX;
 pub use super::tokens::session::ClockOffset;

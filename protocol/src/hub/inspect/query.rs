@@ -13,7 +13,9 @@ use crate::hub::features::rules::RulesStatus;
 use crate::hub::features::streams::append::{AppendError, AppendStep, StreamAppend};
 use crate::hub::features::subscriptions::listing::Backlogs;
 use crate::hub::features::subscriptions::queue::Subscription;
-use crate::hub::features::subscriptions::status::{SubscriptionDetails, SubscriptionStatus};
+use crate::hub::features::subscriptions::status::{
+    DegradedSubscription, SubscriptionDetails, SubscriptionStatus,
+};
 use crate::hub::input::SessionHandle;
 use crate::hub::machine::Hub;
 use crate::hub::output::CommandResult;
@@ -160,17 +162,18 @@ impl Hub {
         Some(self.status_of(self.state.subscriptions()?.get(name)?))
     }
 
-    /// Returns the subscriptions that need an operator: they have lost messages, or are stalled. Each comes with its
-    /// [`SubscriptionStatus::blocking_group`].
-    pub fn degraded_subscriptions(&self) -> Vec<(SubscriptionName, Option<GroupName>)> {
-        let mut names = Vec::new();
+    /// Returns the subscriptions that need an operator.
+    pub fn degraded_subscriptions(&self) -> Vec<DegradedSubscription> {
+        let mut degraded = Vec::new();
         for subscription in self.state.subscriptions.iter() {
             if subscription.is_degraded(&self.budget) {
-                let group = subscription.blocking_group().cloned();
-                names.push((subscription.name().clone(), group));
+                degraded.push(DegradedSubscription {
+                    name: subscription.name().clone(),
+                    blocking_group: subscription.blocking_group(&self.budget).cloned(),
+                });
             }
         }
-        names
+        degraded
     }
 
     /// Returns the name of the subscription that the record at `created` has created, if it still exists.

@@ -18,7 +18,6 @@ pub use state::Retention;
 use std::sync::Arc;
 
 use super::hooks::{AppliedBatch, Feature};
-use super::subscriptions::queue::Subscription;
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::ValidatedRecord;
@@ -105,7 +104,7 @@ impl RetentionUpkeep {
             return;
         };
         let mut subscriptions = ctx.state.subscriptions.iter();
-        if !subscriptions.any(Subscription::is_being_drained) {
+        if !subscriptions.any(|subscription| subscription.is_being_drained(ctx.now)) {
             return;
         }
         if ctx.now >= self.next_yield_at && log.start() >= self.yielded_start {

@@ -33,7 +33,7 @@ impl HeldCopies {
     }
 
     /// Keeps a message if it is held, and either is ready or fits into `bytes_max` of memory with the others.
-    pub fn offer(&mut self, subscription: &Subscription, message: QueuedMessage, bytes_max: usize) {
+    pub fn keep(&mut self, subscription: &Subscription, message: QueuedMessage, bytes_max: usize) {
         let order = &subscription.order;
         let place = message.origin;
         if !order.held().contains_key(&place) || self.messages.contains_key(&place) {
@@ -62,7 +62,7 @@ impl HeldCopies {
             );
         }
         for message in messages {
-            self.offer(subscription, message, usize::MAX);
+            self.keep(subscription, message, usize::MAX);
         }
     }
 
@@ -79,7 +79,12 @@ impl HeldCopies {
             }
             SubscriptionRecord::Advanced(advanced) => places.extend(&advanced.aged_open),
             SubscriptionRecord::Purged(_) => places.extend(self.messages.keys()),
-            _ => {}
+            SubscriptionRecord::Changed(_)
+            | SubscriptionRecord::Worker(_)
+            | SubscriptionRecord::Sealed
+            | SubscriptionRecord::Paged(_)
+            | SubscriptionRecord::Checked(_)
+            | SubscriptionRecord::Replayed(_) => {}
         }
         for place in places {
             if !held.contains_key(&place) {
@@ -122,9 +127,10 @@ impl HeldCopies {
             turns.push((subscription.order.count_before(place), place));
         }
         turns.sort_unstable();
-        while self.bytes > bytes_max
-            && let Some((Some(1..), place)) = turns.pop()
-        {
+        for (count_before, place) in turns.into_iter().rev() {
+            if self.bytes <= bytes_max || count_before == Some(0) {
+                return;
+            }
             self.remove(place);
         }
     }

@@ -10,7 +10,7 @@ use super::held::HeldCopies;
 use super::paging::Paging;
 use super::plan::{Plan, Planner, record_bytes_max};
 use super::queue::Subscription;
-use super::read::{BacklogRead, Owner, messages_of, queued_message};
+use super::read::{BacklogRead, Destination, messages_of, queued_message};
 use super::releases::ReleaseDebt;
 use super::state::Subscriptions;
 use crate::hub::base::proposals::{FeaturePurpose, Purpose};
@@ -101,7 +101,7 @@ struct LeaderEntry {
     /// The time at which the first lost extent is read again.
     recheck_at: Time,
     /// After a failed append or read, the time of the next try.
-    paused_until: Time,
+    retry_at: Time,
     /// The deadline of the subscription's timer, if it is set.
     deadline: Option<Time>,
 }
@@ -136,7 +136,7 @@ impl LeaderEntry {
             findings: Vec::new(),
             suspects: Vec::new(),
             recheck_at: now,
-            paused_until: Time(0),
+            retry_at: Time(0),
             deadline: None,
         }
     }
@@ -164,7 +164,7 @@ impl LeaderEntry {
         if subscription.settings().ordered {
             bytes_max = held_bytes_max(ctx);
         }
-        let keep = |message| self.held.offer(subscription, message, bytes_max);
+        let keep = |message| self.held.keep(subscription, message, bytes_max);
         self.buffer.update(subscription, self.read.is_some(), keep);
         self.counted_bytes = self.buffer.bytes() + self.held.bytes();
     }
@@ -361,7 +361,7 @@ impl Leader {
     pub fn on_resolved(&mut self, id: Offset, retry_at: Time) {
         self.appending_bytes -= self.appending.remove(&id).unwrap_or(0);
         if let Some(entry) = self.entries.get_mut(&id) {
-            entry.paused_until = entry.paused_until.max(retry_at);
+            entry.retry_at = entry.retry_at.max(retry_at);
             self.changed.insert(id);
         }
     }
@@ -463,7 +463,7 @@ impl Leader {
             Some(ReadKind::Suspect(_) | ReadKind::Outdated) | None => {}
         }
         if has_failed {
-            entry.paused_until = now.plus_ms(APPEND_RETRY_MS);
+            entry.retry_at = now.plus_ms(APPEND_RETRY_MS);
         }
     }
 
@@ -529,10 +529,10 @@ impl Leader {
         if entry.is_queued || self.appending.contains_key(&id) {
             return;
         }
-        if ctx.now < entry.paused_until {
+        if ctx.now < entry.retry_at {
             return ctx
                 .timers
-                .set_earlier(&mut entry.deadline, entry.paused_until, timer);
+                .set_earlier(&mut entry.deadline, entry.retry_at, timer);
         }
         if self.appending_bytes >= APPENDING_BYTES_MAX {
             entry.is_queued = true;
@@ -567,7 +567,7 @@ impl Leader {
             if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = &body {
                 if !self.paging.admits_deliveries(ctx, total_bytes) {
                     let retry_at = ctx.now.plus_ms(APPEND_RETRY_MS);
-                    entry.paused_until = retry_at;
+                    entry.retry_at = retry_at;
                     return ctx.timers.set_earlier(&mut entry.deadline, retry_at, timer);
                 }
                 let debt = &mut entry.release_debt;
@@ -615,12 +615,12 @@ impl Leader {
         let bytes_max = buffer_bytes_max(&ctx.state.subscriptions) / 2;
         if entry.read.is_none()
             && let Some((kind, read)) = entry.plan_read(ctx, subscription, plan, bytes_max)
-            && start(ctx, read, Owner::Buffer(id))
+            && start(ctx, read, Destination::Buffer(id))
         {
             entry.read = Some(kind);
         }
         if let Some(read) = entry.plan_held_read(ctx, subscription, plan) {
-            entry.held.is_reading = start(ctx, read, Owner::Held(id));
+            entry.held.is_reading = start(ctx, read, Destination::Held(id));
         }
     }
 }

@@ -71,7 +71,7 @@ use crate::log::{FailureCertainty, Offset, PageId, SubscriptionRecord, Time};
 use crate::session::{Charge, MemoryBudget};
 use leader::Leader;
 use pulls::Pulls;
-use read::{BacklogRead, Owner};
+use read::{BacklogRead, Destination};
 
 /// Delivers the messages of an `Assigned` record to the sessions that the fold has leased them to.
 pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
@@ -216,12 +216,12 @@ impl SubscriptionUpkeep {
         let Some(leader) = &mut self.leader else {
             return;
         };
-        let paused_until = if is_stored {
+        let retry_at = if is_stored {
             Time(0)
         } else {
             now.plus_ms(APPEND_RETRY_MS)
         };
-        leader.on_resolved(subscription, paused_until);
+        leader.on_resolved(subscription, retry_at);
     }
 
     pub fn on_leader_timer(&mut self, subscription: Offset) {
@@ -284,8 +284,8 @@ impl SubscriptionUpkeep {
             leader.on_suspect(subscription, extent);
         }
         match read.owner {
-            Some(Owner::Held(subscription)) => leader.on_held_read(ctx, subscription, read),
-            Some(Owner::Buffer(subscription)) => leader.on_read(ctx.now, subscription, read),
+            Some(Destination::Held(subscription)) => leader.on_held_read(ctx, subscription, read),
+            Some(Destination::Buffer(subscription)) => leader.on_read(ctx.now, subscription, read),
             None => leader.paging.on_read(ctx, read),
         }
     }

@@ -24,7 +24,7 @@ pub const HELD_MAX: usize = 10_000;
 /// The approximate memory of a line without its group's name and its messages, in bytes.
 const LINE_BYTES: usize = 192;
 /// The approximate memory of a message's entries in its line, in bytes.
-const MEMBER_BYTES: usize = 96;
+const ENTRY_BYTES: usize = 96;
 
 /// The lines of a subscription's groups.
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ impl Order {
 
     /// Returns the approximate memory of the lines, in bytes. The held messages' own entries come on top.
     pub fn memory_bytes(&self) -> usize {
-        self.name_bytes + self.lines.len() * LINE_BYTES + self.groups.len() * MEMBER_BYTES
+        self.name_bytes + self.lines.len() * LINE_BYTES + self.groups.len() * ENTRY_BYTES
     }
 
     /// Returns the held messages by their places.
@@ -76,11 +76,8 @@ impl Order {
         self.held.len() >= HELD_MAX
     }
 
-    /// Returns the group with the longest line, if the cursor has stopped.
-    pub fn blocking_group(&self) -> Option<&GroupName> {
-        if !self.is_full() {
-            return None;
-        }
+    /// Returns the group with the longest line.
+    pub fn longest_group(&self) -> Option<&GroupName> {
         let (group, _) = self.lines.iter().max_by_key(|(_, line)| line.len())?;
         Some(group)
     }

@@ -113,7 +113,7 @@ impl Planner<'_> {
 
     /// Returns the number of waiting messages that may be leased or may die.
     fn open_room(&self) -> usize {
-        if self.subscription.is_stalled(self.ctx.budget) {
+        if self.subscription.lacks_open_room(self.ctx.budget) {
             return 0;
         }
         self.subscription.open_room() + self.expected.lease_room
@@ -288,8 +288,8 @@ impl Planner<'_> {
         if candidates.len() < retries.places.len() || subscription.waits_for_retry() {
             offer.close();
         }
-        let unheld_count = self.offer_held(&mut offer, plan);
-        let passed_count = self.offer_waiting(&mut offer, plan, unheld_count);
+        let leased_count = self.offer_held(&mut offer, plan);
+        let passed_count = self.offer_waiting(&mut offer, plan, leased_count);
         if offer.is_empty() {
             return None;
         }
@@ -356,11 +356,11 @@ impl Planner<'_> {
     }
 
     /// Offers the next waiting messages that are due, or holds them if their groups are busy. Returns their number.
-    /// `unheld_count` is the number of held messages that the record leases before.
-    fn offer_waiting(&self, offer: &mut Offer, plan: &mut Plan, unheld_count: usize) -> usize {
+    /// `leased_count` is the number of held messages that the record leases before.
+    fn offer_waiting(&self, offer: &mut Offer, plan: &mut Plan, leased_count: usize) -> usize {
         let order = &self.subscription.order;
         let is_ordered = self.subscription.settings().ordered;
-        let held_room = (HELD_MAX + unheld_count).saturating_sub(order.held().len());
+        let held_room = (HELD_MAX + leased_count).saturating_sub(order.held().len());
         let mut offered_groups = BTreeSet::new();
         let mut count = 0;
         for message in self.buffer.waiting().take(self.open_room()) {
@@ -369,8 +369,11 @@ impl Planner<'_> {
                 break;
             }
             let last = order.last_of(&message.group);
-            let is_busy = last.is_some_and(|place| !self.completing.contains(&place))
-                || (is_ordered && !offered_groups.insert(&message.group));
+            let has_line = last.is_some_and(|place| !self.completing.contains(&place));
+            let is_busy = has_line || offered_groups.contains(&message.group);
+            if is_ordered {
+                offered_groups.insert(&message.group);
+            }
             let is_taken = if is_busy {
                 offer.hold(message)
             } else {
@@ -399,7 +402,7 @@ impl Planner<'_> {
         let oldest_delayed = subscription.delayed.by_place().first_key_value();
         let oldest_held = subscription.order.held().first_key_value();
         let oldest_dead = subscription.dead.by_time().next();
-        let is_stalled = subscription.is_stalled(self.ctx.budget);
+        let is_stalled = subscription.lacks_open_room(self.ctx.budget);
         let first_due = subscription.delayed.by_time().next();
         let may_be_sparing = lease_end.is_some() && first_due.is_some_and(|(time, _)| time <= now);
         let deadlines = [

@@ -13,6 +13,8 @@
 //!  `------------------------------- Replayed -----------------------------'
 //! ```
 //!
+//! If a message's group is busy, an `Assigned` record holds it first: waiting --> held --> leased, or dead by retention.
+//!
 //! `complete`, `abandon`, `release` and `deadLetter` are a worker's settlements. The leader ends leases and
 //! retention with an `Advanced` record. A purge skips messages in any state.
 //!
@@ -216,9 +218,12 @@ impl Subscription {
         self.waiting_count() + (self.leases.len() + self.delayed.len()) as u64
     }
 
-    /// Returns true if the subscription has unfinished messages, and a worker that may get them.
-    pub fn is_being_drained(&self) -> bool {
-        self.unfinished_count() > 0 && self.workers.len() > 0 && !self.settings.paused
+    /// Returns true if the subscription has unfinished messages that are due, and a worker that may get them.
+    pub fn is_being_drained(&self, now: Time) -> bool {
+        let first_waiting = self.backlog.first_published_at();
+        let is_due = first_waiting.is_some_and(|time| self.settings.due_at(time) <= now);
+        let has_started = self.unfinished_count() > self.backlog.waiting();
+        (is_due || has_started) && self.workers.len() > 0 && !self.settings.paused
     }
 
     fn parked_count(&self) -> usize {
@@ -249,7 +254,7 @@ impl Subscription {
     /// Returns true if the subscription must open no further message, because too many are held, delayed or dead.
     /// The limit is lower unless the application fits into three quarters of the pool for hub-wide state, so
     /// that failing messages leave room for other state.
-    pub fn is_stalled(&self, budget: &MemoryBudget) -> bool {
+    pub fn lacks_open_room(&self, budget: &MemoryBudget) -> bool {
         let count = self.parked_count();
         let pool = budget.hub_state();
         count >= OPEN_MESSAGES_MAX
@@ -257,14 +262,24 @@ impl Subscription {
                 && !pool.admits_within(pool.capacity() / 4 * 3, budget.application(), 1))
     }
 
-    /// Returns true if the subscription needs an operator: it has lost messages, or is stalled.
-    pub fn is_degraded(&self, budget: &MemoryBudget) -> bool {
-        self.is_stalled(budget) || self.order.is_full() || self.backlog.lost().next().is_some()
+    /// Returns true if the cursor has stopped at a limit.
+    pub fn is_stalled(&self, budget: &MemoryBudget) -> bool {
+        self.lacks_open_room(budget) || self.order.is_full()
     }
 
-    /// Returns the group with the most held messages, if so many are held that the cursor has stopped.
-    pub fn blocking_group(&self) -> Option<&GroupName> {
-        self.order.blocking_group()
+    /// Returns true if the subscription needs an operator: it has lost messages, or is stalled.
+    pub fn is_degraded(&self, budget: &MemoryBudget) -> bool {
+        self.is_stalled(budget) || self.backlog.lost().next().is_some()
+    }
+
+    /// Returns the group with the most held messages, if those have stalled the subscription: they are at their limit,
+    /// or are most of the messages that use up its room.
+    pub fn blocking_group(&self, budget: &MemoryBudget) -> Option<&GroupName> {
+        let are_most = self.order.held().len() * 2 > self.parked_count();
+        if self.order.is_full() || (are_most && self.lacks_open_room(budget)) {
+            return self.order.longest_group();
+        }
+        None
     }
 
     /// Returns true if the next attempt of a delayed message needs a worker to itself. Its lease has run out
@@ -397,11 +412,12 @@ impl Subscription {
         let cursor = self.backlog.cursor();
         let mut unleased = assigned.messages[leased_count..].iter();
         let first_waiting = unleased.find(|message| message.origin >= cursor);
-        let mut first_waiting = first_waiting.map(|message| (message.origin, message.published_at));
-        if !self.hold_before(&mut to_hold, first_waiting.map(|(place, _)| place)) {
-            let unheld = to_hold.first().map(|held| held.message);
-            first_waiting = unheld.map(|message| (message.origin, message.published_at));
+        let mut first_waiting = first_waiting.map(AgedMessage::from);
+        let end = first_waiting.map(|message| message.origin);
+        if !self.hold_before(&mut to_hold, end) {
+            first_waiting = to_hold.first().map(|refused| refused.message);
         }
+        let first_waiting = first_waiting.map(|message| (message.origin, message.published_at));
         self.finish_leader_record(offset, first_waiting.or(assigned.next_waiting));
         lessees
     }

@@ -36,7 +36,7 @@ pub enum Source {
 #[derive(Debug)]
 pub struct BacklogRead {
     /// What gets the result, in a read of the `leader`. `None` in a read for pages or operators.
-    pub(super) owner: Option<Owner>,
+    pub(super) owner: Option<Destination>,
     /// What to collect for each subscription, by the offset of the record that created it.
     collectors: BTreeMap<Offset, Collector>,
     index: PrefixIndex,
@@ -55,7 +55,7 @@ pub struct BacklogRead {
 
 /// The part of the leader's state that a read is for, with the id of its subscription.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Owner {
+pub(super) enum Destination {
     Buffer(Offset),
     Held(Offset),
 }

@@ -39,7 +39,7 @@ pub struct SubscriptionStatus {
     pub lost: u64,
     /// True if the subscription starts no further message, because too many are held, delayed or dead.
     pub is_stalled: bool,
-    /// The group with the most held messages, if the subscription is stalled because `HELD_MAX` are held.
+    /// The group with the most held messages, if those have stalled the subscription.
     pub blocking_group: Option<GroupName>,
     /// The number of subscribed sessions and waiting pulls.
     pub workers: u64,
@@ -47,6 +47,15 @@ pub struct SubscriptionStatus {
     pub counts: SubscriptionCounts,
     /// The size of the messages and of their reasons, in bytes. Its limit is `settings.backlog_bytes_max`.
     pub backlog_bytes: u64,
+}
+
+/// A subscription that needs an operator: it has lost messages, or is stalled.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DegradedSubscription {
+    /// The subscription's name.
+    pub name: SubscriptionName,
+    /// See [`SubscriptionStatus::blocking_group`].
+    pub blocking_group: Option<GroupName>,
 }
 
 /// A subscription's status, with its leases and its workers. Tests compare it with their models.
@@ -92,8 +101,8 @@ impl SubscriptionStatus {
             delayed: subscription.delayed.len() as u64,
             dead: subscription.dead.len() as u64,
             lost,
-            is_stalled: subscription.is_stalled(budget) || subscription.order.is_full(),
-            blocking_group: subscription.blocking_group().cloned(),
+            is_stalled: subscription.is_stalled(budget),
+            blocking_group: subscription.blocking_group(budget).cloned(),
             workers: subscription.workers.len() as u64,
             counts: subscription.counts(),
             backlog_bytes: backlog.bytes(),
@@ -116,7 +125,7 @@ impl SubscriptionStatus {
     }
 }
 
-/// Returns an offset before which no message is waiting, leased or delayed, or `None` if none is.
+/// Returns an offset before which no message is waiting, held, leased or delayed, or `None` if none is.
 fn first_unfinished(subscription: &Subscription) -> Option<Offset> {
     let backlog = &subscription.backlog;
     let is_waiting = backlog.waiting() > 0 || backlog.import().is_some();

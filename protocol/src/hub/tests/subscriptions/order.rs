@@ -270,15 +270,26 @@ fn the_cursor_stops_at_the_limit_of_held_jobs_and_the_status_names_the_group() {
     let status = world.status("q");
     assert_eq!((status.held, status.is_stalled), (10_000, true));
     assert_eq!(status.blocking_group, Some(group("g")));
-    assert_eq!(
-        world.hub.degraded_subscriptions(),
-        [(name("q"), Some(group("g")))]
-    );
+    let degraded = world.hub.degraded_subscriptions();
+    assert_eq!(degraded[0].blocking_group, Some(group("g")));
     assert!(world.budget.hub_state().used() > HELD_MAX * 200);
 
     world.settle_job(&first[0], Outcome::Complete);
     world.expect_jobs(&["a2/1", "c1/1"]);
     assert_eq!(world.status("q").blocking_group, None);
+}
+
+#[test]
+fn fewer_held_jobs_stall_a_subscription_if_memory_is_short_and_the_status_names_the_group() {
+    let mut world = world_with(ordered());
+    world.publish_many(1_001);
+    world.expect_jobs(&["0/1"]);
+    assert_eq!(world.status("q").blocking_group, None);
+    let pool = world.budget.hub_state();
+    let _filler = pool.charge(world.budget.application(), pool.capacity());
+    let status = world.status("q");
+    assert_eq!((status.held, status.is_stalled), (1_000, true));
+    assert_eq!(status.blocking_group, Some(group("g")));
 }
 
 /// A backlog over 1,000 groups, and a worker that takes 100 jobs at a time.
