@@ -120,15 +120,15 @@ impl HeldCopies {
         one_read_of(subscription, &places)
     }
 
-    /// Frees messages until the others fit into `bytes_max`, or are all ready.
+    /// Frees messages until the others fit into `bytes_max`.
     fn shrink(&mut self, subscription: &Subscription, bytes_max: usize) {
         let mut turns = Vec::new();
         for &place in self.messages.keys() {
             turns.push((subscription.order.count_before(place), place));
         }
         turns.sort_unstable();
-        for (count_before, place) in turns.into_iter().rev() {
-            if self.bytes <= bytes_max || count_before == Some(0) {
+        for (_, place) in turns.into_iter().rev() {
+            if self.bytes <= bytes_max {
                 return;
             }
             self.remove(place);
