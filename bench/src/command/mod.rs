@@ -7,6 +7,7 @@ pub mod fanout;
 pub mod floods;
 pub mod growth;
 pub mod idle_memory;
+pub mod ordered;
 pub mod peers;
 pub mod publish;
 pub mod store;

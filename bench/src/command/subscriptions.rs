@@ -8,7 +8,7 @@ use oncewire_testkit::nats::Nats;
 
 use crate::compare::{GatewayArgs, parse_seconds};
 use crate::endpoint::Endpoint;
-use crate::generator::queue::gateway::{self, Subscription};
+use crate::generator::queue::gateway::{self, Groups, Subscription};
 use crate::generator::queue::jetstream::{Consumer, Retention, Stream};
 use crate::generator::queue::{Queue as _, QueuePlan};
 use crate::process::{self, ScratchDirectory, Store};
@@ -130,7 +130,7 @@ impl Contenders<'_> {
     }
 
     fn measure_gateway(&self, outstanding: u16) -> Result<f64> {
-        let mut subscription = Subscription::create(self.endpoint, outstanding)?;
+        let mut subscription = Subscription::create(self.endpoint, outstanding, Groups::ONE)?;
         let rate = self.plan.measure(&mut subscription, outstanding)?;
         subscription.delete()?;
         Ok(rate)
@@ -151,7 +151,7 @@ impl Contenders<'_> {
     /// Returns the gateway's syncs per completion. Reading their number is slow, so this is not done in rounds.
     fn count_syncs(&self, outstanding: u16) -> Result<f64> {
         let count = (u64::from(outstanding) * 200).min(self.plan.messages_max);
-        let mut subscription = Subscription::create(self.endpoint, outstanding)?;
+        let mut subscription = Subscription::create(self.endpoint, outstanding, Groups::ONE)?;
         subscription.fill(count)?;
         let before = gateway::syncs(self.endpoint)?;
         subscription.drain(count)?;

@@ -22,10 +22,36 @@ const NAME: &str = "bench";
 /// A WebSocket worker sends a sequence ack after this many deliveries, far below the outbox limit.
 const ACKNOWLEDGE_EVERY: u64 = 128;
 
-/// A subscription to [`GROUP`].
+/// The groups of a subscription. They get its messages in turns.
+#[derive(Clone, Copy)]
+pub struct Groups {
+    /// The number of groups; at least 1.
+    pub count: u64,
+    /// The number of messages in a turn; at least 1.
+    pub burst: u64,
+    /// The subscription's setting `ordered`.
+    pub is_ordered: bool,
+}
+
+impl Groups {
+    /// A single group, without order.
+    pub const ONE: Self = Self {
+        count: 1,
+        burst: 1,
+        is_ordered: false,
+    };
+
+    /// Returns the index of the group that gets the message with this number.
+    fn index_of(self, number: u64) -> u64 {
+        number / self.burst % self.count
+    }
+}
+
+/// A subscription to the groups whose names are [`GROUP`] and an index.
 pub struct Subscription<'a> {
     endpoint: &'a Endpoint,
     outstanding: u16,
+    groups: Groups,
     /// The number of messages in all passes so far.
     completed: u64,
 }
@@ -66,12 +92,18 @@ impl<'a> Subscription<'a> {
     ///
     /// # Errors
     /// Fails if the gateway refuses.
-    pub fn create(endpoint: &'a Endpoint, outstanding: u16) -> Result<Self> {
-        let settings = json!({"groups": [GROUP], "outstandingMax": outstanding, "ackWaitSeconds": ACK_WAIT.as_secs()});
+    pub fn create(endpoint: &'a Endpoint, outstanding: u16, groups: Groups) -> Result<Self> {
+        let settings = json!({
+            "groups": [format!("{GROUP}*")],
+            "ordered": groups.is_ordered,
+            "outstandingMax": outstanding,
+            "ackWaitSeconds": ACK_WAIT.as_secs(),
+        });
         call(endpoint, "PUT", &settings.to_string())?;
         Ok(Self {
             endpoint,
             outstanding,
+            groups,
             completed: 0,
         })
     }
@@ -91,6 +123,8 @@ impl<'a> Subscription<'a> {
         let mut output = Vec::new();
         // The number of the message that each unanswered settlement completes, by its ack id.
         let mut settling = HashMap::new();
+        // The number of each group's latest message, by the group's index.
+        let mut latest = vec![None; self.groups.count as usize];
         let mut last_ack_id = 1;
         let started_at = Instant::now();
         let subscribe = json!({"type": "subscribe", "subscription": NAME, "credit": self.outstanding, "ackId": 1});
@@ -99,8 +133,14 @@ impl<'a> Subscription<'a> {
             clients.receive_text(1, |_, text| {
                 match serde_json::from_slice(text)? {
                     WorkerMessage { delivery: Some(Delivery { id }), data, sequence_id, .. } => {
+                        let number = number_in(data.as_bytes())?;
+                        let previous = latest[self.groups.index_of(number) as usize].replace(number);
+                        ensure!(
+                            !self.groups.is_ordered || previous < Some(number),
+                            "message {number} was overtaken in its group"
+                        );
                         last_ack_id += 1;
-                        settling.insert(last_ack_id, number_in(data.as_bytes())?);
+                        settling.insert(last_ack_id, number);
                         let settle = format!(
                             r#"{{"type":"settle","subscription":"{NAME}","delivery":"{id}","outcome":"complete","ackId":{last_ack_id}}}"#
                         );
@@ -146,7 +186,8 @@ impl Queue for Subscription<'_> {
         let mut publisher = Publisher::new(0, 0, PAYLOAD_BYTES);
         while publisher.published() < count || publisher.in_flight() > 0 {
             while publisher.published() < count && publisher.in_flight() < FILL_WINDOW {
-                publisher.push(GROUP);
+                let index = self.groups.index_of(publisher.published());
+                publisher.push(&format!("{GROUP}{index}"));
             }
             publisher.flush(&clients)?;
             clients.receive(1, |_, message| publisher.acknowledge(&message))?;
