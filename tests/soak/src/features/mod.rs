@@ -11,6 +11,7 @@ mod actors;
 mod handler;
 mod history;
 mod oracle;
+mod order;
 mod session;
 mod streams;
 mod subscriptions;

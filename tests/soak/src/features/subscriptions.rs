@@ -3,7 +3,10 @@
 //!
 //! A worker completes a task in a transaction whose output names the delivery. Workers also abandon, renew,
 //! reject and outlast their leases. At the end, the dead letters are listed and replayed. An observer must see one
-//! output for each task.
+//! output for each task that was not purged.
+//!
+//! An ordered subscription has several groups, which get the tasks in turns. [`Order`] checks each group's leases
+//! and outputs.
 //!
 //! The hub's log is trimmed every few records, so dead letters and the tasks of a subscription that lags are in
 //! pages.
@@ -19,6 +22,7 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
+use super::order::{Order, Rank};
 use super::session::{Session, outcome};
 use super::{END, FeatureCounts, FeatureRun, STEP_TIMEOUT};
 use crate::connection::Stage;
@@ -33,6 +37,8 @@ const ACK_WAIT: Duration = Duration::from_secs(2);
 const BACKLOG_MAX: u64 = 20;
 /// Workers abandon one in this many tasks at each attempt, so that it runs out of attempts.
 const FAILING_TASK_INTERVAL: u64 = 17;
+/// The number of tasks between two purges, if there are any.
+const PURGE_INTERVAL: u64 = 15;
 /// The size of a message that makes the log grow enough for a trim, in bytes.
 const FILLER_BYTES: usize = 8_000;
 
@@ -41,30 +47,55 @@ const FILLER_BYTES: usize = 8_000;
 pub struct Kind {
     name: &'static str,
     outstanding_max: u32,
+    /// The number of groups that get tasks. A subscription with several is `ordered`.
+    groups: u64,
+    is_purged: bool,
     /// The number of tasks that the workers leave waiting until the end.
     lag: u64,
     padding_bytes: usize,
 }
 
-pub const KINDS: [Kind; 3] = [
+impl Kind {
+    fn is_ordered(self) -> bool {
+        self.groups > 1
+    }
+}
+
+const PARALLEL: Kind = Kind {
+    name: "parallel",
+    outstanding_max: 8,
+    groups: 1,
+    is_purged: false,
+    lag: 0,
+    padding_bytes: 0,
+};
+
+pub const KINDS: [Kind; 5] = [
     Kind {
-        name: "ordered",
+        name: "serial",
         outstanding_max: 1,
-        lag: 0,
-        padding_bytes: 0,
+        ..PARALLEL
     },
-    Kind {
-        name: "parallel",
-        outstanding_max: 8,
-        lag: 0,
-        padding_bytes: 0,
-    },
+    PARALLEL,
     // The lag fills several pages, and is more than the leader keeps in memory.
     Kind {
         name: "lagging",
-        outstanding_max: 8,
         lag: 100,
         padding_bytes: 12_000,
+        ..PARALLEL
+    },
+    Kind {
+        name: "ordered",
+        groups: 3,
+        is_purged: true,
+        ..PARALLEL
+    },
+    Kind {
+        name: "ordered-lagging",
+        groups: 3,
+        lag: 20,
+        padding_bytes: 4_000,
+        ..PARALLEL
     },
 ];
 
@@ -76,7 +107,7 @@ pub fn configuration() -> String {
 struct Queue<'a> {
     run: &'a FeatureRun,
     kind: Kind,
-    /// The subscription's name. Its groups are `NAME.tasks` and `NAME.outputs`.
+    /// The subscription's name. Its groups are `NAME.outputs`, `NAME.tasks0`, `NAME.tasks1` and so on.
     name: String,
     /// The number of tasks that were acknowledged.
     published: Cell<u64>,
@@ -88,8 +119,9 @@ struct Queue<'a> {
 
 /// Runs a subscription until the stage is `Heal` and all its tasks are completed.
 pub async fn run(run: &FeatureRun, round: &str, kind: Kind) -> Result<FeatureCounts> {
+    let keeps_order = kind.is_ordered() || kind.outstanding_max == 1;
     let ledger = RefCell::new(Ledger {
-        is_ordered: kind.outstanding_max == 1,
+        order: keeps_order.then(|| Order::new(kind.groups)),
         ..Ledger::default()
     });
     let queue = Queue {
@@ -112,12 +144,15 @@ impl Queue<'_> {
     async fn run(&self) -> Result<()> {
         let Kind {
             outstanding_max,
+            groups,
             lag,
             ..
         } = self.kind;
-        let mut random = SmallRng::seed_from_u64(self.run.seed ^ u64::from(outstanding_max) ^ lag);
+        let variety = u64::from(outstanding_max) ^ lag ^ (groups << 8);
+        let mut random = SmallRng::seed_from_u64(self.run.seed ^ variety);
         let settings = json!({
-            "groups": [self.group("tasks")], "deliveriesMax": 5, "ackWaitSeconds": ACK_WAIT.as_secs(),
+            "groups": [self.group("tasks*")], "ordered": self.kind.is_ordered(),
+            "deliveriesMax": 5, "ackWaitSeconds": ACK_WAIT.as_secs(),
             "backoffSeconds": [], "outstandingMax": outstanding_max, "backlogMax": BACKLOG_MAX + lag,
         });
         let put = self.request("PUT", "").json(&settings);
@@ -137,9 +172,11 @@ impl Queue<'_> {
 
         let tasks = self.published.get();
         self.ledger.borrow().finish(tasks)?;
+        let completed = self.ledger.borrow().outputs.len() as u64;
         let dead = self.ledger.borrow().dead.len() as u64;
         let expected = SubscriptionCounts {
-            completed: tasks,
+            completed,
+            skipped: tasks - completed,
             dead_lettered: dead,
             replayed: dead,
             ..SubscriptionCounts::default()
@@ -151,7 +188,11 @@ impl Queue<'_> {
                 "{gateway} has {counts:?} instead of {expected:?}"
             );
         }
-        self.count("Completed", tasks);
+        self.count("Completed", completed);
+        self.count("Purged", tasks - completed);
+        if self.kind.is_ordered() {
+            self.count("Ordered", completed);
+        }
         self.count("Replayed", dead);
         let (status, body) = self.request("DELETE", "").send(self.run.address).await;
         ensure!(status == 204, "DELETE got {status} {body}");
@@ -167,14 +208,20 @@ impl Queue<'_> {
             json!({"role": ["webpubsub.sendToGroup"]}),
             seed,
         );
-        let publish = |group, ack_id: u64, data: Value| json!({"type": "sendToGroup", "group": self.group(group), "ackId": ack_id, "dataType": "json", "data": data});
+        let publish = |group: &str, ack_id: u64, data: Value| json!({"type": "sendToGroup", "group": self.group(group), "ackId": ack_id, "dataType": "json", "data": data});
         while self.published.get() == 0 || *self.run.stage.borrow() != Stage::Heal {
             let task = self.published.get();
+            let group = format!("tasks{}", task % self.kind.groups);
             let ack = session
-                .request(publish("tasks", task, self.data_of(task)))
+                .request(publish(&group, task, self.data_of(task)))
                 .await?;
             match outcome(&ack) {
-                "ok" | "Duplicate" => self.published.set(task + 1),
+                "ok" | "Duplicate" => {
+                    self.published.set(task + 1);
+                    if self.kind.is_purged && (task + 1).is_multiple_of(PURGE_INTERVAL) {
+                        self.purge(&mut random).await?;
+                    }
+                }
                 "TooManyRequests" => self.count("Backpressure", 1),
                 _ => bail!("task {task} got {ack}"),
             }
@@ -193,6 +240,19 @@ impl Queue<'_> {
             .request(publish("outputs", u32::MAX.into(), END.into()))
             .await?;
         ensure!(["ok", "Duplicate"].contains(&outcome(&ack)), "{ack}");
+        Ok(())
+    }
+
+    /// Drops the tasks in a random state.
+    async fn purge(&self, random: &mut SmallRng) -> Result<()> {
+        let states = ["waiting", "leased", "leased", "delayed", "delayed"];
+        let state = states[random.random_range(0..states.len())];
+        let id = format!("{:032x}", rand::random::<u128>());
+        let request = self.request("POST", &format!("/:purge?state={state}"));
+        let request = request.header("x-ms-client-request-id", &id);
+        let (status, body) = request.send(self.run.address).await;
+        ensure!(status == 200, "a purge got {status} {body}");
+        self.ledger.borrow_mut().purged_below = self.published.get();
         Ok(())
     }
 
@@ -316,6 +376,7 @@ impl Queue<'_> {
                 _ if task % FAILING_TASK_INTERVAL == FAILING_TASK_INTERVAL - 1 => "abandon",
                 0..10 => "abandon",
                 10..13 => "deadLetter",
+                25..28 if self.kind.is_ordered() => "release",
                 _ => "complete",
             };
             match choice {
@@ -323,7 +384,12 @@ impl Queue<'_> {
                 15..25 => _ = worker.settle(task, delivery, "renew").await?,
                 _ => {}
             }
+            let is_superseded = self.ledger.borrow().is_superseded(task, delivery)?;
             let is_accepted = worker.settle(task, delivery, outcome).await?;
+            ensure!(
+                !(is_accepted && is_superseded),
+                "the lease {delivery} of task {task} was still valid after its group's next one"
+            );
             self.ledger
                 .borrow_mut()
                 .answers
@@ -413,7 +479,7 @@ impl Worker<'_> {
             messages.push(
                 json!({"group": self.queue.group("outputs"), "dataType": "json", "data": data}),
             );
-        } else if result != "renew" {
+        } else if ["abandon", "deadLetter"].contains(&result) {
             settle[0]["reason"] = reason_for(task, result).into();
         }
         let Some(session) = &mut self.session else {
@@ -438,7 +504,10 @@ impl Worker<'_> {
 /// Compares what the workers were given and told with the dead letters, and with what the observer has seen.
 #[derive(Default)]
 struct Ledger {
-    is_ordered: bool,
+    /// Set if the subscription must keep the order of each group.
+    order: Option<Order>,
+    /// The tasks from this one on were published after the last purge.
+    purged_below: u64,
     /// The idempotency key of each task that was delivered, and whether that was after its replay.
     keys: BTreeMap<(u64, bool), String>,
     /// The task of each key.
@@ -453,12 +522,28 @@ struct Ledger {
 
 impl Ledger {
     fn on_delivered(&mut self, task: u64, delivery: &str) -> Result<()> {
-        self.on_key(task, key_of(delivery)?)?;
+        let (key, lease) = parse_delivery(delivery)?;
+        self.on_key(task, key)?;
+        let is_replayed = self.is_replayed(task, key);
+        if let Some(order) = &mut self.order {
+            order.on_lease(lease, Rank { is_replayed, task })?;
+        }
         ensure!(
             !self.answers.contains_key(delivery),
             "the lease {delivery} was given twice"
         );
         Ok(())
+    }
+
+    /// Returns true if a delivery's lease must have ended, because a later one of its group was delivered.
+    fn is_superseded(&self, task: u64, delivery: &str) -> Result<bool> {
+        let (_, lease) = parse_delivery(delivery)?;
+        let order = self.order.as_ref();
+        Ok(order.is_some_and(|order| order.has_lease_after(task, lease)))
+    }
+
+    fn is_replayed(&self, task: u64, key: &str) -> bool {
+        self.dead.get(&task).is_some_and(|old| old != key)
     }
 
     fn on_dead(&mut self, task: u64, key: &str) -> Result<()> {
@@ -470,7 +555,7 @@ impl Ledger {
 
     /// Checks that a task has one key of its own, and at most one more after its replay.
     fn on_key(&mut self, task: u64, key: &str) -> Result<()> {
-        let is_replayed = self.dead.get(&task).is_some_and(|old| old != key);
+        let is_replayed = self.is_replayed(task, key);
         let first_key = self
             .keys
             .entry((task, is_replayed))
@@ -487,27 +572,32 @@ impl Ledger {
         Ok(())
     }
 
-    /// Checks that exactly the first `tasks` have one output each, and that no worker was misinformed.
+    /// Checks that exactly the first `tasks` have one output each, unless they may have been purged, and that no
+    /// worker was misinformed.
     fn finish(&self, tasks: u64) -> Result<()> {
+        let mut ranks = Vec::new();
         let mut ended = Vec::new();
         let mut deliveries = Vec::new();
         for (task, delivery) in &self.outputs {
+            let (key, _) = parse_delivery(delivery)?;
             ensure!(
-                self.dead.get(task).map(String::as_str) != Some(key_of(delivery)?),
+                self.dead.get(task).map(String::as_str) != Some(key),
                 "task {task} was both dead and completed as {delivery}"
             );
+            ranks.push(Rank {
+                is_replayed: self.is_replayed(*task, key),
+                task: *task,
+            });
             ended.push(*task);
             deliveries.push(delivery);
         }
-        // A replay puts tasks at the end of the queue.
-        let is_in_order = ended.is_sorted_by_key(|task| (self.dead.contains_key(task), *task));
-        ensure!(
-            is_in_order || !self.is_ordered,
-            "the tasks have ended out of order: {ended:?}"
-        );
+        if let Some(order) = &self.order {
+            order.check_outputs(&ranks)?;
+        }
         ended.sort_unstable();
+        let is_due = |task: &u64| *task >= self.purged_below || ended.binary_search(task).is_ok();
         ensure!(
-            ended.iter().copied().eq(0..tasks),
+            ended.iter().copied().eq((0..tasks).filter(is_due)),
             "of {tasks} tasks, these have ended: {ended:?}"
         );
         deliveries.sort_unstable();
@@ -522,12 +612,12 @@ impl Ledger {
     }
 }
 
-/// Returns the idempotency key in a delivery id.
-fn key_of(delivery: &str) -> Result<&str> {
-    let (key, _lease) = delivery
+/// Returns the idempotency key and the number of the lease in a delivery id.
+fn parse_delivery(delivery: &str) -> Result<(&str, u64)> {
+    let (key, lease) = delivery
         .rsplit_once('.')
         .with_context(|| format!("the id {delivery}"))?;
-    Ok(key)
+    Ok((key, lease.parse()?))
 }
 
 #[cfg(test)]
@@ -537,7 +627,7 @@ mod tests {
     /// Checks two tasks with these outputs. Task 0 has died with the key `a`.
     fn check(outputs: &[(u64, &str)]) -> Result<()> {
         let mut ledger = Ledger {
-            is_ordered: true,
+            order: Some(Order::new(1)),
             answers: [("b.1".to_owned(), false), ("b.2".to_owned(), true)].into(),
             ..Ledger::default()
         };
