@@ -19,6 +19,7 @@
 //! - a revoked token allows nothing, and a renewal loses nothing that is still allowed,
 //! - nothing is kept or sent after it expires,
 //! - subscriptions keep all their messages, in the log or in pages, and don't keep the log from being trimmed,
+//! - no job is leased before its delay, during a pause, or before an earlier one of its ordered group has ended,
 //! - every gateway's delivery audit balances, and agrees with the *oracle*, a naive fold of the log.
 //!
 //! In every world, the hubs have random rules for the retry guard, message ids, history, log retention and

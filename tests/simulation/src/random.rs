@@ -34,6 +34,17 @@ impl Random {
         }
     }
 
+    /// Returns an independent generator, and leaves this one's numbers as they are. A workload can make new choices
+    /// with it, and seeds keep their other choices.
+    pub fn fork(&self) -> Self {
+        let mut generator = self.generator.clone();
+        generator.set_stream(generator.get_stream() + 1);
+        Self {
+            generator,
+            choices: VecDeque::new(),
+        }
+    }
+
     /// Returns a random `u64`.
     pub fn number(&mut self) -> u64 {
         let number = self.generator.next_u64();

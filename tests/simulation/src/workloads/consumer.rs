@@ -1,6 +1,7 @@
 //! A worker of durable subscriptions. It gets its messages over its socket or by pulls, and settles them in
 //! either way. While there are faults it also fails, renews, hangs, crashes, and settles late or twice.
 //! It answers some jobs with streams, which settle them.
+//! Afterwards it puts off one group of an ordered subscription until the others have ended, so they must not wait for it.
 //! Some run as a producer, and start again with its new epoch when they are told that they are fenced.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +14,8 @@ use oncewire_protocol::log::{
     TransactionItem,
 };
 use oncewire_protocol::wire::{
-    AckId, Downstream, ErrorName, Message, Metadata, Outcome, SequenceId, Settle, SubscriptionName,
-    TransactionMessage, Upstream, WorkerName,
+    AckId, Downstream, ErrorName, Message, Metadata, Outcome, Sender, SequenceId, Settle,
+    SubscriptionName, TransactionMessage, Upstream, WorkerName,
 };
 
 use super::operator::{TASKS, WORKERS_NAME_HASH};
@@ -29,6 +30,8 @@ use crate::world::World;
 /// The group of the workers' outputs.
 pub const OUTPUTS: &str = "outputs";
 
+/// The group that is put off.
+const LAST_GROUP: &str = "task0";
 /// The maximum number of streams that a consumer writes at once.
 const ANSWERS_MAX: usize = 3;
 
@@ -71,6 +74,7 @@ pub struct Consumer {
 struct Job {
     subscription: SubscriptionName,
     delivery: DeliveryId,
+    is_of_last_group: bool,
     /// The time at which the work is done, or `None` if it has not started.
     done_at_us: Option<u64>,
 }
@@ -139,10 +143,13 @@ impl Consumer {
             return;
         };
         let subscription = subscription(&delivery.subscription);
+        let is_of_last_group =
+            matches!(&message.sender, Sender::Group { group, .. } if group.as_str() == LAST_GROUP);
         self.jobs
             .extend(DeliveryId::parse(&delivery.id).map(|delivery| Job {
                 subscription,
                 delivery,
+                is_of_last_group,
                 done_at_us: None,
             }));
     }
@@ -254,6 +261,10 @@ impl Consumer {
             } else {
                 0
             } {
+                _ if !is_faulty && job.must_be_put_off(link, world) => {
+                    world.cover(Path::GroupPutOff);
+                    Outcome::Release
+                }
                 0..42 => Outcome::Complete,
                 42..50 => Outcome::Release,
                 50..70 => Outcome::Abandon,
@@ -267,7 +278,11 @@ impl Consumer {
                     .outputs
                     .extend((0..world.random.below(3)).map(|_| world.fresh_marker()));
             }
-            let delay_seconds = world.random.pick(&[None, None, Some(0), Some(2)]);
+            let mut delay_seconds = world.random.pick(&[None, None, Some(0), Some(2)]);
+            if !is_faulty {
+                // A job that is due again at once could take the only lease forever.
+                delay_seconds = None;
+            }
             commit.settlements.push(Settlement {
                 subscription: job.subscription.clone(),
                 delivery: job.delivery,
@@ -371,6 +386,15 @@ impl Consumer {
         };
         self.requests.insert(ack_id, commit);
         link.submit(world, request);
+    }
+}
+
+impl Job {
+    fn must_be_put_off(&self, link: &Link, world: &World) -> bool {
+        let subscriptions = &world.hubs[link.hub].oracle.subscriptions;
+        let queue = subscriptions.get(&self.subscription);
+        self.is_of_last_group
+            && queue.is_some_and(|queue| queue.has_other_ordered_group(&group(LAST_GROUP)))
     }
 }
 

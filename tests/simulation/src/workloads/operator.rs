@@ -1,4 +1,4 @@
-//! The application creating, changing and deleting subscriptions while they are in use. It also lists,
+//! The application creating, changing, pausing and deleting subscriptions while they are in use. It also lists,
 //! replays and purges their messages, fences their workers, and deletes the history of their groups.
 
 use std::collections::BTreeSet;
@@ -31,12 +31,71 @@ pub const WORKERS_NAME_HASH: u64 = 8;
 pub struct Operator {
     /// The probability that an action changes an existing subscription, per thousand.
     change_permille: u64,
+    timing: Timing,
+}
+
+/// Chooses when jobs are due: in order, after a delay, or after a pause. Probabilities are per thousand.
+struct Timing {
+    random: Random,
+    ordered_permille: u64,
+    delay_permille: u64,
+    pause_permille: u64,
+}
+
+impl Timing {
+    fn new(mut random: Random) -> Self {
+        let (ordered_permille, delay_permille, pause_permille) = random.pick(&[
+            (0, 0, 0),
+            (0, 0, 0),
+            (0, 0, 0),
+            (0, 500, 60),
+            (1_000, 0, 0),
+            (1_000, 0, 0),
+            (800, 400, 60),
+        ]);
+        Self {
+            random,
+            ordered_permille,
+            delay_permille,
+            pause_permille,
+        }
+    }
+
+    fn draw_delay_seconds(&mut self) -> u32 {
+        if self.random.permille(self.delay_permille) {
+            return self.random.pick(&[1, 1, 3]);
+        }
+        0
+    }
+
+    /// Returns true if a subscription is to be paused, or resumed if it `is_paused`.
+    fn toggles_pause(&mut self, is_paused: bool) -> bool {
+        let permille = if is_paused { 200 } else { self.pause_permille };
+        self.random.permille(permille)
+    }
+
+    /// Returns the action that creates a subscription or replaces its settings.
+    fn put(
+        &mut self,
+        name: SubscriptionName,
+        mut settings: SubscriptionSettings,
+        start: SubscriptionStart,
+    ) -> Action {
+        settings.ordered = self.random.permille(self.ordered_permille);
+        settings.delay_seconds = self.draw_delay_seconds();
+        if self.random.permille(700) {
+            return Action::put_subscription_keeping_pause(name, settings, start);
+        }
+        settings.paused = self.toggles_pause(false);
+        Action::put_subscription(name, settings, start)
+    }
 }
 
 impl Operator {
     pub fn new(random: &mut Random) -> Self {
         Self {
             change_permille: random.pick(&[0, 40, 200]),
+            timing: Timing::new(random.fork()),
         }
     }
 }
@@ -44,7 +103,7 @@ impl Operator {
 impl Workload for Operator {
     fn act(&mut self, link: &mut Link, world: &mut World) {
         if world.stage != Stage::Faulty {
-            return;
+            return resume_all(link, world);
         }
         let name = subscription(
             world
@@ -57,12 +116,24 @@ impl Workload for Operator {
             .get(&name)
             .is_some();
         if !exists || world.random.permille(self.change_permille) {
-            return change(link, world, name, exists);
+            return change(link, world, &mut self.timing, name, exists);
         }
         let Some(at) = link.random_location(world) else {
             return;
         };
         if !world.nodes[at].task().hub().is_live() {
+            return;
+        }
+        if let Some(old) = settings_at(world, at, &name)
+            && self.timing.toggles_pause(old.paused)
+        {
+            link.send_command_to(world, at, toggle_pause(name.clone(), old.clone()));
+            // A worker that starts declares its subscription, and knows of no pause.
+            if self.timing.random.permille(300) {
+                let start = SubscriptionStart::New;
+                let put = Action::put_subscription_keeping_pause(name, old, start);
+                link.send_command_to(world, at, put);
+            }
             return;
         }
         let state = world.random.pick(&MessageState::ALL);
@@ -78,7 +149,7 @@ impl Workload for Operator {
             }
             24..29 => Some(Action::purge(name, PurgeTarget::State(state))),
             29..32 => purge_lost(world, at, name),
-            32..37 => update(world, at, name),
+            32..37 => update(world, &mut self.timing, at, name),
             37..40 => Some(Action::Append(Body::Producer(Producer {
                 name_hash: WORKERS_NAME_HASH,
                 is_removed: false,
@@ -118,7 +189,13 @@ impl Workload for Operator {
 }
 
 /// Creates a subscription, replaces its settings or deletes it.
-fn change(link: &Link, world: &mut World, name: SubscriptionName, exists: bool) {
+fn change(
+    link: &Link,
+    world: &mut World,
+    timing: &mut Timing,
+    name: SubscriptionName,
+    exists: bool,
+) {
     let last = world.hubs[link.hub].oracle.last_offset;
     let random = &mut world.random;
     let back = random.pick(&[0, 10, 100]);
@@ -140,7 +217,7 @@ fn change(link: &Link, world: &mut World, name: SubscriptionName, exists: bool) 
         link.send_command(world, Action::delete_subscription(name.clone()));
     }
     if puts {
-        link.send_command(world, Action::put_subscription(name, settings, start));
+        link.send_command(world, timing.put(name, settings, start));
     }
 }
 
@@ -174,11 +251,51 @@ fn draw_settings(random: &mut Random, name: &str) -> SubscriptionSettings {
     settings
 }
 
-/// Returns the action that changes the settings that a gateway knows, but not the groups.
-fn update(world: &mut World, at: HubLocation, name: SubscriptionName) -> Option<Action> {
-    let old = world.nodes[at].task().hub().subscription(&name)?.settings;
+/// Returns the settings that a gateway knows.
+fn settings_at(
+    world: &World,
+    at: HubLocation,
+    name: &SubscriptionName,
+) -> Option<SubscriptionSettings> {
+    Some(world.nodes[at].hub()?.subscription(name)?.settings)
+}
+
+fn toggle_pause(name: SubscriptionName, old: SubscriptionSettings) -> Action {
+    let new = SubscriptionSettings {
+        paused: !old.paused,
+        ..old.clone()
+    };
+    Action::update_subscription(name, old, new)
+}
+
+/// Resumes the subscriptions that the first gateway knows to be paused.
+fn resume_all(link: &Link, world: &mut World) {
+    let at = HubLocation {
+        node: 0,
+        hub: link.hub,
+    };
+    for name in [TASKS, MIXED, UNREAD, BULK].map(subscription) {
+        if let Some(old) = settings_at(world, at, &name)
+            && old.paused
+        {
+            link.send_command_to(world, at, toggle_pause(name, old));
+        }
+    }
+}
+
+/// Returns the action that changes the settings that a gateway knows, but not the groups, the order or a pause.
+fn update(
+    world: &mut World,
+    timing: &mut Timing,
+    at: HubLocation,
+    name: SubscriptionName,
+) -> Option<Action> {
+    let old = settings_at(world, at, &name)?;
     let new = SubscriptionSettings {
         groups: old.groups.clone(),
+        ordered: old.ordered,
+        paused: old.paused,
+        delay_seconds: timing.draw_delay_seconds(),
         ..draw_settings(&mut world.random, name.as_str())
     };
     Some(Action::update_subscription(name, old, new))

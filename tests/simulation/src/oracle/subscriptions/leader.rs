@@ -3,12 +3,15 @@
 //! A gateway's fold trusts the leader to name the right messages, because it keeps none. These queues don't:
 //! each record of the leader must name the next messages with their true content, at the right time and for
 //! a valid reason.
+//!
+//! These queues hold no messages for order. A message waits until it is the first of its group, and may be leased
+//! only then. If a gateway leases another, or refuses that one, its leases differ from the oracle's.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use oncewire_protocol::log::{
-    Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, Import, MessageRef, MessageState,
-    Offset, Paged, QueuedMessage, Record, SubscriptionSettings, Time, Worker,
+    Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, HeldMessage, Import, MessageRef,
+    MessageState, Offset, Paged, QueuedMessage, Record, SubscriptionSettings, Time, Worker,
 };
 use oncewire_protocol::wire::{ConnectionId, Delivery, Message, MessageDetail, Sender};
 
@@ -29,6 +32,10 @@ impl Subscriptions {
             .queues
             .get_mut(&assigned.subscription)
             .ok_or(NO_SUBSCRIPTION)?;
+        for held in &assigned.held {
+            queue.pass(held)?;
+            self.paths.push(Path::MessageHeld);
+        }
         queue.check_offer(assigned, planned_at)?;
         let number = offset.0 + assigned.shift;
         ensure(
@@ -44,6 +51,10 @@ impl Subscriptions {
         let mut served = Vec::new();
         for queued in &assigned.messages {
             let stored = &queue.messages[&queued.origin];
+            if !queue.may_lease(stored, time) {
+                self.paths.push(Path::OfferPartlyTaken);
+                break;
+            }
             let is_exclusive =
                 stored.has_expired && queued.attempt >= queue.settings.deliveries_max;
             let Some(worker) = turns.choose(queue, stored, is_exclusive) else {
@@ -57,6 +68,15 @@ impl Subscriptions {
             });
             if stored.page.is_some() {
                 self.paths.push(Path::LeasedFromPage);
+            }
+            if stored.may_be_held() {
+                self.paths.push(match stored.page {
+                    Some(_) => Path::HeldLeasedFromPage,
+                    None => Path::HeldLeased,
+                });
+            }
+            if stored.is_new() && queue.settings.delay_seconds > 0 {
+                self.paths.push(Path::LeasedAfterDelay);
             }
             let (id, message) = delivery(assigned, queued, number);
             if let Some(session) = &worker.connection_id {
@@ -217,14 +237,8 @@ impl Turns {
         }
     }
 
-    /// Returns the worker that gets a message, if the message may be leased.
+    /// Returns the worker that gets a message, if any can take it.
     fn choose(&mut self, queue: &Queue, stored: &Stored, is_exclusive: bool) -> Option<Worker> {
-        let leases_max = queue.settings.outstanding_max as usize;
-        let would_overtake =
-            stored.is_new() && queue.messages_in(MessageState::Delayed).next().is_some();
-        if queue.leases().count() >= leases_max || (leases_max == 1 && would_overtake) {
-            return None;
-        }
         if is_exclusive {
             return self
                 .workers
@@ -254,19 +268,57 @@ impl Queue {
         self.recent_settings.iter().any(condition)
     }
 
-    /// Checks that the leader offers messages that are due again, and then the next waiting ones.
+    /// Returns true if the settings allow a lease on a message at `time`.
+    fn may_lease(&self, stored: &Stored, time: Time) -> bool {
+        let settings = &self.settings;
+        if settings.paused || self.leases().count() >= settings.outstanding_max as usize {
+            return false;
+        }
+        if self.is_blocked(&stored.message) {
+            return false;
+        }
+        if !stored.is_new() {
+            return true;
+        }
+        let published_at = stored.message.published_at;
+        let is_due = published_at.plus_seconds(settings.delay_seconds.into()) <= time;
+        let is_serial = settings.outstanding_max == 1 && !settings.ordered;
+        let would_overtake = is_serial && self.messages_in(MessageState::Delayed).next().is_some();
+        is_due && !would_overtake
+    }
+
+    /// Notes that the leader asks to hold a message.
+    fn pass(&mut self, held: &HeldMessage) -> Check {
+        ensure(self.settings.ordered, "a message is held without order")?;
+        let stored = self
+            .messages
+            .get_mut(&held.message.origin)
+            .filter(|stored| stored.is_in(MessageState::Waiting))
+            .ok_or("a held message is not waiting")?;
+        stored.is_passed = true;
+        ensure(
+            held.message == stored.to_aged() && held.group == stored.message.group,
+            "a message is held with other content",
+        )
+    }
+
+    /// Checks that the leader offers messages that are due again or held, and then the next waiting ones.
     fn check_offer(&self, assigned: &Assigned, planned_at: Time) -> Check {
         ensure(
             self.had(|it| it.ack_wait_seconds == assigned.wait_seconds),
             "a lease has the wrong duration",
         )?;
         let mut unoffered: BTreeMap<&MessageRef, &Stored> = self.messages.iter().collect();
-        let mut waiting = self.messages.values().filter(|stored| stored.is_new());
+        let mut waiting = self
+            .messages
+            .values()
+            .filter(|stored| stored.is_new() && !stored.is_passed);
         for offered in &assigned.messages {
             let stored = unoffered
                 .remove(&offered.origin)
                 .ok_or("an offered message has ended, or is offered twice")?;
             match stored.state {
+                State::Waiting if stored.is_passed => {}
                 State::Waiting => ensure(
                     waiting
                         .next()
@@ -329,44 +381,39 @@ impl Queue {
         }
     }
 
-    /// Ends the retention of a delayed message or of a dead letter.
+    /// Ends the retention of a delayed or held message, or of a dead letter.
     fn age_open(&mut self, place: MessageRef, planned_at: Time, time: Time) -> Check<Option<Path>> {
         // A dead letter may be replayed while the record is in flight.
         let Some(stored) = self.messages.get_mut(&place) else {
             return Ok(None);
         };
-        match stored.state {
-            State::Delayed { .. } => {
-                stored.check_aged(stored.message.published_at, planned_at)?;
-                stored.die(DeathCause::Expired, &mut self.counts, time);
-                Ok(Some(Path::RetentionEnded))
-            }
-            State::Dead { since, .. } => {
-                stored.check_aged(since, planned_at)?;
-                self.messages.remove(&place);
-                self.counts.skipped += 1;
-                Ok(Some(Path::DeadLetterDropped))
-            }
-            State::NotImported | State::Waiting | State::Leased(_) => {
-                Err("an aged message is neither delayed nor dead")
-            }
+        if let State::Dead { since, .. } = stored.state {
+            stored.check_aged(since, planned_at)?;
+            self.messages.remove(&place);
+            self.counts.skipped += 1;
+            return Ok(Some(Path::DeadLetterDropped));
         }
+        ensure(
+            stored.is_in(MessageState::Delayed) || stored.may_be_held(),
+            "an aged message is neither delayed, held nor dead",
+        )?;
+        stored.check_aged(stored.message.published_at, planned_at)?;
+        stored.die(DeathCause::Expired, &mut self.counts, time);
+        Ok(Some(Path::RetentionEnded))
     }
 
-    /// Ends the retention of the first waiting message.
+    /// Ends the retention of the first waiting message that is not held.
     fn age_waiting(&mut self, aged: &AgedMessage, planned_at: Time, time: Time) -> Check {
         let mut messages = self.messages.values_mut();
         let stored = messages
-            .find(|stored| stored.is_new())
+            .find(|stored| {
+                stored.is_new() && (!stored.is_passed || stored.message.origin == aged.origin)
+            })
             .ok_or("no message waits")?;
-        let message = &stored.message;
-        let expected = AgedMessage {
-            origin: message.origin,
-            serial: message.key.serial,
-            published_at: message.published_at,
-            bytes: message.backlog_bytes(),
-        };
-        ensure(*aged == expected, "an aged message is not the next one")?;
+        ensure(
+            *aged == stored.to_aged(),
+            "an aged message is not the next one",
+        )?;
         stored.check_aged(aged.published_at, planned_at)?;
         stored.die(DeathCause::Expired, &mut self.counts, time);
         Ok(())
@@ -390,6 +437,15 @@ impl Queue {
 }
 
 impl Stored {
+    fn to_aged(&self) -> AgedMessage {
+        AgedMessage {
+            origin: self.message.origin,
+            serial: self.message.key.serial,
+            published_at: self.message.published_at,
+            bytes: self.message.backlog_bytes(),
+        }
+    }
+
     fn check_aged(&self, since: Time, planned_at: Time) -> Check {
         ensure(
             since.plus_seconds(self.retention_seconds.into()) <= planned_at,

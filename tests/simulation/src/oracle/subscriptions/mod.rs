@@ -21,7 +21,7 @@ use oncewire_protocol::wire::{
 
 use crate::coverage::Path;
 use crate::log::EPOCH;
-use queue::{Queue, Reason, State};
+use queue::{Queue, Reason, State, Stored};
 
 /// `Err` describes the invariant that a record violates.
 type Check<T = ()> = Result<T, &'static str>;
@@ -223,6 +223,7 @@ impl Subscriptions {
             return change.replaces.is_none() && self.start_of(change, offset).is_some();
         };
         queue.settings.groups == settings.groups
+            && queue.settings.ordered == settings.ordered
             && change
                 .replaces
                 .as_ref()
@@ -329,7 +330,16 @@ impl Subscriptions {
             if settings.retention_seconds < queue.settings.retention_seconds {
                 self.paths.push(Path::RetentionLowered);
             }
-            queue.set_settings(settings);
+            let mut settings = settings.clone();
+            if change.keeps_paused {
+                settings.paused = queue.settings.paused;
+                self.paths
+                    .extend(settings.paused.then_some(Path::PauseKept));
+            }
+            if queue.settings.paused && !settings.paused && queue.has_backlog() {
+                self.paths.push(Path::ResumedWithBacklog);
+            }
+            queue.set_settings(&settings);
             return self.paths.push(match change.replaces {
                 Some(_) => Path::SubscriptionUpdated,
                 None => Path::SubscriptionChanged,
@@ -478,12 +488,16 @@ impl Subscriptions {
                 "a message is replayed with other content",
             )?;
             queue.counts.replayed += 1;
-            queue.add(QueuedMessage {
+            let copy = QueuedMessage {
                 origin: applied.place(part),
                 key: applied.key(part),
                 published_at: applied.record.time,
                 ..dead.message
-            });
+            };
+            if queue.is_blocked(&copy) {
+                self.paths.push(Path::ReplayedBehindGroup);
+            }
+            queue.add(copy);
             self.paths.push(Path::DeadLetterReplayed);
         }
         self.counted.push(replayed.messages.len() as u64);
@@ -508,6 +522,9 @@ impl Subscriptions {
             return Ok(());
         };
         let count = queue.messages_in(state).count() as u64;
+        if queue.messages_in(state).any(Stored::may_be_held) {
+            self.paths.push(Path::HeldPurged);
+        }
         queue.messages.retain(|_, stored| !stored.is_in(state));
         if state == MessageState::Waiting {
             queue.messages.retain(|_, stored| !stored.is_new());

@@ -42,6 +42,8 @@ pub(super) struct Stored {
     pub attempts: u32,
     /// True if one of its leases has run out.
     pub has_expired: bool,
+    /// True if the leader has asked to hold it, so that messages of other groups may overtake it. It still waits.
+    pub is_passed: bool,
     pub reason: Option<Reason>,
     /// The last page that was committed for it, or `None` while only the log has it.
     pub page: Option<PageId>,
@@ -103,6 +105,19 @@ impl Queue {
     /// Returns true if one of its messages is neither dead nor has ended.
     pub fn has_backlog(&self) -> bool {
         self.messages.values().any(|stored| !stored.is_dead())
+    }
+
+    /// Returns true if it is ordered, and a group other than `group` has a message that is not dead.
+    pub fn has_other_ordered_group(&self, group: &GroupName) -> bool {
+        let mut unfinished = self.messages.values().filter(|stored| !stored.is_dead());
+        self.settings.ordered && unfinished.any(|stored| stored.message.group != *group)
+    }
+
+    /// Returns true if it is ordered, and an earlier message of the same group is neither dead nor has ended.
+    pub(super) fn is_blocked(&self, message: &QueuedMessage) -> bool {
+        let mut earlier = self.messages.range(..message.origin);
+        self.settings.ordered
+            && earlier.any(|(_, other)| other.message.group == message.group && !other.is_dead())
     }
 
     /// Iterates over the messages that are in `state`, in the order of their places.
@@ -170,6 +185,7 @@ impl Queue {
             },
             attempts: 0,
             has_expired: false,
+            is_passed: false,
             reason: None,
             page: None,
             retention_seconds: self.settings.retention_seconds,
@@ -253,6 +269,11 @@ impl Stored {
     /// Returns true if no worker has got it, and it is not dead.
     pub fn is_new(&self) -> bool {
         matches!(self.state, State::NotImported | State::Waiting)
+    }
+
+    /// Returns true if it waits, and the cursor may have passed it.
+    pub fn may_be_held(&self) -> bool {
+        self.is_new() && self.is_passed
     }
 
     pub fn lease(&self) -> Option<&Lease> {
