@@ -10,7 +10,7 @@ use super::held::HeldCopies;
 use super::paging::Paging;
 use super::plan::{Plan, Planner, record_bytes_max};
 use super::queue::Subscription;
-use super::read::{BacklogRead, Destination, messages_of, queued_message};
+use super::read::{BacklogRead, Destination, messages_of, one_read_of, queued_message};
 use super::releases::ReleaseDebt;
 use super::state::Subscriptions;
 use crate::hub::base::proposals::{FeaturePurpose, Purpose};
@@ -19,8 +19,8 @@ use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::output::Output;
 use crate::hub::state::context::LiveContext;
 use crate::log::{
-    Body, Checked, ENCODED_EXTENT_BYTES, ExtentId, MessageRef, Offset, Record, SubscriptionRecord,
-    Time,
+    Body, Checked, ENCODED_EXTENT_BYTES, ExtentId, MessageRef, Offset, QueuedMessage, Record,
+    SubscriptionRecord, Time,
 };
 
 /// The maximum number of a hub's reads for workers in flight.
@@ -201,8 +201,10 @@ impl LeaderEntry {
     ) -> Option<(ReadKind, BacklogRead)> {
         let new_read = |bytes_max| BacklogRead::new(ctx.state, *ctx.epoch, bytes_max);
         if !plan.retries_to_read.is_empty() {
-            let mut read = new_read(bytes_max);
-            read.add_open(ctx.state, subscription, &plan.retries_to_read);
+            let places = first_retries(subscription, &plan.retries_to_read, bytes_max);
+            // A read goes by place, so a limit could end it before the message that all others wait for.
+            let mut read = new_read(usize::MAX);
+            read.add_open(ctx.state, subscription, &places);
             return Some((ReadKind::Retries, read));
         }
         // If memory allows, an active subscription has its first waiting message in memory, to know its age.
@@ -623,6 +625,26 @@ impl Leader {
             entry.held.is_reading = start(ctx, read, Destination::Held(id));
         }
     }
+}
+
+/// Returns the first of the delayed messages in `wanted` that fit into one read of about `bytes_max`, sorted.
+fn first_retries(
+    subscription: &Subscription,
+    wanted: &[MessageRef],
+    bytes_max: usize,
+) -> Vec<MessageRef> {
+    let mut places = Vec::new();
+    let mut bytes = 0;
+    for &place in wanted {
+        if let Some(message) = subscription.delayed.by_place().get(&place) {
+            bytes += message.bytes as usize + size_of::<QueuedMessage>();
+        }
+        if bytes > bytes_max && !places.is_empty() {
+            break;
+        }
+        places.push(place);
+    }
+    one_read_of(subscription, &places)
 }
 
 /// Returns the limit on the memory of one subscription's copies of held messages, in bytes.

@@ -9,7 +9,6 @@ use super::held::HeldCopies;
 use super::offer::{Offer, Room};
 use super::order::HELD_MAX;
 use super::queue::Subscription;
-use super::read::one_read_of;
 use super::settings::OUTSTANDING_MAX;
 use crate::hub::base::config::HubConfig;
 use crate::hub::state::context::LiveContext;
@@ -54,7 +53,7 @@ pub struct Planner<'a> {
 pub struct Plan {
     /// The record to append, if any.
     pub record: Option<SubscriptionRecord>,
-    /// Delayed messages that are needed now and must be read, in the order of their places.
+    /// Delayed messages that are needed now and must be read, in the order in which they are to be leased.
     pub retries_to_read: Vec<MessageRef>,
     /// Held messages that are needed now or next, and are not in memory.
     pub held_to_read: Vec<MessageRef>,
@@ -270,10 +269,13 @@ impl Planner<'_> {
         }
         let mut candidates = Vec::new();
         for place in &retries.places {
-            candidates.extend(self.buffer.retry(*place));
+            let Some(message) = self.buffer.retry(*place) else {
+                break;
+            };
+            candidates.push(message);
         }
         if candidates.is_empty() && !retries.places.is_empty() {
-            plan.retries_to_read = one_read_of(subscription, &retries.places);
+            plan.retries_to_read = retries.places;
             return None;
         }
         let spares_worker = retries

@@ -449,6 +449,28 @@ fn count_immediate_returns(world: &mut World, outcome: Outcome) -> u64 {
 }
 
 #[test]
+fn a_message_that_is_always_released_does_not_starve_other_retries() {
+    let mut world = world_with_large_job();
+    count_immediate_returns(&mut world, Outcome::Release);
+    world.publish_to("g", "1");
+    let other = world.pull_one("q");
+    world.execute(other.settle(Outcome::Abandon)).unwrap();
+    let mut numbers = Vec::new();
+    while numbers.len() < 4 && !numbers.contains(&1) {
+        world.pass_ms(500);
+        let job = world.pull_one("q");
+        numbers.push(number_of(&job));
+        let release = Settlement {
+            delay_seconds: Some(0),
+            ..job.settlement(Outcome::Release)
+        };
+        let release = Action::transact(Vec::new(), vec![release]);
+        world.execute(release).unwrap();
+    }
+    assert_eq!(numbers, [0, 1]);
+}
+
+#[test]
 fn released_messages_come_back_at_a_rate_and_others_go_ahead_meanwhile() {
     let mut world = world_with_large_job();
     assert_eq!(
