@@ -56,6 +56,6 @@ async fn an_ordered_subscription_stays_so_and_holds_the_jobs_of_a_busy_group() {
     )
     .await;
     assert_eq!(data_of(&api.list("jobs", "waiting").await), ["a2"]);
-    assert_eq!(api.settle(&jobs[0], "complete").await, "202");
+    assert_eq!(api.settle(&jobs[0], "complete").await, "204");
     assert_eq!(api.take_one("jobs").await["data"], "a2");
 }
