@@ -41,6 +41,16 @@ impl Observer {
             .any(|node| node.is_live && node.boot == boot)
     }
 
+    /// Returns true if a record of the session `id` names a revoked token, so that it has no effect.
+    fn has_revoked_token(&self, id: &ConnectionId, record: &Record) -> bool {
+        let (Some(stamp), Some((user_id, mut token))) = (record.token, self.fold.token_of(id))
+        else {
+            return false;
+        };
+        token.issued_at = stamp.issued_at;
+        self.fold.check_token(user_id.as_ref(), &token).is_err()
+    }
+
     /// Applies a newly stored record, and returns the coverage path that it took, if any.
     ///
     /// # Errors
@@ -80,6 +90,11 @@ impl Observer {
             }
             (Body::Cluster(ClusterRecord::NodeGone(_)), _) => Some(Path::NodeDeclaredGone),
             (Body::Cluster(ClusterRecord::Released { .. }), _) => Some(Path::Released),
+            (Body::Cluster(ClusterRecord::Attached { .. }), Some(id))
+                if self.has_revoked_token(id, record) =>
+            {
+                None
+            }
             (
                 Body::Session(SessionRecord::Opened(_))
                 | Body::Cluster(ClusterRecord::Attached { .. }),
