@@ -189,11 +189,13 @@ fn verify(
         host: Some(host),
         hub,
     };
-    AccessKeys::new(key, None).unwrap().verify_client_token(
-        token,
-        &audience,
-        now_unix_seconds() + after_seconds,
-    )
+    let keys = AccessKeys::new(key, None).unwrap();
+    let mut claims =
+        keys.verify_client_token(token, &audience, now_unix_seconds() + after_seconds)?;
+    // They differ from run to run.
+    let times = std::mem::take(&mut claims.times);
+    assert!(times.issued_at.is_some());
+    Ok(claims)
 }
 
 #[test]
