@@ -152,7 +152,7 @@ function commands(reader) {
     // `dev` and `token` have a default port, which other test runs may be using.
     oncewire: `case "$1" in
 dev) export ONCEWIRE_LISTEN=127.0.0.1:${reader.port} ONCEWIRE_TLS_LISTEN=127.0.0.1:${reader.tlsPort} ;;
-send|listen|subscription) export ONCEWIRE_LISTEN=127.0.0.1:${reader.port} ;;
+send|listen|revoke|subscription) export ONCEWIRE_LISTEN=127.0.0.1:${reader.port} ;;
 token) export ONCEWIRE_PUBLIC_URL=http://127.0.0.1:${reader.port} ;;
 esac
 exec "${gateway}" "$@"`,

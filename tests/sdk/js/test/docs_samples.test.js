@@ -270,6 +270,7 @@ test("the guide to the command line", async (t) => {
     "3",
     "hello again",
   ]);
+  await reader.run(guide.block("sh", "oncewire revoke")).done();
   await reader
     .run(guide.block("sh", "oncewire man"), { env: { HOME: reader.home } })
     .done();
@@ -987,6 +988,7 @@ test("every code block is tested; docs/architecture/testing.md has the rules", (
     page("docs/clients/azure-java.md"),
     page("docs/tutorials/testing.md"),
     page("docs/guides/sse.md"),
+    page("docs/guides/live-data.md"),
     page("docs/tutorials/chat-room.md"),
     page("docs/clients/oncewire-react.md"),
     page("docs/clients/oncewire-server.md"),
