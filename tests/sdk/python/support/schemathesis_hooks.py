@@ -90,6 +90,9 @@ def before_call(context, case, kwargs):
                 case.body["backlogBytesMax"] = min(
                     case.body["backlogBytesMax"], 1 << 20
                 )
+            # It must be below the retention, which is at least 60.
+            if case.body.get("delaySeconds"):
+                case.body["delaySeconds"] = min(case.body["delaySeconds"], 59)
             if case.body.get("from") not in (None, "new"):
                 case.body["from"] = "first"
 
