@@ -403,7 +403,7 @@ impl Port {
         eventually(|| {
             // Below the range from which the kernel picks ports.
             let address =
-                SocketAddr::from((Ipv4Addr::LOCALHOST, 10_000 + (random() % 10_000) as u16));
+                SocketAddr::from((Ipv4Addr::LOCALHOST, 10_100 + (random() % 9_900) as u16));
             let claim = UdpSocket::bind(address)?;
             // Probe by connecting, not by listening: a child forked by another thread would briefly inherit
             // the listener.

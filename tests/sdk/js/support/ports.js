@@ -13,7 +13,8 @@ import net from "node:net";
  */
 export async function freePort() {
   for (;;) {
-    const port = randomInt(10_000, 20_000);
+    // Browsers and `fetch` refuse port 10080.
+    const port = randomInt(10_100, 20_000);
     const reservation = dgram.createSocket("udp4").unref();
     const isReserved = await new Promise((resolve) => {
       reservation

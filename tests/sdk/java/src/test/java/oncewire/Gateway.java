@@ -54,7 +54,7 @@ final class Gateway implements AutoCloseable {
     private static DatagramSocket reservePort() throws Exception {
         while (true) {
             try {
-                return new DatagramSocket(new InetSocketAddress("127.0.0.1", new Random().nextInt(10_000, 20_000)));
+                return new DatagramSocket(new InetSocketAddress("127.0.0.1", new Random().nextInt(10_100, 20_000)));
             } catch (BindException reservedByAnotherTest) {
                 continue;
             }
