@@ -37,10 +37,13 @@ test("a rolled-back data directory", { concurrency: true }, (t) =>
             autoReconnect: false,
           });
           const copy = `${gateway.dataFolder}.copy`;
+          // A snapshot has all files from one moment.
+          gateway.process.child.kill("SIGSTOP");
           await cp(gateway.dataFolder, copy, {
             recursive: true,
             filter: (name) => !name.endsWith("control"),
           });
+          gateway.process.child.kill("SIGCONT");
           await publish(gateway, "old", 20);
           await client.received("g", 20);
           // Wait for the client's ack. A pending ack would be sent first on the new socket and make detection trivial.
