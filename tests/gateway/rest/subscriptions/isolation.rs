@@ -261,7 +261,7 @@ async fn neither_a_smaller_configuration_nor_lower_limits_drop_a_job() {
     let large_retention = "log_retention_bytes_max = 8388608";
     let (mut site, api) = start(large_retention).await;
     let settings = json!({"groups": ["in"]});
-    let created = api.create("jobs", settings.clone()).await;
+    api.create("jobs", settings.clone()).await;
     for _ in 0..80 {
         assert_eq!(api.send("in", &"j".repeat(30_000)).await, "202");
     }
@@ -272,7 +272,8 @@ async fn neither_a_smaller_configuration_nor_lower_limits_drop_a_job() {
     site.restart().await;
 
     let updated = json_of(&api.put("jobs", settings).await, 200);
-    assert_eq!(updated["backlogBytesMax"], created["backlogBytesMax"]);
+    // The default follows the free space, which other programs change, and not the retention.
+    assert!(updated["backlogBytesMax"].as_u64().unwrap() > 8 << 20);
     let lowest =
         json!({"backlogBytesMax": 1, "backlogMax": 1, "deliveriesMax": 1, "retentionSeconds": 60});
     assert_eq!(api.patch("jobs", lowest).await.status, 200);
