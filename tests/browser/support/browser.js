@@ -22,6 +22,9 @@ export const FLAGS = [
 const BROKEN_CONNECTION =
   /^(WebSocket connection to '.*' failed|Failed to load resource: net::ERR_)/;
 
+/** Playwright's `routeWebSocket` passes a frame on without checking that the real socket is still open. */
+const LATE_FRAME = /^WebSocket is already in CLOSING or CLOSED state/;
+
 /** In a cluster the page repeats a request until it reaches the gateway that has a socket. The others answer 404. */
 const OTHER_GATEWAY = /^Failed to load resource: .* status of 404/;
 
@@ -77,6 +80,12 @@ export class Browser {
     return browser;
   }
 
+  /** Puts `handler` between the page and the gateway. */
+  async routeSockets(page, handler) {
+    this.routesSockets = true;
+    await page.routeWebSocket(/client/, handler);
+  }
+
   async page() {
     const page = await this.context.newPage();
     page.on("pageerror", (error) =>
@@ -86,6 +95,7 @@ export class Browser {
       if (!["error", "warning"].includes(message.type())) return;
       const text = message.text();
       if (this.breaksConnections && BROKEN_CONNECTION.test(text)) return;
+      if (this.routesSockets && LATE_FRAME.test(text)) return;
       if (
         this.refusals.some((status) =>
           text.includes(`responded with a status of ${status}`),

@@ -179,7 +179,7 @@ test("loading ends if the session is lost during the rewind, and the next rewind
   await scene.publish(1, 2, 3);
   const page = await scene.open("ada", {});
   let dropped = 0;
-  await page.routeWebSocket(/client/, (socket) => {
+  await scene.browser.routeSockets(page, (socket) => {
     socket.connectToServer().onMessage((text) => {
       if (dropped < 3 && JSON.parse(text).type === "message") dropped++;
       else socket.send(text);

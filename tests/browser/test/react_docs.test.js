@@ -138,7 +138,7 @@ test("the page of a database loads once it has joined, on each change, and after
     return route.fulfill({ json: orders });
   });
   // An order comes right before each join, and so is announced to nobody.
-  await page.routeWebSocket(/client/, (socket) => {
+  await scene.browser.routeSockets(page, (socket) => {
     const server = socket.connectToServer();
     socket.onMessage(async (text) => {
       if (JSON.parse(text).type === "joinGroup") await addOrder();
