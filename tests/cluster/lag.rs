@@ -1,6 +1,6 @@
 //! Gateways whose link from NATS is slow.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use oncewire_proxy::{LinkSpeed, SlowLink};
 use serde_json::json;
@@ -35,17 +35,21 @@ async fn a_gateway_whose_link_is_too_narrow_is_not_ready_until_it_has_caught_up(
     let api = Api::new([a.address]);
     api.publish("other", &["makes a the leader"]).await;
     let mut bob = b.reliable("bob").await;
-    link.set_speed(LinkSpeed {
-        bytes_per_second: Some(150_000),
-        ..LinkSpeed::default()
-    });
-    // The load is 200 kB/s. Much more would soon get the gateway declared gone.
+    // The link carries three quarters of the load, which is 200 kB/s unless the machine is busy. With much
+    // less, the gateway would soon be declared gone.
     let text = "x".repeat(20_000);
     let mut ticks = tokio::time::interval(Duration::from_millis(100));
+    let started = Instant::now();
     let load = async {
-        loop {
+        for count in 1.. {
             ticks.tick().await;
             api.publish("other", &[&text]).await;
+            let seconds = started.elapsed().as_secs_f64().max(1.0);
+            let rate = (count.max(10) * text.len()) as f64 / seconds;
+            link.set_speed(LinkSpeed {
+                bytes_per_second: Some((rate * 0.75) as u32),
+                ..LinkSpeed::default()
+            });
         }
     };
     tokio::select! {
