@@ -38,11 +38,8 @@ const OPTIMISED_WORLDS_MIN: u64 = 200;
 struct Arguments {
     /// The mutations to run, by file name without `.patch`
     names: Vec<String>,
-    /// Run the one mutation that this number chooses
-    #[arg(long, conflicts_with = "names")]
-    seed: Option<usize>,
     /// Run all mutations
-    #[arg(long, conflicts_with_all = ["names", "seed"])]
+    #[arg(long, conflicts_with = "names")]
     all: bool,
 }
 
@@ -50,9 +47,6 @@ impl Arguments {
     fn choose<'a>(&self, mutations: &'a [Mutation]) -> Result<Vec<&'a Mutation>> {
         if self.all {
             return Ok(mutations.iter().collect());
-        }
-        if let Some(seed) = self.seed {
-            return Ok(vec![&mutations[seed % mutations.len()]]);
         }
         let find = |name: &String| {
             let mutation = mutations.iter().find(|mutation| mutation.name == *name);
