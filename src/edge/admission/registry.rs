@@ -104,7 +104,7 @@ impl State {
             return;
         };
         self.last_sequence += 1;
-        let owner = owner.filter(|_| !entry.is_evicted);
+        let owner = if entry.is_evicted { None } else { owner };
         let charge = owner.map(|owner| (owner, self.last_sequence));
         let previous = std::mem::replace(&mut entry.charge, charge);
         if let Some((Account { hub, principal }, sequence)) = previous {

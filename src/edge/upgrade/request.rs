@@ -287,7 +287,11 @@ pub(super) async fn verify(
         .authenticate_client(token, &audience, now_unix_seconds)
         .await?;
     let is_bound_to_expiry = config.hub(hub.as_str()).end_session_on_token_expiry;
-    let expires_at = claims.times.expires_at.filter(|_| is_bound_to_expiry);
+    let expires_at = if is_bound_to_expiry {
+        claims.times.expires_at
+    } else {
+        None
+    };
     // Authentication tolerates clock skew, so it accepts a token that has just expired. Refuse such a token
     // if the session may not outlive it: its socket would be closed at once, and its client would reconnect in a
     // loop.

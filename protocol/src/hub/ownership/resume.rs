@@ -308,7 +308,9 @@ pub fn on_attachment_resolved(
             if has_newer_socket =>
         {
             // An attached socket may have arrived after the record too, and nothing confirms it if this renewal fails.
-            if let Some(key) = held_key.filter(|_| request.new_token.is_some()) {
+            if let Some(key) = held_key
+                && request.new_token.is_some()
+            {
                 drop_socket(ctx, key);
                 routes::on_socket_ended(ctx, key);
             }
