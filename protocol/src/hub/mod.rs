@@ -75,7 +75,7 @@ pub use input::{
     MEMBERSHIPS_PER_REQUEST_MAX, NewSession, NewToken, OpenRequest, PullRequest, ResumeOptions,
     ResumeRequest, SessionHandle, SocketEnd,
 };
-pub use inspect::list::{ClientState, LIST_PAGE_MAX, Page, SessionSummary};
+pub use inspect::list::{LIST_PAGE_MAX, Page, SessionSummary};
 pub use machine::Hub;
 pub use output::{
     Attachment, CommandError, CommandOutcome, ConnectedEvent, OpenError, Output, PullResult,
@@ -85,3 +85,4 @@ pub use repair::{Repair, RepairError, RepairReport, RepairedSubscription, Search
 pub use state::debts::{CAUSED_COST, LOAD_MAX, MESSAGE_COST, NOTIFICATIONS, QUANTUM};
 
 pub use crate::log::{HistoryMessage, Worker};
+pub use crate::session::{ClientState, SessionTotals};

@@ -348,7 +348,7 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
         | SocketEnd::ClosedNormally => EndReason::ClientClosed,
         SocketEnd::Violation(_) => EndReason::ProtocolViolation,
     };
-    session.phase = Phase::Finishing(reason);
+    session.set_phase(Phase::Finishing(reason));
     if let Some(text) = close_reason {
         ctx.shared.close_reasons.insert(key, text);
     }

@@ -114,9 +114,10 @@ pub struct AckFloorTracker {
     is_urgent: bool,
     /// The number of messages freed since the last update. An update is needed whenever this is above 0, so
     /// `on_update_lost` adds 1 to force one.
-    messages: usize,
-    /// The size of the freed messages' payload and metadata, in bytes.
-    bytes: usize,
+    messages: u32,
+    /// The size of the freed messages' payload and metadata, in bytes. Both counts saturate far above any
+    /// outbox's limits, and are narrow to keep an outbox small.
+    bytes: u32,
 }
 
 impl AckFloorTracker {
@@ -132,7 +133,7 @@ impl AckFloorTracker {
     /// the content now, but keeps an empty entry. The message is added to the number of freed messages only
     /// when that entry is removed, by `on_freed`.
     pub fn on_expired(&mut self, bytes: usize) {
-        self.bytes += bytes;
+        self.bytes = saturating_sum(self.bytes, bytes);
     }
 
     /// Counts freed messages and their bytes of payload and metadata, and queues the session for an ack floor
@@ -142,10 +143,10 @@ impl AckFloorTracker {
         if messages == 0 {
             return;
         }
-        self.messages += messages;
-        self.bytes += bytes;
-        let is_urgent = self.messages > limits.messages_max / URGENT_LIMIT_DIVISOR
-            || self.bytes > limits.bytes_max / URGENT_LIMIT_DIVISOR;
+        self.messages = saturating_sum(self.messages, messages);
+        self.bytes = saturating_sum(self.bytes, bytes);
+        let is_urgent = self.messages as usize > limits.messages_max / URGENT_LIMIT_DIVISOR
+            || self.bytes as usize > limits.bytes_max / URGENT_LIMIT_DIVISOR;
         self.enqueue(is_urgent);
     }
 
@@ -164,7 +165,7 @@ impl AckFloorTracker {
 
     /// Queues the session again, because its last ack floor update may not have reached the log.
     pub fn on_update_lost(&mut self) {
-        self.messages += 1;
+        self.messages = self.messages.saturating_add(1);
         self.enqueue(false);
     }
 
@@ -182,6 +183,10 @@ impl AckFloorTracker {
         self.is_queued = true;
         self.is_urgent |= is_urgent;
     }
+}
+
+fn saturating_sum(count: u32, more: usize) -> u32 {
+    count.saturating_add(u32::try_from(more).unwrap_or(u32::MAX))
 }
 
 #[cfg(test)]

@@ -34,9 +34,9 @@ pub use memory::{
     UsageReport, history_pool_bytes, tagged_connection_id,
 };
 pub use outbox::{
-    AttachId, BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, CloseRequest, DeliveryObserver,
-    FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, Ping, SentItem, SharedMessage,
-    SharedOutbox, TransmitStatus,
+    AttachId, BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, ClientState, CloseRequest,
+    DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, Ping, SentItem,
+    SessionCounters, SessionTotals, SharedMessage, SharedOutbox, TransmitStatus,
 };
 pub use permissions::{GroupPattern, PermissionError, Permissions, permission_entry_bytes};
 pub use rates::{Backlog, Bucket, RATE_WAIT_MS_MAX, Rate, RateLimits, Throttle, UserRates};

@@ -1,9 +1,8 @@
 //! Metrics for sessions by state and subprotocol, and for outbox sizes.
 //!
-//! Keeping these totals up to date would add cost to every delivery. So they are computed when Prometheus
-//! requests the metrics, by visiting the sessions in batches.
+//! Each hub keeps its totals up to date, so a scrape asks it one question however many sessions it has.
 
-use oncewire_protocol::hub::{ClientState, SessionSummary};
+use oncewire_protocol::hub::{ClientState, SessionTotals};
 use oncewire_protocol::wire::Subprotocol;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
@@ -11,7 +10,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 use crate::admin::client_state_name;
-use crate::engine::{Engine, ScanThrottle};
+use crate::engine::Engine;
 
 const STATES: [ClientState; 4] = [
     ClientState::Connected,
@@ -51,72 +50,107 @@ impl Labels {
 
 /// The totals over the sessions of all running hubs.
 #[derive(Debug, Default)]
-pub(super) struct SessionCounts {
-    /// The number of sessions for each state and subprotocol.
-    sessions: Family<Labels, Gauge>,
-    outbox_messages: usize,
-    outbox_bytes: usize,
-    /// The fill level of the fullest outbox, in millionths of its configured limit. After a crash, outbox
-    /// limits are temporarily doubled (R14), so the level can exceed one million without the session ending.
-    fullest_outbox_millionths: u64,
-}
+pub(super) struct SessionCounts(SessionTotals);
 
 impl SessionCounts {
-    /// Counts the sessions of the hubs that are running. The outbox totals leave out sessions that another
-    /// gateway holds.
     pub(super) async fn collect(engine: Engine) -> Self {
-        let mut totals = Self::default();
-        let mut throttle = ScanThrottle::default();
+        let mut totals = SessionTotals::default();
         for counts in engine.hub_counts() {
+            // A hub that has stopped in the meantime has no sessions to count.
             if counts.sessions > 0
                 && let Ok(Some(hub)) = engine.try_get_hub(&counts.hub)
+                && let Ok(of_hub) = hub.session_totals().await
             {
-                // A hub that has stopped in the meantime has no sessions to count.
-                let _ = hub
-                    .list_sessions(&mut throttle, None, |session| totals.add_session(&session))
-                    .await;
+                totals += of_hub;
             }
         }
-        totals
-    }
-
-    fn add_session(&mut self, session: &SessionSummary) {
-        let labels = Labels::new(session.client_state, session.subprotocol);
-        self.sessions.get_or_create(&labels).inc();
-        if session.client_state != ClientState::Remote {
-            self.outbox_messages += session.outbox_messages;
-            self.outbox_bytes += session.outbox_bytes;
-            self.fullest_outbox_millionths = self
-                .fullest_outbox_millionths
-                .max(session.outbox_millionths);
-        }
+        Self(totals)
     }
 
     pub(super) fn register(&self, registry: &mut Registry) {
-        // Export the series without sessions too.
+        let totals = &self.0;
+        let clients = Family::<Labels, Gauge>::default();
         for state in STATES {
             for subprotocol in SUBPROTOCOLS {
-                drop(
-                    self.sessions
-                        .get_or_create(&Labels::new(state, subprotocol)),
-                );
+                let count = totals.clients.get(&(state, subprotocol));
+                clients
+                    .get_or_create(&Labels::new(state, subprotocol))
+                    .set(count.map_or(0, |count| *count as i64));
             }
         }
-        registry.register(
-            "clients",
-            "Sessions of all hubs, by client state and subprotocol",
-            self.sessions.clone(),
-        );
+        let help = "Sessions of all hubs, by client state and subprotocol";
+        registry.register("clients", help, clients);
         let help = "Messages waiting to be sent or acknowledged, counted once per recipient";
         registry.register(
             "outbox_messages",
             help,
-            ConstGauge::new(self.outbox_messages),
+            ConstGauge::new(totals.outbox_messages),
         );
         let help = "Payload and metadata bytes of the messages in outboxes";
-        registry.register("outbox_bytes", help, ConstGauge::new(self.outbox_bytes));
+        registry.register("outbox_bytes", help, ConstGauge::new(totals.outbox_bytes));
         let help = "Fill level of the fullest outbox. Above 1, or 2 just after a restart, its session ends";
-        let fill_ratio = ConstGauge::new(self.fullest_outbox_millionths as f64 / 1e6);
+        let fill_ratio = ConstGauge::new(f64::from(totals.fullest_outbox_thousandths) / 1e3);
         registry.register("outbox_max_fill_ratio", help, fill_ratio);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::pin::pin;
+    use std::sync::Arc;
+
+    use oncewire_protocol::hub::LIST_PAGE_MAX;
+    use oncewire_protocol::log::{BootId, SessionIdentity};
+    use oncewire_protocol::wire::{ConnectionId, HubName, UserId};
+
+    use super::*;
+    use crate::engine::NewSession;
+    use crate::store::MemoryStore;
+
+    /// Returns how often a scrape of two hubs with this many sessions each has to wait. A hub examines at most
+    /// `LIST_PAGE_MAX` sessions for one answer, so a scrape that visits more has to wait more often.
+    async fn count_waits(sessions: usize) -> usize {
+        let engine = Engine::new(Arc::default(), Arc::new(MemoryStore::default()), BootId(1));
+        let mut sockets = Vec::new();
+        for name in ["chat", "shop"] {
+            let name = HubName::new(name).unwrap();
+            let hub = engine.get_or_create_hub(&name).await.unwrap();
+            for number in 0..sessions {
+                sockets.push(hub.open(new_session(number)).await.unwrap());
+            }
+        }
+        let mut scrape = pin!(SessionCounts::collect(engine));
+        let mut polls = 0;
+        let SessionCounts(totals) = poll_fn(|context| {
+            polls += 1;
+            scrape.as_mut().poll(context)
+        })
+        .await;
+        let connected = (ClientState::Connected, Subprotocol::Json);
+        assert_eq!(totals.clients, [(connected, 2 * sessions)].into());
+        polls - 1
+    }
+
+    fn new_session(number: usize) -> NewSession {
+        NewSession {
+            identity: SessionIdentity {
+                connection_id: ConnectionId::new(&format!("c{number}")),
+                user_id: Some(UserId::new(&format!("u{number}"))),
+                subprotocol: Subprotocol::Json,
+                custom_subprotocol: None,
+            },
+            roles: Vec::new(),
+            groups: Vec::new(),
+            reconnection_token: None,
+            state: None,
+            producer: None,
+            token: Default::default(),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_scrape_does_not_grow_with_the_sessions() {
+        assert_eq!(count_waits(LIST_PAGE_MAX + 1).await, count_waits(1).await);
     }
 }

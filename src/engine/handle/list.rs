@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::hub::{CommandError, Hub, LIST_PAGE_MAX, Page, SessionSummary};
+use oncewire_protocol::hub::{
+    CommandError, Hub, LIST_PAGE_MAX, Page, SessionSummary, SessionTotals,
+};
 use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use super::HubHandle;
@@ -83,6 +85,14 @@ impl HubHandle {
                 return Ok(());
             }
         }
+    }
+
+    /// Returns the totals over the hub's sessions. This needs no scan.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn session_totals(&self) -> Result<SessionTotals, CommandError> {
+        self.query(Hub::session_totals).await
     }
 
     /// Returns a session's summary and up to `LIST_PAGE_MAX` of its groups, or `None` if there is no such

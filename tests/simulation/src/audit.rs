@@ -74,12 +74,17 @@ impl World {
         }
     }
 
-    /// Checks that a hub's audit balances. Unless the hub is in the middle of a replay or a record, also
-    /// compares its counts with the oracle's.
+    /// Checks a hub's totals, and that its audit balances. Unless the hub is in the middle of a replay or a record,
+    /// also compares its counts with the oracle's.
     pub(crate) fn audit(&mut self, at: HubLocation) {
         let Some(hub) = self.nodes[at].hub() else {
             return;
         };
+        let (totals, recount) = (hub.session_totals(), hub.recount_sessions());
+        if totals != recount {
+            let what = format!("{at} has {totals:?}, and a recount finds {recount:?}");
+            return self.fail(Failure::Imbalance(what));
+        }
         let mut counts = DeliveryCounts::default();
         let mut cursor = Some(0);
         while let Some((batch, next)) = cursor.map(|cursor| hub.audit_sessions(cursor)) {

@@ -117,7 +117,7 @@ pub enum Failure {
     Pages(String),
     /// The contract between the driver and the core was violated.
     Driver(String),
-    /// A gateway's delivery audit does not balance.
+    /// A gateway's delivery audit does not balance, or its totals over the sessions are wrong.
     Imbalance(String),
     /// A gateway's counts, or a workload's messages or responses, contradict the oracle.
     Oracle(String),

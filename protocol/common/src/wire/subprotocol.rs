@@ -14,7 +14,7 @@ pub enum Encoding {
 }
 
 /// The subprotocol negotiated when a session is opened. It never changes afterwards.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Subprotocol {
     /// `json.webpubsub.azure.v1`

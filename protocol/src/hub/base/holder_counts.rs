@@ -38,6 +38,10 @@ impl OwnershipTracker {
         }
     }
 
+    pub fn own_boot(&self) -> BootId {
+        self.own_boot
+    }
+
     pub fn counts(&self) -> HolderCounts {
         HolderCounts {
             awaiting_release: self.awaited_releases.len(),

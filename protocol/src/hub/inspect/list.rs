@@ -1,4 +1,4 @@
-//! Paged listings of a hub's sessions, groups and group members.
+//! Paged listings of a hub's sessions, groups and group members, and the totals over its sessions.
 //!
 //! Each call returns one page, so that the hub can serve other work in between (R15). Pages are ordered by
 //! name, so an entry that exists from the first call to the last is returned exactly once.
@@ -9,6 +9,7 @@ use std::ops::Bound;
 use crate::hub::machine::Hub;
 use crate::hub::state::session::{Phase, Session};
 use crate::log::{NodeCheckpoint, NodeName, SessionIdentity};
+use crate::session::{ClientState, Outbox, SessionTotals};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
 /// The maximum number of entries that one call of `list_sessions` or `list_groups` examines. `list_members`
@@ -22,19 +23,6 @@ pub struct Page<Row, Name> {
     pub rows: Vec<Row>,
     /// The name after which the next page starts. `None` on the last page.
     pub next_cursor: Option<Name>,
-}
-
-/// The status of a session's client, as this gateway sees it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ClientState {
-    /// The client has a socket on this gateway.
-    Connected,
-    /// The client has no socket, and the session waits for it to resume.
-    Detached,
-    /// Another gateway holds the session. Only that gateway knows whether the client is connected.
-    Remote,
-    /// The session is finishing its last requests, or ending.
-    Ending,
 }
 
 /// A snapshot of one session.
@@ -128,28 +116,59 @@ impl Hub {
         Some((self.summary(session, &self.nodes()), groups))
     }
 
+    /// Returns the totals over all sessions, without visiting any.
+    pub fn session_totals(&self) -> SessionTotals {
+        self.sessions.totals()
+    }
+
+    /// Computes what [`Hub::session_totals`] must return by visiting every session. Tests compare the two.
+    pub fn recount_sessions(&self) -> SessionTotals {
+        let limits = &self.config.outbox;
+        let mut totals = SessionTotals::default();
+        let mut fullest = 0;
+        for session in self.sessions.values() {
+            let outbox = session.outbox.lock();
+            let state = self.client_state(session, &outbox);
+            let class = (state, session.identity.subprotocol);
+            *totals.clients.entry(class).or_default() += 1;
+            if state == ClientState::Remote {
+                continue;
+            }
+            let bytes = outbox.content_bytes();
+            totals.outbox_messages += outbox.message_count();
+            totals.outbox_bytes += bytes;
+            fullest = fullest.max(outbox.message_count() * 1_000 / limits.messages_max.max(1));
+            fullest = fullest.max(bytes * 1_000 / limits.bytes_max.max(1));
+        }
+        totals.fullest_outbox_thousandths = u16::try_from(fullest).unwrap_or(u16::MAX);
+        totals
+    }
+
+    fn client_state(&self, session: &Session, outbox: &Outbox) -> ClientState {
+        if session.phase != Phase::Live {
+            ClientState::Ending
+        } else if session.is_remote(self.proposer.boot()) {
+            ClientState::Remote
+        } else if outbox.is_attached() {
+            ClientState::Connected
+        } else {
+            ClientState::Detached
+        }
+    }
+
     fn summary(&self, session: &Session, nodes: &[NodeCheckpoint]) -> SessionSummary {
         let outbox = session.outbox.lock();
         let limits = &self.config.outbox;
         let holder = nodes
             .iter()
             .find(|node| session.ownership.is_held_by(node.boot));
-        let client_state = if session.phase != Phase::Live {
-            ClientState::Ending
-        } else if holder.is_some_and(|holder| holder.boot != self.proposer.boot()) {
-            ClientState::Remote
-        } else if outbox.is_attached() {
-            ClientState::Connected
-        } else {
-            ClientState::Detached
-        };
         let millionths =
             |used: usize, max: usize| (used as u64 * 1_000_000).div_ceil(max.max(1) as u64);
         SessionSummary {
             connection_id: session.identity.connection_id.clone(),
             user_id: session.identity.user_id.clone(),
             subprotocol: session.identity.subprotocol,
-            client_state,
+            client_state: self.client_state(session, &outbox),
             node: holder.map(|holder| holder.name.clone()),
             groups: session.groups.len(),
             outbox_messages: outbox.message_count(),

@@ -209,7 +209,7 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
             // The session has left this gateway, so cancel an end that was only planned (`Finishing`).
             // `Ending` stays, because its `Ended` record is in flight and may still take effect.
             if let Phase::Finishing(_) = session.phase {
-                session.phase = Phase::Live;
+                session.set_phase(Phase::Live);
             }
             session.on_detach(ctx.now);
             end::drop_queued_requests(session);

@@ -168,7 +168,7 @@ fn check_token(
     if !is_caught_up {
         return Ok(Some(Attach::AfterRecord));
     }
-    ctx.sessions[key].phase = Phase::Finishing(refusal.to_end_reason());
+    ctx.sessions[key].set_phase(Phase::Finishing(refusal.to_end_reason()));
     requests::append_next_batch(ctx, key);
     Err(OpenError::Refused)
 }

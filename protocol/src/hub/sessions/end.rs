@@ -33,7 +33,7 @@ pub fn end_session(
     if matches!(session.phase, Phase::Ending(_)) {
         return;
     }
-    session.phase = Phase::Ending(reason);
+    session.set_phase(Phase::Ending(reason));
     drop_queued_requests(session);
     let is_shared = ctx.state.is_shared();
     // The client may have resumed on another gateway without this one knowing yet. Whether such a resume
@@ -145,7 +145,7 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
         return;
     };
     session.local.was_end_cancelled |= session.phase != Phase::Ending(EndReason::Expired);
-    session.phase = Phase::Live;
+    session.set_phase(Phase::Live);
     // `end_session` has closed the socket, and the driver may have reported the close already. For an ending
     // session, `sockets::on_closed` skips the usual handling of a lost socket, so catch up on it here: detach
     // the socket from the outbox, and pause the timeout within which the client must retry its failed
@@ -226,7 +226,7 @@ pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseReq
     drop_queued_requests(session);
     ctx.wakers.extend(session.outbox.lock().close(close));
     if session.phase == Phase::Live {
-        session.phase = Phase::Finishing(EndReason::ProtocolViolation);
+        session.set_phase(Phase::Finishing(EndReason::ProtocolViolation));
     }
 }
 

@@ -8,8 +8,9 @@ use crate::hub::base::retry_order::RetryOrder;
 use crate::hub::base::verdict::Condition;
 use crate::hub::features::session::SessionFeatures;
 use crate::log::{
-    DeliveryCounts, Disconnected, EndReason, EventSubject, MemberState, MessageRef, Offset, Opened,
-    Ownership, Permission, ProducerEpoch, SessionCheckpoint, SessionIdentity, Time, chunk_of,
+    BootId, DeliveryCounts, Disconnected, EndReason, EventSubject, MemberState, MessageRef, Offset,
+    Opened, Ownership, Permission, ProducerEpoch, SessionCheckpoint, SessionIdentity, Time,
+    chunk_of,
 };
 use crate::session::{
     AckWindow, AttachId, FoldCost, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions,
@@ -55,7 +56,7 @@ pub struct Session {
     // Stored in part.
     /// Messages and replies queued for the client.
     pub outbox: SharedOutbox,
-    /// The session's lifecycle phase.
+    /// The session's lifecycle phase. Change it with `set_phase`.
     pub phase: Phase,
     /// The session's connection state, and the counters that number its events for event handlers.
     pub events: SessionEvents,
@@ -168,6 +169,19 @@ impl Session {
         };
         session.charge_state();
         session
+    }
+
+    /// Changes the phase, and with it the hub's totals. The outbox must not be locked.
+    pub fn set_phase(&mut self, phase: Phase) {
+        self.phase = phase;
+        self.outbox.lock().set_ending(phase != Phase::Live);
+    }
+
+    /// Returns true if a boot other than `own_boot` is the session's holder.
+    pub fn is_remote(&self, own_boot: BootId) -> bool {
+        self.ownership
+            .holder
+            .is_some_and(|holder| holder != own_boot)
     }
 
     /// Recomputes the size of the session's state and charges it to the memory budget. Call it after a
@@ -334,6 +348,7 @@ impl Session {
         outbox.charge_to(budget);
         if stored.end_reason.is_some() {
             outbox.free();
+            outbox.set_ending(true);
         }
         let mut session = Self {
             chunk: chunk_of(&identity.connection_id),

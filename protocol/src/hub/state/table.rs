@@ -20,7 +20,10 @@ use crate::log::{
     Audience, BootId, CHUNKS, EventSubject, MemberState, MessageRef, Offset, Opened, Ownership,
     PresenceKind, SessionCheckpoint, chunk_of,
 };
-use crate::session::{MemoryBudget, OutboxLimits, RequestLimits, SharedMessage, SharedOutbox};
+use crate::session::{
+    MemoryBudget, OutboxLimits, RequestLimits, SessionCounters, SessionTotals, SharedMessage,
+    SharedOutbox,
+};
 use crate::wire::{ConnectionId, GroupName, Metadata, UserId};
 
 /// The cost of adding or removing a group membership, in steps. The operation takes about a microsecond. A
@@ -69,6 +72,8 @@ pub struct SessionTable {
     indexes: Indexes,
     /// Counts the sessions by holder, and tracks those that wait for their previous owner's release.
     ownership: OwnershipTracker,
+    /// The totals that the sessions' outboxes keep up to date.
+    counters: Arc<SessionCounters>,
     /// The offsets that the restored chunks cover, or `None` once the fold has passed them.
     coverage: Option<Coverage>,
     /// The steps used since the last `take_steps`. See `INDEXING_STEPS` for the unit.
@@ -97,6 +102,7 @@ impl SessionTable {
             sessions: SlotMap::with_key(),
             indexes: Indexes::default(),
             ownership: OwnershipTracker::new(boot),
+            counters: Arc::default(),
             coverage: None,
             steps_used: 0,
             membership_changes: Vec::new(),
@@ -236,6 +242,10 @@ impl SessionTable {
         &self.ownership
     }
 
+    pub fn totals(&self) -> SessionTotals {
+        self.counters.totals()
+    }
+
     /// Returns the steps of work, such as indexing and deliveries, that were counted since the last call.
     pub fn take_steps(&mut self) -> usize {
         std::mem::take(&mut self.steps_used)
@@ -285,6 +295,10 @@ impl SessionTable {
         let indexes = &mut self.indexes;
         self.ownership
             .record_change(key, None, Some(session.ownership));
+        let mut outbox = session.outbox.lock();
+        outbox.set_remote(session.is_remote(self.ownership.own_boot()));
+        outbox.count_in(Some(Arc::clone(&self.counters)));
+        drop(outbox);
         indexes
             .by_connection_id
             .insert(session.identity.connection_id.clone(), key);
@@ -315,6 +329,7 @@ impl SessionTable {
         let indexes = &mut self.indexes;
         self.ownership
             .record_change(key, Some(session.ownership), None);
+        session.outbox.lock().count_in(None);
         indexes
             .by_connection_id
             .remove(&session.identity.connection_id);
@@ -655,7 +670,7 @@ impl SessionMut<'_> {
     }
 
     /// Changes the session's ownership. All changes must go through here to keep the table's
-    /// `OwnershipTracker` correct.
+    /// `OwnershipTracker` and totals correct.
     pub fn update_ownership<T>(&mut self, update: impl FnOnce(&mut Ownership) -> T) -> T {
         let before = self.ownership;
         let result = update(&mut self.ownership);
@@ -663,6 +678,10 @@ impl SessionMut<'_> {
         self.table
             .ownership
             .record_change(self.key, Some(before), Some(after));
+        if after.holder != before.holder {
+            let is_remote = self.is_remote(self.table.ownership.own_boot());
+            self.outbox.lock().set_remote(is_remote);
+        }
         result
     }
 

@@ -68,6 +68,7 @@ fn fold(log: &Log, cuts: &[Index], now: Time, batch_steps: usize) -> Hub {
             hub.poll_output().is_none(),
             "a hub that is not live produces no output"
         );
+        assert_eq!(hub.session_totals(), hub.recount_sessions());
     }
     hub
 }

@@ -34,6 +34,9 @@ pub(super) const RETENTION_MS: u64 = 60_000;
 pub(super) const START: Time = Time(1_000_000);
 pub(super) const NOTHING: [&str; 0] = [];
 
+/// The totals of a hub with at most this many sessions are checked after every input.
+const RECOUNTED_SESSIONS_MAX: usize = 16;
+
 /// A round is always due.
 const CHECKPOINTS: CheckpointConfig = CheckpointConfig {
     log_bytes_min: 0,
@@ -288,6 +291,9 @@ impl World {
             }
         }
         self.hub.wake_writers();
+        if self.hub.session_count() <= RECOUNTED_SESSIONS_MAX {
+            assert_eq!(self.hub.session_totals(), self.hub.recount_sessions());
+        }
     }
 
     /// Charges `principal` until the pool for hub-wide state holds `used_bytes`.

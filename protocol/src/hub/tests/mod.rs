@@ -51,6 +51,7 @@ mod subscriptions;
 mod summary;
 mod takeovers;
 mod tokens;
+mod totals;
 mod transactions;
 mod user_limit;
 mod webhooks;

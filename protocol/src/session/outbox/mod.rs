@@ -33,6 +33,7 @@ mod shared_message;
 mod socket;
 #[cfg(test)]
 mod tests;
+mod totals;
 mod transmit;
 
 use std::sync::Arc;
@@ -53,6 +54,7 @@ pub use ping::Ping;
 pub use resume_check::FIRST_ACK_WAIT_MS;
 pub use shared_message::{BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, SharedMessage};
 pub use socket::{AttachId, CloseRequest};
+pub use totals::{ClientState, SessionCounters, SessionTotals};
 pub use transmit::{SentItem, TransmitStatus};
 
 /// An outbox shared by a hub and a socket's writer. The lock is held briefly, and never across I/O.
@@ -80,9 +82,11 @@ pub struct Outbox {
     ids: SequenceIdGenerator,
     /// The total number of deliveries, which is also the position of the next one.
     delivery_count: u64,
-    /// The payloads and metadata of the queued messages, in bytes.
+    /// The payloads and metadata of the queued messages, in bytes. `on_added` and `on_removed` change it.
     content_bytes: usize,
     limits: OutboxLimits,
+    /// The totals of the session's hub, while it has the session.
+    counters: Option<Arc<SessionCounters>>,
     /// The last id that was assigned before a restart or a move to another gateway. The outbox's limits are
     /// doubled until the client has acknowledged this id (R14). `None` while the normal limits apply.
     restored_up_to: Option<SequenceId>,
@@ -94,6 +98,12 @@ pub struct Outbox {
     /// stays set when that socket is lost, because the socket's queued requests may still be executed.
     pub(crate) is_order_strict: bool,
     subprotocol: Subprotocol,
+    /// True if another gateway holds the session.
+    is_remote: bool,
+    /// True if the session is finishing its last requests, or ending.
+    is_ending: bool,
+    /// The fill level that `counters` has for this outbox, in thousandths.
+    fill_level: u16,
     socket: Socket,
     request_limits: RequestLimits,
     ack_floor_tracker: AckFloorTracker,
@@ -124,6 +134,10 @@ impl Outbox {
         Self {
             subprotocol,
             limits,
+            counters: None,
+            is_remote: false,
+            is_ending: false,
+            fill_level: 0,
             restored_up_to: None,
             request_limits,
             ids: SequenceIdGenerator::default(),
@@ -156,8 +170,9 @@ impl Outbox {
         let mut outbox = Self::new(subprotocol, limits, request_limits);
         outbox.ids = ids;
         for (id, message) in unacknowledged {
-            outbox.content_bytes += message.content_bytes();
+            let content_bytes = message.content_bytes();
             outbox.entries.push(id, message);
+            outbox.on_added(1, content_bytes);
         }
         outbox.delivery_count = outbox.entries.len() as u64;
         outbox
@@ -291,9 +306,9 @@ impl Outbox {
             self.departures.discarded += 1;
             return None;
         }
-        self.content_bytes += message.content_bytes();
         let old_memory_bytes = self.entries.memory_bytes();
         self.entries.push(id, Arc::clone(message));
+        self.on_added(1, message.content_bytes());
         if self.entries.memory_bytes() != old_memory_bytes {
             self.update_charge();
         }
@@ -317,11 +332,11 @@ impl Outbox {
         self.entries
             .push_range(first_id, burst, start..messages.len());
         self.delivery_count += messages.len() as u64;
+        self.on_added(messages.len(), burst.content_bytes());
         if self.is_freed {
             self.free();
             return None;
         }
-        self.content_bytes += burst.content_bytes();
         self.update_charge();
         self.socket.writer_waker.take()
     }
@@ -383,16 +398,17 @@ impl Outbox {
 
     /// Treats the queued messages that `is_skipped` selects as expired.
     pub fn skip(&mut self, is_skipped: impl Fn(&SharedMessage) -> bool) {
-        self.content_bytes -= self.entries.skip(is_skipped);
+        let content_bytes = self.entries.skip(is_skipped);
+        self.on_removed(0, content_bytes);
         self.update_charge();
     }
 
     /// Drops all queued messages and discards future ones. Sequence ids are still assigned.
     pub fn free(&mut self) {
         self.is_freed = true;
-        self.departures.discarded += self.entries.len() as u64;
-        self.entries = Entries::default();
-        self.content_bytes = 0;
+        let discarded = std::mem::take(&mut self.entries).len();
+        self.departures.discarded += discarded as u64;
+        self.on_removed(discarded, self.content_bytes);
         self.socket.cursor = 0;
         self.update_charge();
     }
@@ -523,6 +539,8 @@ impl Outbox {
 
     /// Removes the entries up to and including `id`, and the entries of expired messages right after them.
     fn drop_up_to(&mut self, id: SequenceId) {
+        let entries_before = self.entries.len();
+        let mut removed_bytes = 0;
         while let Some(removed) = self.entries.pop_run(id) {
             let count = match removed {
                 Removed::Expired => {
@@ -534,12 +552,13 @@ impl Outbox {
                     count,
                     content_bytes,
                 } => {
-                    self.content_bytes -= content_bytes;
+                    removed_bytes += content_bytes;
                     count
                 }
             };
             self.departures.removed += count as u64;
             self.socket.cursor = self.socket.cursor.saturating_sub(count);
         }
+        self.on_removed(entries_before - self.entries.len(), removed_bytes);
     }
 }

@@ -82,7 +82,7 @@ impl Outbox {
         }
         self.release_socket();
         self.attach_id.0 += 1;
-        self.socket.is_attached = true;
+        self.change_state(|outbox| outbox.socket.is_attached = true);
         self.attach_id
     }
 
@@ -98,7 +98,7 @@ impl Outbox {
     /// Detaches the current socket, if any, drops its replies, and wakes its reader and writer. The next
     /// socket starts at the first unacknowledged message.
     pub fn release_socket(&mut self) {
-        let socket = std::mem::take(&mut self.socket);
+        let socket = self.change_state(|outbox| std::mem::take(&mut outbox.socket));
         self.update_charge();
         socket.wake_all();
     }

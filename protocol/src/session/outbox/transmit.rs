@@ -110,9 +110,10 @@ impl Outbox {
             match entry.message {
                 None => {}
                 Some(message) if is_reliable && message.is_expired(now) => {
-                    self.content_bytes -= message.content_bytes();
-                    self.ack_floor_tracker.on_expired(message.content_bytes());
+                    let content_bytes = message.content_bytes();
+                    self.ack_floor_tracker.on_expired(content_bytes);
                     self.entries.expire(self.socket.cursor);
+                    self.on_removed(0, content_bytes);
                 }
                 // A raw client could not tell a stream's terminal message from an empty part.
                 Some(message) if encoding == Encoding::Raw && message.is_stream_end() => {}
