@@ -216,9 +216,11 @@
 //! been committed since, lost messages have been given up, a boot has ended, or a leader has resigned.
 //!
 //! A client's stored position is its ack floor: the sequence id up to which the log records that it has
-//! acknowledged everything. An ack floor is appended at most one second after the sequence ack, or
-//! immediately once the session has acknowledged a quarter of its outbox limit. All ack floors are appended
-//! when the gateway stops.
+//! acknowledged everything. An ack floor is appended a second after the sequence ack. A hub with more than 100,000
+//! sessions waits a second for every 100,000, and at most five. It stops waiting, within a second, once an append
+//! fails or the messages delivered meanwhile would take a quarter of the free memory. A floor is appended
+//! immediately, ahead of others, once the session has acknowledged a quarter of its outbox limit. All ack floors are
+//! appended when the gateway stops.
 //!
 //! A crash may restore messages that were acknowledged after the last ack floor. Two allowances keep those
 //! messages from ending a session through overflow or eviction. The session's outbox limits are doubled until

@@ -477,6 +477,7 @@ impl Hub {
             wakers: &mut self.effects.wakers,
             overflowed: &mut self.effects.overflowed,
             stats: &mut self.effects.stats,
+            delivered_bytes: self.effects.delivered_bytes,
         };
         Dispatcher {
             ctx,

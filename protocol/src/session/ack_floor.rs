@@ -4,6 +4,7 @@
 //! ack floor update. An outbox frees a message when the client acknowledges it or its time-to-live
 //! expires. That happens in the socket's reader or writer, without the hub noticing. So each outbox counts
 //! the messages freed since its last update, and adds its session once to a queue that the hub drains.
+//! If the update becomes urgent, the session also enters a second lane of that queue, which the hub serves first.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,6 +20,15 @@ use crate::log::Offset;
 /// of freed messages that a restart would restore.
 const URGENT_LIMIT_DIVISOR: usize = 4;
 
+/// One of the two lanes of an [`AckFloorQueue`]. A session is in each at most once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lane {
+    /// The sessions whose ack floor has moved.
+    Regular,
+    /// Those that have freed so much that their update must not be delayed.
+    Urgent,
+}
+
 /// The queue of a hub's sessions that need an ack floor update, each identified by the offset of its
 /// `Opened` record. Outboxes add to the queue and the hub drains it. The memory budget also calls `notify`
 /// on the queue, to wake the hub for eviction.
@@ -27,16 +37,16 @@ pub struct AckFloorQueue(Mutex<QueueState>);
 
 #[derive(Debug, Default)]
 struct QueueState {
-    sessions: VecDeque<Offset>,
-    is_urgent: bool,
+    /// The sessions in each `Lane`, oldest first.
+    lanes: [VecDeque<Offset>; 2],
     /// True if the hub has a notification that it has not polled yet.
     is_notified: bool,
     hub_waker: Option<Waker>,
 }
 
 impl AckFloorQueue {
-    /// Returns `Ready` if, since it last did so, the queue has become non-empty, an update has become urgent,
-    /// or `notify` was called. If not, registers the waker of `context` for those events.
+    /// Returns `Ready` if, since it last did so, a lane has become non-empty or `notify` was called. If not,
+    /// registers the waker of `context` for those events.
     pub fn poll_notified(&self, context: &mut Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
         if std::mem::take(&mut state.is_notified) {
@@ -58,43 +68,34 @@ impl AckFloorQueue {
         }
     }
 
-    /// Removes and returns up to `limit` sessions, oldest first, and clears the urgent flag.
-    pub fn take(&self, limit: usize) -> Vec<Offset> {
+    /// Removes and returns up to `limit` sessions of a lane, oldest first.
+    pub fn take(&self, lane: Lane, limit: usize) -> Vec<Offset> {
         let mut state = self.0.lock();
-        state.is_urgent = false;
-        let count = limit.min(state.sessions.len());
-        let sessions = state.sessions.drain(..count).collect();
-        if state.sessions.is_empty() {
-            state.sessions = VecDeque::new();
+        let sessions = &mut state.lanes[lane as usize];
+        let count = limit.min(sessions.len());
+        let taken = sessions.drain(..count).collect();
+        if sessions.is_empty() {
+            *sessions = VecDeque::new();
         }
-        sessions
+        taken
     }
 
-    /// Returns the number of queued sessions.
-    pub fn len(&self) -> usize {
-        self.0.lock().sessions.len()
+    /// Returns the number of sessions in a lane.
+    pub fn count(&self, lane: Lane) -> usize {
+        self.0.lock().lanes[lane as usize].len()
     }
 
     /// Returns true if no session is queued.
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.0.lock().lanes.iter().all(VecDeque::is_empty)
     }
 
-    /// Returns true if a session has freed so much that its ack floor update should not be delayed.
-    pub fn is_urgent(&self) -> bool {
-        self.0.lock().is_urgent
-    }
-
-    /// Adds `session`, and marks the queue as urgent if `is_urgent` is true. A caller whose session is queued
-    /// already passes `None`, to change only the urgency. Wakes the hub if the queue has become non-empty
-    /// or urgent.
-    fn push(&self, session: Option<Offset>, is_urgent: bool) {
+    /// Adds `session` to a lane. Wakes the hub if that was empty.
+    fn push(&self, lane: Lane, session: Offset) {
         let mut state = self.0.lock();
-        let is_first = session.is_some() && state.sessions.is_empty();
-        state.sessions.extend(session);
-        let should_notify = is_first || (is_urgent && !state.is_urgent);
-        state.is_urgent |= is_urgent;
-        if should_notify {
+        let sessions = &mut state.lanes[lane as usize];
+        sessions.push_back(session);
+        if sessions.len() == 1 {
             state.is_notified = true;
             if let Some(waker) = state.hub_waker.take() {
                 waker.wake();
@@ -109,9 +110,8 @@ pub struct AckFloorTracker {
     /// The offset of the session's `Opened` record, and its hub's queue. `None` for a session that is not
     /// reliable: it gets no redelivery, so it needs no ack floor in the log.
     queue: Option<(Offset, Arc<AckFloorQueue>)>,
-    /// True while the session is in the hub's queue.
-    is_queued: bool,
-    is_urgent: bool,
+    /// For each `Lane`, true while the session is in it.
+    is_queued: [bool; 2],
     /// The number of messages freed since the last update. An update is needed whenever this is above 0, so
     /// `on_update_lost` adds 1 to force one.
     messages: u32,
@@ -145,43 +145,40 @@ impl AckFloorTracker {
         }
         self.messages = saturating_sum(self.messages, messages);
         self.bytes = saturating_sum(self.bytes, bytes);
+        self.enqueue(Lane::Regular);
         let is_urgent = self.messages as usize > limits.messages_max / URGENT_LIMIT_DIVISOR
             || self.bytes as usize > limits.bytes_max / URGENT_LIMIT_DIVISOR;
-        self.enqueue(is_urgent);
+        if is_urgent {
+            self.enqueue(Lane::Urgent);
+        }
     }
 
-    /// Resets the counters and the urgent flag. Returns true if an update is needed: a message was freed
+    /// Resets the counters. Returns true if an update is needed: a message was freed
     /// since the last update, or that update may have been lost.
     pub fn take_pending(&mut self) -> bool {
-        self.is_urgent = false;
         self.bytes = 0;
         std::mem::take(&mut self.messages) > 0
     }
 
-    /// Notes that the hub has removed the session from its queue.
-    pub fn on_dequeued(&mut self) {
-        self.is_queued = false;
+    /// Notes that the hub has removed the session from a lane of its queue.
+    pub fn on_dequeued(&mut self, lane: Lane) {
+        self.is_queued[lane as usize] = false;
     }
 
     /// Queues the session again, because its last ack floor update may not have reached the log.
     pub fn on_update_lost(&mut self) {
         self.messages = self.messages.saturating_add(1);
-        self.enqueue(false);
+        self.enqueue(Lane::Regular);
     }
 
-    /// Adds the session to the hub's queue unless it is there already, and marks the queue as urgent if the
-    /// session's update has just become urgent (`is_urgent`). Does nothing if the tracker has no queue.
-    fn enqueue(&mut self, is_urgent: bool) {
-        let Some((session, queue)) = &self.queue else {
-            return;
-        };
-        if !self.is_queued {
-            queue.push(Some(*session), is_urgent);
-        } else if is_urgent && !self.is_urgent {
-            queue.push(None, true);
+    /// Adds the session to a lane unless it is there already. Does nothing if the tracker has no queue.
+    fn enqueue(&mut self, lane: Lane) {
+        if let Some((session, queue)) = &self.queue
+            && !self.is_queued[lane as usize]
+        {
+            self.is_queued[lane as usize] = true;
+            queue.push(lane, *session);
         }
-        self.is_queued = true;
-        self.is_urgent |= is_urgent;
     }
 }
 
@@ -215,39 +212,40 @@ mod tests {
         assert!(!was_notified(&queue));
         (0..3).for_each(|_| tracker.on_freed(1, 10, &LIMITS));
         assert!(was_notified(&queue) && !was_notified(&queue));
-        assert_eq!(queue.take(9), [Offset(7)]);
-        tracker.on_dequeued();
+        assert_eq!(queue.take(Lane::Regular, 9), [Offset(7)]);
+        tracker.on_dequeued(Lane::Regular);
         assert!(tracker.take_pending() && !tracker.take_pending());
         tracker.on_freed(1, 10, &LIMITS);
-        assert_eq!(queue.take(9), [Offset(7)]);
+        assert_eq!(queue.take(Lane::Regular, 9), [Offset(7)]);
     }
 
     #[test]
     fn freeing_more_than_a_quarter_of_a_limit_is_urgent() {
         let (queue, mut tracker) = queue_and_tracker();
         tracker.on_freed(10, 1_000, &LIMITS);
-        assert!(was_notified(&queue) && !queue.is_urgent());
+        assert!(was_notified(&queue) && queue.count(Lane::Urgent) == 0);
         tracker.on_freed(1, 0, &LIMITS);
-        assert!(was_notified(&queue) && queue.is_urgent());
+        assert!(was_notified(&queue) && queue.count(Lane::Urgent) == 1);
         tracker.on_freed(1, 0, &LIMITS);
         assert!(!was_notified(&queue), "said already");
         tracker.take_pending();
-        queue.take(1);
-        tracker.on_dequeued();
+        assert_eq!(queue.take(Lane::Urgent, 9), [Offset(7)]);
+        tracker.on_dequeued(Lane::Urgent);
         tracker.on_expired(1_000);
         tracker.on_freed(1, 1, &LIMITS);
-        assert!(queue.is_urgent(), "what has expired counts");
+        assert_eq!(queue.count(Lane::Urgent), 1, "what has expired counts");
+        assert_eq!(queue.count(Lane::Regular), 1);
     }
 
     #[test]
     fn a_lost_update_queues_the_session_again() {
         let (queue, mut tracker) = queue_and_tracker();
         tracker.on_freed(5, 5, &LIMITS);
-        queue.take(1);
-        tracker.on_dequeued();
+        queue.take(Lane::Regular, 1);
+        tracker.on_dequeued(Lane::Regular);
         assert!(tracker.take_pending());
         tracker.on_update_lost();
-        assert_eq!(queue.take(1), [Offset(7)]);
+        assert_eq!(queue.take(Lane::Regular, 1), [Offset(7)]);
         assert!(tracker.take_pending());
     }
 
@@ -260,7 +258,7 @@ mod tests {
         sessions
             .iter_mut()
             .for_each(|tracker| tracker.on_freed(1, 1, &LIMITS));
-        assert_eq!(queue.take(2), [Offset(0), Offset(1)]);
-        assert_eq!(queue.len(), 3);
+        assert_eq!(queue.take(Lane::Regular, 2), [Offset(0), Offset(1)]);
+        assert_eq!(queue.count(Lane::Regular), 3);
     }
 }

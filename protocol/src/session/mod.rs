@@ -22,7 +22,7 @@ mod requests;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub use ack_floor::{AckFloorQueue, AckFloorTracker};
+pub use ack_floor::{AckFloorQueue, AckFloorTracker, Lane};
 pub use events::SessionEvents;
 pub use limits::{OutboxLimits, RequestLimits};
 pub use memberships::{
@@ -35,8 +35,8 @@ pub use memory::{
 };
 pub use outbox::{
     AttachId, BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, ClientState, CloseRequest,
-    DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, Ping, SentItem,
-    SessionCounters, SessionTotals, SharedMessage, SharedOutbox, TransmitStatus,
+    DELIVERY_BYTES, DeliveryObserver, FIRST_ACK_WAIT_MS, OBSERVED_DELIVERIES_MAX, Outbox, Ping,
+    SentItem, SessionCounters, SessionTotals, SharedMessage, SharedOutbox, TransmitStatus,
 };
 pub use permissions::{GroupPattern, PermissionError, Permissions, permission_entry_bytes};
 pub use rates::{Backlog, Bucket, RATE_WAIT_MS_MAX, Rate, RateLimits, Throttle, UserRates};

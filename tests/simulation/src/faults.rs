@@ -9,7 +9,7 @@ use crate::network::{Conn, Upgrade};
 use crate::world::{Event, World};
 
 /// A sequence ack sent this long before a crash must be in the log. This allows one second until the ack
-/// floor is written, plus the delays of the network, the hub and the log.
+/// floor of a small hub is written, plus the delays of the network, the hub and the log.
 const CRASH_ACK_MS: u64 = 2_000;
 /// The same for a graceful shutdown. The ack only has to reach the gateway, possibly in several fragments.
 const STOP_ACK_MS: u64 = 400;

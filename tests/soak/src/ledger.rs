@@ -19,7 +19,8 @@ use std::time::Duration;
 use oncewire_protocol::wire::SequenceId;
 use tokio::time::Instant;
 
-/// The maximum delay before a sequence ack is recorded as an ack floor, plus a margin for rounding.
+/// The maximum delay before a sequence ack is recorded as an ack floor, plus a margin for rounding. It is longer
+/// only in a hub with more than 100,000 sessions (R14), which no soak has.
 const ACK_FLOOR_DELAY: Duration = Duration::from_millis(1_100);
 /// The age at which an ack is expected to survive a kill, unless the machine is overloaded.
 const DURABLE_ACK_AGE: Duration = Duration::from_secs(2);

@@ -11,6 +11,9 @@ use crate::session::{OutboxLimits, Pool, RequestLimits};
 pub struct HubConfig {
     /// Limits on each session's outbox.
     pub outbox: OutboxLimits,
+    /// The number of sessions above which the hub writes their ack floors less often than once a second, so that
+    /// it writes about this many a second. Tests lower it.
+    pub ack_floors_per_second: u64,
     /// Limits on each socket's pending requests, and on the replies that wait to be sent to it.
     pub requests: RequestLimits,
     /// The number of executed ack ids that a new session remembers.
@@ -56,6 +59,7 @@ impl Default for HubConfig {
                 messages_max: 30_000,
                 bytes_max: 32 << 20,
             },
+            ack_floors_per_second: 100_000,
             requests: RequestLimits {
                 requests_max: 1024,
                 request_bytes_max: 4 << 20,

@@ -1,6 +1,8 @@
 //! The types and limits of features that are part of the public interface of `hub`.
 
-pub use super::ack_floor::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX};
+pub use super::ack_floor::{
+    ACK_FLOOR_DELAY_MS, ACK_FLOOR_DELAY_MS_MAX, ACK_FLOORS_PER_RECORD_MAX, ack_floor_delay_ms,
+};
 pub use super::history::buffers::{HISTORY_MESSAGE_BYTES, HistorySize, HistoryView};
 pub use super::history::listing::{
     Cursor, HistoryPage, PAGE_BYTES_MAX, PAGE_SCAN_BYTES_MAX, PageError, PageReader, PageStart,

@@ -30,7 +30,8 @@ use crate::log::{
     Proposer, Record, RewindError, Time, TokenStamp,
 };
 use crate::session::{
-    Account, MemoryBudget, Outbox, Principal, RateLimits, SharedMessage, SharedOutbox, UserRates,
+    Account, DELIVERY_BYTES, MemoryBudget, Outbox, Principal, RateLimits, SharedMessage,
+    SharedOutbox, UserRates,
 };
 use crate::wire::{GroupName, RewindOutcome, SequenceId};
 
@@ -296,6 +297,8 @@ pub struct Effects {
     /// Sessions whose outbox may be over its limits. The live side decides whether they end (R5).
     pub overflowed: Vec<SessionKey>,
     pub stats: Stats,
+    /// The memory that all deliveries so far would take if none were freed, in bytes. A shared message counts once.
+    pub delivered_bytes: u64,
     /// While this is set, a fan-out adds its message to the burst instead of to the members' outboxes.
     pub burst: Option<OpenBurst>,
 }
@@ -311,6 +314,7 @@ impl Effects {
         self.stats
             .outgoing
             .add(socket_count, socket_count * message.content_bytes());
+        self.delivered_bytes += message.message_bytes() as u64;
     }
 
     /// Ends the open burst, if any, and adds it to the outbox of each member of its group but the publisher.
@@ -329,6 +333,9 @@ impl Effects {
             socket_count * burst.messages().len(),
             socket_count * burst.content_bytes(),
         );
+        for message in burst.messages() {
+            self.delivered_bytes += message.message_bytes() as u64;
+        }
     }
 
     /// Calls `deliver` on each outbox, and collects the writers to wake and the outboxes that overflow. Returns the
@@ -340,6 +347,7 @@ impl Effects {
     ) -> usize {
         let mut socket_count = 0;
         for (key, outbox) in outboxes {
+            self.delivered_bytes += DELIVERY_BYTES as u64;
             let mut outbox = outbox.lock();
             socket_count += usize::from(outbox.is_attached());
             let was_over_limits = outbox.is_over_limits();
@@ -389,6 +397,8 @@ pub struct LiveContext<'a> {
     /// Sessions whose outbox may be over its limits.
     pub overflowed: &'a mut Vec<SessionKey>,
     pub stats: &'a mut Stats,
+    /// See [`Effects::delivered_bytes`].
+    pub delivered_bytes: u64,
 }
 
 /// The optional fields of a proposed record.

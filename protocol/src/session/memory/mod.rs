@@ -188,6 +188,13 @@ impl MemoryBudget {
         self.state_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the bytes that the process may still use before it starts to evict sessions.
+    pub fn free_bytes(&self) -> usize {
+        let thresholds = self.thresholds();
+        let pressure = self.pressure(thresholds);
+        thresholds.budget_bytes.saturating_sub(pressure)
+    }
+
     /// Returns the bytes of all partially received messages in the process.
     pub fn partial_message_bytes(&self) -> usize {
         self.process.partial_bytes.load(Ordering::Relaxed)

@@ -16,6 +16,9 @@ use crate::wire::SequenceId;
 /// would take the process far past its memory budget before eviction could react.
 const DOUBLING_RUNS_MAX: usize = 256;
 
+/// The memory that one delivery, of a message or of a burst, takes in an outbox, in bytes.
+pub const DELIVERY_BYTES: usize = size_of::<Run>();
+
 /// An unacknowledged message.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Entry<'a> {

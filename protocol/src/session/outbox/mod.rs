@@ -41,7 +41,9 @@ use std::task::Waker;
 
 use parking_lot::Mutex;
 
-use super::{AckFloorTracker, MemoryBudget, MemoryCharge, OutboxLimits, RequestLimits, Usage};
+use super::{
+    AckFloorTracker, Lane, MemoryBudget, MemoryCharge, OutboxLimits, RequestLimits, Usage,
+};
 use crate::log::SequenceIdGenerator;
 use crate::wire::{SequenceId, Subprotocol};
 use counts::Departures;
@@ -49,6 +51,7 @@ use entries::{Entries, Removed};
 use resume_check::ResumeCheck;
 use socket::Socket;
 
+pub use entries::DELIVERY_BYTES;
 pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
 pub use ping::Ping;
 pub use resume_check::FIRST_ACK_WAIT_MS;
@@ -228,12 +231,12 @@ impl Outbox {
     }
 
     /// Takes the pending ack floor update, if any, for an `Acked` record. Call it right after removing the
-    /// session from the hub's `AckFloorQueue`, which lists the sessions that need an update.
+    /// session from `lane` of the hub's `AckFloorQueue`, which lists the sessions that need an update.
     ///
     /// Unlike `take_ack_floor`, this returns the floor even if messages have expired unsent. So the caller
     /// must put their number, `counts().expired`, into the record too.
-    pub fn take_queued_ack_floor(&mut self) -> Option<SequenceId> {
-        self.ack_floor_tracker.on_dequeued();
+    pub fn take_queued_ack_floor(&mut self, lane: Lane) -> Option<SequenceId> {
+        self.ack_floor_tracker.on_dequeued(lane);
         self.departures.has_unlogged_expiry = false;
         self.take_ack_floor()
     }

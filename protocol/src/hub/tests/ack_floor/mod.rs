@@ -1,5 +1,7 @@
 //! R14: sequence acks are recorded in the log, so a restart does not redeliver acknowledged messages.
 
+mod large_hubs;
+
 use super::harness::*;
 use crate::hub::{ACK_FLOOR_DELAY_MS, ACK_FLOORS_PER_RECORD_MAX, HubConfig, Input, OpenError};
 use crate::log::FailureCertainty::{Definite, Indefinite};
