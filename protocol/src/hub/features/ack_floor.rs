@@ -26,6 +26,7 @@ use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::state::context::{ApplyContext, Change, LiveContext};
 use crate::hub::state::session::{Phase, Session};
+use crate::hub::state::table::PREFETCH_OUTBOXES;
 use crate::log::{AckFloor, AckRecord, Body, Offset, Record, Time};
 use crate::session::{AckFloorQueue, AckFloorTracker, Lane, MemoryBudget};
 
@@ -52,9 +53,14 @@ pub fn ack_floor_delay_ms(config: &HubConfig, sessions: usize) -> u64 {
 /// each session's count of expired messages for the delivery audit. The record carries that count because
 /// only the session's holder sees a message expire.
 pub fn apply(ctx: &mut ApplyContext, ack_floors: &[AckFloor]) {
-    for ack_floor in ack_floors {
-        if let Some(session) = ctx.sessions.find_by_opened_offset(ack_floor.session) {
-            let mut outbox = session.outbox.lock();
+    for batch in ack_floors.chunks(PREFETCH_OUTBOXES) {
+        let offsets = batch.iter().map(|ack_floor| ack_floor.session);
+        let outboxes = ctx.sessions.outboxes_by_opened_offset(offsets);
+        for (ack_floor, outbox) in batch.iter().zip(outboxes) {
+            let Some(outbox) = outbox else {
+                continue;
+            };
+            let mut outbox = outbox.lock();
             outbox.acknowledge(ack_floor.sequence_id);
             outbox.on_expiry_logged(ack_floor.expired);
         }

@@ -32,8 +32,8 @@ use crate::wire::{ConnectionId, GroupName, Metadata, UserId};
 pub const INDEXING_STEPS: usize = 50;
 /// The cost of delivering a message to one session, in the scheduler's steps.
 pub const DELIVERY_STEPS: usize = 5;
-/// The number of outboxes that a fan-out prefetches into the CPU cache at a time.
-const PREFETCH_OUTBOXES: usize = 32;
+/// The number of outboxes that are prefetched into the CPU cache at a time.
+pub const PREFETCH_OUTBOXES: usize = 32;
 
 /// A group's members, in the order in which a fan-out delivers a message to them all. Each entry has the
 /// outbox, so a fan-out needs no session lookup.
@@ -474,6 +474,22 @@ impl UncoveredSessions<'_> {
     /// Returns the reliable session whose `Opened` record is at `offset`.
     pub fn find_by_opened_offset(&mut self, offset: Offset) -> Option<SessionMut<'_>> {
         self.get(*self.table.indexes.by_opened_offset.get(&offset)?)
+    }
+
+    /// Returns the prefetched outboxes of the uncovered, reliable sessions whose `Opened` records are at the first
+    /// `PREFETCH_OUTBOXES` of `offsets`. An offset without such a session gets `None`.
+    pub fn outboxes_by_opened_offset(
+        &self,
+        offsets: impl Iterator<Item = Offset>,
+    ) -> [Option<&SharedOutbox>; PREFETCH_OUTBOXES] {
+        // Each loop's cache misses are independent, so the CPU waits for them in parallel.
+        let mut keys = [None; PREFETCH_OUTBOXES];
+        for (key, offset) in keys.iter_mut().zip(offsets) {
+            *key = self.table.indexes.by_opened_offset.get(&offset);
+        }
+        let outboxes = keys.map(|key| Some(&self.peek(*key?)?.outbox));
+        prefetch(outboxes.into_iter().flatten());
+        outboxes
     }
 
     /// Creates the session of an `Opened` record, with `boot` as its holder and owner. Returns `None` if the
