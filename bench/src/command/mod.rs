@@ -5,6 +5,7 @@ pub mod cluster;
 pub mod exactly_once;
 pub mod fanout;
 pub mod floods;
+pub mod fold;
 pub mod growth;
 pub mod idle_memory;
 pub mod ordered;
