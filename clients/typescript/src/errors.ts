@@ -1,4 +1,5 @@
 const REFUSED = Symbol.for("oncewire-client.RefusedError");
+const UNKNOWN = Symbol.for("oncewire-client.OutcomeUnknownError");
 
 /**
  * The gateway refused a request, or would have refused it, or has ended a
@@ -37,10 +38,35 @@ export class RefusedError extends Error {
 }
 
 /**
+ * The request may or may not have taken effect. Repeat it only with a message
+ * id.
+ *
+ * The client gets this if the gateway answers `AlreadyUsed`: it has executed a
+ * request with the same ack id, too long ago to tell which. `Hub` gets it if no
+ * retry got a response, and the request may then still take effect.
+ */
+export class OutcomeUnknownError extends Error {
+  override readonly name: string = "OutcomeUnknownError";
+  /** `AlreadyUsed`, if that was the gateway's answer. */
+  declare readonly code?: string;
+
+  /** `oncewire-client/server` has its own copy of this class. */
+  static override [Symbol.hasInstance](value: any): boolean {
+    if (this === OutcomeUnknownError) return value?.[UNKNOWN] === true;
+    return super[Symbol.hasInstance](value);
+  }
+
+  constructor(message?: string, options?: { cause?: unknown }) {
+    super(message, options);
+    Object.defineProperty(this, UNKNOWN, { value: true });
+  }
+}
+
+/**
  * The session ended after the request was sent and before its outcome arrived.
  * It may or may not have taken effect.
  */
-export class SessionLostError extends Error {
+export class SessionLostError extends OutcomeUnknownError {
   override readonly name = "SessionLostError";
 
   constructor() {

@@ -1,7 +1,7 @@
 /** A job, and the lease that keeps it from going to other workers. */
 import { checkOptions } from "./arguments.js";
 import { deferred, ignore, within } from "./async.js";
-import { ClosedError, RefusedError, SessionLostError } from "./errors.js";
+import { ClosedError, OutcomeUnknownError, RefusedError } from "./errors.js";
 import type { MessageFrame, Response, Settlement, Upstream } from "./frames.js";
 import { abortWith, fromUtf8, toUtf8 } from "./host.js";
 import type { Envelope } from "./inbox.js";
@@ -423,7 +423,7 @@ export class Lease {
       } catch (error) {
         // A lease outlives its session. A renewal that follows the job's own
         // settlement is refused, which means nothing.
-        if (error instanceof SessionLostError) continue;
+        if (error instanceof OutcomeUnknownError) continue;
         if (!this.#settling) this.end(error);
         return;
       }

@@ -17,8 +17,10 @@ import {
   type Rewind,
   type StoredReader,
 } from "./reader.js";
-import type { Request, Requests } from "./requests.js";
+import { failureOf, type Request, type Requests } from "./requests.js";
 import { check } from "./validation.js";
+
+type JoinError = Error & { code?: string; position?: string };
 
 export const MEMBERSHIP_KEY_PREFIX = "membership/";
 const PROGRESS_KEY_PREFIX = "progress/";
@@ -304,8 +306,7 @@ export class Membership {
       this.#metadata = optionsOf(request).metadata ?? this.#metadata;
       if (join) this.#onAccepted(request, join, response, receivedId);
     } else if (join && join.reader.state !== "closed") {
-      const { name, message } = response.error;
-      const error = new RefusedError(name, message ?? "", response.position);
+      const error = failureOf(response.error, response.position);
       if (request.isRejoin) this.#onRejoinRefused(request, join.reader, error);
       else this.#onJoinRefused(request, join.reader, error);
     }
@@ -361,7 +362,7 @@ export class Membership {
     }
   }
 
-  #onJoinRefused(request: Request, reader: Reader, error: RefusedError): void {
+  #onJoinRefused(request: Request, reader: Reader, error: JoinError): void {
     if (!reader.isHandle) {
       const wasMember = this.#isForMessages || reader.cursor.progress;
       if (!wasMember) this.#resetMessages();
@@ -385,11 +386,7 @@ export class Membership {
    * Asks for less: first for what is still kept, then for no earlier messages,
    * and then as for a group without history.
    */
-  #onRejoinRefused(
-    request: Request,
-    reader: Reader,
-    error: RefusedError,
-  ): void {
+  #onRejoinRefused(request: Request, reader: Reader, error: JoinError): void {
     if (!reader.isHandle && this.#isLeaving()) return;
     this.#noteGap(reader);
 

@@ -4,7 +4,11 @@
  * the gateway executes it once.
  */
 import { backoff, type Deferred, deferred, ignore } from "./async.js";
-import { RefusedError, SessionLostError } from "./errors.js";
+import {
+  OutcomeUnknownError,
+  RefusedError,
+  SessionLostError,
+} from "./errors.js";
 import { Expiry } from "./expiry.js";
 import type { Response, Upstream } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
@@ -311,10 +315,10 @@ export class Requests {
       if (name === "TooManyRequests") request.copies--;
       return this.retry(request);
     }
-    // An earlier attempt at the same input has succeeded, with other outputs.
+    // An earlier attempt at the same input has succeeded, whatever its outputs.
+    const isUsed = name === "PayloadMismatch" || name === "AlreadyUsed";
     const isDuplicate =
-      name === "Duplicate" ||
-      (name === "PayloadMismatch" && ackId >= INPUT_ACK_ID_BASE);
+      name === "Duplicate" || (isUsed && ackId >= INPUT_ACK_ID_BASE);
     const outcome = isDuplicate
       ? { ...response, error: undefined, duplicate: true }
       : response;
@@ -357,9 +361,7 @@ export class Requests {
     if (!this.#retryTimer && !request.isUrgent) this.#retries = 0;
     const { error } = response;
     if (error) {
-      request.result.reject(
-        new RefusedError(error.name, error.message ?? "", response.position),
-      );
+      request.result.reject(failureOf(error, response.position));
     } else {
       if (request.state !== undefined) {
         this.#journal.set(STATE_KEY, request.state);
@@ -714,6 +716,16 @@ export class Requests {
     request.copies++;
     this.#owner.send(request.frame, isRepeat);
   }
+}
+
+/** Returns the error for a response that is not a success. */
+export function failureOf(
+  { name, message = "" }: NonNullable<Response["error"]>,
+  position?: string,
+): RefusedError | OutcomeUnknownError {
+  if (name !== "AlreadyUsed") return new RefusedError(name, message, position);
+  const error = new OutcomeUnknownError(`${name}: ${message}`);
+  return Object.assign(error, { code: name });
 }
 
 function isExpired({ countdown, expiry }: Request): boolean {

@@ -10,6 +10,7 @@ import { reasonOf } from "./host.js";
 import type { Journal, Stored } from "./journal.js";
 import { type Payload, toContent } from "./payload.js";
 import {
+  failureOf,
   type Request,
   type Requests,
   startedStreamOf,
@@ -155,7 +156,7 @@ export class Streams {
     if (id === undefined) return;
     this.#starting.delete(id);
     if (error) {
-      this.#close(id, new RefusedError(error.name, error.message ?? ""));
+      this.#close(id, failureOf(error));
     } else if (this.#opening.has(id)) {
       // A repeated start is answered with the stream's state.
       this.#send(frame);

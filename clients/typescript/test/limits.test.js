@@ -6,8 +6,12 @@ import { test } from "node:test";
 import {
   memoryStore,
   OncewireClient,
+  OutcomeUnknownError,
   OutstandingLimitError,
+  RefusedError,
+  SessionLostError,
 } from "oncewire-client";
+import { OutcomeUnknownError as ServerCopy } from "oncewire-client/server";
 import { WebSocketServer } from "ws";
 
 import { clientOf, collect, next, numbers, until } from "./support/scene.js";
@@ -95,6 +99,49 @@ test("at maxOutstanding, publish waits and tryPublish fails", async (t) => {
       () => new OncewireClient({ getUrl() {}, maxOutstanding }),
       TypeError,
     );
+});
+
+test("AlreadyUsed is an unknown outcome, and the request is never sent again", async (t) => {
+  const { client, peer, publish } = await setUp(t);
+  const calls = [
+    client.publish("g", { text: "plain" }),
+    client.publish("h", { text: "value" }, { latest: true }),
+    client.join("g"),
+  ].map((call) => call.catch((error) => error));
+  await until("the requests", () => peer.frames.length === 3);
+  for (const ackId of peer.ackIds()) peer.ack(ackId, "AlreadyUsed");
+  for (const error of await Promise.all(calls)) {
+    assert.equal(error.code, "AlreadyUsed");
+    const classes = [
+      OutcomeUnknownError,
+      ServerCopy,
+      SessionLostError,
+      RefusedError,
+    ];
+    assert.deepEqual(
+      classes.map((type) => error instanceof type),
+      [true, true, false, false],
+    );
+  }
+  assert.ok(new SessionLostError() instanceof OutcomeUnknownError);
+  peer.socket.close(1008);
+  await until("a new session", () => client.events.connected.length === 2);
+  void publish("last");
+  await until("the last", () => peer.frames.at(-1).data === "last");
+  assert.deepEqual(peer.ackIds(), [1, 2, 3, 4]);
+});
+
+test("AlreadyUsed for a transaction means that its input is done", async (t) => {
+  const { client, peer } = await setUp(t, { acknowledge: "processed" });
+  peer.deliver(1);
+  const input = await next(client.messages());
+  const committed = client.transaction((transaction) => {
+    transaction.publish("out", { text: "" });
+    transaction.processed(input);
+  });
+  await until("the transaction", () => peer.ackIds().length === 1);
+  peer.ack(peer.ackIds()[0], "AlreadyUsed");
+  assert.equal((await committed).duplicate, true);
 });
 
 test("a refused value keeps its time to live, and holds up only publishes", async (t) => {

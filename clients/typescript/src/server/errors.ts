@@ -9,14 +9,6 @@ export class UnavailableError extends Error {
   override readonly name = "UnavailableError";
 }
 
-/**
- * The request was sent, but no retry got a response. It may have taken effect,
- * or may still. Repeat it only with a message id.
- */
-export class OutcomeUnknownError extends Error {
-  override readonly name = "OutcomeUnknownError";
-}
-
 /** The code of a response that comes from elsewhere, such as a proxy. */
 export const NOT_A_GATEWAY = "NotAGateway";
 

@@ -1,15 +1,10 @@
 /** Signs, sends and retries the requests to one hub. */
 import { backoff, deferred, within } from "../async.js";
-import type { RefusedError } from "../errors.js";
+import { OutcomeUnknownError, type RefusedError } from "../errors.js";
 import { randomId } from "../host.js";
 import { isText } from "../validation.js";
 import { Access } from "./access.js";
-import {
-  NOT_A_GATEWAY,
-  OutcomeUnknownError,
-  refusalOf,
-  UnavailableError,
-} from "./errors.js";
+import { NOT_A_GATEWAY, refusalOf, UnavailableError } from "./errors.js";
 
 const TOKEN_SECONDS = 60;
 
