@@ -230,6 +230,7 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
     session
         .local
         .reconnect_loop
+        .get_or_insert_default()
         .on_resume(ctx.now, first_unacked_id);
     session.on_resume(ctx.now, ctx.rate_limits);
     routes::on_resumed(ctx, key, token, options);
@@ -380,9 +381,8 @@ fn on_detached(ctx: &mut LiveContext, key: SessionKey, is_closed_by_client: bool
         .lock()
         .first_unacknowledged()
         .map(|(id, _)| id);
-    session
-        .local
-        .reconnect_loop
-        .on_disconnect(ctx.now, is_closed_by_client, first_unacked_id);
+    if let Some(detector) = &mut session.local.reconnect_loop {
+        detector.on_disconnect(ctx.now, is_closed_by_client, first_unacked_id);
+    }
     session.on_detach(ctx.now);
 }

@@ -24,9 +24,8 @@ const STABLE_SOCKET_MS: u64 = 1_000;
 #[derive(Debug, Default)]
 pub struct ReconnectLoopDetector {
     resumes_without_progress: u32,
-    /// The current socket, if it resumed with unacknowledged messages. Boxed, because it is `None` for most
-    /// sessions.
-    socket: Option<Box<ResumedSocket>>,
+    /// The current socket, if it resumed with unacknowledged messages.
+    socket: Option<ResumedSocket>,
 }
 
 /// A socket that resumed the session while messages were unacknowledged.
@@ -40,13 +39,10 @@ impl ReconnectLoopDetector {
     /// Records that a socket has resumed the session. `first_unacknowledged` is the id of the oldest message
     /// in the outbox, if any.
     pub fn on_resume(&mut self, now: Time, first_unacknowledged: Option<SequenceId>) {
-        let resumed_socket = |first_unacknowledged| {
-            Box::new(ResumedSocket {
-                resumed_at: now,
-                first_unacknowledged,
-            })
-        };
-        self.socket = first_unacknowledged.map(resumed_socket);
+        self.socket = first_unacknowledged.map(|first_unacknowledged| ResumedSocket {
+            resumed_at: now,
+            first_unacknowledged,
+        });
     }
 
     /// Records that the socket was closed or lost. The resume counts as making no progress if the client

@@ -36,8 +36,8 @@ pub struct SessionFeatures {
     /// streams. `None` once the message is sent or can no longer be needed.
     pub resume_token: Option<Box<ReconnectionToken>>,
     /// The time from which the session counts as away. Set while it is unreachable and not away yet, if the
-    /// hub has presence rules and this boot is responsible for the session (R5).
-    pub away_at: Option<Time>,
+    /// hub has presence rules and this boot is responsible for the session (R5). Boxed, because that is rare.
+    pub away_at: Option<Box<Time>>,
     /// True while this boot has an `Away` record in flight for the session.
     pub is_reporting_away: bool,
     /// True if a `subscribe` request on the current socket has made the session a worker. When that socket

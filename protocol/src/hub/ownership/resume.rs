@@ -177,7 +177,8 @@ fn check_token(
 /// earlier resumes. Extends the session's retention by the delay.
 fn check_backoff(ctx: &mut LiveContext, key: SessionKey) -> Result<(), OpenError> {
     let session = &mut ctx.sessions[key];
-    let Some((delay_ms, is_first)) = session.local.reconnect_loop.resume_delay() else {
+    let detector = session.local.reconnect_loop.as_ref();
+    let Some((delay_ms, is_first)) = detector.and_then(|detector| detector.resume_delay()) else {
         return Ok(());
     };
     let bytes = session

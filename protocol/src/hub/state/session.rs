@@ -83,8 +83,9 @@ pub struct LocalState {
     /// only an end that is due to expiry. Otherwise a client that keeps moving between gateways could escape
     /// eviction and hold any amount of memory.
     pub was_end_cancelled: bool,
-    /// Detects a reconnect loop: a client that keeps resuming without acknowledging any message.
-    pub reconnect_loop: ReconnectLoopDetector,
+    /// Detects a reconnect loop: a client that keeps resuming without acknowledging any message. Created by the
+    /// first resume.
+    pub reconnect_loop: Option<Box<ReconnectLoopDetector>>,
     /// True if the hub limits the sessions per user, and this session counts against that limit.
     pub counts_against_user_limit: bool,
     pub fold_cost: FoldCost,

@@ -73,7 +73,8 @@ impl AwayReporter {
             let Some(session) = ctx.sessions.get(key) else {
                 continue;
             };
-            let is_due = session.features.away_at.is_some_and(|time| time <= ctx.now);
+            let away_at = session.features.away_at.as_deref();
+            let is_due = away_at.is_some_and(|time| *time <= ctx.now);
             if !is_due || !may_report(ctx, session) || !is_watched(ctx, session) {
                 continue;
             }
@@ -101,8 +102,8 @@ pub fn review(ctx: &mut LiveContext, key: SessionKey) {
         && (is_silent || session.identity.subprotocol.is_reliable())
         && ctx.role.is_responsible_for(session)
         && !ctx.state.rules.current().presence.is_empty();
-    let deadline = match session.features.away_at {
-        Some(deadline) => deadline.max(ctx.now),
+    let deadline = match session.features.away_at.as_deref() {
+        Some(deadline) => ctx.now.max(*deadline),
         None => ctx.now.plus_ms(AWAY_AFTER_MS),
     };
     set_deadline(ctx, key, needs_timer.then_some(deadline));
@@ -112,15 +113,16 @@ pub fn review(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Cancels the timer of a session that has ended, or whose deadline changes.
-pub fn cancel_timer(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Time>) {
+pub fn cancel_timer(ctx: &mut LiveContext, key: SessionKey, deadline: Option<&Time>) {
     if let Some(deadline) = deadline {
-        ctx.timers.cancel(deadline, timer(key));
+        ctx.timers.cancel(*deadline, timer(key));
     }
 }
 
 fn set_deadline(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Time>) {
-    let previous = std::mem::replace(&mut ctx.sessions[key].features.away_at, deadline);
-    cancel_timer(ctx, key, previous);
+    let away_at = &mut ctx.sessions[key].features.away_at;
+    let previous = std::mem::replace(away_at, deadline.map(Box::new));
+    cancel_timer(ctx, key, previous.as_deref());
     if let Some(deadline) = deadline {
         ctx.timers.set(deadline, timer(key));
     }

@@ -147,7 +147,7 @@ impl Feature for Presence {
     #[inline]
     fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
         if let Change::Ended(ended) = change {
-            away::cancel_timer(ctx, ended.key, ended.session.features.away_at);
+            away::cancel_timer(ctx, ended.key, ended.session.features.away_at.as_deref());
         } else if let Change::BootsChanged { .. } = change
             && !ctx.role.leads(ctx.state)
         {
