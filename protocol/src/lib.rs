@@ -124,6 +124,10 @@
 //! Later publishes are refused until the failed publishes have been retried or have timed out. A duplicate
 //! request waits for the outcome of the original. The set of pending requests outlives the socket.
 //!
+//! An executed ack id is not executed again while the session's ack window has it. A repeat gets `Duplicate` only if the
+//! id's fingerprint shows the same content, and `AlreadyUsed` once that is gone. The holder decides when fingerprints
+//! expire, and logs it. That never changes whether an id counts as executed.
+//!
 //! At any offset, a session has only one owner. The owner releases the session only when its batch and the
 //! records of its invocations are resolved. The next gateway becomes the owner only after that release, or
 //! once the previous owner is gone.

@@ -543,6 +543,7 @@ fn ack_error() -> impl Strategy<Value = AckError> {
         ErrorName::Forbidden,
         ErrorName::InternalServerError,
         ErrorName::PayloadMismatch,
+        ErrorName::AlreadyUsed,
         ErrorName::BadRequest,
         ErrorName::Stale,
         ErrorName::NotFound,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use oncewire_protocol::hub::HubConfig;
+use oncewire_protocol::hub::{FingerprintLimits, HubConfig};
 use oncewire_protocol::session::RequestLimits;
 
 /// The fixed limits. Users can't change them, but tests that run a gateway in their own process lower them.
@@ -18,9 +18,11 @@ pub struct Limits {
     pub sockets_max: Option<usize>,
     /// The limits on a socket's pending requests and replies.
     pub requests: RequestLimits,
-    /// The number of executed ack ids that a session remembers. It must be at least `requests.requests_max`,
+    /// The number of entries for a session's executed ack ids. It must be at least `requests.requests_max`,
     /// because a request and its duplicate can be that many requests apart.
     pub ack_window_ids: u32,
+    /// The executed ack ids that keep their fingerprints.
+    pub fingerprints: FingerprintLimits,
     /// The maximum number of groups that a client may join. The application may add it to twice as many.
     pub groups_per_session_max: usize,
     /// Replaces the value that `Config::request_id_window` derives.
@@ -37,6 +39,7 @@ impl Default for Limits {
             sockets_max: None,
             requests: hub.requests,
             ack_window_ids: hub.ack_window_ids,
+            fingerprints: hub.fingerprints,
             groups_per_session_max: hub.groups_per_session_max,
             request_id_window: None,
         }

@@ -353,6 +353,7 @@ fn hub_config(config: &Config, name: &HubName) -> HubConfig {
         },
         requests: config.limits.requests,
         ack_window_ids: config.limits.ack_window_ids,
+        fingerprints: config.limits.fingerprints,
         session_retention_seconds: saturating_u32(hub_config.session_retention_seconds),
         sessions_max: config.sessions_max.unwrap_or(usize::MAX),
         sessions_per_user_max: config.sessions_per_user_max,

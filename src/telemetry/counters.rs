@@ -156,6 +156,8 @@ label_values! {
         Duplicate = "duplicate",
         /// The ack id or the message id was already used for a different request.
         PayloadMismatch = "payload_mismatch",
+        /// The ack id was used too long ago to tell for which request.
+        AlreadyUsed = "already_used",
         /// The client lacks a permission.
         Forbidden = "forbidden",
         /// The publisher's producer epoch is not the current one.

@@ -1,6 +1,9 @@
 //! Publisher acks: a request is executed at most once per ack id.
 
+use std::time::Duration;
+
 use oncewire::engine::Action;
+use oncewire_protocol::hub::FingerprintLimits;
 use oncewire_protocol::log::Permission;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName};
 use serde_json::json;
@@ -168,6 +171,35 @@ async fn the_ack_id_window_drops_the_oldest() {
         .request_refused(publish("g", 2, "x"), "Duplicate")
         .await;
     socket.request_ok(publish("g", 1, "x")).await;
+}
+
+#[tokio::test]
+async fn an_ack_id_whose_fingerprint_has_expired_is_already_used() {
+    let limits = FingerprintLimits {
+        newest: 1,
+        age_ms: 8,
+    };
+    let gateway = Gateway::with(|config| config.limits.fingerprints = limits).await;
+    let mut subscriber = gateway.session(RELIABLE, &Token::bare().group("g")).await;
+    let mut socket = gateway.reliable("p").await;
+    socket.request_ok(publish("g", 1, "a")).await;
+    socket.request_ok(publish("g", 3, "c")).await;
+    with_timeout(async {
+        while socket.request_ack(publish("g", 1, "a")).await["error"]["name"] == "Duplicate" {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    for text in ["a", "other"] {
+        socket
+            .request_refused(publish("g", 1, text), "AlreadyUsed")
+            .await;
+    }
+    socket
+        .request_refused(publish("g", 3, "c"), "Duplicate")
+        .await;
+    socket.request_ok(publish("g", 2, "b")).await;
+    assert_eq!(subscriber.drain().await.len(), 3);
 }
 
 #[tokio::test]

@@ -59,7 +59,7 @@ mod tests;
 
 pub use apply::scheduler::FOLD_STEPS_MAX;
 pub use apply::trace::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
-pub use base::config::HubConfig;
+pub use base::config::{FingerprintLimits, HubConfig};
 pub use base::holder_counts::HolderCounts;
 pub use base::ids::{AppendId, CommandId, OpenId, SessionKey};
 pub use base::retry_order::{RETRIES_MAX, RETRY_WAIT_MS, STRICT_RETRY_WAIT_MS};

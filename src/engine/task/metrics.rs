@@ -250,6 +250,7 @@ fn ack_result(error: ErrorName) -> AckResult {
     match error {
         ErrorName::Duplicate => AckResult::Duplicate,
         ErrorName::PayloadMismatch => AckResult::PayloadMismatch,
+        ErrorName::AlreadyUsed => AckResult::AlreadyUsed,
         ErrorName::Forbidden => AckResult::Forbidden,
         ErrorName::TooManyRequests => AckResult::TooManyRequests,
         ErrorName::BadRequest | ErrorName::NotFound | ErrorName::StreamNotFound => {

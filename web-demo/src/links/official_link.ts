@@ -9,7 +9,7 @@ import { observe } from "./observed_socket.js";
 import { OrderedOutbox, PublishRefusedError } from "./ordered_outbox.js";
 
 /** Ack errors for which a retry would not help. */
-const FINAL_REFUSALS = ["Forbidden", "PayloadMismatch"];
+const FINAL_REFUSALS = ["AlreadyUsed", "Forbidden", "PayloadMismatch"];
 
 let linkCount = 0;
 

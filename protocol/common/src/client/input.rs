@@ -188,7 +188,7 @@ pub enum Outcome {
         /// The gateway's error.
         error: AckError,
         /// True if the request may have been executed anyway: it was sent more than once, and the gateway has
-        /// not answered every copy.
+        /// not answered every copy, or the error is `AlreadyUsed`.
         may_have_happened: bool,
     },
     /// The request was sent one or more times, and the gateway did not answer every copy. It may or may not

@@ -385,7 +385,7 @@ impl Client {
             return;
         };
         pending.unacked_copies = pending.unacked_copies.saturating_sub(1);
-        let may_have_happened = pending.unacked_copies > 0;
+        let has_unacked_copy = pending.unacked_copies > 0;
         let outcome = match error {
             None => Outcome::Done,
             Some(error) if error.name == ErrorName::Duplicate => Outcome::Duplicate,
@@ -402,8 +402,8 @@ impl Client {
                     return;
                 }
                 Outcome::Refused {
+                    may_have_happened: has_unacked_copy || error.name == ErrorName::AlreadyUsed,
                     error,
-                    may_have_happened,
                 }
             }
         };

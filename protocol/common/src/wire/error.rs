@@ -17,6 +17,9 @@ pub enum ErrorName {
     /// not executed. An Oncewire extension: `Duplicate` would make the client believe that this request had
     /// succeeded.
     PayloadMismatch,
+    /// A request was executed with this ack id, too long ago to tell whether it had the same content. Nothing was
+    /// executed now, and a retry gets the same error. An Oncewire extension.
+    AlreadyUsed,
     /// The request is not supported, or exceeds a limit.
     BadRequest,
     /// An Oncewire extension, for a request that has reached one of these limits:
@@ -65,6 +68,7 @@ impl ErrorName {
             Self::Forbidden => "Forbidden",
             Self::InternalServerError => "InternalServerError",
             Self::PayloadMismatch => "PayloadMismatch",
+            Self::AlreadyUsed => "AlreadyUsed",
             Self::BadRequest => "BadRequest",
             Self::TooManyRequests => "TooManyRequests",
             Self::Stale => "Stale",
@@ -86,6 +90,7 @@ impl ErrorName {
             Self::Duplicate,
             Self::Forbidden,
             Self::PayloadMismatch,
+            Self::AlreadyUsed,
             Self::BadRequest,
             Self::TooManyRequests,
             Self::Stale,

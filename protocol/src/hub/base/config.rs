@@ -16,8 +16,10 @@ pub struct HubConfig {
     pub ack_floors_per_second: u64,
     /// Limits on each socket's pending requests, and on the replies that wait to be sent to it.
     pub requests: RequestLimits,
-    /// The number of executed ack ids that a new session remembers.
+    /// The number of entries for a new session's executed ack ids. Each is one id, or a range of them.
     pub ack_window_ids: u32,
+    /// The executed ack ids that keep their fingerprints.
+    pub fingerprints: FingerprintLimits,
     /// The time that a new session waits for its client after losing its socket, in seconds.
     pub session_retention_seconds: u32,
     /// A shorter retention, in seconds, for a client that has sent a close frame without a close code. Such a
@@ -52,6 +54,16 @@ pub struct HubConfig {
     pub response_bytes_max: usize,
 }
 
+/// An ack id keeps its fingerprint while either limit covers it, and the session's ack window has room. Without one,
+/// a request with that id gets `AlreadyUsed`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FingerprintLimits {
+    /// The number of a session's newest ids that keep theirs at any age.
+    pub newest: u64,
+    /// The age up to which an id keeps it, in milliseconds. Time that the session is away does not count.
+    pub age_ms: u64,
+}
+
 impl Default for HubConfig {
     fn default() -> Self {
         Self {
@@ -66,6 +78,10 @@ impl Default for HubConfig {
                 reply_bytes_max: 64 << 10,
             },
             ack_window_ids: 10_000,
+            fingerprints: FingerprintLimits {
+                newest: 64,
+                age_ms: 120_000,
+            },
             session_retention_seconds: 60,
             retention_after_close_seconds: 10,
             sessions_max: usize::MAX,

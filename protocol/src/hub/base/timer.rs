@@ -38,6 +38,8 @@ pub enum FeatureTimer {
     AckFloors,
     /// A session has been unreachable for long enough to be away.
     Away(SessionKey),
+    /// A WebSocket ping is due, whose pong lets the fingerprints of a session's ack ids age.
+    Fingerprints(SessionKey),
     /// A message in a group's history may have reached its maximum age, and be due for pruning.
     History,
     /// A stream of the application may have been idle for too long.

@@ -18,6 +18,7 @@ pub mod audit;
 pub mod dedup;
 mod definitions;
 pub mod exports;
+pub mod fingerprints;
 pub mod history;
 pub mod hooks;
 pub mod invocations;
@@ -167,6 +168,7 @@ features! {
     history { state: History, live: HistoryUpkeep, }
     producers { state: Producers, }
     retry_guard { live: GuardUpkeep, }
+    fingerprints { live: FingerprintUpkeep, }
     streams { state: OpenStreams, live: StreamEnds, }
     invocations {}
     transactions {}

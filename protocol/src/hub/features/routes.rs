@@ -8,8 +8,8 @@ use std::task::Waker;
 use super::history::check::RewindCheck;
 use super::history::{positions, rewind};
 use super::{
-    Features, HubState, ack_floor, invocations, presence, reports, retry_guard, streams,
-    subscriptions, tokens, transactions, webhooks,
+    Features, HubState, ack_floor, fingerprints, invocations, presence, reports, retry_guard,
+    streams, subscriptions, tokens, transactions, webhooks,
 };
 use crate::hub::base::ids::{AppendId, SessionKey};
 use crate::hub::base::proposals::FeaturePurpose;
@@ -59,7 +59,8 @@ impl Features {
             }
             Body::Ack(AckRecord::Acked { ack_floors }) => ack_floor::apply(ctx, ack_floors),
             Body::Ack(AckRecord::Report(report)) => {
-                retry_guard::apply_confirmations(ctx, &report.confirmations)
+                retry_guard::apply_confirmations(ctx, &report.confirmations);
+                fingerprints::apply(ctx, &report.expiries);
             }
             Body::Subscription(record) => subscriptions::deliver(ctx, record),
             Body::Configured(_) => self.presence.apply_configured(ctx),
@@ -148,9 +149,13 @@ impl Features {
         match input {
             Input::Pong(handle, ping) => {
                 retry_guard::on_pong(ctx, handle, ping);
+                fingerprints::on_pong(ctx, handle, ping);
                 self.streams.on_pong(ctx, handle, ping);
             }
-            Input::SilenceChanged(key) => presence::away::review(ctx, key),
+            Input::SilenceChanged(key) => {
+                presence::away::review(ctx, key);
+                fingerprints::review(ctx, key);
+            }
             Input::Pull(request) => self.subscriptions.pulls.start(ctx, *request),
             Input::CancelPull(id) => self.subscriptions.pulls.end_wait(ctx, id),
             Input::Read(read) => self.subscriptions.on_read(ctx, *read),
@@ -193,6 +198,7 @@ impl Features {
         match timer {
             FeatureTimer::AckFloors => self.ack_floor.on_timer(ctx),
             FeatureTimer::Away(key) => self.presence.away.on_timer(ctx, key),
+            FeatureTimer::Fingerprints(key) => fingerprints::on_timer(ctx, key),
             FeatureTimer::History => self.history.on_timer(ctx),
             FeatureTimer::IdleStreams => self.streams.end_idle_streams(ctx),
             FeatureTimer::Lists(principal) => self.presence.on_timer(ctx, principal),
@@ -284,6 +290,7 @@ pub fn prepare_renewal(
 /// Called when any socket has been attached.
 pub fn on_attached(ctx: &mut LiveContext, key: SessionKey) {
     presence::away::review(ctx, key);
+    fingerprints::review(ctx, key);
 }
 
 /// Follows `on_attached` if the socket has resumed the session with `token`.
@@ -336,6 +343,7 @@ pub fn before_releases(ctx: &mut LiveContext) {
 /// Called when a session has a new holder or owner.
 pub fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
     presence::away::review(ctx, key);
+    fingerprints::review(ctx, key);
     subscriptions::on_ownership_changed(ctx, key);
     streams::run_due_work(ctx, key);
     invocations::start_waiting(ctx, key);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::fingerprints::FingerprintAges;
 use super::history::receipts::Receipts;
 use super::invocations::session::Invocations;
 use super::retry_guard::session::RetryGuard;
@@ -28,6 +29,8 @@ pub struct SessionFeatures {
     pub invocations: Option<Box<Invocations>>,
     /// The requests that the client may retry under a new ack id.
     pub retry_guard: RetryGuard,
+    /// Set while this gateway holds the session, and some fingerprints of its ack ids have yet to expire.
+    pub fingerprint_ages: Option<Box<FingerprintAges>>,
     /// The session's state for its streams. Created by the first stream request.
     pub streams: Option<Box<SessionStreams>>,
     /// The token with which the current socket resumed the session, kept for a second `Connected` message.
@@ -57,9 +60,11 @@ impl SessionFeatures {
         named_groups_bytes(&opened.groups)
     }
 
-    /// Takes the features' state out of a session's checkpoint. `find` returns the messages that it refers to.
+    /// Takes the features' state out of a session's checkpoint. `ack_window` has the session's executed ack ids,
+    /// and `find` returns the messages that it refers to.
     pub fn restore(
         stored: &mut SessionCheckpoint,
+        ack_window: &AckWindow,
         find: impl Fn(MessageRef) -> Option<Arc<SharedMessage>>,
     ) -> Self {
         let responses = stored
@@ -71,7 +76,7 @@ impl SessionFeatures {
         let token = TokenState::restore(&stored.identity, std::mem::take(&mut stored.token));
         Self {
             token: Box::new(token),
-            receipts: Receipts::restore(std::mem::take(&mut stored.receipts)),
+            receipts: Receipts::restore(std::mem::take(&mut stored.receipts), ack_window),
             invocations: has_invocations
                 .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
             retry_guard: RetryGuard::restore(std::mem::take(&mut stored.unconfirmed)),
@@ -107,6 +112,9 @@ impl SessionFeatures {
         }
         if let Some(invocations) = &self.invocations {
             bytes += invocations.memory_bytes();
+        }
+        if let Some(ages) = &self.fingerprint_ages {
+            bytes += ages.memory_bytes();
         }
         if let Some(streams) = &self.streams {
             bytes += streams.memory_bytes();

@@ -11,7 +11,9 @@
 //! the applied records, not the earlier ones of the batch.
 
 use super::order;
-use crate::hub::features::{history, retry_guard, streams, subscriptions, transactions};
+use crate::hub::features::{
+    fingerprints, history, retry_guard, streams, subscriptions, transactions,
+};
 use crate::hub::state::batch::{Batch, Refusal};
 use crate::log::{
     AckKey, Body, Fingerprint, MessageRecord, Permission, Published, SessionRecord, Time,
@@ -165,6 +167,7 @@ fn answer_repeat(
     }
     if reused.is_some() {
         retry_guard::on_resent(batch, ack);
+        fingerprints::on_resent(batch.session, ack.ack_id);
         return reused;
     }
     retry_guard::suppress_retry(batch, request, ack, arrived_at)
@@ -172,10 +175,14 @@ fn answer_repeat(
 
 /// Returns the slot of a request whose ack id was used before:
 ///
-/// * If the id was executed, an error ack: `Duplicate` if the content is the same, and `PayloadMismatch` if not.
+/// * If the id was executed, an error ack: `Duplicate` if the content is the same, `PayloadMismatch` if not, and
+///   `AlreadyUsed` if neither the ack window nor the retry guard has the fingerprint that would tell.
 /// * If an earlier record of this batch has the id, `Slot::Duplicate`, which waits for the outcome of that record.
 fn check_ack_id(batch: &Batch, ack: AckKey) -> Option<Slot> {
-    let status = batch.session.ack_window.lookup(ack.ack_id, ack.fingerprint);
+    let mut status = batch.session.ack_window.lookup(ack.ack_id, ack.fingerprint);
+    if status == AckIdStatus::AlreadyUsed && retry_guard::is_suspect(batch, ack) {
+        status = AckIdStatus::Duplicate;
+    }
     if status != AckIdStatus::New {
         let error = reused_ack_id_error(ack.ack_id, status);
         return Some(Slot::Response(Some(Downstream::error_ack(

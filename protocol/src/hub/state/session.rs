@@ -38,7 +38,7 @@ pub struct Session {
     pub groups: Memberships,
     /// True if the session's watchers know it as away, according to its `Away` records.
     pub is_away: bool,
-    /// The ack ids of recently executed requests, for detecting duplicates.
+    /// The ack ids of executed requests, for detecting duplicates.
     pub ack_window: AckWindow,
     /// The time for which the session survives without a socket, in seconds.
     pub retention_seconds: u32,
@@ -272,6 +272,7 @@ impl Session {
         } else {
             counts.acknowledged += omitted;
         }
+        let (older_acks, executed_acks) = self.ack_window.to_checkpoint();
         let mut checkpoint = SessionCheckpoint {
             identity: self.identity.clone(),
             join_leave: self.permissions.to_checkpoint(Permission::JoinLeaveGroup),
@@ -281,7 +282,8 @@ impl Session {
             member_metadata: self.groups.all_metadata(),
             is_away: self.is_away,
             ack_window_size: u32::try_from(self.ack_window.capacity()).unwrap_or(u32::MAX),
-            executed_acks: self.ack_window.iter().collect(),
+            executed_acks,
+            older_acks,
             retention_seconds: self.retention_seconds,
             unacknowledged,
             sequence_ids: if is_reliable {
@@ -321,7 +323,12 @@ impl Session {
         request_limits: RequestLimits,
         budget: &Arc<MemoryBudget>,
     ) -> Self {
-        let features = SessionFeatures::restore(&mut stored, &find);
+        let ack_window = AckWindow::restore(
+            stored.ack_window_size as usize,
+            std::mem::take(&mut stored.older_acks),
+            &stored.executed_acks,
+        );
+        let features = SessionFeatures::restore(&mut stored, &ack_window, &find);
         let SessionCheckpoint {
             identity,
             groups,
@@ -363,7 +370,7 @@ impl Session {
             ),
             groups,
             is_away: stored.is_away,
-            ack_window: AckWindow::restore(stored.ack_window_size as usize, &stored.executed_acks),
+            ack_window,
             requests: RequestQueue::default(),
             outbox: Arc::new(Mutex::new(outbox)),
             retention_seconds,

@@ -287,6 +287,7 @@ fn damaged_counts_do_not_overflow() {
 
     let (key, time) = world.hub.proposer.next_key(world.now, None);
     let body = Body::Ack(AckRecord::Report(Report {
+        expiries: Vec::new(),
         suppressed: u64::MAX,
         confirmations: Vec::new(),
     }));

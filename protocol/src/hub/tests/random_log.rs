@@ -12,8 +12,8 @@ use super::harness::{group, id_rules, text_payload};
 use crate::filter::Filter;
 use crate::log::{
     AckFloor, AckKey, AckRecord, Audience, Body, BootId, CommandRecord, Configured, Confirmation,
-    EndReason, Fingerprint, HandlerReply, HandlerState, IdempotencyKey, Invoked, Key,
-    MessageRecord, Offset, Opened, Permission, Producer, ProducerEpoch, Proposer, Published,
+    EndReason, Fingerprint, FingerprintExpiry, HandlerReply, HandlerState, IdempotencyKey, Invoked,
+    Key, MessageRecord, Offset, Opened, Permission, Producer, ProducerEpoch, Proposer, Published,
     Record, Refusal, Report, RequestDigest, Rules, Selection, Sent, SessionIdentity, SessionRecord,
     Stream, StreamChange, Streamed, Time, Transaction, TransactionItem, WebhookRecord,
 };
@@ -734,6 +734,10 @@ impl LogWriter {
                 Body::Ack(AckRecord::Report(Report {
                     suppressed: n % 3,
                     confirmations,
+                    expiries: vec![FingerprintExpiry {
+                        connection_id: ConnectionId::new(name),
+                        before: n % 5,
+                    }],
                 }))
             }
         }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use minicbor::{Decode, Encode};
 
 use super::{
-    CheckpointError, DeliveryCounts, MessageRef, ReceiptsCheckpoint, TokenCheckpoint, decode_part,
-    encode_part,
+    CheckpointError, DeliveryCounts, MessageRef, OlderAcks, ReceiptsCheckpoint, TokenCheckpoint,
+    decode_part, encode_part,
 };
 use crate::cbor;
 use crate::log::{
@@ -53,10 +53,10 @@ pub struct SessionCheckpoint {
     /// The groups that the session is in, sorted.
     #[n(4)]
     pub groups: Vec<GroupName>,
-    /// The maximum number of executed ack ids that the session remembers.
+    /// The maximum number of entries in `executed_acks` and `older_acks` together.
     #[n(5)]
     pub ack_window_size: u32,
-    /// The ack ids of the executed requests, oldest first, each with a fingerprint of its request's content.
+    /// The ack ids of the recently executed requests, oldest first, each with a fingerprint of its content.
     /// They are remembered in order to recognise duplicates.
     #[cbor(n(6), with = "cbor::deltas")]
     pub executed_acks: Vec<AckKey>,
@@ -125,6 +125,9 @@ pub struct SessionCheckpoint {
     /// True if the session is away.
     #[n(25)]
     pub is_away: bool,
+    /// The ack ids that were executed before those in `executed_acks`.
+    #[n(26)]
+    pub older_acks: OlderAcks,
 }
 
 impl SessionCheckpoint {
@@ -145,7 +148,8 @@ impl SessionCheckpoint {
 
     /// Checks that the fields are consistent with each other.
     fn validate(&self) -> Result<(), CheckpointError> {
-        if self.executed_acks.len() > self.ack_window_size as usize {
+        let ack_entries = self.executed_acks.len() + self.older_acks.ranges.len();
+        if ack_entries > self.ack_window_size as usize || !self.older_acks.is_valid() {
             return Err(CheckpointError::Invalid("ack window"));
         }
         if ![0, self.unacknowledged.len()].contains(&self.has_revision.len()) {

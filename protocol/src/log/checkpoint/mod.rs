@@ -26,6 +26,7 @@ mod definitions;
 mod history;
 mod hub;
 mod message;
+mod older_acks;
 mod receipts;
 mod requests;
 mod retained_log;
@@ -45,6 +46,7 @@ pub use history::{
 };
 pub use hub::{AppliedAppends, HubCheckpoint, NodeCheckpoint, Resignation, RulesCheckpoint};
 pub use message::MessageCheckpoint;
+pub use older_acks::{AckRange, OlderAcks};
 pub use receipts::{Receipt, ReceiptsCheckpoint};
 pub use requests::{
     REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange,

@@ -20,7 +20,7 @@ pub struct Receipt {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ReceiptsCheckpoint {
     /// The receipts of requests with an ack id. Each is paired with the index of that id in
-    /// `SessionCheckpoint::executed_acks`, the session's list of remembered ack ids.
+    /// `SessionCheckpoint::executed_acks`, the session's ack ids that have a fingerprint.
     #[n(0)]
     pub acks: Vec<(u64, Receipt)>,
     /// The receipts of joins without an ack id.

@@ -23,8 +23,8 @@ pub enum AckRecord {
         #[cbor(decode_with = "decode_list")]
         ack_floors: Vec<AckFloor>,
     },
-    /// A gateway logs facts that only it has seen: the requests whose acks have reached their clients, and
-    /// the number of duplicate requests that it has answered without appending a record.
+    /// A gateway logs facts that only it has seen: the requests whose acks have reached their clients, the
+    /// fingerprints that have expired, and the number of duplicate requests that it has answered without a record.
     #[n(1)]
     Report(#[n(0)] Report),
     /// The retry guard has recognised a request as a retry under a new ack id. The request is not executed
@@ -55,9 +55,7 @@ impl AckRecord {
     pub(super) fn size(&self) -> Size {
         match self {
             Self::Acked { ack_floors } => ack_floors_size(ack_floors),
-            Self::Report(report) => {
-                Size::default().add_field(size_of_val(report.confirmations.as_slice()))
-            }
+            Self::Report(report) => report.size(),
             Self::RetrySuppressed { connection_id, .. } => Size::of(connection_id.as_str()),
         }
     }

@@ -141,7 +141,7 @@ impl Fingerprint {
         }
     }
 
-    pub(in crate::log) fn from_stored(stored: u64) -> Self {
+    pub(crate) fn from_stored(stored: u64) -> Self {
         Self(stored)
     }
 

@@ -63,7 +63,7 @@ pub use presence::{
 pub use producer::{Producer, ProducerEpoch, ProducerName};
 pub(super) use queued_message::ITEM_BYTES;
 pub use queued_message::{MessageKey, QueuedMessage};
-pub use report::{Confirmation, Report};
+pub use report::{Confirmation, FingerprintExpiry, Report};
 pub use rewind::{RewindPlan, RewindStart};
 pub use rules::{
     Configured, HistoryRule, LogRetention, MESSAGE_ID_KEY, MessageIdRules, PRESENCE_SUFFIX,

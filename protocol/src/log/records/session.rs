@@ -187,7 +187,7 @@ pub struct Opened {
     /// The session's initial groups.
     #[n(2)]
     pub groups: Vec<GroupName>,
-    /// The maximum number of executed ack ids that the session remembers.
+    /// The maximum number of entries for the session's executed ack ids. Each is one id, or a range of them.
     #[n(3)]
     pub ack_window_size: u32,
     /// The time that the session waits for its client while it has no socket, in seconds.

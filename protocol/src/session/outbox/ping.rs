@@ -1,5 +1,6 @@
 //! The WebSocket pings with which the gateway learns that replies have reached the client. They confirm acks,
-//! for the retry guard, and the `streamClosed` messages that tell a publisher that its stream has ended.
+//! for the retry guard and the expiry of fingerprints, and the `streamClosed` messages that tell a publisher that
+//! its stream has ended.
 
 use crate::log::{Offset, Time};
 
@@ -9,7 +10,7 @@ use crate::log::{Offset, Time};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ping {
     /// A log offset. The pong confirms the acks of the socket's requests whose records are at or before it.
-    /// It is 0 if the ping only confirms `streamClosed` messages.
+    /// It is 0 unless the retry guard has sent the ping.
     pub through: Offset,
     /// The time at which the ping was queued.
     pub sent_at: Time,

@@ -266,8 +266,8 @@ impl Throttle {
     }
 
     /// Returns the response to a delayed request that will not be executed, or `None` if it expects none. The
-    /// error is `TooManyRequests`, unless the request's ack id is in `window`. Then it is `Duplicate`, or
-    /// `PayloadMismatch` if the request differs from the one that was executed with that id.
+    /// error is `TooManyRequests`, unless the request's ack id is in `window`. Then it is the error
+    /// for a reused ack id.
     pub fn refusal(request: &Request, window: &AckWindow) -> Option<Downstream> {
         let message = "The client sends faster than it may. The request was not executed.";
         let error = AckError::new(ErrorName::TooManyRequests, message);

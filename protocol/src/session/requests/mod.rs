@@ -18,8 +18,10 @@
 //! response. Invocations are not ordered relative to other requests, so they wait in a queue of their own and
 //! never enter a batch.
 
+mod ack_ranges;
 mod ack_window;
 mod builder;
+mod fingerprints;
 mod load;
 mod rejection;
 #[cfg(test)]
@@ -27,6 +29,7 @@ mod tests;
 
 pub use ack_window::{AckIdStatus, AckWindow};
 pub use builder::BatchBuilder;
+pub use fingerprints::{Fingerprints, spare_entries};
 pub use load::{FoldCost, Load, LoadShare};
 pub use rejection::Rejection;
 
@@ -488,6 +491,12 @@ pub fn reused_ack_id_error(ack_id: AckId, status: AckIdStatus) -> AckError {
             name: ErrorName::PayloadMismatch,
             message: format!(
                 "Another request was already executed with ack id {ack_id}; this one was not."
+            ),
+        },
+        AckIdStatus::AlreadyUsed => AckError {
+            name: ErrorName::AlreadyUsed,
+            message: format!(
+                "A request was executed with ack id {ack_id}, too long ago to tell if it was this one."
             ),
         },
         AckIdStatus::New => append_failed_error(),

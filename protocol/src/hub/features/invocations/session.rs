@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::log::{AckKey, MessageRef};
-use crate::session::{AckIdStatus, AckWindow, SharedMessage};
+use crate::session::{Fingerprints, SharedMessage};
 
 /// The maximum number of executed invocation ids that a session remembers. The fold's result depends on this
 /// limit and on the two below, so none of the three may change within a record version.
@@ -48,8 +48,9 @@ pub struct RunningInvocation {
 /// id in place of an ack id.
 #[derive(Debug)]
 pub struct Invocations {
-    /// The keys of the latest `INVOCATION_IDS_MAX` executed invocations.
-    executed: AckWindow,
+    /// The keys of the latest `INVOCATION_IDS_MAX` executed invocations. Their fingerprints never expire:
+    /// a client may ask for a response again at any time, and hashes form no ranges.
+    executed: Fingerprints,
     /// The responses by the hash of their invocation id, oldest first.
     responses: VecDeque<(u64, ResponseBody)>,
     response_bytes: usize,
@@ -71,7 +72,7 @@ impl Invocations {
     /// Restores the state from a checkpoint. Both lists are ordered oldest first.
     pub fn restore(executed: &[AckKey], responses: VecDeque<(u64, ResponseBody)>) -> Self {
         let response_bytes = responses.iter().map(|(_, body)| content_bytes(body)).sum();
-        let executed = AckWindow::restore(INVOCATION_IDS_MAX, executed);
+        let executed = Fingerprints::restore(INVOCATION_IDS_MAX, 0, executed);
         Self {
             executed,
             responses,
@@ -120,15 +121,13 @@ impl Invocations {
 
     /// Looks up an invocation among those that have been executed.
     pub fn look_up(&self, key: AckKey) -> InvocationStatus {
-        match self.executed.lookup(key.ack_id, key.fingerprint) {
-            AckIdStatus::New => InvocationStatus::New,
-            AckIdStatus::Mismatch => InvocationStatus::Mismatch,
-            AckIdStatus::Duplicate => {
-                match self.responses.iter().rfind(|(id, _)| *id == key.ack_id) {
-                    Some((_, body)) => InvocationStatus::Answered(body.clone()),
-                    None => InvocationStatus::NotKept,
-                }
-            }
+        match self.executed.get(key.ack_id) {
+            None => InvocationStatus::New,
+            Some(fingerprint) if fingerprint != key.fingerprint => InvocationStatus::Mismatch,
+            Some(_) => match self.responses.iter().rfind(|(id, _)| *id == key.ack_id) {
+                Some((_, body)) => InvocationStatus::Answered(body.clone()),
+                None => InvocationStatus::NotKept,
+            },
         }
     }
 

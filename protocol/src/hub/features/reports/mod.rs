@@ -1,14 +1,14 @@
 //! Writes `Report` records, which log the facts that only this gateway has seen: confirmations (ranges of
-//! requests whose acks have reached the client, so that the retry guard may forget them), and the number of
-//! duplicates that were answered without a record. No request waits for a report, so the facts are collected
-//! for a while first.
+//! requests whose acks have reached the client, so that the retry guard may forget them), the fingerprints that have
+//! expired, and the number of duplicates that were answered without a record. No request waits for a report, so the
+//! facts are collected for a while first.
 
 pub mod pending;
 
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::state::context::LiveContext;
-use crate::log::{AckRecord, Body, Confirmation};
+use crate::log::{AckRecord, Body, Confirmation, FingerprintExpiry};
 use pending::in_flight;
 
 /// The time for which facts are collected, in milliseconds. A crash loses the facts that have not been
@@ -16,6 +16,8 @@ use pending::in_flight;
 pub const REPORT_DELAY_MS: u64 = 500;
 /// The maximum number of confirmations in one report.
 const CONFIRMATIONS_MAX: usize = 4096;
+/// The maximum number of expiries in one report.
+const EXPIRIES_MAX: usize = 512;
 
 /// Proposes the next report once `REPORT_DELAY_MS` has passed. Restarts the timer instead if an earlier
 /// report is still in flight.
@@ -36,6 +38,15 @@ pub fn count_duplicate(ctx: &mut LiveContext) {
 pub fn add_confirmation(ctx: &mut LiveContext, confirmation: Confirmation) {
     ctx.shared.reports.next.confirmations.push(confirmation);
     if ctx.shared.reports.next.confirmations.len() >= CONFIRMATIONS_MAX {
+        flush(ctx);
+    }
+    set_timer(ctx);
+}
+
+/// Adds an expiry to the next report. A report that is full is appended at once.
+pub fn add_expiry(ctx: &mut LiveContext, expiry: FingerprintExpiry) {
+    ctx.shared.reports.next.expiries.push(expiry);
+    if ctx.shared.reports.next.expiries.len() >= EXPIRIES_MAX {
         flush(ctx);
     }
     set_timer(ctx);

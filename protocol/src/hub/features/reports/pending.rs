@@ -1,5 +1,4 @@
-//! The facts that a hub has yet to write to the log in a `Report` record: which requests' acks have reached
-//! their clients, and how many duplicate requests were answered without appending a record.
+//! The facts that a hub has yet to write to the log in a `Report` record.
 
 use crate::hub::base::proposals::Proposals;
 use crate::log::{AckRecord, Body, Report};

@@ -170,6 +170,11 @@ pub fn on_batch_begun(batch: &mut Batch) {
         .switch_socket(batch.slots.socket());
 }
 
+/// Returns true if the guard still expects a retry of the request with this ack id and fingerprint.
+pub fn is_suspect(batch: &Batch, ack: AckKey) -> bool {
+    batch.session.features.retry_guard.is_next_suspect(ack)
+}
+
 /// Notes a request that was resent under its original ack id.
 pub fn on_resent(batch: &mut Batch, ack: AckKey) {
     batch.session.features.retry_guard.on_resent(ack);

@@ -268,6 +268,13 @@ impl RetryGuard {
             .min_by_key(|(_, offset)| *offset)
     }
 
+    /// Returns true if `ack` is the oldest suspect with its fingerprint that can still be claimed.
+    pub fn is_next_suspect(&self, ack: AckKey) -> bool {
+        let Some(list) = &self.list else { return false };
+        let oldest = list.unclaimed_with(ack.fingerprint).next();
+        oldest.is_some_and(|(_, ack_id)| ack_id == ack.ack_id)
+    }
+
     /// Handles a request that was resent with its original ack id. If the original is a suspect, it can no
     /// longer be claimed: no retry under a new id will follow, so a later request with equal content is a new
     /// one.

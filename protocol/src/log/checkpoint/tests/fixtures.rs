@@ -7,10 +7,10 @@ use std::sync::Arc;
 use super::*;
 use crate::log::tests::check;
 use crate::log::{
-    DeliveryId, EndedStream, Extent, ExtentId, IssueTime, MemberState, MessageKey, OpenStream,
-    PageId, PartSet, PresenceKind, PresenceNotification, ProducerEpoch, Refusal, RememberedStream,
-    RequestDigest, Revocation, Rules, SessionToken, Stream, StreamMark, SubscriptionSettings,
-    UserHash,
+    AckRange, DeliveryId, EndedStream, Extent, ExtentId, IssueTime, MemberState, MessageKey,
+    OlderAcks, OpenStream, PageId, PartSet, PresenceKind, PresenceNotification, ProducerEpoch,
+    Refusal, RememberedStream, RequestDigest, Revocation, Rules, SessionToken, Stream, StreamMark,
+    SubscriptionSettings, UserHash,
 };
 use crate::wire::{
     Delivery, ErrorName, MessageDetail, Metadata, RewindOutcome, StreamError, StreamId,
@@ -414,8 +414,23 @@ fn session() -> SessionCheckpoint {
         groups: vec![group("lobby")],
         member_metadata: vec![(group("room"), Metadata::new([("name", "Ada")]).unwrap())],
         is_away: true,
-        ack_window_size: 3,
+        ack_window_size: 4,
         executed_acks: vec![key(5), key(4)],
+        older_acks: OlderAcks {
+            count: 300,
+            ranges: vec![
+                AckRange {
+                    first: 7,
+                    last: 200,
+                    newest: 299,
+                },
+                AckRange {
+                    first: u64::MAX,
+                    last: u64::MAX,
+                    newest: 12,
+                },
+            ],
+        },
         retention_seconds: 60,
         token: TokenCheckpoint {
             token: SessionToken {

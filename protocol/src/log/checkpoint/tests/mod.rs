@@ -188,6 +188,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     groups,
                     ack_window_size: 5,
                     executed_acks: executed.collect(),
+                    older_acks: Default::default(),
                     retention_seconds,
                     sequence_ids: SequenceIdGenerator {
                         last,
@@ -453,8 +454,19 @@ fn an_unknown_version_is_rejected() {
 #[test]
 fn inconsistent_checkpoints_are_rejected() {
     type Change = fn(&mut SessionCheckpoint);
-    let cases: [(Change, &str); 5] = [
+    let cases: [(Change, &str); 10] = [
         (|session| session.ack_window_size = 1, "ack window"),
+        (|session| session.ack_window_size = 3, "ack window"),
+        (|session| session.older_acks.count = 299, "ack window"),
+        (|session| session.older_acks.count = 1 << 63, "ack window"),
+        (
+            |session| session.older_acks.ranges[0].last = 6,
+            "ack window",
+        ),
+        (
+            |session| session.older_acks.ranges[1].first = 201,
+            "ack window",
+        ),
         (
             |session| session.has_revision = vec![true],
             "list of messages",

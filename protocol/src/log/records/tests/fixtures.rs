@@ -705,6 +705,10 @@ fn extension_records() -> Vec<(&'static str, Record)> {
             plain_record(Body::Ack(AckRecord::Report(Report {
                 suppressed: 2,
                 confirmations,
+                expiries: vec![FingerprintExpiry {
+                    connection_id: c1(),
+                    before: 300,
+                }],
             }))),
         ),
         (

@@ -85,12 +85,15 @@ fn extension_body() -> impl Strategy<Value = Body> {
             name_hash,
             is_removed
         })),
-        (any::<u64>(), vec(confirmation, 0..4)).prop_map(|(suppressed, confirmations)| {
-            Body::Ack(AckRecord::Report(Report {
-                suppressed,
-                confirmations,
-            }))
-        }),
+        (any::<u64>(), vec(confirmation, 0..4), vec(expiry(), 0..3)).prop_map(
+            |(suppressed, confirmations, expiries)| {
+                Body::Ack(AckRecord::Report(Report {
+                    suppressed,
+                    confirmations,
+                    expiries,
+                }))
+            }
+        ),
         (connection_id(), any::<u64>()).prop_map(|(connection_id, original)| {
             Body::Ack(AckRecord::RetrySuppressed {
                 connection_id,
@@ -503,4 +506,11 @@ fn any_permission() -> impl Strategy<Value = Permission> {
 
 fn reason() -> impl Strategy<Value = EndReason> {
     select(END_REASONS.to_vec())
+}
+
+fn expiry() -> impl Strategy<Value = FingerprintExpiry> {
+    (connection_id(), any::<u64>()).prop_map(|(connection_id, before)| FingerprintExpiry {
+        connection_id,
+        before,
+    })
 }
