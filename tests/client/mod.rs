@@ -34,6 +34,7 @@ mod crashes;
 mod features;
 mod guide;
 mod programs;
+mod scripted;
 mod sockets;
 mod stores;
 mod subscriptions;

@@ -323,23 +323,29 @@ impl Driver {
         let result = match outcome {
             Outcome::Done => success(false),
             Outcome::Duplicate => success(true),
-            // `PayloadMismatch` says that the ack id was already used for a different request. This ack id is
-            // derived from the transaction's input, so an earlier process has committed another transaction
-            // for the same input. The input is thus processed, and this counts as a duplicate.
+            // These errors say that a request was executed with this ack id, which is derived from the transaction's
+            // input. So a transaction for the same input has been committed, and this counts as a duplicate.
             Outcome::Refused { error, .. }
-                if has_input && error.name == ErrorName::PayloadMismatch =>
+                if has_input
+                    && matches!(
+                        error.name,
+                        ErrorName::PayloadMismatch | ErrorName::AlreadyUsed
+                    ) =>
             {
                 success(true)
             }
-            // `may_have_happened` says that the request was sent more than once, and one of the copies is
-            // unanswered. A refusal normally proves that this copy was not executed either, or the gateway
-            // would have answered `Duplicate`. The exception is `InternalServerError`, a temporary failure
-            // that says nothing about other copies. Only then is the outcome in doubt.
+            // A refusal normally proves that no unanswered copy of the request was executed either, or the gateway
+            // would have answered `Duplicate`. But `InternalServerError` says nothing about other copies, and with
+            // `AlreadyUsed` the gateway can't tell.
             Outcome::Refused {
                 error,
                 may_have_happened,
             } => {
-                let is_in_doubt = may_have_happened && error.name == ErrorName::InternalServerError;
+                let is_in_doubt = may_have_happened
+                    && matches!(
+                        error.name,
+                        ErrorName::InternalServerError | ErrorName::AlreadyUsed
+                    );
                 Err(Error::Refused {
                     name: error.name,
                     message: error.message,
