@@ -141,6 +141,12 @@ export class Requests {
   #used = { count: 0, bytes: 0 };
   /** It is 0 until the store has been read. */
   #nextId = 0;
+  /**
+   * Counts only the requests that need it, because a gap in the ack ids costs
+   * the gateway memory. It is not stored: a restart continues at `#nextId`,
+   * which is never lower.
+   */
+  #nextAckId = 0;
   #isAttached = false;
   #retryTimer: ReturnType<typeof setTimeout> | undefined;
   #retries = 0;
@@ -196,6 +202,7 @@ export class Requests {
     }
     const nextId = stored.get<number>(NEXT_ID_KEY);
     this.#nextId = nextId === undefined ? 1 : nextId + RESTART_ID_GAP;
+    this.#nextAckId = this.#nextId;
     this.#admitWaiting();
     return restored;
   }
@@ -440,7 +447,9 @@ export class Requests {
       // The new session numbers its messages anew.
       delete request.frame.sequenceId;
       if (request.phase === "waiting") continue;
-      request.frame.ackId = request.id;
+      request.frame.ackId = this.#nextAckId++;
+      this.#nextId++;
+      this.#journal.set(NEXT_ID_KEY, this.#nextId);
       this.#store(request);
     }
     return failed.filter((request) => isUnknown(request) && !request.scope);
@@ -603,7 +612,7 @@ export class Requests {
     request.id = this.#nextId++;
     if (frame.type !== "invoke" && !("streamId" in frame)) {
       frame.ackId =
-        input === undefined ? request.id : INPUT_ACK_ID_BASE + input;
+        input === undefined ? this.#nextAckId++ : INPUT_ACK_ID_BASE + input;
     }
     if (request.state !== undefined && input === undefined) {
       this.#journal.set(STATE_KEY, request.state);

@@ -144,6 +144,25 @@ test("AlreadyUsed for a transaction means that its input is done", async (t) => 
   assert.equal((await committed).duplicate, true);
 });
 
+test("requests without an ack id of the counter leave no gap in its ids", async (t) => {
+  const { client, peer, publish } = await setUp(t, {
+    acknowledge: "processed",
+  });
+  peer.deliver(1);
+  const input = await next(client.messages());
+  void publish();
+  client.invoke("quote", { text: "" }).catch(() => {});
+  client
+    .transaction((transaction) => {
+      transaction.publish("out", { text: "" });
+      transaction.processed(input);
+    })
+    .catch(() => {});
+  void publish();
+  await until("the requests", () => peer.ackIds().length === 3);
+  assert.deepEqual(peer.ackIds().sort(), [1, 2, 2 ** 52 + 1]);
+});
+
 test("a refused value keeps its time to live, and holds up only publishes", async (t) => {
   const { client, peer, publish } = await setUp(t);
   const options = { latest: true, ttlSeconds: 300 };
