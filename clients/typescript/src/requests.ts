@@ -100,6 +100,8 @@ export interface Request extends SubmitOptions {
    */
   countdown?: "running" | "fixed";
   id: number;
+  /** An ack id from the counter, until the request is first sent. */
+  unsentAckId?: number;
   bytes: number;
   result: Deferred<Response>;
   phase: "waiting" | "storing" | "ready" | "sent" | "refused" | "held";
@@ -147,6 +149,8 @@ export class Requests {
    * which is never lower.
    */
   #nextAckId = 0;
+  /** The ack ids of requests that were given up before they were sent. */
+  #freeAckIds: number[] = [];
   #isAttached = false;
   #retryTimer: ReturnType<typeof setTimeout> | undefined;
   #retries = 0;
@@ -611,8 +615,12 @@ export class Requests {
     const input = frame.type === "transaction" ? frame.sequenceId : undefined;
     request.id = this.#nextId++;
     if (frame.type !== "invoke" && !("streamId" in frame)) {
-      frame.ackId =
-        input === undefined ? this.#nextAckId++ : INPUT_ACK_ID_BASE + input;
+      if (input === undefined) {
+        frame.ackId = this.#freeAckIds.shift() ?? this.#nextAckId++;
+        request.unsentAckId = frame.ackId;
+      } else {
+        frame.ackId = INPUT_ACK_ID_BASE + input;
+      }
     }
     if (request.state !== undefined && input === undefined) {
       this.#journal.set(STATE_KEY, request.state);
@@ -667,6 +675,7 @@ export class Requests {
     if (index < 0) return false;
     this.#outstanding.splice(index, 1);
     this.#charge(request, -1);
+    if (request.unsentAckId) this.#freeAckIds.push(request.unsentAckId);
     if (!request.scope) this.#journal.set(KEY_PREFIX + request.id, undefined);
     return true;
   }
@@ -719,6 +728,7 @@ export class Requests {
   #send(request: Request): void {
     request.expiry?.unwatch();
     request.countdown = undefined;
+    request.unsentAckId = undefined;
     request.phase = "sent";
     request.age = 0;
     const isRepeat = request.copies > 0;

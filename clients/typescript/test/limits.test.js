@@ -163,6 +163,20 @@ test("requests without an ack id of the counter leave no gap in its ids", async 
   assert.deepEqual(peer.ackIds().sort(), [1, 2, 2 ** 52 + 1]);
 });
 
+test("values that are replaced before they are sent leave no gap in the ack ids", async (t) => {
+  const { client, peer } = await setUp(t);
+  const publish = (json) =>
+    client.publish("g", { json }, { latest: true }).catch(() => {});
+  void publish(0);
+  for (const count of [1, 2, 3]) {
+    await until("the value", () => peer.ackIds().length === count);
+    numbers(5).forEach(publish);
+    peer.ack(peer.ackIds().at(-1));
+  }
+  await until("the last value", () => peer.ackIds().length === 4);
+  assert.deepEqual(peer.ackIds(), [1, 2, 3, 4]);
+});
+
 test("a refused value keeps its time to live, and holds up only publishes", async (t) => {
   const { client, peer, publish } = await setUp(t);
   const options = { latest: true, ttlSeconds: 300 };
