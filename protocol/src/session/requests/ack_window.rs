@@ -16,6 +16,9 @@ use crate::wire::AckId;
 
 /// In a full window, fingerprints make room for ranges until those have one in this many entries.
 const ENTRIES_PER_RESERVED_RANGE: usize = 100;
+/// Beyond that, fingerprints that can join a range make room, while they have more than half of the entries, and more
+/// than this number.
+const FINGERPRINTS_MIN: usize = 64;
 
 /// The result of looking up an ack id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -71,6 +74,15 @@ impl AckWindow {
         self.recent.capacity()
     }
 
+    /// Returns the number of fingerprints and ranges.
+    pub fn entry_count(&self) -> usize {
+        self.recent.len() + self.range_count()
+    }
+
+    fn range_count(&self) -> usize {
+        self.older.as_deref().map_or(0, AckRanges::len)
+    }
+
     /// Returns the approximate size in memory, in bytes.
     pub fn memory_bytes(&self) -> usize {
         self.recent.memory_bytes() + self.older.as_deref().map_or(0, AckRanges::memory_bytes)
@@ -112,8 +124,7 @@ impl AckWindow {
         if self.capacity() == 0 || self.contains(ack_id) {
             return;
         }
-        while self.recent.len() + self.older.as_deref().map_or(0, AckRanges::len) >= self.capacity()
-        {
+        while self.entry_count() >= self.capacity() {
             self.make_room();
         }
         self.recent.push(ack_id, fingerprint);
@@ -121,15 +132,26 @@ impl AckWindow {
 
     /// Forgets a range, or moves an id into one. The latter frees an entry only if the id joins an existing range.
     fn make_room(&mut self) {
-        let reserved_ranges = self.capacity() / ENTRIES_PER_RESERVED_RANGE;
+        let keeps_ranges = self.range_count() <= self.capacity() / ENTRIES_PER_RESERVED_RANGE
+            || self.can_compress_oldest();
         let older = self.older.get_or_insert_default();
-        if older.len() <= reserved_ranges
-            && let Some(oldest) = pop_oldest(&mut self.recent)
-        {
+        if keeps_ranges && let Some(oldest) = pop_oldest(&mut self.recent) {
             older.insert(oldest);
         } else {
             older.remove_oldest();
         }
+    }
+
+    /// Returns true if the window can spare its oldest fingerprint, and that id will share a range with another.
+    fn can_compress_oldest(&self) -> bool {
+        if self.recent.len() <= FINGERPRINTS_MIN.max(self.capacity() / 2) {
+            return false;
+        }
+        let Some(AckKey { ack_id, .. }) = self.recent.iter().next() else {
+            return false;
+        };
+        let neighbours = [ack_id.checked_sub(1), ack_id.checked_add(1)];
+        neighbours.into_iter().flatten().any(|id| self.contains(id))
     }
 
     /// Drops the fingerprints of the ids whose insertion number is below `before`, and frees their memory. Returns

@@ -60,6 +60,14 @@ fn a_burst_beyond_the_limit_moves_its_oldest_ids_into_ranges() {
 }
 
 #[test]
+fn a_burst_with_a_gap_in_every_hundred_ids_forgets_none() {
+    let window = window_of((0..50_000).filter(|id| id % 100 != 0));
+    for id in 0..50_000 {
+        assert_eq!(window.contains(id), id % 100 != 0, "{id}");
+    }
+}
+
+#[test]
 fn consecutive_ids_in_any_order_end_as_one_range_and_free_their_memory() {
     let orders: [fn(u64) -> u64; 4] = [
         |n| n,
@@ -135,6 +143,15 @@ impl Model {
         ranges
     }
 
+    fn can_compress_oldest(&self) -> bool {
+        if self.recent.len() <= 64.max(self.capacity / 2) {
+            return false;
+        }
+        let recent = self.recent.iter().map(|(id, _)| id);
+        let mut ids = recent.chain(self.older.keys());
+        ids.any(|id| id.abs_diff(self.recent[0].0) == 1)
+    }
+
     fn expire_oldest(&mut self) {
         let number = self.count - self.recent.len() as u64;
         self.older.insert(self.recent.remove(0).0, number);
@@ -146,7 +163,7 @@ impl Model {
             if ranges.len() + self.recent.len() < self.capacity {
                 break;
             }
-            if ranges.len() <= self.capacity / 100 {
+            if ranges.len() <= self.capacity / 100 || self.can_compress_oldest() {
                 self.expire_oldest();
                 continue;
             }
