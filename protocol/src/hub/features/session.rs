@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::fingerprints::FingerprintAges;
+use super::fingerprints::session::FingerprintAges;
 use super::history::receipts::Receipts;
 use super::invocations::session::Invocations;
 use super::retry_guard::session::RetryGuard;

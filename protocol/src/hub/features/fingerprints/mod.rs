@@ -12,8 +12,8 @@
 //!
 //! The ages are local. After a restart or a move they begin at zero, which only keeps fingerprints longer.
 
-use std::collections::VecDeque;
-use std::ops::Range;
+pub mod session;
+
 use std::sync::Arc;
 
 use super::hooks::Feature;
@@ -25,12 +25,10 @@ use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::input::SessionHandle;
 use crate::hub::state::context::{ApplyContext, LiveContext};
 use crate::hub::state::session::Session;
-use crate::log::{FingerprintExpiry, Time};
+use crate::log::FingerprintExpiry;
 use crate::session::{MemoryBudget, Ping};
 use crate::wire::AckId;
-
-/// The number of ticks after which a fingerprint expires. A busy session keeps one for up to a tick longer.
-const TICKS: u64 = 8;
+use session::{Round, TICKS};
 
 /// The hooks of the feature. Its state is in the sessions.
 #[derive(Debug)]
@@ -58,69 +56,6 @@ impl Feature for FingerprintUpkeep {
         if needs_round {
             begin_round(ctx, key);
         }
-    }
-}
-
-/// The ages of a session's fingerprints. An id is named by its insertion number in the ack window.
-#[derive(Debug, Default)]
-pub struct FingerprintAges {
-    /// The length of the rounds that have counted.
-    ticks: u64,
-    /// Oldest first, at most one for each tick.
-    cohorts: VecDeque<Cohort>,
-    /// The expiry of the ids before this one has been reported, but may not be in the log yet.
-    reported: u64,
-    /// The ids of earlier sockets that the client may still send again, if it keeps their order.
-    unrepeated: Range<u64>,
-    round: Round,
-}
-
-/// Ids whose fingerprints expire together.
-#[derive(Debug, Clone, Copy)]
-struct Cohort {
-    /// The first id that is newer than these.
-    end: u64,
-    /// The value of `FingerprintAges::ticks` at which they expire.
-    expires_at: u64,
-}
-
-#[derive(Debug, Default)]
-struct Round {
-    ticks: u64,
-    began_at: Time,
-    /// The time of the next ping. `None` while the session is away.
-    timer: Option<Time>,
-    /// True if the client has repeated a request of an earlier socket during the round. More may follow.
-    has_repeat: bool,
-}
-
-impl FingerprintAges {
-    /// Returns the approximate size in memory, in bytes.
-    pub fn memory_bytes(&self) -> usize {
-        size_of::<Self>() + self.cohorts.capacity() * size_of::<Cohort>()
-    }
-
-    /// Lets the ids before `end` age from now on, unless they do already.
-    fn add_cohort(&mut self, end: u64) {
-        let expires_at = self.ticks + TICKS;
-        match self.cohorts.back_mut() {
-            Some(newest) if newest.end == end => {}
-            Some(newest) if newest.expires_at == expires_at => newest.end = end,
-            Some(_) | None => self.cohorts.push_back(Cohort { end, expires_at }),
-        }
-    }
-
-    /// Counts the current round. Returns the end of the ids that have expired with it, or 0.
-    fn count_round(&mut self) -> u64 {
-        self.ticks += self.round.ticks;
-        let mut end = 0;
-        while let Some(oldest) = self.cohorts.front()
-            && oldest.expires_at <= self.ticks
-        {
-            end = oldest.end;
-            self.cohorts.pop_front();
-        }
-        end
     }
 }
 
@@ -223,8 +158,6 @@ pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
 
 /// Replaces the session's round. Drops the ages instead if this gateway does not hold the session, or no fingerprint
 /// can expire.
-///
-/// A busy session's round takes one tick. Any other has little to gain, so it gets a ping only when a cohort expires.
 fn begin_round(ctx: &mut LiveContext, key: SessionKey) {
     let limits = ctx.config.fingerprints;
     let Some(session) = ctx.sessions.get_mut(key) else {
@@ -243,13 +176,7 @@ fn begin_round(ctx: &mut LiveContext, key: SessionKey) {
         return;
     }
     let ages = ages.get_or_insert_default();
-    if is_busy || ages.cohorts.is_empty() {
-        ages.add_cohort(session.ack_window.insertion_numbers().end);
-    }
-    let ticks = match ages.cohorts.front() {
-        Some(oldest) if !is_busy => oldest.expires_at - ages.ticks,
-        Some(_) | None => 1,
-    };
+    let ticks = ages.plan_round(session.ack_window.insertion_numbers().end, is_busy);
     let deadline = ctx.now.plus_ms(ticks * tick_ms(limits));
     ages.round = Round {
         ticks,
