@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::{Input, REPORT_DELAY_MS};
-use crate::log::{FailureCertainty, HistoryRule, Rules};
+use crate::log::{AckRecord, Body, FailureCertainty, Fingerprint, HistoryRule, Rules};
 use crate::wire::{Subprotocol, Upstream};
 
 fn message(ack_id: u64) -> Upstream {
@@ -250,6 +250,33 @@ fn every_gateway_frees_the_memory_also_after_the_session_has_moved() {
     cluster[C].send(&ann, [message(836), message(837)]);
     let frames = cluster[C].read_frames(&ann);
     assert_eq!(frames, ["ack 836 AlreadyUsed", "ack 837 Duplicate"]);
+}
+
+#[test]
+fn a_report_is_full_at_512_expiries_or_at_50_000_entries() {
+    for (sessions, ids, expected) in [(513, 65, [512, 1]), (51, 1_000, [50, 1])] {
+        let mut world = World::new();
+        let clients: Vec<_> = (0..sessions).map(|n| world.open(&n.to_string())).collect();
+        for client in &clients {
+            let window = &mut world.hub.sessions[client.attachment.session.key].ack_window;
+            for ack_id in 1..ids {
+                window.insert(ack_id, Fingerprint::from_stored(0));
+            }
+            publish_all(&mut world, client, ids..=ids);
+        }
+        for _ in 0..9 {
+            world.wait_ms(15_000);
+            for client in &clients {
+                read_and_pong(&mut world, client);
+            }
+            world.commit_all();
+        }
+        let sizes = world.log.iter().filter_map(|record| match &record.body {
+            Body::Ack(AckRecord::Report(report)) => Some(report.expiries.len()),
+            _ => None,
+        });
+        assert_eq!(sizes.collect::<Vec<_>>(), expected);
+    }
 }
 
 #[test]

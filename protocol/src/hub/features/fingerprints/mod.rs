@@ -150,7 +150,8 @@ pub fn on_pong(ctx: &mut LiveContext, handle: SessionHandle, ping: Ping) {
                 connection_id: session.identity.connection_id.clone(),
                 before,
             };
-            reports::add_expiry(ctx, expiry);
+            let entries = session.ack_window.entry_count();
+            reports::add_expiry(ctx, expiry, entries);
         }
     }
     begin_round(ctx, key);

@@ -18,6 +18,9 @@ pub const REPORT_DELAY_MS: u64 = 500;
 const CONFIRMATIONS_MAX: usize = 4096;
 /// The maximum number of expiries in one report.
 const EXPIRIES_MAX: usize = 512;
+/// A report is also full once the ack windows of its expiries have this many entries, because it is applied without a
+/// break (R15).
+const EXPIRY_ENTRIES_MAX: usize = 50_000;
 
 /// Proposes the next report once `REPORT_DELAY_MS` has passed. Restarts the timer instead if an earlier
 /// report is still in flight.
@@ -43,10 +46,12 @@ pub fn add_confirmation(ctx: &mut LiveContext, confirmation: Confirmation) {
     set_timer(ctx);
 }
 
-/// Adds an expiry to the next report. A report that is full is appended at once.
-pub fn add_expiry(ctx: &mut LiveContext, expiry: FingerprintExpiry) {
-    ctx.shared.reports.next.expiries.push(expiry);
-    if ctx.shared.reports.next.expiries.len() >= EXPIRIES_MAX {
+/// Adds an expiry, in an ack window of `entries` entries, to the next report. A report that is full is appended at once.
+pub fn add_expiry(ctx: &mut LiveContext, expiry: FingerprintExpiry, entries: usize) {
+    let reports = &mut ctx.shared.reports;
+    reports.next.expiries.push(expiry);
+    reports.expiry_entries += entries;
+    if reports.next.expiries.len() >= EXPIRIES_MAX || reports.expiry_entries >= EXPIRY_ENTRIES_MAX {
         flush(ctx);
     }
     set_timer(ctx);
@@ -73,6 +78,7 @@ pub fn propose_unless_in_flight(ctx: &mut LiveContext) -> bool {
 /// live: this boot's start record has not taken effect yet, or the log has declared the boot gone.
 fn propose(ctx: &mut LiveContext) {
     let report = std::mem::take(&mut ctx.shared.reports.next);
+    ctx.shared.reports.expiry_entries = 0;
     if ctx.role.is_live() {
         ctx.propose(Body::Ack(AckRecord::Report(report)), Purpose::Background);
     }

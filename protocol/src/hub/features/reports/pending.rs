@@ -7,6 +7,8 @@ use crate::log::{AckRecord, Body, Report};
 #[derive(Debug, Default)]
 pub struct Reports {
     pub(super) next: Report,
+    /// The number of entries in the ack windows that the expiries of `next` change.
+    pub(super) expiry_entries: usize,
     /// True while a timer is set to append `next`.
     pub(super) has_timer: bool,
 }
