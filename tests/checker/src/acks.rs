@@ -37,6 +37,8 @@ pub(crate) enum AckOutcome {
     Duplicate,
     /// `PayloadMismatch`: not executed, since the ack id belongs to another request.
     Mismatch,
+    /// `AlreadyUsed`: this attempt was not executed, since another with its ack id was.
+    AlreadyUsed,
     /// Certainly not executed.
     Refused,
     /// Perhaps executed.
@@ -113,6 +115,12 @@ impl AckIdState {
                 self.refused += 1;
                 if alone {
                     return Some(ViolationKind::MismatchUnfounded);
+                }
+            }
+            AckOutcome::AlreadyUsed => {
+                self.refused += 1;
+                if self.all_refused() {
+                    return Some(ViolationKind::DuplicateOfNothing);
                 }
             }
             AckOutcome::Refused => self.refused += 1,

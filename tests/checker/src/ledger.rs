@@ -428,6 +428,7 @@ impl Ledger {
             (true, None) => (&mut counts.acked_success, AckOutcome::Success),
             (false, Some("Duplicate")) => (&mut counts.acked_duplicate, AckOutcome::Duplicate),
             (false, Some("PayloadMismatch")) => (&mut counts.acked_mismatch, AckOutcome::Mismatch),
+            (false, Some("AlreadyUsed")) => (&mut counts.acked_error, AckOutcome::AlreadyUsed),
             (false, Some(name)) if e.definite.unwrap_or(name == "Forbidden") => {
                 (&mut counts.acked_error, AckOutcome::Refused)
             }

@@ -128,7 +128,7 @@
 //!   has no `acked`. In JavaScript, `isDuplicated` maps to `"success":false,"error":"Duplicate"`, and the
 //!   error of a `SendMessageError` is the `name` of its `errorDetail`.
 //! * `definite` means that the request was certainly not executed. It defaults to true for `Forbidden` and to
-//!   false for other errors (`Duplicate` and `PayloadMismatch` are handled separately). After an
+//!   false for other errors (`Duplicate`, `PayloadMismatch` and `AlreadyUsed` are handled separately). After an
 //!   `InternalServerError` with `"definite":true`, a delivery without another attempt is a violation.
 //!
 //! `streamed`

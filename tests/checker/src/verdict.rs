@@ -129,7 +129,7 @@ pub enum ViolationKind {
     AckUnrequested,
     /// A request was reported as a success although an ack had already said that it was executed.
     SuccessRepeated,
-    /// A `Duplicate` arrived although no other attempt of the request could have been executed.
+    /// A `Duplicate` or `AlreadyUsed` arrived although no other attempt of the request could have been executed.
     DuplicateOfNothing,
     /// An ack id was used for different requests, and a second one was answered success or `Duplicate`.
     MismatchAccepted,

@@ -89,6 +89,7 @@ paths! {
     Success = "ack: success",
     Duplicate = "ack: duplicate",
     Mismatch = "ack: payload mismatch",
+    AlreadyUsed = "ack: already used",
     Forbidden = "ack: forbidden",
     NotStored = "ack: could not be stored",
     TooManyGroups = "ack: too many groups",
@@ -183,6 +184,7 @@ paths! {
     // The retry guard.
     RetrySuppressed = "retry under a new ack id suppressed",
     RequestsConfirmed = "requests confirmed by a pong",
+    FingerprintsExpired = "fingerprints expired",
     RetryUnguarded = "retry executed again: the guard was off",
     RetryTooLate = "retry executed again: the guard period was over",
     // Message ids.

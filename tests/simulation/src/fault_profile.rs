@@ -3,7 +3,7 @@
 //! Each seed enables a different subset of the faults, because disabling some lets the others reach deeper
 //! states.
 
-use oncewire_protocol::hub::{CheckpointConfig, HubConfig};
+use oncewire_protocol::hub::{CheckpointConfig, FingerprintLimits, HubConfig};
 use oncewire_protocol::session::{OutboxLimits, RequestLimits};
 
 use crate::random::Random;
@@ -14,6 +14,13 @@ const BYTES_MAX: usize = 16 << 20;
 const BUDGET_BYTES: usize = 1 << 30;
 /// Longer than the fault phase.
 const RETENTION_SECONDS: usize = 60;
+
+const SMALL_ACK_WINDOW_IDS: u32 = 128;
+/// Lets fingerprints expire many times within the fault phase.
+const FEW_FINGERPRINTS: FingerprintLimits = FingerprintLimits {
+    newest: 1,
+    age_ms: 400,
+};
 
 /// The outbox limit in a fast world. The slowest client acknowledges within 5 s, in which at most 200
 /// messages arrive. The fault phase as a whole publishes many times this limit.
@@ -450,7 +457,7 @@ fn settings(random: &mut Random) -> HubConfig {
             random.pick(small)
         }
     };
-    HubConfig {
+    let config = HubConfig {
         outbox: OutboxLimits {
             messages_max: draw(random, &[150, 40, 12], MESSAGES_MAX),
             bytes_max: draw(random, &[8_000], BYTES_MAX),
@@ -468,10 +475,17 @@ fn settings(random: &mut Random) -> HubConfig {
         // Some of the handler's replies are larger.
         response_bytes_max: 1_000,
         ..HubConfig::default()
+    };
+    if config.ack_window_ids == SMALL_ACK_WINDOW_IDS {
+        return HubConfig {
+            fingerprints: FEW_FINGERPRINTS,
+            ..config
+        };
     }
+    config
 }
 
 /// Draws an ack window that is large enough for a client's pending requests.
 pub fn ack_window_ids(random: &mut Random) -> u32 {
-    random.pick(&[10_000, 10_000, 128])
+    random.pick(&[10_000, 10_000, SMALL_ACK_WINDOW_IDS])
 }

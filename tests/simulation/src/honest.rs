@@ -66,6 +66,8 @@ pub struct HonestClient {
     sent_ack_ids: BTreeSet<AckId>,
     /// Failed requests that will be retried.
     retries: Vec<Upstream>,
+    /// The ack ids of the requests that have ever been in `retries`.
+    given_up: BTreeSet<AckId>,
     role: Role,
     /// The sequence acks sent in this session, each with its time in milliseconds.
     sequence_acks: Vec<(u64, SequenceId)>,
@@ -129,6 +131,7 @@ impl HonestClient {
             timer_us: None,
             pending: BTreeMap::new(),
             sent_ack_ids: BTreeSet::new(),
+            given_up: BTreeSet::new(),
             retries: Vec::new(),
             role: Role::Mixed,
             sequence_acks: Vec::new(),
@@ -269,6 +272,12 @@ impl HonestClient {
                             "{session}: {ack_id} was answered {name:?}"
                         )));
                     }
+                    Some(ErrorName::AlreadyUsed) if self.is_prompt_retry(ack_id) => {
+                        return world.fail(Failure::Driver(format!(
+                            "{session}: the fingerprint of {ack_id} expired before its retry"
+                        )));
+                    }
+                    Some(ErrorName::AlreadyUsed) => Path::AlreadyUsed,
                     None => Path::Success,
                     Some(ErrorName::Duplicate) => Path::Duplicate,
                     Some(ErrorName::PayloadMismatch) => Path::Mismatch,
@@ -296,6 +305,11 @@ impl HonestClient {
                 },
             },
         );
+    }
+
+    /// Returns true if the client still waits for this request's ack, and has never given up on it.
+    fn is_prompt_retry(&self, ack_id: AckId) -> bool {
+        self.pending.contains_key(&ack_id) && !self.given_up.contains(&ack_id)
     }
 
     fn count_message(&mut self, world: &mut World, sequence_id: Option<SequenceId>) {
@@ -640,6 +654,7 @@ impl HonestClient {
         if self.retries.is_empty() && world.stage != Stage::Faulty {
             world.schedule_in((50, 200), Event::Act { actor: self.index });
         }
+        self.given_up.extend(request.ack_id());
         self.retries.push(request);
     }
 

@@ -183,6 +183,7 @@ impl MaliciousClient {
                 match error.as_ref().map(|error| error.name) {
                     Some(ErrorName::Duplicate) => world.cover(Path::Duplicate),
                     Some(ErrorName::PayloadMismatch) => world.cover(Path::Mismatch),
+                    Some(ErrorName::AlreadyUsed) => world.cover(Path::AlreadyUsed),
                     Some(ErrorName::Forbidden) => world.cover(Path::Forbidden),
                     _ => {}
                 }

@@ -42,6 +42,11 @@ crate::cases! {
     duplicate_on_a_new_session: [DuplicateOfNothing] "
         open p; pub p g m1 1; close p; open q; pub q g m1 1; dup q 1"
 
+    already_used_for_the_same_and_for_another_request: [] "
+        open p; pub p g m1 1; ok p 1; pub p g m1 1; err p 1 AlreadyUsed; pub p g m2 1; err p 1 AlreadyUsed"
+    already_used_after_a_refusal: [DuplicateOfNothing] "
+        open p; pub p g m1 1; err p 1 Forbidden; pub p g m1 1; err p 1 AlreadyUsed"
+
     mismatch_is_what_another_request_gets: [] "
         open p; pub p g m1 1; ok p 1; pub p g m2 1; err p 1 PayloadMismatch"
     another_request_succeeds: [MismatchAccepted] "

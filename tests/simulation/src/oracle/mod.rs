@@ -508,6 +508,9 @@ impl Oracle {
             (Body::Ack(AckRecord::RetrySuppressed { .. }), _) => {
                 return Ok(Some(Path::RetrySuppressed));
             }
+            (Body::Ack(AckRecord::Report(report)), _) if !report.expiries.is_empty() => {
+                return Ok(Some(Path::FingerprintsExpired));
+            }
             (Body::Ack(AckRecord::Report(report)), _) if !report.confirmations.is_empty() => {
                 return Ok(Some(Path::RequestsConfirmed));
             }

@@ -76,7 +76,9 @@ impl Workload for Worker {
             .is_some_and(|ack_id| link.has_executed(world, ack_id));
         world.cover(match error {
             None => Path::JobCommitted,
-            Some(ErrorName::Duplicate | ErrorName::PayloadMismatch) if is_executed => {
+            Some(ErrorName::Duplicate | ErrorName::PayloadMismatch | ErrorName::AlreadyUsed)
+                if is_executed =>
+            {
                 Path::JobCommittedBefore
             }
             Some(_) => return Err(format!("{request:?} was answered {error:?}")),
@@ -93,7 +95,7 @@ impl Workload for Worker {
         } = response
             && matches!(
                 error.name,
-                ErrorName::Duplicate | ErrorName::PayloadMismatch
+                ErrorName::Duplicate | ErrorName::PayloadMismatch | ErrorName::AlreadyUsed
             )
         {
             world.cover(Path::JobCommittedBefore);
