@@ -200,11 +200,15 @@ impl Metadata {
 
     /// Returns the value of the first key, in key order, that equals `key` apart from ASCII case.
     pub fn get_ignoring_case(&self, key: &str) -> Option<&str> {
+        let (_, value) = self.entry_ignoring_case(key)?;
+        Some(value)
+    }
+
+    /// Like `get_ignoring_case`, but also returns the key as the metadata spells it.
+    pub fn entry_ignoring_case(&self, key: &str) -> Option<(&str, &str)> {
         // The exact comparison is several times faster, and usually succeeds.
         let is_match = |candidate: &str| candidate == key || candidate.eq_ignore_ascii_case(key);
-        self.iter()
-            .find(|(candidate, _)| is_match(candidate))
-            .map(|(_, value)| value)
+        self.iter().find(|(candidate, _)| is_match(candidate))
     }
 
     /// Returns the total length of the keys and values, in bytes.

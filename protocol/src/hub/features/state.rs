@@ -10,8 +10,8 @@ use crate::hub::base::log_state::LogState;
 use crate::hub::base::nodes::Nodes;
 use crate::hub::base::verdict::{IgnoreReason, Verdict};
 use crate::log::{
-    AppendKey, Body, BootId, ClusterRecord, HubCheckpoint, Offset, PartSet, ProducerEpoch, Record,
-    Rules, Time,
+    AppendKey, Body, BootId, ClusterRecord, HubCheckpoint, IdentifiedMessage, Offset, PartSet,
+    ProducerEpoch, Record, Rules, Time,
 };
 use crate::session::{MemoryBudget, Principal, Rejection};
 
@@ -100,6 +100,10 @@ pub struct Entry<'a> {
     pub record: &'a Record,
     /// The boot that is gone if the record takes effect. Only in a shared log.
     pub gone_boot: Option<BootId>,
+    /// The messages that have an id, including those that are left out.
+    pub identified: &'a [IdentifiedMessage<'a>],
+    /// Set if one of those ids makes the record a duplicate or a conflict.
+    pub id_rejection: Option<Rejection>,
     /// The messages that have been left out of `record`, a transaction, because their ids are known.
     pub left_out: PartSet,
     /// The bytes that those messages still take in the log.
@@ -179,33 +183,33 @@ impl HubState {
         check: impl FnOnce(&Self, &Entry) -> Result<(), IgnoreReason>,
     ) -> Verdict {
         let gone_boot = self.boot_ended_by(record);
-        let entry = Entry {
+        let advanced = self.log.advance(offset, record, gone_boot);
+        let identified = self.identify(&record.body, record.producer);
+        let known = self.find_known(&record.body, &identified, self.time());
+        let mut entry = Entry {
             offset,
             record,
             gone_boot,
+            identified: &identified,
+            id_rejection: known.err(),
             left_out: PartSet::default(),
             left_out_bytes: 0,
         };
-        let advanced = self.log.advance(offset, record, gone_boot);
         if let Err(reason) = advanced.and_then(|()| check(self, &entry)) {
             each_state!(type S => S::on_ignored(self, &entry, reason));
             return Verdict::Ignored(reason);
         }
-        let left_out = self.known_messages(&record.body, record.producer, self.time());
-        let mut left_out_bytes = 0;
-        if !left_out.is_empty() {
-            let stored_bytes = record.encoded_bytes();
-            *record = Arc::new(record.without(left_out));
-            left_out_bytes = stored_bytes.saturating_sub(record.encoded_bytes());
+        entry.left_out = known.unwrap_or_default();
+        let mut reduced = None;
+        if !entry.left_out.is_empty() {
+            entry.record = reduced.insert(Arc::new(record.without(entry.left_out)));
+            let remaining_bytes = entry.record.encoded_bytes();
+            entry.left_out_bytes = record.encoded_bytes().saturating_sub(remaining_bytes);
         }
-        let entry = Entry {
-            offset,
-            record,
-            gone_boot,
-            left_out,
-            left_out_bytes,
-        };
         each_state!(type S => S::apply(self, &entry));
+        if let Some(reduced) = reduced {
+            *record = reduced;
+        }
         Verdict::TakesEffect
     }
 

@@ -48,7 +48,7 @@ impl Fingerprint {
     /// Returns the fingerprint of a request. The ack id is excluded, so a request that is resent under a new
     /// ack id has the same fingerprint. The retry guard relies on that.
     pub fn of(request: &Upstream) -> Self {
-        let mut head = Head(Vec::with_capacity(64));
+        let mut head = Head::new();
         match request {
             Upstream::JoinGroup {
                 group,
@@ -176,67 +176,52 @@ impl<'a> IdentifiedMessage<'a> {
     /// Returns the messages of a record that have a non-empty id, under the metadata key `key` or else under
     /// [`MESSAGE_ID_KEY`]. `producer` is the record's producer epoch. The parts of streams have no ids.
     #[inline]
-    pub fn all_in(body: &'a Body, producer: Option<ProducerEpoch>, key: &'a str) -> Vec<Self> {
-        let mut messages = Vec::new();
+    pub fn all_in(body: &'a Body, producer: Option<ProducerEpoch>, key: &str) -> Vec<Self> {
         let Body::Message(record) = body else {
-            return messages;
+            return Vec::new();
         };
-        let mut add = |part, receivers, payload, metadata: &'a Metadata| {
-            if metadata.is_empty() {
-                return;
-            }
-            let id_under = |key| Some((key, metadata.get_ignoring_case(key)?));
-            if let Some((key, id)) = id_under(key).or_else(|| id_under(MESSAGE_ID_KEY))
-                && !id.is_empty()
-            {
-                messages.push(Self {
-                    part,
-                    id: hash_id(id, producer, record.publisher(), receivers),
-                    receivers,
-                    payload,
-                    metadata,
-                    key,
-                });
-            }
+        let identify = |part, receivers, payload, metadata: &'a Metadata| {
+            let (key, id) = find_id(metadata, key)?;
+            Some(Self {
+                part,
+                id: hash_id(id, producer, record.publisher(), receivers),
+                receivers,
+                payload,
+                metadata,
+                key,
+            })
         };
-        match record {
+        let single = match record {
             MessageRecord::Published(published) => {
                 let receivers = Receivers::Groups(&published.groups);
-                add(0, receivers, &published.payload, &published.metadata);
+                identify(0, receivers, &published.payload, &published.metadata)
             }
             MessageRecord::Sent(sent) => {
                 let receivers = Receivers::Selection(&sent.selection);
-                add(0, receivers, &sent.payload, &sent.metadata);
+                identify(0, receivers, &sent.payload, &sent.metadata)
             }
             MessageRecord::Transaction(transaction) => {
+                let mut messages = Vec::new();
                 for (item, part) in transaction.items.iter().zip(0..) {
                     let sent = &item.message;
                     let receivers = Receivers::Selection(&sent.selection);
-                    add(part, receivers, &sent.payload, &sent.metadata);
+                    messages.extend(identify(part, receivers, &sent.payload, &sent.metadata));
                 }
+                return messages;
             }
-            MessageRecord::Streamed(_) => {}
-        }
-        messages
+            MessageRecord::Streamed(_) => None,
+        };
+        single.map_or_else(Vec::new, |message| vec![message])
     }
 
     /// Returns the id's hash, and a fingerprint of the receivers, the payload and its kind, and the other
     /// metadata. It leaves out the sender, `no_echo` and the time-to-live, so that a producer's message has the
     /// same fingerprint on every route, alone or in a transaction.
     pub fn digest(&self) -> RequestDigest {
-        let mut head = Head(Vec::with_capacity(128));
+        let mut head = Head::new();
         head.receivers(self.receivers);
-        // Ignore the case of metadata keys. The REST API receives them as HTTP header names, which lose their
-        // case.
-        let mut others = Vec::new();
-        for (key, value) in self.metadata.iter() {
-            if !key.eq_ignore_ascii_case(self.key) {
-                others.push((key.to_ascii_lowercase(), value));
-            }
-        }
-        others.sort_unstable();
-        for (key, value) in others {
-            head.tag(7).text(&key).text(value);
+        if self.metadata.len() > 1 {
+            head.metadata_except(self.metadata, self.key);
         }
         let seed = xxh3_64(&head.payload_kind(self.payload).0);
         RequestDigest {
@@ -246,6 +231,18 @@ impl<'a> IdentifiedMessage<'a> {
     }
 }
 
+/// Returns the key and the value of a message's id, if it has one.
+#[inline]
+fn find_id<'a>(metadata: &'a Metadata, key: &str) -> Option<(&'a str, &'a str)> {
+    if metadata.is_empty() {
+        return None;
+    }
+    let (key, id) = metadata
+        .entry_ignoring_case(key)
+        .or_else(|| metadata.entry_ignoring_case(MESSAGE_ID_KEY))?;
+    (!id.is_empty()).then_some((key, id))
+}
+
 /// Computes [`IdentifiedMessage::id`].
 fn hash_id(
     id: &str,
@@ -253,7 +250,7 @@ fn hash_id(
     publisher: Publisher,
     receivers: Receivers,
 ) -> u128 {
-    let mut head = Head(Vec::with_capacity(128));
+    let mut head = Head::new();
     match (producer, publisher) {
         (Some(producer), _) => head.tag(1).number(producer.name_hash),
         (None, Publisher::User(user_id)) => head.tag(2).text(user_id.as_str()),
@@ -268,6 +265,11 @@ fn hash_id(
 struct Head(Vec<u8>);
 
 impl Head {
+    #[inline]
+    fn new() -> Self {
+        Self(Vec::with_capacity(128))
+    }
+
     #[inline]
     fn tag(&mut self, tag: u8) -> &mut Self {
         self.0.push(tag);
@@ -294,6 +296,21 @@ impl Head {
         self
     }
 
+    /// Adds the entries whose key is not `id_key`. The case of keys is ignored, because the REST API receives them as
+    /// HTTP header names, which lose their case.
+    fn metadata_except(&mut self, metadata: &Metadata, id_key: &str) {
+        let mut others = Vec::new();
+        for (key, value) in metadata.iter() {
+            if !key.eq_ignore_ascii_case(id_key) {
+                others.push((key.to_ascii_lowercase(), value));
+            }
+        }
+        others.sort_unstable();
+        for (key, value) in others {
+            self.tag(7).text(&key).text(value);
+        }
+    }
+
     /// Adds the fields of a publish to a group, except for its payload.
     fn send(
         &mut self,
@@ -317,7 +334,7 @@ impl Head {
     ) -> &mut Self {
         self.tag(8).number(messages.len() as u64);
         for message in messages {
-            let mut send = Head(Vec::with_capacity(64));
+            let mut send = Head::new();
             send.send(
                 &message.group,
                 message.no_echo,

@@ -79,12 +79,12 @@ impl State for MessageIds {
     /// another record with the same id may be in flight.
     #[inline]
     fn admit(state: &HubState, request: &NewRecord) -> Result<(), Rejection> {
-        let Some((rules, messages)) = identify(state, request.body, request.producer) else {
+        let Some(rules) = state.rules.message_ids() else {
             return Ok(());
         };
+        let messages = state.identify(request.body, request.producer);
+        let known = state.find_known(request.body, &messages, request.now)?;
         let ids = &state.message_ids;
-        let time = request.now.max(state.time());
-        let known = ids.find_known(request.body, &messages, rules, time)?;
         let replaces_others = ids.len() >= rules.messages_max as usize;
         if replaces_others || known.len() == messages.len() {
             return Ok(());
@@ -93,15 +93,11 @@ impl State for MessageIds {
     }
 
     #[inline]
-    fn check(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
-        let Record { body, producer, .. } = entry.record;
-        let Some((rules, messages)) = identify(state, body, *producer) else {
-            return Ok(());
-        };
-        let ids = &state.message_ids;
-        ids.find_known(body, &messages, rules, state.time())
-            .map_err(IgnoreReason::Rejected)?;
-        Ok(())
+    fn check(_: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
+        match entry.id_rejection {
+            Some(rejection) => Err(IgnoreReason::Rejected(rejection)),
+            None => Ok(()),
+        }
     }
 
     #[inline]
@@ -114,13 +110,15 @@ impl State for MessageIds {
         let Some(rules) = state.rules.message_ids() else {
             return;
         };
-        let Record { body, producer, .. } = entry.record;
+        let body = &entry.record.body;
         if let Body::Ack(AckRecord::Report(_)) = body {
             ids.remove_expired(rules, time, EXPIRED_PER_REPORT_MAX);
         }
-        for message in IdentifiedMessage::all_in(body, *producer, &rules.metadata_key) {
-            let holder = Principal::publisher_of(body);
-            ids.insert(message.digest(), holder, rules, entry.offset, time);
+        for message in entry.identified {
+            if !entry.left_out.contains(message.part) {
+                let holder = Principal::publisher_of(body);
+                ids.insert(message.digest(), holder, rules, entry.offset, time);
+            }
         }
     }
 
@@ -130,18 +128,6 @@ impl State for MessageIds {
             while state.message_ids.remove_oldest() {}
         }
     }
-}
-
-/// Returns the hub's rules for ids, and the messages in `body` that have one. Returns `None` if there are none.
-#[inline]
-fn identify<'a>(
-    state: &'a HubState,
-    body: &'a Body,
-    producer: Option<ProducerEpoch>,
-) -> Option<(&'a MessageIdRules, Vec<IdentifiedMessage<'a>>)> {
-    let rules = state.rules.message_ids()?;
-    let messages = IdentifiedMessage::all_in(body, producer, &rules.metadata_key);
-    (!messages.is_empty()).then_some((rules, messages))
 }
 
 fn is_transaction(body: &Body) -> bool {
@@ -164,9 +150,7 @@ impl MessageIds {
         Some(self.window.expiry(newest, rules.window_seconds))
     }
 
-    /// Returns the parts of those `messages` of a transaction, `body`, that repeat a remembered message or an
-    /// earlier one of the transaction. Fails if an id was used for other content, or if `body` is a single
-    /// message that repeats a remembered one.
+    /// See [`HubState::find_known`].
     fn find_known(
         &self,
         body: &Body,
@@ -211,7 +195,6 @@ impl MessageIds {
         offset: Offset,
         time: Time,
     ) {
-        self.holdings.add(holder, MESSAGE_ID_BYTES);
         self.window.push(RememberedRequest {
             digest,
             time,
@@ -220,7 +203,13 @@ impl MessageIds {
             offset,
             holder: holder.0,
         });
-        self.remove_expired(rules, time, EXPIRED_PER_INSERT_MAX);
+        let mut expired_max = EXPIRED_PER_INSERT_MAX;
+        if self.displace_own_oldest(holder, rules, time) {
+            expired_max -= 1;
+        } else {
+            self.holdings.add(holder, MESSAGE_ID_BYTES);
+        }
+        self.remove_expired(rules, time, expired_max);
         while self.len() > rules.messages_max as usize {
             if self.window.has_expired_entry(rules.window_seconds, time) {
                 self.remove_oldest();
@@ -228,6 +217,34 @@ impl MessageIds {
                 self.evict();
             }
         }
+    }
+
+    /// Removes the oldest id if it is one of `holder`, and must go for the one that `holder` has just added. Returns
+    /// true in that case, which is the usual one in a busy hub. The holdings, which cost more to update than the
+    /// window, then stay as they are.
+    fn displace_own_oldest(
+        &mut self,
+        holder: Principal,
+        rules: &MessageIdRules,
+        time: Time,
+    ) -> bool {
+        let Some(oldest) = self
+            .window
+            .get(0)
+            .filter(|oldest| oldest.holder == holder.0)
+        else {
+            return false;
+        };
+        if self.window.expiry(oldest, rules.window_seconds) > time {
+            let is_over_limit = self.len() > rules.messages_max as usize;
+            let is_holder = |(largest, _)| largest == holder;
+            if !is_over_limit || !self.holdings.largest().is_some_and(is_holder) {
+                return false;
+            }
+            self.evicted_early += 1;
+        }
+        self.window.pop();
+        true
     }
 
     /// Evicts at least one id. Each is the oldest of the publisher that then has the most.
@@ -285,6 +302,38 @@ impl MessageIds {
 }
 
 impl HubState {
+    /// Returns the messages in `body` that have an id, if the hub remembers ids.
+    #[inline]
+    pub fn identify<'a>(
+        &self,
+        body: &'a Body,
+        producer: Option<ProducerEpoch>,
+    ) -> Vec<IdentifiedMessage<'a>> {
+        match self.rules.message_ids() {
+            Some(rules) => IdentifiedMessage::all_in(body, producer, &rules.metadata_key),
+            None => Vec::new(),
+        }
+    }
+
+    /// Returns the parts of those `messages` of a transaction, `body`, that repeat a message that is remembered at
+    /// `now`, or an earlier one of the transaction. Fails if an id was used for other content, or if `body` is a
+    /// single message that repeats a remembered one.
+    #[inline]
+    pub fn find_known(
+        &self,
+        body: &Body,
+        messages: &[IdentifiedMessage],
+        now: Time,
+    ) -> Result<PartSet, Rejection> {
+        if !messages.is_empty()
+            && let Some(rules) = self.rules.message_ids()
+        {
+            let time = now.max(self.time());
+            return self.message_ids.find_known(body, messages, rules, time);
+        }
+        Ok(PartSet::default())
+    }
+
     /// Returns the messages to leave out of `body`, if it is a transaction, because their ids are known at `now`.
     #[inline]
     pub fn known_messages(
@@ -293,14 +342,11 @@ impl HubState {
         producer: Option<ProducerEpoch>,
         now: Time,
     ) -> PartSet {
-        if is_transaction(body)
-            && let Some((rules, messages)) = identify(self, body, producer)
-        {
-            let time = now.max(self.time());
-            let known = self.message_ids.find_known(body, &messages, rules, time);
-            return known.unwrap_or_default();
+        if !is_transaction(body) {
+            return PartSet::default();
         }
-        PartSet::default()
+        let messages = self.identify(body, producer);
+        self.find_known(body, &messages, now).unwrap_or_default()
     }
 
     /// Returns true if `record` is a transaction that settles nothing, and whose messages are all known at `now`.
@@ -322,8 +368,7 @@ impl HubState {
         if is_transaction(body) {
             return None;
         }
-        let (_, messages) = identify(self, body, producer)?;
-        let digest = messages.first()?.digest();
+        let digest = self.identify(body, producer).first()?.digest();
         let entry = self.message_ids.window.newest_with_id(digest.id)?;
         (entry.digest == digest).then_some(entry.offset)
     }

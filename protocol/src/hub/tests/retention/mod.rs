@@ -578,6 +578,8 @@ fn a_full_skip_list_raises_the_log_start() {
             offset: Offset(2 * number),
             record,
             gone_boot: None,
+            identified: &[],
+            id_rejection: None,
             left_out: PartSet::default(),
             left_out_bytes: 0,
         };
