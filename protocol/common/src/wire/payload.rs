@@ -1,7 +1,6 @@
 //! Message payloads and metadata, independent of the encoding.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -254,10 +253,29 @@ impl<'b, C> Decode<'b, C> for Metadata {
 /// Builds [`Metadata`] from entries in any order.
 #[derive(Default)]
 pub struct MetadataBuilder {
-    entries: BTreeMap<Box<str>, Box<str>>,
-    /// The total length of the keys and values so far.
-    bytes: usize,
+    /// Each key followed by its value, in the order of their insertion.
+    text: String,
+    /// Sorted by key.
+    entries: Vec<EntrySpan>,
     allows_any_value: bool,
+}
+
+/// The byte indexes of an entry in `MetadataBuilder::text`.
+#[derive(Clone, Copy)]
+struct EntrySpan {
+    start: u16,
+    key_end: u16,
+    end: u16,
+}
+
+impl EntrySpan {
+    fn key(self) -> Range<usize> {
+        self.start.into()..self.key_end.into()
+    }
+
+    fn value(self) -> Range<usize> {
+        self.key_end.into()..self.end.into()
+    }
 }
 
 impl MetadataBuilder {
@@ -292,26 +310,33 @@ impl MetadataBuilder {
     /// Fails if the key or value is invalid, the key is already present, or the total size would exceed the
     /// limit.
     pub fn insert(&mut self, key: &str, value: &str) -> Result<(), MetadataError> {
-        let is_tchar = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
-        if key.is_empty() || key.len() > METADATA_KEY_BYTES_MAX || !key.bytes().all(is_tchar) {
+        if key.is_empty() || key.len() > METADATA_KEY_BYTES_MAX || !key.bytes().all(is_token_byte) {
             return Err(MetadataError::Key);
         }
         let fits_header = value.len() <= METADATA_VALUE_BYTES_MAX && value.is_ascii();
         if !fits_header && !self.allows_any_value {
             return Err(MetadataError::Value);
         }
-        let bytes = self.bytes + key.len() + value.len();
-        if bytes > METADATA_BYTES_MAX {
+        let start = self.text.len();
+        let end = start + key.len() + value.len();
+        if end > METADATA_BYTES_MAX {
             return Err(MetadataError::TooLarge);
         }
-        match self.entries.entry(key.into()) {
-            Entry::Occupied(_) => Err(MetadataError::DuplicateKey),
-            Entry::Vacant(entry) => {
-                entry.insert(value.into());
-                self.bytes = bytes;
-                Ok(())
-            }
-        }
+        let compare = |entry: &EntrySpan| self.text[entry.key()].cmp(key);
+        let Err(index) = self.entries.binary_search_by(compare) else {
+            return Err(MetadataError::DuplicateKey);
+        };
+        self.text.reserve(end - start);
+        self.text.push_str(key);
+        self.text.push_str(value);
+        // The casts are lossless, because the length is within its limit.
+        let entry = EntrySpan {
+            start: start as u16,
+            key_end: (start + key.len()) as u16,
+            end: end as u16,
+        };
+        self.entries.insert(index, entry);
+        Ok(())
     }
 
     /// Packs the entries into `Metadata`.
@@ -319,17 +344,26 @@ impl MetadataBuilder {
         if self.entries.is_empty() {
             return Metadata::default();
         }
-        let mut text = String::with_capacity(self.bytes);
+        let mut text = String::with_capacity(self.text.len());
         let mut ends = Vec::with_capacity(2 * self.entries.len());
-        for part in self.entries.iter().flat_map(|(key, value)| [key, value]) {
-            text.push_str(part);
-            // The cast is lossless: `insert` limits the length.
-            ends.push(text.len() as u16);
+        for entry in self.entries {
+            for part in [entry.key(), entry.value()] {
+                text.push_str(&self.text[part]);
+                ends.push(text.len() as u16);
+            }
         }
         Metadata(Some(Arc::new(PackedEntries {
             text: text.into(),
             ends: ends.into(),
         })))
+    }
+}
+
+/// Returns true if an HTTP header name may have this byte.
+fn is_token_byte(byte: u8) -> bool {
+    match byte {
+        b'a'..=b'z' | b'-' | b'A'..=b'Z' | b'0'..=b'9' => true,
+        _ => b"!#$%&'*+.^_`|~".contains(&byte),
     }
 }
 
