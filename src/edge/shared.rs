@@ -110,7 +110,7 @@ impl Shared {
     }
 
     /// Returns the tag that stands for the network of a client.
-    pub fn address_tag(&self, peer: SocketAddr) -> u32 {
+    fn address_tag(&self, peer: SocketAddr) -> u32 {
         let network = client_network(peer.ip());
         self.edge.reconnection_tokens.address_tag(network)
     }

@@ -61,6 +61,8 @@ pub(super) struct PendingSession {
     /// The subprotocol selected for the socket.
     selection: SubprotocolSelection,
     peer: Option<SocketAddr>,
+    /// Pays for the socket and the hub. It is kept, because that of an address takes a MAC to compute.
+    owner: Account,
     slot: SocketSlot,
     /// Set once a `connect` handler has accepted the client.
     acceptance: Option<Acceptance>,
@@ -105,12 +107,10 @@ impl PendingSession {
         // Only check the hub here. It is created with the session, so a refused client leaves no empty hub.
         shared.edge.engine.check_admission(&params.hub).await?;
         let uuid = Uuid::new_v4();
-        let connection_id = match peer {
+        let connection_id = match owner.principal.address_tag() {
             // Without a user, the session's memory is charged to the client's address, so the connection id
             // carries a tag derived from that address.
-            Some(peer) if params.user_id.is_none() => {
-                tagged_connection_id(uuid.as_u128(), shared.address_tag(peer))
-            }
+            Some(tag) if params.user_id.is_none() => tagged_connection_id(uuid.as_u128(), tag),
             _ => ConnectionId::new(uuid.simple().encode_lower(&mut Uuid::encode_buffer())),
         };
         let shared = Arc::clone(shared);
@@ -120,6 +120,7 @@ impl PendingSession {
             connection_id,
             selection,
             peer,
+            owner,
             slot,
             acceptance: None,
             tolerates_gap: false,
@@ -198,6 +199,9 @@ impl PendingSession {
         }
         let roles = accepted_roles(roles, &self.params.roles);
         let has_handler_groups = groups != self.params.groups;
+        self.owner = self
+            .shared
+            .account_of(&self.params.hub, user_id.as_ref(), self.peer);
         self.params = NewSessionParams {
             user_id,
             roles,
@@ -324,9 +328,8 @@ impl PendingSession {
 
     /// Charges the socket slot to the session's principal, and returns the hub, which is opened if necessary.
     async fn open_hub(&mut self) -> Result<HubHandle, Refusal> {
-        let NewSessionParams { hub, user_id, .. } = &self.params;
-        // Compute the principal again, because the handler may have named another user.
-        let owner = self.shared.account_of(hub, user_id.as_ref(), self.peer);
+        let hub = &self.params.hub;
+        let owner = self.owner;
         let reserve_descriptors = |hub_descriptors| {
             if !self.slot.confirm(owner, hub_descriptors) {
                 return Err(Refusal::SocketLimit);

@@ -102,9 +102,14 @@ impl Principal {
         Self(tag.into())
     }
 
+    /// Returns the tag of the address that the principal stands for, if it stands for one.
+    pub fn address_tag(self) -> Option<u32> {
+        u32::try_from(self.0).ok()
+    }
+
     /// Returns true if the principal stands for clients without a user.
     pub fn is_anonymous(self) -> bool {
-        self == Self::ANONYMOUS || u32::try_from(self.0).is_ok()
+        self == Self::ANONYMOUS || self.address_tag().is_some()
     }
 }
 
