@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use oncewire::telemetry;
 
 fn main() -> ExitCode {
-    process::shorten_purge_delay();
+    process::allocator::shorten_purge_delay();
     process::disable_nss_plugins();
     let result = commands::run();
     let is_stderr_drained = telemetry::shutdown();
