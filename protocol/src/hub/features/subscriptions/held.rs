@@ -94,7 +94,7 @@ impl HeldCopies {
     }
 
     /// Returns the places to read next, in order: those of `needed`, and then the next of each of their lines in
-    /// turn, until the messages use `bytes_max` of memory.
+    /// turn, as many as fit into `bytes_max` of memory.
     pub fn places_to_read(
         &self,
         subscription: &Subscription,
@@ -103,21 +103,19 @@ impl HeldCopies {
     ) -> Vec<MessageRef> {
         let order = &subscription.order;
         let mut turns = VecDeque::from_iter(needed.iter().copied());
-        let mut places = Vec::new();
-        let mut bytes = 0;
-        while bytes < bytes_max
-            && let Some(place) = turns.pop_front()
-        {
-            if let Some(message) = order.held().get(&place)
-                && !self.messages.contains_key(&place)
-                && subscription.backlog.is_readable(place)
-            {
-                bytes += message.bytes as usize + size_of::<QueuedMessage>();
-                places.push(place);
-                turns.extend(order.next_after(place));
+        let next_missing = || {
+            while let Some(place) = turns.pop_front() {
+                if let Some(message) = order.held().get(&place)
+                    && !self.messages.contains_key(&place)
+                    && subscription.backlog.is_readable(place)
+                {
+                    turns.extend(order.next_after(place));
+                    return Some((place, message));
+                }
             }
-        }
-        one_read_of(subscription, &places)
+            None
+        };
+        one_read_of(subscription, std::iter::from_fn(next_missing), bytes_max)
     }
 
     /// Frees messages until the others fit into `bytes_max`.

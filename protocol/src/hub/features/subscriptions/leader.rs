@@ -19,8 +19,8 @@ use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::output::Output;
 use crate::hub::state::context::LiveContext;
 use crate::log::{
-    Body, Checked, ENCODED_EXTENT_BYTES, ExtentId, MessageRef, Offset, QueuedMessage, Record,
-    SubscriptionRecord, Time,
+    Body, Checked, ENCODED_EXTENT_BYTES, ExtentId, MessageRef, Offset, Record, SubscriptionRecord,
+    Time,
 };
 
 /// The maximum number of a hub's reads for workers in flight.
@@ -201,7 +201,10 @@ impl LeaderEntry {
     ) -> Option<(ReadKind, BacklogRead)> {
         let new_read = |bytes_max| BacklogRead::new(ctx.state, *ctx.epoch, bytes_max);
         if !plan.retries_to_read.is_empty() {
-            let places = first_retries(subscription, &plan.retries_to_read, bytes_max);
+            let delayed = subscription.delayed.by_place();
+            let retries = plan.retries_to_read.iter();
+            let wanted = retries.filter_map(|place| Some((*place, delayed.get(place)?)));
+            let places = one_read_of(subscription, wanted, bytes_max);
             // A read goes by place, so a limit could end it before the message that all others wait for.
             let mut read = new_read(usize::MAX);
             read.add_open(ctx.state, subscription, &places);
@@ -250,6 +253,46 @@ impl LeaderEntry {
         let mut read = BacklogRead::new(ctx.state, *ctx.epoch, usize::MAX);
         read.add_open(ctx.state, subscription, &places);
         (!read.is_empty()).then_some(read)
+    }
+
+    /// Takes the result of a read from `plan_read`. A failure pauses the subscription's work for `APPEND_RETRY_MS`.
+    fn on_read(&mut self, now: Time, mut read: BacklogRead) {
+        let has_failed = read.has_failed();
+        match self.read.take() {
+            Some(ReadKind::Gap) => self.buffer.fill_gap(messages_of(read.take_items())),
+            Some(ReadKind::Retries) => self.buffer.set_retries(messages_of(read.take_items())),
+            Some(ReadKind::Recheck(_)) if has_failed => {
+                self.recheck_at = now.plus_ms(RECHECK_MS);
+                return;
+            }
+            Some(ReadKind::Recheck(extent)) => {
+                self.findings.retain(|(other, _)| *other != extent);
+                self.findings.push((extent, false));
+            }
+            Some(ReadKind::Suspect(extent)) if read.next_source().is_none() => {
+                self.suspects.retain(|other| *other != extent);
+                return;
+            }
+            Some(ReadKind::Suspect(_) | ReadKind::Outdated) | None => {}
+        }
+        if has_failed {
+            self.retry_at = now.plus_ms(APPEND_RETRY_MS);
+        }
+    }
+
+    /// Takes the result of a read from `plan_held_read`. A failure pauses only such reads.
+    fn on_held_read(
+        &mut self,
+        ctx: &LiveContext,
+        subscription: &Subscription,
+        mut read: BacklogRead,
+    ) {
+        self.held.is_reading = false;
+        if read.has_failed() {
+            self.held.retry_at = ctx.now.plus_ms(APPEND_RETRY_MS);
+        }
+        let messages = messages_of(read.take_items()).collect();
+        self.held.fill(subscription, messages, held_bytes_max(ctx));
     }
 }
 
@@ -438,51 +481,22 @@ impl Leader {
         }
     }
 
-    /// Takes the result of a read for the subscription `id`. Pauses the subscription's work for
-    /// `APPEND_RETRY_MS` if the read has failed.
-    pub fn on_read(&mut self, now: Time, id: Offset, mut read: BacklogRead) {
-        self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
-        let Some(entry) = self.entries.get_mut(&id) else {
-            return;
+    /// Takes the result of one of the leader's reads.
+    pub fn on_read(&mut self, ctx: &mut LiveContext, read: BacklogRead) {
+        let Some(destination) = read.owner else {
+            return self.paging.on_read(ctx, read);
         };
-        self.changed.insert(id);
-        let has_failed = read.has_failed();
-        match entry.read.take() {
-            Some(ReadKind::Gap) => entry.buffer.fill_gap(messages_of(read.take_items())),
-            Some(ReadKind::Retries) => entry.buffer.set_retries(messages_of(read.take_items())),
-            Some(ReadKind::Recheck(_)) if has_failed => {
-                entry.recheck_at = now.plus_ms(RECHECK_MS);
-                return;
-            }
-            Some(ReadKind::Recheck(extent)) => {
-                entry.findings.retain(|(other, _)| *other != extent);
-                entry.findings.push((extent, false));
-            }
-            Some(ReadKind::Suspect(extent)) if read.next_source().is_none() => {
-                entry.suspects.retain(|other| *other != extent);
-                return;
-            }
-            Some(ReadKind::Suspect(_) | ReadKind::Outdated) | None => {}
-        }
-        if has_failed {
-            entry.retry_at = now.plus_ms(APPEND_RETRY_MS);
-        }
-    }
-
-    /// Takes the result of a read of held messages for the subscription `id`. A failure pauses only such reads.
-    pub fn on_held_read(&mut self, ctx: &LiveContext, id: Offset, mut read: BacklogRead) {
         self.reads_in_flight = self.reads_in_flight.saturating_sub(1);
+        let (Destination::Buffer(id) | Destination::Held(id)) = destination;
         let subscription = ctx.state.subscriptions.by_id(id);
         let Some((entry, subscription)) = self.entries.get_mut(&id).zip(subscription) else {
             return;
         };
         self.changed.insert(id);
-        entry.held.is_reading = false;
-        if read.has_failed() {
-            entry.held.retry_at = ctx.now.plus_ms(APPEND_RETRY_MS);
+        match destination {
+            Destination::Buffer(_) => entry.on_read(ctx.now, read),
+            Destination::Held(_) => entry.on_held_read(ctx, subscription, read),
         }
-        let messages = messages_of(read.take_items()).collect();
-        entry.held.fill(subscription, messages, held_bytes_max(ctx));
     }
 
     /// Proposes the records and starts the reads that are due, for the subscriptions that have changed or are
@@ -625,26 +639,6 @@ impl Leader {
             entry.held.is_reading = start(ctx, read, Destination::Held(id));
         }
     }
-}
-
-/// Returns the first of the delayed messages in `wanted` that fit into one read of about `bytes_max`, sorted.
-fn first_retries(
-    subscription: &Subscription,
-    wanted: &[MessageRef],
-    bytes_max: usize,
-) -> Vec<MessageRef> {
-    let mut places = Vec::new();
-    let mut bytes = 0;
-    for &place in wanted {
-        if let Some(message) = subscription.delayed.by_place().get(&place) {
-            bytes += message.bytes as usize + size_of::<QueuedMessage>();
-        }
-        if bytes > bytes_max && !places.is_empty() {
-            break;
-        }
-        places.push(place);
-    }
-    one_read_of(subscription, &places)
 }
 
 /// Returns the limit on the memory of one subscription's copies of held messages, in bytes.

@@ -71,7 +71,7 @@ use crate::log::{FailureCertainty, Offset, PageId, SubscriptionRecord, Time};
 use crate::session::{Charge, MemoryBudget};
 use leader::Leader;
 use pulls::Pulls;
-use read::{BacklogRead, Destination};
+use read::BacklogRead;
 
 /// Delivers the messages of an `Assigned` record to the sessions that the fold has leased them to.
 pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
@@ -283,11 +283,7 @@ impl SubscriptionUpkeep {
         for (subscription, extent) in read.suspect_extents() {
             leader.on_suspect(subscription, extent);
         }
-        match read.owner {
-            Some(Destination::Held(subscription)) => leader.on_held_read(ctx, subscription, read),
-            Some(Destination::Buffer(subscription)) => leader.on_read(ctx.now, subscription, read),
-            None => leader.paging.on_read(ctx, read),
-        }
+        leader.on_read(ctx, read);
     }
 
     pub fn on_pages_written(&mut self, ctx: &mut LiveContext, is_stored: bool) {

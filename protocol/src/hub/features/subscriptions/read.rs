@@ -11,7 +11,8 @@ use crate::hub::features::HubState;
 use crate::hub::features::starts::Starts;
 use crate::log::{
     Body, DecodedPage, Extent, ExtentId, Item, LogEpoch, Loss, MessageKey, MessageRecord,
-    MessageRef, Offset, OffsetRange, Page, PageId, QueuedMessage, Record, SubscriptionRecord, Time,
+    MessageRef, Offset, OffsetRange, OpenMessage, Page, PageId, QueuedMessage, Record,
+    SubscriptionRecord, Time,
 };
 use crate::wire::Sender;
 
@@ -599,11 +600,21 @@ impl BacklogRead {
     }
 }
 
-/// Returns the first places of `wanted`, as many as one read covers, in order.
-pub fn one_read_of(subscription: &Subscription, wanted: &[MessageRef]) -> Vec<MessageRef> {
+/// Returns the first places of `wanted`, sorted: as many as one read covers, and as fit into `bytes_max` of memory.
+/// The first may exceed that.
+pub fn one_read_of<'a>(
+    subscription: &Subscription,
+    wanted: impl Iterator<Item = (MessageRef, &'a OpenMessage)>,
+    bytes_max: usize,
+) -> Vec<MessageRef> {
     let mut places = Vec::new();
     let mut extents = Vec::new();
-    for &place in wanted {
+    let mut bytes = 0;
+    for (place, message) in wanted {
+        bytes += message.bytes as usize + size_of::<QueuedMessage>();
+        if bytes > bytes_max && !places.is_empty() {
+            break;
+        }
         let extent = subscription.backlog.extent_of(place);
         if !extents.contains(&extent) {
             extents.push(extent);
