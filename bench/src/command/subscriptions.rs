@@ -15,11 +15,14 @@ use crate::process::{self, ScratchDirectory, Store};
 use crate::procfs::Machine;
 use crate::report::Figures;
 
+const ORDERED_ROW: &str = "ws, ordered";
+
 /// Measure durable subscriptions. No process is pinned, and payloads have 128 bytes.
 ///
 /// A queue is filled, and then drained by a worker that completes each message at once. Only the draining is
 /// timed, and a completion counts when the server has confirmed it. The run fails unless each message is
-/// completed exactly once. `ws` is the gateway's worker, on a WebSocket.
+/// completed exactly once. `ws` is the gateway's worker, on a WebSocket. With one outstanding message, it is also
+/// measured on one group of an `ordered` subscription.
 ///
 /// JetStream has file storage, `sync_interval: always`, and a durable pull consumer with confirmed acks. It
 /// is driven like `ws`. `disk` is compared with one server, and `nats`, one gateway over three servers, with
@@ -94,10 +97,23 @@ fn measure_store(args: &SubscriptionsArgs, store: Store, figures: &mut Figures) 
             let rates = contenders.compare(outstanding, round % 2 == 1);
             let (ours, theirs) = rates.with_context(|| title.clone())?;
             figures.add(&format!("{title}: per second"), "ws", ours);
+            let mut ordered = None;
+            if outstanding == 1 {
+                let rate = contenders.measure_gateway(outstanding, Groups::ONE_ORDERED)?;
+                figures.add(&format!("{title}: per second"), ORDERED_ROW, rate);
+                ordered = Some(rate);
+            }
             for (stream, rate) in contenders.streams.iter().zip(theirs) {
                 let row = format!("JetStream, {}", stream.name);
                 figures.add(&format!("{title}: per second"), &row, rate);
                 figures.add(&format!("{title}: ws divided by"), &row, ours / rate);
+                if let Some(ordered) = ordered {
+                    figures.add(
+                        &format!("{title}: ordered divided by"),
+                        &row,
+                        ordered / rate,
+                    );
+                }
             }
         }
         writeln!(io::stderr(), "{name}, round {round}/{}", args.rounds)?;
@@ -105,7 +121,12 @@ fn measure_store(args: &SubscriptionsArgs, store: Store, figures: &mut Figures) 
     if store == Store::Disk {
         for &outstanding in &args.outstanding {
             let title = format!("disk, {outstanding} outstanding: syncs per completion");
-            figures.add(&title, "ws", contenders.count_syncs(outstanding)?);
+            let syncs = contenders.count_syncs(outstanding, Groups::ONE)?;
+            figures.add(&title, "ws", syncs);
+            if outstanding == 1 {
+                let syncs = contenders.count_syncs(outstanding, Groups::ONE_ORDERED)?;
+                figures.add(&title, ORDERED_ROW, syncs);
+            }
         }
     }
     Ok(())
@@ -122,15 +143,15 @@ impl Contenders<'_> {
     /// Returns the completions per second of the gateway, and those of each stream.
     fn compare(&mut self, outstanding: u16, is_gateway_first: bool) -> Result<(f64, Vec<f64>)> {
         if is_gateway_first {
-            let ours = self.measure_gateway(outstanding)?;
+            let ours = self.measure_gateway(outstanding, Groups::ONE)?;
             return Ok((ours, self.measure_streams(outstanding)?));
         }
         let theirs = self.measure_streams(outstanding)?;
-        Ok((self.measure_gateway(outstanding)?, theirs))
+        Ok((self.measure_gateway(outstanding, Groups::ONE)?, theirs))
     }
 
-    fn measure_gateway(&self, outstanding: u16) -> Result<f64> {
-        let mut subscription = Subscription::create(self.endpoint, outstanding, Groups::ONE)?;
+    fn measure_gateway(&self, outstanding: u16, groups: Groups) -> Result<f64> {
+        let mut subscription = Subscription::create(self.endpoint, outstanding, groups)?;
         let rate = self.plan.measure(&mut subscription, outstanding)?;
         subscription.delete()?;
         Ok(rate)
@@ -149,9 +170,9 @@ impl Contenders<'_> {
     }
 
     /// Returns the gateway's syncs per completion. Reading their number is slow, so this is not done in rounds.
-    fn count_syncs(&self, outstanding: u16) -> Result<f64> {
+    fn count_syncs(&self, outstanding: u16, groups: Groups) -> Result<f64> {
         let count = (u64::from(outstanding) * 200).min(self.plan.messages_max);
-        let mut subscription = Subscription::create(self.endpoint, outstanding, Groups::ONE)?;
+        let mut subscription = Subscription::create(self.endpoint, outstanding, groups)?;
         subscription.fill(count)?;
         let before = gateway::syncs(self.endpoint)?;
         subscription.drain(count)?;

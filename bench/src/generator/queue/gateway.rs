@@ -41,6 +41,12 @@ impl Groups {
         is_ordered: false,
     };
 
+    /// A single group, in order.
+    pub const ONE_ORDERED: Self = Self {
+        is_ordered: true,
+        ..Self::ONE
+    };
+
     /// Returns the index of the group that gets the message with this number.
     fn index_of(self, number: u64) -> u64 {
         number / self.burst % self.count
