@@ -251,6 +251,35 @@ fn a_completion_and_the_next_lease_of_its_group_share_one_write() {
 }
 
 #[test]
+fn each_job_of_a_long_backlog_in_one_group_takes_one_write() {
+    // With a credit of 1 the jobs wait, and with more they are held. The large ones don't all fit into memory.
+    for (count, bytes, credit) in [
+        (200, 100, 1),
+        (200, 100, 9),
+        (2_000, KIB, 1),
+        (5_000, KIB, 9),
+    ] {
+        let mut world = world_with(ordered());
+        let items = vec![item("g", &numbered(0, bytes)); 50];
+        for _ in 0..count / items.len() {
+            world
+                .execute(Action::transact(items.clone(), Vec::new()))
+                .unwrap();
+        }
+        world.trim();
+        world.add_worker("w", credit, u64::MAX);
+        let pages_read = world.store.borrow().pages_read;
+        for job in 0..count {
+            assert_eq!(world.status("q").leased, 1, "job {job} of {count}");
+            world.command(world.complete_leases());
+            world.write_once();
+        }
+        assert_eq!(world.status("q").backlog_bytes, 0);
+        assert_eq!(world.store.borrow().pages_read > pages_read, bytes == KIB);
+    }
+}
+
+#[test]
 fn the_cursor_stops_at_the_limit_of_held_jobs_and_the_status_names_the_group() {
     assert_eq!(HELD_MAX, 10_000);
     let mut world = world_with(ordered());
@@ -345,7 +374,8 @@ fn order_keeps_a_worker_busy_in_a_backlog_with_consecutive_jobs() {
 #[test]
 #[ignore = "slow"]
 fn order_keeps_a_worker_busy_if_the_held_jobs_do_not_fit_into_memory() {
-    // A lease that follows a read can't share the write of a completion, so a job takes two.
+    // A subscription has one `Assigned` record in flight. Holding this many jobs takes several, so completions find
+    // one in flight, and their leases need the next write. From then on two sets of groups take turns.
     let load = Load {
         run: 50,
         bytes: KIB,
