@@ -561,6 +561,21 @@ fn a_flood_evicts_only_its_own_oldest_ids_and_the_same_ones_after_a_restore() {
 }
 
 #[test]
+fn at_the_count_limit_a_small_publisher_keeps_its_id_although_that_is_the_oldest() {
+    let (mut world, _) = world_with(60, 8);
+    let ann = world.open_as("ann-1", "ann");
+    world.round_trip(&ann, publish_with_id(1, "first", "a"));
+    for number in 0..7 {
+        world.execute(send_with_id(&number.to_string())).unwrap();
+    }
+    world.round_trip(&ann, publish_with_id(2, "second", "a"));
+    // An eighth of nine ids, rounded up, is evicted at once.
+    assert_eq!(world.hub.message_id_count(), 7);
+    let repeat = publish_with_id(3, "first", "a");
+    assert_eq!(world.round_trip(&ann, repeat), ["ack 3 Duplicate"]);
+}
+
+#[test]
 fn a_transaction_takes_effect_without_its_known_and_repeated_messages() {
     let (mut world, alice) = world_with(60, 1_000);
     world.round_trip(&alice, publish_with_id(1, "m", "a"));
