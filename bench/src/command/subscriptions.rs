@@ -96,18 +96,19 @@ fn measure_store(args: &SubscriptionsArgs, store: Store, figures: &mut Figures) 
             // Alternate the order, so that a drift in the machine's speed favours no side.
             let rates = contenders.compare(outstanding, round % 2 == 1);
             let (ours, theirs) = rates.with_context(|| title.clone())?;
-            figures.add(&format!("{title}: per second"), "ws", ours);
-            let mut ordered = None;
-            if outstanding == 1 {
-                let rate = contenders.measure_gateway(outstanding, Groups::ONE_ORDERED)?;
-                figures.add(&format!("{title}: per second"), ORDERED_ROW, rate);
-                ordered = Some(rate);
+            figures.add(&format!("{title}: per second"), "ws", ours.unordered);
+            if let Some(ordered) = ours.ordered {
+                figures.add(&format!("{title}: per second"), ORDERED_ROW, ordered);
             }
             for (stream, rate) in contenders.streams.iter().zip(theirs) {
                 let row = format!("JetStream, {}", stream.name);
                 figures.add(&format!("{title}: per second"), &row, rate);
-                figures.add(&format!("{title}: ws divided by"), &row, ours / rate);
-                if let Some(ordered) = ordered {
+                figures.add(
+                    &format!("{title}: ws divided by"),
+                    &row,
+                    ours.unordered / rate,
+                );
+                if let Some(ordered) = ours.ordered {
                     figures.add(
                         &format!("{title}: ordered divided by"),
                         &row,
@@ -132,6 +133,13 @@ fn measure_store(args: &SubscriptionsArgs, store: Store, figures: &mut Figures) 
     Ok(())
 }
 
+/// A gateway's completions per second.
+struct GatewayRates {
+    unordered: f64,
+    /// Measured only with one outstanding message, because an ordered group has no more.
+    ordered: Option<f64>,
+}
+
 /// A gateway, and the JetStream streams that it is compared with.
 struct Contenders<'a> {
     plan: QueuePlan,
@@ -141,16 +149,29 @@ struct Contenders<'a> {
 
 impl Contenders<'_> {
     /// Returns the completions per second of the gateway, and those of each stream.
-    fn compare(&mut self, outstanding: u16, is_gateway_first: bool) -> Result<(f64, Vec<f64>)> {
+    fn compare(
+        &mut self,
+        outstanding: u16,
+        is_gateway_first: bool,
+    ) -> Result<(GatewayRates, Vec<f64>)> {
         if is_gateway_first {
-            let ours = self.measure_gateway(outstanding, Groups::ONE)?;
+            let ours = self.measure_gateway(outstanding)?;
             return Ok((ours, self.measure_streams(outstanding)?));
         }
         let theirs = self.measure_streams(outstanding)?;
-        Ok((self.measure_gateway(outstanding, Groups::ONE)?, theirs))
+        Ok((self.measure_gateway(outstanding)?, theirs))
     }
 
-    fn measure_gateway(&self, outstanding: u16, groups: Groups) -> Result<f64> {
+    fn measure_gateway(&self, outstanding: u16) -> Result<GatewayRates> {
+        let unordered = self.measure_subscription(outstanding, Groups::ONE)?;
+        let mut ordered = None;
+        if outstanding == 1 {
+            ordered = Some(self.measure_subscription(outstanding, Groups::ONE_ORDERED)?);
+        }
+        Ok(GatewayRates { unordered, ordered })
+    }
+
+    fn measure_subscription(&self, outstanding: u16, groups: Groups) -> Result<f64> {
         let mut subscription = Subscription::create(self.endpoint, outstanding, groups)?;
         let rate = self.plan.measure(&mut subscription, outstanding)?;
         subscription.delete()?;
