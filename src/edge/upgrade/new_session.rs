@@ -61,7 +61,7 @@ pub(super) struct PendingSession {
     /// The subprotocol selected for the socket.
     selection: SubprotocolSelection,
     peer: Option<SocketAddr>,
-    /// Pays for the socket and the hub. It is kept, because that of an address takes a MAC to compute.
+    /// The account that pays for the socket and the hub. Stored, because computing an address's account takes a MAC.
     owner: Account,
     slot: SocketSlot,
     /// Set once a `connect` handler has accepted the client.
@@ -199,6 +199,7 @@ impl PendingSession {
         }
         let roles = accepted_roles(roles, &self.params.roles);
         let has_handler_groups = groups != self.params.groups;
+        // The handler may have named another user.
         self.owner = self
             .shared
             .account_of(&self.params.hub, user_id.as_ref(), self.peer);

@@ -349,6 +349,7 @@ impl MetadataBuilder {
         for entry in self.entries {
             for part in [entry.key(), entry.value()] {
                 text.push_str(&self.text[part]);
+                // The cast is lossless: `insert` limits the length.
                 ends.push(text.len() as u16);
             }
         }
@@ -362,6 +363,7 @@ impl MetadataBuilder {
 /// Returns true if an HTTP header name may have this byte.
 fn is_token_byte(byte: u8) -> bool {
     match byte {
+        // The usual bytes need no search.
         b'a'..=b'z' | b'-' | b'A'..=b'Z' | b'0'..=b'9' => true,
         _ => b"!#$%&'*+.^_`|~".contains(&byte),
     }

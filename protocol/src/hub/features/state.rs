@@ -200,11 +200,13 @@ impl HubState {
             return Verdict::Ignored(reason);
         }
         entry.left_out = known.unwrap_or_default();
-        let mut reduced = None;
-        if !entry.left_out.is_empty() {
-            entry.record = reduced.insert(Arc::new(record.without(entry.left_out)));
-            let remaining_bytes = entry.record.encoded_bytes();
-            entry.left_out_bytes = record.encoded_bytes().saturating_sub(remaining_bytes);
+        let is_reduced = !entry.left_out.is_empty();
+        let reduced = is_reduced.then(|| Arc::new(record.without(entry.left_out)));
+        if let Some(reduced) = &reduced {
+            entry.record = reduced;
+            entry.left_out_bytes = record
+                .encoded_bytes()
+                .saturating_sub(reduced.encoded_bytes());
         }
         each_state!(type S => S::apply(self, &entry));
         if let Some(reduced) = reduced {

@@ -17,18 +17,18 @@ const PURGE_DELAY_MS: std::ffi::c_long = 100;
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// `MiMalloc`, except that it asks for an alignment only if that is unusual. mimalloc's aligned allocation takes about
-/// three times the instructions, and often a larger block.
+/// `MiMalloc`, except that it asks for an alignment only if that is unusual. mimalloc's aligned allocation is slower,
+/// and often takes a larger block.
 struct Allocator;
 
 // SAFETY: all blocks are mimalloc's, whose functions accept each other's blocks. Every block is aligned to a word.
+// A call that is passed on has the same requirements as the method that makes it.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if layout.align() <= align_of::<usize>() {
             // SAFETY: the function accepts any size.
             return unsafe { libmimalloc_sys::mi_malloc(layout.size()) }.cast();
         }
-        // SAFETY: the caller's obligations are the same, here and below.
         unsafe { MiMalloc.alloc(layout) }
     }
 

@@ -219,9 +219,8 @@ impl MessageIds {
         }
     }
 
-    /// Removes the oldest id if it is one of `holder`, and must go for the one that `holder` has just added. Returns
-    /// true in that case, which is the usual one in a busy hub. The holdings, which cost more to update than the
-    /// window, then stay as they are.
+    /// A shortcut for a busy hub: if the id that must go for the newest is of the same `holder`, removes it and returns
+    /// true. The holdings, which cost more to update than the window, then stay as they are.
     fn displace_own_oldest(
         &mut self,
         holder: Principal,
@@ -235,14 +234,14 @@ impl MessageIds {
         else {
             return false;
         };
-        if self.window.expiry(oldest, rules.window_seconds) > time {
-            let is_over_limit = self.len() > rules.messages_max as usize;
-            let is_holder = |(largest, _)| largest == holder;
-            if !is_over_limit || !self.holdings.largest().is_some_and(is_holder) {
-                return false;
-            }
-            self.evicted_early += 1;
+        let is_expired = self.window.expiry(oldest, rules.window_seconds) <= time;
+        let is_evicted = !is_expired
+            && self.len() > rules.messages_max as usize
+            && self.holdings.largest().map(|(largest, _)| largest) == Some(holder);
+        if !is_expired && !is_evicted {
+            return false;
         }
+        self.evicted_early += u64::from(is_evicted);
         self.window.pop();
         true
     }
@@ -315,9 +314,11 @@ impl HubState {
         }
     }
 
-    /// Returns the parts of those `messages` of a transaction, `body`, that repeat a message that is remembered at
-    /// `now`, or an earlier one of the transaction. Fails if an id was used for other content, or if `body` is a
-    /// single message that repeats a remembered one.
+    /// Looks up the ids of `messages`, which are those of `body`, at `now`. For a transaction, returns the parts that
+    /// repeat a remembered or an earlier message.
+    ///
+    /// # Errors
+    /// Fails if an id was used for other content, or if `body` is a single message that repeats a remembered one.
     #[inline]
     pub fn find_known(
         &self,
