@@ -22,7 +22,7 @@ pub struct DefinitionsCheckpoint {
     #[n(2)]
     pub starts: Vec<Start>,
     /// The revocations of users' tokens.
-    #[cbor(n(3), default)]
+    #[n(3)]
     pub revocations: RevocationsCheckpoint,
 }
 

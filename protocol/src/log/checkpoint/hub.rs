@@ -77,13 +77,13 @@ pub struct HubCheckpoint {
     #[n(16)]
     pub resignation: Option<Resignation>,
     /// The cancels that wait for their streams to open, sorted by name.
-    #[cbor(n(17), default)]
+    #[n(17)]
     pub pending_cancels: Vec<StreamMark>,
     /// The streams that were recently completed or cancelled, sorted by name.
-    #[cbor(n(18), default)]
+    #[n(18)]
     pub finished_streams: Vec<StreamMark>,
     /// The revocations of users' tokens.
-    #[cbor(n(19), default)]
+    #[n(19)]
     pub revocations: RevocationsCheckpoint,
 }
 

@@ -64,7 +64,7 @@ pub struct SubscriptionCheckpoint {
     #[n(10)]
     pub workers: Vec<Worker>,
     /// The order within each group. Empty unless the subscription is `ordered`.
-    #[cbor(n(11), default)]
+    #[n(11)]
     pub order: OrderCheckpoint,
 }
 
@@ -181,7 +181,7 @@ pub struct Lease {
     #[n(4)]
     pub worker: Option<WorkerName>,
     /// The time for which the lease was given, and for which each renewal starts it again, in seconds.
-    #[cbor(n(5), default)]
+    #[n(5)]
     pub wait_seconds: u32,
 }
 
@@ -271,6 +271,6 @@ pub struct SubscriptionCounts {
     #[n(7)]
     pub replayed: u64,
     /// Leases that a worker has released.
-    #[cbor(n(8), default)]
+    #[n(8)]
     pub released: u64,
 }

@@ -320,7 +320,7 @@ pub struct NodeStatus {
     #[n(15)]
     pub rules_differences: Vec<String>,
     /// The time by which the gateway is behind in writing or in reading, in milliseconds.
-    #[cbor(n(16), default)]
+    #[n(16)]
     pub lag_ms: u64,
 }
 

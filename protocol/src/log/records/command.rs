@@ -63,7 +63,7 @@ pub enum CommandRecord {
         id: StreamId,
         /// The time for which the cancel waits for its stream to open, in seconds. It does not wait if this is 0,
         /// or if the stream is known to be complete or cancelled.
-        #[cbor(n(2), default)]
+        #[n(2)]
         pending_seconds: u32,
     },
     /// The application revokes a user's tokens. A session with such a token is suspended, or ends if it can't resume.

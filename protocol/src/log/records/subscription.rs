@@ -130,13 +130,13 @@ pub struct SubscriptionSettings {
     #[n(7)]
     pub backlog_max: Option<u64>,
     /// The time from a message's publish or replay until its first attempt is due, in seconds.
-    #[cbor(n(8), default)]
+    #[n(8)]
     pub delay_seconds: u32,
     /// If true, no lease is given.
-    #[cbor(n(9), default)]
+    #[n(9)]
     pub paused: bool,
     /// If true, a message is leased only when all earlier ones of its group are completed, dead or dropped.
-    #[cbor(n(10), default)]
+    #[n(10)]
     pub ordered: bool,
 }
 
@@ -190,7 +190,7 @@ pub struct SubscriptionChange {
     #[n(3)]
     pub replaces: Option<SubscriptionSettings>,
     /// If true, a subscription that exists keeps its `paused`, whatever `settings` say.
-    #[cbor(n(4), default)]
+    #[n(4)]
     pub keeps_paused: bool,
 }
 
@@ -276,7 +276,7 @@ pub struct Assigned {
     pub next_waiting: Option<(MessageRef, Time)>,
     /// The waiting messages that get no lease yet, because their groups are busy, in the order of their places. Each
     /// is held once all waiting messages before it are leased or held.
-    #[cbor(n(7), default)]
+    #[n(7)]
     pub held: Vec<HeldMessage>,
 }
 
