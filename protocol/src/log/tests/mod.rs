@@ -1,8 +1,9 @@
 //! Checks stored values against the files in `protocol/tests/fixtures`.
 //!
 //! Each line of a file is a name and a value's bytes in hexadecimal. With `REGENERATE=1`, the tests
-//! write the files anew. Within a released format version, lines may only be added.
+//! add the lines of new names. They never change or remove a line, because users have stored such bytes.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs;
 use std::path::Path;
@@ -16,27 +17,59 @@ pub fn check<T: Debug + PartialEq, E: Debug>(
     encode: impl Fn(&T) -> Bytes,
     decode: impl Fn(Bytes) -> Result<T, E>,
 ) {
-    let mut lines = String::new();
+    let mut encodings = Vec::new();
     for (name, value) in values {
         let bytes = encode(value);
         assert_eq!(&decode(bytes.clone()).expect(name), value, "{name}");
         check_damage(name, &bytes, |bytes| {
             decode(bytes).ok().as_ref().map(&encode)
         });
-        lines += &format!("{name} {bytes:x}\n");
+        encodings.push((*name, format!("{bytes:x}")));
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/fixtures")
         .join(file);
     if std::env::var_os("REGENERATE").is_some() {
-        fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(&path, &lines).unwrap();
+        let stored = fs::read_to_string(&path).unwrap_or_default();
+        fs::write(&path, with_new_lines(&stored, &encodings)).unwrap();
     }
     let stored = fs::read_to_string(path).unwrap();
-    for (line, stored_line) in lines.lines().zip(stored.lines()) {
-        assert_eq!(line, stored_line, "the stored format has changed");
+    let mut lines = parse(&stored);
+    for (name, encoding) in &encodings {
+        let Some(stored) = lines.remove(name) else {
+            panic!("{file} lacks {name}: add it with REGENERATE=1");
+        };
+        assert_eq!(encoding, stored, "the stored format of {name} has changed");
     }
-    assert_eq!(lines.lines().count(), stored.lines().count(), "{file}");
+    assert!(lines.is_empty(), "{file}: no value for {:?}", lines.keys());
+}
+
+/// Returns the encodings in a file, by name.
+fn parse(text: &str) -> BTreeMap<&str, &str> {
+    text.lines()
+        .map(|line| line.split_once(' ').unwrap())
+        .collect()
+}
+
+/// Returns the text of a file, followed by a line for each name that it lacks.
+fn with_new_lines(stored: &str, encodings: &[(&str, String)]) -> String {
+    let known = parse(stored);
+    let mut text = stored.to_owned();
+    for (name, encoding) in encodings {
+        if !known.contains_key(name) {
+            text += &format!("{name} {encoding}\n");
+        }
+    }
+    text
+}
+
+#[test]
+fn regenerating_only_adds_lines() {
+    let encodings = [("new", "03".to_owned()), ("changed", "04".to_owned())];
+    assert_eq!(
+        with_new_lines("changed 01\ndropped 02\n", &encodings),
+        "changed 01\ndropped 02\nnew 03\n"
+    );
 }
 
 /// Checks that a truncated or extended value is refused, and that no unknown variant is dropped
