@@ -77,7 +77,7 @@ impl CheckpointLoader {
         covered_offset: Offset,
         bytes: Bytes,
     ) -> Result<(), CheckpointError> {
-        match CheckpointKey::parse(key).ok_or(CheckpointError::Invalid("key"))? {
+        match CheckpointKey::of_part(key, &bytes)? {
             CheckpointKey::Hub => self.hub = Some((covered_offset, HubCheckpoint::decode(bytes)?)),
             CheckpointKey::Chunk(chunk) => {
                 if let Some(stored) = self.stored.chunks.get_mut(usize::from(chunk)) {

@@ -67,7 +67,7 @@ impl StoredParts {
         covered_offset: Offset,
         bytes: Bytes,
     ) -> Result<(), CheckpointError> {
-        match CheckpointKey::parse(key).ok_or(CheckpointError::Invalid("key"))? {
+        match CheckpointKey::of_part(key, &bytes)? {
             CheckpointKey::Hub => self.hub = Some((covered_offset, HubCheckpoint::decode(bytes)?)),
             CheckpointKey::Definitions => {
                 self.definitions = Some((covered_offset, DefinitionsCheckpoint::decode(bytes)?));

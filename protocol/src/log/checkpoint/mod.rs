@@ -218,6 +218,21 @@ pub enum CheckpointKey {
 }
 
 impl CheckpointKey {
+    /// Parses the key of the stored part `bytes`.
+    ///
+    /// # Errors
+    /// Fails if the key is unknown. If the part's version is unknown too, a newer build has written it, and the error
+    /// says so.
+    pub fn of_part(key: &str, bytes: &[u8]) -> Result<Self, CheckpointError> {
+        match (Self::parse(key), bytes.first()) {
+            (Some(key), _) => Ok(key),
+            (None, Some(&version)) if version > CHECKPOINT_VERSION => {
+                Err(CheckpointError::UnknownVersion(version))
+            }
+            (None, _) => Err(CheckpointError::Invalid("key")),
+        }
+    }
+
     /// Parses a key. Returns `None` if it is malformed.
     pub fn parse(key: &str) -> Option<Self> {
         let parse_number = |text: &str, digits: usize| {

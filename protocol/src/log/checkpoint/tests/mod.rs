@@ -601,6 +601,19 @@ fn malformed_keys_are_rejected() {
 }
 
 #[test]
+fn a_new_kind_of_part_from_a_newer_build_is_not_taken_for_damage() {
+    let newer = CHECKPOINT_VERSION + 1;
+    assert_eq!(
+        CheckpointKey::of_part("alarms", &[newer]),
+        Err(CheckpointError::UnknownVersion(newer))
+    );
+    assert_eq!(
+        CheckpointKey::of_part("alarms", &[CHECKPOINT_VERSION]),
+        Err(CheckpointError::Invalid("key"))
+    );
+}
+
+#[test]
 fn chunk_assignment_is_stable() {
     let chunks = ["", "alice", "bob"].map(|id| chunk_of(&ConnectionId::new(id)));
     // XXH3-64 of the id modulo 1024, by the hash's reference implementation.
