@@ -1,22 +1,10 @@
-//! The file format: the current version, unknown versions and damaged files.
+//! Unknown versions of the file format, and damaged files. `tests/upgrade` reads the files of released versions.
 
 use std::fs;
 use std::path::PathBuf;
 
 use super::faulty_disk::overwrite;
 use super::*;
-
-/// Files written by this format version: a hub `chat` with two checkpoints, a page, records 0 to 4 in one
-/// segment and 5 to 9 in another. A layout change needs a new version and a new fixture. Keep this one.
-const FIXTURE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/src/store/embedded/tests/fixture-7"
-);
-/// The fixture of the version before.
-const OLDER_FIXTURE: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/src/store/embedded/tests/fixture-6"
-);
 
 pub(super) fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
@@ -31,16 +19,9 @@ pub(super) fn copy_directory(from: &Path, to: &Path) {
     }
 }
 
-fn fixture() -> Harness {
-    let harness = Harness::new();
-    copy_directory(Path::new(FIXTURE), harness.path());
-    harness
-}
-
-/// Writes the fixture. The test below checks its contents.
-#[tokio::test]
-#[ignore = "writes the fixture; run by hand when a new version needs one"]
-async fn manual_write_the_fixture() {
+/// Returns a closed store with a hub `chat`: two checkpoints, a page, records 0 to 4 in one segment and 5 to 9 in
+/// another.
+async fn fixture() -> Harness {
     let mut harness = Harness::new();
     harness.environment.limits = SegmentLimits {
         bytes_max: 1,
@@ -59,52 +40,13 @@ async fn manual_write_the_fixture() {
         .await
         .unwrap();
     opened.log.write_pages(vec![page(1, 40)]).await.unwrap();
-    let epoch = opened.log.epoch().await.unwrap();
-    fs::write(harness.path().join("epoch"), format!("{epoch:?}")).unwrap();
     opened.close().await;
-    copy_directory(harness.path(), Path::new(FIXTURE));
-}
-
-#[tokio::test]
-async fn files_of_version_7_are_read() {
-    let harness = fixture();
-    let opened = harness.open().await.unwrap();
-    assert_eq!(
-        format!("{:?}", opened.log.epoch().await.unwrap()),
-        fs::read_to_string(harness.path().join("epoch")).unwrap()
-    );
-    let secret = fs::read(Path::new(FIXTURE).join("reconnection-secret")).unwrap();
-    assert_eq!(
-        opened.store.reconnection_secret().unwrap().as_slice(),
-        secret
-    );
-    assert_eq!(
-        opened.numbers().await,
-        (0..10).map(|n| (n, n)).collect::<Vec<_>>()
-    );
-    let mut checkpoints = opened.log.load_checkpoints("");
-    let checkpoints = checkpoints.next().await.unwrap().unwrap();
-    let CheckpointChange::Save {
-        covered_offset,
-        bytes,
-        ..
-    } = save("a", 3, 100)
-    else {
-        panic!()
-    };
-    let checkpoint = Checkpoint {
-        covered_offset,
-        bytes,
-    };
-    assert_eq!(checkpoints[0], ("a".to_owned(), checkpoint));
-    assert_eq!(checkpoints[1].1.covered_offset, Offset(4));
-    assert_eq!(stored_pages(&*opened.log).await, [page(1, 40)]);
-    assert_eq!(opened.append(10..11, 40).await.unwrap(), [Offset(10)]);
+    harness
 }
 
 #[tokio::test]
 async fn an_unknown_directory_version_is_refused() {
-    let harness = fixture();
+    let harness = fixture().await;
     let location = harness.path().join("format").display().to_string();
     // Earlier versions have other files.
     for stored_version in [1, 2, 3, 4, 5, 6, 8] {
@@ -145,7 +87,7 @@ async fn an_unknown_directory_version_is_refused() {
 }
 
 #[tokio::test]
-async fn the_directory_of_an_older_build_stays_untouched() {
+async fn the_directory_of_a_newer_build_stays_untouched() {
     fn contents(path: &Path) -> Vec<(PathBuf, Vec<u8>)> {
         if path.is_file() {
             return vec![(path.to_owned(), fs::read(path).unwrap())];
@@ -157,14 +99,15 @@ async fn the_directory_of_an_older_build_stays_untouched() {
         files.sort();
         files
     }
-    let harness = Harness::new();
-    copy_directory(Path::new(OLDER_FIXTURE), harness.path());
+    let harness = fixture().await;
+    fs::write(harness.path().join("format"), "8\n8\n").unwrap();
+    fs::write(harness.path().join("format.tmp"), "9\n9\n").unwrap();
     let before = contents(harness.path());
     for error in [
         harness.store().err().unwrap(),
         OfflineStore::open(harness.path()).unwrap_err(),
     ] {
-        let text = "format version 6 is unknown; this build reads version 7";
+        let text = "format version 8 is unknown; this build reads version 7";
         assert!(error.to_string().contains(text), "{error}");
         assert!(error.to_string().contains("another data_dir"), "{error}");
     }
@@ -174,7 +117,7 @@ async fn the_directory_of_an_older_build_stays_untouched() {
 #[tokio::test]
 async fn an_unknown_file_version_is_refused() {
     for name in ["meta", "00000000000000000005.seg"] {
-        let harness = fixture();
+        let harness = fixture().await;
         let path = harness.hub_path().join(name);
         let mut bytes = fs::read(&path).unwrap();
         bytes[4] = 7;
@@ -202,7 +145,7 @@ async fn an_unknown_file_version_is_refused() {
 async fn files_of_another_kind_are_refused() {
     for name in ["meta", "00000000000000000005.seg"] {
         for content in [&b""[..], b"nonsense", &[0; 100_000]] {
-            let harness = fixture();
+            let harness = fixture().await;
             let path = harness.hub_path().join(name);
             fs::write(&path, content).unwrap();
             let error = harness.open().await.err().unwrap();
@@ -213,7 +156,7 @@ async fn files_of_another_kind_are_refused() {
             assert_eq!(fs::read(&path).unwrap(), content, "it is left as it is");
         }
     }
-    let harness = fixture();
+    let harness = fixture().await;
     let misnamed_segment = harness.hub_path().join("0000000000000000005.seg");
     fs::write(&misnamed_segment, b"").unwrap();
     let error = harness.open().await.err().unwrap();
@@ -225,7 +168,7 @@ async fn files_of_another_kind_are_refused() {
 
 #[tokio::test]
 async fn leftover_temporary_files_are_removed() {
-    let harness = fixture();
+    let harness = fixture().await;
     let unfinished = [
         harness.path().join("format.tmp"),
         harness.hub_path().join("00000000000000000010.seg.tmp"),
@@ -241,7 +184,7 @@ async fn leftover_temporary_files_are_removed() {
 
 #[tokio::test]
 async fn a_report_lists_records_checkpoints_and_segments() {
-    let harness = fixture();
+    let harness = fixture().await;
     let offline = OfflineStore::open(harness.path()).unwrap();
     assert_eq!(offline.hubs(None).unwrap(), [chat()]);
     let mut records = Vec::new();
@@ -277,7 +220,7 @@ async fn a_report_lists_records_checkpoints_and_segments() {
 /// Changes each byte of each file. The report names the file, or for its last frame the loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn damage_is_detected_and_its_file_is_reported() {
-    let harness = fixture();
+    let harness = fixture().await;
     for name in [
         "meta",
         "00000000000000000000.seg",
@@ -309,7 +252,7 @@ async fn damage_is_detected_and_its_file_is_reported() {
 
 #[tokio::test]
 async fn a_gap_between_segments_is_found() {
-    let harness = fixture();
+    let harness = fixture().await;
     let hub = harness.hub_path();
     fs::rename(
         hub.join("00000000000000000005.seg"),

@@ -31,7 +31,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::store::conformance::{CheckpointLookup, page, page_id, stored_pages};
-use crate::store::{Bounds, Checkpoint, CheckpointChange, StoreError};
+use crate::store::{Bounds, CheckpointChange, StoreError};
 
 impl EmbeddedStore {
     /// Like [`Store::secret`], but blocks.
