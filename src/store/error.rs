@@ -154,7 +154,7 @@ pub enum StoreErrorCause {
     /// The data has a format version that this build can't read.
     #[error(
         "{location}: format version {stored_version} is unknown; this build reads version {supported_version}. \
-         There is no migration: run the build that wrote it, or start empty with another data_dir or nats_prefix"
+         The data is unchanged: run the version of Oncewire that wrote it"
     )]
     UnknownVersion {
         /// The file or stream that holds the data.

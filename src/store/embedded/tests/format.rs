@@ -109,7 +109,7 @@ async fn the_directory_of_a_newer_build_stays_untouched() {
     ] {
         let text = "format version 8 is unknown; this build reads version 7";
         assert!(error.to_string().contains(text), "{error}");
-        assert!(error.to_string().contains("another data_dir"), "{error}");
+        assert!(error.to_string().contains("run the version"), "{error}");
     }
     assert!(contents(harness.path()) == before);
 }
