@@ -7,13 +7,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use oncewire_protocol::log::{Offset, Record};
+use oncewire_protocol::log::{Offset, RECORD_VERSION, Record, RecordError};
 
 use super::errors::damaged;
 use super::frames::{Frame, FrameBuffer};
 use crate::store::RecordPage;
 use crate::store::checkpoint_format::get_length_prefixed;
-use crate::store::error::Result;
+use crate::store::error::{Result, unknown_version};
 
 /// The size of a record's length, in bytes.
 pub const LENGTH_BYTES: usize = 4;
@@ -51,8 +51,13 @@ pub fn decode(path: &Path, batch: &Frame, from: Offset) -> Result<RecordPage> {
             return Err(damaged(path, format!("no record at offset {offset}")));
         };
         if offset >= from.0 {
-            let record = Record::decode(bytes)
-                .map_err(|error| damaged(path, format!("offset {offset}: {error}")))?;
+            let record = Record::decode(bytes).map_err(|error| match error {
+                RecordError::UnknownVersion(version) => {
+                    let location = format!("{}, offset {offset}", path.display());
+                    unknown_version(location, version, RECORD_VERSION)
+                }
+                error => damaged(path, format!("offset {offset}: {error}")),
+            })?;
             page.push((Offset(offset), Arc::new(record)));
         }
     }

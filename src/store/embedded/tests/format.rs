@@ -3,6 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
+use bytes::Buf as _;
+use oncewire_protocol::log::RECORD_VERSION;
+
 use super::faulty_disk::overwrite;
 use super::*;
 
@@ -139,6 +142,40 @@ async fn an_unknown_file_version_is_refused() {
             .scan(&chat(), |_| {});
         assert_eq!(report.problems, [error.cause]);
     }
+}
+
+#[tokio::test]
+async fn a_record_of_a_newer_build_is_not_taken_for_damage() {
+    /// The place of the first frame in a file, and that of the payload in a frame.
+    const FRAME_START: usize = 40;
+    const PAYLOAD_START: usize = FRAME_START + 24;
+
+    let harness = fixture().await;
+    let path = harness.hub_path().join("00000000000000000000.seg");
+    let mut bytes = fs::read(&path).unwrap();
+    let payload_bytes = (&bytes[PAYLOAD_START - 4..]).get_u32_le() as usize;
+    let payload_end = PAYLOAD_START + payload_bytes;
+    bytes[PAYLOAD_START + record_batch::LENGTH_BYTES] = RECORD_VERSION + 1;
+    let checksum = xxhash_rust::xxh3::xxh3_64(&bytes[FRAME_START..payload_end]);
+    bytes[payload_end..][..8].copy_from_slice(&checksum.to_le_bytes());
+    overwrite(&path, &bytes);
+
+    let opened = harness.open().await.unwrap();
+    let error = opened
+        .log
+        .tail(Offset(0))
+        .next()
+        .await
+        .unwrap()
+        .unwrap_err();
+    assert_eq!(
+        error.cause,
+        StoreErrorCause::UnknownVersion {
+            location: format!("{}, offset 0", path.display()),
+            stored_version: u64::from(RECORD_VERSION) + 1,
+            supported_version: RECORD_VERSION.into(),
+        }
+    );
 }
 
 #[tokio::test]
