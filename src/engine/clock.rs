@@ -15,8 +15,8 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use oncewire_protocol::log::{HubTime, IssueTime, Time};
 use oncewire_protocol::wire::HubName;
@@ -37,10 +37,24 @@ pub fn wall_clock() -> Time {
 
 /// Returns the wall clock time as precisely as tokens and their revocations are compared.
 pub fn issue_time() -> IssueTime {
-    let since_epoch = SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default();
+    let since_epoch = system_time().duration_since(UNIX_EPOCH).unwrap_or_default();
     IssueTime(u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX))
+}
+
+/// Reads the system's clock. In a debug build, `ONCEWIRE_TEST_CLOCK_SECONDS` replaces that with one that starts at this
+/// Unix time. It does not affect the comparison with the clock of NATS.
+fn system_time() -> SystemTime {
+    static TEST_START: LazyLock<Option<(Duration, std::time::Instant)>> = LazyLock::new(|| {
+        let text = std::env::var("ONCEWIRE_TEST_CLOCK_SECONDS").ok()?;
+        let since_epoch = Duration::from_secs(text.parse().ok()?);
+        Some((since_epoch, std::time::Instant::now()))
+    });
+    if cfg!(debug_assertions)
+        && let Some((since_epoch, started_at)) = *TEST_START
+    {
+        return UNIX_EPOCH + since_epoch + started_at.elapsed();
+    }
+    SystemTime::now()
 }
 
 /// A monotonic clock that starts at the wall clock time at which the process started. Cheap to clone.
@@ -172,8 +186,6 @@ impl HubClock {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     impl HubClock {
