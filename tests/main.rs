@@ -18,3 +18,6 @@ mod cli;
 mod client;
 mod cluster;
 mod gateway;
+// Only a debug build lets a test set its clock.
+#[cfg(debug_assertions)]
+mod upgrade;

@@ -13,7 +13,7 @@ mod lag;
 mod log;
 mod logins;
 mod lost_history;
-mod nodes;
+pub(crate) mod nodes;
 mod operator;
 mod pages;
 mod rest;

@@ -1,0 +1,81 @@
+//! An upgrade keeps the data: this build goes on from the files that each release has left.
+//!
+//! `releases/VERSION` has the files of a stopped gateway and of a stopped NATS server. **They never change.** If a test
+//! here fails, users would lose data: see "Change a stored format" in `CONTRIBUTING.md`.
+//!
+//! Each store has two hubs with the same story, which `writer.rs` tells and `reader.rs` continues. The hub `logged` has it
+//! as records. The hub `checkpointed` has it as a checkpoint and pages, followed by a few records.
+//!
+//! | User | Leaves |
+//! |---|---|
+//! | ann | unacknowledged messages |
+//! | bob | ack ids, a message id, an invocation, streams, and a request whose ack was lost |
+//! | courier | ack ids that are old enough to be ranges |
+//! | cat | roles, grants and rewinds |
+//! | dan, eve | a revoked token, and a renewed one |
+//! | fay, guy, hal, walt | presence: a member who is away, a crowded group, and a watcher |
+//! | will | a worker's lease |
+//! | kim, lee, pat | ended sessions. Pat's events are still pending |
+
+mod application;
+mod coverage;
+mod handler;
+mod reader;
+mod release;
+mod storage;
+mod writer;
+
+use handler::Handler;
+use release::Release;
+use storage::{Backend, Storage};
+
+const CHECKPOINTED: &str = "checkpointed";
+const HUBS: [&str; 2] = [CHECKPOINTED, "logged"];
+
+async fn go_on_from_each_release(backend: Backend) {
+    let mut contents = coverage::Contents::default();
+    for release in Release::all() {
+        let storage = Storage::unpack(backend, &release.archive(backend));
+        contents.add(&storage).await;
+
+        let notes = release.notes(backend);
+        let handler = Handler::start().await;
+        let mut command = storage.serve("new", &release.settings(), &handler);
+        command.env("ONCEWIRE_TEST_CLOCK_SECONDS", notes.stopped_at.to_string());
+        let gateway = crate::cluster::nodes::Node::start(&mut command).await;
+        for hub in HUBS {
+            let application = application::Application::new(gateway.address, hub, notes.stopped_at);
+            reader::read(&application, &notes.hubs[hub], &handler).await;
+        }
+        gateway.stop().await;
+    }
+    contents.expect_complete(backend);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_goes_on_from_the_data_directory_of_each_release() {
+    go_on_from_each_release(Backend::Disk).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nats-server"]
+async fn a_gateway_goes_on_from_the_nats_server_of_each_release() {
+    go_on_from_each_release(Backend::Nats).await;
+}
+
+#[test]
+fn the_files_of_releases_are_unchanged() {
+    release::expect_unchanged();
+}
+
+/// Takes about four minutes, most of them waiting for ack ids to grow old and for checkpoints.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "adds the files of this version; run by hand, once for each release"]
+async fn manual_write_the_files_of_this_version() {
+    let draft = Release::draft(env!("CARGO_PKG_VERSION"));
+    tokio::join!(
+        writer::write(Backend::Disk, &draft),
+        writer::write(Backend::Nats, &draft)
+    );
+    draft.publish();
+}

@@ -1,0 +1,257 @@
+//! Continues the story of `writer.rs` on a release's files. It must pass for every release, so a check for a newer feature
+//! depends on that release's notes.
+
+use serde_json::{Value, json};
+
+use super::application::*;
+use super::handler::{Handler, STATE};
+use super::release::HubNotes;
+use crate::support::*;
+
+pub async fn read(application: &Application, notes: &HubNotes, handler: &Handler) {
+    for (path, response) in &notes.responses {
+        assert_contains(&application.get(path).await, response);
+    }
+    let ann = resume_receiver(application, notes).await;
+    repeat_client_requests(application, notes).await;
+    repeat_old_ack_ids(application, notes).await;
+    repeat_application_requests(application, notes).await;
+    continue_streams(application).await;
+    expect_only_new_messages(application, notes, ann).await;
+    check_rights(application, notes).await;
+    read_history(application, notes).await;
+    watch_members(application).await;
+    finish_jobs(application, notes).await;
+    finish_other_jobs(application, notes).await;
+    expect_pending_events(application, handler).await;
+    assert_eq!(application.get("audit").await["balanced"], true);
+}
+
+/// Returns the `data` of each message.
+fn data_of(messages: &[Value]) -> Value {
+    messages.iter().map(|item| item["data"].clone()).collect()
+}
+
+async fn resume_receiver(application: &Application, notes: &HubNotes) -> Socket {
+    let mut ann = application.resume(notes, "ann").await;
+    let messages = read_through(&mut ann, json!({"data": "last"})).await;
+    let expected = json!([
+        "with a message id", {"n": 1}, "AAH/", "retried", "unconfirmed", "with a request id", "to a user", "filtered",
+        "Hel", "whole", "", "output", "last",
+    ]);
+    assert_eq!(data_of(&messages), expected);
+    assert_contains(&json!(messages), &json!(notes.unacknowledged));
+    ann
+}
+
+async fn repeat_client_requests(application: &Application, notes: &HubNotes) {
+    let mut bob = application.resume(notes, "bob").await;
+    let retry = publish("room", 100, "unconfirmed");
+    assert_eq!(outcome(&mut bob, retry).await, "Duplicate");
+    for (request, first_ack) in &notes.executed {
+        let ack = ack_of(&mut bob, request.clone()).await;
+        assert_eq!(ack["error"]["name"], "Duplicate", "{request}");
+        assert_eq!(ack["position"], first_ack["position"], "{request}");
+    }
+    for (request, expected) in [
+        (publish("room", 1, "other"), "PayloadMismatch"),
+        (publish_with_id(101, "other"), "PayloadMismatch"),
+        (publish_with_id(102, "with a message id"), "Duplicate"),
+        (publish("room", 103, "new"), "ok"),
+    ] {
+        assert_eq!(outcome(&mut bob, request).await, expected);
+    }
+    let response = json!({"duplicate": true, "data": "answer to checkout"});
+    assert_contains(&invoke(&mut bob).await, &response);
+    let event =
+        json!({"type": "event", "event": "recall", "ackId": 104, "dataType": "text", "data": "me"});
+    assert_eq!(outcome(&mut bob, event).await, "ok");
+    write_part(&mut bob, "open", 2).await;
+}
+
+async fn repeat_old_ack_ids(application: &Application, notes: &HubNotes) {
+    let mut courier = application.resume(notes, "courier").await;
+    for (ack_id, expected) in [
+        (1, "AlreadyUsed"),
+        (10, "AlreadyUsed"),
+        (12, "AlreadyUsed"),
+        (200, "Duplicate"),
+        (11, "ok"),
+    ] {
+        assert_eq!(
+            outcome(&mut courier, courier_publish(ack_id)).await,
+            expected
+        );
+    }
+}
+
+async fn repeat_application_requests(application: &Application, notes: &HubNotes) {
+    let response = application.send_with_request_id().await;
+    assert_eq!(response.header("x-oncewire-duplicate"), "true");
+
+    let _newcomer = application.open(Token::user("newcomer")).await;
+    assert_eq!(application.add_newcomer(notes).await.status, 404);
+
+    for (producer, status) in [(&notes.fenced_producer, 409), (&notes.producer, 202)] {
+        let request = application.request("POST", "groups/room/:send", json!("produced"));
+        let request = request.header("x-oncewire-producer", producer);
+        assert_eq!(request.send().await.status, status);
+    }
+}
+
+async fn continue_streams(application: &Application) {
+    for (stream, from, text, end, expected) in [
+        ("open", 1, "Hel", false, 2),
+        ("open", 2, "lo", true, 3),
+        ("ended", 1, "whole", true, 2),
+    ] {
+        let response = application.append(stream, from, text, end).await;
+        assert_eq!(response.status, 200);
+        assert_eq!(response.json()["expected"], expected);
+    }
+    let response = application.append("cancelled", 1, "unwanted", false).await;
+    assert_eq!(response.json()["error"]["name"], "Cancelled");
+}
+
+/// Ann gets nothing of what was repeated, and her sequence ids go on.
+async fn expect_only_new_messages(application: &Application, notes: &HubNotes, mut ann: Socket) {
+    let cancelled = json!({"stream": {"streamId": "cancelled"}});
+    let messages = read_through(&mut ann, cancelled).await;
+    let expected = json!(["new", "produced", "lo", "", ""]);
+    assert_eq!(data_of(&messages), expected);
+    let last_id = notes.unacknowledged.last().unwrap()["sequenceId"].as_u64();
+    assert_eq!(messages[0]["sequenceId"], last_id.unwrap() + 1);
+
+    application.send("users/ann", "end").await;
+    assert_eq!(ann.read().await["data"], "end");
+}
+
+async fn check_rights(application: &Application, notes: &HubNotes) {
+    for (group, users) in [
+        ("added", json!([{"userId": "cat"}])),
+        ("granted", json!([{"userId": "cat"}])),
+        ("renewed", json!([{"userId": "eve"}])),
+        ("removed", json!([])),
+        ("left", json!([])),
+    ] {
+        let path = format!("groups/{group}/connections");
+        assert_contains(&application.get(&path).await["value"], &users);
+    }
+    let mut cat = application.resume(notes, "cat").await;
+    for (request, expected) in [
+        (publish("allowed", 100, "by a role"), "ok"),
+        (publish("granted", 101, "by a grant"), "ok"),
+        (publish("room", 102, "by nothing"), "Forbidden"),
+        (join("diary.other", 103), "ok"),
+        (join("diary.denied", 104), "Forbidden"),
+    ] {
+        assert_eq!(outcome(&mut cat, request).await, expected);
+    }
+
+    let issued_at = |time: i64| Token::user("dan").group("kept").claim("iat", json!(time));
+    let revoked = application.connector(issued_at(notes.revoked_token_time));
+    assert_eq!(revoked.status().await, 401);
+    let fresh = issued_at(application.started_at);
+    let groups = application.renew(notes, "dan", fresh).await;
+    assert_eq!(groups, json!(["kept"]));
+
+    for user in ["kim", "lee", "pat"] {
+        let ended = application.resume(notes, user).await;
+        ended.expect_close(1008).await;
+    }
+}
+
+async fn read_history(application: &Application, notes: &HubNotes) {
+    for (group, expected) in [
+        ("diary.deleted", json!([])),
+        ("retained", json!(["retained"])),
+    ] {
+        let listing = application.get(&format!("groups/{group}/messages")).await;
+        assert_eq!(data_of(listing["value"].as_array().unwrap()), expected);
+    }
+    let mut reader = application.open(Token::user("reader")).await;
+    let request = json!({"type": "joinGroup", "group": "diary.kept", "rewind": "10", "ackId": 1});
+    reader.request_ok(request).await;
+    assert_eq!(data_of(&reader.drain().await), json!(["older", "newer"]));
+
+    let (_, first_ack) = &notes.executed[0];
+    let request =
+        json!({"type": "joinGroup", "group": "room", "rewind": first_ack["position"], "ackId": 2});
+    assert_eq!(reader.request_ack(request).await["complete"], true);
+    assert_eq!(reader.read().await["data"], "with a message id");
+}
+
+async fn watch_members(application: &Application) {
+    let fay = json!({"userId": "fay", "metadata": {"name": "Fay"}, "away": true});
+    for (group, expected) in [
+        ("lobby.quiet", json!({"event": "present", "members": [fay]})),
+        ("lobby.crowded", json!({"event": "suspended", "members": 2})),
+    ] {
+        let mut watcher = application.open(Token::user("watcher")).await;
+        watcher.send(join(&format!("{group}!presence"), 1)).await;
+        let message = skip_to(&mut watcher, json!({"type": "message"})).await;
+        assert_contains(&message["data"], &expected);
+    }
+}
+
+/// Completes the next jobs of a subscription, which must have these properties in the order of their delivery ids.
+async fn complete(application: &Application, subscription: &str, expected: Value) {
+    let count = expected.as_array().unwrap().len();
+    let mut jobs = application.pull(subscription, count).await;
+    jobs.sort_by_key(|job| job["delivery"]["id"].to_string());
+    assert_contains(&json!(jobs), &expected);
+    for job in &jobs {
+        let settlement = json!({"outcome": "complete"});
+        application.settle(job, settlement).await;
+    }
+}
+
+async fn finish_jobs(application: &Application, notes: &HubNotes) {
+    let path = "subscriptions/jobs";
+    let counts = json!({"completed": 1, "leased": 1, "held": 1, "delayed": 1, "dead": 1});
+    assert_contains(&application.get(path).await, &counts);
+    for (state, job) in [
+        ("leased", json!({"data": "leased", "attempts": 1})),
+        ("delayed", json!({"data": "delayed", "reason": "busy"})),
+        ("dead", json!({"data": "dead", "reason": "unreadable"})),
+    ] {
+        let listing = format!("{path}/messages?state={state}");
+        assert_contains(&application.get(&listing).await["value"], &json!([job]));
+    }
+
+    let due = json!([{"data": "delayed", "delivery": {"attempt": 2}}, {"data": "waiting"}]);
+    complete(application, "jobs", due).await;
+    let leased = json!({"delivery": {"subscription": "jobs", "id": notes.lease}});
+    let settlement = json!({"outcome": "complete"});
+    application.settle(&leased, settlement).await;
+    complete(application, "jobs", json!([{"data": "held"}])).await;
+    let replay = format!("{path}/:replay");
+    application.call("POST", &replay, Value::Null).await;
+    complete(application, "jobs", json!([{"data": "dead"}])).await;
+    let counts = json!({"completed": 6, "waiting": 0, "outstanding": 0, "dead": 0, "lost": 0});
+    assert_contains(&application.get(path).await, &counts);
+}
+
+/// Finishes the job that a session has leased, and those that were imported into pages.
+async fn finish_other_jobs(application: &Application, notes: &HubNotes) {
+    let mut worker = application.resume(notes, "will").await;
+    let job = skip_to(&mut worker, json!({"data": "taken"})).await;
+    let request = json!({"type": "settle", "subscription": "spare", "delivery": job["delivery"]["id"], "outcome": "complete", "ackId": 100});
+    assert_eq!(outcome(&mut worker, request).await, "ok");
+
+    let path = "subscriptions/imported";
+    let settings = json!({"paused": false});
+    application.call("PATCH", path, settings).await;
+    let imported = json!([{"data": "first"}, {"data": "second"}]);
+    complete(application, "imported", imported).await;
+}
+
+/// The handler gets the events that were pending, and none that it has answered before.
+async fn expect_pending_events(application: &Application, handler: &Handler) {
+    let recall = format!("bob recall {STATE}");
+    let expected = [&recall, "pat disconnected", "pat joined", "pat left"];
+    for call in expected {
+        handler.wait_for(application.hub, call).await;
+    }
+    assert_eq!(handler.calls(application.hub), expected);
+}
