@@ -14,14 +14,11 @@
 //! | enum without data | the variant's number |
 //! | enum with data | an array with the variant's number, and then its fields |
 //!
-//! To change a stored type:
+//! `CONTRIBUTING.md` says how a stored type may change. In addition:
 //!
-//! * Never reuse a number, and never change a field's type.
-//! * Make a new field an `Option`, so that stored values can still be read.
-//! * Readers ignore unknown fields. So a field that changes the meaning of a value needs a new
-//!   format version.
-//! * Readers must fail on an unknown variant. So an `Option` field that contains an enum, at any
-//!   depth, needs `decode_with = "cbor::strict"`.
+//! * Readers ignore unknown fields, and must fail on an unknown variant. So an `Option` field that contains
+//!   an enum, at any depth, needs `decode_with = "cbor::strict"`.
+//! * A tuple, or a row in a list of differences, can't get another field. Add a list beside it.
 
 #![cfg_attr(
     not(test),
