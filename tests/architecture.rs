@@ -166,6 +166,7 @@ const HUB_IMPL_FILES: &[&str] = &[
 
 /// The protocol crate's dependencies. None may do I/O, block, read a clock or generate random numbers.
 const PROTOCOL_DEPENDENCIES: &[&str] = &[
+    "blake3",
     "bytes",
     "indexmap",
     "itoa",

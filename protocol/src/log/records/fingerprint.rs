@@ -26,7 +26,7 @@
 //! cancellations of invocations, a stream's requests after its start, and `Upstream::GroupState`.
 
 use minicbor::{Decode, Encode};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128, xxh3_128_with_seed};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 
 use super::{Audience, Body, MESSAGE_ID_KEY, ProducerEpoch, Publisher, RequestDigest, Selection};
 use crate::log::MessageRecord;
@@ -244,7 +244,8 @@ fn find_id<'a>(metadata: &'a Metadata, key: &str) -> Option<(&'a str, &'a str)> 
     (!id.is_empty()).then_some((key, id))
 }
 
-/// Computes [`IdentifiedMessage::id`].
+/// Computes [`IdentifiedMessage::id`]: the first 16 bytes of a BLAKE3 hash, little-endian. All owners share one
+/// table, so with a weaker hash a client could craft an id that uses up one of somebody else's.
 fn hash_id(
     id: &str,
     producer: Option<ProducerEpoch>,
@@ -258,7 +259,9 @@ fn hash_id(
         (None, Publisher::Application) => head.tag(3),
         (None, Publisher::Anonymous) => head.tag(4).receivers(receivers),
     };
-    xxh3_128(&head.tag(0).text(id).0)
+    head.tag(0).text(id);
+    let hash = blake3::hash(&head.0);
+    u128::from_le_bytes(std::array::from_fn(|index| hash.as_bytes()[index]))
 }
 
 /// The hash input apart from the payload. Fields are length-prefixed, so that bytes can't shift from one
@@ -691,7 +694,7 @@ mod tests {
                 payload: payload(),
                 metadata: metadata(),
             }));
-            let id = 0xb224_9411_c301_c95f_3ab5_fd1e_cd33_2c38;
+            let id = 0x7750_f1b1_2fc6_8e14_f3c6_0f54_a922_44ad;
             let messages = IdentifiedMessage::all_in(&sent, None, "id");
             assert_eq!(messages[0].digest(), RequestDigest { id, fingerprint });
         }

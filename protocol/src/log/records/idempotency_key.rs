@@ -49,7 +49,7 @@ pub struct IdempotencyKey {
 }
 
 /// The hashes that identify an application request. The type also identifies a message that has a message id;
-/// `of_message` describes what the hashes cover then.
+/// `IdentifiedMessage` describes what the hashes cover then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct RequestDigest {
     /// The hash of the request id, and of the client id if there is one.
