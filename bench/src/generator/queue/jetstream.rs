@@ -166,11 +166,10 @@ impl Queue for Consumer<'_, '_> {
             is_exact,
             "the consumer did not deliver and complete {count} messages: {info}"
         );
-        request(stream.nats, &format!("CONSUMER.DELETE.{consumer}"), "")?;
         if stream.retention == Retention::WorkQueue {
             stream.stored = 0;
             // NATS deletes messages after it has confirmed their acks. Keep that work out of the next
-            // measurement.
+            // measurement. A replica that loses the consumer first would keep them for ever.
             let info = format!("STREAM.INFO.{}", stream.name);
             while request(stream.nats, &info, "")?["state"]["messages"] != 0 {
                 ensure!(
@@ -180,6 +179,7 @@ impl Queue for Consumer<'_, '_> {
                 thread::sleep(Duration::from_millis(10));
             }
         }
+        request(stream.nats, &format!("CONSUMER.DELETE.{consumer}"), "")?;
         Ok(elapsed)
     }
 }
