@@ -14,6 +14,7 @@ pub const OUTSTANDING_BYTES_MAX: u32 = 2 * 1024 * 1024;
 
 /// The moment at which a message counts as done, so that the gateway may forget it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Acknowledge {
     /// When [`Client::next_message`](crate::Client::next_message) returns it. A crash can lose the message
     /// that is being processed, and repeat those that were returned since the last write to the store.
@@ -26,6 +27,7 @@ pub enum Acknowledge {
 
 /// The encoding of the frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Protocol {
     /// `json.reliable.webpubsub.azure.v1`
     #[default]
