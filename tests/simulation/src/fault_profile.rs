@@ -21,6 +21,11 @@ const FEW_FINGERPRINTS: FingerprintLimits = FingerprintLimits {
     newest: 1,
     age_ms: 400,
 };
+/// With the default age, the timers of fingerprints would outlast a world, and hide timers that have leaked.
+const ALL_FINGERPRINTS: FingerprintLimits = FingerprintLimits {
+    newest: u64::MAX,
+    age_ms: 0,
+};
 
 /// The outbox limit in a fast world. The slowest client acknowledges within 5 s, in which at most 200
 /// messages arrive. The fault phase as a whole publishes many times this limit.
@@ -457,7 +462,7 @@ fn settings(random: &mut Random) -> HubConfig {
             random.pick(small)
         }
     };
-    let config = HubConfig {
+    let mut config = HubConfig {
         outbox: OutboxLimits {
             messages_max: draw(random, &[150, 40, 12], MESSAGES_MAX),
             bytes_max: draw(random, &[8_000], BYTES_MAX),
@@ -476,12 +481,10 @@ fn settings(random: &mut Random) -> HubConfig {
         response_bytes_max: 1_000,
         ..HubConfig::default()
     };
-    if config.ack_window_ids == SMALL_ACK_WINDOW_IDS {
-        return HubConfig {
-            fingerprints: FEW_FINGERPRINTS,
-            ..config
-        };
-    }
+    config.fingerprints = match config.ack_window_ids {
+        SMALL_ACK_WINDOW_IDS => FEW_FINGERPRINTS,
+        _ => ALL_FINGERPRINTS,
+    };
     config
 }
 

@@ -236,9 +236,12 @@ impl World {
             let shortest = limits
                 .chain(rules.log_retention.map(|rule| rule.seconds))
                 .min();
+            // So do the fingerprints of requests that have just been executed.
+            let fingerprint_ms = self.profile.settings[at.hub].fingerprints.age_ms;
             let is_expiry = |deadline: Time| {
+                let is_near = deadline < self.hub_time(at).plus_ms(fingerprint_ms);
                 let is_far = deadline > self.hub_time(at).plus_seconds(u64::from(LONG_SECONDS / 2));
-                is_far || shortest.is_some_and(|seconds| seconds < LONG_SECONDS)
+                is_near || is_far || shortest.is_some_and(|seconds| seconds < LONG_SECONDS)
             };
             // The leader keeps a subscription's timer even if the message that needed it has ended.
             let has_subscriptions = hub.count(Hub::subscription_count) > 0;
