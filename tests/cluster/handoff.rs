@@ -48,6 +48,9 @@ async fn a_user_at_its_limit_loses_its_oldest_session_without_a_socket_at_any_ga
         let tab = node.reliable("ann").await;
         reloaded.push(tab.identity());
         tab.cut();
+        // Only `kept` is left.
+        let sockets = usize::from(node.address == a.address);
+        node.wait_for_gauge("sockets", sockets).await;
     }
     for identity in &reloaded[..4] {
         a.recover(identity).await.expect_close(1008).await;
