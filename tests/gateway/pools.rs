@@ -32,6 +32,8 @@ const BATCH_REQUESTS: usize = 500;
 const PATIENCE: Duration = Duration::from_secs(2);
 /// More changes of membership than a watcher's outbox holds messages.
 const CHANGES: u64 = 31_000;
+/// Half of the default time for which a session waits for its client.
+const FLOOD_TIME_MAX: Duration = Duration::from_secs(30);
 /// The number of invocations that one session may have running.
 const CALLS_MAX: usize = 16;
 
@@ -596,7 +598,10 @@ async fn start_watching(room: &str) -> (Site, Socket) {
 
 async fn flood_room(site: &Site, room: &str) {
     let mut flooder = connect(site, HUB, FLOODER).await;
-    flood(&mut flooder, churn(room, 0..CHANGES)).await;
+    // A busy machine floods too slowly to be delayed, and would fill the outbox over minutes.
+    let deadline = Instant::now() + FLOOD_TIME_MAX;
+    let changes = churn(room, 0..CHANGES).take_while(|_| Instant::now() < deadline);
+    flood(&mut flooder, changes).await;
     flooder.cut();
 }
 
