@@ -38,10 +38,13 @@ fn use_burst(world: &mut World, client: &Client, name: &str) {
     }
 }
 
+/// Leaves out the pings by which a busy session's fingerprints age.
 fn frames_after(world: &mut World, client: &Client, ms: u64) -> Vec<String> {
     world.wait_ms(ms);
     world.commit_all();
-    world.read_frames(client)
+    let mut frames = world.read_frames(client);
+    frames.retain(|frame| !frame.starts_with("ping "));
+    frames
 }
 
 #[test]
