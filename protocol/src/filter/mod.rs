@@ -47,7 +47,7 @@ use program::{BoolNode, NumberNode, Program, TextNode};
 
 /// The maximum length of a filter, in bytes.
 pub const FILTER_BYTES_MAX: usize = 16 * 1024;
-/// The maximum cost of a filter per connection. One unit takes about 10 to 60 ns for a user id of 256 bytes.
+/// The maximum cost of a filter per connection.
 ///
 /// The width of a string is its estimated length in units of 256 bytes. `connectionId`, `userId` and
 /// `protocol` each have width 1. Each of these operations costs at least one:

@@ -315,7 +315,7 @@ config_tables! {
         /// new sessions get 503, and existing ones can still be resumed. If one hub or user has clearly the
         /// most sessions, only that one is refused, and the others may exceed the limit, up to twice its value.
         ///
-        /// Cost: about 5 KB of memory for each idle session, and more for its groups and ack ids.
+        /// Cost: each session takes memory; `docs/operations/sizing.md` says how much.
         sessions_max: Option<usize> = None, range: 1..=100_000_000, example: 100_000;
 
         /// Maximum number of sessions per user in each hub, including those without a socket. Unlimited if
@@ -331,7 +331,7 @@ config_tables! {
         /// The number of open hubs is also limited by the limit on open files and, if this key is unset, by
         /// memory.
         ///
-        /// Cost: an open hub uses about 0.3 MiB and up to six file descriptors.
+        /// Cost: an open hub uses memory and up to six file descriptors.
         /// `message_memory_bytes_max` does not count this. In NATS, each hub is a stream.
         ///
         /// Danger: without a limit, a client that can choose hub names can slowly fill the disk with empty

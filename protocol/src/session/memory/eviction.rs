@@ -25,8 +25,7 @@ use crate::session::AckFloorQueue;
 /// The maximum number of sessions that one round selects. If they are not enough, another round follows.
 const VICTIMS_MAX: usize = 1024;
 /// A round stops selecting once the session state of its victims (groups, permissions and executed ack ids)
-/// adds up to this many bytes. Removing sessions from their groups stalls the hub for about 5 ms per MiB of
-/// state.
+/// adds up to this many bytes. Removing sessions from their groups stalls the hub in proportion to that state.
 const VICTIM_STATE_BYTES_MAX: usize = 4 << 20;
 /// A report lists only the principals that use the most memory in its hub. This is the number that any
 /// report may list. A hub may list more in proportion to its size: [`VICTIMS_MAX`] times its fraction of

@@ -80,7 +80,7 @@ impl QueueIndex {
         }
     }
 
-    /// Rebuilds the index with space for `capacity` entries. That takes about 5 ns an entry.
+    /// Rebuilds the index with space for `capacity` entries.
     #[cold]
     fn resize(&mut self, capacity: usize) {
         self.buckets = vec![self.first.wrapping_sub(1); capacity];
