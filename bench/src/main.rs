@@ -13,6 +13,7 @@ mod endpoint;
 mod frame;
 mod generator;
 mod handshake;
+mod markdown;
 mod message;
 mod peers;
 mod plot;
@@ -45,17 +46,18 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
+    Page(command::page::PageArgs),
     Fanout(command::fanout::FanoutArgs),
     Publish(command::publish::PublishArgs),
     #[command(alias = "accepts")]
     Accept(command::accept::AcceptArgs),
-    IdleMemory(command::idle_memory::IdleMemoryArgs),
+    Memory(command::memory::MemoryArgs),
     ExactlyOnce(command::exactly_once::ExactlyOnceArgs),
     Subscriptions(command::subscriptions::SubscriptionsArgs),
     Ordered(command::ordered::OrderedArgs),
     Fold(command::fold::FoldArgs),
     Store(command::store::StoreArgs),
-    Cluster(command::cluster::ClusterArgs),
+    Capacity(command::capacity::CapacityArgs),
     Growth(command::growth::GrowthArgs),
     Floods(command::floods::FloodsArgs),
     Peers(command::peers::PeersArgs),
@@ -69,14 +71,15 @@ fn main() -> Result<()> {
         "the benchmarks need Linux: they read CPU time and memory from /proc, and pin processes to cores"
     );
     match command {
+        Command::Page(args) => command::page::run(&args),
         Command::Fanout(args) => command::fanout::run(&args),
         Command::Publish(args) => command::publish::run(&args),
         Command::Accept(args) => command::accept::run(&args),
-        Command::IdleMemory(args) => command::idle_memory::run(&args),
+        Command::Memory(args) => command::memory::run(&args),
         Command::ExactlyOnce(args) => command::exactly_once::run(&args),
         Command::Subscriptions(args) => command::subscriptions::run(&args),
         Command::Ordered(args) => command::ordered::run(&args),
-        Command::Cluster(args) => command::cluster::run(&args),
+        Command::Capacity(args) => command::capacity::run(&args),
         Command::Growth(args) => command::growth::run(&args),
         Command::Floods(args) => command::floods::run(&args),
         Command::Fold(args) => command::fold::run(&args),

@@ -1,25 +1,67 @@
 //! Writes results: JSON on standard output, and tables on standard error.
 
 use std::io::{self, Write};
-use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use indexmap::IndexMap;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::procfs::Machine;
 use crate::stats::Summary;
 
 /// The values of all rounds, by table and row, in the order in which they first occurred.
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(from = "Vec<Series>", into = "Vec<Series>")]
 pub struct Figures(IndexMap<String, IndexMap<String, Vec<f64>>>);
+
+/// A row of [`Figures`] in JSON. They form a list, because an object would lose their order.
+#[derive(Serialize, Deserialize)]
+struct Series {
+    table: String,
+    row: String,
+    values: Vec<f64>,
+}
+
+impl From<Vec<Series>> for Figures {
+    fn from(list: Vec<Series>) -> Self {
+        let mut figures = Self::default();
+        for Series { table, row, values } in list {
+            figures.0.entry(table).or_default().insert(row, values);
+        }
+        figures
+    }
+}
+
+impl From<Figures> for Vec<Series> {
+    fn from(figures: Figures) -> Self {
+        let mut list = Vec::new();
+        for (table, rows) in figures.0 {
+            for (row, values) in rows {
+                let table = table.clone();
+                list.push(Series { table, row, values });
+            }
+        }
+        list
+    }
+}
 
 impl Figures {
     /// Adds one round's value.
     pub fn add(&mut self, table: &str, row: &str, value: f64) {
         let rows = self.0.entry(table.to_owned()).or_default();
         rows.entry(row.to_owned()).or_default().push(value);
+    }
+
+    /// Returns the names of the tables.
+    pub fn tables(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
+    /// Returns the names of a table's rows, or nothing if there is no such table.
+    pub fn rows(&self, table: &str) -> Vec<&str> {
+        let rows = self.0.get(table).into_iter().flatten();
+        rows.map(|(name, _)| name.as_str()).collect()
     }
 
     /// Returns the median and spread of a row.
@@ -31,7 +73,7 @@ impl Figures {
         Summary::of(values.into_iter().flatten().copied())
     }
 
-    /// Writes the median and spread of each row, as tables and as JSON.
+    /// Writes the median and spread of each row, as tables and as JSON. The JSON also has each round's value.
     ///
     /// # Errors
     /// Standard output or standard error is closed.
@@ -48,10 +90,13 @@ impl Figures {
                 figures[table][row] = json!(summary);
             }
         }
-        let command = command_line();
-        print_json(
-            &json!({"benchmark": benchmark, "command": command, "machine": machine, "figures": figures}),
-        )
+        print_json(&json!({
+            "benchmark": benchmark,
+            "command": command_line(),
+            "machine": machine,
+            "figures": figures,
+            "values": self,
+        }))
     }
 }
 
@@ -107,22 +152,4 @@ pub fn write_row(
         write!(out, "{value:>10.decimals$}")?;
     }
     Ok(writeln!(out)?)
-}
-
-/// Replaces the lines between `<!-- NAME: begin -->` and `<!-- NAME: end -->` in a Markdown file.
-///
-/// # Errors
-/// Fails if the file can't be read or written, or lacks a marker.
-pub fn replace_section(file: &Path, name: &str, text: &str) -> Result<()> {
-    let begin = format!("<!-- {name}: begin -->");
-    let end = format!("<!-- {name}: end -->");
-    let page =
-        std::fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?;
-    let missing = |marker: &str| format!("{} has no {marker}", file.display());
-    let (before, rest) = page.split_once(&begin).with_context(|| missing(&begin))?;
-    let (_, after) = rest.split_once(&end).with_context(|| missing(&end))?;
-    Ok(std::fs::write(
-        file,
-        format!("{before}{begin}\n\n{}\n\n{end}{after}", text.trim()),
-    )?)
 }

@@ -1,29 +1,28 @@
 //! The `peers` command: compares the gateway with other servers.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum;
+use serde_json::json;
 
 use crate::compare::{GatewayArgs, RoundsArgs, parse_seconds};
-use crate::peers::install::output_of;
 use crate::peers::page;
 use crate::peers::results::Results;
 use crate::peers::scenario::{CLIENTS_MAX, Plan, Scenario};
 use crate::peers::server::{Installed, Server};
 use crate::process;
-use crate::procfs::Machine;
+use crate::report;
 
 /// Compare the gateway with uWebSockets, Centrifugo, NATS and Socket.IO.
 ///
 /// Installs pinned versions of them, which needs npm, Go and Python. Each round runs every scenario on every
-/// server, and takes about three minutes. The tables go to standard output as Markdown, and the raw results to
-/// results.json in --directory. If a server fails, the run goes on, and exits with an error at the end.
+/// server, and takes about three minutes. The tables go to standard error as Markdown, and the raw results to
+/// standard output. results.json in --directory has them too, with those of --other-gateway.
+/// If a server fails, the run goes on, and exits with an error at the end.
 #[derive(clap::Args)]
 #[command(
     mut_arg("rounds", |rounds| rounds.default_value("7")),
@@ -32,8 +31,8 @@ use crate::procfs::Machine;
 pub struct PeersArgs {
     #[command(flatten)]
     gateway: GatewayArgs,
-    /// A second build of the gateway, to measure in the same rounds.
-    #[arg(long, value_name = "BINARY", conflicts_with = "write_docs")]
+    /// A second build of the gateway, to measure in the same rounds. A last table has the ratios of the two.
+    #[arg(long, value_name = "BINARY")]
     other_gateway: Option<PathBuf>,
     #[command(flatten)]
     schedule: RoundsArgs,
@@ -47,7 +46,7 @@ pub struct PeersArgs {
     #[arg(long, default_value_t = CLIENTS_MAX as u16, value_parser = clap::value_parser!(u16).range(1..))]
     subscribers_max: u16,
     /// Set TCP_QUICKACK on the clients' sockets, so that no server is charged for the clients' TCP acknowledgements.
-    #[arg(long, conflicts_with = "write_docs")]
+    #[arg(long)]
     quick_ack: bool,
     /// Start no further round that would end after this many seconds of measuring [default: no limit].
     #[arg(long, value_parser = parse_seconds, value_name = "SECONDS")]
@@ -58,9 +57,6 @@ pub struct PeersArgs {
     /// Measure nothing, and use the raw results in this file.
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
-    /// Also update README.md, docs/benchmarks.md and docs/peers in the working directory.
-    #[arg(long)]
-    write_docs: bool,
 }
 
 /// Runs the command.
@@ -68,17 +64,17 @@ pub struct PeersArgs {
 /// # Errors
 /// Fails if a file can't be read or written. After reporting all results, it also fails if a server did.
 pub fn run(args: &PeersArgs) -> Result<()> {
-    let (results, failures) = match &args.from {
+    let (mut results, failures) = match &args.from {
         Some(file) => {
             let text = fs::read(file).with_context(|| format!("cannot read {}", file.display()))?;
             (serde_json::from_slice(&text)?, Vec::new())
         }
         None => measure(args)?,
     };
-    write!(io::stdout(), "{}", page::markdown(&results))?;
-    if args.write_docs {
-        page::write(&results, ".".as_ref())?;
-    }
+    let builds = page::builds(&results);
+    results.remove_other_build();
+    write!(io::stderr(), "{}\n{builds}", page::tables(&results))?;
+    report::print_json(&json!({ "benchmark": "peers", "values": results }))?;
     ensure!(
         failures.is_empty(),
         "the results are incomplete:\n{}",
@@ -92,7 +88,6 @@ fn measure(args: &PeersArgs) -> Result<(Results, Vec<String>)> {
     process::allow_descriptors(CLIENTS_MAX as u64 + 1024)?;
     fs::create_dir_all(&args.directory)?;
     let directory = args.directory.canonicalize()?;
-    let machine = Machine::describe()?;
     let mut servers = Vec::<Installed>::new();
     let mut failures = Vec::new();
     let mut fail = |failure: String| {
@@ -120,20 +115,11 @@ fn measure(args: &PeersArgs) -> Result<(Results, Vec<String>)> {
         subscribers_max: args.subscribers_max.into(),
         has_quick_acks: args.quick_ack,
     };
-    let commit =
-        output_of(Command::new("git").args(["describe", "--always", "--dirty", "--exclude=*"]));
-    let mut results = Results {
-        machine,
-        commit: commit.unwrap_or_else(|_| "unknown".to_owned()),
-        warmup_seconds: window.warmup.as_secs_f64(),
-        measured_seconds: window.measured.as_secs_f64(),
-        subscribers_max: plan.subscribers_max,
-        versions: servers
-            .iter()
-            .map(|installed| (installed.server, installed.version.clone()))
-            .collect(),
-        outcomes: BTreeMap::new(),
-    };
+    let mut results = Results::default();
+    for installed in &servers {
+        let version = installed.version.clone();
+        results.versions.insert(installed.server, version);
+    }
 
     let started_at = Instant::now();
     for round in 1..=args.schedule.rounds {

@@ -10,7 +10,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use slab::Slab;
 use socket2::{Domain, SockRef, Socket, Type};
 
-use crate::endpoint::Endpoint;
+use crate::endpoint::{ClientRole, Endpoint};
 use crate::frame::{self, Opcode, Sender};
 use crate::handshake;
 use crate::message::{Downstream, RELIABLE_JSON};
@@ -326,6 +326,15 @@ impl Clients {
         let client = self.clients.remove(key);
         Ok(SockRef::from(&client.socket).set_linger(Some(Duration::ZERO))?)
     }
+}
+
+/// Waits until a gateway has opened a hub and applied its whole log, by opening a reliable session.
+///
+/// # Errors
+/// The gateway refuses the session.
+pub fn await_hub(endpoint: &Endpoint, hub: &str) -> Result<()> {
+    let target = endpoint.client_target_in(hub, ClientRole::Publish, None);
+    Clients::connect(1, endpoint, &target).map(drop)
 }
 
 /// Connects from one of [`SOURCE_ADDRESSES`] addresses.

@@ -9,6 +9,7 @@ use super::ledger::{Counts, Ledger};
 use super::server::Server;
 use crate::endpoint::Endpoint;
 use crate::generator::clients::{Clients, HANDSHAKES_IN_FLIGHT_MAX, Incoming};
+use crate::generator::{Measurement, Meter, Subject, Window};
 use crate::message::HUB;
 use crate::tls::Connector;
 
@@ -25,6 +26,13 @@ pub struct Shape {
     pub groups: u16,
     pub group_size: usize,
     pub payload_bytes: usize,
+}
+
+impl Shape {
+    /// Returns the name of the hub that has the group with this index.
+    pub fn hub_of(&self, group: usize) -> String {
+        format!("{HUB}{}", group % self.hubs)
+    }
 }
 
 /// All clients of a scenario, by index: first the subscribers, group by group, then the publishers.
@@ -67,7 +75,7 @@ impl Fleet {
             (0..groups * shape.group_size).map(|index| (index / shape.group_size, true));
         let roles = subscribers.chain((0..groups).map(|group| (group, false)));
         let roles = roles.map(|(group, is_subscriber)| Role {
-            hub: format!("{HUB}{}", group % shape.hubs),
+            hub: shape.hub_of(group),
             group: format!("g{group}"),
             is_subscriber,
         });
@@ -94,6 +102,17 @@ impl Fleet {
             received_bytes: 0,
             arrivals: None,
         })
+    }
+
+    /// Creates the clients of a gateway, and waits until all are connected.
+    ///
+    /// # Errors
+    /// See [`Fleet::new`] and [`Fleet::connect`].
+    pub fn connect_to_gateway(endpoint: &Endpoint, shape: Shape) -> Result<Self> {
+        let mut fleet = Self::new(Server::OncewireDisk, endpoint, shape, None)?;
+        fleet.connect(0..fleet.adapters.len())?;
+        fleet.settle()?;
+        Ok(fleet)
     }
 
     /// See [`Clients::use_quick_acks`].
@@ -154,6 +173,31 @@ impl Fleet {
             self.publishing += u64::from(burst) - out.events.len() as u64;
             self.send(index, &out.frames)?;
         }
+        Ok(())
+    }
+
+    /// Publishes for the length of `window`, and measures the server's CPU time and the deliveries. Each burst is
+    /// sent once the previous one is delivered and acknowledged.
+    pub fn measure(
+        &mut self,
+        subject: &Subject,
+        window: Window,
+        burst: u32,
+    ) -> Result<Measurement> {
+        let mut meter = Meter::new(subject, window);
+        loop {
+            self.publish(burst)?;
+            self.settle()?;
+            if let Some(measurement) = meter.update(self.counts().expected)? {
+                return Ok(measurement);
+            }
+        }
+    }
+
+    /// Fails unless each subscriber has got each message exactly once and in order.
+    pub fn ensure_no_faults(&self) -> Result<()> {
+        let counts = self.counts();
+        ensure!(counts.faults() == 0, "deliveries went wrong: {counts:?}");
         Ok(())
     }
 

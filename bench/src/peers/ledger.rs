@@ -19,6 +19,13 @@ pub struct Counts {
     pub reordered: u64,
 }
 
+impl Counts {
+    /// Returns the number of deliveries that were lost, duplicated or reordered.
+    pub fn faults(&self) -> u64 {
+        self.lost + self.duplicated + self.reordered
+    }
+}
+
 /// The publishes and deliveries of equally large groups, each with one publisher.
 pub struct Ledger {
     group_size: usize,

@@ -1,20 +1,15 @@
 //! Turns results into Markdown and SVG.
 
-use std::fs;
-use std::path::Path;
-
-use anyhow::Result;
-
 use super::ledger::Counts;
-use super::results::{Figure, Outcome, REFERENCE, Results};
-use super::scenario::{CLIENTS_MAX, Scenario};
+use super::results::{Figure, Results};
+use super::scenario::Scenario;
 use super::server::Server;
-use crate::plot::{self, Bar, BarChart, number};
-use crate::report::replace_section;
+use crate::markdown::{NOT_MEASURED, Table, integer, number, with_range};
+use crate::plot::{self, Bar, BarChart};
 use crate::stats::Summary;
 
-/// Names the markers around generated text (`<!-- peers: begin -->`) and the plots' directory in `docs`.
-const NAME: &str = "peers";
+/// A build is marked as worse than the other if its figure is higher by more than this factor.
+const BUILD_RATIO_MAX: f64 = 1.05;
 
 /// A table column: its heading, including the unit, and the scenario and figure that it shows.
 type Column = (&'static str, Scenario, Figure);
@@ -78,48 +73,20 @@ const README_COLUMNS: [Column; 5] = [
     ),
 ];
 
-/// Writes the tables of `README.md` and `docs/benchmarks.md`, the plots and the raw results below `repository`.
-///
-/// # Errors
-/// Fails if a file can't be written, or a page lacks its markers.
-pub fn write(results: &Results, repository: &Path) -> Result<()> {
-    replace_section(&repository.join("README.md"), NAME, &readme(results))?;
-    replace_section(
-        &repository.join("docs/benchmarks.md"),
-        NAME,
-        &markdown(results),
-    )?;
-    let directory = repository.join("docs").join(NAME);
-    fs::create_dir_all(&directory)?;
+/// Returns the file name and the SVG of each plot that [`tables`] links to.
+pub fn plots(results: &Results) -> Vec<(String, String)> {
+    let mut plots = Vec::new();
     for (title, file, columns) in SECTIONS {
-        let charts: Vec<_> = columns
-            .iter()
-            .map(|column| chart(results, title, *column))
-            .collect();
-        fs::write(directory.join(format!("{file}.svg")), plot::bars(&charts))?;
+        let charts = columns.iter().map(|column| chart(results, title, *column));
+        plots.push((format!("{file}.svg"), plot::bars(&Vec::from_iter(charts))));
     }
-    Ok(fs::write(
-        directory.join("results.json"),
-        serde_json::to_string(results)? + "\n",
-    )?)
+    plots
 }
 
-/// Returns the full comparison.
-pub fn markdown(results: &Results) -> String {
-    let Results {
-        machine,
-        warmup_seconds,
-        measured_seconds,
-        ..
-    } = results;
-    let mut text = format!(
-        "{} The machine ran Linux {}, with a load average of {} at the start. CPU time was counted for \
-         {measured_seconds} s after a warm-up of {warmup_seconds} s. [Raw results]({NAME}/results.json).\n\n",
-        provenance(results),
-        machine.kernel,
-        machine.load_average,
-    );
-    let headings = [
+/// Returns the table of the servers, with their guarantees and what they did to the deliveries.
+pub fn servers(results: &Results) -> String {
+    let mut table = Table::new([
+        "Server",
         "Version",
         "Delivery, as configured",
         "Bytes per delivery",
@@ -127,200 +94,110 @@ pub fn markdown(results: &Results) -> String {
         "Lost",
         "Duplicated",
         "Reordered",
-    ];
-    text += &table(results, &headings, |server| {
-        let sum = |count: fn(&Counts) -> u64| {
-            let sum: u64 = results
-                .outcomes_of(server)
-                .map(|outcome| count(&outcome.counts))
-                .sum();
-            if sum < 100 {
-                sum.to_string()
-            } else {
-                number(sum as f64)
-            }
+    ]);
+    for (&server, version) in &results.versions {
+        let sum = |count: fn(Counts) -> u64| {
+            let outcomes = results.outcomes_of(server);
+            integer(outcomes.map(|outcome| count(outcome.counts)).sum())
         };
         let bytes = results.summary(Scenario::Burst8, Figure::DeliveryBytes, server);
-        vec![
-            results.versions[&server].clone(),
+        let cells = [
+            version.clone(),
             server.guarantee().to_owned(),
-            bytes.map_or("not measured".to_owned(), |bytes| number(bytes.median)),
+            bytes.map_or(NOT_MEASURED.to_owned(), |bytes| number(bytes.median)),
             sum(|counts| counts.expected),
             sum(|counts| counts.lost),
             sum(|counts| counts.duplicated),
             sum(|counts| counts.reordered),
-        ]
-    });
-    text += "\nLower is better everywhere. A cell has the median and the range of the rounds. Its second line is the \
-             ratio to Oncewire with the memory store in the same round. **Oncewire loses** marks a median ratio \
-             below 1. If the range of a ratio includes 1, the rounds disagree on the winner. \
-             A median ratio can differ from the ratio of two medians. A thin line in a plot shows the range.\n";
+        ];
+        table.add(server.name(), cells);
+    }
+    table.finish()
+}
+
+/// Returns all figures, in sections with a plot and a table each.
+pub fn tables(results: &Results) -> String {
+    let mut text = String::new();
     for (title, file, columns) in SECTIONS {
-        let headings: Vec<_> = columns.iter().map(|column| column.0).collect();
-        text +=
-            &format!("\n### {title}\n\n![Bar charts of the table below]({NAME}/{file}.svg)\n\n");
-        text += &table(results, &headings, |server| {
-            columns
-                .iter()
-                .map(|column| cell(results, *column, server))
-                .collect()
-        });
-    }
-    text + "\n### Relative cost\n\n" + &relative_costs(results)
-}
-
-/// Returns a table that compares the gateway with uWebSockets and with itself, for each store.
-fn relative_costs(results: &Results) -> String {
-    let mut builds = Vec::new();
-    for server in results.versions.keys() {
-        if server.is_oncewire() {
-            builds.push(*server);
+        let headings = columns.iter().map(|column| column.0);
+        let mut table = Table::new(["Server"].into_iter().chain(headings));
+        for &server in results.versions.keys() {
+            let cells = columns.iter().map(|column| cell(results, *column, server));
+            table.add(server.name(), cells);
         }
+        text += &format!("\n### {title}\n\n");
+        text += &format!("![Bar charts of the table below](benchmarks/{file}.svg)\n\n");
+        text += &table.finish();
     }
-    let names: Vec<_> = builds.iter().map(|server| server.name()).collect();
-    let mut text = format!(
-        "| Figure | {} |\n|---|{}\n",
-        names.join(" | "),
-        "---|".repeat(names.len())
-    );
-    let mut add_row = |label: &str, summarize: &dyn Fn(Server) -> Option<Summary>| {
-        text += &format!("| {label} |");
-        for server in &builds {
-            match summarize(*server) {
-                Some(summary) => text += &format!(" {} |", with_range(summary, "")),
-                None => text += " |",
-            }
-        }
-        text += "\n";
-    };
-    for (label, scenario) in [
-        (
-            "CPU, divided by uWebSockets' with the same bytes: bursts of 1",
-            Scenario::Burst1,
-        ),
-        ("The same: bursts of 8", Scenario::Burst8),
-        ("The same: bursts of 64", Scenario::Burst64),
-        ("The same: 500 pairs", Scenario::Pairs),
-    ] {
-        add_row(label, &|server| {
-            let runs = [(scenario, server), (scenario, Server::UwebsocketsSameBytes)];
-            results.compare(Figure::CpuUs, runs, |own, peer| own / peer)
-        });
-    }
-    add_row(
-        "CPU of 500 pairs over 100 hubs, divided by one hub's",
-        &|server| {
-            let runs = [(Scenario::Hubs, server), (Scenario::Pairs, server)];
-            results.compare(Figure::CpuUs, runs, |many, one| many / one)
-        },
-    );
-    add_row("Median latency that the disk adds, ms", &|server| {
-        let memory = match server {
-            Server::OncewireDisk => Server::OncewireMemory,
-            Server::OtherDisk => Server::OtherMemory,
-            _ => return None,
-        };
-        let runs = [(Scenario::Latency, server), (Scenario::Latency, memory)];
-        results.compare(Figure::P50Ms, runs, |disk, memory| disk - memory)
-    });
     text
 }
 
-fn readme(results: &Results) -> String {
-    let headings = [
-        &["Delivery, as configured"],
-        &README_COLUMNS.map(|column| column.0)[..],
-    ]
-    .concat();
-    let beats_a_store = |column: Column, server: Server, own: Summary| {
-        let stores = [Server::OncewireMemory, Server::OncewireDisk]
-            .map(|store| value(results, column, store));
-        !server.is_oncewire()
-            && stores
-                .iter()
-                .flatten()
-                .any(|store| own.median < store.median)
-    };
-    let table = table(results, &headings, |server| {
-        let cells = README_COLUMNS.map(|column| match value(results, column, server) {
-            Ok(own) if beats_a_store(column, server, own) => format!("**{}**", number(own.median)),
-            Ok(value) => number(value.median),
-            Err(reason) => reason.to_owned(),
-        });
-        let has_faults = results
-            .outcomes_of(server)
-            .any(|Outcome { error, counts, .. }| {
-                error.is_some() || counts.lost + counts.duplicated + counts.reordered > 0
+/// Returns the table of the README: the medians of the main figures, in bold where Oncewire loses.
+pub fn overview(results: &Results) -> String {
+    let headings = README_COLUMNS.map(|column| column.0);
+    let mut table = Table::new(
+        ["Server", "Delivery, as configured"]
+            .into_iter()
+            .chain(headings),
+    );
+    for &server in results.versions.keys() {
+        let mut guarantee = server.guarantee().to_owned();
+        let mut outcomes = results.outcomes_of(server);
+        if outcomes.any(|outcome| outcome.error.is_some() || outcome.counts.faults() > 0) {
+            guarantee += " ([faults in this run](docs/benchmarks.md))";
+        }
+        let mut cells = vec![guarantee];
+        for column in README_COLUMNS {
+            cells.push(match value(results, column, server) {
+                Ok(own) if loss(results, column, server).is_some() => {
+                    format!("**{}**", number(own.median))
+                }
+                Ok(own) => number(own.median),
+                Err(reason) => reason.to_owned(),
             });
-        let note = if has_faults {
-            " ([faults in this run](docs/benchmarks.md))"
-        } else {
-            ""
-        };
-        [&[format!("{}{note}", server.guarantee())], &cells[..]].concat()
-    });
-    format!(
-        "{table}\nLower is better, and **bold** marks a server that beats one or both of our stores. Microseconds are \
-         CPU time per delivery.\nFan-out is to 1,000 subscribers, and latency to 200. *Same bytes* pads each message to \
-         the size of ours.\n{} `oncewire-bench peers` repeats it: see the [ranges, plots and method](docs/benchmarks.md).",
-        provenance(results)
-    )
+        }
+        table.add(server.name(), cells);
+    }
+    table.finish()
 }
 
-fn provenance(results: &Results) -> String {
-    let Results {
-        machine,
-        commit,
-        subscribers_max,
-        ..
-    } = results;
-    let rounds = results
-        .outcomes
-        .values()
-        .flat_map(|servers| servers.values())
-        .map(Vec::len)
-        .max()
-        .unwrap_or(0);
-    let mut text = format!(
-        "Medians of {rounds} interleaved rounds at commit `{commit}`, on {} cores ({}).",
-        machine.cores, machine.cpu_model
-    );
-    if *subscribers_max < CLIENTS_MAX {
-        text += &format!(" **This was a trial with at most {subscribers_max} subscribers.**");
+/// Returns a table of each figure divided by that of the other build, or nothing if there is no other build.
+pub fn builds(results: &Results) -> String {
+    if !results
+        .versions
+        .keys()
+        .any(|server| server.is_other_build())
+    {
+        return String::new();
     }
-    text
-}
-
-/// Returns a table with a row for each server.
-fn table(results: &Results, headings: &[&str], row: impl Fn(Server) -> Vec<String>) -> String {
-    let mut text = format!(
-        "| Server | {} |\n|---|{}\n",
-        headings.join(" | "),
-        "---|".repeat(headings.len())
-    );
-    for server in results.versions.keys() {
-        text += &format!("| {} | {} |\n", server.name(), row(*server).join(" | "));
+    let mut table = Table::new(["This build divided by the other", "Memory", "Disk"]);
+    for &(heading, scenario, figure) in SECTIONS.iter().flat_map(|section| section.2) {
+        let stores = [
+            (Server::OncewireMemory, Server::OtherMemory),
+            (Server::OncewireDisk, Server::OtherDisk),
+        ];
+        let cells =
+            stores.map(
+                |(this, other)| match results.ratio(scenario, figure, this, other) {
+                    Some(ratio) if ratio.median > BUILD_RATIO_MAX => {
+                        with_range(ratio) + " **worse**"
+                    }
+                    Some(ratio) => with_range(ratio),
+                    None => NOT_MEASURED.to_owned(),
+                },
+            );
+        table.add(heading, cells);
     }
-    text
+    table.finish()
 }
 
 fn cell(results: &Results, column: Column, server: Server) -> String {
-    let (_, scenario, figure) = column;
     let mut lines = match value(results, column, server) {
-        Ok(value) => vec![with_range(value, "")],
+        Ok(value) => vec![with_range(value)],
         Err(reason) => return reason.to_owned(),
     };
-    if server != REFERENCE {
-        lines.extend(
-            results
-                .ratio(scenario, figure, server)
-                .map(|ratio| with_range(ratio, "×")),
-        );
-    }
-    if beats_oncewire(results, column, server) {
-        lines.push("**Oncewire loses**".to_owned());
-    }
-    let rounds = results.rounds(scenario, server);
+    lines.extend(loss(results, column, server).map(str::to_owned));
+    let rounds = results.rounds(column.1, server);
     let failures = rounds.iter().filter(|round| round.error.is_some()).count();
     if failures > 0 {
         lines.push(format!("{failures} of {} rounds failed", rounds.len()));
@@ -328,21 +205,10 @@ fn cell(results: &Results, column: Column, server: Server) -> String {
     lines.join("<br>")
 }
 
-fn with_range(summary: Summary, unit: &str) -> String {
-    format!(
-        "{}{unit} ({} to {})",
-        number(summary.median),
-        number(summary.minimum),
-        number(summary.maximum)
-    )
-}
-
 fn chart(results: &Results, title: &str, column: Column) -> BarChart {
     let bars = results.versions.keys().map(|&server| Bar {
         label: server.name().to_owned(),
-        value: value(results, column, server)
-            .map(Into::into)
-            .map_err(str::to_owned),
+        value: value(results, column, server).map_err(str::to_owned),
         is_highlighted: server.is_oncewire(),
     });
     BarChart {
@@ -362,16 +228,24 @@ fn value(
         .ok_or(match results.rounds(scenario, server) {
             _ if scenario == Scenario::Hubs && !scenario.suits(server) => "has no hubs",
             _ if !scenario.suits(server) => "can't resume",
-            [] => "not measured",
+            [] => NOT_MEASURED,
             _ => "failed",
         })
 }
 
-fn beats_oncewire(results: &Results, (_, scenario, figure): Column, server: Server) -> bool {
-    !server.is_oncewire()
-        && results
-            .ratio(scenario, figure, server)
-            .is_some_and(|ratio| ratio.median < 1.0)
+/// Says which of the gateway's stores have a higher median than another server, if any has.
+fn loss(results: &Results, column: Column, server: Server) -> Option<&'static str> {
+    if server.is_oncewire() {
+        return None;
+    }
+    let theirs = value(results, column, server).ok()?.median;
+    let loses = |store| value(results, column, store).is_ok_and(|ours| ours.median > theirs);
+    match (loses(Server::OncewireMemory), loses(Server::OncewireDisk)) {
+        (true, true) => Some("**Oncewire loses**"),
+        (true, false) => Some("**Oncewire loses in memory**"),
+        (false, true) => Some("**Oncewire loses on disk**"),
+        (false, false) => None,
+    }
 }
 
 #[cfg(test)]
@@ -379,7 +253,6 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::process::ScratchDirectory;
 
     fn results() -> Results {
         let counts =
@@ -387,64 +260,61 @@ mod tests {
         let round = |cpu: f64| json!({ "figures": { "cpu_us": cpu }, "counts": counts(0) });
         let failed = json!({ "figures": {}, "counts": counts(7), "error": "stalled" });
         let results = json!({
-            "machine": { "cpu_model": "Fast One", "cores": 2, "kernel": "6", "load_average": "0" },
-            "commit": "abc", "warmup_seconds": 1, "measured_seconds": 1, "subscribers_max": CLIENTS_MAX,
-            "versions": { "oncewire-memory": "1", "uwebsockets-bare": "2", "uwebsockets-same-bytes": "2",
-                "centrifugo": "3", "socket-io": "4" },
+            "versions": {
+                "oncewire-memory": "1", "oncewire-disk": "1", "other-memory": "0", "other-disk": "0",
+                "uwebsockets-bare": "2", "uwebsockets-same-bytes": "2", "centrifugo": "3", "socket-io": "4",
+            },
             "outcomes": { "burst-1": {
                 "oncewire-memory": [round(2.0), round(4.0)],
+                "oncewire-disk": [round(4.0), round(6.0)],
+                "other-memory": [round(2.0), round(2.0)],
+                "other-disk": [round(4.0), round(6.0)],
                 "uwebsockets-bare": [round(1.0), round(3.0)],
-                "uwebsockets-same-bytes": [round(1.0), round(4.0)],
+                "uwebsockets-same-bytes": [round(3.0), round(5.0)],
                 "centrifugo": [failed, round(8.0)],
                 "socket-io": [failed, failed],
-            },
-            "pairs": { "oncewire-memory": [round(10.0), round(20.0)] },
-            "hubs": { "oncewire-memory": [round(30.0), round(40.0)] }},
+            }},
         });
         serde_json::from_value(results).unwrap()
     }
 
-    #[test]
-    fn shows_lost_comparisons_failures_and_lost_messages() {
-        let page = markdown(&results());
-        for part in [
-            "| Oncewire, memory | 3.00 (2.00 to 4.00) | not measured |",
-            "| uWebSockets, bare | 2.00 (1.00 to 3.00)<br>0.62× (0.50 to 0.75)<br>**Oncewire loses** |",
-            "| Centrifugo | 8.00 (8.00 to 8.00)<br>2.00× (2.00 to 2.00)<br>1 of 2 rounds failed |",
-            "| Socket.IO | failed |",
-            "| uWebSockets, bare | not measured | can't resume |",
-            "| 2,000 | 14 | 0 | 0 |",
-            "| Centrifugo | not measured | has no hubs |",
-            "bursts of 1 | 1.50 (1.00 to 2.00) |",
-            "divided by one hub's | 2.50 (2.00 to 3.00) |",
-        ] {
-            assert!(page.contains(part), "{part} is not in {page}");
+    #[track_caller]
+    fn assert_contains(text: &str, parts: &[&str]) {
+        for part in parts {
+            assert!(text.contains(part), "{part} is not in {text}");
         }
     }
 
     #[test]
-    fn replaces_only_the_marked_text_of_the_real_pages() {
-        let scratch = ScratchDirectory::create(&std::env::temp_dir(), "page").unwrap();
-        fs::create_dir_all(scratch.path().join("docs")).unwrap();
-        let original = include_str!("../../../README.md");
-        fs::write(scratch.path().join("README.md"), original).unwrap();
-        fs::write(
-            scratch.path().join("docs/benchmarks.md"),
-            include_str!("../../../docs/benchmarks.md"),
-        )
-        .unwrap();
-        write(&results(), scratch.path()).unwrap();
-        let written = fs::read_to_string(scratch.path().join("README.md")).unwrap();
-        assert!(
-            written.contains("| uWebSockets, bare | at most once, no resume | **2.00** |"),
-            "{written}"
-        );
-        assert_eq!(
-            written.matches("faults in this run").count(),
-            2,
-            "{written}"
-        );
-        assert!(written.starts_with(original.split_once("<!-- peers: begin -->").unwrap().0));
-        assert!(written.ends_with(original.split_once("<!-- peers: end -->").unwrap().1));
+    fn shows_lost_comparisons_failures_and_lost_messages() {
+        let parts = [
+            "| Oncewire, memory | 3.00 (2.00 to 4.00) | not measured |",
+            "| uWebSockets, bare | 2.00 (1.00 to 3.00)<br>**Oncewire loses** |",
+            "| uWebSockets, same bytes | 4.00 (3.00 to 5.00)<br>**Oncewire loses on disk** |",
+            "| Centrifugo | 8.00<br>1 of 2 rounds failed |",
+            "| Socket.IO | failed |",
+            "| uWebSockets, bare | not measured | can't resume |",
+            "| Centrifugo | not measured | has no hubs |",
+        ];
+        assert_contains(&tables(&results()), &parts);
+        assert_contains(&servers(&results()), &["| 2,000 | 14 | 0 | 0 |"]);
+    }
+
+    #[test]
+    fn the_overview_marks_lost_comparisons_and_faults() {
+        let text = overview(&results());
+        let row = "| uWebSockets, bare | at most once, no resume | **2.00** |";
+        assert_contains(&text, &[row, "| **4.00** |", "| 8.00 |"]);
+        assert_eq!(text.matches("faults in this run").count(), 2, "{text}");
+    }
+
+    #[test]
+    fn the_other_build_is_compared_store_by_store_until_it_is_removed() {
+        let mut results = results();
+        let row = "| Bursts of 1, µs | 1.50 (1.00 to 2.00) **worse** | 1.00 |";
+        assert_contains(&builds(&results), &[row]);
+        results.remove_other_build();
+        assert_eq!(builds(&results), "");
+        assert!(!serde_json::to_string(&results).unwrap().contains("other"));
     }
 }

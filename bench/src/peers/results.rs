@@ -7,11 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::ledger::Counts;
 use super::scenario::Scenario;
 use super::server::Server;
-use crate::procfs::Machine;
 use crate::stats::Summary;
-
-/// The server that all others are compared with.
-pub const REFERENCE: Server = Server::OncewireMemory;
 
 /// A measured quantity. For each of them, lower is better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -39,14 +35,8 @@ pub struct Outcome {
 }
 
 /// Everything that is needed to write the page.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct Results {
-    pub machine: Machine,
-    /// The commit of the working directory.
-    pub commit: String,
-    pub warmup_seconds: f64,
-    pub measured_seconds: f64,
-    pub subscribers_max: usize,
     pub versions: BTreeMap<Server, String>,
     /// The outcome of each round.
     pub outcomes: BTreeMap<Scenario, BTreeMap<Server, Vec<Outcome>>>,
@@ -71,27 +61,34 @@ impl Results {
         .ok()
     }
 
-    /// Summarizes a figure divided by that of [`REFERENCE`] in the same round.
-    pub fn ratio(&self, scenario: Scenario, figure: Figure, server: Server) -> Option<Summary> {
-        let runs = [(scenario, server), (scenario, REFERENCE)];
-        self.compare(figure, runs, |own, reference| own / reference)
+    /// Summarizes a figure of `server` divided by that of `reference` in the same round.
+    pub fn ratio(
+        &self,
+        scenario: Scenario,
+        figure: Figure,
+        server: Server,
+        reference: Server,
+    ) -> Option<Summary> {
+        let own = self.rounds(scenario, server);
+        let rounds = own.iter().zip(self.rounds(scenario, reference));
+        let ratios = rounds.filter_map(|(own, reference)| {
+            Some(own.figures.get(&figure)? / reference.figures.get(&figure)?)
+        });
+        Summary::of(ratios).ok()
     }
 
-    /// Summarizes the result of `combine` for the figures of two runs in the same round.
-    pub fn compare(
-        &self,
-        figure: Figure,
-        runs: [(Scenario, Server); 2],
-        combine: fn(f64, f64) -> f64,
-    ) -> Option<Summary> {
-        let [first, second] = runs.map(|(scenario, server)| self.rounds(scenario, server));
-        Summary::of(first.iter().zip(second).filter_map(|(first, second)| {
-            Some(combine(
-                *first.figures.get(&figure)?,
-                *second.figures.get(&figure)?,
-            ))
-        }))
-        .ok()
+    /// Returns the number of rounds that were run.
+    pub fn round_count(&self) -> usize {
+        let series = self.outcomes.values().flat_map(BTreeMap::values);
+        series.map(Vec::len).max().unwrap_or(0)
+    }
+
+    /// Removes the second build of the gateway.
+    pub fn remove_other_build(&mut self) {
+        self.versions.retain(|server, _| !server.is_other_build());
+        for servers in self.outcomes.values_mut() {
+            servers.retain(|server, _| !server.is_other_build());
+        }
     }
 
     /// Returns all outcomes of a server.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::fleet::{Fleet, Shape};
 use super::results::{Figure, Outcome};
 use super::server::{Installed, Server};
-use crate::generator::{Meter, Subject, Window};
+use crate::generator::{Subject, Window};
 use crate::procfs::resident_bytes;
 use crate::stats::Latency;
 
@@ -145,7 +145,7 @@ fn subscribe(fleet: &mut Fleet) -> Result<()> {
     fleet.settle()
 }
 
-/// Measures CPU time per delivery. Each burst is sent once the previous one is delivered and acknowledged.
+/// Measures CPU time per delivery.
 fn cpu(
     fleet: &mut Fleet,
     subject: &Subject,
@@ -155,19 +155,13 @@ fn cpu(
     subscribe(fleet)?;
     let bytes_before = fleet.received_bytes;
     let deliveries_before = fleet.counts().expected;
-    let mut meter = Meter::new(subject, window);
-    loop {
-        fleet.publish(burst)?;
-        fleet.settle()?;
-        let deliveries = fleet.counts().expected - deliveries_before;
-        if let Some(measurement) = meter.update(deliveries)? {
-            let bytes = (fleet.received_bytes - bytes_before) as f64 / deliveries as f64;
-            return Ok(vec![
-                (Figure::CpuUs, measurement.cpu_ns_per_operation() / 1e3),
-                (Figure::DeliveryBytes, bytes),
-            ]);
-        }
-    }
+    let measurement = fleet.measure(subject, window, burst)?;
+    let deliveries = fleet.counts().expected - deliveries_before;
+    let bytes = (fleet.received_bytes - bytes_before) as f64 / deliveries as f64;
+    Ok(vec![
+        (Figure::CpuUs, measurement.cpu_ns_per_operation() / 1e3),
+        (Figure::DeliveryBytes, bytes),
+    ])
 }
 
 /// Publishes on a fixed schedule. Latency counts from the scheduled time, to avoid coordinated omission.

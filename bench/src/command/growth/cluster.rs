@@ -1,202 +1,99 @@
-//! Measures sets of gateways on three NATS servers under a fixed load.
+//! Measures clusters of gateways on three NATS servers under a fixed load.
 //!
 //! All processes share one machine, so peak throughput would mean little. CPU time at a fixed rate is
 //! measured instead.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use oncewire_testkit::nats::Nats;
 
-use super::page::{Chart, EACH_GATEWAY, Results};
-use super::{GrowthArgs, PAYLOAD_BYTES};
-use crate::command::cluster::await_fold;
+use super::{Axis, GrowthArgs, Lines, MIB, PAYLOAD_BYTES, Results};
 use crate::endpoint::ClientRole;
-use crate::generator::clients::{Clients, STALL_TIMEOUT};
+use crate::generator::clients::{Clients, STALL_TIMEOUT, await_hub};
 use crate::generator::steady::{SteadyLoad, SteadyPlan};
 use crate::message::{self, Downstream, HUB};
-use crate::plot::number;
-use crate::process::{self, RunningServer, ScratchDirectory};
+use crate::process::{self, RunningServer};
 use crate::procfs::{CpuTime, resident_bytes};
 
 const NATS_SERVERS: usize = 3;
-/// The hubs whose load is varied: one in the measured set, and one in another set.
-const HUB_IN_SAME_SET: &str = "neighbour";
-const HUB_IN_OTHER_SET: &str = "stranger";
 
 /// The flags of the load on a cluster.
 #[derive(clap::Args)]
 pub struct LoadArgs {
-    /// Gateways in a set.
-    #[arg(long, value_delimiter = ',', default_value = "1,2,4,8", value_parser = clap::value_parser!(u32).range(1..=64))]
+    /// Gateways in a cluster.
+    #[arg(long, value_delimiter = ',', default_value = "1,2,4", value_parser = clap::value_parser!(u32).range(1..=64))]
     gateways: Vec<u32>,
-    /// Publishes per second to a set's hub, in hundreds.
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    /// Publishes per second to a cluster, in hundreds.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rate_hundreds: u32,
-    /// Sessions of a set that receive each publish.
-    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    members: u32,
-    /// Sessions of a set that are connected and do nothing.
-    #[arg(long, default_value_t = 8000, value_parser = clap::value_parser!(u32).range(..=100_000))]
+    /// Sessions of a cluster that receive each publish.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    receivers: u32,
+    /// Sessions of a cluster that are connected and do nothing.
+    #[arg(long, default_value_t = 2000, value_parser = clap::value_parser!(u32).range(..=100_000))]
     idle_sessions: u32,
 }
 
 impl LoadArgs {
     /// Returns the number of sockets that the load opens.
     pub fn sockets(&self) -> u32 {
-        self.members + self.idle_sessions
-    }
-
-    /// Describes the load for the documentation.
-    pub fn describe(&self) -> String {
-        let [rate, members, idle] = [self.rate_hundreds * 100, self.members, self.idle_sessions]
-            .map(|count| number(count.into()));
-        format!(
-            "One client publishes {rate} messages a second to {members} members, and {idle} more sessions are idle.\n\
-             The sessions are divided evenly among the gateways."
-        )
+        self.receivers + self.idle_sessions
     }
 }
 
-/// Measures sets of each size, and one set beside the load of another hub.
+/// Measures clusters of each size, in all rounds.
 ///
 /// # Errors
 /// NATS can't be started. Other failures are recorded in `results`.
 pub fn measure(args: &GrowthArgs, results: &mut Results) -> Result<()> {
-    let scratch = ScratchDirectory::create(&std::env::temp_dir(), "growth")?;
-    let bench = Bench {
-        args,
-        nats: Nats::start(NATS_SERVERS)?,
-        scratch,
-        deployments: AtomicU32::new(0),
-    };
-    for _ in 0..args.rounds {
+    let nats = Nats::start(NATS_SERVERS)?;
+    for round in 0..args.rounds {
         for &count in &args.cluster.gateways {
-            results.attempt(&format!("{count} gateway(s)"), |results| {
-                bench.measure_set(count, results)
+            results.attempt(Axis::Gateways, count, || {
+                let gateways = deploy(args, &nats, &format!("r{round}g{count}"), count)?;
+                measure_cluster(args, &nats, &gateways)
             });
         }
-        results.attempt("two sets", |results| bench.measure_isolation(results));
     }
     Ok(())
 }
 
-struct Bench<'a> {
-    args: &'a GrowthArgs,
-    nats: Nats,
-    scratch: ScratchDirectory,
-    /// The number of calls of `deploy` so far. Each has its own NATS prefixes.
-    deployments: AtomicU32,
+fn measure_cluster(args: &GrowthArgs, nats: &Nats, gateways: &[RunningServer]) -> Result<Lines> {
+    let mut load = FixedLoad::start(gateways, &args.cluster)?;
+    let mut pids = Vec::from_iter(gateways.iter().map(RunningServer::pid));
+    pids.extend((0..NATS_SERVERS).filter_map(|index| nats.pid(index)));
+    let (cpu, rate) = load.observe(&pids, args.measured)?;
+    let mut memory = Vec::new();
+    for gateway in gateways {
+        memory.push(resident_bytes(gateway.pid())? as f64 / MIB);
+    }
+    load.finish()?;
+    let (gateway_cpu, nats_cpu) = cpu.split_at(gateways.len());
+    Ok(vec![
+        ("CPU of each gateway, % of a core", mean(gateway_cpu)),
+        ("CPU of each NATS server, % of a core", mean(nats_cpu)),
+        ("Memory of each gateway, MiB", mean(&memory)),
+        ("Acknowledged publishes a second", rate),
+    ])
 }
 
-impl Bench<'_> {
-    fn measure_set(&self, count: u32, results: &mut Results) -> Result<()> {
-        let (gateways, _) = self.deploy(count as usize, 0)?;
-        let mut load = FixedLoad::start(
-            &gateways,
-            &self.args.cluster,
-            self.args.cluster.idle_sessions,
-        )?;
-        let nats = (0..NATS_SERVERS).filter_map(|index| self.nats.pid(index));
-        let pids: Vec<_> = gateways
-            .iter()
-            .map(RunningServer::pid)
-            .chain(nats)
-            .collect();
-        let (cpu, rate) = load.observe(&pids, self.args.measured, None)?;
-        let memory = gateways
-            .iter()
-            .map(|gateway| resident_bytes(gateway.pid()))
-            .sum::<Result<u64>>()?;
-        load.finish()?;
-        let (gateway_cpu, nats_cpu) = cpu.split_at(gateways.len());
-        results.record(Chart::GatewayCpu, EACH_GATEWAY, count, mean(gateway_cpu));
-        results.record(Chart::GatewayCpu, "each NATS server", count, mean(nats_cpu));
-        let mebibytes = memory as f64 / f64::from(count) / f64::from(1 << 20);
-        results.record(Chart::GatewayMemory, EACH_GATEWAY, count, mebibytes);
-        results.record(Chart::GatewayRate, "acknowledged", count, rate);
-        Ok(())
+/// Deletes all streams, and starts `count` gateways.
+fn deploy(args: &GrowthArgs, nats: &Nats, prefix: &str, count: u32) -> Result<Vec<RunningServer>> {
+    let names = nats.request("$JS.API.STREAM.NAMES", "")?;
+    let streams = names["streams"].as_array().into_iter().flatten();
+    for stream in streams.filter_map(|name| name.as_str()) {
+        nats.request(&format!("$JS.API.STREAM.DELETE.{stream}"), "")?;
     }
-
-    fn measure_isolation(&self, results: &mut Results) -> Result<()> {
-        let (gateways, other_set) = self.deploy(2, 1)?;
-        let pids: Vec<_> = gateways.iter().map(RunningServer::pid).collect();
-        // Open the hub on both gateways now, or the first would discover it partway through the measurement.
-        for RunningServer { endpoint, .. } in &gateways {
-            let target = endpoint.client_target_in(HUB_IN_SAME_SET, ClientRole::Publish, None);
-            Clients::connect(1, endpoint, &target)?;
-        }
-        let mut load = FixedLoad::start(&gateways, &self.args.cluster, 0)?;
-        for (line, hub, gateway) in [
-            ("in another set", HUB_IN_OTHER_SET, &other_set[0]),
-            ("in the same set", HUB_IN_SAME_SET, &gateways[1]),
-        ] {
-            for rate in [0, 500, 2000].map(|factor| factor * self.args.cluster.rate_hundreds) {
-                let plan = SteadyPlan {
-                    hub,
-                    rate,
-                    payload_bytes: PAYLOAD_BYTES,
-                };
-                let other_load =
-                    (rate > 0).then(|| SteadyLoad::start(&gateway.endpoint, plan, None));
-                if let Some(other_load) = &other_load {
-                    load.receive_until(|_| other_load.acknowledged() > 0)?;
-                }
-                let (cpu, other_rate) =
-                    load.observe(&pids, self.args.measured, other_load.as_ref())?;
-                other_load.map(SteadyLoad::stop).transpose()?;
-                results.record(Chart::Isolation, line, rate, mean(&cpu));
-                results.record(
-                    Chart::IsolationRate,
-                    line,
-                    rate,
-                    if rate > 0 { other_rate } else { 0.0 },
-                );
-            }
-        }
-        load.finish()
+    let mut gateways = Vec::new();
+    for index in 0..count as usize {
+        let arguments = process::nats_arguments(nats, prefix, index);
+        gateways.push(args.server(arguments).start(None)?);
     }
-
-    /// Deletes all streams, and starts two sets with these numbers of gateways.
-    fn deploy(
-        &self,
-        count: usize,
-        other_count: usize,
-    ) -> Result<(Vec<RunningServer>, Vec<RunningServer>)> {
-        let names = self.nats.request("$JS.API.STREAM.NAMES", "")?;
-        for stream in names["streams"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .filter_map(|name| name.as_str())
-        {
-            self.nats
-                .request(&format!("$JS.API.STREAM.DELETE.{stream}"), "")?;
-        }
-        let deployment = self.deployments.fetch_add(1, Ordering::Relaxed);
-        let [own, other] = ["a", "b"].map(|set| format!("{set}{deployment}"));
-        let sets = format!(
-            "gateway_sets = [{{ nats_prefix = '{own}', hubs = ['*'] }}, {{ nats_prefix = '{other}', hubs = ['{HUB_IN_OTHER_SET}'] }}]"
-        );
-        let settings = if other_count > 0 { &sets } else { "" };
-        let config = self.scratch.configure(settings)?;
-        let start = |prefix: &str, index: usize| {
-            let mut arguments = process::nats_arguments(&self.nats, prefix, index);
-            arguments.extend([config.clone(), "--log=error".to_owned()]);
-            self.args.gateway.server(&arguments).start(None)
-        };
-        let gateways = (0..count)
-            .map(|index| start(&own, index))
-            .collect::<Result<Vec<_>>>()?;
-        gateways.iter().try_for_each(await_fold)?;
-        Ok((
-            gateways,
-            (0..other_count)
-                .map(|index| start(&other, index))
-                .collect::<Result<_>>()?,
-        ))
+    for gateway in &gateways {
+        await_hub(&gateway.endpoint, HUB)?;
     }
+    Ok(gateways)
 }
 
 /// A steady publisher on the first gateway, and sessions on all gateways. The subscribers must get each
@@ -211,11 +108,11 @@ struct FixedLoad {
 }
 
 impl FixedLoad {
-    fn start(gateways: &[RunningServer], args: &LoadArgs, idle_sessions: u32) -> Result<Self> {
+    fn start(gateways: &[RunningServer], args: &LoadArgs) -> Result<Self> {
         let mut clients = Clients::new()?;
         for (role, total) in [
-            (ClientRole::Subscribe, args.members),
-            (ClientRole::Publish, idle_sessions),
+            (ClientRole::Subscribe, args.receivers),
+            (ClientRole::Publish, args.idle_sessions),
         ] {
             for (index, RunningServer { endpoint, .. }) in gateways.iter().enumerate() {
                 let share = (total as usize + index) / gateways.len();
@@ -235,30 +132,21 @@ impl FixedLoad {
         Ok(Self {
             clients,
             publisher,
-            delivered: vec![0; args.members as usize],
+            delivered: vec![0; args.receivers as usize],
             ack_interval: plan.rate.into(),
         })
     }
 
     /// Warms up for `unit / 2`, then measures for `unit * 2`. Returns each process's CPU use as a percentage
-    /// of one core, and the acks per second of `counted`, or of this load's publisher if that is `None`.
-    fn observe(
-        &mut self,
-        pids: &[u32],
-        unit: Duration,
-        counted: Option<&SteadyLoad>,
-    ) -> Result<(Vec<f64>, f64)> {
+    /// of one core, and the acks per second.
+    fn observe(&mut self, pids: &[u32], unit: Duration) -> Result<(Vec<f64>, f64)> {
         self.receive_for(unit / 2)?;
         let read = |load: &Self| {
             let cpu = pids
                 .iter()
                 .map(|pid| CpuTime::of_process(*pid))
                 .collect::<Result<Vec<_>>>()?;
-            anyhow::Ok((
-                cpu,
-                counted.unwrap_or(&load.publisher).acknowledged(),
-                Instant::now(),
-            ))
+            anyhow::Ok((cpu, load.publisher.acknowledged(), Instant::now()))
         };
         let (cpu_before, count_before, started_at) = read(self)?;
         self.receive_for(unit * 2)?;

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use memchr::memmem;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -19,7 +19,7 @@ use super::handler::Handler;
 use crate::endpoint::Endpoint;
 use crate::generator::background::Background;
 use crate::generator::clients::{SOURCE_ADDRESSES, connect_from};
-use crate::generator::queue::http::Connection;
+use crate::generator::queue::http;
 use crate::message;
 
 /// The niceness of a swarm's thread, so that it does not delay a bystander on the same core.
@@ -127,11 +127,7 @@ impl Swarm {
             Evidence::Text(_) => Ok(self.stats.lock().texts),
             Evidence::Closes => Ok(self.stats.lock().closed_by_server),
             Evidence::SlowCalls => Ok(self.handler.calls_peak() as u64),
-            Evidence::Metric(series) => {
-                let metrics = Connection::open(&self.endpoint)?.call("GET", "/metrics", "")?;
-                let value = metrics.lines().find_map(|line| line.strip_prefix(series));
-                Ok(value.context(series)?.trim().parse()?)
-            }
+            Evidence::Metric(series) => http::metric(&self.endpoint, series),
         }
     }
 

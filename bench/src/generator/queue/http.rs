@@ -55,6 +55,16 @@ impl Connection {
     }
 }
 
+/// Returns the value of a series of the gateway's metrics. It may be a second old.
+///
+/// # Errors
+/// Fails unless the gateway has `metrics = true` and that series.
+pub fn metric(endpoint: &Endpoint, series: &'static str) -> Result<u64> {
+    let metrics = Connection::open(endpoint)?.call("GET", "/metrics", "")?;
+    let value = metrics.lines().find_map(|line| line.strip_prefix(series));
+    Ok(value.context(series)?.trim().parse()?)
+}
+
 /// Returns the length of the body that follows these headers.
 pub fn content_length(headers: &[httparse::Header<'_>]) -> Result<usize> {
     for header in headers {

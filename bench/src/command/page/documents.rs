@@ -1,0 +1,172 @@
+//! Makes the documents from the saved results.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::ValueEnum as _;
+use serde::de::DeserializeOwned;
+
+use super::parts::{DIRECTORY, Part, Run};
+use super::{sizing, tables};
+use crate::command::growth::Axis;
+use crate::markdown::{Table, replace_block};
+use crate::peers::page as comparison;
+use crate::peers::results::Results;
+use crate::procfs::Machine;
+use crate::report::Figures;
+
+const TEMPLATE: &str = "bench/page.md";
+const PAGE: &str = "docs/benchmarks.md";
+const README: &str = "README.md";
+const SIZING: &str = "docs/operations/sizing.md";
+const TRIAL_WARNING: &str = "**These figures are from a trial with tiny loads, and mean nothing.**";
+
+/// Returns the path and the text of each document and plot. Figures that the results lack are marked as such.
+///
+/// # Errors
+/// A file can't be read or parsed, or has no place for one of its tables.
+pub fn render(repository: &Path) -> Result<Vec<(String, String)>> {
+    let read = |file| {
+        fs::read_to_string(repository.join(file)).with_context(|| format!("cannot read {file}"))
+    };
+    let runs = Runs::load(repository)?;
+    let peers: Results = runs.values(Part::Peers)?;
+
+    let mut page = read(TEMPLATE)?;
+    for (name, text) in page_texts(&runs, &peers)? {
+        let place = format!("{{{{{name}}}}}");
+        ensure!(page.contains(&place), "{TEMPLATE} has no {place}");
+        page = page.replace(&place, text.trim());
+    }
+
+    let overview = format!(
+        "{}\nMedians of {} interleaved rounds. {}",
+        comparison::overview(&peers),
+        peers.round_count(),
+        runs.origin(&[Part::Peers])
+    );
+    let readme = replace_block(&read(README)?, "peers", &overview).context(README)?;
+
+    let mut guide = read(SIZING)?;
+    for (name, text) in sizing_blocks(&runs)? {
+        guide = replace_block(&guide, name, &text).context(SIZING)?;
+    }
+
+    let mut documents = vec![
+        (PAGE.to_owned(), page),
+        (README.to_owned(), readme),
+        (SIZING.to_owned(), guide),
+    ];
+    for (file, svg) in comparison::plots(&peers) {
+        documents.push((format!("{DIRECTORY}/{file}"), svg));
+    }
+    Ok(documents)
+}
+
+fn page_texts(runs: &Runs, peers: &Results) -> Result<Vec<(&'static str, String)>> {
+    let growth = runs.values(Part::Growth)?;
+    Ok(vec![
+        ("origin", runs.origin(Part::value_variants())),
+        ("rounds", peers.round_count().to_string()),
+        ("servers", comparison::servers(peers)),
+        ("comparison", comparison::tables(peers)),
+        ("capacity", tables::capacity(&runs.values(Part::Capacity)?)),
+        ("memory", tables::memory(&runs.values(Part::Memory)?)),
+        ("sessions", tables::fold(&runs.values(Part::Fold)?)),
+        ("members", tables::growth(&growth, Axis::Members)),
+        ("groups", tables::growth(&growth, Axis::Groups)),
+        ("hubs", tables::growth(&growth, Axis::Hubs)),
+        ("gateways", tables::growth(&growth, Axis::Gateways)),
+        (
+            "exactly-once",
+            tables::exactly_once(&runs.values(Part::ExactlyOnce)?),
+        ),
+        (
+            "subscriptions",
+            tables::subscriptions(&runs.values(Part::Subscriptions)?),
+        ),
+        ("ordered", tables::ordered(&runs.values(Part::Ordered)?)),
+        ("commands", runs.commands()),
+    ])
+}
+
+fn sizing_blocks(runs: &Runs) -> Result<[(&'static str, String); 3]> {
+    let capacity: Figures = runs.values(Part::Capacity)?;
+    let fold = runs.values(Part::Fold)?;
+    let memory = sizing::memory(
+        &runs.values(Part::Memory)?,
+        &fold,
+        &runs.values(Part::Growth)?,
+    );
+    let origin = runs.origin(&[Part::Memory, Part::Capacity, Part::Fold, Part::Growth]);
+    Ok([
+        ("cpu", format!("{origin}\n\n{}", sizing::cpu(&capacity))),
+        ("memory", memory),
+        ("ceiling", sizing::ceiling(&capacity, &fold)),
+    ])
+}
+
+/// The saved results of the parts that have any.
+struct Runs(BTreeMap<Part, Run>);
+
+impl Runs {
+    fn load(repository: &Path) -> Result<Self> {
+        let mut runs = BTreeMap::new();
+        for &part in Part::value_variants() {
+            if let Some(run) = part.load(repository)? {
+                runs.insert(part, run);
+            }
+        }
+        Ok(Self(runs))
+    }
+
+    /// Returns a part's values, which are empty if it has not been measured.
+    fn values<T: Default + DeserializeOwned>(&self, part: Part) -> Result<T> {
+        let Some(run) = self.0.get(&part) else {
+            return Ok(T::default());
+        };
+        T::deserialize(&run.values)
+            .with_context(|| format!("cannot read the part `{}`", part.name()))
+    }
+
+    /// Says on which machines and at which commits these parts were measured.
+    fn origin(&self, parts: &[Part]) -> String {
+        let mut sentences = BTreeSet::new();
+        let mut is_trial = false;
+        for run in parts.iter().filter_map(|part| self.0.get(part)) {
+            let Machine {
+                cpu_model,
+                cores,
+                kernel,
+                ..
+            } = &run.machine;
+            let commit = &run.commit;
+            sentences.insert(format!(
+                "Measured at commit `{commit}`, on {cores} cores ({cpu_model}) with Linux {kernel}."
+            ));
+            is_trial |= run.is_trial;
+        }
+        let origin = Vec::from_iter(sentences).join("\n");
+        if is_trial {
+            return format!("{TRIAL_WARNING}\n{origin}");
+        }
+        origin
+    }
+
+    /// Returns a table of the parts, with links to their raw results.
+    fn commands(&self) -> String {
+        let mut table = Table::new(["Part", "Arguments of `oncewire-bench`", "Commit", "Seconds"]);
+        for (part, run) in &self.0 {
+            let name = part.name();
+            let cells = [
+                format!("`{}`", run.command),
+                format!("`{}`", run.commit),
+                run.seconds.to_string(),
+            ];
+            table.add(&format!("[{name}](benchmarks/{name}.json)"), cells);
+        }
+        table.finish()
+    }
+}

@@ -1,0 +1,120 @@
+//! The parts of the page: the command that measures each, and the file that keeps its results.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::procfs::Machine;
+
+/// The directory of the raw results and the plots, relative to the repository.
+pub const DIRECTORY: &str = "docs/benchmarks";
+
+/// One run of a subcommand. The parts are measured in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Part {
+    Memory,
+    Capacity,
+    Fold,
+    Growth,
+    ExactlyOnce,
+    Subscriptions,
+    Ordered,
+    Peers,
+}
+
+/// The saved results of a part.
+#[derive(Serialize, Deserialize)]
+pub struct Run {
+    /// The arguments of `oncewire-bench`, without those that name files.
+    pub command: String,
+    pub commit: String,
+    pub machine: Machine,
+    pub is_trial: bool,
+    pub seconds: u64,
+    /// The field of that name in the command's output.
+    pub values: serde_json::Value,
+}
+
+impl Part {
+    /// Returns the name on the command line, which is also that of the part's file.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::Capacity => "capacity",
+            Self::Fold => "fold",
+            Self::Growth => "growth",
+            Self::ExactlyOnce => "exactly-once",
+            Self::Subscriptions => "subscriptions",
+            Self::Ordered => "ordered",
+            Self::Peers => "peers",
+        }
+    }
+
+    /// Returns the arguments of `oncewire-bench`. `bench/page.md` describes these loads.
+    pub fn command(self) -> &'static str {
+        match self {
+            Self::Memory => "memory --busy 150 --rest 300",
+            Self::Capacity => "capacity",
+            Self::Fold => "fold --sessions 10000,100000,1000000 --rounds 3",
+            Self::Growth => "growth",
+            Self::ExactlyOnce => "exactly-once --rounds 5 --warmup 0.3 --measured 0.7",
+            Self::Subscriptions => "subscriptions --rounds 3",
+            Self::Ordered => "ordered --rounds 3 --measured 0.5",
+            Self::Peers => "peers --rounds 7 --warmup 0.4 --measured 0.6",
+        }
+    }
+
+    /// Like [`Part::command`], with loads that a debug build can make on a busy machine.
+    pub fn trial_command(self) -> &'static str {
+        match self {
+            Self::Memory => "memory --sessions 20 --busy 20 --rest 5",
+            Self::Capacity => "capacity --pairs 20 --members 2 --payload-bytes 16384",
+            Self::Fold => "fold --sessions 100,1000 --rounds 2",
+            Self::Growth => {
+                "growth --rounds 2 --measured 0.2 --members 1,10 --groups 1,10 \
+                 --hubs 1,10 --gateways 1,2 --rate-hundreds 1 --receivers 4 --idle-sessions 10"
+            }
+            Self::ExactlyOnce => "exactly-once --rounds 2 --warmup 0.1 --measured 0.1",
+            Self::Subscriptions => "subscriptions --rounds 1 --measured 0.1 --messages 100",
+            Self::Ordered => "ordered --rounds 1 --measured 0.1 --messages 100",
+            Self::Peers => "peers --rounds 1 --warmup 0.05 --measured 0.1 --subscribers-max 10",
+        }
+    }
+
+    /// Returns the time after which the part only waits, so that the next can run beside it.
+    pub fn idle_after(self, is_trial: bool) -> Option<Duration> {
+        // Its `--busy`, plus the time to connect.
+        let seconds = if is_trial { 22 } else { 154 };
+        (self == Self::Memory).then_some(Duration::from_secs(seconds))
+    }
+
+    /// Reads the saved results, if there are any.
+    ///
+    /// # Errors
+    /// The file can't be read or parsed.
+    pub fn load(self, repository: &Path) -> Result<Option<Run>> {
+        let file = self.file(repository);
+        let text = match fs::read(&file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            text => text?,
+        };
+        serde_json::from_slice(&text).with_context(|| format!("cannot parse {}", file.display()))
+    }
+
+    /// Replaces the saved results.
+    ///
+    /// # Errors
+    /// The file can't be written.
+    pub fn save(self, repository: &Path, run: &Run) -> Result<()> {
+        let text = serde_json::to_string(run)? + "\n";
+        Ok(fs::write(self.file(repository), text)?)
+    }
+
+    fn file(self, repository: &Path) -> PathBuf {
+        repository.join(format!("{DIRECTORY}/{}.json", self.name()))
+    }
+}
