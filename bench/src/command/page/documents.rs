@@ -170,3 +170,31 @@ impl Runs {
         table.finish()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::markdown::NOT_MEASURED;
+
+    const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+
+    #[test]
+    fn the_committed_documents_show_the_saved_results() {
+        let repository = Path::new(REPOSITORY);
+        for (file, text) in render(repository).unwrap() {
+            let committed = fs::read_to_string(repository.join(&file)).unwrap();
+            assert!(
+                committed == text,
+                "{file} is out of date: run `cargo run -p oncewire-bench -- page --render`"
+            );
+            assert!(!text.contains(NOT_MEASURED), "{file} lacks figures");
+        }
+    }
+
+    #[test]
+    fn no_committed_result_is_from_a_trial() {
+        for (part, run) in Runs::load(Path::new(REPOSITORY)).unwrap().0 {
+            assert!(!run.is_trial, "run `scripts/benchmarks {}`", part.name());
+        }
+    }
+}
