@@ -323,3 +323,12 @@ fn a_slow_publisher_gets_a_ping_every_two_minutes_and_an_idle_one_has_no_timer()
     assert_eq!(world.hub.poll_timeout(), None);
     assert_eq!(retry(&mut world, &ann, 156), "AlreadyUsed");
 }
+
+#[test]
+fn a_session_that_has_ended_leaves_no_timer() {
+    let (mut world, ann) = busy_world();
+    world.close_normally(&ann);
+    wait(&mut world, 2);
+    assert_eq!(world.hub.session_count(), 0);
+    assert_eq!(world.hub.poll_timeout(), None);
+}

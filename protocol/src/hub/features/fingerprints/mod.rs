@@ -23,7 +23,7 @@ use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::input::SessionHandle;
-use crate::hub::state::context::{ApplyContext, LiveContext};
+use crate::hub::state::context::{ApplyContext, Change, LiveContext};
 use crate::hub::state::session::Session;
 use crate::log::FingerprintExpiry;
 use crate::session::{MemoryBudget, Ping};
@@ -37,6 +37,16 @@ pub struct FingerprintUpkeep;
 impl Feature for FingerprintUpkeep {
     fn new(_: &Arc<MemoryBudget>) -> Self {
         Self
+    }
+
+    #[inline]
+    fn on_change(&mut self, ctx: &mut LiveContext, change: &Change) {
+        if let Change::Ended(ended) = change
+            && let Some(ages) = &ended.session.features.fingerprint_ages
+            && let Some(deadline) = ages.round.timer
+        {
+            ctx.timers.cancel(deadline, timer(ended.key));
+        }
     }
 
     /// Begins a round if the session has its first fingerprint to lose, or has become busy during a long round.
