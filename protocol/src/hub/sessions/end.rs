@@ -208,7 +208,7 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     if let Some(deadline) = session.local.expires_at {
         ctx.timers.cancel(deadline, Timer::Expire(key));
     }
-    if let Some(deadline) = session.features.token.timer {
+    if let Some(deadline) = session.features.token.timer() {
         ctx.timers.cancel(deadline, Timer::TokenExpiry(key));
     }
     for record in session.requests.unresolved_records() {

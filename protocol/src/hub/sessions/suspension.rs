@@ -24,9 +24,10 @@ pub fn suspend(ctx: &mut LiveContext, key: SessionKey, refusal: TokenRefusal) {
 pub fn set_timer(ctx: &mut LiveContext, key: SessionKey) {
     let token = &mut ctx.sessions[key].features.token;
     let deadline = token.deadline(ctx.shared.clock_offset);
-    if let Some(previous) = std::mem::replace(&mut token.timer, deadline) {
+    if let Some(previous) = token.timer() {
         ctx.timers.cancel(previous, Timer::TokenExpiry(key));
     }
+    token.set_timer(deadline);
     if let Some(deadline) = deadline {
         ctx.timers.set(deadline, Timer::TokenExpiry(key));
     }

@@ -1,5 +1,7 @@
 //! What the log stores about access tokens: their issue times, renewals and revocations. It never stores a token.
 
+use std::num::NonZeroU64;
+
 use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 
@@ -29,17 +31,18 @@ impl IssueTime {
     }
 }
 
-/// A hash that stands for a user id, which may be long.
+/// A hash that stands for a user id, which may be long. It is never 0, so an `Option` of it takes no more memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(transparent)]
-pub struct UserHash(u64);
+pub struct UserHash(NonZeroU64);
 
 impl UserHash {
     /// Returns the first 64 bits of the id's SHA-256. With a weaker hash, a user could choose an id whose
     /// revocation also hits somebody else.
     pub fn of(user_id: &UserId) -> Self {
         let digest = Sha256::digest(user_id.as_str());
-        Self(u64::from_be_bytes(std::array::from_fn(|i| digest[i])))
+        let hash = u64::from_be_bytes(std::array::from_fn(|i| digest[i]));
+        Self(NonZeroU64::new(hash).unwrap_or(NonZeroU64::MIN))
     }
 }
 

@@ -3,6 +3,7 @@
 use crate::hub::base::token_refusal::TokenRefusal;
 use crate::log::{
     IssueTime, Opened, Renewal, SessionIdentity, SessionToken, Time, TokenCheckpoint, TokenStamp,
+    UserHash,
 };
 use crate::session::{Memberships, group_name_bytes};
 use crate::wire::{GroupName, allocation_bytes};
@@ -25,13 +26,34 @@ impl ClockOffset {
 /// The token of one session.
 #[derive(Debug, Default)]
 pub struct TokenState {
-    stored: TokenCheckpoint,
-    /// The stamp for the session's requests, kept so that its user's id is hashed only once.
-    stamp: Option<TokenStamp>,
-    groups_bytes: usize,
-    /// The time for which this gateway has set `Timer::TokenExpiry`, if it has.
-    pub timer: Option<Time>,
+    token: SessionToken,
+    /// The session's user, kept so that its id is hashed only once.
+    user: Option<UserHash>,
+    /// `None` stands for `NO_DETAILS`.
+    details: Option<Box<Details>>,
 }
+
+/// What a session needs only if its token names groups, ends the session, or has been revoked or renewed. The stored
+/// fields are described in [`TokenCheckpoint`].
+#[derive(Debug, Default, PartialEq)]
+struct Details {
+    groups: Vec<GroupName>,
+    by_grant: Vec<GroupName>,
+    is_revoked: bool,
+    is_renewed: bool,
+    /// The approximate memory of `groups` and `by_grant`, in bytes.
+    groups_bytes: usize,
+    timer: Option<Time>,
+}
+
+static NO_DETAILS: Details = Details {
+    groups: Vec::new(),
+    by_grant: Vec::new(),
+    is_revoked: false,
+    is_renewed: false,
+    groups_bytes: 0,
+    timer: None,
+};
 
 impl TokenState {
     pub fn new(opened: &Opened) -> Self {
@@ -48,101 +70,148 @@ impl TokenState {
     }
 
     pub fn restore(identity: &SessionIdentity, stored: TokenCheckpoint) -> Self {
-        Self {
-            stamp: TokenStamp::new(identity.user_id.as_ref(), &stored.token),
+        let details = Details {
             groups_bytes: named_groups_bytes(&stored.groups) + named_groups_bytes(&stored.by_grant),
-            stored,
+            groups: stored.groups.into(),
+            by_grant: stored.by_grant,
+            is_revoked: stored.is_revoked,
+            is_renewed: stored.is_renewed,
             timer: None,
+        };
+        Self {
+            token: stored.token,
+            user: identity.user_id.as_ref().map(UserHash::of),
+            details: (details != NO_DETAILS).then(|| Box::new(details)),
         }
     }
 
     pub fn to_checkpoint(&self) -> TokenCheckpoint {
-        self.stored.clone()
-    }
-
-    pub fn current(&self) -> &SessionToken {
-        &self.stored.token
+        let details = self.details();
+        TokenCheckpoint {
+            token: self.token,
+            groups: details.groups.as_slice().into(),
+            is_revoked: details.is_revoked,
+            is_renewed: details.is_renewed,
+            by_grant: details.by_grant.clone(),
+        }
     }
 
     #[inline]
+    fn details(&self) -> &Details {
+        self.details.as_deref().unwrap_or(&NO_DETAILS)
+    }
+
+    fn details_mut(&mut self) -> &mut Details {
+        self.details.get_or_insert_default()
+    }
+
+    pub fn current(&self) -> &SessionToken {
+        &self.token
+    }
+
+    /// Returns the stamp for the session's requests, or `None` if the session has no user.
+    #[inline]
     pub fn stamp(&self) -> Option<TokenStamp> {
-        self.stamp
+        Some(TokenStamp {
+            user: self.user?,
+            issued_at: self.token.issued_at,
+        })
+    }
+
+    /// Returns the time for which this gateway has set `Timer::TokenExpiry`, if it has.
+    pub fn timer(&self) -> Option<Time> {
+        self.details().timer
+    }
+
+    pub fn set_timer(&mut self, deadline: Option<Time>) {
+        if deadline != self.timer() {
+            self.details_mut().timer = deadline;
+        }
     }
 
     /// Returns true if the session has had another token, under which some of its records may have been validated.
     #[inline]
     pub fn is_renewed(&self) -> bool {
-        self.stored.is_renewed
+        self.details().is_renewed
     }
 
     /// Returns true if the token names `group`.
     pub fn names(&self, group: &GroupName) -> bool {
-        self.stored.groups.binary_search(group).is_ok()
+        self.details().groups.binary_search(group).is_ok()
     }
 
     /// Returns true if the session has joined `group`, or stayed in it, only because the application had granted that.
     pub(super) fn is_by_grant(&self, group: &GroupName) -> bool {
-        self.stored.by_grant.binary_search(group).is_ok()
+        self.details().by_grant.binary_search(group).is_ok()
     }
 
     /// Notes a join that only a grant allows. Forgets the groups that the session has left, once they are the majority.
     pub(super) fn add_by_grant(&mut self, group: &GroupName, memberships: &Memberships) {
-        let by_grant = &mut self.stored.by_grant;
+        let details = self.details_mut();
+        let by_grant = &mut details.by_grant;
         if by_grant.len() > 2 * memberships.len() {
-            self.groups_bytes -= named_groups_bytes(by_grant);
+            details.groups_bytes -= named_groups_bytes(by_grant);
             by_grant.retain(|group| memberships.contains(group));
-            self.groups_bytes += named_groups_bytes(by_grant);
+            details.groups_bytes += named_groups_bytes(by_grant);
         }
         if let Err(index) = by_grant.binary_search(group) {
             by_grant.insert(index, group.clone());
-            self.groups_bytes += named_groups_bytes(&by_grant[index..=index]);
+            details.groups_bytes += named_groups_bytes(&by_grant[index..=index]);
         }
     }
 
     /// Returns the hub's time from which the session needs a newer token, if there is one.
     pub fn deadline(&self, offset: ClockOffset) -> Option<Time> {
-        Some(offset.to_hub_time(self.stored.token.expires_at?))
+        Some(offset.to_hub_time(self.token.expires_at?))
     }
 
     /// Returns the reason why the session is suspended at `now`, if it is.
     pub fn refusal(&self, now: Time, offset: ClockOffset) -> Option<TokenRefusal> {
-        if self.stored.is_revoked {
-            return Some(TokenRefusal::of_revoked(&self.stored.token));
+        if self.details().is_revoked {
+            return Some(TokenRefusal::of_revoked(&self.token));
         }
         (self.deadline(offset)? <= now).then_some(TokenRefusal::Expired)
     }
 
     /// Marks the token as revoked if it was issued before this time or has no issue time, and then returns its refusal.
     pub(super) fn revoke(&mut self, issued_before: IssueTime) -> Option<TokenRefusal> {
-        if self.stored.token.issued_at >= Some(issued_before) {
+        if self.token.issued_at >= Some(issued_before) {
             return None;
         }
-        self.stored.is_revoked = true;
-        Some(TokenRefusal::of_revoked(&self.stored.token))
+        self.details_mut().is_revoked = true;
+        Some(TokenRefusal::of_revoked(&self.token))
     }
 
     pub(super) fn renew(&mut self, renewal: &Renewal, by_grant: Vec<GroupName>) {
-        self.groups_bytes = named_groups_bytes(&renewal.groups) + named_groups_bytes(&by_grant);
-        self.stored = TokenCheckpoint {
-            token: renewal.token,
-            groups: renewal.groups.as_slice().into(),
+        self.token = renewal.token;
+        *self.details_mut() = Details {
+            groups_bytes: named_groups_bytes(&renewal.groups) + named_groups_bytes(&by_grant),
+            groups: renewal.groups.clone(),
+            by_grant,
             is_revoked: false,
             is_renewed: true,
-            by_grant,
+            timer: self.timer(),
         };
-        if let Some(stamp) = &mut self.stamp {
-            stamp.issued_at = renewal.token.issued_at;
-        }
     }
 
     /// Returns the approximate memory of the groups that the token names, in bytes.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
-        self.groups_bytes
+        self.details().groups_bytes
     }
 }
 
 /// Returns the approximate memory that a session needs to remember the groups that its token names, in bytes.
 pub fn named_groups_bytes(groups: &[GroupName]) -> usize {
     group_name_bytes(groups.iter()) + groups.len() * allocation_bytes(size_of::<GroupName>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plain_token_takes_64_bytes() {
+        assert!(size_of::<TokenState>() <= 64, "{}", size_of::<TokenState>());
+    }
 }
