@@ -13,6 +13,7 @@
 mod backlog_io;
 pub(super) mod handler_calls;
 mod metrics;
+mod timer;
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -47,6 +48,7 @@ use crate::traces::{self, MessageTracer, SpanIds};
 use backlog_io::BacklogIo;
 use handler_calls::HandlerCalls;
 use metrics::{HubMetrics, TimedAppend};
+use timer::TurnTimer;
 
 /// The capacity of a hub's inbox. Senders wait while it is full.
 pub(super) const INBOX_INPUTS_MAX: usize = 1024;
@@ -342,6 +344,7 @@ impl HubTask {
         self.execute_outputs()?;
         let mut messages = Vec::with_capacity(TURN_INPUTS_MAX);
         let mut call_results = Vec::new();
+        let mut timer = TurnTimer::new();
         loop {
             let timeout = self.time_to_next_turn();
             let needs_turn = self.driver.needs_turn();
@@ -361,7 +364,7 @@ impl HubTask {
                 () = self.calls.wait(&mut call_results, TURN_INPUTS_MAX) => {}
                 () = poll_fn(|context| self.driver.poll_wakeup(context)) => self.handle(Input::Wakeup),
                 Some(()) = self.wakeups.next() => {}
-                Some(()) = OptionFuture::from(timeout.map(tokio::time::sleep)), if !needs_turn => {}
+                () = timer.wait_at_most(timeout), if !needs_turn => {}
                 // Last branch, so it runs only when nothing else is ready.
                 () = tokio::task::yield_now(), if needs_turn => {}
             }
