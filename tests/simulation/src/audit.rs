@@ -80,7 +80,8 @@ impl World {
         let Some(hub) = self.nodes[at].hub() else {
             return;
         };
-        let (totals, recount) = (hub.session_totals(), hub.recount_sessions());
+        let totals = hub.session_totals();
+        let recount = hub.recount_sessions();
         if totals != recount {
             let what = format!("{at} has {totals:?}, and a recount finds {recount:?}");
             return self.fail(Failure::Imbalance(what));
