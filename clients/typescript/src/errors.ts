@@ -144,3 +144,11 @@ export class StoreError extends Error {
 export class StoreLockedError extends StoreError {
   override readonly name = "StoreLockedError";
 }
+
+/**
+ * A later release has written the store, in a format that this one can't read.
+ * Its entries are unchanged, and may include requests that were never sent.
+ */
+export class StoreVersionError extends StoreError {
+  override readonly name = "StoreVersionError";
+}

@@ -3,8 +3,16 @@
  * that are made together are stored together.
  */
 import { backoff, ignore, optional, sleep } from "./async.js";
-import { StoreError } from "./errors.js";
+import { StoreError, StoreVersionError } from "./errors.js";
 import type { Store } from "./store.js";
+
+/**
+ * The version of the stored keys and values. Raise it for a change that an
+ * older client must not ignore, go on reading the earlier versions, and add a
+ * fixture to `test/fixtures`.
+ */
+const VERSION = "1";
+const VERSION_KEY = "version";
 
 /**
  * For each store, when the clients that have been told to stop will have closed
@@ -30,18 +38,21 @@ export class Journal {
 
   /**
    * Opens the store, and returns its decoded values. It waits for a client of
-   * this store that is stopping.
+   * this store that is stopping. A store that it can't read is closed again, so
+   * that nothing is written to it.
    */
   async open(): Promise<Stored> {
     await handovers.get(this.#store);
+    let entries: ReadonlyMap<string, string> | undefined;
     try {
-      const entries = await this.#store.open(this.#onError);
+      entries = await this.#store.open(this.#onError);
+      const stored = decode(entries);
       this.#isOpen = true;
       globalThis.addEventListener?.("pagehide", this.#flushSoon);
-      return new Stored(
-        new Map([...entries].map(([key, text]) => [key, JSON.parse(text)])),
-      );
+      if (!entries.has(VERSION_KEY)) this.#changes.set(VERSION_KEY, VERSION);
+      return stored;
     } catch (cause) {
+      if (entries) await this.#store.close().catch(ignore);
       // The message of a syntax error quotes the text, which may be a token.
       if (cause instanceof SyntaxError) {
         throw new StoreError("the store is damaged");
@@ -115,6 +126,21 @@ export class Journal {
       await sleep(backoff(failures));
     }
   }
+}
+
+/** Checks the version first, because another may have values that are not JSON. */
+function decode(entries: ReadonlyMap<string, string>): Stored {
+  const version = entries.get(VERSION_KEY) ?? VERSION;
+  if (version !== VERSION) {
+    throw new StoreVersionError(
+      `the store has format ${version}, and this client reads only ${VERSION}`,
+    );
+  }
+  const values = new Map<string, unknown>();
+  for (const [key, text] of entries) {
+    if (key !== VERSION_KEY) values.set(key, JSON.parse(text));
+  }
+  return new Stored(values);
 }
 
 /** The values that a store held when it was opened. */

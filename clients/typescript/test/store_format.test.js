@@ -1,0 +1,158 @@
+/**
+ * The format of a store. `fixtures/store-N` is the file store of a client that
+ * was killed while it was offline. Never regenerate one: every later release
+ * must read it.
+ */
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { cp } from "node:fs/promises";
+import { test } from "node:test";
+
+import {
+  fileStore,
+  memoryStore,
+  StoreError,
+  StoreVersionError,
+} from "oncewire-client";
+import { WebSocketServer } from "ws";
+
+import {
+  clientOf,
+  connect,
+  temporaryDirectory,
+  until,
+} from "./support/scene.js";
+
+/** What a client sends for `store-1`: its requests, and the job that it held. */
+const REQUESTS_OF_1 = [
+  '{"type":"sendToGroup","group":"orders","dataType":"json","data":{"order":7},"metadata":{"oncewire-message-id":"order-7"},"ackId":4}',
+  '{"type":"sendToGroup","group":"files","dataType":"binary","data":"AQID","ackId":5}',
+  '{"type":"sendToGroup","group":"places","dataType":"text","data":"here","ackId":6}',
+  '{"type":"transaction","messages":[{"group":"orders","dataType":"text","data":"both"}],"settle":[],"ackId":8}',
+  '{"type":"event","event":"seen","dataType":"text","data":"event","ackId":9}',
+  '{"type":"invoke","target":"event","event":"checkout","invocationId":"call-1","dataType":"text","data":"tea"}',
+  '{"type":"joinGroup","group":"news","ackId":10}',
+  '{"type":"streamData","streamId":"answer-1","streamSequenceId":2,"dataType":"text","data":"two"}',
+  '{"type":"settle","subscription":"tasks","delivery":"ef84d666bc45172c.1798589257171003.0.1798589257171010","outcome":"abandon","ackId":1000014}',
+];
+
+/** A server that greets and answers pings, and records all else. */
+async function startPeer(t) {
+  const server = new WebSocketServer({ host: "127.0.0.1", port: 0 });
+  await once(server, "listening");
+  t.after(() => server.close());
+  const peer = {
+    getUrl: () => `ws://127.0.0.1:${server.address().port}/client/hubs/chat`,
+    queries: [],
+    frames: [],
+    say: (frame) => peer.socket.send(JSON.stringify(frame)),
+  };
+  server.on("connection", (socket, { url }) => {
+    peer.socket = socket.on("error", () => {});
+    const query = new URL(url, "ws://peer").searchParams;
+    peer.queries.push(query);
+    socket.on("message", (text) => {
+      const frame = JSON.parse(text);
+      if (frame.type === "ping") socket.send('{"type":"pong"}');
+      else peer.frames.push(frame);
+    });
+    if (query.has("awps_connection_id")) return;
+    peer.say({
+      type: "system",
+      event: "connected",
+      connectionId: "new",
+      reconnectionToken: "secret",
+    });
+  });
+  return peer;
+}
+
+async function entriesOf(store) {
+  const entries = new Map(await store.open());
+  await store.close();
+  return entries;
+}
+
+test("a new store gets the version, and keeps it when its owner changes", async (t) => {
+  const { getUrl } = await startPeer(t);
+  const store = memoryStore();
+  for (const url of [getUrl(), getUrl().replace("chat", "other")]) {
+    const client = await connect(t, undefined, { store, getUrl: () => url });
+    assert.equal(client.started.resumed, false);
+    await client.suspend();
+    assert.equal((await entriesOf(store)).get("version"), "1");
+  }
+});
+
+test("a store of an unknown version is refused, unlocked and left as it was", async (t) => {
+  const { getUrl, queries } = await startPeer(t);
+  const store = fileStore(await temporaryDirectory(t));
+  const entries = new Map([
+    ["version", "2"],
+    ["owner", '"somebody else"'],
+    ["session", "not JSON"],
+    ["request/1", "{}"],
+  ]);
+  await store.open();
+  await store.write(entries);
+  await store.close();
+
+  for (const isClosedAtOnce of [false, true]) {
+    const client = clientOf(t, undefined, { store, getUrl });
+    const failure = client.start().catch((error) => error);
+    // This would forget the session and the requests of a readable store.
+    if (isClosedAtOnce) await client.close();
+    const error = await failure;
+    assert.ok(error instanceof StoreVersionError, error);
+    assert.ok(error instanceof StoreError);
+    assert.deepEqual(await entriesOf(store), entries);
+  }
+  assert.deepEqual(queries, []);
+});
+
+test("a store of version 1 is resumed", async (t) => {
+  // The request with a time to live has expired by then, whatever today's date.
+  const now = Date.now;
+  const shift = Date.parse("2027-01-01") - now();
+  t.mock.method(Date, "now", () => now() + shift);
+  const directory = await temporaryDirectory(t);
+  const fixture = new URL("fixtures/store-1", import.meta.url);
+  await cp(fixture, directory, { recursive: true });
+  const peer = await startPeer(t);
+  const client = await connect(t, undefined, {
+    store: fileStore(directory),
+    getUrl: peer.getUrl,
+    acknowledge: "processed",
+    responseTimeoutMs: 600_000,
+  });
+
+  const { resumed, state, pending, streams } = client.started;
+  assert.deepEqual([resumed, state], [true, { last: 7 }]);
+  assert.deepEqual(
+    streams.map(({ id, group, nextPart }) => [id, group, nextPart]),
+    [["answer-1", "answers", 3]],
+  );
+  const offer = pending.find(({ group }) => group === "offers");
+  await assert.rejects(offer.result, { code: "Expired" });
+  const query = Object.fromEntries(peer.queries[0]);
+  assert.equal(query.awps_connection_id, "50e7ebc05d1b4ef190b0df310717143c");
+  assert.match(query.awps_reconnection_token, /^Ad1AEZie9Pmf/);
+  assert.equal(query.oncewire_sequence, "3");
+
+  const sent = (type) => peer.frames.filter((frame) => frame.type === type);
+  await until("the job's return", () => sent("settle").length > 0);
+  const requests = peer.frames.filter(({ type }) => type !== "sequenceAck");
+  assert.deepEqual(
+    requests,
+    REQUESTS_OF_1.map((text) => JSON.parse(text)),
+  );
+
+  // A new session continues the group from the stored cursor.
+  peer.frames.length = 0;
+  peer.socket.close(1008);
+  const rejoin = await until("the rejoin", () =>
+    sent("joinGroup").find(({ group }) => group === "courier.1"),
+  );
+  assert.equal(rejoin.rewind, "ef84d666bc45172c.7.4294967295");
+  assert.deepEqual(rejoin.metadata, { name: "Ada" });
+});
