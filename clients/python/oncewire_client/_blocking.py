@@ -78,7 +78,7 @@ class Hub:
         handler: Handler,
         *,
         concurrency: int = 1,
-        name: str | None = None,
+        worker: str | None = None,
         around: Hook | None = None,
         grace_seconds: float = GRACE_SECONDS,
         renew_for_seconds: float = math.inf,
@@ -91,7 +91,7 @@ class Hub:
         returns. After the grace time, this call waits up to 3 seconds for it.
         """
         options = Options(
-            subscription, concurrency, name, grace_seconds, renew_for_seconds
+            subscription, concurrency, worker, grace_seconds, renew_for_seconds
         )
         run_blocking(ThreadWorker(self._rest, options, handler, around).run())
 

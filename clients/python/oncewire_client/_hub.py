@@ -375,14 +375,14 @@ class AsyncHub(Operations):
         handler: AsyncHandler,
         *,
         concurrency: int = 1,
-        name: str | None = None,
+        worker: str | None = None,
         around: AsyncHook | None = None,
         grace_seconds: float = GRACE_SECONDS,
         renew_for_seconds: float = math.inf,
     ) -> None:
         """Calls `handler` for each job of a subscription, up to `concurrency` at a
-        time, inside the context manager `around(job)`. Operators see `name` with its
-        leases.
+        time, inside the context manager `around(job)`. Operators see the name `worker`
+        with its leases, by default the host and the process id.
 
         A job is completed when the handler returns, and abandoned when it raises. Its
         lease is renewed meanwhile, unless the event loop is blocked. The handler is
@@ -397,7 +397,7 @@ class AsyncHub(Operations):
         cancelled, and its job is abandoned once it has stopped or the process exits.
         """
         options = Options(
-            subscription, concurrency, name, grace_seconds, renew_for_seconds
+            subscription, concurrency, worker, grace_seconds, renew_for_seconds
         )
         await TaskWorker(self._rest, options, handler, around).run()
 

@@ -72,7 +72,7 @@ class Options:
 
     subscription: str
     concurrency: int
-    name: str | None
+    worker: str | None
     grace_seconds: float
     renew_for_seconds: float
 
@@ -133,7 +133,7 @@ class Worker(abc.ABC):
         self._options = options
         self._pid = os.getpid()
         self._pull_path = f"subscriptions/{segment(options.subscription)}/:pull"
-        self._name = options.name
+        self._name = options.worker
         if self._name is None:
             self._name = f"{socket.gethostname()}-{os.getpid()}"[-NAME_BYTES_MAX:]
         self._context = contextvars.copy_context()

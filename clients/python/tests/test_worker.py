@@ -437,6 +437,18 @@ def test_a_handler_can_close_its_own_hub(admin):
     assert (status["completed"], status["waiting"]) == (1, 1)
 
 
+def test_operators_see_the_workers_name(admin):
+    leased = []
+
+    def handle(job):
+        leased.extend(admin.subscription_messages("jobs", "leased"))
+        admin.close()
+
+    admin.publish("jobs", 1)
+    admin.work("jobs", handle, worker="resizer-1")
+    assert [message["worker"] for message in leased] == ["resizer-1"]
+
+
 def test_a_handlers_children_die_of_sigterm(admin, start):
     admin.publish("jobs", "fork")
     start().printed("fork 1: returned")
