@@ -91,10 +91,39 @@ impl Application {
 
     /// Appends one part to a stream in the group `room`.
     pub async fn append(&self, stream: &str, from: u64, text: &str, end: bool) -> HttpResponse {
-        let parts = json!([{"dataType": "text", "data": text}]);
-        let body = json!({"from": from, "parts": parts, "end": end, "idleTimeoutMs": 3_600_000});
-        let path = format!("groups/room/streams/{stream}/:append");
+        let path = format!("room/streams/{stream}");
+        self.append_to(&path, from, text, json!({"end": end})).await
+    }
+
+    /// Appends one part to `GROUP/streams/ID`. `body` has the request's other properties.
+    pub async fn append_to(
+        &self,
+        stream: &str,
+        from: u64,
+        text: &str,
+        mut body: Value,
+    ) -> HttpResponse {
+        body["from"] = from.into();
+        body["parts"] = json!([{"dataType": "text", "data": text}]);
+        body["idleTimeoutMs"] = 3_600_000.into();
+        let path = format!("groups/{stream}/:append");
         self.request("POST", &path, body).send().await
+    }
+
+    /// Appends one part to the stream that answers the leased job of the subscription `jobs`.
+    pub async fn append_under_lease(&self, notes: &HubNotes, from: u64) -> HttpResponse {
+        let lease = json!({"subscription": "jobs", "delivery": notes.lease});
+        self.append_to("drafts/streams/answer", from, "part", lease)
+            .await
+    }
+
+    /// Publishes a message with this id, and returns true if it is a duplicate.
+    pub async fn send_with_message_id(&self, id: &str) -> bool {
+        let request = self.request("POST", "groups/ids/:send", json!(id));
+        let request = request.header("x-webpubsub-metadata-oncewire-message-id", id);
+        let response = request.send_until_served().await;
+        assert_eq!(response.status, 202);
+        response.has_header("x-oncewire-duplicate")
     }
 
     pub async fn send_with_request_id(&self) -> HttpResponse {
@@ -113,10 +142,14 @@ impl Application {
             .await
     }
 
+    /// Returns a handshake without a token or subprotocols.
+    pub fn handshake(&self) -> Connector {
+        Connector::new(self.address).hub(self.hub)
+    }
+
     /// Returns a handshake for a new reliable session.
     pub fn connector(&self, token: Token) -> Connector {
-        let connector = Connector::new(self.address).hub(self.hub);
-        connector.token(&self.dated(token)).offer(RELIABLE)
+        self.handshake().token(&self.dated(token)).offer(RELIABLE)
     }
 
     /// Opens a reliable session, and reads its `connected` message.
@@ -127,16 +160,14 @@ impl Application {
     }
 
     pub async fn resume(&self, notes: &HubNotes, user: &str) -> Socket {
-        let connector = Connector::new(self.address).hub(self.hub);
-        connector.resume(&identity(notes, user)).await
+        self.handshake().resume(&identity(notes, user)).await
     }
 
     /// Resumes a session with a new token, and returns the groups that it is in.
     pub async fn renew(&self, notes: &HubNotes, user: &str, token: Token) -> Value {
         let audience = format!("http://{}/client/hubs/{}", self.address, self.hub);
         let token = self.dated(token).sign(&audience);
-        let connector = Connector::new(self.address).hub(self.hub);
-        let connector = connector.query("oncewire_token", &token);
+        let connector = self.handshake().query("oncewire_token", &token);
         let mut socket = connector.resume(&identity(notes, user)).await;
         skip_to(&mut socket, json!({"event": "renewed"})).await["groups"].take()
     }
@@ -203,12 +234,12 @@ pub async fn invoke(socket: &mut Socket) -> Value {
     skip_to(socket, json!({"type": "invokeResponse"})).await
 }
 
-/// Sends a part of a client's stream, and waits until it is stored.
-pub async fn write_part(socket: &mut Socket, stream: &str, number: u64) {
+/// Sends a part of a client's stream, and returns the frames that arrive until it is stored.
+pub async fn write_part(socket: &mut Socket, stream: &str, number: u64) -> Vec<Value> {
     let part = json!({"type": "streamData", "streamId": stream, "streamSequenceId": number, "dataType": "text", "data": "part"});
     socket.send(part).await;
     let ack = json!({"type": "streamAck", "streamId": stream, "expectedSequenceId": number + 1});
-    skip_to(socket, ack).await;
+    read_through(socket, ack).await
 }
 
 pub fn publish_with_id(ack_id: u64, text: &str) -> Value {

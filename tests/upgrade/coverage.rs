@@ -25,19 +25,15 @@ use crate::support::with_timeout;
 
 /// The kinds that neither store has.
 const ABSENT_KINDS: &[&str] = &[
-    // NATS keeps it for only an hour.
+    // NATS deletes it after an hour by its own clock, and a gateway reads none from before its start.
     "Heartbeat",
-    // Only a leader that lags writes it.
-    "Resigned",
-    // Only damage causes it.
-    "Checked",
 ];
 /// The kinds that only a cluster writes.
-const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Released"];
+const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Released", "Resigned"];
 /// The kinds that only a single gateway writes.
 const LOCAL_KINDS: &[&str] = &["Booted", "definitions"];
 
-/// Lists the fields that may be empty, zero or false in every checkpoint, one on each line.
+/// Lists the fields that are empty, zero or false in every checkpoint.
 const UNSET_FIELDS: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/upgrade/unset-fields.txt"
@@ -221,18 +217,29 @@ impl Contents {
         );
         assert!(self.has_messages_after_checkpoint);
 
-        let exceptions = std::fs::read_to_string(UNSET_FIELDS).unwrap();
         let mut unset = self.fields.clone();
         unset.retain(|_, is_set| !*is_set);
-        for field in exceptions.lines() {
-            unset.remove(field);
-        }
-        assert!(
-            unset.is_empty(),
-            "set these in writer.rs, and list them in unset-fields.txt until a release has them: {:#?}",
-            unset.keys()
+        assert_eq!(
+            BTreeSet::from_iter(unset.into_keys()),
+            listed_fields(backend),
+            "set a new field in writer.rs, and list it in unset-fields.txt until a release has it"
         );
     }
+}
+
+/// Returns the fields that `UNSET_FIELDS` lists for one store.
+fn listed_fields(backend: Backend) -> BTreeSet<String> {
+    let mut fields = BTreeSet::new();
+    for line in std::fs::read_to_string(UNSET_FIELDS).unwrap().lines() {
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        let (field, store) = line.split_once(" in ").unwrap_or((line, backend.name()));
+        if store == backend.name() {
+            fields.insert(field.to_owned());
+        }
+    }
+    fields
 }
 
 #[test]

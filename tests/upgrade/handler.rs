@@ -4,43 +4,44 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
+use super::application::contains;
 use crate::support::wait_until;
 
-/// The connection state that the handler sets in each response.
+/// The connection state that the handler sets.
 pub const STATE: &str = "c3RhdGU=";
+/// A subprotocol that only the handler knows.
+pub const CUSTOM_SUBPROTOCOL: &str = "custom.v1";
 
 #[derive(Clone)]
 pub struct Handler {
     address: SocketAddr,
-    /// The events of this user get no response, and so stay pending.
-    ignored_user: Option<&'static str>,
-    /// Each call as `HUB USER EVENT`, followed by the connection state if there is one.
-    calls: Arc<Mutex<BTreeSet<String>>>,
+    /// The events of these users get no response, and so stay pending.
+    ignored_users: &'static [&'static str],
+    /// The calls other than `connect`. The `name` of each is `USER EVENT`.
+    calls: Arc<Mutex<Vec<Value>>>,
 }
 
 impl Handler {
     pub async fn start() -> Self {
-        Self::start_with(None).await
+        Self::ignoring(&[]).await
     }
 
-    pub async fn ignoring(user: &'static str) -> Self {
-        Self::start_with(Some(user)).await
-    }
-
-    async fn start_with(ignored_user: Option<&'static str>) -> Self {
+    pub async fn ignoring(ignored_users: &'static [&'static str]) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let handler = Self {
             address: listener.local_addr().unwrap(),
-            ignored_user,
+            ignored_users,
             calls: Arc::default(),
         };
         let serving = handler.clone();
-        let router = axum::Router::new().fallback(move |headers| serving.respond(headers));
+        let router =
+            axum::Router::new().fallback(move |headers, body| serving.respond(headers, body));
         tokio::spawn(axum::serve(listener, router).into_future());
         handler
     }
@@ -49,38 +50,58 @@ impl Handler {
         self.address
     }
 
-    /// Waits for a call, which is `USER EVENT` or `USER EVENT STATE`.
-    pub async fn wait_for(&self, hub: &str, call: &str) {
-        let call = format!("{hub} {call}");
-        wait_until(async || self.calls.lock().contains(&call)).await;
+    /// Waits for a call that has these properties.
+    pub async fn wait_for(&self, hub: &str, mut wanted: Value) {
+        wanted["hub"] = hub.into();
+        let is_wanted = |call: &Value| contains(call, &wanted);
+        wait_until(async || self.calls.lock().iter().any(is_wanted)).await;
     }
 
-    /// Returns the distinct calls for a hub, sorted.
+    /// Returns the names of the distinct calls for a hub, sorted.
     pub fn calls(&self, hub: &str) -> Vec<String> {
-        let prefix = format!("{hub} ");
-        let calls = self.calls.lock();
-        let own = calls.iter().filter_map(|call| call.strip_prefix(&prefix));
-        own.map(str::to_owned).collect()
+        let mut names = BTreeSet::new();
+        for call in self.calls.lock().iter() {
+            if call["hub"] == hub {
+                names.insert(call["name"].as_str().unwrap().to_owned());
+            }
+        }
+        Vec::from_iter(names)
     }
 
-    async fn respond(self, headers: HeaderMap) -> Response {
+    async fn respond(self, headers: HeaderMap, body: String) -> Response {
         let header = |name| Some(headers.get(name)?.to_str().unwrap());
         let Some(event) = header("ce-eventname") else {
             return [("webhook-allowed-origin", "*")].into_response();
         };
-        let user = header("ce-userid");
-        let words = [
-            header("ce-hub"),
-            user,
-            Some(event),
-            header("ce-connectionstate"),
-        ];
-        let call = Vec::from_iter(words.into_iter().flatten()).join(" ");
-        self.calls.lock().insert(call);
-        if user == self.ignored_user {
+        let body: Value = serde_json::from_str(&body).unwrap_or_default();
+        if event == "connect" {
+            return accept(&body);
+        }
+        let user = header("ce-userid").unwrap();
+        self.calls.lock().push(json!({
+            "hub": header("ce-hub"),
+            "name": format!("{user} {event}"),
+            "state": header("ce-connectionstate"),
+            "subprotocol": header("ce-subprotocol"),
+            "body": body,
+        }));
+        if self.ignored_users.contains(&user) {
             std::future::pending::<()>().await;
         }
         let answer = format!("answer to {event}");
         ([("ce-connectionstate", STATE)], answer).into_response()
     }
+}
+
+/// Answers a `connect` event. Only a client with the custom subprotocol gets a state.
+fn accept(event: &Value) -> Response {
+    if event["subprotocols"][0] != CUSTOM_SUBPROTOCOL {
+        return StatusCode::NO_CONTENT.into_response();
+    }
+    let headers = [
+        ("content-type", "application/json"),
+        ("ce-connectionstate", STATE),
+    ];
+    let body = json!({"subprotocol": CUSTOM_SUBPROTOCOL});
+    (headers, body.to_string()).into_response()
 }

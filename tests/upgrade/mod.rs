@@ -3,8 +3,8 @@
 //! `releases/VERSION` has the files of a stopped gateway and of a stopped NATS server. **They never change.** If a test
 //! here fails, users would lose data: see "Change a stored format" in `CONTRIBUTING.md`.
 //!
-//! Each store has two hubs with the same story, which `writer.rs` tells and `reader.rs` continues. The hub `logged` has it
-//! as records. The hub `checkpointed` has it as a checkpoint and pages, followed by a few records.
+//! Each store has two hubs with the same story, which `prelude.rs` and `writer.rs` tell and `reader.rs` continues. The hub
+//! `logged` has it as records. The hub `checkpointed` has it as a checkpoint and pages, followed by a few records.
 //!
 //! | User | Leaves |
 //! |---|---|
@@ -12,14 +12,15 @@
 //! | bob | ack ids, a message id, an invocation, streams, and a request whose ack was lost |
 //! | courier | ack ids that are old enough to be ranges |
 //! | cat | roles, grants and rewinds |
-//! | dan, eve | a revoked token, and a renewed one |
+//! | dan, eve, tom | a revoked token, a renewed one, and an expired one |
 //! | fay, guy, hal, walt | presence: a member who is away, a crowded group, and a watcher |
-//! | will | a worker's lease |
-//! | kim, lee, pat | ended sessions. Pat's events are still pending |
+//! | will, wes | workers' leases. Wes has let one run out, and has the job's last attempt |
+//! | kim, lee, pat, ray | ended sessions. The events of Pat and Ray are still pending |
 
 mod application;
 mod coverage;
 mod handler;
+mod prelude;
 mod reader;
 mod release;
 mod storage;
@@ -68,7 +69,7 @@ fn the_files_of_releases_are_unchanged() {
     release::expect_unchanged();
 }
 
-/// Takes about four minutes, most of them waiting for ack ids to grow old and for checkpoints.
+/// Takes about five minutes, most of them waiting for ids to grow old and for checkpoints.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "adds the files of this version; run by hand, once for each release"]
 async fn manual_write_the_files_of_this_version() {

@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::application::*;
-use super::handler::{Handler, STATE};
+use super::handler::{CUSTOM_SUBPROTOCOL, Handler, STATE};
 use super::release::HubNotes;
 use crate::support::*;
 
@@ -23,8 +23,14 @@ pub async fn read(application: &Application, notes: &HubNotes, handler: &Handler
     watch_members(application).await;
     finish_jobs(application, notes).await;
     finish_other_jobs(application, notes).await;
+    finish_exclusive_job(application, notes).await;
+    give_up_lost_job(application, notes).await;
     expect_pending_events(application, handler).await;
-    assert_eq!(application.get("audit").await["balanced"], true);
+
+    let audit = application.get("audit").await;
+    assert_eq!(audit["balanced"], true);
+    // Guy's message has expired. Cat's may have too.
+    assert!(audit["expired"].as_u64().unwrap() >= 1);
 }
 
 /// Returns the `data` of each message.
@@ -66,7 +72,11 @@ async fn repeat_client_requests(application: &Application, notes: &HubNotes) {
     let event =
         json!({"type": "event", "event": "recall", "ackId": 104, "dataType": "text", "data": "me"});
     assert_eq!(outcome(&mut bob, event).await, "ok");
-    write_part(&mut bob, "open", 2).await;
+
+    let mut frames = write_part(&mut bob, "open", 2).await;
+    frames.extend(bob.drain().await);
+    let echo = frames.iter().find(|frame| frame["group"] == "own");
+    assert_eq!(echo, None);
 }
 
 async fn repeat_old_ack_ids(application: &Application, notes: &HubNotes) {
@@ -88,6 +98,8 @@ async fn repeat_old_ack_ids(application: &Application, notes: &HubNotes) {
 async fn repeat_application_requests(application: &Application, notes: &HubNotes) {
     let response = application.send_with_request_id().await;
     assert_eq!(response.header("x-oncewire-duplicate"), "true");
+    assert!(application.send_with_message_id("remembered").await);
+    assert!(!application.send_with_message_id("forgotten").await);
 
     let _newcomer = application.open(Token::user("newcomer")).await;
     assert_eq!(application.add_newcomer(notes).await.status, 404);
@@ -111,6 +123,10 @@ async fn continue_streams(application: &Application) {
     }
     let response = application.append("cancelled", 1, "unwanted", false).await;
     assert_eq!(response.json()["error"]["name"], "Cancelled");
+    let aborted = "diary.aborted/streams/aborted";
+    let response = application.append_to(aborted, 2, "more", json!({})).await;
+    let error = json!({"name": "UserError", "message": "gave up", "userErrorCode": "E1"});
+    assert_contains(&response.json()["error"], &error);
 }
 
 /// Ann gets nothing of what was repeated, and her sequence ids go on.
@@ -155,7 +171,8 @@ async fn check_rights(application: &Application, notes: &HubNotes) {
     let groups = application.renew(notes, "dan", fresh).await;
     assert_eq!(groups, json!(["kept"]));
 
-    for user in ["kim", "lee", "pat"] {
+    // Tom's token has expired, so a resume without a new one ends his session.
+    for user in ["kim", "lee", "pat", "tom"] {
         let ended = application.resume(notes, user).await;
         ended.expect_close(1008).await;
     }
@@ -165,6 +182,7 @@ async fn read_history(application: &Application, notes: &HubNotes) {
     for (group, expected) in [
         ("diary.deleted", json!([])),
         ("retained", json!(["retained"])),
+        ("hidden", json!(["once", "first", "second"])),
     ] {
         let listing = application.get(&format!("groups/{group}/messages")).await;
         assert_eq!(data_of(listing["value"].as_array().unwrap()), expected);
@@ -221,9 +239,12 @@ async fn finish_jobs(application: &Application, notes: &HubNotes) {
 
     let due = json!([{"data": "delayed", "delivery": {"attempt": 2}}, {"data": "waiting"}]);
     complete(application, "jobs", due).await;
+    assert_eq!(application.append_under_lease(notes, 2).await.status, 200);
     let leased = json!({"delivery": {"subscription": "jobs", "id": notes.lease}});
     let settlement = json!({"outcome": "complete"});
     application.settle(&leased, settlement).await;
+    let response = application.append_under_lease(notes, 3).await;
+    assert_eq!(response.json()["error"]["name"], "Stale");
     complete(application, "jobs", json!([{"data": "held"}])).await;
     let replay = format!("{path}/:replay");
     application.call("POST", &replay, Value::Null).await;
@@ -246,12 +267,65 @@ async fn finish_other_jobs(application: &Application, notes: &HubNotes) {
     complete(application, "imported", imported).await;
 }
 
+/// Wes gets no other job while he has the exclusive lease, although he has the credit.
+async fn finish_exclusive_job(application: &Application, notes: &HubNotes) {
+    let mut wes = application.resume(notes, "wes").await;
+    let job = skip_to(&mut wes, json!({"delivery": {"attempt": 2}})).await;
+    let request =
+        json!({"type": "subscribe", "subscription": "questions", "credit": 2, "ackId": 100});
+    assert_eq!(outcome(&mut wes, request).await, "ok");
+    application.send("groups/questions", "next").await;
+    complete(application, "questions", json!([{"data": "next"}])).await;
+
+    let request = json!({"type": "settle", "subscription": "questions", "delivery": job["delivery"]["id"], "outcome": "complete", "ackId": 101});
+    assert_eq!(outcome(&mut wes, request).await, "ok");
+    let counts = json!({"completed": 2, "redelivered": 1});
+    assert_contains(&application.get("subscriptions/questions").await, &counts);
+}
+
+/// The job behind the lost one still has the key that it had before the restore.
+async fn give_up_lost_job(application: &Application, notes: &HubNotes) {
+    let path = "subscriptions/damaged";
+    let counts = json!({"lost": 1, "waiting": 2});
+    assert_contains(&application.get(path).await, &counts);
+    let purge = format!("{path}/:purge?state=lost");
+    application.call("POST", &purge, Value::Null).await;
+    let jobs = application.pull("damaged", 1).await;
+    assert_eq!(jobs[0]["data"], "kept");
+    let id = jobs[0]["delivery"]["id"].as_str().unwrap();
+    assert!(id.starts_with(&notes.first_epoch), "{id}");
+}
+
 /// The handler gets the events that were pending, and none that it has answered before.
 async fn expect_pending_events(application: &Application, handler: &Handler) {
-    let recall = format!("bob recall {STATE}");
-    let expected = [&recall, "pat disconnected", "pat joined", "pat left"];
-    for call in expected {
+    let reason = "Application server closed the connection. Reason: banned";
+    for call in [
+        json!({"name": "bob recall", "state": STATE}),
+        json!({"name": "pat disconnected", "state": null}),
+        json!({"name": "pat joined", "state": null}),
+        json!({"name": "pat left", "state": null}),
+        json!({"name": "ray disconnected", "state": STATE, "subprotocol": CUSTOM_SUBPROTOCOL}),
+        json!({"name": "ray joined", "body": {"group": "tracked.a"}}),
+        json!({"name": "ray joined", "body": {"group": "tracked.b"}}),
+        json!({"name": "ray left", "body": {"group": "tracked.a"}}),
+        json!({"name": "ray left", "body": {"group": "tracked.b"}}),
+        json!({"name": "ray disconnected", "body": {"reason": reason}}),
+        json!({"name": "tom disconnected"}),
+    ] {
         handler.wait_for(application.hub, call).await;
     }
-    assert_eq!(handler.calls(application.hub), expected);
+    let expected = [
+        "bob recall",
+        "pat disconnected",
+        "pat joined",
+        "pat left",
+        "ray disconnected",
+        "ray joined",
+        "ray left",
+        "tom disconnected",
+    ];
+    let mut calls = handler.calls(application.hub);
+    // The handler has accepted the handshake with Dan's revoked token, and learns at some time that the hub refused it.
+    calls.retain(|call| call != "dan disconnected");
+    assert_eq!(calls, expected);
 }

@@ -42,6 +42,8 @@ pub struct HubNotes {
     pub first_sent: String,
     /// The `iat` of a token that has been revoked.
     pub revoked_token_time: i64,
+    /// The log's first epoch. On disk, a restore has ended it.
+    pub first_epoch: String,
 }
 
 /// The files of one version.

@@ -1,6 +1,7 @@
 //! A data directory or a NATS server, and the archive of its files.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;
 
+use super::HUBS;
 use super::handler::Handler;
 use crate::support::{ACCESS_KEY, BINARY, wait_until};
 
@@ -64,6 +66,35 @@ impl Storage {
         }
         // The ballast is up to 256 MiB of zeros, which a gateway writes again.
         self.tar("-czf", archive, &["--exclude", "ballast", "."]);
+    }
+
+    /// Replaces the data directory with a backup of it.
+    pub fn restore_from_backup(&self) {
+        let backup = self.directory.path().join("backup");
+        let mut command = std::process::Command::new(BINARY);
+        command.args(["log", "backup"]);
+        command.arg("--data-dir").arg(self.files());
+        command.arg("--to").arg(&backup);
+        let output = command.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        fs::remove_dir_all(self.files()).unwrap();
+        fs::rename(backup, self.files()).unwrap();
+    }
+
+    /// Deletes the pages of all subscriptions.
+    pub fn lose_pages(&self) {
+        if let Some(nats) = &self.nats {
+            let response = nats.request("$JS.API.STREAM.PURGE.OW_PAGES", "");
+            assert_eq!(response.unwrap()["error"], Value::Null);
+            return;
+        }
+        for hub in HUBS {
+            fs::remove_dir_all(self.files().join(format!("hubs/{hub}/pages"))).unwrap();
+        }
+    }
+
+    pub fn nats_address(&self) -> Option<SocketAddr> {
+        self.nats.as_ref().map(|nats| nats.address(0))
     }
 
     pub fn backend(&self) -> Backend {

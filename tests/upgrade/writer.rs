@@ -6,10 +6,10 @@ use std::time::{Duration, SystemTime};
 use serde_json::{Value, json};
 
 use super::application::*;
-use super::handler::Handler;
+use super::handler::{CUSTOM_SUBPROTOCOL, Handler};
 use super::release::{HubNotes, Notes, Release};
 use super::storage::{Backend, Storage};
-use super::{CHECKPOINTED, HUBS};
+use super::{CHECKPOINTED, HUBS, prelude};
 use crate::cluster::nodes::Node;
 use crate::support::*;
 
@@ -20,16 +20,19 @@ const FILLER_MESSAGE_BYTES: usize = 64 << 10;
 /// Adds the files of one store to `release`.
 pub async fn write(backend: Backend, release: &Release) {
     let storage = Storage::empty(backend);
-    let handler = Handler::ignoring("pat").await;
+    let handler = Handler::ignoring(&["pat", "ray"]).await;
     let settings = release.settings();
     let start = async |name| Node::start(&mut storage.serve(name, &settings, &handler)).await;
     let application =
         |gateway: &Node, hub| Application::new(gateway.address, hub, now_unix_seconds());
 
+    let mut notes = prelude::write(&storage, &settings, &handler)
+        .await
+        .into_iter();
     let gateway = start("first").await;
     let mut stories = HUBS.map(|hub| Story {
         application: application(&gateway, hub),
-        notes: HubNotes::default(),
+        notes: notes.next().unwrap(),
     });
     for story in &mut stories {
         story.begin(&handler).await;
@@ -71,6 +74,10 @@ struct Story {
 impl Story {
     /// The part before the gateway is replaced.
     async fn begin(&mut self, handler: &Handler) {
+        let damage = json!({"lost": 1});
+        self.application
+            .wait_for("subscriptions/damaged", damage)
+            .await;
         let mut ann = self.open("ann", Token::user("ann").group("room")).await;
         self.fence_producer().await;
         let bob = self.publish_as_client().await;
@@ -82,9 +89,12 @@ impl Story {
         self.publish_as_application().await;
         self.change_rights().await;
         self.fill_history().await;
+        self.end_streams_in_history().await;
         self.gather_members().await;
+        self.let_message_expire().await;
         self.queue_jobs().await;
         self.replay_and_import_jobs().await;
+        self.import_question().await;
         self.end_sessions(handler).await;
     }
 
@@ -101,8 +111,14 @@ impl Story {
         self.application.send("groups/spare", "taken").await;
         skip_to(&mut worker, json!({"data": "taken"})).await;
 
+        let _frozen_worker = self.let_lease_run_out().await;
+
         if self.application.hub == CHECKPOINTED {
-            self.cause_checkpoint().await;
+            self.send_filler().await;
+        }
+        self.hide_retained_messages().await;
+        if self.application.hub == CHECKPOINTED {
+            self.wait_for_checkpoints().await;
         }
         self.application.send("groups/retained", "retained").await;
         self.application.send("groups/room", "last").await;
@@ -111,10 +127,14 @@ impl Story {
 
     async fn open(&mut self, user: &str, token: Token) -> Socket {
         let socket = self.application.open(token).await;
+        self.note_session(user, &socket);
+        socket
+    }
+
+    fn note_session(&mut self, user: &str, socket: &Socket) {
         let identity = socket.identity();
         let session = (identity.connection_id, identity.reconnection_token);
         self.notes.sessions.insert(user.to_owned(), session);
-        socket
     }
 
     /// Sends a request without a body.
@@ -132,7 +152,8 @@ impl Story {
 
     async fn publish_as_client(&mut self) -> Socket {
         let role = format!("oncewire.producer.{}", self.notes.producer);
-        let mut bob = self.open("bob", Token::user("bob").role(&role)).await;
+        let token = Token::user("bob").role(&role).group("own");
+        let mut bob = self.open("bob", token).await;
         let messages = json!([
             {"group": "room", "dataType": "json", "data": {"n": 1}},
             {"group": "room", "dataType": "binary", "data": "AAH/"},
@@ -157,8 +178,8 @@ impl Story {
         assert_eq!(invoke(&mut bob).await["success"], true);
         for id in ["open", "ended"] {
             let stream = json!({"streamId": id, "idleTimeoutMs": 3_600_000});
-            bob.send(json!({"type": "sendToGroup", "group": "drafts", "stream": stream}))
-                .await;
+            let start = json!({"type": "sendToGroup", "group": "own", "stream": stream, "noEcho": true, "ttlSeconds": 300});
+            bob.send(start).await;
             skip_to(&mut bob, json!({"type": "streamAck", "streamId": id})).await;
             write_part(&mut bob, id, 1).await;
         }
@@ -225,6 +246,12 @@ impl Story {
         let token = token.claim("iat", json!(self.notes.revoked_token_time));
         self.open("dan", token).await.cut();
         self.call("POST", "users/dan/:revokeTokens").await;
+
+        // It expires while the courier's ack ids age.
+        let token = Token::user("tom").claim("exp", json!(now_unix_seconds() + 60));
+        let tom = self.application.handshake().session(RELIABLE, &token).await;
+        self.note_session("tom", &tom);
+        tom.cut();
     }
 
     async fn fill_history(&self) {
@@ -245,6 +272,33 @@ impl Story {
         cat.cut();
     }
 
+    /// One stream is aborted. Another is pruned although its last part is newer than a message that stays.
+    async fn end_streams_in_history(&self) {
+        let application = &self.application;
+        let abort = json!({"error": {"message": "gave up", "userErrorCode": "E1"}});
+        let aborted = "diary.aborted/streams/aborted";
+        assert_eq!(
+            application
+                .append_to(aborted, 1, "half", abort)
+                .await
+                .status,
+            200
+        );
+
+        let pruned = "diary.gaps/streams/pruned";
+        for (from, text) in [(1, "between"), (2, "after")] {
+            let end = json!({"end": from == 2});
+            assert_eq!(
+                application
+                    .append_to(pruned, from, "part", end)
+                    .await
+                    .status,
+                200
+            );
+            application.send("groups/diary.gaps", text).await;
+        }
+    }
+
     /// Fay is away, and the group `lobby.crowded` has too many members for presence.
     async fn gather_members(&mut self) {
         let mut watcher = self.open("walt", Token::user("walt")).await;
@@ -256,13 +310,30 @@ impl Story {
         }
         skip_to(&mut watcher, json!({"data": {"event": "suspended"}})).await;
 
-        let mut fay = self.open("fay", Token::user("fay").group("tracked")).await;
+        let mut fay = self
+            .open("fay", Token::user("fay").group("tracked.a"))
+            .await;
         let mut request = join("lobby.quiet", 1);
         request["metadata"] = json!({"name": "Fay"});
         fay.request_ok(request).await;
         fay.cut();
         let away = json!({"data": {"event": "away", "userId": "fay"}});
         skip_to(&mut watcher, away).await;
+    }
+
+    /// Guy has no socket while the message's time-to-live passes.
+    async fn let_message_expire(&self) {
+        let application = &self.application;
+        let path = "users/guy/:send?messageTtlSeconds=1";
+        application.call("POST", path, json!("expired")).await;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        application.send("users/guy", "fresh").await;
+        let mut guy = application.resume(&self.notes, "guy").await;
+        let fresh = skip_to(&mut guy, json!({"data": "fresh"})).await;
+        guy.send(sequence_ack(fresh["sequenceId"].as_u64().unwrap()))
+            .await;
+        guy.drain().await;
+        guy.cut();
     }
 
     /// Leaves the ordered subscription `jobs` with a job in each state.
@@ -285,13 +356,18 @@ impl Story {
         let [completed, leased, dead, delayed] = &jobs[..] else {
             unreachable!()
         };
-        let settlement = json!({"subscription": "jobs", "delivery": completed["delivery"]["id"], "outcome": "complete"});
+        let settlements = json!([
+            {"subscription": "jobs", "delivery": completed["delivery"]["id"], "outcome": "complete"},
+            {"subscription": "jobs", "delivery": dead["delivery"]["id"], "outcome": "deadLetter", "reason": "unreadable"},
+        ]);
         let output = json!({"group": "room", "data": "output"});
-        let transaction = json!({"settle": [settlement], "messages": [output]});
+        let transaction = json!({"settle": settlements, "messages": [output]});
         application.call("POST", ":transaction", transaction).await;
         self.notes.lease = leased["delivery"]["id"].as_str().unwrap().to_owned();
-        let settlement = json!({"outcome": "deadLetter", "reason": "unreadable"});
-        application.settle(dead, settlement).await;
+        assert_eq!(
+            application.append_under_lease(&self.notes, 1).await.status,
+            200
+        );
         // The job stays delayed when it is due, because no worker asks for it.
         let settlement = json!({"outcome": "abandon", "delaySeconds": 1, "reason": "busy"});
         application.settle(delayed, settlement).await;
@@ -323,9 +399,55 @@ impl Story {
         let settings = json!({"groups": ["archive"], "from": "first", "paused": true, "delaySeconds": 1, "ackWaitSeconds": 43_200});
         application.call("PUT", path, settings).await;
         application.wait_for(path, json!({"waiting": 2})).await;
+        // The jobs outlive this, because they keep the retention that they had.
+        let settings = json!({"retentionSeconds": 60});
+        application.call("PATCH", path, settings).await;
     }
 
-    /// The handler accepts the events of Kim and Lee, and never answers those of Pat.
+    /// The job is not the first message of its record, and its page is not the gateway's first.
+    async fn import_question(&self) {
+        let application = &self.application;
+        let messages =
+            json!([{"group": "chat", "data": "hello"}, {"group": "questions", "data": "question"}]);
+        let transaction = json!({"messages": messages});
+        application.call("POST", ":transaction", transaction).await;
+        let path = "subscriptions/questions";
+        let settings = json!({"groups": ["questions"], "from": "first", "ackWaitSeconds": 10, "deliveriesMax": 2});
+        application.call("PUT", path, settings).await;
+        application.wait_for(path, json!({"waiting": 1})).await;
+    }
+
+    /// Wes freezes in the middle of an answer. As the only worker, he gets the last attempt too, which is exclusive.
+    async fn let_lease_run_out(&mut self) -> Socket {
+        let producer = format!("oncewire.producer.{}", self.notes.producer);
+        let token = Token::user("wes")
+            .role("oncewire.subscribe.questions")
+            .role(&producer);
+        let mut wes = self.open("wes", token).await;
+        wes.send(
+            json!({"type": "subscribe", "subscription": "questions", "credit": 2, "ackId": 1}),
+        )
+        .await;
+        let job = skip_to(&mut wes, json!({"data": "question"})).await;
+        let stream = json!({"streamId": "answer", "subscription": "questions", "delivery": job["delivery"]["id"]});
+        wes.send(json!({"type": "sendToGroup", "group": "diary.answers", "stream": stream}))
+            .await;
+        skip_to(&mut wes, json!({"type": "streamAck"})).await;
+        write_part(&mut wes, "answer", 1).await;
+
+        let settings = json!({"ackWaitSeconds": 43_200});
+        self.application
+            .call("PATCH", "subscriptions/questions", settings)
+            .await;
+        skip_to(
+            &mut wes,
+            json!({"delivery": {"attempt": 2, "waitSeconds": 43_200}}),
+        )
+        .await;
+        wes
+    }
+
+    /// The handler accepts the events of Kim and Lee, and never answers those of Pat and Ray.
     async fn end_sessions(&mut self, handler: &Handler) {
         let mut kim = self.open("kim", Token::user("kim")).await;
         self.application.send("users/kim", "never confirmed").await;
@@ -334,9 +456,18 @@ impl Story {
         self.open("lee", Token::user("lee")).await.cut();
         self.call("POST", "users/lee/:closeConnections?reason=done")
             .await;
-        let pat = self.open("pat", Token::user("pat").group("tracked")).await;
+        let pat = self
+            .open("pat", Token::user("pat").group("tracked.a"))
+            .await;
         pat.close(1000).await;
-        for call in ["kim disconnected", "lee disconnected", "pat disconnected"] {
+        let token = Token::user("ray").groups(&["tracked.a", "tracked.b"]);
+        let handshake = self.application.handshake().token(&token);
+        let ray = handshake.offer(CUSTOM_SUBPROTOCOL).open().await.unwrap();
+        self.call("POST", "users/ray/:closeConnections?reason=banned")
+            .await;
+        ray.expect_close(1000).await;
+        for user in ["kim", "lee", "pat", "ray"] {
+            let call = json!({"name": format!("{user} disconnected")});
             handler.wait_for(self.application.hub, call).await;
         }
     }
@@ -358,11 +489,28 @@ impl Story {
         panic!("the ack ids do not age");
     }
 
-    async fn cause_checkpoint(&self) {
+    async fn send_filler(&self) {
         let filler = "x".repeat(FILLER_MESSAGE_BYTES);
         for _ in 0..FILLER_MESSAGES {
             self.application.send("groups/filler", &filler).await;
         }
+    }
+
+    /// Leaves messages in the retained log that no listing may show: deleted ones, and a duplicate.
+    async fn hide_retained_messages(&self) {
+        let application = &self.application;
+        for _ in 0..2 {
+            application.send("groups/hidden", "deleted").await;
+            self.call("DELETE", "groups/hidden/messages").await;
+        }
+        let once = json!({"group": "hidden", "data": "once", "metadata": {"oncewire-message-id": "message-2"}});
+        for text in ["first", "second"] {
+            let transaction = json!({"messages": [once, {"group": "hidden", "data": text}]});
+            application.call("POST", ":transaction", transaction).await;
+        }
+    }
+
+    async fn wait_for_checkpoints(&self) {
         // The log start passes these messages only after two checkpoints, once all backlogs are in pages.
         self.application
             .wait_for("groups/spare/messages", json!({"value": []}))
@@ -374,13 +522,22 @@ impl Story {
         self.notes.unacknowledged = read_through(&mut ann, json!({"data": "last"})).await;
         ann.cut();
 
-        for group in ["room", "diary.kept", "diary.deleted", "retained"] {
+        for group in [
+            "room",
+            "diary.kept",
+            "diary.deleted",
+            "diary.aborted",
+            "diary.answers",
+            "diary.gaps",
+            "hidden",
+            "retained",
+        ] {
             let path = format!("groups/{group}/messages?last=100");
             let messages = self.application.get(&path).await["value"].take();
             let response = json!({"value": messages});
             self.notes.responses.insert(path, response);
         }
-        for subscription in ["jobs", "spare", "imported"] {
+        for subscription in ["jobs", "spare", "imported", "questions", "damaged"] {
             let path = format!("subscriptions/{subscription}");
             let changing = ["oldestWaitingSeconds", "workers"];
             let response = without(self.application.get(&path).await, &changing);
