@@ -214,6 +214,24 @@ mod tests {
         }
     }
 
+    /// Never change these bytes: users have such values in their stores.
+    #[test]
+    fn a_value_of_version_0_1_0_is_read() {
+        let fields: [&[u8]; 9] = [
+            b"\x12\x01c\x1a\x01t\x20\x29\x28\x07",
+            b"\x32\x2b",
+            br#"{"type":"leaveGroup","group":"g","ackId":6}"#,
+            b"\x3a\x03\x0a\x01g",
+            b"\x42\x01g",
+            b"\x4a\x05state",
+            b"\x52\x18\x0a\x08delivery\x12\x0csubscription",
+            b"\x58\x01\x60\x2b",
+            b"\xa0\x06\x01",
+        ];
+        let snapshot = Snapshot::decode(&fields.concat()).unwrap();
+        assert_eq!(snapshot, sample(Protocol::Json));
+    }
+
     #[test]
     fn a_newer_format_is_refused() {
         let value = Stored {
