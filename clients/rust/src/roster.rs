@@ -11,6 +11,7 @@ const DEPARTURES_MAX: usize = 10_000;
 /// A session in a watched group.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
+#[non_exhaustive]
 pub struct Member {
     /// The session's id.
     pub connection_id: String,
