@@ -2,7 +2,7 @@
 //! throughout.
 //!
 //! Each memory limit is a few times the measured use, and far below the use without the protection under
-//! test.
+//! test. With `ONCEWIRE_FULL_SIZE=1`, the slow floods are larger.
 
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -163,7 +163,8 @@ async fn a_mebibyte_in_the_smallest_fragments_is_one_message_and_costs_little_mo
         };
         parts.iter().enumerate().flat_map(one).collect::<Vec<u8>>()
     };
-    let senders = (0..24).map(|n| {
+    let count = scaled_count(8, 24);
+    let senders = (0..count).map(|n| {
         let bytes = fragments([1, 2, 7, 64][n % 4]);
         let gateway = &gateway;
         async move {
@@ -184,7 +185,7 @@ async fn a_mebibyte_in_the_smallest_fragments_is_one_message_and_costs_little_mo
     let held = gateway.resident_mib();
     assert!(
         held < 100,
-        "{held} MiB for 24 messages of 1 MiB in fragments"
+        "{held} MiB for {count} messages of 1 MiB in fragments"
     );
 }
 
@@ -270,7 +271,7 @@ async fn thousands_of_groups_come_and_go() {
         held
     };
     // Memory is freed and records are trimmed in batches. A leak would exceed the limit many times over.
-    for n in 0..16 {
+    for n in 0..scaled_count(8, 16) {
         let held = round(n).await;
         assert!(
             held < 70,
@@ -319,15 +320,15 @@ async fn five_thousand_ended_sessions_take_no_memory() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn one_client_in_a_thousand_that_never_reads_is_closed_and_the_others_get_everything() {
-    const OTHERS: usize = 999;
+async fn one_client_of_many_that_never_reads_is_closed_and_the_others_get_everything() {
     const MESSAGES: u64 = 300;
+    let other_count = scaled_count(199, 999);
     let (gateway, _file) = start_gateway("outbox_messages_max = 200\n").await;
     let never = Connector::new(gateway.address)
         .token(&Token::user("never").group("g"))
         .offer(RELIABLE);
     let mut never = never.receive_buffer_bytes(4096).open().await.unwrap();
-    let others: Vec<Socket> = iter(0..OTHERS)
+    let others: Vec<Socket> = iter(0..other_count)
         .map(async |n| {
             session(
                 &gateway,
@@ -360,7 +361,7 @@ async fn one_client_in_a_thousand_that_never_reads_is_closed_and_the_others_get_
             // backlog to compete with that when the outbox overflows.
             let overflows = n == 201;
             let lead = if overflows { 1 } else { 51 };
-            let required = n.saturating_sub(lead) as usize * OTHERS;
+            let required = n.saturating_sub(lead) as usize * other_count;
             with_timeout(hears.wait_for(|heard| *heard >= required))
                 .await
                 .unwrap();

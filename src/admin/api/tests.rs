@@ -111,12 +111,15 @@ impl Fixture {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "slow"]
-async fn a_hub_with_100_000_sessions_serves_other_requests_between_the_batches_of_a_list() {
-    let fixture = Fixture::new(100_000).await;
+async fn a_large_hub_serves_other_requests_between_the_batches_of_a_list() {
+    let is_full_size = std::env::var_os("ONCEWIRE_FULL_SIZE").is_some();
+    let sessions = if is_full_size { 100_000 } else { 10_000 };
+    let groups = sessions / 2 + 1;
+    let fixture = Fixture::new(sessions).await;
     for (path, scanned, total) in [
-        ("connections", 100_000, 100_000),
-        ("connections?group=g7", 100_000, 2),
-        ("groups", 50_001, 50_001),
+        ("connections", sessions, sessions),
+        ("connections?group=g7", sessions, 2),
+        ("groups", groups, groups),
     ] {
         let mut served = 0;
         let other_requests = async {

@@ -7,6 +7,7 @@ import { after, beforeEach, test } from "node:test";
 
 import { Application, Gate, accept, reply } from "../support/application.js";
 import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
+import { IS_FULL_SIZE } from "../support/deployment.js";
 import { Gateway } from "../support/gateway.js";
 import {
   JSON_SUBPROTOCOL,
@@ -329,8 +330,8 @@ test("an undelivered disconnected event is delivered after a crash, with the sam
   ]);
 });
 
-test("5,000 sessions resume without a call to the application", async (t) => {
-  const SESSIONS = 5_000;
+test("a storm of sessions resumes without a call to the application", async (t) => {
+  const SESSIONS = IS_FULL_SIZE ? 5_000 : 1_000;
   const url = await clientUrl(gateway.endpoint, { hub: "storm" });
   const lines = [];
   const storm = startCommand(

@@ -1,5 +1,5 @@
 /**
- * Cuts at every byte offset of a publish/ack exchange and of a recovery, in both directions: whatever the offset, the
+ * Cuts at every byte of a publish/ack exchange, and throughout a recovery, in both directions: whatever the offset, the
  * session lives on, the publish is executed once, and everything is delivered once and in order.
  *
  * Each offset is a small session of its own behind a proxy of its own; an observer beside the proxies sees them all.
@@ -8,12 +8,16 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { Client, NO_RETRIES } from "../support/client.js";
+import { IS_FULL_SIZE } from "../support/deployment.js";
 import { Gateway } from "../support/gateway.js";
 import { CUTS, DOWN, ProxyProcess, UP } from "../support/proxy.js";
 import { inParallel, until } from "../support/waiting.js";
 
 /** The number of concurrent sessions. It is high because the SDK waits a second after a cut handshake. */
 const WIDTH = 64;
+
+/** The bytes between two cuts of a recovery. Most of it is the text of the handshake. */
+const RECOVERY_STEP = IS_FULL_SIZE ? 1 : 5;
 
 const ACK_ID = 100;
 
@@ -144,7 +148,7 @@ test("a cut at every byte of a publish and its ack", async (t) => {
   );
 });
 
-test("a cut at every byte of a recovery", async (t) => {
+test("cuts throughout a recovery", async (t) => {
   const sweep = await Sweep.start(t);
   const expected = ["one", "two", "three", "once"];
 
@@ -183,7 +187,7 @@ test("a cut at every byte of a recovery", async (t) => {
 
   const cases = [];
   for (const direction of [UP, DOWN]) {
-    for (let offset = 0; offset < lengths[direction]; offset++) {
+    for (let offset = 0; offset < lengths[direction]; offset += RECOVERY_STEP) {
       cases.push({
         direction,
         after_bytes: offset,

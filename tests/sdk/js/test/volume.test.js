@@ -6,11 +6,13 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { ALL_GROUPS, Client } from "../support/client.js";
+import { IS_FULL_SIZE } from "../support/deployment.js";
 import { Gateway } from "../support/gateway.js";
 import { ProxyProcess } from "../support/proxy.js";
 import { until } from "../support/waiting.js";
 
-const MESSAGES = 30_000;
+/** More than twice the longest lead of a publisher. */
+const MESSAGES = IS_FULL_SIZE ? 30_000 : 12_000;
 
 /**
  * Publishes as fast as it may: never more than `ahead` messages before the subscriber's callback, and never more than
@@ -70,13 +72,13 @@ async function stream(t, { toml, ahead, unacked = Infinity }) {
   );
 }
 
-test("30,000 messages to one client, 5,000 ahead", (t) =>
+test("many messages to one client, 5,000 ahead", (t) =>
   stream(t, { ahead: 5_000 }));
 
 // The SDK handles hundreds of messages in one turn of its event loop, and what it sends in that turn travels over two
 // sockets: were all its publishes to overtake its sequence acks, 500 ahead plus as many again would be above 1,000. The
 // bound on unacknowledged publishes keeps the sum below it, whichever socket the gateway reads first.
-test("30,000 messages to one client with an outbox of 1,000, 500 ahead", (t) =>
+test("many messages to one client with an outbox of 1,000, 500 ahead", (t) =>
   stream(t, {
     toml: "outbox_messages_max = 1000\n",
     ahead: 500,

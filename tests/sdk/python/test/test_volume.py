@@ -2,14 +2,16 @@
 nothing is missing, as long as the publisher is not further ahead of the subscriber's callback than the outbox allows."""
 
 import asyncio
+import os
 
 from support.clients import until
 
-MESSAGES = 30_000
+# More than twice the lead of the publisher.
+MESSAGES = 30_000 if os.environ.get("ONCEWIRE_FULL_SIZE") else 12_000
 AHEAD = 5_000
 
 
-async def test_30000_messages_to_one_client(gateway, proxy, connect):
+async def test_many_messages_to_one_client(gateway, proxy, connect):
     publisher = await connect(gateway, of_kind="async")
     subscriber = await connect(proxy, token={"groups": ["g"]})
     sends = []

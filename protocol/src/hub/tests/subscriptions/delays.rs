@@ -105,7 +105,7 @@ fn the_leader_sleeps_until_the_first_job_is_due() {
 }
 
 #[test]
-#[ignore = "slow"]
-fn a_million_jobs_that_are_not_due_take_at_most_10_mib() {
+#[ignore = "takes half a minute"]
+fn manual_a_million_jobs_that_are_not_due_take_at_most_10_mib() {
     expect_idle_with_jobs_that_are_not_due(1_000_000, 10_240 * KIB);
 }
