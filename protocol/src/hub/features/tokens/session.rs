@@ -29,25 +29,27 @@ pub struct TokenState {
     token: SessionToken,
     /// The session's user, kept so that its id is hashed only once.
     user: Option<UserHash>,
+    /// The first of the groups that the token names, in sort order. Many tokens name only one.
+    first_group: Option<GroupName>,
     /// `None` stands for `NO_DETAILS`.
     details: Option<Box<Details>>,
 }
 
-/// What a session needs only if its token names groups, ends the session, or has been revoked or renewed. The stored
-/// fields are described in [`TokenCheckpoint`].
+/// What a session needs only if its token names several groups, ends the session, or has been revoked or renewed. The
+/// stored fields are described in [`TokenCheckpoint`].
 #[derive(Debug, Default, PartialEq)]
 struct Details {
-    groups: Vec<GroupName>,
+    other_groups: Vec<GroupName>,
     by_grant: Vec<GroupName>,
     is_revoked: bool,
     is_renewed: bool,
-    /// The approximate memory of `groups` and `by_grant`, in bytes.
+    /// The approximate memory of `other_groups` and `by_grant`, in bytes.
     groups_bytes: usize,
     timer: Option<Time>,
 }
 
 static NO_DETAILS: Details = Details {
-    groups: Vec::new(),
+    other_groups: Vec::new(),
     by_grant: Vec::new(),
     is_revoked: false,
     is_renewed: false,
@@ -70,9 +72,15 @@ impl TokenState {
     }
 
     pub fn restore(identity: &SessionIdentity, stored: TokenCheckpoint) -> Self {
+        let user = identity.user_id.as_ref().map(UserHash::of);
+        Self::from_stored(user, stored)
+    }
+
+    fn from_stored(user: Option<UserHash>, stored: TokenCheckpoint) -> Self {
+        let other_groups = stored.groups.get(1..).unwrap_or_default();
         let details = Details {
-            groups_bytes: named_groups_bytes(&stored.groups) + named_groups_bytes(&stored.by_grant),
-            groups: stored.groups.into(),
+            groups_bytes: named_groups_bytes(other_groups) + named_groups_bytes(&stored.by_grant),
+            other_groups: other_groups.to_vec(),
             by_grant: stored.by_grant,
             is_revoked: stored.is_revoked,
             is_renewed: stored.is_renewed,
@@ -80,16 +88,18 @@ impl TokenState {
         };
         Self {
             token: stored.token,
-            user: identity.user_id.as_ref().map(UserHash::of),
+            user,
+            first_group: stored.groups.first().cloned(),
             details: (details != NO_DETAILS).then(|| Box::new(details)),
         }
     }
 
     pub fn to_checkpoint(&self) -> TokenCheckpoint {
         let details = self.details();
+        let groups = self.first_group.iter().chain(&details.other_groups);
         TokenCheckpoint {
             token: self.token,
-            groups: details.groups.as_slice().into(),
+            groups: groups.cloned().collect(),
             is_revoked: details.is_revoked,
             is_renewed: details.is_renewed,
             by_grant: details.by_grant.clone(),
@@ -137,7 +147,8 @@ impl TokenState {
 
     /// Returns true if the token names `group`.
     pub fn names(&self, group: &GroupName) -> bool {
-        self.details().groups.binary_search(group).is_ok()
+        self.first_group.as_ref() == Some(group)
+            || self.details().other_groups.binary_search(group).is_ok()
     }
 
     /// Returns true if the session has joined `group`, or stayed in it, only because the application had granted that.
@@ -183,21 +194,22 @@ impl TokenState {
     }
 
     pub(super) fn renew(&mut self, renewal: &Renewal, by_grant: Vec<GroupName>) {
-        self.token = renewal.token;
-        *self.details_mut() = Details {
-            groups_bytes: named_groups_bytes(&renewal.groups) + named_groups_bytes(&by_grant),
-            groups: renewal.groups.clone(),
-            by_grant,
+        let timer = self.timer();
+        let stored = TokenCheckpoint {
+            token: renewal.token,
+            groups: renewal.groups.as_slice().into(),
             is_revoked: false,
             is_renewed: true,
-            timer: self.timer(),
+            by_grant,
         };
+        *self = Self::from_stored(self.user, stored);
+        self.set_timer(timer);
     }
 
     /// Returns the approximate memory of the groups that the token names, in bytes.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
-        self.details().groups_bytes
+        named_groups_bytes(self.first_group.as_slice()) + self.details().groups_bytes
     }
 }
 
@@ -211,7 +223,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plain_token_takes_64_bytes() {
-        assert!(size_of::<TokenState>() <= 64, "{}", size_of::<TokenState>());
+    fn a_token_that_names_one_group_takes_80_bytes() {
+        let stored = TokenCheckpoint {
+            groups: Box::new([GroupName::new("g").unwrap()]),
+            ..TokenCheckpoint::default()
+        };
+        let token = TokenState::from_stored(None, stored.clone());
+        assert_eq!(token.to_checkpoint(), stored);
+        assert!(token.details.is_none());
+        assert!(size_of::<TokenState>() <= 80, "{}", size_of::<TokenState>());
     }
 }
