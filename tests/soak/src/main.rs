@@ -111,7 +111,8 @@ enum Command {
     /// Damages every kind of file in a data directory in every way, and checks what `log repair` keeps
     ///
     /// Either nothing may be lost, or the loss must be reported, and the repair must lead to healthy hubs with
-    /// every job, history entry and message id that was intact.
+    /// every job, history entry and message id that was intact. It needs the gateway's test hooks, which a release
+    /// build lacks.
     Damage {
         /// Run only the cases whose names have all these words, such as: power-cut trimmed/meta flip-end
         words: Vec<String>,

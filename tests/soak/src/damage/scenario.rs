@@ -47,7 +47,9 @@ impl Scenario {
     pub async fn stopped(binary: &Path) -> Result<Self> {
         let mut site = Site::new(binary, &configuration())?;
         let filled = timeout(TIMEOUT, fill(&mut site)).await;
-        let hubs = filled.unwrap_or_else(|_| bail!("it takes too long"));
+        let hubs = filled.unwrap_or_else(|_| {
+            bail!("it takes too long. Is this a release build, without test hooks?")
+        });
         let hubs = hubs.with_context(|| site.log())?;
         Self::new(site, hubs)
     }
