@@ -364,7 +364,12 @@ impl WorkloadClient {
                     &Downstream::Ack {
                         ack_id, ref error, ..
                     } if link.is_pending(ack_id) => {
-                        let error = error.as_ref().map(|error| error.name);
+                        let mut error = error.as_ref().map(|error| error.name);
+                        // A workload retries only at its next step, by when a short-lived fingerprint may have expired.
+                        if error == Some(ErrorName::AlreadyUsed) && link.has_executed(world, ack_id)
+                        {
+                            error = Some(ErrorName::Duplicate);
+                        }
                         if let Some(request) = link.on_ack(world, ack_id, error)? {
                             workload.on_outcome(link, world, request, error)?;
                         }
