@@ -93,7 +93,10 @@ impl Workload for Streamer {
                 .min(stream.written + world.random.pick(&[0, 1, 1, 4]));
             let streams = &world.hubs[link.hub].oracle.streams;
             let logged = streams.latest(Owner::Session(session.clone()), id);
+            // A start that follows another request for its stream on the same socket begins a new stream.
+            let is_started = stream.sent > 0;
             if may_be_forgotten
+                && is_started
                 && world.stage != Stage::Faulty
                 && logged.is_some_and(|it| it.end.is_some())
             {
