@@ -57,7 +57,7 @@ async fn already_used_is_an_unknown_outcome_unless_the_ack_id_names_an_input() {
     let client = with_timeout(builder.connect()).await.unwrap();
 
     let error = with_timeout(client.publish("g", "a")).await.unwrap_err();
-    let Error::Unknown(cause) = error else {
+    let Error::OutcomeUnknown(cause) = error else {
         panic!("{error}");
     };
     assert_eq!(cause.name(), Some(ErrorName::AlreadyUsed));

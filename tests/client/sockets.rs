@@ -171,7 +171,7 @@ async fn after_a_wipe_exactly_the_unknown_requests_are_listed(hub: &mut Hub) {
     assert_eq!(unknown_texts(&mut events).await, numbers(3..6));
     for result in with_timeout(join_all(unanswered)).await {
         assert!(
-            matches!(&result, Err(Error::Unknown(cause)) if matches!(**cause, Error::SessionLost(_)))
+            matches!(&result, Err(Error::OutcomeUnknown(cause)) if matches!(**cause, Error::SessionLost(_)))
         );
     }
     assert_all_succeed(unsent).await;

@@ -117,7 +117,8 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the content is invalid or too large, the gateway refuses it, or the client stops. Fails with
-    /// [`Error::Unknown`] if the session is lost before the ack arrives, or the gateway answers `AlreadyUsed`.
+    /// [`Error::OutcomeUnknown`] if the session is lost before the ack arrives, or the gateway answers
+    /// `AlreadyUsed`.
     pub async fn publish(&self, group: &str, content: impl Into<Content>) -> Result<Ack, Error> {
         self.enqueue(group, content).await?.await
     }

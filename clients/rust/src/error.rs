@@ -10,7 +10,7 @@ use oncewire_common::wire::{AckError, DecodeError, ErrorName};
 ///
 /// A request that fails was not executed, except in these cases:
 ///
-/// * The error is [`Error::Unknown`]: the request may have been executed.
+/// * The error is [`Error::OutcomeUnknown`]: the request may have been executed.
 /// * An event or an invocation has failed because of the hub's event handler, which may have been called.
 /// * The error's name is `NotKept`: an invocation was executed, but the gateway has not kept its response.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -45,7 +45,7 @@ pub enum Error {
     /// The request may have been executed, or is still in the store and will be resent by the next process.
     /// Holds the reason why this client will not learn its outcome.
     #[error("it may or may not have been executed: {0}")]
-    Unknown(Box<Error>),
+    OutcomeUnknown(Box<Error>),
     /// The session has ended, or could not be resumed in time. Holds a human-readable reason.
     #[error("the session is lost: {0}")]
     SessionLost(String),
@@ -93,11 +93,11 @@ impl Error {
         Self::Store(Arc::new(error))
     }
 
-    /// Wraps this error in [`Error::Unknown`] if `may_have_happened`, that is, if the request may have been
-    /// executed. Otherwise returns it unchanged.
+    /// Wraps this error in [`Error::OutcomeUnknown`] if `may_have_happened`, that is, if the request may
+    /// have been executed. Otherwise returns it unchanged.
     pub(crate) fn unknown_if(self, may_have_happened: bool) -> Self {
         if may_have_happened {
-            Self::Unknown(Box::new(self))
+            Self::OutcomeUnknown(Box::new(self))
         } else {
             self
         }

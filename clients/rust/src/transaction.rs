@@ -114,9 +114,9 @@ impl<'a> Transaction<'a> {
             Err(Error::SessionLost(_)) if messages.is_empty() && settlements.is_empty() => {
                 Ack::default()
             }
-            // A `SessionLost` that is not wrapped in `Error::Unknown` means that the transaction was not
-            // executed. The gateway won't deliver the lost session's input again, so there will be no second
-            // chance to process it. Send the transaction in the new session, without an input.
+            // A `SessionLost` that is not wrapped in `Error::OutcomeUnknown` means that the transaction was
+            // not executed. The gateway won't deliver the lost session's input again, so there will be no
+            // second chance to process it. Send the transaction in the new session, without an input.
             Err(Error::SessionLost(_)) => submit(handle, messages, settlements, None).await?,
             result => return result,
         };

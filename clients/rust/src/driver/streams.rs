@@ -189,7 +189,7 @@ impl Streams {
     }
 
     /// Fails all streams with `error`. A stream whose end was requested may have been completed, so it fails
-    /// with `Error::Unknown`.
+    /// with `Error::OutcomeUnknown`.
     pub fn on_session_lost(&mut self, session: &mut Session, error: &Error) {
         for stream in std::mem::take(&mut self.0).into_values() {
             let may_be_complete = stream.end.is_some();
