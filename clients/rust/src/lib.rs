@@ -36,6 +36,13 @@
 //! If the session is lost, [`Event::SessionLost`] lists the requests whose outcome is unknown. Work that must
 //! outlive sessions belongs in a [`Subscription`].
 //!
+//! # Stability
+//!
+//! The types from [`wire`], such as [`ErrorName`], [`Request`] and [`StreamOptions`], may gain variants and
+//! fields in any release. They are not `#[non_exhaustive]`, because the gateway shares them and must handle
+//! every case. So match them with `_` and `..`, and create them with constructors such as
+//! [`StreamOptions::new`]. The parts of [`wire`] that this crate's API does not use are internal.
+//!
 //! # Structure
 //!
 //! One task, the driver, owns the socket and the state of the session. [`Client`] and the values that it
@@ -70,7 +77,8 @@ pub use error::{ConnectError, Error};
 pub use event::{Direction, Event};
 pub use handle::PendingAck;
 pub use message::Message;
-/// The protocol's message types, some of which appear in this crate's interface.
+/// The protocol's message types, some of which appear in this crate's interface. See
+/// [Stability](crate#stability).
 pub use oncewire_common::wire;
 pub use oncewire_common::wire::{ErrorName, InvokeResponse, StreamOptions, Upstream as Request};
 pub use presence::Presence;
