@@ -204,7 +204,7 @@ export interface Transaction {
 }
 
 /** Describes a request whose caller may no longer be there. */
-export interface RequestInfo {
+export interface RequestSummary {
   type:
     | "publish"
     | "transaction"
@@ -221,7 +221,7 @@ export interface RequestInfo {
   /** The id of the message, invocation, stream or delivery. */
   id?: string;
   /** The publishes of a transaction. */
-  messages?: RequestInfo[];
+  messages?: RequestSummary[];
 }
 
 export interface StartResult {
@@ -236,7 +236,9 @@ export interface StartResult {
    * The requests that the previous client left without an outcome. They are
    * being resent, so don't repeat them.
    */
-  pending: (RequestInfo & { result: Promise<PublishResult & InvokeResult> })[];
+  pending: (RequestSummary & {
+    result: Promise<PublishResult & InvokeResult>;
+  })[];
   /** The streams that the previous client left open in this session. */
   streams: StreamWriter[];
 }
@@ -250,7 +252,7 @@ export interface SessionLost {
    * resent. Requests that were never sent are. Publishes with `latest` are left
    * out.
    */
-  unknown: RequestInfo[];
+  unknown: RequestSummary[];
   /**
    * The groups that the session had joined, and those of its token. Unless
    * `start` found the session lost, the client continues them.

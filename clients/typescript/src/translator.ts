@@ -53,7 +53,7 @@ export class Translator {
   }
 
   /** Describes a request to an application that no longer has its promise. */
-  toRequestInfo(frame: Upstream): Api.RequestInfo {
+  toRequestInfo(frame: Upstream): Api.RequestSummary {
     const streamId = streamIdOf(frame);
     if (streamId !== undefined) {
       const data = frame.type === "streamData" ? toPayload(frame) : undefined;
