@@ -352,7 +352,8 @@ impl Client {
         ))
     }
 
-    /// Sends a request of the wire protocol as it is, for tools and for debugging.
+    /// Sends a request of the wire protocol as it is, for tools and for debugging. A later release may add
+    /// fields to a request, which breaks code that builds it. See [Stability](crate#stability).
     ///
     /// * A request with an ack id is saved in the client's store and resent, like any other.
     /// * A request without an ack id is sent once, and succeeds when it is queued for the socket.
