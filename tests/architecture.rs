@@ -25,6 +25,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "telemetry",
         ],
     ),
+    ("allocator", &[]),
     ("auth", &["telemetry"]),
     ("config", &[]),
     ("demo", &["auth", "config", "edge", "engine", "telemetry"]),
@@ -87,7 +88,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "traces",
         ],
     ),
-    ("store", &["config", "http", "telemetry"]),
+    ("store", &["allocator", "config", "http", "telemetry"]),
     ("telemetry", &[]),
     ("traces", &["config", "http", "telemetry"]),
 ];

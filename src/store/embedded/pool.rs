@@ -2,8 +2,14 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use crate::allocator;
+
+/// The time without work after which a thread returns its free memory to the system.
+const IDLE_TIME: Duration = Duration::from_secs(1);
 
 /// A queue between threads. It needs no limit, because each open hub has at most one item in it.
 pub struct Queue<T> {
@@ -50,8 +56,11 @@ impl<T> Queue<T> {
     /// Waits until the queue has an item or is closed.
     fn wait(&self) -> MutexGuard<'_, State<T>> {
         let mut state = self.state.lock();
-        while state.items.is_empty() && !state.is_closed {
-            self.changed.wait(&mut state);
+        let is_idle = |state: &mut State<T>| state.items.is_empty() && !state.is_closed;
+        self.changed.wait_while_for(&mut state, is_idle, IDLE_TIME);
+        if is_idle(&mut state) {
+            MutexGuard::unlocked(&mut state, allocator::collect);
+            self.changed.wait_while(&mut state, is_idle);
         }
         state
     }

@@ -45,7 +45,11 @@ pub fn run(
     prepare: impl FnOnce(Gateway) -> Gateway,
     on_ready: impl FnOnce(&[(Scheme, SocketAddr)], &Config) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let runtime = tokio::runtime::Runtime::new().context("can't start the runtime")?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .on_thread_park(oncewire::allocator::collect_if_due)
+        .build()
+        .context("can't start the runtime")?;
     let outcome = runtime.block_on(async {
         // Install the signal handlers first, because a signal may arrive at any time.
         let mut signals = StopSignals::listen().context("can't listen for signals")?;
