@@ -25,6 +25,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tower::ServiceExt;
 
+use super::allowance::Allowance;
 use super::timeouts::{AsTcpStream, TimeoutStream, Timeouts};
 use super::{Listener, watch_body};
 use crate::config::Scheme;
@@ -160,7 +161,9 @@ impl Connection {
         S: AsyncRead + AsyncWrite + AsTcpStream + Unpin + Send + 'static,
     {
         let timeouts = Timeouts::new(&self.listener.config);
-        let stream = TimeoutStream::new(stream, Arc::clone(&self.stage_handle), timeouts);
+        let allowance = Allowance::new(self.listener.permits.clone());
+        let stream =
+            TimeoutStream::new(stream, Arc::clone(&self.stage_handle), timeouts, allowance);
         let service = service_fn(|mut request: Request<Incoming>| {
             request.extensions_mut().insert(scheme);
             if let Some(certificate) = &certificate {

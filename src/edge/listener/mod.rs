@@ -1,6 +1,7 @@
 //! Accepts TCP connections, and serves HTTP on each of them. Admission control limits the connections per
 //! client address, and keeps the process from running out of file descriptors.
 
+mod allowance;
 mod connection;
 mod timeouts;
 mod watched_body;
@@ -22,6 +23,7 @@ use super::admission::{Admission, Capacity, ConnectionTable, Rejection, client_n
 use super::tls::Acceptor;
 use crate::config::Config;
 use crate::telemetry::LogThrottle;
+use allowance::Permits;
 use connection::Connection;
 pub(super) use timeouts::TimeoutStream;
 use watched_body::watch_body;
@@ -91,6 +93,8 @@ pub(super) struct Listener {
     /// The connections that are not WebSockets yet. The table limits their number. At the limit it evicts
     /// connections that are waiting for their client.
     pub table: Arc<ConnectionTable>,
+    /// The permits for which connections wait if they transfer a lot.
+    pub permits: Permits,
     /// Tracks the tasks of the connections.
     pub tasks: TaskTracker,
     /// When cancelled, stops the accept loop and closes each HTTP connection after its current request.
@@ -112,6 +116,7 @@ impl Listener {
             router,
             admission: Arc::clone(admission),
             table: ConnectionTable::new(config.handshakes_max(), config.http_connections_max),
+            permits: Permits::default(),
             tasks: TaskTracker::new(),
             shutdown_token: CancellationToken::new(),
         }

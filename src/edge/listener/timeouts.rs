@@ -15,6 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep_until};
 
+use super::allowance::Allowance;
 use crate::config::Config;
 use crate::edge::admission::{Rejection, Stage, StageHandle, StageVisitId};
 use crate::edge::tls;
@@ -77,11 +78,14 @@ impl AsTcpStream for tls::Stream {
 }
 
 /// A stream wrapper that enforces the timeouts. An expired timeout yields a `TimedOut` error with the reason.
+///
+/// It also enforces the connection's [`Allowance`]. A read or write that waits for a permit counts as blocked.
 pub struct TimeoutStream<S> {
     stream: S,
     /// The connection's entry in the table, which holds its stage.
     stage_handle: Arc<StageHandle>,
     timeouts: Timeouts,
+    allowance: Allowance,
     /// The read timer, and the `StageVisitId` for which it was started. The `StageVisitId` changes each time
     /// the connection enters a stage, even the same one again, and the timer then restarts.
     read_timer: Option<(StageVisitId, Pin<Box<Sleep>>)>,
@@ -92,11 +96,17 @@ pub struct TimeoutStream<S> {
 }
 
 impl<S> TimeoutStream<S> {
-    pub(super) fn new(stream: S, stage_handle: Arc<StageHandle>, timeouts: Timeouts) -> Self {
+    pub(super) fn new(
+        stream: S,
+        stage_handle: Arc<StageHandle>,
+        timeouts: Timeouts,
+        allowance: Allowance,
+    ) -> Self {
         Self {
             stream,
             stage_handle,
             timeouts,
+            allowance,
             read_timer: None,
             write_timer: None,
             is_send_buffer_limited: false,
@@ -106,6 +116,14 @@ impl<S> TimeoutStream<S> {
     /// Returns the underlying stream and its stage handle.
     pub fn into_parts(self) -> (S, Arc<StageHandle>) {
         (self.stream, self.stage_handle)
+    }
+
+    /// Waits until the connection may read or write. Server-Sent Events need no permits, like a WebSocket.
+    fn poll_allowance(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.stage_handle.stage() == Stage::Streaming {
+            return Poll::Ready(());
+        }
+        self.allowance.poll_ready(context)
     }
 
     /// Polls the read timeout after a read has returned `Pending`.
@@ -151,7 +169,24 @@ impl<S> TimeoutStream<S> {
     }
 }
 
-impl<S: AsTcpStream> TimeoutStream<S> {
+impl<S: AsTcpStream + Unpin> TimeoutStream<S> {
+    /// Calls `write` once the allowance permits it.
+    fn poll_write_with(
+        &mut self,
+        context: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        if self.poll_allowance(context).is_pending() {
+            return self.after_write(context, Poll::Pending);
+        }
+        self.before_write();
+        let result = write(Pin::new(&mut self.stream), context);
+        if let Poll::Ready(Ok(bytes)) = result {
+            self.allowance.spend(bytes);
+        }
+        self.after_write(context, result)
+    }
+
     /// Limits the kernel send buffer to `SEND_BUFFER_BYTES` before the first HTTP response is written.
     ///
     /// If that response is the 101 that upgrades the connection, the stage is neither `Handling` nor `Idle`.
@@ -184,16 +219,22 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        let filled_before = buffer.filled().len();
-        match Pin::new(&mut this.stream).poll_read(context, buffer) {
-            Poll::Ready(result) => {
-                if buffer.filled().len() > filled_before {
-                    this.stage_handle.on_bytes_received();
-                }
-                Poll::Ready(result)
-            }
-            Poll::Pending => this.poll_read_timeout(context).map(Err),
+        if this.poll_allowance(context).is_pending() {
+            return this.poll_read_timeout(context).map(Err);
         }
+        let filled_before = buffer.filled().len();
+        let Poll::Ready(result) = Pin::new(&mut this.stream).poll_read(context, buffer) else {
+            if this.stage_handle.stage() == Stage::Idle {
+                this.allowance.renew();
+            }
+            return this.poll_read_timeout(context).map(Err);
+        };
+        let bytes = buffer.filled().len() - filled_before;
+        if bytes > 0 {
+            this.allowance.spend(bytes);
+            this.stage_handle.on_bytes_received();
+        }
+        Poll::Ready(result)
     }
 }
 
@@ -203,10 +244,8 @@ impl<S: AsyncWrite + AsTcpStream + Unpin> AsyncWrite for TimeoutStream<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        this.before_write();
-        let result = Pin::new(&mut this.stream).poll_write(context, bytes);
-        this.after_write(context, result)
+        self.get_mut()
+            .poll_write_with(context, |stream, context| stream.poll_write(context, bytes))
     }
 
     fn poll_write_vectored(
@@ -214,10 +253,9 @@ impl<S: AsyncWrite + AsTcpStream + Unpin> AsyncWrite for TimeoutStream<S> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let this = self.get_mut();
-        this.before_write();
-        let result = Pin::new(&mut this.stream).poll_write_vectored(context, slices);
-        this.after_write(context, result)
+        self.get_mut().poll_write_with(context, |stream, context| {
+            stream.poll_write_vectored(context, slices)
+        })
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -234,5 +272,100 @@ impl<S: AsyncWrite + AsTcpStream + Unpin> AsyncWrite for TimeoutStream<S> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.stream).poll_shutdown(context);
         this.after_write(context, result)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::task::yield_now;
+
+    use super::super::allowance::{PERMITS_PER_ROUND, Permits};
+    use super::*;
+    use crate::edge::admission::ConnectionTable;
+
+    const CHUNK_BYTES: usize = 64 * 1024;
+
+    /// Wraps the stream of a connection that is handling a request.
+    async fn handling<S>(stream: S, permits: &Permits) -> TimeoutStream<S> {
+        let table = ConnectionTable::new(1, 1);
+        let stage_handle = table.insert(Ipv4Addr::LOCALHOST.into()).await;
+        assert!(stage_handle.start_request());
+        let timeouts = Timeouts {
+            head: Duration::from_secs(3600),
+            idle: Duration::from_secs(3600),
+            write: Duration::from_secs(3600),
+        };
+        TimeoutStream::new(
+            stream,
+            stage_handle,
+            timeouts,
+            Allowance::new(permits.clone()),
+        )
+    }
+
+    #[tokio::test]
+    async fn many_uploads_take_turns_and_do_little_between_two_turns_of_another_task() {
+        const UPLOADS: usize = 200;
+        const CHUNKS: usize = 5;
+        let permits = Permits::default();
+        let later_chunks = Arc::new(AtomicUsize::new(0));
+        for _ in 0..UPLOADS {
+            let mut stream = handling(tokio::io::repeat(0), &permits).await;
+            let later_chunks = Arc::clone(&later_chunks);
+            tokio::spawn(async move {
+                let mut chunk = vec![0; CHUNK_BYTES];
+                stream.read_exact(&mut chunk).await.unwrap();
+                for _ in 0..CHUNKS {
+                    stream.read_exact(&mut chunk).await.unwrap();
+                    later_chunks.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+        }
+        let bystander = tokio::spawn(async move {
+            let mut seen = 0;
+            while seen < UPLOADS * CHUNKS {
+                yield_now().await;
+                let count = later_chunks.load(Ordering::Relaxed);
+                // The bystander may be first in one round, and last in the next.
+                assert!(count - seen <= 2 * PERMITS_PER_ROUND, "{seen} to {count}");
+                seen = count;
+            }
+        });
+        bystander.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn connections_that_stop_reading_keep_no_permit() {
+        let permits = Permits::default();
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let mut stopped = Vec::new();
+        for _ in 0..2 * PERMITS_PER_ROUND {
+            let mut stream = handling(tokio::io::repeat(0), &permits).await;
+            stream.read_exact(&mut chunk).await.unwrap();
+            assert!(stream.read(&mut chunk).now_or_never().is_none());
+            stopped.push(stream);
+        }
+        let mut stream = handling(tokio::io::repeat(0), &permits).await;
+        for _ in 0..3 {
+            stream.read_exact(&mut chunk).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn small_requests_need_no_permit_if_the_connection_is_idle_between_them() {
+        let (mut client, server) = tokio::io::duplex(64);
+        let mut stream = handling(server, &Permits::default()).await;
+        for _ in 0..20 {
+            client.write_all(b"?").await.unwrap();
+            assert_eq!(stream.read_u8().now_or_never().unwrap().unwrap(), b'?');
+            assert!(stream.stage_handle.start_request());
+            stream.stage_handle.mark_idle();
+            assert!(stream.read_u8().now_or_never().is_none());
+        }
     }
 }
