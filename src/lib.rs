@@ -36,7 +36,7 @@
 //! | [`traces`] | Samples OpenTelemetry traces and exports them over OTLP. |
 //! | [`http`] | Provides the HTTP client for outgoing requests. |
 //! | [`query`] | Parses URL query strings. |
-//! | [`allocator`] | Makes idle threads return their free memory. |
+//! | [`idle_memory`] | Makes idle threads return their free memory. |
 //!
 //! Dependencies run in one direction:
 //!
@@ -44,7 +44,7 @@
 //! bin -> demo -> {edge, rest, events, admin} -> engine -> store -> oncewire_protocol
 //! ```
 //!
-//! `allocator`, `auth`, `config`, `http`, `query`, `reload` and `telemetry` are leaves: they import no other module of
+//! `auth`, `config`, `http`, `idle_memory`, `query`, `reload` and `telemetry` are leaves: they import no other module of
 //! this crate, except that `auth` uses `telemetry` to report refused tokens. `identity` and `traces` import
 //! only leaves. `edge` and `rest` use `identity` to authenticate requests.
 //!
@@ -71,7 +71,6 @@
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 
 pub mod admin;
-pub mod allocator;
 pub mod auth;
 pub mod config;
 pub mod demo;
@@ -81,6 +80,7 @@ pub mod events;
 pub mod gateway;
 pub mod http;
 pub mod identity;
+pub mod idle_memory;
 pub mod query;
 pub mod reload;
 pub mod rest;

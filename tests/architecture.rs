@@ -25,7 +25,6 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "telemetry",
         ],
     ),
-    ("allocator", &[]),
     ("auth", &["telemetry"]),
     ("config", &[]),
     ("demo", &["auth", "config", "edge", "engine", "telemetry"]),
@@ -73,6 +72,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     ),
     ("http", &[]),
     ("identity", &["auth", "config", "http", "telemetry"]),
+    ("idle_memory", &[]),
     ("query", &[]),
     ("reload", &[]),
     (
@@ -88,7 +88,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "traces",
         ],
     ),
-    ("store", &["allocator", "config", "http", "telemetry"]),
+    ("store", &["config", "http", "idle_memory", "telemetry"]),
     ("telemetry", &[]),
     ("traces", &["config", "http", "telemetry"]),
 ];

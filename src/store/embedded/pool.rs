@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use crate::allocator;
+use crate::idle_memory;
 
 /// The time without work after which a thread returns its free memory to the system.
 const IDLE_TIME: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ impl<T> Queue<T> {
         let is_idle = |state: &mut State<T>| state.items.is_empty() && !state.is_closed;
         self.changed.wait_while_for(&mut state, is_idle, IDLE_TIME);
         if is_idle(&mut state) {
-            MutexGuard::unlocked(&mut state, allocator::collect);
+            MutexGuard::unlocked(&mut state, idle_memory::collect);
             self.changed.wait_while(&mut state, is_idle);
         }
         state

@@ -47,7 +47,7 @@ pub fn run(
 ) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .on_thread_park(oncewire::allocator::collect_if_due)
+        .on_thread_park(oncewire::idle_memory::collect_if_due)
         .build()
         .context("can't start the runtime")?;
     let outcome = runtime.block_on(async {

@@ -21,6 +21,7 @@ pub fn collect() {
 }
 
 /// Calls [`collect`] at most every 10 seconds. It is for a thread that is about to sleep, but can't know for how long.
+/// What becomes free after a collection stays with the thread until it wakes again.
 pub fn collect_if_due() {
     let now = Instant::now();
     if now >= COLLECTED_AT.get() + COLLECT_INTERVAL {
