@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::future::try_join;
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
@@ -522,6 +523,23 @@ async fn an_encoded_body_or_one_of_ambiguous_length_is_400() {
         );
         let answer = request_on(&mut stream, &request).await;
         assert_eq!(answer.split(' ').nth(1), Some(status), "{lines}");
+    }
+}
+
+#[tokio::test]
+async fn all_pipelined_requests_are_answered_even_if_the_last_offers_an_upgrade() {
+    let gateway = Gateway::start().await;
+    // Its body never comes, so the gateway closes the connection.
+    let last = health("Upgrade: h2c\r\nContent-Length: 2\r\n");
+    for count in (0..20).chain([2_000]) {
+        let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
+        let (mut reader, mut writer) = stream.split();
+        let requests = health("").repeat(count) + &last;
+        let mut answers = String::new();
+        let write = writer.write_all(requests.as_bytes());
+        let read = reader.read_to_string(&mut answers);
+        with_timeout(try_join(write, read)).await.unwrap();
+        assert_eq!(answers.matches("HTTP/1.1 200").count(), count + 1);
     }
 }
 

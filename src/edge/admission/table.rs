@@ -25,7 +25,7 @@
 //! other stages except `Exempt` and `Streaming` share the HTTP connection limit (`http_connections_max`). A connection that
 //! counts against a limit occupies one of its slots.
 //!
-//! A connection is evictable while it waits for its client, but never while it waits for the gateway. At a
+//! A connection is evictable while it waits for its client or for its turn to read, but never while its request runs. At a
 //! limit, the table evicts (closes) the oldest evictable connection of the address that has the most evictable
 //! ones. The oldest is the one that has been in its current stage the longest. If none is evictable, a new
 //! connection waits at the handshake limit, and a request gets 503 at the HTTP connection limit.
@@ -107,7 +107,7 @@ impl Stage {
         }
     }
 
-    /// Returns true if a connection in this stage is waiting for its client.
+    /// Returns true if a connection in this stage is waiting for its client, or for its turn to read.
     fn is_evictable(self) -> bool {
         !matches!(
             self,

@@ -226,6 +226,10 @@ impl Connection {
         &self,
         request: Request<Incoming>,
     ) -> Result<Response<ResponseBody>, Infallible> {
+        // A read would have ended this stage, so the request has arrived with an earlier one.
+        if self.stage_handle.stage() == Stage::Idle {
+            let _ = self.listener.permits.join_line().await;
+        }
         let forwarded =
             proxy::forwarded_client(&self.listener.config, self.peer, request.headers());
         let client = forwarded.unwrap_or(self.peer);

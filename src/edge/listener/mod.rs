@@ -93,7 +93,7 @@ pub(super) struct Listener {
     /// The connections that are not WebSockets yet. The table limits their number. At the limit it evicts
     /// connections that are waiting for their client.
     pub table: Arc<ConnectionTable>,
-    /// The permits for which connections wait if they transfer a lot.
+    /// The permits for which connections wait if they send a lot.
     pub permits: Permits,
     /// Tracks the tasks of the connections.
     pub tasks: TaskTracker,

@@ -79,7 +79,7 @@ impl AsTcpStream for tls::Stream {
 
 /// A stream wrapper that enforces the timeouts. An expired timeout yields a `TimedOut` error with the reason.
 ///
-/// It also enforces the connection's [`Allowance`]. A read or write that waits for a permit counts as blocked.
+/// It also enforces the connection's [`Allowance`]. A read that waits for a permit counts as waiting for the client.
 pub struct TimeoutStream<S> {
     stream: S,
     /// The connection's entry in the table, which holds its stage.
@@ -116,14 +116,6 @@ impl<S> TimeoutStream<S> {
     /// Returns the underlying stream and its stage handle.
     pub fn into_parts(self) -> (S, Arc<StageHandle>) {
         (self.stream, self.stage_handle)
-    }
-
-    /// Waits until the connection may read or write. Server-Sent Events need no permits, like a WebSocket.
-    fn poll_allowance(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        if self.stage_handle.stage() == Stage::Streaming {
-            return Poll::Ready(());
-        }
-        self.allowance.poll_ready(context)
     }
 
     /// Polls the read timeout after a read has returned `Pending`.
@@ -169,24 +161,7 @@ impl<S> TimeoutStream<S> {
     }
 }
 
-impl<S: AsTcpStream + Unpin> TimeoutStream<S> {
-    /// Calls `write` once the allowance permits it.
-    fn poll_write_with(
-        &mut self,
-        context: &mut Context<'_>,
-        write: impl FnOnce(Pin<&mut S>, &mut Context<'_>) -> Poll<io::Result<usize>>,
-    ) -> Poll<io::Result<usize>> {
-        if self.poll_allowance(context).is_pending() {
-            return self.after_write(context, Poll::Pending);
-        }
-        self.before_write();
-        let result = write(Pin::new(&mut self.stream), context);
-        if let Poll::Ready(Ok(bytes)) = result {
-            self.allowance.spend(bytes);
-        }
-        self.after_write(context, result)
-    }
-
+impl<S: AsTcpStream> TimeoutStream<S> {
     /// Limits the kernel send buffer to `SEND_BUFFER_BYTES` before the first HTTP response is written.
     ///
     /// If that response is the 101 that upgrades the connection, the stage is neither `Handling` nor `Idle`.
@@ -219,7 +194,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if this.poll_allowance(context).is_pending() {
+        if this.allowance.poll_ready(context).is_pending() {
             return this.poll_read_timeout(context).map(Err);
         }
         let filled_before = buffer.filled().len();
@@ -244,8 +219,10 @@ impl<S: AsyncWrite + AsTcpStream + Unpin> AsyncWrite for TimeoutStream<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut()
-            .poll_write_with(context, |stream, context| stream.poll_write(context, bytes))
+        let this = self.get_mut();
+        this.before_write();
+        let result = Pin::new(&mut this.stream).poll_write(context, bytes);
+        this.after_write(context, result)
     }
 
     fn poll_write_vectored(
@@ -253,9 +230,10 @@ impl<S: AsyncWrite + AsTcpStream + Unpin> AsyncWrite for TimeoutStream<S> {
         context: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.get_mut().poll_write_with(context, |stream, context| {
-            stream.poll_write_vectored(context, slices)
-        })
+        let this = self.get_mut();
+        this.before_write();
+        let result = Pin::new(&mut this.stream).poll_write_vectored(context, slices);
+        this.after_write(context, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -358,11 +336,12 @@ mod tests {
 
     #[tokio::test]
     async fn small_requests_need_no_permit_if_the_connection_is_idle_between_them() {
-        let (mut client, server) = tokio::io::duplex(64);
+        let (mut client, server) = tokio::io::duplex(CHUNK_BYTES);
+        let mut request = [0; 8 * 1024];
         let mut stream = handling(server, &Permits::default()).await;
         for _ in 0..20 {
-            client.write_all(b"?").await.unwrap();
-            assert_eq!(stream.read_u8().now_or_never().unwrap().unwrap(), b'?');
+            client.write_all(&request).await.unwrap();
+            assert!(stream.read_exact(&mut request).now_or_never().is_some());
             assert!(stream.stage_handle.start_request());
             stream.stage_handle.mark_idle();
             assert!(stream.read_u8().now_or_never().is_none());
