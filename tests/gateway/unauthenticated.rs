@@ -531,7 +531,8 @@ async fn all_pipelined_requests_are_answered_even_if_the_last_offers_an_upgrade(
     let gateway = Gateway::start().await;
     // Its body never comes, so the gateway closes the connection.
     let last = health("Upgrade: h2c\r\nContent-Length: 2\r\n");
-    for count in (0..20).chain([2_000]) {
+    // Whether a delayed response would be lost depends on the count and on a race, so each count is tried often.
+    for count in (0..10).cycle().take(200).chain([2_000]) {
         let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
         let (mut reader, mut writer) = stream.split();
         let requests = health("").repeat(count) + &last;
