@@ -6,7 +6,8 @@ use std::time::SystemTime;
 use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
 
 use crate::support::*;
 
@@ -217,6 +218,40 @@ async fn one_user_with_all_sockets_loses_its_oldest_socket_and_keeps_the_session
         .await
         .request_ok(join("g", 1))
         .await;
+}
+
+#[tokio::test]
+async fn one_user_that_waits_in_many_hubs_makes_room_for_a_newcomer_of_a_larger_hub() {
+    const WAITING: usize = 6;
+    // The handler never answers.
+    let handler = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let settings = format!(
+        "[[event_handlers]]\nurl_template = 'http://{}/'\nabuse_protection = false\n\
+         timeout_seconds = 600\nsystem_events = ['connect']",
+        handler.local_addr().unwrap()
+    );
+    let hubs: Vec<_> = (0..WAITING).map(|n| format!("invented{n}")).collect();
+    let gateway = Gateway::with(|config| {
+        limit_sockets(config, WAITING + 1);
+        for hub in &hubs {
+            let settings = toml::from_str(&settings).unwrap();
+            config.hubs.insert(hub.clone(), settings);
+        }
+    })
+    .await;
+    let address = gateway.address();
+    let mut early = expect_served(address, HUB, "early").await;
+    let mut calls = Vec::new();
+    let mut waiting = JoinSet::new();
+    for hub in hubs {
+        waiting.spawn(async move { connect(address, &hub, "inventor").await });
+        calls.push(with_timeout(handler.accept()).await.unwrap());
+    }
+
+    let _late = expect_served(address, HUB, "late").await;
+    early.request_ok(publish("g", 2, "still here")).await;
+    let evicted = with_timeout(waiting.join_next()).await.unwrap();
+    assert!(evicted.unwrap().is_none());
 }
 
 #[tokio::test]

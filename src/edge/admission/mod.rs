@@ -6,8 +6,8 @@
 //!
 //! At a limit, the client with the most connections loses one, so that one client can't lock out the others.
 //! A table closes only evictable connections: those that are waiting for their client, such as idle ones.
-//! The table picks the address that has the most of them. The registry picks the hub that has the most
-//! sockets, and then its largest principal.
+//! The table picks the address that has the most of them. The registry picks the hub or principal that
+//! has the most sockets.
 //!
 //! A process without free descriptors can neither open a new log file nor accept a resuming client, so the
 //! last descriptors are reserved:
@@ -25,6 +25,7 @@
 
 mod registry;
 mod rejections;
+mod shares;
 mod slots;
 mod table;
 

@@ -2,27 +2,21 @@
 //! shutdown: it closes them gradually.
 //!
 //! Each socket occupies a slot, which is charged to (counted against) a hub and a principal in it: a user or
-//! an address. A single principal may use all slots. At the limit, a new socket evicts the oldest socket of
-//! the largest principal in the largest hub, or else in its own hub. That hub or principal must have more
-//! sockets than the new socket's would have, or else the new socket is refused.
-//!
-//! An address is the same client in all hubs. So its sockets in all hubs together also rank like a hub.
-//!
-//! These are the two leads of a [`Pool`](oncewire_protocol::session::Pool), but a lead costs its holder a socket and
-//! earns no reserve: the system grants no descriptor beyond the limit, and a socket may never end by itself.
+//! an address. A single principal may use all slots. At the limit, a new socket evicts one of a hub or principal
+//! that has more than its own would have, or else it is refused. [`Shares`] has the rules.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use oncewire_protocol::cluster::EvacuationScope;
-use oncewire_protocol::session::{Account, CloseRequest, HubId, Principal, Ranking, SharedOutbox};
+use oncewire_protocol::session::{Account, CloseRequest, SharedOutbox};
 use oncewire_protocol::wire::Close;
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::slots::RankedSlots;
+use super::shares::{Shares, Victim};
 use super::{Permit, SocketBudget};
 use crate::telemetry::{Counters, Eviction, LogThrottle};
 
@@ -45,15 +39,10 @@ pub struct SocketRegistry {
 struct State {
     /// The occupied slots, including those of sockets that are still in the handshake.
     slots: SlotMap<DefaultKey, Entry>,
-    /// The number of slots of each hub.
-    hubs: Ranking<(), HubId>,
-    /// The slots of each hub's principals.
-    by_principal: RankedSlots<HubId, Principal>,
-    /// The slots of the clients without a user, in all hubs.
-    by_address: RankedSlots<(), Principal>,
+    shares: Shares,
     /// The number of evicted sockets that have not closed yet.
     evicting_count: usize,
-    /// A counter that increases whenever a slot is charged. Its values order the slots in `by_principal` by
+    /// A counter that increases whenever a slot is charged. Its values order the slots in `shares` by
     /// age.
     last_sequence: u64,
     /// True once shutdown has started.
@@ -107,47 +96,12 @@ impl State {
         let owner = if entry.is_evicted { None } else { owner };
         let charge = owner.map(|owner| (owner, self.last_sequence));
         let previous = std::mem::replace(&mut entry.charge, charge);
-        if let Some((Account { hub, principal }, sequence)) = previous {
-            self.hubs.update((), hub, 1, 0);
-            self.by_principal.remove(hub, principal, sequence);
-            self.by_address.remove((), principal, sequence);
+        if let Some((owner, sequence)) = previous {
+            self.shares.remove(owner, sequence);
         }
-        if let Some((Account { hub, principal }, sequence)) = charge {
-            self.hubs.update((), hub, 0, 1);
-            self.by_principal.insert(hub, principal, sequence, key);
-            if principal.is_anonymous() {
-                self.by_address.insert((), principal, sequence, key);
-            }
+        if let Some((owner, sequence)) = charge {
+            self.shares.insert(owner, sequence, key);
         }
-    }
-
-    /// If the largest hub or address has more than `count` slots, returns the number of slots of its largest
-    /// principal, and the oldest of them.
-    fn largest_above(&self, count: usize) -> Option<(usize, DefaultKey)> {
-        let (hub, hub_slots) = self.hubs.largest(())?;
-        if let Some((slots, key)) = self.by_address.largest(())
-            && slots >= hub_slots
-        {
-            return (slots > count).then_some((slots, key));
-        }
-        if hub_slots <= count {
-            return None;
-        }
-        self.by_principal.largest(hub)
-    }
-
-    /// Selects the slot to evict for `owner`, as if that had `extra` more slots. Returns it like
-    /// `largest_above`.
-    fn victim_for(&self, owner: Account, extra: usize) -> Option<(usize, DefaultKey)> {
-        let Account { hub, principal } = owner;
-        let hub_slots = self.hubs.get((), hub);
-        let address_slots = self.by_address.count((), principal);
-        if let Some(victim) = self.largest_above(hub_slots.max(address_slots) + extra) {
-            return Some(victim);
-        }
-        let own_slots = self.by_principal.count(hub, principal) + extra;
-        let largest = self.by_principal.largest(hub);
-        largest.filter(|(slots, _)| *slots > own_slots)
     }
 }
 
@@ -171,15 +125,21 @@ impl SocketRegistry {
     pub fn reserve(self: &Arc<Self>, owner: Account) -> Option<SocketSlot> {
         let max = self.sockets_max();
         let mut state = self.state.lock();
-        let is_over_limit = state.used_slots() >= max;
-        if state.is_closing || is_over_limit && state.victim_for(owner, 1).is_none() {
+        if state.is_closing {
             return None;
         }
+        let is_over_limit = state.used_slots() >= max;
         let key = state.slots.insert(Entry {
             is_over_limit,
             ..Entry::default()
         });
+        // Charge first, because this may be the principal's second hub.
         state.charge(key, Some(owner));
+        if is_over_limit && state.shares.victim_for(owner, 0).is_none() {
+            state.charge(key, None);
+            state.slots.remove(key);
+            return None;
+        }
         Some(SocketSlot {
             sockets: Arc::clone(self),
             key,
@@ -311,21 +271,20 @@ impl SocketRegistry {
             .map_or(0, |budget| (budget.hub_descriptors)())
     }
 
-    /// Evicts the oldest socket of the largest hub's or address's largest principal, if that principal has more
-    /// than `count` sockets. Returns true if a socket was evicted.
+    /// Evicts a socket of the largest hub or principal, if the socket's principal has more than `count` sockets.
+    /// Returns true if a socket was evicted.
     pub fn evict_above(&self, count: usize) -> bool {
-        self.evict(|state| {
-            state
-                .largest_above(count)
-                .filter(|(slots, _)| *slots > count)
+        self.evict(|shares| {
+            let victim = shares.largest_above(count)?;
+            (victim.held > count).then_some(victim)
         })
     }
 
     /// Evicts the socket that `select` returns, if any, and returns true if there was one. The socket's
     /// session sees the eviction as a lost connection.
-    fn evict(&self, select: impl FnOnce(&State) -> Option<(usize, DefaultKey)>) -> bool {
+    fn evict(&self, select: impl FnOnce(&Shares) -> Option<Victim>) -> bool {
         let mut state = self.state.lock();
-        let Some((sockets, key)) = select(&state) else {
+        let Some(Victim { slot: key, held }) = select(&state.shares) else {
             return false;
         };
         state.charge(key, None);
@@ -344,7 +303,7 @@ impl SocketRegistry {
         self.counters.evictions.inc(Eviction::Socket);
         if self.eviction_throttle.should_log(std::time::Instant::now()) {
             tracing::warn!(
-                sockets,
+                sockets = held,
                 "evicting sockets of the user or address that has the most: the open file \
                  limit (ulimit -n) is reached"
             );
@@ -382,7 +341,7 @@ impl SocketSlot {
     /// Each eviction counts `hub_descriptors` as further slots of `owner`.
     ///
     /// Returns false if too few sockets can be evicted, or if this slot was evicted itself.
-    pub fn confirm(&mut self, owner: Account, hub_descriptors: usize) -> bool {
+    pub fn confirm(&self, owner: Account, hub_descriptors: usize) -> bool {
         let Some((used_slots, is_over_limit)) = self.charge(owner) else {
             return false;
         };
@@ -394,7 +353,7 @@ impl SocketSlot {
         for _ in 0..evictions_needed {
             if !self
                 .sockets
-                .evict(|state| state.victim_for(owner, hub_descriptors))
+                .evict(|shares| shares.victim_for(owner, hub_descriptors))
             {
                 return false;
             }
@@ -417,7 +376,7 @@ impl SocketSlot {
             .as_ref()
             .map_or(0, |budget| budget.resume_reserve);
         used_slots <= self.sockets.sockets_max().saturating_add(resume_reserve)
-            || self.sockets.evict(|state| state.victim_for(owner, 0))
+            || self.sockets.evict(|shares| shares.victim_for(owner, 0))
     }
 
     /// Charges this slot to `owner`. Returns the number of slots in use and [`Entry::is_over_limit`], or `None`
@@ -459,12 +418,13 @@ impl SocketSlot {
         sockets.on_eviction(key, spawn(self));
     }
 
-    /// Completes when the slot is evicted. It is for a client that waits before its socket starts.
-    pub async fn evicted(&self) {
+    /// Completes when the slot is evicted. It is for a client that waits before its socket starts. Only the future of
+    /// the latest call does.
+    pub fn evicted(&self) -> impl Future<Output = ()> + use<> {
         let token = CancellationToken::new();
         let cancelled = token.clone().cancelled_owned();
         self.sockets.on_eviction(self.key, move || token.cancel());
-        cancelled.await;
+        cancelled
     }
 }
 
@@ -547,7 +507,7 @@ mod tests {
         owner_of: impl Fn(usize) -> Account,
     ) -> Vec<SocketSlot> {
         let admit = |owner| {
-            let mut slot = sockets.reserve(owner)?;
+            let slot = sockets.reserve(owner)?;
             slot.confirm(owner, 0).then_some(slot)
         };
         (0..100).map(owner_of).map_while(admit).collect()
@@ -577,13 +537,31 @@ mod tests {
     }
 
     #[test]
-    fn an_address_in_many_hubs_gets_no_more_than_one_hub() {
+    fn a_principal_in_many_hubs_gets_no_more_than_one_hub() {
+        for name in [None, Some("inventor")] {
+            for hubs in [2, 5, 100] {
+                let sockets = SocketRegistry::new(Some(10));
+                let spread = |number: usize| owner(&format!("hub{}", number % hubs), name);
+                let invented = flood(&sockets, spread);
+                let users = flood(&sockets, |number| user(&number.to_string()));
+                assert_eq!((invented.len(), users.len()), (10, 5));
+
+                let retries = flood(&sockets, spread);
+                assert!(!users.iter().any(is_evicted), "{name:?} in {hubs} hubs");
+                drop((invented, users, retries));
+                assert!(sockets.state.lock().shares.is_empty());
+            }
+        }
+    }
+
+    #[test]
+    fn a_user_in_many_hubs_takes_no_socket_from_a_smaller_user_of_the_same_hub() {
         let sockets = SocketRegistry::new(Some(10));
-        let spread = |number: usize| owner(&format!("hub{number}"), None);
-        let anonymous = flood(&sockets, spread);
-        let users = flood(&sockets, |number| user(&number.to_string()));
-        assert_eq!((anonymous.len(), users.len()), (10, 5));
-        assert!(flood(&sockets, spread).is_empty());
+        let tabs = [(); 3].map(|()| admit(&sockets, "bob", 0).unwrap());
+        let invented = flood(&sockets, |n| owner(&format!("hub{n}"), Some("inventor")));
+        assert_eq!(invented.len(), 7);
+        assert!(admit(&sockets, "inventor", 0).is_none());
+        assert!(!tabs.iter().any(is_evicted));
     }
 
     fn admit(
@@ -591,7 +569,7 @@ mod tests {
         name: &str,
         hub_descriptors: usize,
     ) -> Option<SocketSlot> {
-        let mut slot = sockets.reserve(user(name))?;
+        let slot = sockets.reserve(user(name))?;
         slot.confirm(user(name), hub_descriptors).then_some(slot)
     }
 
@@ -612,14 +590,8 @@ mod tests {
             .collect();
         assert_eq!(singles.len(), 8, "everybody keeps one");
         drop((first, second, singles));
-        assert_eq!(
-            (
-                sockets.count(),
-                sockets.evicting_count(),
-                sockets.state.lock().by_principal.len()
-            ),
-            (0, 0, 0)
-        );
+        assert_eq!((sockets.count(), sockets.evicting_count()), (0, 0));
+        assert!(sockets.state.lock().shares.is_empty());
     }
 
     #[test]

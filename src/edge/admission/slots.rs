@@ -9,7 +9,7 @@ use slotmap::DefaultKey;
 /// Finds the oldest slot of the holder `H` that has the most in a scope `S`. Each slot has a unique sequence number,
 /// and a lower one is older. All operations take logarithmic time.
 pub(super) struct RankedSlots<S, H> {
-    slots: BTreeMap<(S, H, u64), DefaultKey>,
+    slots: BTreeMap<(H, S, u64), DefaultKey>,
     /// Each holder's number of slots. The key starts with the holder's oldest slot, which thereby decides a tie.
     /// Otherwise a flood from many holders with one slot each could evict every newcomer at once.
     ranking: Ranking<S, (Reverse<u64>, H)>,
@@ -24,18 +24,18 @@ impl<S, H> Default for RankedSlots<S, H> {
     }
 }
 
-impl<S: Ord + Copy, H: Ord + Copy> RankedSlots<S, H> {
+impl<S: Ord + Copy + Default, H: Ord + Copy> RankedSlots<S, H> {
     pub(super) fn insert(&mut self, scope: S, holder: H, sequence: u64, slot: DefaultKey) {
         let count = self.unrank(scope, holder);
-        self.slots.insert((scope, holder, sequence), slot);
+        self.slots.insert((holder, scope, sequence), slot);
         self.rank(scope, holder, count + 1);
     }
 
     /// Removes a slot. Does nothing if there is no such slot.
     pub(super) fn remove(&mut self, scope: S, holder: H, sequence: u64) {
-        if self.slots.contains_key(&(scope, holder, sequence)) {
+        if self.slots.contains_key(&(holder, scope, sequence)) {
             let count = self.unrank(scope, holder);
-            self.slots.remove(&(scope, holder, sequence));
+            self.slots.remove(&(holder, scope, sequence));
             self.rank(scope, holder, count - 1);
         }
     }
@@ -53,11 +53,23 @@ impl<S: Ord + Copy, H: Ord + Copy> RankedSlots<S, H> {
     /// Returns the largest holder's number of slots, and its oldest slot.
     pub(super) fn largest(&self, scope: S) -> Option<(usize, DefaultKey)> {
         let ((Reverse(oldest), holder), count) = self.ranking.largest(scope)?;
-        Some((count, *self.slots.get(&(scope, holder, oldest))?))
+        Some((count, *self.slots.get(&(holder, scope, oldest))?))
+    }
+
+    /// Returns a holder's oldest slot.
+    pub(super) fn oldest(&self, scope: S, holder: H) -> Option<DefaultKey> {
+        let (Reverse(oldest), _) = self.ranking_key(scope, holder)?;
+        self.slots.get(&(holder, scope, oldest)).copied()
+    }
+
+    /// Returns the least scope in which a holder has slots. `S::default()` must be the least of all scopes.
+    pub(super) fn first_scope(&self, holder: H) -> Option<S> {
+        let (&(found, scope, _), _) = self.slots.range((holder, S::default(), 0)..).next()?;
+        (found == holder).then_some(scope)
     }
 
     fn ranking_key(&self, scope: S, holder: H) -> Option<(Reverse<u64>, H)> {
-        let own_slots = (scope, holder, 0)..=(scope, holder, u64::MAX);
+        let own_slots = (holder, scope, 0)..=(holder, scope, u64::MAX);
         let (&(_, _, oldest), _) = self.slots.range(own_slots).next()?;
         Some((Reverse(oldest), holder))
     }

@@ -142,7 +142,8 @@ impl PendingSession {
     }
 
     /// Calls the `connect` handler, and applies the user, roles, groups, subprotocol and state that it
-    /// returns. Fails if the handler refuses the client, fails or is busy, or if the gateway stops.
+    /// returns. Fails if the handler refuses the client, fails or is busy, if the client is evicted, or if the
+    /// gateway stops.
     pub(super) async fn call_connect_handler(
         self,
         request: &request::Parts,
@@ -152,8 +153,9 @@ impl PendingSession {
         let call = shared.edge.engine.event_handlers().connect(event);
         let offer = offered_subprotocols(&request.headers);
         let shutdown_token = shared.shutdown_token.clone();
-        // When the client disconnects, the server drops this function's future, and `_cancel_on_drop` cancels
-        // `client_disconnected`.
+        let evicted = self.slot.evicted();
+        // When the client is evicted, or disconnects and the server drops this function's future, `_cancel_on_drop`
+        // cancels `client_disconnected`.
         let client_disconnected = CancellationToken::new();
         let _cancel_on_drop = client_disconnected.clone().drop_guard();
         // Use a separate task: if the client disconnects and the handler still accepts it, the handler must
@@ -169,9 +171,10 @@ impl PendingSession {
                 () = abandoned => Err(Refusal::Handler(ConnectError::Failed)),
             }
         });
-        handler_task
-            .await
-            .unwrap_or(Err(Refusal::Handler(ConnectError::Failed)))
+        tokio::select! {
+            result = handler_task => result.unwrap_or(Err(Refusal::Handler(ConnectError::Failed))),
+            () = evicted => Err(Refusal::SocketLimit),
+        }
     }
 
     /// Applies a `connect` handler's acceptance, and arms the `DisconnectGuard`. Fails if the handler chose a
@@ -328,7 +331,8 @@ impl PendingSession {
     }
 
     /// Charges the socket slot to the session's principal, and returns the hub, which is opened if necessary.
-    async fn open_hub(&mut self) -> Result<HubHandle, Refusal> {
+    /// Fails if that is refused, or like `wait_for`.
+    async fn open_hub(&self) -> Result<HubHandle, Refusal> {
         let hub = &self.params.hub;
         let owner = self.owner;
         let reserve_descriptors = |hub_descriptors| {
@@ -343,9 +347,8 @@ impl PendingSession {
             Ok(())
         };
         let engine = &self.shared.edge.engine;
-        engine
-            .open_hub_for(hub, owner.principal, reserve_descriptors)
-            .await
+        let opening = engine.open_hub_for(hub, owner.principal, reserve_descriptors);
+        self.wait_for(opening).await?
     }
 
     /// Returns the session's initial state. A reliable session gets a reconnection token. Fails if the session may

@@ -106,11 +106,6 @@ impl Principal {
     pub fn address_tag(self) -> Option<u32> {
         u32::try_from(self.0).ok()
     }
-
-    /// Returns true if the principal stands for clients without a user.
-    pub fn is_anonymous(self) -> bool {
-        self == Self::ANONYMOUS || self.address_tag().is_some()
-    }
 }
 
 /// Builds a connection id from the upper 96 bits of `random` and a tag that identifies the client's address.
@@ -148,9 +143,8 @@ mod tests {
         );
         assert_eq!(Principal::of(None, &first), Principal::address(7));
         let ada = UserId::new("ada");
-        assert!(
-            Principal::address(u32::MAX).is_anonymous() && !Principal::user(&ada).is_anonymous()
-        );
+        assert_eq!(Principal::address(u32::MAX).address_tag(), Some(u32::MAX));
+        assert_eq!(Principal::user(&ada).address_tag(), None);
         assert_eq!(
             Principal::of(Some(&ada), &first),
             Principal::of(Some(&ada), &other_address)
