@@ -1,4 +1,4 @@
-//! Runs a cluster under faults for about a minute, and validates the history with the checker. Use
+//! Runs a cluster under faults, and validates the history with the checker. `ONCEWIRE_FULL_SIZE=1` adds faults. Use
 //! `oncewire-soak --cluster` for longer runs.
 //!
 //! `tests/run` runs it alone, so that it does not share the machine with the servers of other Rust tests.
@@ -6,7 +6,7 @@
 use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Stats};
 use oncewire_soak::{FeatureLoad, GatewayCommand};
 
-use crate::support::BINARY;
+use crate::support::{BINARY, scaled_count};
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
@@ -27,16 +27,16 @@ async fn a_cluster_under_faults_loses_duplicates_and_reorders_nothing() {
     .unwrap();
     let faults = [
         Fault::LinkStalled,
-        Fault::NatsLeaderKilled,
-        Fault::LateAppends,
         Fault::LinkLossy,
         Fault::GatewayFrozen,
+        Fault::NatsLeaderKilled,
+        Fault::LateAppends,
         Fault::RollingRestart,
     ];
     let seed = std::env::var("ONCEWIRE_SEED").map_or(1, |seed| seed.parse().unwrap());
     let features = Some(features);
     let round = Round {
-        faults: &faults,
+        faults: scaled_count(&faults[3..], &faults),
         clients: 8,
         pause_ms_max: 500,
         has_official_clients: false,

@@ -6,6 +6,9 @@ larger messages and those of compression, which is not supported. The other rais
 larger messages. Any difference from the expected results fails, even an improvement. They are in the files next to
 this one, which `--update` rewrites.
 
+Section 9 of the suite measures speed, and takes most of its time. It runs only with ONCEWIRE_FULL_SIZE=1 or `--update`,
+except for a sample.
+
 The suite needs CPython 2.7. Without it, this script prints a notice and succeeds.
 """
 
@@ -42,6 +45,9 @@ LARGER_THAN_1_MIB = [
     "9.3.*",
     "9.4.*",
 ]
+
+# The cases of section 9 that always run: one large message, in fragments, in small TCP segments, and many small ones.
+SAMPLE_OF_SECTION_9 = ["9.1.1", "9.2.4", "9.4.9", "9.6.6", "9.7.1"]
 
 MIB = 1024 * 1024
 # The configuration of each run, its cases, and the exceptions among them.
@@ -211,9 +217,20 @@ def expectations(file: Path) -> dict[str, list[str]]:
     }
 
 
-def compare(file: Path, results: dict[str, dict]) -> list[str]:
+def slow_cases(file: Path) -> list[str]:
+    """The cases of a run that need ONCEWIRE_FULL_SIZE=1."""
+    return [
+        case
+        for case in expectations(file)
+        if case.startswith("9.") and case not in SAMPLE_OF_SECTION_9
+    ]
+
+
+def compare(file: Path, results: dict[str, dict], left_out: list[str]) -> list[str]:
     """Returns the differences, one per line."""
     expected = expectations(file)
+    for case in left_out:
+        del expected[case]
     differences = []
     for case in [*results, *(expected.keys() - results.keys())]:
         result = results.get(case)
@@ -255,17 +272,20 @@ def main() -> None:
         )
         return
     install(python)
+    is_full_size = arguments.update or "ONCEWIRE_FULL_SIZE" in os.environ
+    left_out, running = {}, {}
     with ThreadPoolExecutor() as pool:
-        running = {
-            name: pool.submit(measure, python, *settings)
-            for name, settings in RUNS.items()
-        }
+        for name, (toml, cases, exclude) in RUNS.items():
+            left_out[name] = [] if is_full_size else slow_cases(HERE / f"{name}.txt")
+            running[name] = pool.submit(
+                measure, python, toml, cases, exclude + left_out[name]
+            )
     failed = False
     for name, future in running.items():
         file, results = HERE / f"{name}.txt", future.result()
         if arguments.update:
             update(file, results)
-        differences = compare(file, results)
+        differences = compare(file, results, left_out[name])
         failed |= bool(differences)
         print(
             f"autobahn: {name}: {len(results)} cases, {len(differences)} not as expected"

@@ -10,7 +10,9 @@ use oncewire_soak::Request;
 use oncewire_soak::damage::{Campaign, CommandOutput, Frame, Injury, Outcome, Place, Site};
 use serde_json::{Value, json};
 
-use crate::support::{BINARY, Connector, HUB, RELIABLE, Token, patient, wait_until, with_timeout};
+use crate::support::{
+    BINARY, Connector, HUB, RELIABLE, Token, patient, scaled_count, wait_until, with_timeout,
+};
 
 /// The number of jobs in one transaction, and so in one batch.
 const BATCH_JOBS: u64 = 100;
@@ -394,7 +396,7 @@ async fn a_sample_of_the_damage_campaign_passes() {
     let campaign = Campaign {
         binary: BINARY.into(),
         words: Vec::new(),
-        one_in: NonZeroUsize::new(13).unwrap(),
+        one_in: NonZeroUsize::new(scaled_count(29, 13)).unwrap(),
         seed: 0,
     };
     let summary = campaign.run(|_| {}).await.unwrap();

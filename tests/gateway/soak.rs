@@ -8,7 +8,7 @@ use oncewire_soak::{
     FastLoad, FeatureLoad, Gateway, GatewayCommand, Round, SlowAckScenario, check_report, run,
 };
 
-use crate::support::{BINARY, patient};
+use crate::support::{BINARY, patient, scaled_count};
 
 fn in_memory() -> GatewayCommand {
     GatewayCommand {
@@ -142,7 +142,8 @@ async fn a_file_that_is_extended_or_replaced_by_an_older_copy_is_survived_or_rep
     let binary = PathBuf::from(BINARY);
     let mut cases = Vec::new();
     // These seeds cover a kill and a stop.
-    let summary = storage::run(&binary, Target::Disk, 25..75, |case| {
+    let seeds = scaled_count(44..56, 25..75);
+    let summary = storage::run(&binary, Target::Disk, seeds, |case| {
         cases.push(case.to_owned())
     })
     .await

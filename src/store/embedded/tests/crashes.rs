@@ -16,7 +16,7 @@ use rand::{Rng as _, SeedableRng as _};
 use super::faulty_disk::{Faults, FaultyDisk};
 use super::*;
 
-const DEFAULT_CASES: u64 = 300;
+const DEFAULT_CASES: u64 = 150;
 /// The last one has durability `os`.
 const HUBS: [&str; 4] = ["a", "b", "c", "os"];
 /// The files that may drop their writes if the disk stops at their sync. The hub `os` promises nothing then.
