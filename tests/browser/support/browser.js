@@ -28,8 +28,14 @@ const LATE_FRAME = /^WebSocket is already in CLOSING or CLOSED state/;
 /** In a cluster the page repeats a request until it reaches the gateway that has a socket. The others answer 404. */
 const OTHER_GATEWAY = /^Failed to load resource: .* status of 404/;
 
+/** The browser that `tests/run --all` installs. */
+const HEADLESS_SHELL = "/usr/lib/chromium/chromium-headless-shell";
+
 export function chromiumPath() {
-  const found = process.env.ONCEWIRE_CHROMIUM ?? "/usr/bin/chromium";
+  const installed = existsSync(HEADLESS_SHELL)
+    ? HEADLESS_SHELL
+    : "/usr/bin/chromium";
+  const found = process.env.ONCEWIRE_CHROMIUM ?? installed;
   assert.ok(
     existsSync(found),
     `${found} is not there: install Chromium, or name it in ONCEWIRE_CHROMIUM`,
