@@ -518,8 +518,8 @@ config_tables! {
         idempotency: Idempotency = Idempotency::Sends;
 
         /// Time after a resume, in seconds, during which the gateway recognizes a request that an SDK sends
-        /// again under a new ack id, and does not execute it twice. Off if 0. The official SDKs need 10. This
-        /// is a hub rule.
+        /// again under a new ack id, and does not execute it twice. Off if 0. The synchronous Python SDK needs
+        /// 60, and the other official SDKs 10. This is a hub rule.
         ///
         /// Cost: up to one WebSocket ping a second for each socket that publishes.
         ///

@@ -8,7 +8,7 @@ use sha2::{Digest, Sha256};
 use super::Config;
 
 /// The `retry_guard_seconds` that `--retry-guard` sets. The official SDKs finish their retries within this
-/// time.
+/// time, unless the synchronous Python SDK waits out its ack timeout.
 pub const RETRY_GUARD_FLAG_SECONDS: u32 = 10;
 
 /// The main hub of the demo page. The page's chat runs in it.
