@@ -1,11 +1,16 @@
 """Fixtures: gateways, proxies and clients that end with their test."""
 
 import asyncio
+import sys
 
 import pytest
 from support.clients import CLIENTS, client_url
 from support.gateway import Gateway
 from support.proxy import ProxyProcess
+
+# The synchronous client can hang if its threads take turns at a bad moment; `support/publisher.py` has the details.
+# With this interval, in seconds, they take turns only when one of them waits.
+sys.setswitchinterval(5)
 
 
 @pytest.fixture

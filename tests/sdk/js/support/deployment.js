@@ -56,14 +56,12 @@ export class Deployment {
 
   /**
    * Opens an endpoint for one client. Each connection goes through `route.proxy` to the next running gateway, which is
-   * then `route.gateway`. All that the client receives, the end of a socket too, is late by `delayMs`.
+   * then `route.gateway`.
    */
-  async route({ delayMs = 0 } = {}) {
+  async route() {
     const route = new Route(await this.proxies.open(this.gateways[0]));
     let turn = this.routeCount++;
     const sockets = new Set();
-    const later = (action) =>
-      delayMs > 0 ? setTimeout(action, delayMs) : action();
     const server = net.createServer(
       { noDelay: true, allowHalfOpen: true },
       async (client) => {
@@ -83,10 +81,8 @@ export class Deployment {
           noDelay: true,
         });
         client.on("close", () => upstream.destroy()).pipe(upstream);
-        upstream.on("data", (data) => later(() => client.write(data)));
-        upstream
-          .on("error", () => {})
-          .on("close", () => later(() => client.resume().end()));
+        upstream.on("data", (data) => client.write(data));
+        upstream.on("error", () => {}).on("close", () => client.resume().end());
       },
     );
     await once(server.listen(0, "127.0.0.1"), "listening");

@@ -1,6 +1,7 @@
 /**
  * The official clients with their default settings publish while sockets are cut and gateways are killed. With the retry
  * guard, each message arrives once. The same clients in a hub without it are the control: they must cause duplicates.
+ * `publisher.py` removes the races between the threads of the synchronous Python client.
  */
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
@@ -23,12 +24,6 @@ const { ROUNDS, PER_ROUND, CUT_BYTES_MAX } = IS_FULL_SIZE
   : { ROUNDS: 2, PER_ROUND: 60, CUT_BYTES_MAX: 10_000 };
 const LANES = 10;
 const ROUND_MS_MAX = 240_000;
-
-/**
- * The synchronous Python client misses an ack that comes before it has begun to wait, and may then repeat a publish
- * 30 s later, which no guard can recognise. The small size leaves more time, because it shares the machine with other tests.
- */
-const SYNC_DELAY_MS = IS_FULL_SIZE ? 5 : 30;
 
 function javascript(version) {
   const start = async (t, route, hub, group) => {
@@ -55,7 +50,7 @@ function javascript(version) {
   return { name: `JavaScript ${version}`, lanes: LANES, start };
 }
 
-function pythonClient(kind, lanes, delayMs) {
+function pythonClient(kind, lanes) {
   const start = async (t, route, hub, group) => {
     const [lines, errors] = [[], []];
     const args = [
@@ -92,15 +87,13 @@ function pythonClient(kind, lanes, delayMs) {
       },
     };
   };
-  return { name: `Python ${kind}`, lanes, delayMs, start };
+  return { name: `Python ${kind}`, lanes, start };
 }
 
 async function publishUnderFaults(t, gatewayCount, kinds, { kills }) {
-  const toml = '[hubs."plain"]\nretry_guard_seconds = 0';
-  const deployment = await Deployment.start(t, gatewayCount, {
-    toml,
-    args: ["--retry-guard"],
-  });
+  // The period that the guide advises for the synchronous Python client.
+  const toml = '[hubs."guarded"]\nretry_guard_seconds = 60';
+  const deployment = await Deployment.start(t, gatewayCount, { toml });
   const token = (hub) => ({
     hub,
     groups: [...kinds.map(({ name }) => name), "end"],
@@ -113,10 +106,8 @@ async function publishUnderFaults(t, gatewayCount, kinds, { kills }) {
   const runs = await Promise.all(
     Object.keys(subscribers).flatMap((hub) =>
       kinds.map(async (kind, index) => {
-        const route = await deployment.route(kind);
+        const route = await deployment.route();
         const publisher = await kind.start(t, route, hub, kind.name);
-        // The first ack is certainly lost, so the control does not depend on the seed.
-        await route.proxy.faultAfter(DOWN, 1, "cut_fin");
         await route.cutAtRandom(index, CUT_BYTES_MAX);
         const numbers = [];
         subscribers[hub].sdk.on(
@@ -129,24 +120,29 @@ async function publishUnderFaults(t, gatewayCount, kinds, { kills }) {
     ),
   );
 
+  // The first ack is lost, so the control does not depend on the seed. If it were set earlier, the fault could hit a keep-alive.
+  for (const { route } of runs)
+    await route.proxy.faultAfter(DOWN, 1, "cut_fin");
+
   for (let round = 0; round < ROUNDS; round++) {
     const first = round * PER_ROUND;
-    const published = Promise.all(
-      runs.map(({ publisher }) => publisher.publish(first, first + PER_ROUND)),
-    );
-    const crash = async ({ route, numbers }) => {
+    const publish = ({ name, hub, publisher }) =>
+      within(
+        `round ${round} of ${name} in ${hub}`,
+        publisher.publish(first, first + PER_ROUND),
+        ROUND_MS_MAX,
+      );
+    const crash = async ({ name, route, numbers }) => {
       await until(
-        "the middle of a round",
+        `the middle of round ${round} of ${name}, at the subscriber`,
         () => numbers.at(-1) >= first + PER_ROUND / 3,
         ROUND_MS_MAX,
       );
       await deployment.crash(route.gateway);
     };
-    await within(
-      `round ${round}`,
-      Promise.all([published, kills && crash(runs[round % kinds.length])]),
-      ROUND_MS_MAX,
-    );
+    const tasks = runs.map(publish);
+    if (kills) tasks.push(crash(runs[round % kinds.length]));
+    await Promise.all(tasks);
   }
 
   const total = ROUNDS * PER_ROUND;
@@ -219,7 +215,7 @@ describe("the retry guard", { concurrency: IS_FULL_SIZE ? 2 : 4 }, () => {
   for (const [where, gatewayCount] of Object.entries(DEPLOYMENTS)) {
     test(`JavaScript and synchronous Python under cuts and kills, ${where}`, (t) => {
       const kinds = [
-        pythonClient("sync", 1, SYNC_DELAY_MS),
+        pythonClient("sync", 1),
         ...Object.keys(VERSIONS).map(javascript),
       ];
       return publishUnderFaults(t, gatewayCount, kinds, { kills: true });

@@ -1,5 +1,7 @@
 """An official client with its default settings that publishes numbers, for `tests/sdk/js/test/retry_guard.test.js`.
 
+The synchronous client is patched: see `remove_races`.
+
 Arguments: `sync` or `async`, the client URL, a group, and the number of concurrent calls. Each input line `START END`
 publishes that range. It prints `connected` for each new session, `gave up` when a call has failed and is repeated, and
 `done` after each range.
@@ -8,9 +10,41 @@ publishes that range. It prints `connected` for each new session, `gave up` when
 import asyncio
 import os
 import sys
+import threading
+import types
 
 from azure.messaging.webpubsubclient import WebPubSubClient as SyncClient
+from azure.messaging.webpubsubclient import _client
 from azure.messaging.webpubsubclient.aio import WebPubSubClient as AsyncClient
+from azure.messaging.webpubsubclient.models import _models
+
+
+class Signal(threading.Event):
+    """Has the methods of a `threading.Condition`, but takes no lock and remembers a notification."""
+
+    notify = threading.Event.set
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        pass
+
+
+def remove_races():
+    """Removes three races between the threads of the synchronous client 1.1.0. Its frames and retries stay the same.
+
+    - It misses an ack that comes before it waits, and may then repeat a publish that the guard has forgotten.
+    - A socket that drops just after an ack can deadlock it. `AckMap.clear` locks the map and then the ack's condition,
+      and the sender locks them the other way round.
+    - It stops reconnecting if it learns of a failed attempt before that attempt's thread has ended.
+    """
+    # Threads then take turns only when one of them waits.
+    sys.setswitchinterval(5)
+    replacement = types.SimpleNamespace(**vars(threading))
+    replacement.Condition = Signal
+    _client.threading = replacement
+    _models.threading = replacement
 
 
 def say(line):
@@ -27,6 +61,7 @@ async def main():
         say("connected")
 
     if kind == "sync":
+        remove_races()
         client = SyncClient(url)
         client.subscribe("connected", lambda _: say("connected"))
         call = asyncio.to_thread
