@@ -25,18 +25,17 @@ async fn a_cluster_under_faults_loses_duplicates_and_reorders_nothing() {
     })
     .await
     .unwrap();
-    let faults = [
-        Fault::LinkStalled,
-        Fault::LinkLossy,
-        Fault::GatewayFrozen,
+    let sample = [
         Fault::NatsLeaderKilled,
         Fault::LateAppends,
         Fault::RollingRestart,
     ];
+    let others = [Fault::LinkStalled, Fault::LinkLossy, Fault::GatewayFrozen];
+    let all = [others, sample].concat();
     let seed = std::env::var("ONCEWIRE_SEED").map_or(1, |seed| seed.parse().unwrap());
     let features = Some(features);
     let round = Round {
-        faults: scaled_count(&faults[3..], &faults),
+        faults: scaled_count(&sample[..], &all),
         clients: 8,
         pause_ms_max: 500,
         has_official_clients: false,
