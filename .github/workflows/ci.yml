@@ -39,7 +39,7 @@ jobs:
       - name: Install the other tools
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          rustup component add clippy rustfmt
+          rustup component add rustfmt
           apt-get update
           apt-get install --yes --no-install-recommends maven openjdk-17-jdk-headless
           micromamba create --yes --prefix /opt/python2 --channel conda-forge python=2.7 pip
