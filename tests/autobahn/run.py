@@ -97,8 +97,14 @@ def install(python: str) -> None:
         "--no-warn-script-location",
     ]
     command += ["--no-deps", "--target", str(SUITE), "--requirement", str(REQUIREMENTS)]
-    # Silences deprecation warnings about Python 2.7.
-    subprocess.run(command, check=True, env={**os.environ, "PYTHONWARNINGS": "ignore"})
+    environment = {
+        **os.environ,
+        # Optimising the one C extension would take longer than all the cases.
+        "CFLAGS": "-O0 -g0",
+        # Silences deprecation warnings about Python 2.7.
+        "PYTHONWARNINGS": "ignore",
+    }
+    subprocess.run(command, check=True, env=environment)
     shutil.copyfile(REQUIREMENTS, stamp)
 
 

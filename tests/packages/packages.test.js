@@ -176,7 +176,7 @@ describe("the packages", { concurrency: true }, () => {
         GUIDE.block("python", "oncewire_settings"),
       );
       await run(
-        `.venv/bin/pip install --no-compile --requirement "${here("requirements.txt")}"`,
+        `.venv/bin/pip install --requirement "${here("requirements.txt")}"`,
       );
       await run(".venv/bin/pytest --numprocesses 2 --ignore test_chat.py");
     });

@@ -21,6 +21,12 @@ const [, minor = 0] =
   ) ?? [];
 const skip = Number(minor) < 23 && "there is no Go 1.23 or later";
 
+/** On a fresh machine, Go also compiles its standard library. Without optimisation, that takes a third less time. */
+const QUICK_BUILD = {
+  CGO_ENABLED: "0",
+  GOFLAGS: "'-gcflags=all=-N -l -dwarf=false'",
+};
+
 test(
   "the Go subscriber prints each message once, a large one too, also when the gateway is killed",
   { skip },
@@ -29,7 +35,7 @@ test(
     const reader = await Reader.start(t);
     await reader.paste("main.go", guide.block("go"));
     await reader
-      .run(guide.block("sh", "go build"), { env: { CGO_ENABLED: "0" } })
+      .run(guide.block("sh", "go build"), { env: QUICK_BUILD })
       .done(BUILD_PATIENCE_MS);
     const gateway = await dev(reader);
     const subscriber = reader.run(guide.block("sh", "./hello"));
