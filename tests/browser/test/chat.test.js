@@ -166,9 +166,16 @@ test("a streamed answer survives a cut socket, a reload and a killed gateway", a
   await words(other, 51);
   assert.ok(await other.isEnabled("#chat-ask"));
 
+  // The page is offline so briefly that polling for it could miss it.
+  await ada.locator(".room-state").evaluate((state) => {
+    const observer = new MutationObserver(() => {
+      if (state.dataset.open === "false") state.dataset.wasOffline = "";
+    });
+    observer.observe(state, { attributeFilter: ["data-open"] });
+  });
   await ada.click("#chat-kill");
   await advance(2);
-  await ada.waitForSelector('.room-state[data-open="false"]');
+  await ada.waitForSelector(".room-state[data-was-offline]");
   await advance(60);
   for (const page of [ada, other]) await assertWholeAnswer(page);
   await ada.waitForSelector("#chat-ask:enabled");
