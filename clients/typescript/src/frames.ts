@@ -130,6 +130,7 @@ export interface MessageFrame extends Content {
     subscription: string;
     attempt: number;
     waitSeconds: number;
+    position?: string;
   };
 }
 

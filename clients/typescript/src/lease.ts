@@ -76,6 +76,12 @@ export interface Job<Json = any> extends Envelope<Json> {
    */
   readonly key: string;
   /**
+   * The message's place in the hub's log, as `EPOCH.REVISION.PART`. A rewind
+   * from it gives the group's later messages. Absent if the job was replayed, or
+   * is from an earlier epoch.
+   */
+  readonly position?: string;
+  /**
    * Aborted when the lease is known to have ended, or the grace time of a worker
    * that stops is over.
    */
@@ -156,6 +162,7 @@ export class Lease {
       attempt: delivery.attempt,
       // The last segment of a delivery id names the lease.
       key: delivery.id.slice(0, delivery.id.lastIndexOf(".")),
+      position: delivery.position,
       signal: this.#abort.signal,
       complete: () => settle("complete"),
       abandon: (options) => settle("abandon", options),

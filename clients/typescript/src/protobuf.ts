@@ -96,6 +96,7 @@ const DELIVERY: Schema = {
   2: subscription,
   3: integer("attempt"),
   4: integer("waitSeconds"),
+  5: string("position"),
 };
 
 const UPSTREAM: Schema = {
