@@ -565,6 +565,7 @@ fn downstream() -> impl Strategy<Value = Downstream> {
                 user_id,
                 reconnection_token: token.map(ReconnectionToken),
                 position: None,
+                message_bytes_max: None,
             }
         }),
         any::<String>().prop_map(|message| Downstream::Disconnected { message }),

@@ -183,6 +183,7 @@ pub fn attach_first(
         user_id,
         reconnection_token: token,
         position,
+        message_bytes_max: None,
     });
     let id = EventId::FromCounter(session.events.next_number());
     let connected = ConnectedEvent {

@@ -301,7 +301,8 @@ impl Client {
                 | Downstream::Unsubscribed { .. }
                 | Downstream::Renewed { .. }),
             ) => self.outputs.push_back(Output::Response(response)),
-            ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
+            ServerMessage::Control(Downstream::Pong | Downstream::Ended(_))
+            | ServerMessage::Unknown => {}
         }
         self.on_traffic(now, socket);
         if confirms_resume

@@ -57,6 +57,10 @@ pub const REASON_BYTES_MAX: usize = 1024;
 pub const WORKER_NAME_BYTES_MAX: usize = 128;
 /// The number of leases that a worker may hold at once if its `subscribe` request does not say.
 pub const CREDIT_DEFAULT: u32 = 1;
+/// The maximum number of ranges of ack ids in a tombstone.
+pub const TOMBSTONE_RANGES_MAX: usize = 16;
+/// A tombstone covers only ack ids below this one.
+pub const TOMBSTONE_ACK_ID_END: u64 = 1 << 52;
 /// The default for the configurable maximum size of a client's message, in bytes, over all its frames.
 pub const WEBSOCKET_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// The maximum nesting depth of a JSON message, including the message object itself. The gateway could handle

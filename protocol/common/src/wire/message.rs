@@ -4,7 +4,7 @@ use minicbor::{Decode, Encode};
 
 use super::{
     AckError, ConnectionId, Delivery, ErrorName, EventName, GroupName, Metadata, Payload,
-    PayloadKind, Settle, StreamAction, StreamId, StreamPart, UserId,
+    PayloadKind, Settle, StreamAction, StreamId, StreamPart, Tombstone, UserId,
 };
 use crate::cbor;
 
@@ -242,7 +242,13 @@ pub enum Downstream {
         reconnection_token: Option<ReconnectionToken>,
         /// Set if a group that the session starts in has history, or if the client's URL asked for a rewind.
         position: Option<Box<PositionFields>>,
+        /// The largest message that the gateway accepts from the client, in bytes. Set in a session's first
+        /// `connected` if the client's URL asked for it. An Oncewire extension.
+        message_bytes_max: Option<u32>,
     },
+    /// Answers the resume of a session that has ended and left a tombstone. The gateway then closes the socket
+    /// with 1008. An Oncewire extension.
+    Ended(Tombstone),
     /// Announces that the gateway is about to close the connection.
     Disconnected {
         /// A human-readable reason.

@@ -24,6 +24,7 @@ mod subprotocol;
 mod subscription;
 #[cfg(test)]
 mod tests;
+mod tombstone;
 
 pub use close::{Close, CloseCode};
 pub use codec::{
@@ -48,3 +49,4 @@ pub use shared_body::{SharedBody, UnwrittenBytes};
 pub use stream::{StreamAction, StreamError, StreamLease, StreamOptions, StreamPart};
 pub use subprotocol::{Encoding, Subprotocol, negotiate};
 pub use subscription::{Delivery, Outcome, Settle};
+pub use tombstone::Tombstone;

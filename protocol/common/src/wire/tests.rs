@@ -182,6 +182,7 @@ fn connected_names_the_groups_with_history() {
             None,
             groups.into(),
         ),
+        message_bytes_max: None,
     };
     let cases: [(_, _, &[u8]); 2] = [
         (

@@ -218,6 +218,7 @@ impl Reply {
             Downstream::Disconnected { message } => message.len(),
             // The names are shared with the session's memberships.
             Downstream::Renewed { groups } => size_of_val(groups.as_slice()),
+            Downstream::Ended(tombstone) => size_of_val(tombstone.executed.as_slice()),
             Downstream::Connected { .. } | Downstream::Pong => 0,
         };
         size_of::<Self>() + text_bytes

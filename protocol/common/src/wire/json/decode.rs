@@ -17,8 +17,8 @@ use crate::wire::{
     AckError, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName, GroupName,
     InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
     PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction,
-    StreamError, StreamId, StreamLease, StreamOptions, StreamPart, TransactionMessage, Upstream,
-    UserId,
+    StreamError, StreamId, StreamLease, StreamOptions, StreamPart, Tombstone, TransactionMessage,
+    Upstream, UserId,
 };
 
 /// Decodes a message from a client.
@@ -478,7 +478,9 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
                 .string(Property::ReconnectionToken)?
                 .map(|token| ReconnectionToken(token.into_owned())),
             position: position(object)?,
+            message_bytes_max: object.saturating_u32(Property::MessageBytesMax)?,
         },
+        "ended" => Downstream::Ended(tombstone(object)?),
         "disconnected" => Downstream::Disconnected {
             message: object
                 .string(Property::Message)?
@@ -495,6 +497,15 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
         _ => return Ok(ServerMessage::Unknown),
     };
     Ok(ServerMessage::Control(message))
+}
+
+fn tombstone(object: &Object<'_>) -> Result<Tombstone, DecodeError> {
+    let known_from = object.required_integer(Property::KnownFrom)?;
+    let invalid = || Property::Executed.invalid();
+    let text = object.text(Property::Executed).ok_or_else(invalid)?;
+    let pairs: Vec<[u64; 2]> = serde_json::from_str(text).map_err(|_| invalid())?;
+    let executed = pairs.into_iter().map(|[first, last]| first..=last);
+    Tombstone::decode(known_from, executed.collect()).ok_or_else(invalid)
 }
 
 fn position(object: &Object<'_>) -> Result<Option<Box<PositionFields>>, DecodeError> {

@@ -129,6 +129,7 @@ impl Properties for Downstream {
                 user_id,
                 reconnection_token,
                 position,
+                message_bytes_max,
             } => {
                 object.serialize_entry("type", "system")?;
                 object.serialize_entry("event", "connected")?;
@@ -137,7 +138,16 @@ impl Properties for Downstream {
                 if let Some(token) = reconnection_token {
                     object.serialize_entry("reconnectionToken", &token.0)?;
                 }
+                optional(object, "messageBytesMax", *message_bytes_max)?;
                 position_fields(object, position.as_deref())
+            }
+            Self::Ended(tombstone) => {
+                object.serialize_entry("type", "system")?;
+                object.serialize_entry("event", "ended")?;
+                object.serialize_entry("knownFrom", &tombstone.known_from)?;
+                let ranges = tombstone.executed.iter();
+                let pairs = Vec::from_iter(ranges.map(|range| [range.start(), range.end()]));
+                object.serialize_entry("executed", &pairs)
             }
             Self::Disconnected { message } => {
                 object.serialize_entry("type", "system")?;

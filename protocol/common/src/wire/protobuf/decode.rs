@@ -18,8 +18,8 @@ use crate::wire::{
     AckError, AckId, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName,
     GroupName, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
     PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction,
-    StreamError, StreamId, StreamLease, StreamOptions, StreamPart, TransactionMessage, Upstream,
-    UserId, json,
+    StreamError, StreamId, StreamLease, StreamOptions, StreamPart, Tombstone, TransactionMessage,
+    Upstream, UserId, json,
 };
 
 /// The field number of `transaction` in `UpstreamMessage`.
@@ -295,8 +295,12 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                     None,
                     history_groups,
                 ),
+                message_bytes_max: connected.message_bytes_max,
             }
         }
+        Some(DownstreamKind::System(schema::SystemMessage {
+            message: Some(System::Ended(ended)),
+        })) => Downstream::Ended(tombstone(&ended)?),
         Some(DownstreamKind::System(schema::SystemMessage {
             message: Some(System::Disconnected(disconnected)),
         })) => Downstream::Disconnected {
@@ -362,6 +366,11 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
         _ => return Ok(ServerMessage::Unknown),
     };
     Ok(ServerMessage::Control(control))
+}
+
+fn tombstone(ended: &system_message::Ended) -> Result<Tombstone, DecodeError> {
+    let executed = ended.executed.iter().map(|range| range.first..=range.last);
+    Tombstone::decode(ended.known_from, executed.collect()).ok_or(DecodeError::Property("executed"))
 }
 
 /// Decodes a publish, or the start of a stream if the request has a `stream` field.
@@ -432,6 +441,7 @@ fn delivery(
         subscription,
         attempt,
         wait_seconds,
+        position: _,
     }: schema::Delivery,
 ) -> Delivery {
     Delivery {

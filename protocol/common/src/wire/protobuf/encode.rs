@@ -12,7 +12,8 @@ use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
     AckError, AckId, ConnectionId, Delivery, Downstream, EventName, Message, Metadata, Outcome,
     Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, SequenceId, Settle,
-    SharedBody, StreamAction, StreamId, StreamPart, TransactionMessage, Upstream, UserId,
+    SharedBody, StreamAction, StreamId, StreamPart, Tombstone, TransactionMessage, Upstream,
+    UserId,
 };
 
 /// Encodes the part of a published message that all receivers share, without a sequence id. The protobuf
@@ -45,17 +46,22 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             user_id,
             reconnection_token,
             position,
+            message_bytes_max,
         } => {
             let connected = connected(
                 connection_id,
                 user_id.as_ref(),
                 reconnection_token.as_ref(),
                 position.as_deref(),
+                *message_bytes_max,
             );
             DownstreamKind::System(schema::SystemMessage {
                 message: Some(System::Connected(connected)),
             })
         }
+        Downstream::Ended(tombstone) => DownstreamKind::System(schema::SystemMessage {
+            message: Some(System::Ended(ended(tombstone))),
+        }),
         Downstream::Disconnected { message } => DownstreamKind::System(schema::SystemMessage {
             message: Some(System::Disconnected(schema::system_message::Disconnected {
                 reason: message.clone(),
@@ -136,6 +142,7 @@ fn connected(
     user_id: Option<&UserId>,
     token: Option<&ReconnectionToken>,
     fields: Option<&PositionFields>,
+    message_bytes_max: Option<u32>,
 ) -> system_message::Connected {
     let groups = fields.iter().flat_map(|fields| &fields.history_groups);
     let (position, rewound, complete) = position_fields(fields);
@@ -147,6 +154,19 @@ fn connected(
         rewound,
         complete,
         history_groups: groups.map(|group| group.as_str().to_owned()).collect(),
+        message_bytes_max,
+    }
+}
+
+fn ended(tombstone: &Tombstone) -> system_message::Ended {
+    let ranges = tombstone.executed.iter();
+    let executed = ranges.map(|range| system_message::Range {
+        first: *range.start(),
+        last: *range.end(),
+    });
+    system_message::Ended {
+        known_from: tombstone.known_from,
+        executed: executed.collect(),
     }
 }
 
@@ -399,6 +419,7 @@ fn delivery(delivery: &Delivery) -> schema::Delivery {
         subscription,
         attempt,
         wait_seconds,
+        position: None,
     }
 }
 

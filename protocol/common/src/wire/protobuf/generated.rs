@@ -419,10 +419,13 @@ pub struct Delivery {
     pub attempt: u32,
     #[prost(uint32, tag = "4")]
     pub wait_seconds: u32,
+    /// The message's place in its group's history, as EPOCH.REVISION.PART.
+    #[prost(string, optional, tag = "5")]
+    pub position: ::core::option::Option<::prost::alloc::string::String>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SystemMessage {
-    #[prost(oneof = "system_message::Message", tags = "1, 2, 1001, 1002")]
+    #[prost(oneof = "system_message::Message", tags = "1, 2, 1001, 1002, 1003")]
     pub message: ::core::option::Option<system_message::Message>,
 }
 /// Nested message and enum types in `SystemMessage`.
@@ -445,6 +448,9 @@ pub mod system_message {
         /// The groups that `complete` speaks for. Set only if the URL asked for a rewind.
         #[prost(string, repeated, tag = "1005")]
         pub history_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The largest message that the gateway accepts, in bytes. Set only if the URL asked for limits.
+        #[prost(uint32, optional, tag = "1006")]
+        pub message_bytes_max: ::core::option::Option<u32>,
     }
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Disconnected {
@@ -466,7 +472,25 @@ pub mod system_message {
         #[prost(string, repeated, tag = "1")]
         pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    /// Answers the resume of a session that has ended. From `known_from` on, an ack id below 2^52 was executed
+    /// if and only if it is listed.
+    #[derive(Clone, PartialEq, ::prost::Message)]
+    pub struct Ended {
+        #[prost(uint64, tag = "1")]
+        pub known_from: u64,
+        /// Ascending.
+        #[prost(message, repeated, tag = "2")]
+        pub executed: ::prost::alloc::vec::Vec<Range>,
+    }
+    /// The ack ids from `first` to `last`, inclusive.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Range {
+        #[prost(uint64, tag = "1")]
+        pub first: u64,
+        #[prost(uint64, tag = "2")]
+        pub last: u64,
+    }
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Message {
         #[prost(message, tag = "1")]
         Connected(Connected),
@@ -478,6 +502,9 @@ pub mod system_message {
         /// An Oncewire extension.
         #[prost(message, tag = "1002")]
         Renewed(Renewed),
+        /// An Oncewire extension.
+        #[prost(message, tag = "1003")]
+        Ended(Ended),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

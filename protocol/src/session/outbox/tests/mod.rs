@@ -751,5 +751,6 @@ fn connected() -> Downstream {
         user_id: None,
         reconnection_token: None,
         position: None,
+        message_bytes_max: None,
     }
 }

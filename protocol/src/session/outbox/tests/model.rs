@@ -149,6 +149,7 @@ impl World {
             user_id: None,
             reconnection_token: None,
             position: None,
+            message_bytes_max: None,
         };
         let _ = world.outbox.reply(connected);
         world.queue.push_back(Item::Connected);
