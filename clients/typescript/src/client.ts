@@ -31,6 +31,7 @@ import type {
   Downstream,
   Metadata,
   Response,
+  Tombstone,
   Upstream,
 } from "./frames.js";
 import { type Group, openGroup } from "./group.js";
@@ -66,6 +67,7 @@ import {
   type Subscription,
   Subscriptions,
 } from "./subscriptions.js";
+import { Tombstones } from "./tombstones.js";
 import { commit, newDraft } from "./transaction.js";
 import {
   contentOf,
@@ -96,6 +98,7 @@ export class OncewireClient {
   readonly #renewal: Renewal;
   readonly #urls: Urls;
   readonly #requests: Requests;
+  readonly #tombstones: Tombstones;
   readonly #inbox: Inbox;
   readonly #groups: Groups;
   readonly #joinRetries: JoinRetries;
@@ -157,6 +160,7 @@ export class OncewireClient {
         messageBytes: settings.messageBytesMax,
       },
     );
+    this.#tombstones = new Tombstones(this.#session, this.#requests);
     this.#inbox = new Inbox(journal, {
       acknowledge: (sequenceId) => this.#acknowledge(sequenceId),
       onBacklog: (backlog) => this.#events.emit("backlog", backlog),
@@ -206,7 +210,7 @@ export class OncewireClient {
 
   /** The number of requests that are stored or sent, and have no outcome. */
   get outstanding(): number {
-    return this.#requests.count;
+    return this.#requests.outstanding.length;
   }
 
   /**
@@ -726,6 +730,7 @@ export class OncewireClient {
       this.#streams.closeAll(error);
     }
     this.#session.begin(frame, url);
+    this.#requests.onSession();
     this.#inbox.onSession(connectionId);
     // After `start`, the application joins its groups itself.
     if (!this.#hasStarted) this.#groups.clear();
@@ -761,6 +766,7 @@ export class OncewireClient {
     this.#isAttached = true;
     this.#hasStarted = true;
     this.#started.resolve(event.resumed);
+    this.#tombstones.onAttached();
     this.#subscriptions.attach();
     this.#reporter.onConnected(event);
     this.#groups.onAttached(this.#hasLostOrphans && event.resumed);
@@ -775,13 +781,15 @@ export class OncewireClient {
     this.#socketCount++;
     this.#isAttached = false;
     this.#router.detach();
-    this.#requests.detach();
+    this.#requests.detach(end.code);
     this.#subscriptions.detach();
     this.#renewal.onEnd(end);
     this.#reporter.onEnd(end);
     if (this.#stopped) return;
     const { code, reason, status } = end;
-    if (code === CLOSE_SESSION_ENDED) this.#onSessionLost(reason);
+    if (code === CLOSE_SESSION_ENDED && !this.#tombstones.mustAsk(end)) {
+      this.#onSessionLost(reason, end.tombstone);
+    }
     if (isRefusal(status) && this.#urls.isRefusalFinal) {
       this.#onRefused(new HandshakeError(status, reason));
     } else {
@@ -815,11 +823,12 @@ export class OncewireClient {
     this.#onSessionLost(reason);
   }
 
-  #onSessionLost(reason: string): void {
+  #onSessionLost(reason: string, tombstone?: Tombstone): void {
     const { connectionId } = this;
     if (connectionId === undefined) return;
     this.#session.forget();
     this.#renewal.onSessionLost();
+    if (tombstone) this.#tombstones.apply(tombstone);
     const unknown = this.#requests
       .onSessionLost()
       .map(({ frame }) => this.#translator.toRequestInfo(frame));

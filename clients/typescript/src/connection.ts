@@ -10,6 +10,7 @@ import {
   type Downstream,
   type Encoded,
   jsonCodec,
+  type Tombstone,
   type Upstream,
 } from "./frames.js";
 import { protobufCodec } from "./protobuf.js";
@@ -64,6 +65,10 @@ export interface SocketEnd {
   status?: number;
   /** True if the second socket of a swap takes this one's place. */
   hasSuccessor?: boolean;
+  /** True if the socket had the session, unlike that of a refused resume. */
+  hadSession?: boolean;
+  /** From the gateway's `ended` message, if there was one. */
+  tombstone?: Tombstone;
 }
 
 export interface ConnectionOwner {
@@ -96,6 +101,7 @@ interface Attempt extends Pick<Target, "codec" | "isResume"> {
   isConfirmed: boolean;
   /** The reason in the gateway's `disconnected` message. */
   farewell?: string;
+  tombstone?: Tombstone;
   ticks: number;
   silentTicks: number;
   /** The silent ticks at which a ping was sent, until a byte arrives. */
@@ -280,7 +286,9 @@ export class Connection {
       return this.#drop(attempt, "the gateway sent a malformed frame");
     }
     if (frame.type === "system" && frame.event === "disconnected") {
-      attempt.farewell = frame.message;
+      attempt.farewell = frame.message ?? "";
+    } else if (frame.type === "system" && frame.event === "ended") {
+      attempt.tombstone = frame;
     } else if (!attempt.isConfirmed) {
       if (attempt === this.#successor) {
         this.#drop(this.#attempt!, "a renewal has replaced the socket");
@@ -374,6 +382,12 @@ export class Connection {
 
   #end(attempt: Attempt, end: SocketEnd): void {
     end.reason = attempt.farewell || end.reason;
+    end.tombstone = attempt.tombstone;
+    // A session can end right after its resume, so that its first frame is the
+    // farewell.
+    end.hadSession =
+      !attempt.tombstone &&
+      (attempt.isConfirmed || attempt.farewell !== undefined);
     if (end.code === CLOSE_SESSION_ENDED && attempt === this.#attempt) {
       this.#cancelSwap();
     }

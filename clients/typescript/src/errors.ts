@@ -22,7 +22,8 @@ export class RefusedError extends Error {
      * The gateway's name for the error, such as `Forbidden`, `BadRequest`,
      * `PayloadMismatch`, `Compacted` or `Stale`. `Hub` has `NotAGateway` for a
      * response from elsewhere, such as a proxy. The client has `Expired` for a
-     * publish whose `ttlSeconds` ran out before it was sent.
+     * publish whose `ttlSeconds` ran out before it was sent, and `NotExecuted`
+     * for a settlement whose session ended before it took effect.
      */
     readonly code: string,
     message: string,
@@ -64,7 +65,8 @@ export class OutcomeUnknownError extends Error {
 
 /**
  * The session ended after the request was sent and before its outcome arrived.
- * It may or may not have taken effect.
+ * It may or may not have taken effect. A publish gets this only if the
+ * session's tombstone is gone, or a resend would break the order.
  */
 export class SessionLostError extends OutcomeUnknownError {
   override readonly name = "SessionLostError";

@@ -146,6 +146,16 @@ export interface ConnectedFrame extends Response {
   historyGroups?: string[];
 }
 
+/**
+ * What a session that has ended has executed. From `knownFrom` on, an ack id
+ * below 2^52 was executed if and only if one of the ranges has it.
+ */
+export interface Tombstone {
+  knownFrom: number;
+  /** Absent in protobuf if there is no range. */
+  executed?: [first: number, last: number][];
+}
+
 export type StreamFrame =
   | {
       type: "streamAck" | "streamNack";
@@ -160,6 +170,7 @@ export type Downstream =
   | ConnectedFrame
   | StreamFrame
   | { type: "system"; event: "disconnected"; message?: string }
+  | ({ type: "system"; event: "ended" } & Tombstone)
   | { type: "system"; event: "renewed"; groups?: string[] }
   | {
       type: "system";

@@ -98,10 +98,10 @@ export interface PublishOptions extends MessageOptions, StateOption {
   id?: string;
   /**
    * If true, only the group's newest value matters. One such publish is in
-   * flight, and one waits, until a newer one replaces it. After a lost session,
-   * the newest is sent again, so it may arrive twice. The call resolves with
-   * `dropped` if it is replaced or expires. With `id` or `state`, it is a
-   * `TypeError`.
+   * flight, and one waits, until a newer one replaces it. If a lost session has
+   * left no tombstone, the newest is sent again, so it may arrive twice. The call
+   * resolves with `dropped` if it is replaced or expires. With `id` or `state`,
+   * it is a `TypeError`.
    */
   latest?: boolean;
 }
@@ -151,7 +151,7 @@ export interface PublishResult {
   position?: string;
   /**
    * True if the client has given up a publish with `latest`. One that was in
-   * flight when its session was lost may have arrived all the same.
+   * flight may have arrived all the same, if its session left no tombstone.
    */
   dropped?: boolean;
 }
@@ -248,9 +248,9 @@ export interface SessionLost {
   /** The gateway's explanation, for people. */
   reason: string;
   /**
-   * The requests that were sent and have no outcome, in order. They are not
-   * resent. Requests that were never sent are. Publishes with `latest` are left
-   * out.
+   * The requests that reject with `SessionLostError`, in order: they were sent,
+   * and the session's tombstone does not decide them. They are not resent.
+   * Publishes with `latest` are left out.
    */
   unknown: RequestSummary[];
   /**

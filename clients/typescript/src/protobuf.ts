@@ -8,12 +8,14 @@ import { toBytes } from "./payload.js";
 
 /**
  * How a property is encoded. `data` is a `MessageData`, which also takes the
- * property `dataType`. `strings` is a repeated string. An array lists the names
- * of an enum, and a schema describes an embedded message.
+ * property `dataType`. `strings` is a repeated string, and `ranges` a repeated
+ * `Range`. An array lists the names of an enum, and a schema describes an
+ * embedded message.
  */
 type Type =
   | "string"
   | "strings"
+  | "ranges"
   | "integer"
   | "boolean"
   | "bytes"
@@ -50,6 +52,7 @@ const error: [string, Type] = [
 
 const ANY: Schema = { 1: string("typeUrl"), 2: ["value", "bytes"] };
 const MAP_ENTRY: Schema = { 1: string("key"), 2: string("value") };
+const RANGE: Schema = { 1: integer("first"), 2: integer("last") };
 const MESSAGE_DATA: Schema = {
   1: string("text"),
   2: ["binary", "bytes"],
@@ -164,6 +167,7 @@ const SYSTEM: Schema = {
   2: ["disconnected", { 2: string("message") }],
   1001: ["unsubscribed", { 1: subscription, 2: error }],
   1002: ["renewed", { 1: ["groups", "strings"] }],
+  1003: ["ended", { 1: integer("knownFrom"), 2: ["executed", "ranges"] }],
 };
 
 const DOWNSTREAM: Schema = {
@@ -282,7 +286,7 @@ function encodeValues(
     ];
   }
   if (Array.isArray(type)) return [type.indexOf(value)];
-  return [value].flat().map((item) => encode(type, item));
+  return [value].flat().map((item) => encode(type as Schema, item));
 }
 
 /**
@@ -346,6 +350,10 @@ function decodeField(
   } else if (type === "strings") {
     message[name] ??= [];
     message[name].push(fromUtf8(bytes));
+  } else if (type === "ranges") {
+    const { first = 0, last = 0 } = decode(RANGE, bytes);
+    message[name] ??= [];
+    message[name].push([first, last]);
   } else if (type === "bytes") {
     message[name] = new Uint8Array(bytes);
   } else if (type === "map") {

@@ -14,6 +14,7 @@ import type { Response, Upstream } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
 import { latestByGroup, LatestGate, publishesTo } from "./latest.js";
 import { copyJson } from "./payload.js";
+import { Suspects } from "./suspects.js";
 import { check, validate } from "./validation.js";
 
 /**
@@ -88,6 +89,7 @@ interface StoredRequest extends Pick<
   endsAt?: number;
   /** True if the frame's time to live may still change: it was not sent. */
   isCounting?: boolean;
+  isOvertaken?: boolean;
 }
 
 export interface Request extends SubmitOptions {
@@ -107,6 +109,8 @@ export interface Request extends SubmitOptions {
   phase: "waiting" | "storing" | "ready" | "sent" | "refused" | "held";
   /** The copies that were written to a socket and may have taken effect. */
   copies: number;
+  /** True for a plain publish once a later one has taken effect. */
+  isOvertaken?: boolean;
   /** The ticks since it was sent on this socket. */
   age: number;
 }
@@ -151,6 +155,7 @@ export class Requests {
   #nextAckId = 0;
   /** The ack ids of requests that were given up before they were sent. */
   #freeAckIds: number[] = [];
+  readonly #suspects = new Suspects<Request>();
   #isAttached = false;
   #retryTimer: ReturnType<typeof setTimeout> | undefined;
   #retries = 0;
@@ -166,8 +171,9 @@ export class Requests {
     this.#limits = limits;
   }
 
-  get count(): number {
-    return this.#outstanding.length;
+  /** The requests that have a place, in sending order. */
+  get outstanding(): readonly Request[] {
+    return this.#outstanding;
   }
 
   get nextId(): number {
@@ -297,8 +303,10 @@ export class Requests {
     this.#sendReady();
   }
 
-  detach(): void {
+  /** Stops sending, because the socket has closed with `code`. */
+  detach(code: number): void {
     this.#isAttached = false;
+    this.#suspects.onSocketEnd(code, this.#outstanding.filter(isInFlight));
     clearTimeout(this.#retryTimer);
     this.#retryTimer = undefined;
     for (const request of [...this.#outstanding]) {
@@ -368,9 +376,10 @@ export class Requests {
 
   /** Ends a request with the gateway's final response. */
   finish(request: Request, response: Response): void {
+    const { error } = response;
+    if (!error && isPlainPublish(request)) this.#markOvertaken(request);
     if (!this.#remove(request)) return;
     if (!this.#retryTimer && !request.isUrgent) this.#retries = 0;
-    const { error } = response;
     if (error) {
       request.result.reject(failureOf(error, response.position));
     } else {
@@ -418,7 +427,8 @@ export class Requests {
    * Fails the requests that may have taken effect in the lost session, and
    * returns them. The others go to the next session, and so do those that are
    * safe to repeat: joins, leaves, and each group's newest publish with
-   * `latest`. Streams end with their session.
+   * `latest`. Streams end with their session, and a request that ends sessions
+   * is refused.
    */
   onSessionLost(): Request[] {
     for (const values of this.#latest().values()) {
@@ -435,6 +445,8 @@ export class Requests {
       request.isRejoin ||
       streamIdOf(request.frame) !== undefined;
     const failed = this.failAll(isOver, new SessionLostError());
+    const { culprit } = this.#suspects;
+    if (culprit) this.#refuse(culprit, "the gateway can't read the request");
     for (const request of [...this.#outstanding, ...this.#waiting]) {
       request.copies = 0;
       // The next session has seen no frame that this one would have to match.
@@ -457,6 +469,26 @@ export class Requests {
       this.#store(request);
     }
     return failed.filter((request) => isUnknown(request) && !request.scope);
+  }
+
+  /**
+   * Closes the gaps between the ack ids that a new session inherits. Its
+   * tombstone keeps only a few ranges, and would lose the oldest requests.
+   */
+  onSession(): void {
+    this.#expireOverdue();
+    const numbered = this.#outstanding.filter(
+      ({ frame }) => frame.ackId !== undefined,
+    );
+    let ackId = this.#nextAckId - numbered.length;
+    this.#freeAckIds = [];
+    for (const request of numbered) {
+      if (request.frame.ackId !== ackId) {
+        request.frame.ackId = ackId;
+        this.#store(request);
+      }
+      request.unsentAckId = ackId++;
+    }
   }
 
   /** Fails all requests and forgets the state, which are another user's. */
@@ -548,6 +580,21 @@ export class Requests {
     this.#admitWaiting();
   }
 
+  /** Notes that `later` has taken effect before the publishes ahead of it. */
+  #markOvertaken(later: Request): void {
+    const index = this.#outstanding.indexOf(later);
+    for (const request of this.#outstanding.slice(0, Math.max(index, 0))) {
+      if (!isPlainPublish(request) || request.isOvertaken) continue;
+      request.isOvertaken = true;
+      this.#store(request);
+    }
+  }
+
+  /** Ends a request as if the gateway had found it invalid. */
+  #refuse(request: Request, message: string): void {
+    this.finish(request, { error: { name: "BadRequest", message } });
+  }
+
   /** Gives up publishes with `latest`. */
   #drop(requests: Request[]): void {
     for (const request of requests) {
@@ -577,6 +624,13 @@ export class Requests {
     request.countdown = "fixed";
     this.#store(request);
     this.#sendWhenStored(request);
+  }
+
+  /** After a sleep, the timers are late. */
+  #expireOverdue(): void {
+    for (const request of this.#outstanding.filter(isExpired)) {
+      this.#expire(request);
+    }
   }
 
   #expire(request: Request): void {
@@ -653,6 +707,7 @@ export class Requests {
       ttlSeconds,
       endsAt: request.expiry?.endsAt,
       isCounting: request.countdown === "running" || undefined,
+      isOvertaken: request.isOvertaken,
     } satisfies StoredRequest);
   }
 
@@ -677,6 +732,11 @@ export class Requests {
     this.#charge(request, -1);
     if (request.unsentAckId) this.#freeAckIds.push(request.unsentAckId);
     if (!request.scope) this.#journal.set(KEY_PREFIX + request.id, undefined);
+    if (!this.#suspects.isEmpty) {
+      this.#suspects.delete(request);
+      // It is the next one's turn, once the caller has finished with this one.
+      void Promise.resolve().then(() => this.#sendReady());
+    }
     return true;
   }
 
@@ -693,10 +753,7 @@ export class Requests {
    * earlier stream with that id.
    */
   #sendReady(): void {
-    // After a sleep, the timers are late.
-    for (const request of this.#outstanding.filter(isExpired)) {
-      this.#expire(request);
-    }
+    this.#expireOverdue();
     let isBehindRefusal = false;
     let isBehindWrite = false;
     const starting = new Set<string | undefined>();
@@ -706,14 +763,13 @@ export class Requests {
         continue;
       }
       starting.add(startedStreamOf(request.frame));
-      const isOrdered =
-        !request.isUrgent &&
-        (request.frame.type === "sendToGroup" ||
-          request.frame.type === "transaction");
+      const isOrdered = isOrderedPublish(request);
       isBehindRefusal ||= isOrdered && request.phase === "refused";
       // A refusal may last until an urgent request has drained a backlog.
       const isHeld = isBehindRefusal ? isOrdered : gate.holds(request);
-      if (isHeld || !this.#isAttached) {
+      const awaitsTurn =
+        !this.#suspects.isEmpty && this.#outstanding.some(isInFlight);
+      if (isHeld || awaitsTurn || !this.#isAttached) {
         this.#resumeCountdown(request);
         continue;
       }
@@ -745,6 +801,24 @@ export function failureOf(
   if (name !== "AlreadyUsed") return new RefusedError(name, message, position);
   const error = new OutcomeUnknownError(`${name}: ${message}`);
   return Object.assign(error, { code: name });
+}
+
+function isInFlight({ phase }: Request): boolean {
+  return phase === "sent";
+}
+
+/** Whether a request waits behind a refused publish. */
+function isOrderedPublish({ frame, isUrgent }: Request): boolean {
+  if (isUrgent) return false;
+  return frame.type === "sendToGroup" || frame.type === "transaction";
+}
+
+function isPlainPublish(request: Request): boolean {
+  return (
+    isOrderedPublish(request) &&
+    request.latestOf === undefined &&
+    startedStreamOf(request.frame) === undefined
+  );
 }
 
 function isExpired({ countdown, expiry }: Request): boolean {

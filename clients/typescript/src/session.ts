@@ -21,6 +21,8 @@ export interface StoredSession {
   /** The client URL without its access token. */
   endpoint: string;
   readonly protocol: Protocol;
+  /** Absent if the client that opened the session did not ask for one. */
+  readonly leavesTombstone?: boolean;
 }
 
 export class Session {
@@ -122,6 +124,7 @@ export class Session {
       userId,
       endpoint: url.endpoint,
       protocol: this.#protocol,
+      leavesTombstone: true,
     });
     this.#latest = this.#current;
     this.#subject = url.subject;

@@ -169,8 +169,9 @@ export class Urls {
       opening.rewind = this.#owner.rewindOfToken(groups, opening.attempts);
       opening.attempts++;
     }
-    if (!opening.rewind) return url;
-    return withParameters(url, { oncewire_rewind: opening.rewind });
+    const asking = withParameters(url, { oncewire_tombstone: "on" });
+    if (!opening.rewind) return asking;
+    return withParameters(asking, { oncewire_rewind: opening.rewind });
   }
 
   async #resumeUrl(session: StoredSession, failures: number): Promise<string> {

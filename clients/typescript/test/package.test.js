@@ -12,7 +12,7 @@ import { temporaryDirectory } from "./support/scene.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
 
-test("each build has at most 48 KB gzipped", async () => {
+test("each build has at most 49 KB gzipped", async () => {
   for (const names of [["browser.js"], ["node.js", "ws.js"]]) {
     const { length } = gzipSync(
       Buffer.concat(
@@ -21,7 +21,7 @@ test("each build has at most 48 KB gzipped", async () => {
         ),
       ),
     );
-    assert.ok(length <= 48_000, `${names} have ${length} bytes`);
+    assert.ok(length <= 49_000, `${names} have ${length} bytes`);
   }
 });
 
