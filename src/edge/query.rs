@@ -47,6 +47,8 @@ pub(super) struct Query<'a> {
     /// `parse` stores even an empty or non-UTF-8 value, because the effect depends on the request: a new
     /// session is refused for such a value, while a resume ignores the parameter.
     rewind: Option<Cow<'a, str>>,
+    /// The `oncewire_limits` of a new session: `on` or `off`.
+    limits: Option<Cow<'a, str>>,
     /// The `oncewire_sequence` of a resume: a sequence ack.
     sequence: Option<Cow<'a, str>>,
     /// The `oncewire_received` of a resume: the highest sequence id that the client has received.
@@ -96,6 +98,7 @@ impl<'a> Query<'a> {
             ("webpubsub_mode", &mut self.mode),
             ("group", &mut self.group),
             ("noEcho", &mut self.no_echo),
+            ("oncewire_limits", &mut self.limits),
             ("oncewire_token", &mut self.oncewire_token),
             ("oncewire_sequence", &mut self.sequence),
             ("oncewire_received", &mut self.received),
@@ -111,6 +114,11 @@ impl<'a> Query<'a> {
     /// Returns the rewind for the groups that a new session starts in, if the client asks for one.
     pub(super) fn rewind(&self) -> Result<Option<Rewind>, RewindError> {
         self.rewind.as_deref().map(Rewind::parse).transpose()
+    }
+
+    /// Returns true for `oncewire_limits=on`, which asks for the size of the largest message in `connected`.
+    pub(super) fn wants_limits(&self) -> Result<bool, Refusal> {
+        Ok(switch(self.limits.as_deref(), "oncewire_limits")? == Some(true))
     }
 
     /// Returns true for `oncewire_order=strict`, which keeps a client's publishes in order under
@@ -133,13 +141,7 @@ impl<'a> Query<'a> {
                 .transpose()
                 .map_err(|_| Refusal::BadParameter(name))
         };
-        let is_guard_off = match self.guard.as_deref() {
-            Some(text) if text.eq_ignore_ascii_case("off") => true,
-            Some(text) if !text.eq_ignore_ascii_case("on") => {
-                return Err(Refusal::BadParameter("oncewire_guard"));
-            }
-            _ => false,
-        };
+        let is_guard_off = switch(self.guard.as_deref(), "oncewire_guard")? == Some(false);
         Ok(ResumeOptions {
             acknowledges_slowly: false,
             acknowledged: id(self.sequence.as_deref(), "oncewire_sequence")?,
@@ -169,6 +171,16 @@ impl<'a> Query<'a> {
             Some(_) => return Err(Refusal::BadMode),
         };
         Ok(Some(RawTarget { group, no_echo }))
+    }
+}
+
+/// Parses the value of the parameter `name`, which is `on` or `off`.
+fn switch(value: Option<&str>, name: &'static str) -> Result<Option<bool>, Refusal> {
+    match value {
+        None => Ok(None),
+        Some(text) if text.eq_ignore_ascii_case("on") => Ok(Some(true)),
+        Some(text) if text.eq_ignore_ascii_case("off") => Ok(Some(false)),
+        Some(_) => Err(Refusal::BadParameter(name)),
     }
 }
 

@@ -105,6 +105,12 @@ impl Attachment {
         self.outbox.lock().is_order_strict = true;
     }
 
+    /// Adds the size of the largest message that the client may send, in bytes, to a new session's `connected`
+    /// message. Call this before the socket's writer starts.
+    pub fn announce_limit(&self, message_bytes_max: u32) {
+        self.outbox.lock().announce_limit(message_bytes_max);
+    }
+
     /// Handles pings and sequence acks immediately, since they need no append. Returns any other message,
     /// which the caller must pass to the hub in [`Input::Requests`](super::Input::Requests). A sequence ack
     /// is returned too if it reveals a rollback: its id is one that the log never assigned (R12).

@@ -207,6 +207,7 @@ impl Handshake {
             mut selection,
             kind,
             is_order_strict,
+            wants_limits,
         } = self.with_deadline(validation).await?;
         let on_upgrade = head
             .extensions
@@ -218,6 +219,10 @@ impl Handshake {
                 let client = self.open_session(&head, params, selection, None).await?;
                 // The application's `connect` event handler may have chosen another subprotocol.
                 selection = client.selection.clone();
+                if wants_limits {
+                    let limit = self.message_bytes_max(&client.hub);
+                    client.socket.attachment().announce_limit(limit);
+                }
                 Outcome::Attached(Box::new(client))
             }
             UpgradeKind::Resume(mut params) => {
@@ -234,6 +239,13 @@ impl Handshake {
             on_upgrade,
             outcome,
         ))
+    }
+
+    /// Returns the size of the largest message that a client of `hub` may send, in bytes. The store's own limit
+    /// can be below the configured one.
+    fn message_bytes_max(&self, hub: &HubName) -> u32 {
+        let store_limit = self.shared.edge.engine.message_bytes_max(hub);
+        u32::try_from(self.config.message_bytes_max.min(store_limit)).unwrap_or(u32::MAX)
     }
 
     fn refuse_if_closing(&self) -> Result<(), Refusal> {

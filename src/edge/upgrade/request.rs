@@ -39,6 +39,8 @@ pub(super) struct UpgradeRequest {
     /// subscription's backlog is full, its later publishes are refused too, so that they can't overtake the
     /// retry of the first one.
     pub is_order_strict: bool,
+    /// True if the URL has `oncewire_limits=on`.
+    pub wants_limits: bool,
 }
 
 /// The subprotocol selected for a socket.
@@ -134,6 +136,7 @@ pub(super) async fn validate(
         selection,
         kind,
         is_order_strict: query.is_order_strict()?,
+        wants_limits: query.wants_limits()?,
     })
 }
 

@@ -66,6 +66,14 @@ impl Replies {
             )
     }
 
+    /// Returns the first reply, if it is a message. A change must not alter the memory that it counts for.
+    pub fn first_message_mut(&mut self) -> Option<&mut Downstream> {
+        match &mut self.queue.front_mut()?.content {
+            ReplyContent::Message(message) => Some(message),
+            ReplyContent::Ping(_) | ReplyContent::Hold => None,
+        }
+    }
+
     /// Returns the place ahead of everything that has not been handed to the writer.
     pub fn place_first(&self) -> Place {
         Place {

@@ -184,6 +184,16 @@ impl Outbox {
         self.reply_first(connected);
     }
 
+    /// Sets `message_bytes_max` in the message that `announce` has queued.
+    pub fn announce_limit(&mut self, bytes: u32) {
+        if let Some(Downstream::Connected {
+            message_bytes_max, ..
+        }) = self.socket.replies.first_message_mut()
+        {
+            *message_bytes_max = Some(bytes);
+        }
+    }
+
     /// Returns true if no byte of the message that `announce` has queued can have left the gateway. The client then
     /// has no reconnection token.
     pub fn is_unannounced(&self) -> bool {
