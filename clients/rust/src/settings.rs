@@ -120,6 +120,7 @@ impl Settings {
             pending_bytes_max: usize::MAX,
             // The driver rejoins groups itself, with a rewind.
             auto_rejoin: false,
+            use_tombstones: true,
             ..ClientSettings::default()
         }
     }

@@ -130,6 +130,9 @@ impl Dialer {
                 // This client resends a request under its original ack id, so it needs no retry guard, which
                 // could mistake a new message for a retry.
                 .append_pair("oncewire_guard", "off");
+        } else {
+            url.query_pairs_mut()
+                .append_pair("oncewire_tombstone", "on");
         }
         Ok(url)
     }

@@ -577,6 +577,9 @@ impl HonestClient {
                 )));
             }
             Output::Recovered
+            | Output::RecoveryOverdue
+            | Output::Renumbered { .. }
+            | Output::UserChanged
             | Output::RejoinFailed { .. }
             | Output::Disconnected { .. }
             | Output::Response(_) => {}
@@ -637,7 +640,7 @@ impl HonestClient {
             Outcome::Refused { error, .. } if error.name == ErrorName::InternalServerError => {
                 self.queue_retry(world, request);
             }
-            Outcome::Refused { .. } => {}
+            Outcome::Refused { .. } | Outcome::TooLarge { .. } => {}
             // Within the same session, it is safe to retry with the same ack id.
             Outcome::Unknown if !is_lost => self.queue_retry(world, request),
             Outcome::NotExecuted => self.queue_retry(world, request),

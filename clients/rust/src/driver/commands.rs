@@ -95,6 +95,7 @@ impl Driver {
             Ok(ack_id) => ack_id,
             Err(error) => return self.session.reply(reply, Err(error)),
         };
+        let is_chosen = matches!(source, AckIdSource::Given(_));
         let input = match source {
             AckIdSource::Input(input) => Some(input),
             AckIdSource::Counter | AckIdSource::Given(_) => None,
@@ -107,7 +108,7 @@ impl Driver {
             input,
             _capacity: capacity,
         };
-        self.session.submit_as(ack_id, request, origin);
+        self.session.submit_as(ack_id, is_chosen, request, origin);
     }
 
     /// Returns the ack id for a new request. Fails if that id is outstanding, or if the request is a

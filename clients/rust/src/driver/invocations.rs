@@ -78,6 +78,13 @@ impl Invocations {
         }
     }
 
+    /// Fails all calls with `error`. Call it only when none is sent.
+    pub fn fail_all(&mut self, session: &mut Session, error: &Error) {
+        for (_, invocation) in self.0.drain(..) {
+            session.reply(invocation.reply, Err(error.clone()));
+        }
+    }
+
     /// Fails the calls that were sent in the lost session, because resending them in the next one could
     /// execute them twice. Returns their requests.
     pub fn on_session_lost(&mut self, session: &mut Session, error: &Error) -> Vec<Upstream> {

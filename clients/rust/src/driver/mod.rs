@@ -408,6 +408,10 @@ impl Driver {
                 Output::Send { socket, frame } => {
                     self.session.effects.push(Effect::Send(socket, frame))
                 }
+                Output::Outcome {
+                    ack_id,
+                    outcome: Outcome::Done,
+                } => self.on_outcome(ack_id, Outcome::Done),
                 Output::Outcome { ack_id, outcome } => {
                     self.finish_request(
                         ack_id,

@@ -151,6 +151,11 @@ impl Driver {
                     self.on_established(true);
                 }
                 Output::SessionLost { connection_id } => self.on_session_lost(connection_id),
+                Output::RecoveryOverdue => self.on_recovery_overdue(),
+                Output::Renumbered { ack_id, new_ack_id } => {
+                    self.session.renumber(ack_id, new_ack_id)
+                }
+                Output::UserChanged => self.on_user_changed(),
                 Output::Deliver {
                     message,
                     sequence_id,
@@ -248,6 +253,22 @@ impl Driver {
         }
     }
 
+    /// Stops the client if the application would not go on with a new session, or still waits in
+    /// `Builder::connect`. A store keeps the session, so that the next process can ask for its outcomes.
+    fn on_recovery_overdue(&mut self) {
+        if self.settings.stop_on_session_loss || self.ready.is_some() {
+            self.request_stop(Error::SessionLost(self.connection.reason.clone()));
+        }
+    }
+
+    /// Fails the invocations and streams that were waiting for a session. The outcomes of the requests follow.
+    fn on_user_changed(&mut self) {
+        self.connection.reason = "the new session is another user's".to_owned();
+        let error = Error::SessionLost(self.connection.reason.clone());
+        self.invocations.fail_all(&mut self.session, &error);
+        self.streams.on_session_lost(&mut self.session, &error);
+    }
+
     /// Passes a received message to a worker, a roster or the application, or drops it if a rejoin has
     /// repeated it. Unless it goes to the application as an ordinary message, it is marked as processed at
     /// once.
@@ -301,7 +322,7 @@ impl Driver {
             .mark_processed(&mut self.session, &watermark, None);
     }
 
-    fn on_outcome(&mut self, ack_id: AckId, outcome: Outcome) {
+    pub(super) fn on_outcome(&mut self, ack_id: AckId, outcome: Outcome) {
         let Some(outstanding) = self.session.outstanding.get_mut(&ack_id) else {
             return;
         };
@@ -354,6 +375,7 @@ impl Driver {
                 .unknown_if(is_in_doubt))
             }
             Outcome::NotExecuted => Err(session_lost()),
+            Outcome::TooLarge { bytes, limit } => Err(Error::TooLarge { bytes, limit }),
             Outcome::Unknown => {
                 if matches!(outstanding.origin, Origin::Application { .. }) {
                     self.unknown.push(outstanding.request.clone());

@@ -141,18 +141,30 @@ impl Session {
     /// Submits a request under the next ack id, and returns that id.
     pub fn submit(&mut self, request: Upstream, origin: Origin) -> AckId {
         let ack_id = self.protocol.allocate_ack_id();
-        self.submit_as(ack_id, request, origin);
+        self.submit_as(ack_id, false, request, origin);
         ack_id
     }
 
     /// Submits a request under an ack id that is not outstanding.
-    pub fn submit_as(&mut self, ack_id: AckId, mut request: Upstream, origin: Origin) {
+    /// `is_chosen` is true if the application has chosen it.
+    pub fn submit_as(
+        &mut self,
+        ack_id: AckId,
+        is_chosen: bool,
+        mut request: Upstream,
+        origin: Origin,
+    ) {
         if let Some(slot) = request.ack_id_mut() {
             *slot = Some(ack_id);
         }
         // This can't fail: the id is free, and the state machine's limits on pending requests are disabled
         // (see `Settings::for_protocol`).
-        let _ = self.protocol.request(self.now(), request.clone());
+        let _ = if is_chosen {
+            self.protocol
+                .request_with_chosen_id(self.now(), request.clone())
+        } else {
+            self.protocol.request(self.now(), request.clone())
+        };
         // The store must be written, except for a transaction with an input. Such a request is not saved, and
         // its ack id is derived from the input, so the saved `next_ack_id` does not change either.
         self.is_dirty |= !matches!(origin, Origin::Application { input: Some(_), .. });
@@ -164,6 +176,18 @@ impl Session {
                 position: None,
             },
         );
+    }
+
+    /// Gives an outstanding request the ack id that it has in the next session. It keeps its place.
+    pub fn renumber(&mut self, ack_id: AckId, new_ack_id: AckId) {
+        let Some((index, _, mut outstanding)) = self.outstanding.shift_remove_full(&ack_id) else {
+            return;
+        };
+        if let Some(slot) = outstanding.request.ack_id_mut() {
+            *slot = Some(new_ack_id);
+        }
+        self.outstanding
+            .shift_insert(index, new_ack_id, outstanding);
     }
 
     /// Queues `action`, to run once the current state is in the store.
@@ -200,6 +224,8 @@ impl Session {
             requests: durable
                 .map(|outstanding| outstanding.request.clone())
                 .collect(),
+            chosen_ack_ids: self.protocol.chosen_ack_ids(),
+            terms: self.protocol.terms().cloned(),
         }
     }
 }

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use oncewire_common::client::{Recovery, SavedState};
+use oncewire_common::client::{Recovery, SavedState, SessionTerms};
 use oncewire_common::wire::{
-    ConnectionId, GroupName, ReconnectionToken, decode_upstream, encode_upstream,
+    ConnectionId, GroupName, ReconnectionToken, UserId, decode_upstream, encode_upstream,
 };
 use prost::Message as _;
 
@@ -70,10 +70,24 @@ struct Stored {
     has_passed_messages: bool,
     #[prost(uint64, tag = 12)]
     last_job: u64,
+    /// The ack ids in `requests` that the application has chosen.
+    #[prost(uint64, repeated, tag = 13)]
+    chosen_ack_ids: Vec<u64>,
+    #[prost(message, optional, tag = 14)]
+    terms: Option<StoredTerms>,
     /// The format's version. This field has the highest tag, and so is written last. A value that was cut
     /// short lacks it.
     #[prost(uint32, tag = 100)]
     version: u32,
+}
+
+/// The protobuf form of `SessionTerms`.
+#[derive(prost::Message)]
+struct StoredTerms {
+    #[prost(string, optional, tag = 1)]
+    user_id: Option<String>,
+    #[prost(uint32, optional, tag = 2)]
+    message_bytes_max: Option<u32>,
 }
 
 impl Snapshot {
@@ -83,6 +97,8 @@ impl Snapshot {
             acknowledged,
             next_ack_id,
             requests,
+            chosen_ack_ids,
+            terms,
         } = self.session;
         let encoding = self.protocol.subprotocol().encoding();
         let stored = Stored {
@@ -109,6 +125,11 @@ impl Snapshot {
             jobs: self.jobs,
             last_job: self.last_job,
             has_passed_messages: self.has_passed_messages,
+            chosen_ack_ids: chosen_ack_ids.into_iter().collect(),
+            terms: terms.map(|terms| StoredTerms {
+                user_id: terms.user_id.map(|user_id| user_id.to_string()),
+                message_bytes_max: terms.message_bytes_max,
+            }),
             version: FORMAT_VERSION,
         };
         stored.encode_to_vec()
@@ -145,6 +166,11 @@ impl Snapshot {
             acknowledged: stored.processed,
             next_ack_id: stored.next_ack_id,
             requests: stored.requests.iter().map(request).collect::<Option<_>>()?,
+            chosen_ack_ids: stored.chosen_ack_ids.into_iter().collect(),
+            terms: stored.terms.map(|terms| SessionTerms {
+                user_id: terms.user_id.as_deref().map(UserId::new),
+                message_bytes_max: terms.message_bytes_max,
+            }),
         };
         Some(Self {
             protocol,
@@ -190,6 +216,11 @@ mod tests {
                 acknowledged: 41,
                 next_ack_id: 7,
                 requests,
+                chosen_ack_ids: [6].into(),
+                terms: Some(SessionTerms {
+                    user_id: Some(UserId::new("ann")),
+                    message_bytes_max: Some(1000),
+                }),
             },
             groups: [(group.clone(), Group::default())].into(),
             watched: vec![group],
@@ -229,7 +260,10 @@ mod tests {
             b"\xa0\x06\x01",
         ];
         let snapshot = Snapshot::decode(&fields.concat()).unwrap();
-        assert_eq!(snapshot, sample(Protocol::Json));
+        let mut expected = sample(Protocol::Json);
+        expected.session.chosen_ack_ids.clear();
+        expected.session.terms = None;
+        assert_eq!(snapshot, expected);
     }
 
     #[test]

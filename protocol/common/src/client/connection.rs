@@ -21,10 +21,11 @@
 
 use super::probe::{Probe, ProbeAction};
 use super::sequence::{Arrival, SequenceTracker};
-use super::{Client, ClientTime, Frame, Output, Recovery, SocketId};
+use super::tombstones::Ending;
+use super::{Client, ClientTime, Frame, Output, Recovery, SessionTerms, SocketId};
 use crate::wire::{
-    CloseCode, ConnectionId, Downstream, ReconnectionToken, SequenceId, ServerMessage, Upstream,
-    UserId, decode_downstream,
+    ConnectionId, Downstream, ReconnectionToken, SequenceId, ServerMessage, Upstream,
+    decode_downstream,
 };
 
 #[derive(Debug)]
@@ -55,7 +56,7 @@ pub(super) struct OpenSocket {
     /// The deadline for the `connected` message of a new session. The socket is abandoned if it passes.
     connected_deadline: Option<ClientTime>,
     /// True while requests wait for proof that the gateway has accepted the resume (`confirm_resume`). Any
-    /// frame other than `disconnected` is such proof.
+    /// frame other than `disconnected` and `ended` is such proof.
     awaits_confirmation: bool,
     probe: Probe,
 }
@@ -161,6 +162,7 @@ impl Client {
         }
         self.state = State::Idle;
         self.recovery_deadline = None;
+        self.apply_tombstone();
         self.abandon_requests();
         if let Some(session) = self.session.take() {
             self.outputs.push_back(Output::SessionLost {
@@ -221,8 +223,8 @@ impl Client {
 
     pub(super) fn on_closed(&mut self, now: ClientTime, socket: SocketId, code: Option<u16>) {
         if self.current_socket() == Some(socket) {
-            let is_session_over = code == Some(CloseCode::PolicyViolation as u16)
-                || code == Some(CloseCode::TokenRefused as u16);
+            let has_received = matches!(&self.state, State::Open(open) if open.has_received);
+            let is_session_over = code.is_some_and(|code| self.note_close_code(code, has_received));
             self.on_socket_lost(now, is_session_over);
         }
     }
@@ -259,8 +261,11 @@ impl Client {
         self.recovery_deadline = None;
         let confirms_resume = !matches!(
             received,
-            ServerMessage::Control(Downstream::Disconnected { .. })
+            ServerMessage::Control(Downstream::Disconnected { .. } | Downstream::Ended(_))
         );
+        if confirms_resume {
+            self.ending = Ending::default();
+        }
         match received {
             ServerMessage::Message {
                 message,
@@ -282,10 +287,16 @@ impl Client {
                 connection_id,
                 user_id,
                 reconnection_token,
+                message_bytes_max,
                 ..
             }) => {
-                self.on_connected(now, connection_id, user_id, reconnection_token);
+                let terms = SessionTerms {
+                    user_id,
+                    message_bytes_max,
+                };
+                self.on_connected(now, connection_id, terms, reconnection_token);
             }
+            ServerMessage::Control(Downstream::Ended(tombstone)) => self.on_tombstone(tombstone),
             ServerMessage::Control(Downstream::Ack { ack_id, error, .. }) => {
                 self.on_ack(now, ack_id, error)
             }
@@ -301,8 +312,7 @@ impl Client {
                 | Downstream::Unsubscribed { .. }
                 | Downstream::Renewed { .. }),
             ) => self.outputs.push_back(Output::Response(response)),
-            ServerMessage::Control(Downstream::Pong | Downstream::Ended(_))
-            | ServerMessage::Unknown => {}
+            ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
         }
         self.on_traffic(now, socket);
         if confirms_resume
@@ -315,8 +325,7 @@ impl Client {
     }
 
     /// Handles the loss of a socket or a failed attempt: reconnects, pauses, or abandons the session.
-    /// `is_session_over` is true if the gateway closed with 1008, after which no resume can succeed, or with 4001,
-    /// after which only a renewal can. This client does not renew.
+    /// `is_session_over` is true if the gateway's close code shows that a resume is of no use.
     fn on_socket_lost(&mut self, now: ClientTime, is_session_over: bool) {
         let retry_ms = self.settings.connect_retry_ms;
         let was_useful = match &self.state {
@@ -324,7 +333,7 @@ impl Client {
             State::Idle | State::Waiting { .. } | State::Connecting { .. } => false,
         };
         self.requests.stop_timers();
-        if self.recovery().is_none() || is_session_over {
+        if self.recovery().is_none() || is_session_over || self.ending.has_tombstone() {
             self.abandon_session(now);
             return;
         }
@@ -335,13 +344,27 @@ impl Client {
         self.recovery_deadline = Some(deadline);
         if was_useful {
             self.connect(now);
-        } else if now >= deadline {
+        } else if self.check_recovery_deadline(now) {
             self.abandon_session(now);
         } else {
             self.state = State::Waiting {
                 deadline: now.plus_ms(retry_ms),
             };
         }
+    }
+
+    /// Returns true if it is time to give up resuming. The deadline is lifted if that would leave the outcome of a
+    /// publish unknown, because a gateway that can't be reached has not said so.
+    fn check_recovery_deadline(&mut self, now: ClientTime) -> bool {
+        if self.recovery_deadline.is_none_or(|deadline| now < deadline) {
+            return false;
+        }
+        if !self.needs_tombstone() {
+            return true;
+        }
+        self.recovery_deadline = Some(ClientTime(u64::MAX));
+        self.outputs.push_back(Output::RecoveryOverdue);
+        false
     }
 
     /// Abandons the session and opens a new one. Pauses first unless the session lasted at least
@@ -384,7 +407,7 @@ impl Client {
         &mut self,
         now: ClientTime,
         connection_id: ConnectionId,
-        user_id: Option<UserId>,
+        terms: SessionTerms,
         reconnection_token: Option<ReconnectionToken>,
     ) {
         match &mut self.session {
@@ -419,6 +442,8 @@ impl Client {
             open.connected_deadline = None;
             open.awaits_confirmation = false;
         }
+        let user_id = terms.user_id.clone();
+        self.accept_terms(terms);
         self.outputs.push_back(Output::Connected {
             connection_id,
             user_id,
@@ -471,10 +496,7 @@ impl Client {
             State::Idle => {}
             State::Waiting { deadline } if now < *deadline => {}
             State::Waiting { .. } => {
-                if self
-                    .recovery_deadline
-                    .is_some_and(|deadline| now >= deadline)
-                {
+                if self.check_recovery_deadline(now) {
                     self.abandon_session(now);
                 } else {
                     self.connect(now);

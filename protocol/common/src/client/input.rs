@@ -47,6 +47,15 @@ pub struct Recovery {
     pub reconnection_token: ReconnectionToken,
 }
 
+/// What a session's first `connected` message says about the requests that it takes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SessionTerms {
+    /// The user in whose name they are executed, or `None` if the session is anonymous.
+    pub user_id: Option<UserId>,
+    /// The size of the largest frame, in bytes, if the gateway has named it.
+    pub message_bytes_max: Option<u32>,
+}
+
 /// An event for the client to handle.
 #[derive(Debug, Clone)]
 pub enum Input {
@@ -143,6 +152,20 @@ pub enum Output {
         /// The id of the lost session.
         connection_id: ConnectionId,
     },
+    /// The recovery window has passed, but the client keeps trying, because only the gateway can tell the outcome
+    /// of a publish. Only with [`use_tombstones`](super::ClientSettings::use_tombstones).
+    RecoveryOverdue,
+    /// A pending request has a new ack id for the next session, under which it gets its outcome. Precedes
+    /// [`Output::SessionLost`]. Only with [`use_tombstones`](super::ClientSettings::use_tombstones).
+    Renumbered {
+        /// The request's ack id so far.
+        ack_id: AckId,
+        /// An id from [`Client::allocate_ack_id`](super::Client::allocate_ack_id).
+        new_ack_id: AckId,
+    },
+    /// A new session has another user than the last. Each pending request fails in the following outputs, before
+    /// [`Output::Connected`]. Only with [`use_tombstones`](super::ClientSettings::use_tombstones).
+    UserChanged,
     /// A message for the application. Duplicates are filtered out.
     Deliver {
         /// The message.
@@ -195,8 +218,16 @@ pub enum Outcome {
     /// have been executed.
     Unknown,
     /// The request was definitely not executed. When the client gave it up, it had not been sent yet, or the
-    /// gateway had answered every copy with a temporary error.
+    /// gateway had answered every copy with a temporary error. Or the tombstone of its session does not list it,
+    /// and it can't be sent again: a later publish was executed, or it has ended a session by itself.
     NotExecuted,
+    /// The request was waiting for a new session, whose limit it exceeds. It was not executed.
+    TooLarge {
+        /// The size of the request's frame, in bytes.
+        bytes: usize,
+        /// The session's limit, in bytes.
+        limit: usize,
+    },
 }
 
 /// The reason why the client did not accept a request.

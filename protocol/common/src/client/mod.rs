@@ -12,6 +12,8 @@
 //!   requests are resent in their original order and with the same ack id, so the gateway executes each at
 //!   most once. The outcome is [`Outcome::Unknown`] only if the session is lost, the client is stopped, or
 //!   the retries ([`ClientSettings::request_retries_max`]) run out without an ack.
+//! * With [`ClientSettings::use_tombstones`], a publish also takes effect once and in order if its session is lost
+//!   and leaves a tombstone.
 
 mod connection;
 mod input;
@@ -21,14 +23,18 @@ mod sequence;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod tombstones;
 
-pub use input::{ClientTime, Frame, Input, Outcome, Output, Recovery, RequestError, SocketId};
+pub use input::{
+    ClientTime, Frame, Input, Outcome, Output, Recovery, RequestError, SessionTerms, SocketId,
+};
 pub use settings::{ClientSettings, ProbeSettings, QUICK_ACK_JUMP};
 
 use std::collections::{BTreeSet, VecDeque};
 
 use connection::{Session, State};
 use requests::{PendingRequest, RequestKind, RequestQueue};
+use tombstones::Ending;
 
 use crate::wire::{
     AckId, ConnectionId, Encoding, FrameKind, GroupName, SequenceId, Upstream, encode_upstream,
@@ -52,6 +58,10 @@ pub struct SavedState {
     pub next_ack_id: AckId,
     /// The requests without an outcome, in order. Each may have been sent in that session.
     pub requests: Vec<Upstream>,
+    /// The ack ids of those `requests` that were submitted with [`Client::request_with_chosen_id`].
+    pub chosen_ack_ids: BTreeSet<AckId>,
+    /// The terms of the latest session, even if it is lost, or `None` if they are unknown.
+    pub terms: Option<SessionTerms>,
 }
 
 /// The protocol state machine of one client, across reconnects and sessions.
@@ -62,6 +72,9 @@ pub struct Client {
     /// The id of the latest connection attempt, or 0 before the first.
     last_socket_id: u64,
     session: Option<Session>,
+    /// The terms of the latest session. They outlast it, because the queued requests were made under them.
+    terms: Option<SessionTerms>,
+    ending: Ending,
     /// The time after which the client stops trying to resume the session. Set when a socket is lost, and
     /// cleared when a frame arrives on a new one.
     recovery_deadline: Option<ClientTime>,
@@ -80,6 +93,8 @@ impl Client {
             state: State::Idle,
             last_socket_id: 0,
             session: None,
+            terms: None,
+            ending: Ending::default(),
             recovery_deadline: None,
             next_ack_id: 1,
             requests: RequestQueue::default(),
@@ -93,6 +108,7 @@ impl Client {
     pub fn restore(settings: ClientSettings, now: ClientTime, saved: SavedState) -> Self {
         let mut client = Self::new(settings);
         client.next_ack_id = saved.next_ack_id.max(1);
+        client.terms = saved.terms;
         client.session = saved
             .recovery
             .map(|recovery| Session::restore(now, recovery, saved.acknowledged));
@@ -102,6 +118,7 @@ impl Client {
             };
             let mut pending =
                 PendingRequest::new(ack_id, client.encode(request), RequestKind::of(request));
+            pending.has_chosen_id = saved.chosen_ack_ids.contains(&ack_id);
             if client.session.is_some() {
                 pending.mark_sent(now);
             }
@@ -148,10 +165,35 @@ impl Client {
     /// is lost while such a transaction is pending, it is not sent in the next session, where the sequence id
     /// would name another message.
     ///
+    /// With [`ClientSettings::use_tombstones`], the ack id must not have been used before, like one from
+    /// [`Client::allocate_ack_id`].
+    ///
     /// # Errors
     /// Fails if a limit is reached, the ack id is already pending, or a request without an ack id cannot be
     /// sent now. The client's state is then unchanged.
     pub fn request(&mut self, now: ClientTime, request: Upstream) -> Result<(), RequestError> {
+        self.submit(now, request, false)
+    }
+
+    /// Like [`Client::request`], for an ack id that the session may have seen before. No tombstone decides such a
+    /// request, and it keeps its id.
+    ///
+    /// # Errors
+    /// Fails as [`Client::request`] does.
+    pub fn request_with_chosen_id(
+        &mut self,
+        now: ClientTime,
+        request: Upstream,
+    ) -> Result<(), RequestError> {
+        self.submit(now, request, true)
+    }
+
+    fn submit(
+        &mut self,
+        now: ClientTime,
+        request: Upstream,
+        has_chosen_id: bool,
+    ) -> Result<(), RequestError> {
         let Some(ack_id) = request.ack_id() else {
             if !self.can_send() {
                 return Err(RequestError::NotConnected);
@@ -182,8 +224,10 @@ impl Client {
         if ack_id < INPUT_ACK_ID_BASE {
             self.next_ack_id = self.next_ack_id.max(ack_id + 1);
         }
-        let may_overtake = kind == RequestKind::Settlement;
-        let position = self.requests.push(PendingRequest::new(ack_id, frame, kind));
+        let may_overtake = kind.may_overtake();
+        let mut pending = PendingRequest::new(ack_id, frame, kind);
+        pending.has_chosen_id = has_chosen_id;
+        let position = self.requests.push(pending);
         if self.can_send() && (may_overtake || !self.requests.is_backing_off()) {
             self.send_pending(now, position);
         }
@@ -209,6 +253,18 @@ impl Client {
     /// Returns the id of the current session, even while it is being resumed.
     pub fn connection_id(&self) -> Option<&ConnectionId> {
         self.session.as_ref().map(Session::connection_id)
+    }
+
+    /// Returns the terms of the latest session, even if it is lost.
+    pub fn terms(&self) -> Option<&SessionTerms> {
+        self.terms.as_ref()
+    }
+
+    /// Returns the ack ids of the pending requests from [`Client::request_with_chosen_id`].
+    pub fn chosen_ack_ids(&self) -> BTreeSet<AckId> {
+        let requests = self.requests.iter();
+        let chosen = requests.filter(|(_, pending)| pending.has_chosen_id);
+        chosen.map(|(_, pending)| pending.ack_id).collect()
     }
 
     /// Returns the largest sequence id delivered in the current session, or 0 before the first.

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Client, ClientSettings, ClientTime, Frame, Outcome, Output};
-use crate::wire::{AckError, AckId, ErrorName, GroupName, Metadata, Upstream};
+use super::{Client, ClientSettings, ClientTime, Frame, Outcome, Output, SessionTerms};
+use crate::wire::{self, AckError, AckId, ErrorName, GroupName, Metadata, Upstream};
 
 /// A request's position in the queue. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +27,10 @@ pub(super) enum RequestKind {
     /// * The failed requests may be publishes that were refused because the subscription's backlog is full.
     ///   Their retries can't succeed until settlements have shrunk the backlog.
     Settlement,
+    /// The renewal of a lease. Like a settlement, it does not wait for failed requests.
+    Renewal,
+    /// A publish, or a transaction that only publishes. The gateway keeps these in order.
+    Publish,
     /// A transaction that names a sequence id, and so is valid only in the current session.
     SessionBound,
     Other,
@@ -38,6 +42,9 @@ impl RequestKind {
             Upstream::JoinGroup { group, .. } => Self::Join(group.clone()),
             Upstream::LeaveGroup { group, .. } => Self::Leave(group.clone()),
             Upstream::Event { .. } => Self::Event,
+            Upstream::Settle { settle, .. } if settle.outcome == wire::Outcome::Renew => {
+                Self::Renewal
+            }
             Upstream::Settle { .. } => Self::Settlement,
             Upstream::Transaction {
                 sequence_id: Some(_),
@@ -46,8 +53,14 @@ impl RequestKind {
             Upstream::Transaction { settlements, .. } if !settlements.is_empty() => {
                 Self::Settlement
             }
+            Upstream::SendToGroup { .. } | Upstream::Transaction { .. } => Self::Publish,
             _ => Self::Other,
         }
+    }
+
+    /// Returns true if such a request is sent even while earlier ones are held back.
+    pub(super) fn may_overtake(&self) -> bool {
+        matches!(self, Self::Settlement | Self::Renewal)
     }
 }
 
@@ -65,7 +78,11 @@ pub(super) enum WaitReason {
 pub(super) struct PendingRequest {
     pub(super) ack_id: AckId,
     pub(super) frame: Frame,
-    kind: RequestKind,
+    pub(super) kind: RequestKind,
+    /// True if the session may have seen `ack_id` with another request.
+    pub(super) has_chosen_id: bool,
+    /// True if the request may have ended a session. See the module `tombstones`.
+    is_suspect: bool,
     /// True once the request has been sent in the current session.
     pub(super) is_sent: bool,
     /// The time of the latest send. Meaningless unless `is_sent`.
@@ -90,6 +107,8 @@ impl PendingRequest {
             ack_id,
             frame,
             kind,
+            has_chosen_id: false,
+            is_suspect: false,
             is_sent: false,
             sent_at: ClientTime::default(),
             wait_reason: WaitReason::Ack,
@@ -105,6 +124,16 @@ impl PendingRequest {
         self.sent_at = now;
         self.unacked_copies = self.unacked_copies.saturating_add(1);
         self.wait_reason = WaitReason::Ack;
+    }
+
+    /// Returns true if the request may have been executed.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.unacked_copies > 0
+    }
+
+    /// Notes that none of the unanswered copies was executed, or will be.
+    pub(super) fn mark_not_executed(&mut self) {
+        self.unacked_copies = 0;
     }
 
     /// Consumes one retry. Returns false if none is left.
@@ -136,7 +165,7 @@ impl PendingRequest {
 
     /// Returns the outcome of a request that will not be sent again.
     fn give_up(self) -> Output {
-        let outcome = if self.unacked_copies > 0 {
+        let outcome = if self.is_in_doubt() {
             Outcome::Unknown
         } else {
             Outcome::NotExecuted
@@ -167,6 +196,8 @@ pub(super) struct RequestQueue {
     retry_at: Option<ClientTime>,
     /// The total size of the pending requests' frames.
     bytes: usize,
+    /// The number of pending requests that are suspects.
+    suspects: usize,
 }
 
 impl RequestQueue {
@@ -181,6 +212,39 @@ impl RequestQueue {
 
     pub(super) fn contains(&self, ack_id: AckId) -> bool {
         self.by_ack_id.contains_key(&ack_id)
+    }
+
+    /// Returns the pending requests, in queue order.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (QueuePosition, &PendingRequest)> {
+        self.queue
+            .iter()
+            .map(|(position, pending)| (*position, pending))
+    }
+
+    pub(super) fn is_suspect(&self, position: QueuePosition) -> bool {
+        self.queue
+            .get(&position)
+            .is_some_and(|pending| pending.is_suspect)
+    }
+
+    /// Makes the queue send one request at a time, until this one has an outcome.
+    pub(super) fn add_suspect(&mut self, position: QueuePosition) {
+        if let Some(pending) = self.queue.get_mut(&position)
+            && !pending.is_suspect
+        {
+            pending.is_suspect = true;
+            self.suspects += 1;
+        }
+    }
+
+    /// Returns true if the request must wait for the outcome of earlier ones, because there are suspects.
+    fn is_held(&self, position: QueuePosition) -> bool {
+        if self.suspects == 0 || self.queue.keys().next() == Some(&position) {
+            return false;
+        }
+        self.queue
+            .get(&position)
+            .is_some_and(|pending| !pending.kind.may_overtake())
     }
 
     /// Returns the groups that pending requests would join.
@@ -209,6 +273,7 @@ impl RequestQueue {
         let position = QueuePosition(self.next_position);
         self.next_position += 1;
         self.bytes += pending.frame.data.len();
+        self.suspects += usize::from(pending.is_suspect);
         self.by_ack_id.insert(pending.ack_id, position);
         if let Some(deadline) = pending.deadline {
             self.deadlines.insert((deadline, position));
@@ -220,6 +285,7 @@ impl RequestQueue {
     pub(super) fn remove(&mut self, position: QueuePosition) -> Option<PendingRequest> {
         let pending = self.queue.remove(&position)?;
         self.bytes -= pending.frame.data.len();
+        self.suspects -= usize::from(pending.is_suspect);
         self.by_ack_id.remove(&pending.ack_id);
         if let Some(deadline) = pending.deadline {
             self.deadlines.remove(&(deadline, position));
@@ -305,13 +371,17 @@ impl RequestQueue {
         self.deadlines.clear();
         self.retry_at = None;
         self.bytes = 0;
+        self.suspects = 0;
         std::mem::take(&mut self.queue).into_values().collect()
     }
 }
 
 impl Client {
-    /// Sends a request and starts its ack timeout, if one is configured.
+    /// Sends a request and starts its ack timeout, if one is configured. Does nothing if it is held.
     pub(super) fn send_pending(&mut self, now: ClientTime, position: QueuePosition) {
+        if self.requests.is_held(position) {
+            return;
+        }
         let Some(pending) = self.requests.get_mut(position) else {
             return;
         };
@@ -385,7 +455,7 @@ impl Client {
             return;
         };
         pending.unacked_copies = pending.unacked_copies.saturating_sub(1);
-        let has_unacked_copy = pending.unacked_copies > 0;
+        let has_unacked_copy = pending.is_in_doubt();
         let outcome = match error {
             None => Outcome::Done,
             Some(error) if error.name == ErrorName::Duplicate => Outcome::Duplicate,
@@ -407,12 +477,26 @@ impl Client {
                 }
             }
         };
+        self.complete_and_continue(now, position, outcome);
+    }
+
+    /// Completes a request, and sends those that were held behind it.
+    fn complete_and_continue(
+        &mut self,
+        now: ClientTime,
+        position: QueuePosition,
+        outcome: Outcome,
+    ) {
+        let had_suspects = self.requests.suspects > 0;
         self.complete_request(position, outcome);
+        if had_suspects && self.can_send() && !self.requests.is_backing_off() {
+            self.send_unsent_requests(now);
+        }
     }
 
     /// Removes a request, updates the groups to rejoin, and reports the outcome. A rejoin is reported only if
     /// it failed.
-    fn complete_request(&mut self, position: QueuePosition, outcome: Outcome) {
+    pub(super) fn complete_request(&mut self, position: QueuePosition, outcome: Outcome) {
         let Some(pending) = self.requests.remove(position) else {
             return;
         };
@@ -460,7 +544,7 @@ impl Client {
             if may_send {
                 self.send_pending(now, position);
             } else {
-                self.complete_request(position, Outcome::Unknown);
+                self.complete_and_continue(now, position, Outcome::Unknown);
             }
         }
         let ended_backoff = self.requests.retry_at.take_if(|retry_at| *retry_at <= now);
@@ -471,6 +555,7 @@ impl Client {
 
     /// Decides which requests stay queued for the next session after the current one is lost:
     ///
+    /// * The session's tombstone, if there is one, decides first.
     /// * A request that was definitely not executed stays.
     /// * A request that may have been executed is reported as `Unknown`, because the next session would not
     ///   recognize it as a duplicate. With `resend_to_new_session`, it stays if it has a retry left.
@@ -480,6 +565,7 @@ impl Client {
     ///
     /// A group with a pending leave is removed from the groups to rejoin.
     pub(super) fn requeue_after_session_loss(&mut self) {
+        self.apply_tombstone();
         for mut pending in self.requests.drain() {
             if let RequestKind::Leave(group) = &pending.kind {
                 self.groups.remove(group);
@@ -487,7 +573,7 @@ impl Client {
             if pending.is_rejoin() {
                 continue;
             }
-            let is_in_doubt = pending.unacked_copies > 0;
+            let is_in_doubt = pending.is_in_doubt();
             let may_resend = self.settings.resend_to_new_session;
             if pending.kind != RequestKind::SessionBound
                 && (!is_in_doubt || (may_resend && pending.try_consume_retry(&self.settings)))
@@ -498,9 +584,35 @@ impl Client {
                 self.outputs.push_back(pending.give_up());
             }
         }
+        if self.session.is_some() {
+            self.renumber_requests();
+        }
     }
 
-    /// Empties the queue when the client stops. Reports each request other than a rejoin as `Unknown` if it
+    /// Takes on the terms of a new session, and fails the queued requests that they rule out: all of another
+    /// user, and those that are too large, which would end the session.
+    pub(super) fn accept_terms(&mut self, terms: SessionTerms) {
+        let is_other_user = self
+            .terms
+            .as_ref()
+            .is_some_and(|last| last.user_id != terms.user_id);
+        if is_other_user && self.settings.use_tombstones {
+            self.outputs.push_back(Output::UserChanged);
+            self.abandon_requests();
+        }
+        let limit = terms
+            .message_bytes_max
+            .map_or(usize::MAX, |bytes| bytes as usize);
+        for position in self.requests.unsent() {
+            let bytes = self.requests.queue[&position].frame.data.len();
+            if bytes > limit {
+                self.complete_request(position, Outcome::TooLarge { bytes, limit });
+            }
+        }
+        self.terms = Some(terms);
+    }
+
+    /// Empties the queue. Reports each request other than a rejoin as `Unknown` if it
     /// may have been executed, and otherwise as `NotExecuted`.
     pub(super) fn abandon_requests(&mut self) {
         for pending in self.requests.drain() {

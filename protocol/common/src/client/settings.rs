@@ -72,6 +72,11 @@ pub struct ClientSettings {
     /// know their ack ids, so they may execute twice. If false, they are reported as
     /// [`Unknown`](super::Outcome::Unknown).
     pub resend_to_new_session: bool,
+    /// If true, the client asks for the tombstone of a session that ends with unanswered publishes or settlements,
+    /// even beyond `recovery_window_ms`. A publish that was executed is then done, and one that was not is sent in
+    /// the next session, unless that has another user. The driver must put `oncewire_tombstone=on` in the URL of a
+    /// new session, and `requests_before_connected` must be off.
+    pub use_tombstones: bool,
     /// The close code sent on `Input::Stop`. `None` closes without a code. Only 1000 makes a gateway end the
     /// session immediately.
     pub stop_code: Option<u16>,
@@ -123,6 +128,7 @@ impl Default for ClientSettings {
             auto_rejoin: true,
             rejoin_groups_max: 1000,
             resend_to_new_session: false,
+            use_tombstones: false,
             stop_code: Some(1000),
         }
     }

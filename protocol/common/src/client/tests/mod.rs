@@ -6,6 +6,7 @@ mod recovery;
 mod requests;
 mod restore;
 mod sequence;
+mod tombstones;
 
 use bytes::Bytes;
 
@@ -164,6 +165,9 @@ fn describe(output: Output) -> String {
         Output::CloseSocket { code: None, .. } => "close".into(),
         Output::Connected { connection_id, .. } => format!("connected {connection_id}"),
         Output::Recovered => "recovered".into(),
+        Output::RecoveryOverdue => "overdue".into(),
+        Output::Renumbered { ack_id, new_ack_id } => format!("{ack_id} is now {new_ack_id}"),
+        Output::UserChanged => "user changed".into(),
         Output::SessionLost { connection_id } => format!("lost {connection_id}"),
         Output::Deliver {
             message,

@@ -29,6 +29,7 @@ fn restored() -> Harness {
         acknowledged: 4,
         next_ack_id: 9,
         requests: vec![publish("old", 7)],
+        ..SavedState::default()
     };
     let mut harness = Harness::new(settings());
     harness.client = Client::restore(settings(), harness.now, saved);

@@ -1,0 +1,179 @@
+//! Learns from a lost session's tombstone which of its unanswered publishes were executed, so that the others can
+//! be sent in the next session.
+//!
+//! To ask for the tombstone is to resume. So the client keeps a session that has ended until the gateway has
+//! refused a resume, with or without a tombstone.
+//!
+//! A request that ends sessions itself would be sent for ever. The gateway doesn't say which request it was, so all
+//! that may have been are *suspects*. The next session gets them one at a time, and one that ends it alone fails.
+
+use super::requests::{PendingRequest, QueuePosition, RequestKind};
+use super::{Client, Outcome, Output};
+use crate::wire::{AckError, CloseCode, ErrorName, Tombstone, decode_upstream};
+
+/// The close codes with which the gateway ends a session because of a frame.
+const BAD_FRAME_CODES: [u16; 3] = [
+    CloseCode::WrongFrameType as u16,
+    CloseCode::InvalidMessage as u16,
+    CloseCode::MessageTooLarge as u16,
+];
+
+/// What the client has learned about the end of its session. It is void if the session goes on after all.
+#[derive(Debug, Default)]
+pub(super) struct Ending {
+    /// True once a socket was closed with 1008, so that the next resume is made only to ask.
+    is_asking: bool,
+    /// True if a socket was closed because of one of the client's frames.
+    is_frame_at_fault: bool,
+    tombstone: Option<Tombstone>,
+}
+
+impl Ending {
+    pub(super) fn has_tombstone(&self) -> bool {
+        self.tombstone.is_some()
+    }
+}
+
+impl Client {
+    /// Returns true if a tombstone could decide a request that would otherwise have an unknown outcome.
+    pub(super) fn needs_tombstone(&self) -> bool {
+        let mut requests = self.requests.iter();
+        self.settings.use_tombstones
+            && requests.any(|(_, pending)| pending.is_in_doubt() && is_covered(pending))
+    }
+
+    /// Keeps the tombstone until the socket is closed.
+    pub(super) fn on_tombstone(&mut self, tombstone: Tombstone) {
+        if self.settings.use_tombstones && self.session.is_some() {
+            self.ending.tombstone = Some(tombstone);
+        }
+    }
+
+    /// Notes the code with which the gateway has closed a socket, and returns true if a resume is of no use.
+    /// `has_received` is true if a frame arrived on that socket.
+    ///
+    /// After 1008 no resume can succeed, and after 4001 only a renewal can, which this client does not make. But a
+    /// socket that was attached gets no tombstone, so it may take another resume to ask.
+    pub(super) fn note_close_code(&mut self, code: u16, has_received: bool) -> bool {
+        self.ending.is_frame_at_fault |= BAD_FRAME_CODES.contains(&code);
+        if code == CloseCode::TokenRefused as u16 {
+            return !self.needs_tombstone();
+        }
+        if code != CloseCode::PolicyViolation as u16 {
+            return false;
+        }
+        let is_refused_resume = self.ending.is_asking || !has_received;
+        self.ending.is_asking = true;
+        is_refused_resume || !self.needs_tombstone()
+    }
+
+    /// Completes the requests that the lost session's tombstone decides, and marks those that can be sent again as
+    /// not executed. Without a tombstone, nothing is known and nothing changes.
+    pub(super) fn apply_tombstone(&mut self) {
+        let ending = std::mem::take(&mut self.ending);
+        let Some(tombstone) = ending.tombstone else {
+            return;
+        };
+        let mut last_executed_publish = None;
+        let mut possible_culprits = 0;
+        for (position, pending) in self.requests.iter() {
+            let is_listed = pending.is_sent && tombstone.was_executed(pending.ack_id) == Some(true);
+            if is_listed && pending.kind == RequestKind::Publish {
+                last_executed_publish = Some(position);
+            }
+            if !is_listed && pending.is_in_doubt() && ending.is_frame_at_fault {
+                possible_culprits += 1;
+            }
+        }
+        for position in self.requests.positions() {
+            let Some(pending) = self.requests.get_mut(position) else {
+                continue;
+            };
+            if !pending.is_sent || !is_covered(pending) {
+                continue;
+            }
+            match tombstone.was_executed(pending.ack_id) {
+                None => {}
+                Some(true) => self.complete_request(position, Outcome::Done),
+                Some(false) => {
+                    let is_overtaken = Some(position) < last_executed_publish;
+                    self.on_not_executed(position, is_overtaken, possible_culprits);
+                }
+            }
+        }
+    }
+
+    /// Fails a request that the lost session has not executed, or leaves it for the next session.
+    /// `possible_culprits` is the number of requests that may have ended the session.
+    fn on_not_executed(
+        &mut self,
+        position: QueuePosition,
+        is_overtaken: bool,
+        possible_culprits: usize,
+    ) {
+        let was_suspect = self.requests.is_suspect(position);
+        let Some(pending) = self.requests.get_mut(position) else {
+            return;
+        };
+        let was_in_doubt = pending.is_in_doubt();
+        pending.mark_not_executed();
+        if pending.kind == RequestKind::Settlement {
+            if was_in_doubt {
+                self.complete_request(position, lost_settlement());
+            }
+            return;
+        }
+        let is_suspect = was_in_doubt && possible_culprits > 0;
+        let is_culprit = is_suspect && was_suspect && possible_culprits == 1;
+        if is_overtaken || is_culprit {
+            self.complete_request(position, Outcome::NotExecuted);
+        } else if is_suspect {
+            self.requests.add_suspect(position);
+        }
+    }
+
+    /// Gives the requests that wait for the next session consecutive ack ids. A tombstone has few ranges, so with
+    /// the gaps that other requests have left, that of the next session might not reach back to the first.
+    pub(super) fn renumber_requests(&mut self) {
+        if !self.settings.use_tombstones {
+            return;
+        }
+        let encoding = self.encoding();
+        for mut pending in self.requests.drain() {
+            if is_covered(&pending)
+                && let Ok(mut request) =
+                    decode_upstream(encoding, pending.frame.kind, &pending.frame.data)
+                && let Some(slot) = request.ack_id_mut()
+            {
+                let new_ack_id = self.allocate_ack_id();
+                *slot = Some(new_ack_id);
+                self.outputs.push_back(Output::Renumbered {
+                    ack_id: pending.ack_id,
+                    new_ack_id,
+                });
+                pending.ack_id = new_ack_id;
+                pending.frame = self.encode(&request);
+            }
+            self.requests.push(pending);
+        }
+    }
+}
+
+/// Returns true if a tombstone may decide the request. An ack id that the caller chose may be listed for an
+/// earlier request.
+fn is_covered(pending: &PendingRequest) -> bool {
+    matches!(pending.kind, RequestKind::Publish | RequestKind::Settlement) && !pending.has_chosen_id
+}
+
+/// Returns the outcome of a settlement that a lost session has not executed. `Stale` is the refusal after which a
+/// worker leaves a job to its next attempt.
+fn lost_settlement() -> Outcome {
+    let message = "The session ended before the job was settled. The request had no effect.";
+    Outcome::Refused {
+        error: AckError {
+            name: ErrorName::Stale,
+            message: message.to_owned(),
+        },
+        may_have_happened: false,
+    }
+}
