@@ -523,12 +523,13 @@ fn detail() -> impl Strategy<Value = MessageDetail> {
             error,
             parts,
         });
-    let delivery = any::<(String, String, u32, u32)>().prop_map(
-        |(id, subscription, attempt, wait_seconds)| Delivery {
+    let delivery = any::<(String, String, u32, u32, Option<String>)>().prop_map(
+        |(id, subscription, attempt, wait_seconds, position)| Delivery {
             id,
             subscription,
             attempt,
             wait_seconds,
+            position,
         },
     );
     prop_oneof![

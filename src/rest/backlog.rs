@@ -224,6 +224,7 @@ mod tests {
             payload: Payload::json(r#"{"b":1.50,"a":1e400}"#.into()).unwrap(),
             metadata: Metadata::default(),
             key: MessageKey::parse("00000000000000ab.9.0").unwrap(),
+            lacks_position: false,
         };
         let open = OpenMessage {
             serial: 9,

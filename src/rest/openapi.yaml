@@ -1641,6 +1641,13 @@ components:
                         waitSeconds: { type: integer, description: How long the lease lasts unless it is renewed. }
                     group: { type: string }
                     revision: { type: integer }
+                    position:
+                      description: >-
+                        Where the message was published, as `EPOCH.REVISION.PART`. A rewind from it brings exactly the
+                        group's later messages. Absent if the message was replayed, or published in an earlier epoch.
+                      type: string
+                      pattern: '^[0-9a-f]{16}\.[0-9]+\.[0-9]+$'
+                      example: 3f2a9c1e5b7d0864.17.0
                     time: { type: string, format: date-time, description: When the message was published. }
                     fromUserId: { type: string }
                     dataType: { type: string, enum: [json, text, binary, protobuf] }

@@ -91,6 +91,9 @@ async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
 
     let job = with_timeout(jobs.next()).await.unwrap();
     let key = job.key().to_owned();
+    let (epoch, _) = key.split_once('.').unwrap();
+    let position = format!("{epoch}.{}.0", job.message().revision().unwrap());
+    assert_eq!(job.position(), Some(&*position));
     assert_eq!((job.message().text(), job.attempt()), (Some("good"), 1));
     with_timeout(job.abandon(Some(Duration::ZERO)))
         .await
@@ -105,6 +108,7 @@ async fn jobs_are_completed_abandoned_and_dead_lettered(hub: &mut Hub) {
     drop(with_timeout(jobs.next()).await.unwrap());
     let job = with_timeout(jobs.next()).await.unwrap();
     assert_eq!((job.key(), job.attempt()), (&*key, 3));
+    assert_eq!(job.position(), Some(&*position));
     with_timeout(client.transaction().complete(&job).commit())
         .await
         .unwrap();

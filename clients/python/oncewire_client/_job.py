@@ -27,6 +27,11 @@ class JobFields:
         """The number of this attempt, from 1."""
         self.key: str = message["delivery"]["id"].rpartition(".")[0]
         """The idempotency key, `EPOCH.SERIAL.PART`. It is the same in each attempt, and no other message has it."""
+        self.position: str | None = message.get("position")
+        """`EPOCH.REVISION.PART`, from which a client can rewind to get exactly the group's later messages.
+
+        It is None if the job was replayed, or published before a restore or a repair.
+        """
 
 
 class AsyncJob(JobFields):

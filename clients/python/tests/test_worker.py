@@ -58,10 +58,10 @@ def test_each_outcome_is_settled_once_although_responses_are_lost(admin, proxy, 
         Message("jobs", name, message_id=name)
         for name in ["return", "fail", "reject", "later", "output"]
     )
-    keys = {
-        message["data"]: message["key"]
-        for message in admin.subscription_messages("jobs", "waiting")
-    }
+    waiting = list(admin.subscription_messages("jobs", "waiting"))
+    keys = {message["data"]: message["key"] for message in waiting}
+    epoch = keys["output"].partition(".")[0]
+    position = f"{epoch}.{waiting[4]['revision']}.4"
     worker = start(proxy)
     count_reaches(admin, "dead", 2)
     count_reaches(admin, "completed", 3)
@@ -70,7 +70,7 @@ def test_each_outcome_is_settled_once_although_responses_are_lost(admin, proxy, 
         for message in admin.subscription_messages("jobs", "dead")
     }
     assert dead == {"fail": (3, "é" * 512), "reject": (1, "never")}
-    assert data_in(admin, "room.out") == [[keys["output"], "jobs", "output"]]
+    assert data_in(admin, "room.out") == [[keys["output"], "jobs", "output", position]]
     assert admin.replay("jobs", [keys["reject"]]) == 1
     count_reaches(admin, "deadLettered", 3)
     assert "later 2: returned" in worker.lines

@@ -18,6 +18,10 @@ from oncewire_client import AsyncHub, Hub, Message
 WORDS = [f"word{number} " for number in range(3000)]
 
 
+def fields_of(job):
+    return [job.key, job.group, job.message_id, job.position]
+
+
 def say(job, event):
     os.write(1, f"{job.data} {job.attempt}: {event}\n".encode())
 
@@ -102,7 +106,7 @@ def handle(job):
         case "later" if job.attempt == 1:
             job.abandon(delay_seconds=0)
         case "output":
-            job.complete(Message("room.out", [job.key, job.group, job.message_id]))
+            job.complete(Message("room.out", fields_of(job)))
         case "exit":
             sys.exit(3)
         case "hold" | "quit":
@@ -173,9 +177,7 @@ async def handle_async(job):
             case "later" if job.attempt == 1:
                 await job.abandon(delay_seconds=0)
             case "output":
-                await job.complete(
-                    Message("room.out", [job.key, job.group, job.message_id])
-                )
+                await job.complete(Message("room.out", fields_of(job)))
             case "exit":
                 sys.exit(3)
             case "hold":

@@ -150,6 +150,13 @@ impl Job {
             .map_or(&self.delivery.id, |(key, _lease)| key)
     }
 
+    /// Returns the place at which the message was published, as `EPOCH.REVISION.PART`. Pass it to
+    /// [`Client::join_with_rewind`](crate::Client::join_with_rewind) to get exactly the group's later messages.
+    /// Returns `None` if the job was replayed, or published before a restore or a repair.
+    pub fn position(&self) -> Option<&str> {
+        self.delivery.position.as_deref()
+    }
+
     /// Returns the job's lease, for [`StreamOptions::lease`](crate::StreamOptions::lease). That stream's end
     /// settles the job. Keep the job until then, because dropping it abandons it.
     pub fn lease(&self) -> StreamLease {

@@ -30,4 +30,4 @@ mod retry_guard;
 mod streams;
 mod tokens;
 mod transactions;
-mod workers;
+pub mod workers;

@@ -171,8 +171,9 @@ pub fn decode(bytes: &[u8]) -> Value {
             "revision": message.revision,
             "data": message.data.map(|data| data.text), "metadata": metadata(message.metadata),
             "stream": message.stream.map(StreamInfo::into_json),
-            "delivery": message.delivery.map(|Delivery { id, subscription, attempt, wait_seconds }| json!({
+            "delivery": message.delivery.map(|Delivery { id, subscription, attempt, wait_seconds, position }| json!({
                 "id": id, "subscription": subscription, "attempt": attempt, "waitSeconds": wait_seconds,
+                "position": position,
             })),
         }),
         Downstream {
@@ -302,6 +303,8 @@ struct Delivery {
     attempt: u32,
     #[prost(uint32, tag = "4")]
     wait_seconds: u32,
+    #[prost(string, optional, tag = "5")]
+    position: Option<String>,
 }
 
 #[derive(Message)]

@@ -2,6 +2,7 @@
 
 mod compacted;
 mod forms;
+mod jobs;
 mod load;
 
 use std::ops::Range;

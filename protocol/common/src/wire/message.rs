@@ -489,11 +489,14 @@ impl MessageDetail {
             .map(Box::new)
     }
 
-    /// Returns the length of the ids, names and error texts, in bytes.
+    /// Returns the length of the ids, names, positions and error texts, in bytes.
     pub fn text_bytes(&self) -> usize {
         match self {
             Self::Stream(part) => part.text_bytes(),
-            Self::Delivery(delivery) => delivery.id.len() + delivery.subscription.len(),
+            Self::Delivery(delivery) => {
+                let position_bytes = delivery.position.as_ref().map_or(0, String::len);
+                delivery.id.len() + delivery.subscription.len() + position_bytes
+            }
         }
     }
 }

@@ -31,6 +31,10 @@ pub struct Delivery {
     /// The time for which the lease lasts unless it is renewed, in seconds.
     #[n(3)]
     pub wait_seconds: u32,
+    /// The place at which the message was published, as `EPOCH.REVISION.PART`. A rewind from it brings exactly
+    /// the group's later messages. `None` if the message was replayed, or published in an earlier epoch.
+    #[n(4)]
+    pub position: Option<String>,
 }
 
 /// A worker's report on one delivery.

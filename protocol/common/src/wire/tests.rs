@@ -359,6 +359,7 @@ fn a_delivery_has_the_documented_form() {
         subscription: "s".into(),
         attempt: 2,
         wait_seconds: 30,
+        position: Some("p".into()),
     };
     let TransactionMessage {
         group,
@@ -380,10 +381,11 @@ fn a_delivery_has_the_documented_form() {
         encode_message(encoding, &message).write_message(None, &mut out);
         out
     };
-    let json = br#","delivery":{"id":"d","subscription":"s","attempt":2,"waitSeconds":30}}"#;
+    let json = br#","delivery":{"id":"d","subscription":"s","attempt":2,"waitSeconds":30,"position":"p"}}"#;
     assert!(encode(Encoding::Json).ends_with(json));
     assert!(
-        encode(Encoding::Protobuf).ends_with(b"\xd2\x3e\x0a\x0a\x01d\x12\x01s\x18\x02\x20\x1e")
+        encode(Encoding::Protobuf)
+            .ends_with(b"\xd2\x3e\x0d\x0a\x01d\x12\x01s\x18\x02\x20\x1e\x2a\x01p")
     );
 }
 

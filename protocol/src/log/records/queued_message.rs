@@ -5,7 +5,7 @@ use std::fmt;
 use minicbor::{Decode, Encode};
 
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
-use crate::log::{MessageRef, Offset, Position, Time};
+use crate::log::{MessageRef, Offset, Position, Rewind, Time};
 use crate::wire::{GroupName, Message, Metadata, Payload, Sender, UserId};
 
 /// The approximate size of an item in a page without its content and names, in bytes.
@@ -38,9 +38,20 @@ pub struct QueuedMessage {
     /// The message's idempotency key.
     #[n(7)]
     pub key: MessageKey,
+    /// True if `origin` is no place to rewind from: it is that of a replay, which members did not get, or it lies
+    /// in an earlier epoch. The leader notes the latter as it offers the message, so that a delivery depends only
+    /// on its record.
+    #[cbor(n(8), skip_if = "std::ops::Not::not")]
+    pub lacks_position: bool,
 }
 
 impl QueuedMessage {
+    /// Returns the rewind that brings exactly the group's later messages, if there is one.
+    pub(super) fn position(&self) -> Option<Rewind> {
+        let record = Position::from_prefix(self.key.epoch_prefix, self.origin.offset);
+        (!self.lacks_position).then_some(Rewind::AfterMessage(record, self.origin.part))
+    }
+
     /// Returns the message without a lease.
     pub fn to_message(&self) -> Message {
         let sender = Sender::Group {

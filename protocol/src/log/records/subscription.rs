@@ -519,6 +519,7 @@ impl Assigned {
             subscription: self.subscription.to_string(),
             attempt: queued.attempt,
             wait_seconds: self.wait_seconds,
+            position: queued.position().map(|position| position.to_string()),
         })))
     }
 

@@ -21,16 +21,16 @@ async fn a_pull_that_waits_gets_the_next_message_with_all_its_properties() {
     let id = message["delivery"]["id"].as_str().unwrap();
     let revision = &message["revision"];
     let time = &message["time"];
-    let delivery = json!({"id": id, "subscription": "jobs", "attempt": 1, "waitSeconds": LONG_ACK_WAIT_SECONDS});
-    let expected = json!({"delivery": delivery, "group": "in", "revision": revision, "time": time, "fromUserId": "ann",
-                          "dataType": "json", "data": {"n": 1}, "metadata": {"k": "v"}});
-    assert_eq!(message, expected);
     let subscription = api.get("jobs").await;
     let (epoch, _) = subscription["position"]
         .as_str()
         .unwrap()
         .split_once('.')
         .unwrap();
+    let delivery = json!({"id": id, "subscription": "jobs", "attempt": 1, "waitSeconds": LONG_ACK_WAIT_SECONDS});
+    let expected = json!({"delivery": delivery, "group": "in", "revision": revision, "time": time, "fromUserId": "ann",
+                          "dataType": "json", "data": {"n": 1}, "metadata": {"k": "v"}, "position": format!("{epoch}.{revision}.0")});
+    assert_eq!(message, expected);
     let parts = Vec::from_iter(id.split('.'));
     assert!(
         matches!(parts[..], [first, _, "0", _] if first == epoch),

@@ -313,6 +313,7 @@ fn delivery(object: &Object<'_>) -> Result<Option<Delivery>, DecodeError> {
         subscription: subscription(&delivery)?,
         attempt: number(Property::Attempt)?,
         wait_seconds: number(Property::WaitSeconds)?,
+        position: delivery.string(Property::Position)?.map(Cow::into_owned),
     }))
 }
 

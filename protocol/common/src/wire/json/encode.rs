@@ -12,10 +12,9 @@ use serde_json::ser::{CharEscape, CompactFormatter, Formatter};
 use super::data_type;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, Delivery, Downstream, EventName, GroupName, Message, MessageDetail, Metadata,
-    Opcode, Payload, PayloadKind, PositionFields, Sender, Settle, SharedBody, StreamAction,
-    StreamError, StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId,
-    write_frame_header,
+    AckError, AckId, Delivery, Downstream, EventName, GroupName, Message, Metadata, Opcode,
+    Payload, PayloadKind, PositionFields, Sender, Settle, SharedBody, StreamAction, StreamError,
+    StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId, write_frame_header,
 };
 
 /// The initial capacity for everything but the payload and metadata, in bytes. It is enough for most
@@ -98,7 +97,8 @@ impl Properties for Message {
             }
             Sender::Server => object.serialize_entry("from", "server")?,
         }
-        content(object, self)
+        content(object, self)?;
+        optional(object, "delivery", self.delivery().map(Object))
     }
 }
 
@@ -117,7 +117,12 @@ impl Properties for RestMessage<'_> {
             }
             optional(object, "fromUserId", user_id.as_ref().map(UserId::as_str))?;
         }
-        content(object, self.message)
+        content(object, self.message)?;
+        let Some(delivery) = self.message.delivery() else {
+            return Ok(());
+        };
+        optional(object, "position", delivery.position.as_ref())?;
+        object.serialize_entry("delivery", &Object(&Lease(delivery)))
     }
 }
 
@@ -433,10 +438,20 @@ impl Properties for AckError {
 
 impl Properties for Delivery {
     fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
-        object.serialize_entry("id", &self.id)?;
-        object.serialize_entry("subscription", &self.subscription)?;
-        object.serialize_entry("attempt", &self.attempt)?;
-        object.serialize_entry("waitSeconds", &self.wait_seconds)
+        Lease(self).write(object)?;
+        optional(object, "position", self.position.as_ref())
+    }
+}
+
+/// A delivery without its position, which a pull has on the message.
+struct Lease<'a>(&'a Delivery);
+
+impl Properties for Lease<'_> {
+    fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
+        object.serialize_entry("id", &self.0.id)?;
+        object.serialize_entry("subscription", &self.0.subscription)?;
+        object.serialize_entry("attempt", &self.0.attempt)?;
+        object.serialize_entry("waitSeconds", &self.0.wait_seconds)
     }
 }
 
@@ -502,16 +517,12 @@ impl Properties for StreamErrorTexts<'_> {
     }
 }
 
-/// Writes all properties of a message except those of its sender.
+/// Writes all properties of a message except its delivery and those of its sender.
 fn content<M: SerializeMap>(object: &mut M, message: &Message) -> Result<(), M::Error> {
     optional(object, "revision", message.revision)?;
     message.payload.write(object)?;
     metadata_field(object, &message.metadata)?;
-    match message.detail.as_deref() {
-        None => Ok(()),
-        Some(MessageDetail::Stream(part)) => object.serialize_entry("stream", &Object(part)),
-        Some(MessageDetail::Delivery(lease)) => object.serialize_entry("delivery", &Object(lease)),
-    }
+    optional(object, "stream", message.stream().map(Object))
 }
 
 fn group_request<M: SerializeMap>(

@@ -441,7 +441,7 @@ fn delivery(
         subscription,
         attempt,
         wait_seconds,
-        position: _,
+        position,
     }: schema::Delivery,
 ) -> Delivery {
     Delivery {
@@ -449,6 +449,7 @@ fn delivery(
         subscription,
         attempt,
         wait_seconds,
+        position,
     }
 }
 

@@ -413,13 +413,14 @@ fn delivery(delivery: &Delivery) -> schema::Delivery {
         subscription,
         attempt,
         wait_seconds,
+        position,
     } = delivery.clone();
     schema::Delivery {
         id,
         subscription,
         attempt,
         wait_seconds,
-        position: None,
+        position,
     }
 }
 

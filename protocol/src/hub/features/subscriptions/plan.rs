@@ -295,6 +295,9 @@ impl Planner<'_> {
         if offer.is_empty() {
             return None;
         }
+        for message in &mut offer.messages {
+            message.lacks_position |= message.key.epoch_prefix != self.ctx.epoch.prefix();
+        }
         let state = self.ctx.state;
         Some(SubscriptionRecord::Assigned(Box::new(Assigned {
             subscription: subscription.name().clone(),

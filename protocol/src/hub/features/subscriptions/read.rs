@@ -641,6 +641,7 @@ pub fn queued_message(
             key,
             published_at: record.time,
             attempt: 1,
+            lacks_position: true,
             ..replayed.messages.get(origin.part as usize)?.clone()
         });
     }
@@ -673,6 +674,7 @@ fn published_message(source: MessageSource, part: u32) -> Option<QueuedMessage> 
         user_id,
         payload: message.payload,
         metadata: message.metadata,
+        lacks_position: false,
     })
 }
 

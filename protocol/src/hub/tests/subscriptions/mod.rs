@@ -13,6 +13,7 @@ mod operators;
 mod order;
 mod pages;
 mod pauses;
+mod positions;
 mod races;
 mod repair;
 mod restarts;

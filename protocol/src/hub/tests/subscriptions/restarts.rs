@@ -7,7 +7,7 @@ use crate::log::LogEpoch;
 const MONTH_MS: u64 = 30 * 24 * 3_600_000;
 
 impl World {
-    fn restart_after(&mut self, downtime_ms: u64, backup_epoch: Option<LogEpoch>) {
+    pub(super) fn restart_after(&mut self, downtime_ms: u64, backup_epoch: Option<LogEpoch>) {
         self.start();
         self.now = self.now.plus_ms(downtime_ms);
         let booted =

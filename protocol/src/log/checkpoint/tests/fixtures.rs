@@ -57,6 +57,7 @@ fn the_encoding_of_messages_is_stable() {
         subscription: "q".to_owned(),
         attempt: 2,
         wait_seconds: 30,
+        position: None,
     });
     let from_server = Message {
         sender: Sender::Server,

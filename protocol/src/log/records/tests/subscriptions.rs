@@ -44,6 +44,7 @@ fn queued() -> QueuedMessage {
         },
         metadata: Metadata::new([("k", "v")]).unwrap(),
         key: KEY,
+        lacks_position: false,
     }
 }
 
@@ -455,9 +456,10 @@ fn any_message() -> impl Strategy<Value = QueuedMessage> {
         group(),
         published(),
         any_key(),
+        any::<bool>(),
     )
         .prop_map(
-            |(origin, published_at, attempt, group, content, key)| QueuedMessage {
+            |(origin, published_at, attempt, group, content, key, lacks_position)| QueuedMessage {
                 origin,
                 published_at,
                 attempt,
@@ -466,6 +468,7 @@ fn any_message() -> impl Strategy<Value = QueuedMessage> {
                 payload: content.payload,
                 metadata: content.metadata,
                 key,
+                lacks_position,
             },
         )
 }

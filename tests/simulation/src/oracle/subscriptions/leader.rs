@@ -198,11 +198,14 @@ fn delivery(assigned: &Assigned, queued: &QueuedMessage, number: u64) -> (String
         "{:016x}.{}.{}.{number}",
         key.epoch_prefix, key.serial, key.part
     );
+    let MessageRef { offset, part } = queued.origin;
+    let position = format!("{:016x}.{}.{part}", key.epoch_prefix, offset.0);
     let detail = Delivery {
         id: id.clone(),
         subscription: assigned.subscription.to_string(),
         attempt: queued.attempt,
         wait_seconds: assigned.wait_seconds,
+        position: (!queued.lacks_position).then_some(position),
     };
     let sender = Sender::Group {
         group: queued.group.clone(),

@@ -103,6 +103,7 @@ fn group_messages(applied: Applied) -> Vec<QueuedMessage> {
         user_id: user_id.clone(),
         payload: payload.clone(),
         metadata: metadata.clone(),
+        lacks_position: false,
     };
     let of_sent = |part, sent: &Sent, user_id| match &sent.selection {
         Selection {
@@ -492,6 +493,7 @@ impl Subscriptions {
                 origin: applied.place(part),
                 key: applied.key(part),
                 published_at: applied.record.time,
+                lacks_position: true,
                 ..dead.message
             };
             if queue.is_blocked(&copy) {
