@@ -29,6 +29,11 @@ pub fn decode_all<'b, T: Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, Error> {
     Ok(value)
 }
 
+/// For `skip_if` on a flag that older builds did not write.
+pub fn is_false(flag: &bool) -> bool {
+    !flag
+}
+
 /// Stores a `u128` as a string of 16 bytes, big-endian.
 pub mod wide {
     use super::{Decoder, EncodeResult, Encoder, Error, Write, invalid};

@@ -33,6 +33,7 @@
 //!   can resume it on a new socket with a reconnection token, within the session's retention period.
 //! * A session has its roles from an access token. A renewal is a resume that replaces this token. A session is
 //!   suspended while it needs one: its token is revoked, or has expired and the session may not outlive it.
+//! * A tombstone is what remains of an ended session whose client has asked for one: the newest ack ids that it executed.
 //! * A sequence id numbers a message within the session that receives it. The client confirms receipt with
 //!   a sequence ack. Until then the message stays in the session's outbox.
 //! * A subscription is a durable queue of the messages of some groups. Its messages are divided into extents.
@@ -82,11 +83,13 @@
 //! * It presents a producer epoch that is not the current one.
 //! * Its token has been revoked, or it is a join that its session's new token does not allow (R16).
 //! * It is a join that rewinds from a position which the log has not reached.
-//! * Its session has ended.
 //! * In a shared log, the gateway that wrote it is gone, or wrote it as the leader and has resigned since.
 //! * It carries a condition that no longer holds, such as the number that a stream expects next, the lease
 //!   that a worker settles or writes a stream under, or that the messages to replay are dead.
 //! * It leases a message while the stream of an earlier attempt is open.
+//!
+//! So a publish takes effect even if its session has ended since the append began, for example by the application's close.
+//! Only what it would change in that session is lost.
 //!
 //! A record's condition may depend only on hub-wide state or on the record's own session, and its effect on
 //! other sessions only on hub-wide state, so that all gateways reach the same result. Hub-wide state never
@@ -132,6 +135,9 @@
 //! records of its invocations are resolved. The next gateway becomes the owner only after that release, or
 //! once the previous owner is gone.
 //!
+//! A tombstone lists exactly the ack ids that its session has executed, from some id on. It takes in the records that follow
+//! the session's end, and no client gets it until the last owner has released the session, is gone, or has restarted.
+//!
 //! ## R8: Every record has a key and a version
 //!
 //! If it is unknown whether an append succeeded, the append is retried with the same key. The fold ignores
@@ -169,7 +175,8 @@
 //!
 //! A resume that is definitely refused gets HTTP 101 (the WebSocket upgrade) and then close code 1008. A
 //! resume that cannot be decided now gets HTTP 503, so that the client keeps trying. If only its access token is
-//! refused, the close code is 4001, and the session goes on (R16).
+//! refused, the close code is 4001, and the session goes on (R16). A session's tombstone precedes the 1008, and
+//! the resume gets 503 until that tombstone is final (R7).
 //!
 //! ## R11: There is only one fold
 //!

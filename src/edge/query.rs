@@ -58,6 +58,8 @@ pub(super) struct Query<'a> {
     guard: Option<Cow<'a, str>>,
     /// The `oncewire_order` parameter, whose only valid value is `strict`. See `is_order_strict`.
     order: Option<Cow<'a, str>>,
+    /// The `oncewire_tombstone` of a new session: `on` or `off`.
+    tombstone: Option<Cow<'a, str>>,
 }
 
 impl<'a> Query<'a> {
@@ -104,6 +106,7 @@ impl<'a> Query<'a> {
             ("oncewire_received", &mut self.received),
             ("oncewire_guard", &mut self.guard),
             ("oncewire_order", &mut self.order),
+            ("oncewire_tombstone", &mut self.tombstone),
         ];
         let (_, field) = fields
             .into_iter()
@@ -131,6 +134,11 @@ impl<'a> Query<'a> {
             }
             order => Ok(order.is_some()),
         }
+    }
+
+    /// Returns true for `oncewire_tombstone=on`.
+    pub(super) fn wants_tombstone(&self) -> Result<bool, Refusal> {
+        Ok(switch(self.tombstone.as_deref(), "oncewire_tombstone")? == Some(true))
     }
 
     /// Parses the optional parameters of a resume: `oncewire_sequence`, `oncewire_received`,

@@ -46,6 +46,8 @@ pub(super) enum Refusal {
     TooManyParameters(usize),
     #[error("the query parameter {0} is not valid")]
     BadParameter(&'static str),
+    #[error("oncewire_tombstone needs a reliable subprotocol")]
+    UnreliableTombstone,
     #[error("the hub name is missing")]
     NoHub,
     #[error("the hub name is not valid")]
@@ -94,6 +96,7 @@ impl Refusal {
             | Self::BadQuery
             | Self::TooManyParameters(_)
             | Self::BadParameter(_)
+            | Self::UnreliableTombstone
             | Self::BadMode => StatusCode::BAD_REQUEST,
             Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => {
                 StatusCode::BAD_REQUEST
@@ -344,6 +347,7 @@ fn metric_label(refusal: &Refusal) -> UpgradeRefusal {
         Refusal::BadQuery
         | Refusal::TooManyParameters(_)
         | Refusal::BadParameter(_)
+        | Refusal::UnreliableTombstone
         | Refusal::BadGroup
         | Refusal::BadGroupInPath
         | Refusal::BadEventId

@@ -85,6 +85,10 @@ metrics! {
     redelivered: Counter = Counter::default() => "messages_redelivered",
     /// Transactions of clients and REST callers that took effect.
     transactions: Counter = Counter::default() => "transactions",
+    /// Tombstones of ended sessions in the open hubs. Some may have expired.
+    tombstones: Gauge = Gauge::default() => "tombstones",
+    /// Resumes that were answered with the tombstone of their session.
+    tombstones_sent: Counter = Counter::default() => "tombstones_sent",
     /// Streams that have started and not ended.
     streams_open: Gauge = Gauge::default() => "streams_open",
     /// Cancels that are kept until their stream opens.

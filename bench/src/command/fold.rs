@@ -319,6 +319,7 @@ impl Log {
             state: None,
             rewind: None,
             token: Box::default(),
+            wants_tombstone: false,
         };
         self.sessions[number].opened = self.end;
         let body = Body::Session(SessionRecord::Opened(opened));

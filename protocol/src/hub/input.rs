@@ -181,6 +181,9 @@ pub struct NewSession {
     pub producer: Option<ProducerEpoch>,
     /// The access token.
     pub token: SessionToken,
+    /// True if the client asks for a tombstone: see [`Hub::tombstone`](super::Hub::tombstone). Only on reliable
+    /// subprotocols.
+    pub wants_tombstone: bool,
 }
 
 /// The token with which a resume renews its session. It has been verified, and is for the session's user. The fields are
@@ -241,7 +244,7 @@ pub struct ResumeOptions {
 
 impl ResumeOptions {
     /// Returns the highest sequence id that the client claims to have received, if it names any.
-    pub(super) fn last_seen(self) -> Option<SequenceId> {
+    pub fn last_seen(self) -> Option<SequenceId> {
         self.acknowledged.max(self.received)
     }
 }

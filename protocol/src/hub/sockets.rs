@@ -18,7 +18,7 @@ use super::state::session::{Phase, Session};
 use super::state::user_limit;
 use crate::log::{Body, EndReason, EventId, Opened, SessionIdentity, SessionRecord, TokenStamp};
 use crate::session::{AttachId, CloseRequest, Principal, SessionCharge, is_within_group_limits};
-use crate::wire::{Close, ConnectionId, Downstream, GroupName, ReconnectionToken};
+use crate::wire::{ConnectionId, Downstream, GroupName, ReconnectionToken};
 
 /// Reserves capacity for a new session and proposes its `Opened` record. Refuses the socket if the hub does
 /// not accept sockets now, or if a limit on groups, sessions or memory is reached. Also refuses the socket if
@@ -41,6 +41,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         state,
         producer,
         token: access_token,
+        wants_tombstone,
     } = session;
     if !ctx.role.is_live() {
         return ctx.refuse_open(open_id, OpenError::Unavailable);
@@ -83,6 +84,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         state,
         rewind,
         token: Box::new(access_token),
+        wants_tombstone: wants_tombstone && routes::can_leave_tombstone(ctx),
     };
     let user_id = &opened.identity.user_id;
     if let Some(user_id) = user_id
@@ -213,8 +215,7 @@ pub fn attach_resumed(ctx: &mut LiveContext, key: SessionKey, request: ResumeReq
     }
     let attach_id = attach(ctx, key, open_id);
     if !acknowledge_before_redelivery(&ctx.sessions[key], attach_id, options) {
-        ctx.stats.ended_for_rollback += 1;
-        end::close_for_refusal(ctx, key, CloseRequest::Now(Close::UNKNOWN_SEQUENCE_ID));
+        end::close_for_rollback(ctx, key);
         return requests::append_next_batch(ctx, key);
     }
     count_outgoing(ctx, key);

@@ -42,17 +42,17 @@ mod rewind;
 mod tests;
 
 pub use checkpoint::{
-    AckRange, AppliedAppends, BacklogCheckpoint, CHECKPOINT_VERSION, CHUNKS, CheckpointChange,
-    CheckpointError, CheckpointKey, ChunkCheckpoint, DeathCause, DefinitionsCheckpoint,
-    DeliveryCounts, EarlierRetention, HistoryCheckpoint, HistoryItem, HistoryMessage,
-    HubCheckpoint, Lease, LogSpan, Mark, MessageCheckpoint, MessageRef, NodeCheckpoint,
-    OffsetRange, OlderAcks, OpenMessage, OrderCheckpoint, PermissionRulesCheckpoint, PublishCounts,
-    REQUESTS_PER_PAGE, ReasonRef, Receipt, ReceiptsCheckpoint, RememberedRequest, RequestKind,
-    RequestPage, RequestRange, RequestsCheckpoint, Resignation, RetainedLogCheckpoint,
-    RevocationsCheckpoint, RulesCheckpoint, SequenceIdGenerator, SessionCheckpoint, Start,
-    SubscriptionCheckpoint, SubscriptionCounts, SubscriptionDefinition, SubscriptionsCheckpoint,
-    TokenCheckpoint, Worker, chunk_of, decode_history_page, decode_requests, encode_history_page,
-    encode_requests,
+    AckRange, AppliedAppends, AwaitedRelease, BacklogCheckpoint, CHECKPOINT_VERSION, CHUNKS,
+    CheckpointChange, CheckpointError, CheckpointKey, ChunkCheckpoint, DeathCause,
+    DefinitionsCheckpoint, DeliveryCounts, EarlierRetention, ExecutedIds, HistoryCheckpoint,
+    HistoryItem, HistoryMessage, HubCheckpoint, Lease, LogSpan, Mark, MessageCheckpoint,
+    MessageRef, NodeCheckpoint, OffsetRange, OlderAcks, OpenMessage, OrderCheckpoint,
+    PermissionRulesCheckpoint, PublishCounts, REQUESTS_PER_PAGE, ReasonRef, Receipt,
+    ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage, RequestRange,
+    RequestsCheckpoint, Resignation, RetainedLogCheckpoint, RevocationsCheckpoint, RulesCheckpoint,
+    SequenceIdGenerator, SessionCheckpoint, Start, SubscriptionCheckpoint, SubscriptionCounts,
+    SubscriptionDefinition, SubscriptionsCheckpoint, TokenCheckpoint, TombstoneCheckpoint, Worker,
+    chunk_of, decode_history_page, decode_requests, encode_history_page, encode_requests,
 };
 pub(crate) use counter_set::CounterSet;
 pub use hub_time::HubTime;

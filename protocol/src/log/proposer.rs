@@ -54,7 +54,7 @@ impl Proposer {
         let counter = self.next_counter;
         self.next_counter += 1;
         self.unresolved.insert(counter);
-        let resolved_below = self.unresolved.iter().next().unwrap_or(counter);
+        let resolved_below = self.resolved_below();
         self.advance_time(now);
         let append = AppendKey {
             boot: self.boot,
@@ -70,6 +70,12 @@ impl Proposer {
             },
             self.last_time,
         )
+    }
+
+    /// Returns the lowest counter that is unresolved or unused.
+    #[inline]
+    pub fn resolved_below(&self) -> u64 {
+        self.unresolved.iter().next().unwrap_or(self.next_counter)
     }
 
     /// Returns the counter of the key that `next_key` returns next.

@@ -65,6 +65,7 @@ impl Fixture {
                 state: None,
                 producer: None,
                 token: Default::default(),
+                wants_tombstone: false,
             };
             sockets.push(hub.open(session).await.unwrap());
         }

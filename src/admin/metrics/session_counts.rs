@@ -146,6 +146,7 @@ mod tests {
             state: None,
             producer: None,
             token: Default::default(),
+            wants_tombstone: false,
         }
     }
 

@@ -24,10 +24,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::join;
-use oncewire_protocol::driver::socket::{CLOSE_WAIT_MS, Link, SocketWriter, frames};
+use oncewire_protocol::driver::socket::{CLOSE_WAIT_MS, Link, SocketWriter};
 use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::raw::RawTarget;
-use oncewire_protocol::wire::{Close, ConnectionId, Encoding, HubName};
+use oncewire_protocol::wire::{ConnectionId, Encoding, HubName};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -156,26 +156,26 @@ impl SocketSetup<'_> {
     }
 }
 
-/// Sends the close frame that refuses a resume, and waits up to
+/// Sends the frames that refuse a resume, and waits up to
 /// `CLOSE_TIMEOUT` for the client to disconnect.
 ///
 /// The client is not authenticated, so its connection must not keep other clients from connecting. The wait
 /// therefore ends early if the listener needs room for another connection. It signals that through
 /// `stage_handle`, this connection's entry in the listener's table of open connections.
-pub(super) async fn refuse_resume(stream: Stream, frame: Close, stage_handle: &StageHandle) {
+pub(super) async fn refuse_resume(stream: Stream, frames: &[u8], stage_handle: &StageHandle) {
     match stream {
-        Stream::Plain(stream) => refuse_resume_on(stream, frame, stage_handle).await,
-        Stream::Tls(stream) => refuse_resume_on(*stream, frame, stage_handle).await,
+        Stream::Plain(stream) => refuse_resume_on(stream, frames, stage_handle).await,
+        Stream::Tls(stream) => refuse_resume_on(*stream, frames, stage_handle).await,
     }
 }
 
 async fn refuse_resume_on(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
-    frame: Close,
+    frames: &[u8],
     stage_handle: &StageHandle,
 ) {
     let close = async {
-        stream.write_all(&frames::close(&frame)).await?;
+        stream.write_all(frames).await?;
         stream.shutdown().await?;
         inbound::drain(&mut stream).await
     };
@@ -260,6 +260,7 @@ mod tests {
             state: None,
             producer: None,
             token: Default::default(),
+            wants_tombstone: false,
         };
         let socket = engine
             .get_or_create_hub(&hub)

@@ -181,6 +181,7 @@ mod tests {
             rewind: None,
             raw_target: None,
             token: Default::default(),
+            wants_tombstone: false,
         };
         build_connect_event(
             &request.body(()).unwrap().into_parts().0,

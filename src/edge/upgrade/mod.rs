@@ -30,7 +30,7 @@ use bytes::Bytes;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use oncewire_protocol::wire::raw::RawTarget;
-use oncewire_protocol::wire::{Close, ConnectionId, HubName};
+use oncewire_protocol::wire::{ConnectionId, HubName};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -126,9 +126,9 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
 enum Outcome {
     /// A session has been opened or resumed for the client.
     Attached(Box<AttachedClient>),
-    /// The socket is upgraded and then closed with this frame: 1008 if the session can't be resumed (R10), or 4001 if it
-    /// needs another access token.
-    ResumeRefused(Close),
+    /// The socket is upgraded only to get these frames. The last closes it: with 1008 if the session can't be resumed
+    /// (R10), or 4001 if it needs another access token.
+    ResumeRefused(Bytes),
 }
 
 /// A client that the engine has attached to a session, and whose connection is still to be upgraded.
@@ -369,8 +369,8 @@ impl Handshake {
         };
         let client = match outcome {
             Outcome::Attached(client) => client,
-            Outcome::ResumeRefused(close) => {
-                socket::refuse_resume(stream, close, &stage_handle).await;
+            Outcome::ResumeRefused(frames) => {
+                socket::refuse_resume(stream, &frames, &stage_handle).await;
                 if let Some(reason) = stage_handle.close_reason()
                     && let Some(peer) = peer
                 {

@@ -352,15 +352,20 @@ impl PendingSession {
     }
 
     /// Returns the session's initial state. A reliable session gets a reconnection token. Fails if the session may
-    /// not outlive its access token, and that has expired since it was verified.
+    /// not outlive its access token, and that has expired since it was verified, or if it asks for a tombstone that it could
+    /// never get.
     fn to_new_session(&self, handle: &HubHandle) -> Result<NewSession, Refusal> {
         let NewSessionParams {
             hub,
             roles,
             groups,
             token,
+            wants_tombstone,
             ..
         } = &self.params;
+        if *wants_tombstone && !self.selection.subprotocol.is_reliable() {
+            return Err(Refusal::UnreliableTombstone);
+        }
         if token
             .expires_at
             .is_some_and(|expiry| expiry <= engine::wall_clock())
@@ -384,6 +389,7 @@ impl PendingSession {
             state,
             producer: ProducerEpoch::from_roles(roles, handle.epoch()),
             token: *token,
+            wants_tombstone: *wants_tombstone,
         })
     }
 

@@ -85,6 +85,8 @@ pub(super) struct NewSessionParams {
     pub raw_target: Option<RawTarget>,
     /// The access token. A client without one gets a blank token, issued just before the `connect` handler is asked.
     pub token: SessionToken,
+    /// True if the URL has `oncewire_tombstone=on`.
+    pub wants_tombstone: bool,
 }
 
 /// The parameters of a resume. The reconnection token has yet to be verified against the epoch of the hub's
@@ -263,10 +265,12 @@ pub(super) async fn authenticate(
                 issued_at: Some(engine::issue_time()),
                 ..SessionToken::default()
             },
+            wants_tombstone: false,
         },
     };
     params.raw_target = query.raw_target()?;
     params.rewind = query.rewind()?;
+    params.wants_tombstone = query.wants_tombstone()?;
     Ok(params)
 }
 
@@ -320,6 +324,7 @@ pub(super) async fn verify(
         rewind: None,
         raw_target: None,
         token,
+        wants_tombstone: false,
     })
 }
 

@@ -2,14 +2,17 @@
 //!
 //! A resume that can never succeed is upgraded and then closed with 1008, so that the client gives up. One
 //! that can't be decided now gets 503, so that the client tries again (R10). One whose access token is not accepted is
-//! closed with 4001, and leaves the session as it is.
+//! closed with 4001, and leaves the session as it is. If the session has left a tombstone, that precedes the 1008.
 
 use std::time::Duration;
 
 use axum::http::header::USER_AGENT;
 use axum::http::{HeaderMap, request};
-use oncewire_protocol::hub::{NewToken, OpenError};
-use oncewire_protocol::wire::{Close, ReconnectionToken};
+use bytes::BytesMut;
+use oncewire_protocol::driver::socket::frames;
+use oncewire_protocol::hub::{NewToken, OpenError, TombstoneLookup};
+use oncewire_protocol::log::LogEpoch;
+use oncewire_protocol::wire::{Close, Downstream, ReconnectionToken, encode_downstream};
 
 use super::request::{ResumeParams, SubprotocolSelection};
 use super::resume_failure::Failure;
@@ -26,13 +29,14 @@ pub(super) async fn resume(
     params: &ResumeParams,
     selection: &SubprotocolSelection,
 ) -> Result<Outcome, Refusal> {
-    let result = attach(handshake, head, params, selection).await;
+    let result = decide(handshake, head, params, selection).await;
     let Handshake {
         shared,
         request_info,
         ..
     } = handshake;
     let recoveries = &shared.edge.engine.counters().recoveries;
+    let mut last_frames = BytesMut::new();
     let (cause, close) = match result {
         Ok(client) => {
             recoveries.inc(RecoveryResult::Recovered);
@@ -43,6 +47,12 @@ pub(super) async fn resume(
             return Err(refusal);
         }
         Err(Failure::Session(cause)) => (cause, Close::RECOVERY_REFUSED),
+        Err(Failure::Ended(tombstone)) => {
+            let encoding = selection.subprotocol.encoding();
+            encode_downstream(encoding, &Downstream::Ended(tombstone), &mut last_frames);
+            shared.edge.engine.counters().metrics.tombstones_sent.inc();
+            (RecoveryRefusal::UnknownSession, Close::RECOVERY_REFUSED)
+        }
         Err(Failure::Token(close)) => (RecoveryRefusal::AccessToken, close),
     };
     recoveries.inc(RecoveryResult::Refused);
@@ -50,23 +60,52 @@ pub(super) async fn resume(
     shared
         .refusals
         .report_refused_resume(cause, id, request_info);
-    Ok(Outcome::ResumeRefused(close))
+    last_frames.extend(frames::close(&close));
+    Ok(Outcome::ResumeRefused(last_frames.freeze()))
 }
 
-/// Checks the tokens of a resume, and attaches its socket. A client in a reconnect loop, which keeps resuming without
-/// acknowledging any message, is made to wait first.
-async fn attach(
+/// Attaches a resume's socket, or else looks for the session's tombstone.
+async fn decide(
     handshake: &mut Handshake,
     head: &request::Parts,
     params: &ResumeParams,
     selection: &SubprotocolSelection,
 ) -> Result<Box<AttachedClient>, Failure> {
     let hub = handshake.with_deadline(find_hub(handshake, params)).await?;
-    let new_token = renewal::check(handshake, head, &hub, params).await?;
+    let cause = match attach(handshake, head, &hub, params, selection).await {
+        Err(Failure::Session(cause)) => cause,
+        result => return result,
+    };
+    let id = params.connection_id.clone();
+    let lookup = async {
+        Err(
+            match hub
+                .tombstone(id, selection.subprotocol, params.options)
+                .await
+            {
+                TombstoneLookup::Found(tombstone) => Failure::Ended(tombstone),
+                TombstoneLookup::Pending => Refusal::Unavailable.into(),
+                TombstoneLookup::Absent => Failure::Session(cause),
+            },
+        )
+    };
+    handshake.with_deadline(lookup).await
+}
+
+/// Checks the access token of a resume, and attaches its socket. A client in a reconnect loop, which keeps resuming without
+/// acknowledging any message, is made to wait first.
+async fn attach(
+    handshake: &mut Handshake,
+    head: &request::Parts,
+    hub: &HubHandle,
+    params: &ResumeParams,
+    selection: &SubprotocolSelection,
+) -> Result<Box<AttachedClient>, Failure> {
+    let new_token = renewal::check(handshake, head, hub, params).await?;
     for has_waited in [false, true] {
         let attempt = try_resume(
             handshake,
-            &hub,
+            hub,
             params,
             selection,
             new_token.clone(),
@@ -110,7 +149,7 @@ pub(super) fn refuse_malformed(
     shared
         .refusals
         .report_refused_resume(RecoveryRefusal::Malformed, None, request_info);
-    Outcome::ResumeRefused(Close::RECOVERY_REFUSED)
+    Outcome::ResumeRefused(frames::close(&Close::RECOVERY_REFUSED))
 }
 
 /// The result of one attempt to resume a session.
@@ -129,12 +168,17 @@ async fn find_hub(handshake: &Handshake, params: &ResumeParams) -> Result<HubHan
         ..
     } = params;
     let edge = &handshake.shared.edge;
-    let found = edge.engine.hub_for_resume(hub).await;
+    let tokens = &edge.reconnection_tokens;
+    let verify = |epoch: LogEpoch| tokens.verify(token, hub.as_str(), id.as_str(), epoch.0);
+    let mut found = edge.engine.hub_for_resume(hub).await;
+    if let Ok(None) = found {
+        let is_genuine = |epoch| verify(epoch).is_ok();
+        found = edge.engine.hub_with_tombstones(hub, is_genuine).await;
+    }
     let Some(handle) = found.map_err(Refusal::from)? else {
         return Err(Failure::Session(RecoveryRefusal::UnknownSession));
     };
-    let tokens = &edge.reconnection_tokens;
-    match tokens.verify(token, hub.as_str(), id.as_str(), handle.epoch().0) {
+    match verify(handle.epoch()) {
         Ok(()) => {}
         // Another gateway of the cluster signs tokens with a different secret, so the token may be valid
         // there. Let the client retry.

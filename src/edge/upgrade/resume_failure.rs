@@ -1,6 +1,6 @@
 //! The ways in which a resume can fail.
 
-use oncewire_protocol::wire::Close;
+use oncewire_protocol::wire::{Close, Tombstone};
 
 use crate::edge::refusal::Refusal;
 use crate::telemetry::RecoveryRefusal;
@@ -9,6 +9,8 @@ use crate::telemetry::RecoveryRefusal;
 pub(super) enum Failure {
     /// The session can never be resumed.
     Session(RecoveryRefusal),
+    /// The session has ended, and has left this tombstone.
+    Ended(Tombstone),
     /// The session needs another access token. The socket is closed with this frame.
     Token(Close),
     /// The resume can't be decided now.

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use oncewire_protocol::hub::{
     Hub, Input, NewToken, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
+    TombstoneLookup,
 };
 use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind, SessionToken, Time};
 use oncewire_protocol::session::{Account, Principal};
@@ -204,6 +205,20 @@ impl HubHandle {
         }
         self.catch_up().await?;
         look_up().await
+    }
+
+    /// Returns the answer to a resume whose session does not exist or is ending: see [`Hub::tombstone`].
+    pub async fn tombstone(
+        &self,
+        connection_id: ConnectionId,
+        subprotocol: Subprotocol,
+        options: ResumeOptions,
+    ) -> TombstoneLookup {
+        let now = self.now();
+        let last_seen = options.last_seen();
+        self.query(move |hub| hub.tombstone(&connection_id, subprotocol, last_seen, now))
+            .await
+            .unwrap_or(TombstoneLookup::Pending)
     }
 
     /// Checks a token for a session of this user against the revocations that this gateway has read.

@@ -13,7 +13,7 @@ use oncewire_protocol::log::{Audience, Selection};
 use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::HubName;
 
-use super::close::Keep;
+use super::close::{CloseReason, Keep};
 use super::open_hubs::{EvictionCandidate, is_within_fair_share};
 use super::{Entry, HubRegistry, Phase, Transition};
 use crate::engine::{Action, Engine, HubHandle, HubUnavailable, Turn};
@@ -280,8 +280,7 @@ impl Engine {
             entry.last_used_at = Instant::now();
         }
         if is_empty {
-            let is_in_memory = !hub.0.is_persistent;
-            return self.close_empty_hub(name, hub, is_in_memory).await;
+            return self.close_empty_hub(name, hub, CloseReason::Evicted).await;
         }
         self.set_phase(&name, Phase::Live(hub));
         Ok(())

@@ -3,7 +3,8 @@
 //!
 //! A hub has lasting state if it has producers, subscriptions or revocations, or if it has message ids, history or
 //! messages in its retained log that have not expired. Such a hub is never removed. A hub with subscriptions
-//! is not even closed. A transition is the task that starts, closes or removes a hub. Lookups of the hub
+//! is not even closed. Tombstones count as lasting state too, except that they don't keep an in-memory hub from being
+//! evicted. A transition is the task that starts, closes or removes a hub. Lookups of the hub
 //! wait for it.
 
 use std::time::{Duration, Instant};
@@ -30,7 +31,8 @@ pub struct HubRetention {
     pub close_after: Duration,
     /// The idle time after which a hub without sessions is removed. The hub is kept longer if its
     /// idempotency window, the time for which it recognizes duplicate requests, is longer. A hub that has
-    /// producers, subscriptions or revocations, or unexpired message ids, history or retained messages, is not removed.
+    /// producers, subscriptions or revocations, or unexpired message ids, history, retained messages or tombstones, is not
+    /// removed.
     pub remove_after: Duration,
 }
 
@@ -48,11 +50,24 @@ impl Default for HubRetention {
 pub(super) enum Keep {
     /// The hub may be removed.
     Nothing,
+    /// The hub's only lasting state is tombstones. It may be removed only to make room for another hub.
+    Tombstones,
     /// The hub has lasting state. It may be closed, but not removed.
     Log,
     /// The hub must stay open. It has lasting state in an in-memory log, or it has subscriptions, whose
     /// leases expire and whose backlog is monitored only while the hub runs.
     Open,
+}
+
+/// The reason for stopping a hub that has no sessions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CloseReason {
+    /// It has been idle for [`HubRetention::close_after`].
+    Idle,
+    /// It has been idle for long enough to be removed.
+    Unused,
+    /// Another hub needs its place.
+    Evicted,
 }
 
 impl Engine {
@@ -104,7 +119,7 @@ impl Engine {
                     Phase::Closed if idle_time < self.removal_delay(name) => {}
                     // Reopen the hub, because only its state can tell if it still has lasting state. A later
                     // sweep closes or removes it.
-                    Phase::Closed if entry.has_lasting_state => {
+                    Phase::Closed if entry.has_lasting_state || entry.tombstone_epoch.is_some() => {
                         removals.push(self.spawn_transition(name, entry, |engine, name| {
                             engine.reopen_hub(name, false)
                         }));
@@ -179,43 +194,63 @@ impl Engine {
     /// instead if it has been unused for `removal_delay` and has no lasting state. It stays open if
     /// `Keep::Open` applies.
     async fn close_hub(self, name: HubName, handle: HubHandle) -> Result<(), HubUnavailable> {
-        let should_remove = self.idle_time(&name) >= self.removal_delay(&name);
+        let is_due = self.idle_time(&name) >= self.removal_delay(&name);
+        let reason = if is_due {
+            CloseReason::Unused
+        } else {
+            CloseReason::Idle
+        };
         if !handle.is_idle().await {
             self.set_phase(&name, Phase::Live(handle));
             return Ok(());
         }
-        self.close_empty_hub(name, handle, should_remove).await
+        self.close_empty_hub(name, handle, reason).await
     }
 
     /// Asks a hub what must be kept of it, and notes in its registry entry whether it has lasting state. If
     /// its task has ended and can't be asked, it counts as having lasting state.
     pub(super) async fn check_what_to_keep(&self, name: &HubName, handle: &HubHandle) -> Keep {
         let now = handle.0.clock.now();
-        let query = move |hub: &Hub| (hub.has_lasting_state(now), hub.subscription_count() > 0);
-        let (has_lasting_state, has_subscriptions) =
-            handle.query(query).await.unwrap_or((true, false));
+        let query = move |hub: &Hub| {
+            let has_subscriptions = hub.subscription_count() > 0;
+            (
+                hub.has_lasting_state(now),
+                has_subscriptions,
+                hub.has_tombstones(now),
+            )
+        };
+        let (has_lasting_state, has_subscriptions, has_tombstones) =
+            handle.query(query).await.unwrap_or((true, false, true));
         if let Some(entry) = self.0.hubs.lock().entries.get_mut(name) {
             entry.has_lasting_state = has_lasting_state;
+            entry.tombstone_epoch = has_tombstones.then(|| handle.epoch());
         }
         if has_subscriptions || (has_lasting_state && !handle.0.is_persistent) {
             Keep::Open
         } else if has_lasting_state {
             Keep::Log
+        } else if has_tombstones {
+            Keep::Tombstones
         } else {
             Keep::Nothing
         }
     }
 
-    /// Stops the task of an empty hub, and closes its log. Removes the hub instead if `should_remove` is true
-    /// and the hub has no lasting state. If [`Keep::Open`] applies, the hub stays in service and its idle
-    /// time restarts.
+    /// Stops the task of an empty hub, and closes its log. Removes the hub instead if it has no lasting state, and is
+    /// unused or has its log in memory. If that log must be kept, or [`Keep::Open`] applies, the hub stays in service and
+    /// its idle time restarts.
     pub(super) async fn close_empty_hub(
         self,
         name: HubName,
         handle: HubHandle,
-        should_remove: bool,
+        reason: CloseReason,
     ) -> Result<(), HubUnavailable> {
-        let keep = self.check_what_to_keep(&name, &handle).await;
+        let is_in_memory = !handle.0.is_persistent;
+        let keep = match self.check_what_to_keep(&name, &handle).await {
+            Keep::Tombstones if is_in_memory && reason == CloseReason::Evicted => Keep::Nothing,
+            Keep::Tombstones if is_in_memory => Keep::Open,
+            keep => keep,
+        };
         if keep == Keep::Open {
             if let Some(entry) = self.0.hubs.lock().entries.get_mut(&name) {
                 entry.phase = Phase::Live(handle);
@@ -226,7 +261,7 @@ impl Engine {
         let idle_ms = self.idle_time(&name).as_millis() as u64;
         let empty_since = Time(handle.0.clock.now().0.saturating_sub(idle_ms));
         handle.stop().await;
-        if should_remove && keep == Keep::Nothing {
+        if keep == Keep::Nothing && (is_in_memory || reason == CloseReason::Unused) {
             return self.remove_hub(name).await;
         }
         match self.0.store.close_hub(&name, empty_since).await {

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use oncewire_protocol::log::LogEpoch;
 use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::HubName;
 
@@ -73,7 +74,8 @@ impl Engine {
         self.find_hub(name, LookupMode::SkipClosed).await
     }
 
-    /// Returns the hub in which to resume a session, or `None` if the session definitely does not exist.
+    /// Returns the hub in which to resume a session, or `None` if the session definitely does not exist. See also
+    /// [`Engine::hub_with_tombstones`].
     ///
     /// A resume never creates a hub. The result is also `None` if the hub has lost history, or is damaged and
     /// no other gateway may serve it. The client then gets the close code 1008, which tells it not to retry
@@ -89,6 +91,27 @@ impl Engine {
             Err(error) if self.are_sessions_lost(&error) => Ok(None),
             result => result,
         }
+    }
+
+    /// Starts a closed hub that has tombstones, for a resume that may ask for one. `is_genuine` gets the epoch of the
+    /// hub's log, and verifies the reconnection token, so that strangers can't keep hubs open. Returns `None` if the hub
+    /// has no tombstones or the token is not genuine.
+    ///
+    /// # Errors
+    /// Fails if the hub can't be started now.
+    pub async fn hub_with_tombstones(
+        &self,
+        name: &HubName,
+        is_genuine: impl FnOnce(LogEpoch) -> bool,
+    ) -> Result<Option<HubHandle>, HubUnavailable> {
+        let epoch = match self.0.hubs.lock().entries.get(name) {
+            Some(entry) if entry.permanent_failure().is_none() => entry.tombstone_epoch,
+            _ => None,
+        };
+        if !epoch.is_some_and(is_genuine) {
+            return Ok(None);
+        }
+        self.find_hub(name, LookupMode::StartClosed).await
     }
 
     /// Looks up a hub for a resume.

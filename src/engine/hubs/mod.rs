@@ -21,7 +21,10 @@
 //! * Its log is in memory, so closing the hub would lose that state.
 //! * It has subscriptions, whose leases expire only while the hub runs.
 //!
-//! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent.
+//! Tombstones are lasting state too, but an in-memory hub loses them when it is evicted.
+//!
+//! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent. If the hub has
+//! tombstones, a resume with a genuine token starts it first.
 //!
 //! The number of open hubs is limited (`open_hubs.rs`). At the limit, a hub is evicted so that another can
 //! open (`capacity.rs`).
@@ -50,7 +53,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt, Shared, join_all};
-use oncewire_protocol::log::BootId;
+use oncewire_protocol::log::{BootId, LogEpoch};
 use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::HubName;
 
@@ -180,6 +183,8 @@ struct Entry {
     /// True if the hub had lasting state at the last attempt to close it. Each sweep for idle hubs clears the
     /// flag if the hub is live, because that state may have expired.
     has_lasting_state: bool,
+    /// The epoch of the hub's log, if the hub had tombstones at the last attempt to close it.
+    tombstone_epoch: Option<LogEpoch>,
 }
 
 enum Phase {
@@ -358,6 +363,7 @@ impl Entry {
             failure: None,
             rules: None,
             has_lasting_state: false,
+            tombstone_epoch: None,
         }
     }
 

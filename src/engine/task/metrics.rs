@@ -29,6 +29,8 @@ pub(super) struct HubMetrics {
     open_streams: usize,
     /// This hub's share of the gauge of pending cancels.
     pending_cancels: usize,
+    /// This hub's share of the gauge of tombstones.
+    tombstones: usize,
 }
 
 /// The start time and size of an append in flight.
@@ -53,6 +55,7 @@ impl HubMetrics {
             presence_events: 0,
             open_streams: 0,
             pending_cancels: 0,
+            tombstones: 0,
         }
     }
 
@@ -122,6 +125,7 @@ impl HubMetrics {
             hub.pending_presence_events(),
             hub.open_stream_count(),
             hub.pending_cancel_count(),
+            hub.tombstone_count(),
         );
         let counts = &self.counts;
         if let Some(applied) = hub.applied_offset() {
@@ -139,8 +143,8 @@ impl HubMetrics {
         }
     }
 
-    /// Sets this hub's shares of the gauges of pending presence events, open streams and pending cancels.
-    fn set_shares(&mut self, events: usize, streams: usize, cancels: usize) {
+    /// Sets this hub's shares of the gauges of pending presence events, open streams, pending cancels and tombstones.
+    fn set_shares(&mut self, events: usize, streams: usize, cancels: usize, tombstones: usize) {
         let metrics = &self.counters.metrics;
         set_share(
             &metrics.presence_events_pending,
@@ -153,6 +157,7 @@ impl HubMetrics {
             &mut self.pending_cancels,
             cancels,
         );
+        set_share(&metrics.tombstones, &mut self.tombstones, tombstones);
     }
 
     /// Adds the statistics that the hub collected during a turn to the metrics.
@@ -226,7 +231,7 @@ impl HubMetrics {
 
 impl Drop for HubMetrics {
     fn drop(&mut self) {
-        self.set_shares(0, 0, 0);
+        self.set_shares(0, 0, 0, 0);
     }
 }
 

@@ -204,6 +204,7 @@ fn session(id: &str, groups: &[&str]) -> NewSession {
         state: None,
         producer: None,
         token: Default::default(),
+        wants_tombstone: false,
     }
 }
 

@@ -96,6 +96,7 @@ impl World {
                     state,
                     producer,
                     token: access_token,
+                    wants_tombstone: false,
                 };
                 self.send(
                     at,

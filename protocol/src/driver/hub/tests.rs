@@ -105,6 +105,7 @@ impl Fixture {
             state: None,
             producer: None,
             token: Default::default(),
+            wants_tombstone: false,
         };
         self.driver.handle(
             NOW,

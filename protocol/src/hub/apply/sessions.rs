@@ -44,12 +44,14 @@ pub fn apply_session_record(
             reason,
             disconnected_number,
             close_reason,
+            is_rolled_back,
             ..
         } => {
             let cause = EndCause::Decided {
                 reason: *reason,
                 event_number: *disconnected_number,
                 close_reason: close_reason.clone(),
+                is_rolled_back: *is_rolled_back,
             };
             if let Some(key) = ctx.session {
                 ctx.end_session(key, cause);

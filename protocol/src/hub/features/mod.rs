@@ -37,6 +37,7 @@ pub mod state;
 pub mod streams;
 pub mod subscriptions;
 pub mod tokens;
+pub mod tombstones;
 pub mod transactions;
 pub mod webhooks;
 
@@ -161,6 +162,7 @@ features! {
     dedup { state: RequestWindow, live: PendingRequests, }
     ack_floor { live: AckFloors, }
     webhooks { live: Notifications, }
+    tombstones { live: Tombstones, }
     presence { state: SuspendedGroups, live: Presence, }
     subscriptions { state: Subscriptions, live: SubscriptionUpkeep, }
     retention { state: Retention, live: RetentionUpkeep, }

@@ -9,7 +9,7 @@ use super::history::check::RewindCheck;
 use super::history::{positions, rewind};
 use super::{
     Features, HubState, ack_floor, fingerprints, invocations, presence, reports, retry_guard,
-    streams, subscriptions, tokens, transactions, webhooks,
+    streams, subscriptions, tokens, tombstones, transactions, webhooks,
 };
 use crate::hub::base::ids::{AppendId, SessionKey};
 use crate::hub::base::proposals::FeaturePurpose;
@@ -264,6 +264,11 @@ pub fn position_of_new_session(
     opened: &Body,
 ) -> Option<Box<PositionFields>> {
     positions::of_new_session(ctx, session, opened)
+}
+
+/// Returns true if a new session that asks for a tombstone can get one.
+pub fn can_leave_tombstone(ctx: &LiveContext) -> bool {
+    ctx.config.ack_window_ids > 0 && tombstones::has_room(ctx.budget)
 }
 
 /// Checks the token of a new session of `user_id`.

@@ -46,12 +46,15 @@ pub struct SessionFeatures {
     /// True if a `subscribe` request on the current socket has made the session a worker. When that socket
     /// ends, the session must be removed from the workers of its subscriptions.
     pub has_workers: bool,
+    /// True if the session's client has asked for a tombstone.
+    pub wants_tombstone: bool,
 }
 
 impl SessionFeatures {
     pub fn new(opened: &Opened) -> Self {
         let mut features = Self::default();
         *features.token = TokenState::new(opened);
+        features.wants_tombstone = opened.wants_tombstone;
         features
     }
 
@@ -81,6 +84,7 @@ impl SessionFeatures {
                 .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
             retry_guard: RetryGuard::restore(std::mem::take(&mut stored.unconfirmed)),
             streams: SessionStreams::restore(std::mem::take(&mut stored.ended_streams)),
+            wants_tombstone: stored.wants_tombstone,
             ..Self::default()
         }
     }
@@ -96,6 +100,7 @@ impl SessionFeatures {
         {
             (checkpoint.invocations, checkpoint.responses) = invocations.to_checkpoint();
         }
+        checkpoint.wants_tombstone = self.wants_tombstone;
         checkpoint.token = self.token.to_checkpoint();
         checkpoint.unconfirmed = self.retry_guard.to_checkpoint();
         if let Some(streams) = &self.streams {

@@ -284,6 +284,7 @@ fn disconnected_event(ended: &EndedSession) -> Option<Disconnected> {
             reason,
             event_number,
             close_reason,
+            ..
         } => (
             (*event_number)?,
             close_reason.as_deref().unwrap_or(reason_text(*reason)),

@@ -4,6 +4,7 @@ use crate::hub::base::holder_counts::HolderCounts;
 use crate::hub::base::ids::{CommandId, SessionKey};
 use crate::hub::base::proposals::Purpose;
 use crate::hub::base::token_refusal::TokenRefusal;
+use crate::hub::base::verdict::Condition;
 use crate::hub::features::audit;
 use crate::hub::features::dedup::requests::Lookup;
 use crate::hub::features::history::buffers::{HistorySize, HistoryView};
@@ -16,6 +17,7 @@ use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::features::subscriptions::status::{
     DegradedSubscription, SubscriptionDetails, SubscriptionStatus,
 };
+use crate::hub::features::tombstones::TombstoneLookup;
 use crate::hub::input::SessionHandle;
 use crate::hub::machine::Hub;
 use crate::hub::output::CommandResult;
@@ -24,7 +26,7 @@ use crate::log::{
     AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset,
     Permission, PublishCounts, SessionToken, Time,
 };
-use crate::wire::{ConnectionId, GroupName, SubscriptionName, UserId};
+use crate::wire::{ConnectionId, GroupName, SequenceId, Subprotocol, SubscriptionName, UserId};
 
 impl Hub {
     /// Returns true if the hub accepts sockets: this boot's start record has taken effect, and the log has
@@ -61,6 +63,38 @@ impl Hub {
                 .state
                 .retained_log()
                 .is_some_and(|(log, rule)| log.has_messages(rule, now))
+    }
+
+    /// Returns true if the hub has a tombstone that has not expired by `now`.
+    pub fn has_tombstones(&self, now: Time) -> bool {
+        self.features.tombstones.outlasts(now)
+    }
+
+    /// Returns the number of tombstones, which may include some that have expired.
+    pub fn tombstone_count(&self) -> usize {
+        self.features.tombstones.len()
+    }
+
+    /// Returns the answer to a client whose session can't be resumed. Call it after a resume has got
+    /// [`OpenError::Refused`](crate::hub::OpenError::Refused), or once the hub has caught up with the log. The caller must
+    /// have verified the reconnection token. `last_seen` is
+    /// [`ResumeOptions::last_seen`](crate::hub::ResumeOptions::last_seen), and `now` the hub's time.
+    pub fn tombstone(
+        &self,
+        id: &ConnectionId,
+        subprotocol: Subprotocol,
+        last_seen: Option<SequenceId>,
+        now: Time,
+    ) -> TombstoneLookup {
+        let Some(key) = self.sessions.key_of(id) else {
+            return self.features.tombstones.look_up(id, last_seen, now);
+        };
+        let session = &self.sessions[key];
+        if session.features.wants_tombstone && session.meets(Condition::ResumableWith(subprotocol))
+        {
+            return TombstoneLookup::Pending;
+        }
+        TombstoneLookup::Absent
     }
 
     /// Returns a group's history without the messages that have expired by `now`, or `None` if the group has

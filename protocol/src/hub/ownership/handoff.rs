@@ -249,7 +249,13 @@ pub fn propose_releases(ctx: &mut LiveContext) {
             attach_offset,
         })
     });
-    for batch in releases.collect::<Vec<_>>().chunks(RELEASES_PER_RECORD_MAX) {
+    let releases = Vec::from_iter(releases);
+    propose_released(ctx, &releases);
+}
+
+/// Proposes as few `Released` records as hold `releases`.
+pub fn propose_released(ctx: &mut LiveContext, releases: &[Release]) {
+    for batch in releases.chunks(RELEASES_PER_RECORD_MAX) {
         ctx.propose(
             Body::Cluster(ClusterRecord::Released {
                 releases: batch.to_vec(),

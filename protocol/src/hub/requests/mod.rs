@@ -99,9 +99,10 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
     if let Some(event) = work.event {
         call_handler(ctx, key, work.number, event);
     }
-    if let Some(close) = work.close {
-        ctx.stats.ended_for_rollback += u64::from(close == Close::UNKNOWN_SEQUENCE_ID);
-        end::close_for_refusal(ctx, key, CloseRequest::Now(close));
+    match work.close {
+        None => {}
+        Some(Close::UNKNOWN_SEQUENCE_ID) => end::close_for_rollback(ctx, key),
+        Some(close) => end::close_for_refusal(ctx, key, CloseRequest::Now(close)),
     }
     if !ctx.sessions[key].requests.is_awaiting_append() {
         respond_to_resolved(ctx, key);

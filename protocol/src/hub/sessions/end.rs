@@ -75,6 +75,8 @@ pub fn end_all_sessions(ctx: &mut LiveContext) {
 pub fn propose_restored_ends(ctx: &mut LiveContext) {
     for key in ctx.sessions.keys_where(|_| true) {
         if let Phase::Ending(reason) = ctx.sessions[key].phase {
+            // A checkpoint does not say whether the violation was that of a rollback.
+            ctx.sessions[key].local.is_rolled_back = reason == EndReason::ProtocolViolation;
             propose_end(ctx, key, reason, None, Purpose::End(key));
         }
     }
@@ -98,6 +100,7 @@ pub fn propose_end(
         ownership,
         events,
         outbox,
+        local,
         ..
     } = &mut ctx.sessions[key];
     // A session's events are numbered, and the `disconnected` event's id is made from its number. Only the
@@ -126,6 +129,7 @@ pub fn propose_end(
         disconnected_number,
         attach_offset,
         close_reason,
+        is_rolled_back: local.is_rolled_back,
     });
     ctx.propose_with(
         body,
@@ -228,6 +232,13 @@ pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseReq
     if session.phase == Phase::Live {
         session.set_phase(Phase::Finishing(EndReason::ProtocolViolation));
     }
+}
+
+/// Like `close_for_refusal`, because the client has named a sequence id that the log never assigned (R12).
+pub fn close_for_rollback(ctx: &mut LiveContext, key: SessionKey) {
+    ctx.stats.ended_for_rollback += 1;
+    ctx.sessions[key].local.is_rolled_back = true;
+    close_for_refusal(ctx, key, CloseRequest::Now(Close::UNKNOWN_SEQUENCE_ID));
 }
 
 /// Drops the session's requests that are still waiting to be appended (R7), including those delayed by a rate

@@ -83,6 +83,8 @@ pub struct LocalState {
     /// only an end that is due to expiry. Otherwise a client that keeps moving between gateways could escape
     /// eviction and hold any amount of memory.
     pub was_end_cancelled: bool,
+    /// True if the session's client may have shown that the log was rolled back (R12).
+    pub is_rolled_back: bool,
     /// Detects a reconnect loop: a client that keeps resuming without acknowledging any message. Created by the
     /// first resume.
     pub reconnect_loop: Option<Box<ReconnectLoopDetector>>,
@@ -309,6 +311,7 @@ impl Session {
             responses: Vec::new(),
             receipts: Default::default(),
             ended_streams: Vec::new(),
+            wants_tombstone: false,
         };
         self.features.save(&self.ack_window, &mut checkpoint);
         checkpoint

@@ -725,6 +725,7 @@ pub(super) fn new_session(id: &str) -> NewSession {
         state: None,
         producer: None,
         token: Default::default(),
+        wants_tombstone: false,
     }
 }
 

@@ -52,6 +52,7 @@ mod subscriptions;
 mod summary;
 mod takeovers;
 mod tokens;
+mod tombstones;
 mod totals;
 mod transactions;
 mod user_limit;

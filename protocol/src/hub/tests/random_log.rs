@@ -368,6 +368,7 @@ impl LogWriter {
                         state: None,
                         rewind: None,
                         token: Default::default(),
+                        wants_tombstone: true,
                     })),
                 )
             }
@@ -495,6 +496,7 @@ impl LogWriter {
                         disconnected_number: disconnected,
                         attach_offset: None,
                         close_reason: None,
+                        is_rolled_back: false,
                     }),
                 )
             }

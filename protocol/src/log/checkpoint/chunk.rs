@@ -5,7 +5,7 @@ use minicbor::{Decode, Encode};
 
 use super::{
     CheckpointError, DeliveryCounts, MessageRef, OlderAcks, ReceiptsCheckpoint, TokenCheckpoint,
-    decode_part, encode_part,
+    TombstoneCheckpoint, decode_part, encode_part,
 };
 use crate::cbor;
 use crate::log::{
@@ -33,6 +33,9 @@ pub struct ChunkCheckpoint {
     /// The unsent presence notifications for event handlers, in the same order as `presence_messages`.
     #[n(4)]
     pub presence_events: Vec<PresenceNotification>,
+    /// The tombstones of the chunk's ended sessions, oldest first.
+    #[cbor(n(5), skip_if = "Vec::is_empty")]
+    pub tombstones: Vec<TombstoneCheckpoint>,
 }
 
 /// The stored state of a session.
@@ -128,6 +131,9 @@ pub struct SessionCheckpoint {
     /// The ack ids that were executed before those in `executed_acks`.
     #[n(26)]
     pub older_acks: OlderAcks,
+    /// True if the session's client has asked for a tombstone.
+    #[cbor(n(27), skip_if = "cbor::is_false")]
+    pub wants_tombstone: bool,
 }
 
 impl SessionCheckpoint {
@@ -225,6 +231,11 @@ impl ChunkCheckpoint {
         for session in &mut chunk.sessions {
             session.validate()?;
             session.boot_count = session.boot_count.min(EventId::BOOTS_MAX);
+        }
+        for tombstone in &chunk.tombstones {
+            if !tombstone.executed.is_valid() {
+                return Err(CheckpointError::Invalid("tombstone"));
+            }
         }
         Ok(chunk)
     }

@@ -4,7 +4,7 @@
 //! key                        contents
 //! hub                        the "hub part": hub-wide state, and the offset that each chunk covers
 //! definitions                a copy of the rules, the subscriptions' settings, the starts and the revocations, for a repair
-//! chunk/0000 .. chunk/1023   the sessions whose connection ids hash to this chunk
+//! chunk/0000 .. chunk/1023   the sessions whose connection ids hash to this chunk, and the tombstones of ended ones
 //! requests/<kind>/<page>     a page of remembered application requests or message ids
 //! history/<id>               a page of the messages that groups keep as history
 //! message/<offset>.<part>    a copy of a message that a session needs and that may be trimmed from the log;
@@ -35,6 +35,7 @@ mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod tombstones;
 
 pub use audit::{DeliveryCounts, PublishCounts};
 pub use chunk::{
@@ -59,6 +60,7 @@ pub use subscriptions::{
     ReasonRef, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint, Worker,
 };
 pub use tokens::{RevocationsCheckpoint, TokenCheckpoint};
+pub use tombstones::{AwaitedRelease, ExecutedIds, TombstoneCheckpoint};
 
 use bytes::Bytes;
 use minicbor::{Decode, Encode, decode};

@@ -14,6 +14,9 @@ pub struct OlderAcks {
     /// The ids that are remembered, sorted. No two ranges overlap or touch.
     #[cbor(n(1), with = "cbor::deltas")]
     pub ranges: Vec<AckRange>,
+    /// The highest forgotten id that a tombstone could list, if there is one.
+    #[n(2)]
+    pub forgotten_max: Option<AckId>,
 }
 
 impl OlderAcks {

@@ -66,12 +66,14 @@ pub enum ClusterRecord {
         #[cbor(n(2), decode_with = "cbor::strict")]
         renewal: Option<Box<Renewal>>,
     },
-    /// The proposer releases sessions. A release has one of two meanings:
+    /// The proposer releases sessions. A release has one of three meanings:
     ///
     /// * The session has moved to another gateway, and the proposer has no records in flight for it any more.
     ///   The new holder becomes the session's owner (R7).
     /// * The session has not moved. The proposer remains its holder and owner, and only tells the other
     ///   gateways that the session has lost its socket.
+    /// * The session has ended, and no later record of it can take effect. Its tombstone becomes final. Only this
+    ///   occurs in a log that is not shared.
     #[n(5)]
     Released {
         /// The released sessions, at least one.
@@ -324,10 +326,7 @@ pub struct NodeStatus {
     pub lag_ms: u64,
 }
 
-/// One session's entry in a `Released` record. It has one of two meanings:
-///
-/// * The session has moved to another gateway, and its owner passes the ownership to the new holder (R7).
-/// * The session has not moved, and its holder reports that the session has lost its socket.
+/// One session's entry in a [`ClusterRecord::Released`] record.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Release {
     /// The session.
@@ -335,7 +334,7 @@ pub struct Release {
     pub connection_id: ConnectionId,
     /// If the session has moved, the offset of the `Attached` record with which another gateway became its
     /// holder. If it has not moved, the offset at which the lost socket was attached. See
-    /// [`Ownership::release`](crate::log::Ownership::release).
+    /// [`Ownership::release`](crate::log::Ownership::release). If it has ended, the offset of the record that ended it.
     #[n(1)]
     pub attach_offset: Offset,
 }

@@ -89,6 +89,9 @@ pub enum SessionRecord {
         /// The reason in the close frame with which the client has ended the session, if it gave one.
         #[n(4)]
         close_reason: Option<Box<str>>,
+        /// True if the session's client has shown that the log was rolled back (R12). It then gets no tombstone.
+        #[cbor(n(5), skip_if = "cbor::is_false")]
+        is_rolled_back: bool,
     },
     /// A member of a watched group has been unreachable for a while, or is reachable again.
     #[n(6)]
@@ -203,6 +206,9 @@ pub struct Opened {
     /// The session's token.
     #[n(7)]
     pub token: Box<SessionToken>,
+    /// True if the session's client has asked for a tombstone.
+    #[cbor(n(8), skip_if = "cbor::is_false")]
+    pub wants_tombstone: bool,
 }
 
 /// An operation that a session may be allowed to perform on a group.

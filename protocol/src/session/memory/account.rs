@@ -66,6 +66,8 @@ impl Principal {
     pub const ANONYMOUS: Self = Self(u64::MAX);
     /// The application, which calls the REST API. Also pays for state that no client causes.
     pub const APPLICATION: Self = Self(u64::MAX - 1);
+    /// Pays for all tombstones of a hub. An account for each user would take more memory than the tombstones.
+    pub const TOMBSTONES: Self = Self(u64::MAX - 2);
 
     /// Returns the principal of a session.
     pub fn of(user_id: Option<&UserId>, connection_id: &ConnectionId) -> Self {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use crate::log::AckRange;
 use crate::wire::AckId;
+use crate::wire::limits::TOMBSTONE_ACK_ID_END;
 
 /// The number of ranges that one search for the oldest finds, so that few removals need a search.
 const OLDEST_RANGES_MAX: usize = 256;
@@ -15,21 +16,28 @@ pub struct AckRanges {
     ranges: VecDeque<AckRange>,
     /// The `newest` and `first` of the oldest ranges at the time of the last search, oldest last.
     oldest: Vec<(u64, AckId)>,
+    /// The highest id below `TOMBSTONE_ACK_ID_END` that has been removed.
+    forgotten_max: Option<AckId>,
 }
 
 impl AckRanges {
     /// Creates a set of `ranges`, which must be sorted, and must not overlap or touch.
-    pub fn restore(ranges: Vec<AckRange>) -> Self {
+    pub fn restore(ranges: Vec<AckRange>, forgotten_max: Option<AckId>) -> Self {
         let mut ranges = VecDeque::from(ranges);
         ranges.shrink_to_fit();
         Self {
             ranges,
             oldest: Vec::new(),
+            forgotten_max,
         }
     }
 
     pub fn to_checkpoint(&self) -> Vec<AckRange> {
         self.ranges.iter().copied().collect()
+    }
+
+    pub fn forgotten_max(&self) -> Option<AckId> {
+        self.forgotten_max
     }
 
     /// Returns the number of ranges.
@@ -82,7 +90,7 @@ impl AckRanges {
         ranges.extend(new);
         ranges.sort_by_key(|range| range.first);
         ranges.dedup_by(|next, range| range.absorb(next));
-        *self = Self::restore(ranges);
+        *self = Self::restore(ranges, self.forgotten_max);
     }
 
     /// Removes the range that has not grown for the longest time, if there is one.
@@ -93,8 +101,13 @@ impl AckRanges {
                 continue;
             };
             let position = self.position(first);
-            let range = self.ranges.get(position);
-            if range.is_some_and(|range| range.newest == newest) {
+            if let Some(range) = self.ranges.get(position)
+                && range.newest == newest
+            {
+                if range.first < TOMBSTONE_ACK_ID_END {
+                    let last = range.last.min(TOMBSTONE_ACK_ID_END - 1);
+                    self.forgotten_max = self.forgotten_max.max(Some(last));
+                }
                 self.ranges.remove(position);
                 return;
             }

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use super::ack_ranges::AckRanges;
 use super::fingerprints::Fingerprints;
-use crate::log::{AckKey, AckRange, Fingerprint, OlderAcks};
+use crate::log::{AckKey, AckRange, ExecutedIds, Fingerprint, OlderAcks};
 use crate::wire::AckId;
 
 /// In a full window, fingerprints make room for ranges until those have one in this many entries.
@@ -52,10 +52,15 @@ impl AckWindow {
 
     /// Creates a window from the result of `to_checkpoint`.
     pub fn restore(capacity: usize, older: OlderAcks, recent: &[AckKey]) -> Self {
-        let OlderAcks { count, ranges } = older;
+        let OlderAcks {
+            count,
+            ranges,
+            forgotten_max,
+        } = older;
+        let has_older = !ranges.is_empty() || forgotten_max.is_some();
         Self {
             recent: Fingerprints::restore(capacity, count, recent),
-            older: (!ranges.is_empty()).then(|| Box::new(AckRanges::restore(ranges))),
+            older: has_older.then(|| Box::new(AckRanges::restore(ranges, forgotten_max))),
         }
     }
 
@@ -65,8 +70,23 @@ impl AckWindow {
         let older = OlderAcks {
             count: self.insertion_numbers().start,
             ranges: older.map(AckRanges::to_checkpoint).unwrap_or_default(),
+            forgotten_max: older.and_then(AckRanges::forgotten_max),
         };
         (older, self.recent.iter().collect())
+    }
+
+    /// Returns the ids for the session's tombstone. The window's capacity must not be 0.
+    pub fn executed_ids(&self) -> ExecutedIds {
+        let (older, recent) = self.to_checkpoint();
+        let mut ranges = Vec::with_capacity(self.entry_count());
+        for range in older.ranges {
+            ranges.push((range.first, range.last));
+        }
+        for key in recent {
+            ranges.push((key.ack_id, key.ack_id));
+        }
+        let known_from = older.forgotten_max.map_or(0, |id| id.saturating_add(1));
+        ExecutedIds::new(known_from, ranges)
     }
 
     /// Returns the maximum number of entries.

@@ -425,6 +425,7 @@ async fn pending_session(shared: &Arc<Shared>) -> PendingSession {
         rewind: None,
         raw_target: None,
         token: Default::default(),
+        wants_tombstone: false,
     };
     let selected = SubprotocolSelection {
         subprotocol: Subprotocol::JsonReliable,

@@ -13,8 +13,8 @@ use crate::log::{
     SubscriptionSettings, UserHash,
 };
 use crate::wire::{
-    Delivery, ErrorName, MessageDetail, Metadata, RewindOutcome, StreamError, StreamId,
-    StreamOptions, StreamPart, SubscriptionName, WorkerName,
+    ConnectionId, Delivery, ErrorName, MessageDetail, Metadata, RewindOutcome, StreamError,
+    StreamId, StreamOptions, StreamPart, SubscriptionName, WorkerName,
 };
 
 #[test]
@@ -34,7 +34,11 @@ fn the_encoding_of_the_hub_part_is_stable() {
 
 #[test]
 fn the_encoding_of_chunks_is_stable() {
-    let parts = [("full", chunk()), ("bare", ChunkCheckpoint::default())];
+    let parts = [
+        ("full", chunk()),
+        ("bare", ChunkCheckpoint::default()),
+        ("tombstones", chunk_with_tombstones()),
+    ];
     check(
         "chunks.txt",
         &parts,
@@ -389,6 +393,34 @@ pub(super) fn chunk() -> ChunkCheckpoint {
             time: Time(300),
             reason: "r".to_owned(),
         }],
+        tombstones: Vec::new(),
+    }
+}
+
+fn chunk_with_tombstones() -> ChunkCheckpoint {
+    let mut session = session();
+    session.wants_tombstone = true;
+    session.older_acks.forgotten_max = Some(300);
+    let provisional = TombstoneCheckpoint {
+        connection_id: ConnectionId::new("c3"),
+        principal: 1 << 60,
+        ended_at: Time(400),
+        last_sequence_id: 9,
+        executed: ExecutedIds::new(2, vec![(3, 57), (59, 60)]),
+        awaited: Some(Box::new(AwaitedRelease {
+            owner: BootId(5),
+            end_offset: Offset(6),
+        })),
+    };
+    let released = TombstoneCheckpoint {
+        connection_id: ConnectionId::new("c4"),
+        awaited: None,
+        ..provisional.clone()
+    };
+    ChunkCheckpoint {
+        sessions: vec![session],
+        tombstones: vec![provisional, released],
+        ..ChunkCheckpoint::default()
     }
 }
 
@@ -431,6 +463,7 @@ fn session() -> SessionCheckpoint {
                     newest: 12,
                 },
             ],
+            forgotten_max: None,
         },
         retention_seconds: 60,
         token: TokenCheckpoint {
@@ -490,6 +523,7 @@ fn session() -> SessionCheckpoint {
             time: Time(7),
             delivery: DeliveryId::parse("0000000000000001.2.3.4"),
         }],
+        wants_tombstone: false,
     }
 }
 

@@ -101,6 +101,11 @@ fn client_records() -> Vec<(&'static str, Record)> {
         state: None,
         rewind: None,
         token: Box::new(session_token()),
+        wants_tombstone: false,
+    };
+    let opened_with_tombstone = Opened {
+        wants_tombstone: true,
+        ..opened.clone()
     };
     let opened = fixture_record(
         300,
@@ -123,6 +128,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         state: None,
         rewind: None,
         token: Default::default(),
+        wants_tombstone: false,
     };
     let published = Published {
         publisher: Some(c1()),
@@ -261,6 +267,21 @@ fn client_records() -> Vec<(&'static str, Record)> {
             })),
         ),
         (
+            "opened-tombstone",
+            plain_record(Body::Session(SessionRecord::Opened(opened_with_tombstone))),
+        ),
+        (
+            "ended-rolled-back",
+            plain_record(Body::Session(SessionRecord::Ended {
+                connection_id: c1(),
+                reason: EndReason::ProtocolViolation,
+                disconnected_number: None,
+                attach_offset: None,
+                close_reason: None,
+                is_rolled_back: true,
+            })),
+        ),
+        (
             "ended",
             plain_record(Body::Session(SessionRecord::Ended {
                 connection_id: c1(),
@@ -268,6 +289,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 disconnected_number: None,
                 attach_offset: None,
                 close_reason: None,
+                is_rolled_back: false,
             })),
         ),
     ]
@@ -373,6 +395,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         state: state(),
         rewind: None,
         token: Default::default(),
+        wants_tombstone: false,
     };
     let reply = HandlerReply {
         payload: Payload {
@@ -417,6 +440,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
                 disconnected_number: Some(3),
                 attach_offset: None,
                 close_reason: None,
+                is_rolled_back: false,
             })),
         ),
         (
@@ -517,6 +541,7 @@ fn node_records() -> Vec<(&'static str, Record)> {
         disconnected_number: None,
         attach_offset: Some(Offset(300)),
         close_reason: None,
+        is_rolled_back: false,
     });
     let status = crate::log::NodeStatus {
         version: "1".to_owned(),

@@ -264,6 +264,7 @@ fn body() -> impl Strategy<Value = Body> {
                         disconnected_number,
                         attach_offset,
                         close_reason,
+                        is_rolled_back: false,
                     })
                 }
             ),
@@ -446,6 +447,7 @@ fn opened() -> impl Strategy<Value = Opened> {
             state,
             rewind: None,
             token: Box::new(token),
+            wants_tombstone: false,
         },
     )
 }

@@ -1,0 +1,426 @@
+//! Tombstones: what they list, when they are final, and how long they are kept.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+use super::cluster::{A, B, C, Cluster};
+use super::harness::*;
+use crate::hub::*;
+use crate::log::{Audience, BootId, FailureCertainty, LogEpoch, Selection, chunk_of};
+use crate::session::{OutboxLimits, Principal};
+use crate::wire::{Close, ConnectionId, Subprotocol, Tombstone, UserId};
+
+use TombstoneLookup::{Absent, Pending};
+
+const WEEK_MS: u64 = 7 * 24 * 3_600_000;
+
+fn asking(id: &str) -> NewSession {
+    NewSession {
+        wants_tombstone: true,
+        ..new_session(id)
+    }
+}
+
+fn found(
+    known_from: u64,
+    executed: impl IntoIterator<Item = RangeInclusive<u64>>,
+) -> TombstoneLookup {
+    TombstoneLookup::Found(Tombstone {
+        known_from,
+        executed: Vec::from_iter(executed),
+    })
+}
+
+fn close_action(id: &str) -> Action {
+    Action::Close {
+        selection: Selection::unfiltered(Audience::Connection(ConnectionId::new(id))),
+        reason: String::new(),
+    }
+}
+
+impl World {
+    fn tombstone(&self, id: &str) -> TombstoneLookup {
+        let id = ConnectionId::new(id);
+        self.hub
+            .tombstone(&id, Subprotocol::JsonReliable, None, self.now)
+    }
+
+    fn publish_under(&mut self, client: &Client, ack_ids: impl IntoIterator<Item = u64>) {
+        for ack_id in ack_ids {
+            self.round_trip(client, publish(ack_id, "g", "text"));
+        }
+    }
+
+    fn expire(&mut self, client: &Client) {
+        self.lose_socket(client);
+        self.wait_ms(RETENTION_MS);
+        self.commit_all();
+    }
+
+    /// Opens a session of `user` that asks for a tombstone, and closes it as the application.
+    fn leave_tombstone(&mut self, id: &str, user: &str) {
+        let mut session = asking(id);
+        session.identity.user_id = Some(UserId::new(user));
+        self.open_with(session);
+        self.execute(close_action(id)).unwrap();
+    }
+}
+
+#[test]
+fn an_expired_session_leaves_its_executed_ids_through_restarts() {
+    let mut world = World::new();
+    let ann = world.open_with(asking("ann"));
+    world.publish_under(&ann, 1..=57);
+    world.send(&ann, [join(58, "g")]);
+    world.fail(FailureCertainty::Definite);
+    world.restart_from_checkpoint();
+    let ann = world.resume(&ann);
+    world.publish_under(&ann, 59..=60);
+    world.expire(&ann);
+
+    let expected = found(1, [1..=57, 59..=60]);
+    assert_eq!(world.resume_error(&ann), OpenError::Refused);
+    assert_eq!(world.tombstone("ann"), expected);
+    world.restart();
+    assert_eq!(world.tombstone("ann"), expected);
+    world.restart_from_checkpoint();
+    assert_eq!(world.tombstone("ann"), expected);
+}
+
+#[test]
+fn a_session_that_did_not_ask_costs_no_record_and_leaves_none() {
+    let mut world = World::new();
+    let ann = world.open("ann");
+    world.expire(&ann);
+    assert_eq!(world.tombstone("ann"), Absent);
+    assert_eq!(world.record_summaries().last().unwrap(), "ann ended Expired");
+}
+
+#[test]
+fn a_normal_close_leaves_none_and_a_violation_leaves_one() {
+    let mut world = World::new();
+    let ann = world.open_with(asking("ann"));
+    world.close_normally(&ann);
+    assert_eq!(world.tombstone("ann"), Absent);
+
+    let bob = world.open_with(asking("bob"));
+    world.send(&bob, [publish(1, "g", "text")]);
+    world.close(&bob, SocketEnd::Violation(Close::MESSAGE_TOO_LARGE));
+    assert_eq!(world.tombstone("bob"), Pending);
+    world.commit_all();
+    assert_eq!(world.tombstone("bob"), found(1, [1..=1]));
+}
+
+#[test]
+fn a_session_that_showed_a_rollback_leaves_none() {
+    for restarts in [false, true] {
+        let mut world = World::new();
+        world.open_with(asking("ann"));
+        let options = ResumeOptions {
+            received: Some(5),
+            ..ResumeOptions::default()
+        };
+        world.request_resume_with("ann", Subprotocol::JsonReliable, false, options);
+        if restarts {
+            world.restart_from_checkpoint();
+        }
+        world.commit_all();
+        assert_eq!(world.hub.session_count(), 0);
+        assert_eq!(world.tombstone("ann"), Absent);
+    }
+}
+
+#[test]
+fn a_client_that_has_received_more_than_its_ended_session_assigned_gets_none() {
+    let mut world = World::new();
+    let ann = world.open_with(asking("ann"));
+    world.send_from_app(Selection::unfiltered(Audience::All), "one");
+    world.expire(&ann);
+    let ask = |seen| {
+        world
+            .hub
+            .tombstone(&ann.id, Subprotocol::JsonReliable, Some(seen), world.now)
+    };
+    assert_eq!(ask(1), found(1, []));
+    assert_eq!(ask(2), Absent);
+}
+
+#[test]
+fn only_the_highest_sixteen_ranges_are_listed() {
+    let odd_ids = |count: u64| (0..count).map(|index| 2 * index + 1);
+    for (count, known_from) in [(16, 1), (17, 2), (40, 48)] {
+        let mut world = World::new();
+        let ann = world.open_with(asking("ann"));
+        world.publish_under(&ann, odd_ids(count).rev());
+        world.expire(&ann);
+        let listed = odd_ids(count).filter(|id| *id >= known_from);
+        assert_eq!(
+            world.tombstone("ann"),
+            found(known_from, listed.map(|id| id..=id))
+        );
+    }
+}
+
+#[test]
+fn known_from_is_above_the_ids_that_the_window_has_forgotten() {
+    let settings = HubConfig {
+        ack_window_ids: 4,
+        ..settings()
+    };
+    let mut world = World::with_config(settings, usize::MAX);
+    let ann = world.open_with(asking("ann"));
+    // The high id is forgotten too, and must not raise the mark.
+    world.publish_under(&ann, [1 << 52, 100, 10, 20, 30, 40, 50]);
+    world.restart_from_checkpoint();
+    let ann = world.resume(&ann);
+    world.publish_under(&ann, [102]);
+    world.expire(&ann);
+    assert_eq!(world.tombstone("ann"), found(101, [102..=102]));
+}
+
+#[test]
+fn ids_from_two_to_the_52_on_are_not_listed_and_displace_no_range() {
+    let mut world = World::new();
+    let ann = world.open_with(asking("ann"));
+    let end = 1 << 52;
+    world.publish_under(&ann, [0, 1, end - 1, end, u64::MAX]);
+    world.publish_under(&ann, (1..40).map(|index| end + 2 * index));
+    world.expire(&ann);
+    assert_eq!(world.tombstone("ann"), found(1, [1..=1, end - 1..=end - 1]));
+}
+
+#[test]
+fn a_batch_behind_the_applications_close_is_delivered_and_listed() {
+    let mut world = World::new();
+    let bob = world.open_in("bob", &["g"]);
+    let ann = world.open_with(asking("ann"));
+    world.command(close_action("ann"));
+    world.send(
+        &ann,
+        [
+            publish(1, "g", "late"),
+            transaction(2, &[("g", "later")], None),
+        ],
+    );
+    world.store();
+    world.apply();
+    assert_eq!(world.tombstone("ann"), Pending);
+    world.commit_all();
+    assert_eq!(world.outbox_of(bob.id.as_str()), ["late", "later"]);
+    assert_eq!(world.tombstone("ann"), found(1, [1..=2]));
+}
+
+#[test]
+fn a_batch_in_doubt_that_arrives_after_the_release_takes_no_effect() {
+    let mut world = World::new();
+    world.open_in("bob", &["g"]);
+    let ann = world.open_with(asking("ann"));
+    world.send(&ann, [publish(1, "g", "delayed")]);
+    let (_, delayed) = world.fail(FailureCertainty::Indefinite);
+    world.execute(close_action("ann")).unwrap();
+    assert_eq!(world.tombstone("ann"), found(1, []));
+
+    world.log.extend(delayed);
+    world.apply();
+    assert_eq!(world.outbox_of("bob"), NOTHING);
+    assert_eq!(world.tombstone("ann"), found(1, []));
+}
+
+#[test]
+fn the_release_waits_for_an_older_append_that_keeps_the_batch_from_being_fenced() {
+    let mut world = World::new();
+    let bob = world.open_in("bob", &["g"]);
+    let ann = world.open_with(asking("ann"));
+    world.send(&bob, [publish(1, "other", "older")]);
+    let older = world.appends.pop_front().unwrap();
+    world.send(&ann, [publish(1, "g", "delayed")]);
+    let delayed = world.appends.pop_front().unwrap();
+    world.execute(close_action("ann")).unwrap();
+    assert_eq!(world.tombstone("ann"), Pending);
+
+    world.appends.extend([delayed, older]);
+    world.commit_all();
+    assert_eq!(world.outbox_of("bob"), ["delayed"]);
+    assert_eq!(world.tombstone("ann"), found(1, [1..=1]));
+}
+
+#[test]
+fn an_overflow_with_a_batch_in_flight_leaves_a_tombstone_that_lists_it() {
+    let outbox = OutboxLimits {
+        messages_max: 1,
+        bytes_max: 1 << 20,
+    };
+    let mut world = World::with_config(
+        HubConfig {
+            outbox,
+            ..settings()
+        },
+        usize::MAX,
+    );
+    let ann = world.open_with(asking("ann"));
+    for text in ["one", "two"] {
+        world.command(send_action(Selection::unfiltered(Audience::All), text));
+    }
+    world.send(&ann, [publish(1, "g", "text")]);
+    let batch = world.appends.pop_back().unwrap();
+    while world.hub.session_count() > 0 {
+        assert_eq!(world.tombstone("ann"), Pending);
+        world.store();
+        world.apply();
+    }
+    world.appends.push_front(batch);
+    world.commit_all();
+    assert_eq!(world.tombstone("ann"), found(1, [1..=1]));
+}
+
+#[test]
+fn a_restart_makes_a_provisional_tombstone_final_with_the_records_after_its_checkpoint() {
+    let mut world = World::new();
+    let ann = world.open_with(asking("ann"));
+    world.command(close_action("ann"));
+    world.send(&ann, [publish(1, "g", "late")]);
+    world.store();
+    world.apply();
+    world.write_checkpoint();
+    world.store();
+    assert_eq!(world.tombstone("ann"), Pending);
+    world.restart_from_stored_checkpoint();
+    assert_eq!(world.tombstone("ann"), found(1, [1..=1]));
+}
+
+#[test]
+fn every_gateway_waits_for_an_owner_that_has_not_read_the_end() {
+    let mut cluster = Cluster::new(3);
+    let ann = cluster.open_with(A, asking("ann"));
+    cluster[B].command(close_action("ann"));
+    cluster.store_next_append(B);
+    cluster[A].send(&ann, [publish(1, "g", "late")]);
+    cluster.catch_up(C);
+    assert_eq!(cluster[C].tombstone("ann"), Pending);
+    cluster.commit_all();
+    for node in [A, B, C] {
+        assert_eq!(cluster[node].tombstone("ann"), found(1, [1..=1]));
+    }
+}
+
+#[test]
+fn a_release_from_before_the_end_does_not_make_a_tombstone_final() {
+    let mut cluster = Cluster::new(2);
+    let ann = cluster.open_with(A, asking("ann"));
+    cluster.request_resume(B, &ann);
+    cluster.store_next_append(B);
+    cluster.catch_up(A);
+    let old_release = cluster[A].appends.pop_back().unwrap();
+    assert_eq!(record_summary(&old_release.1[0]), "released ann");
+    let ann = cluster.move_to(A, &ann);
+    cluster[A].send(&ann, [publish(1, "g", "late")]);
+
+    cluster[B].command(close_action("ann"));
+    cluster.store_next_append(B);
+    cluster.log.extend(old_release.1);
+    cluster.catch_up(B);
+    assert_eq!(cluster[B].tombstone("ann"), Pending);
+    cluster.commit_all();
+    assert_eq!(cluster[B].tombstone("ann"), found(1, [1..=1]));
+}
+
+#[test]
+fn a_tombstone_is_final_once_its_owner_is_gone() {
+    let mut cluster = Cluster::new(2);
+    let ann = cluster.open_with(B, asking("ann"));
+    cluster[B].send(&ann, [publish(1, "g", "too late")]);
+    cluster[A].command(close_action("ann"));
+    cluster.store_next_append(A);
+    cluster.catch_up(A);
+    assert_eq!(cluster[A].tombstone("ann"), Pending);
+
+    cluster.declare_gone(A, B);
+    cluster.store_next_append(A);
+    cluster.store_next_append(B);
+    cluster.catch_up(A);
+    assert_eq!(cluster[A].tombstone("ann"), found(1, []));
+}
+
+#[test]
+fn an_orphan_that_the_leader_expires_leaves_a_tombstone() {
+    let mut cluster = Cluster::new(2);
+    let ann = cluster.open_with(B, asking("ann"));
+    cluster[B].send(&ann, [publish(1, "g", "text")]);
+    cluster.commit_all();
+    cluster.declare_gone(A, B);
+    cluster.commit_all();
+    cluster[A].wait_ms(RETENTION_MS);
+    cluster.commit_all();
+    assert_eq!(cluster[A].tombstone("ann"), found(1, [1..=1]));
+}
+
+#[test]
+fn a_new_epoch_forgets_tombstones_and_its_start_leaves_none() {
+    let mut world = World::new();
+    world.leave_tombstone("old", "ann");
+    world.open_with(asking("live"));
+    world.start();
+    let booted = Hub::booted_record_after(BootId(2), world.now, false, 0, Some(LogEpoch(1)));
+    world.log.push(Arc::new(booted));
+    world.apply();
+    assert_eq!(world.hub.session_count(), 0);
+    assert_eq!(world.hub.tombstone_count(), 0);
+}
+
+/// Returns connection ids that are all in one chunk.
+fn ids_of_one_chunk(count: usize) -> Vec<String> {
+    let ids = (0..).map(|number| format!("c{number}"));
+    Vec::from_iter(
+        ids.filter(|id| chunk_of(&ConnectionId::new(id)) == 7)
+            .take(count),
+    )
+}
+
+#[test]
+fn a_tombstone_lasts_seven_days() {
+    let mut world = World::new();
+    let ids = ids_of_one_chunk(2);
+    world.leave_tombstone(&ids[0], "ann");
+    world.wait_ms(WEEK_MS - 1);
+    assert_eq!(world.tombstone(&ids[0]), found(1, []));
+    assert!(world.hub.has_tombstones(world.now));
+
+    world.wait_ms(1);
+    assert_eq!(world.tombstone(&ids[0]), Absent);
+    assert!(!world.hub.has_tombstones(world.now));
+    world.leave_tombstone(&ids[1], "ann");
+    assert_eq!(world.hub.tombstone_count(), 1);
+}
+
+#[test]
+fn in_a_full_chunk_the_user_with_the_most_loses_their_oldest() {
+    let mut world = World::new();
+    let ids = ids_of_one_chunk(302);
+    world.leave_tombstone(&ids[0], "ann");
+    for id in &ids[1..100] {
+        world.leave_tombstone(id, "mallory");
+    }
+    assert_eq!(world.tombstone(&ids[1]), found(1, []));
+
+    for id in &ids[100..301] {
+        world.leave_tombstone(id, "mallory");
+    }
+    world.restart_from_checkpoint();
+    world.leave_tombstone(&ids[301], "bob");
+    let kept = ids.iter().filter(|id| world.tombstone(id) != Absent);
+    let expected = [&ids[..1], &ids[203..]].concat();
+    assert_eq!(Vec::from_iter(kept.cloned()), expected);
+}
+
+#[test]
+fn tombstones_are_charged_and_a_pool_that_they_fill_takes_no_more() {
+    let mut world = World::with_config(settings(), 1 << 20);
+    let before = world.budget.hub_state().used();
+    world.leave_tombstone("first", "ann");
+    assert!((100..200).contains(&(world.budget.hub_state().used() - before)));
+
+    let capacity = world.budget.hub_state().capacity();
+    let _others = world.fill_hub_state(Principal::TOMBSTONES, capacity);
+    world.leave_tombstone("second", "ann");
+    assert_eq!(world.tombstone("second"), Absent);
+}
