@@ -150,15 +150,13 @@ export class OncewireClient {
       {
         send: (frame, isRepeat) => this.#connection.send(frame, isRepeat),
         measure: (frame) => byteLength(this.#session.codec.encode(frame)),
+        messageBytesMax: () => this.#session.messageBytesMax,
         intercept: (request, response) =>
           this.#joinRetries.intercept(request, response),
         onOutcome: (request, response) =>
           this.#router.onOutcome(request, response),
       },
-      {
-        outstanding: settings.maxOutstanding,
-        messageBytes: settings.messageBytesMax,
-      },
+      settings.maxOutstanding,
     );
     this.#tombstones = new Tombstones(this.#session, this.#requests);
     this.#inbox = new Inbox(journal, {

@@ -144,6 +144,8 @@ export interface ConnectedFrame extends Response {
    * The groups that `complete` speaks for, if the URL has asked for a rewind.
    */
   historyGroups?: string[];
+  /** The gateway's `message_bytes_max`, if the URL has asked for it. */
+  messageBytesMax?: number;
 }
 
 /**

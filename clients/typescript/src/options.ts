@@ -56,11 +56,6 @@ export interface ClientOptions {
    */
   messageIdKey?: string;
   /**
-   * The gateway's `message_bytes_max`. The client refuses a larger request,
-   * which would end the session. Default: 1 MiB.
-   */
-  messageBytesMax?: number;
-  /**
    * How late a response may be before the client pings, and how long it then
    * waits before it replaces the socket, in milliseconds. It also pings after 3
    * times this much silence, and redials if an ack takes 6 times as long.

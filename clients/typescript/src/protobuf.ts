@@ -162,6 +162,7 @@ const SYSTEM: Schema = {
       3: string("reconnectionToken"),
       ...POSITION,
       1005: ["historyGroups", "strings"],
+      1006: integer("messageBytesMax"),
     },
   ],
   2: ["disconnected", { 2: string("message") }],

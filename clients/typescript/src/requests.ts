@@ -15,7 +15,7 @@ import type { Journal, Stored } from "./journal.js";
 import { latestByGroup, LatestGate, publishesTo } from "./latest.js";
 import { copyJson } from "./payload.js";
 import { Suspects } from "./suspects.js";
-import { check, validate } from "./validation.js";
+import { validate } from "./validation.js";
 
 /**
  * The largest `maxOutstanding`. The gateway stops reading from a session that
@@ -119,6 +119,8 @@ export interface RequestsOwner {
   send(frame: Upstream, isRepeat: boolean): void;
   /** Returns the size of the frame on the wire, in bytes. */
   measure(frame: Upstream): number;
+  /** See `Session.messageBytesMax`. */
+  messageBytesMax(): number;
   /** Returns true if an ack is not the outcome. See `hold` and `repeat`. */
   intercept(request: Request, response: Response): boolean;
   /**
@@ -131,7 +133,7 @@ export interface RequestsOwner {
 export class Requests {
   readonly #journal: Journal;
   readonly #owner: RequestsOwner;
-  readonly #limits: { outstanding: number; messageBytes: number };
+  readonly #maxOutstanding: number;
   /** The requests that have a place, in sending order. */
   #outstanding: Request[] = [];
   /**
@@ -161,14 +163,10 @@ export class Requests {
   #retries = 0;
   #closedBy: Error | undefined;
 
-  constructor(
-    journal: Journal,
-    owner: RequestsOwner,
-    limits: { outstanding: number; messageBytes: number },
-  ) {
+  constructor(journal: Journal, owner: RequestsOwner, maxOutstanding: number) {
     this.#journal = journal;
     this.#owner = owner;
-    this.#limits = limits;
+    this.#maxOutstanding = maxOutstanding;
   }
 
   /** The requests that have a place, in sending order. */
@@ -261,10 +259,8 @@ export class Requests {
       ...frame,
       ackId: Number.MAX_SAFE_INTEGER,
     });
-    check(
-      bytes <= this.#limits.messageBytes,
-      `the request has ${bytes} bytes, and may have ${this.#limits.messageBytes}`,
-    );
+    const max = this.#owner.messageBytesMax();
+    if (bytes > max) throw new RefusedError("BadRequest", tooLarge(bytes, max));
     return bytes;
   }
 
@@ -633,6 +629,17 @@ export class Requests {
     }
   }
 
+  /** A request that was made without a session has not met the limit yet. */
+  #refuseOversized(): void {
+    const max = this.#owner.messageBytesMax();
+    const oversized = this.#outstanding.filter(
+      ({ bytes, copies }) => bytes > max && copies === 0,
+    );
+    for (const request of oversized) {
+      this.#refuse(request, tooLarge(request.bytes, max));
+    }
+  }
+
   #expire(request: Request): void {
     if (request.latestOf === undefined) {
       const reason = "ttlSeconds ran out before the message could be sent";
@@ -651,7 +658,7 @@ export class Requests {
     const { count, bytes: used } = this.#used;
     if (count === 0) return true;
     return (
-      count < this.#limits.outstanding && used + bytes <= OUTSTANDING_BYTES_MAX
+      count < this.#maxOutstanding && used + bytes <= OUTSTANDING_BYTES_MAX
     );
   }
 
@@ -754,6 +761,7 @@ export class Requests {
    */
   #sendReady(): void {
     this.#expireOverdue();
+    if (this.#isAttached) this.#refuseOversized();
     let isBehindRefusal = false;
     let isBehindWrite = false;
     const starting = new Set<string | undefined>();
@@ -801,6 +809,10 @@ export function failureOf(
   if (name !== "AlreadyUsed") return new RefusedError(name, message, position);
   const error = new OutcomeUnknownError(`${name}: ${message}`);
   return Object.assign(error, { code: name });
+}
+
+function tooLarge(bytes: number, max: number): string {
+  return `the request has ${bytes} bytes, and the gateway's message_bytes_max allows ${max}`;
 }
 
 function isInFlight({ phase }: Request): boolean {

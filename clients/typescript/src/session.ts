@@ -11,6 +11,9 @@ const OWNER_KEY = "owner";
 /** An owner that no URL names. */
 const NOBODY = "";
 
+/** The default of `message_bytes_max`, for a session that was told no limit. */
+const MESSAGE_BYTES_MAX = 1024 * 1024;
+
 type Protocol = keyof typeof CODECS;
 
 /** What it takes to resume a session. */
@@ -23,6 +26,7 @@ export interface StoredSession {
   readonly protocol: Protocol;
   /** Absent if the client that opened the session did not ask for one. */
   readonly leavesTombstone?: boolean;
+  readonly messageBytesMax?: number;
 }
 
 export class Session {
@@ -51,6 +55,12 @@ export class Session {
   /** A session keeps its protocol, even if the next client prefers another. */
   get codec(): Codec {
     return CODECS[this.#current?.protocol ?? this.#protocol];
+  }
+
+  /** The size of the largest request. Only a session has a limit. */
+  get messageBytesMax(): number {
+    if (!this.#current) return Infinity;
+    return this.#current.messageBytesMax ?? MESSAGE_BYTES_MAX;
   }
 
   /** Set while a new session is being written to the store. */
@@ -125,6 +135,7 @@ export class Session {
       endpoint: url.endpoint,
       protocol: this.#protocol,
       leavesTombstone: true,
+      messageBytesMax: frame.messageBytesMax,
     });
     this.#latest = this.#current;
     this.#subject = url.subject;

@@ -19,7 +19,6 @@ export function settingsOf(options: ClientOptions): Settings {
     "maxOutstanding",
     "protocol",
     "messageIdKey",
-    "messageBytesMax",
     "responseTimeoutMs",
   ]);
   const {
@@ -30,7 +29,6 @@ export function settingsOf(options: ClientOptions): Settings {
     maxOutstanding = 100,
     protocol = "json",
     messageIdKey = MESSAGE_ID_KEY,
-    messageBytesMax = 1024 * 1024,
     responseTimeoutMs = 5_000,
   } = options;
   expect(typeof getUrl === "function", "getUrl must be a function");
@@ -56,8 +54,8 @@ export function settingsOf(options: ClientOptions): Settings {
     'protocol must be "json" or "protobuf"',
   );
   expect(
-    messageBytesMax > 0 && responseTimeoutMs > 0 && responseTimeoutMs < 2 ** 31,
-    "messageBytesMax and responseTimeoutMs must be positive",
+    responseTimeoutMs > 0 && responseTimeoutMs < 2 ** 31,
+    "responseTimeoutMs must be positive",
   );
   return {
     ...options,
@@ -66,7 +64,6 @@ export function settingsOf(options: ClientOptions): Settings {
     maxOutstanding,
     protocol,
     messageIdKey,
-    messageBytesMax,
     responseTimeoutMs,
   };
 }

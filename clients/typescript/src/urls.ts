@@ -169,7 +169,10 @@ export class Urls {
       opening.rewind = this.#owner.rewindOfToken(groups, opening.attempts);
       opening.attempts++;
     }
-    const asking = withParameters(url, { oncewire_tombstone: "on" });
+    const asking = withParameters(url, {
+      oncewire_tombstone: "on",
+      oncewire_limits: "on",
+    });
     if (!opening.rewind) return asking;
     return withParameters(asking, { oncewire_rewind: opening.rewind });
   }

@@ -66,7 +66,6 @@ export function OncewireProvider(props: ProviderProps): ReactElement {
     "maxOutstanding",
     "protocol",
     "messageIdKey",
-    "messageBytesMax",
     "responseTimeoutMs",
   ]);
   const latest = useCurrent(options);
