@@ -1,4 +1,7 @@
-/** Gives a join a second try if the session's rights have changed since. */
+/**
+ * Looks for new rights when a request is forbidden. A join then gets a second
+ * try. A publish fails at once, since later ones may have passed it.
+ */
 import type { Response } from "./frames.js";
 import type { Groups } from "./groups.js";
 import type { Renewal } from "./renewal.js";
@@ -29,6 +32,10 @@ export class JoinRetries {
         if (undoes(request, join)) this.#requests.finish(join, refusal);
       }
     }
+    const isForbidden = response.error?.name === "Forbidden";
+    const isPublish =
+      frame.type === "sendToGroup" || frame.type === "transaction";
+    if (isForbidden && isPublish) void this.#renewal.check(request.id);
     if (frame.type !== "joinGroup" || this.#isUndone(request)) return false;
 
     // The join took effect on an earlier socket, and a renewal has undone it.
@@ -37,7 +44,7 @@ export class JoinRetries {
       return true;
     }
     const mayGetRight =
-      response.error?.name === "Forbidden" &&
+      isForbidden &&
       this.#renewal.rights !== undefined &&
       // A new session has a new token.
       !request.isRejoin &&

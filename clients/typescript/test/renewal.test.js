@@ -416,6 +416,30 @@ describe("a renewal", { concurrency: true }, () => {
     assert.ok(client.asked[2] - client.asked[1] >= 4_990);
   });
 
+  for (const [kind, publish] of Object.entries({
+    publish: (client) => client.publish("granted", { text: "" }),
+    transaction: (client) =>
+      client.transaction((one) => one.publish("granted", { text: "" })),
+  })) {
+    test(`follows a Forbidden ${kind}, which does not wait for it`, async (t) => {
+      const client = await signIn(t, { roles: [JOIN] });
+      const gate = new Gate();
+      client.answer = () => gate.pass().then(client.sign);
+      client.claims.roles = [JOIN, SEND];
+      await within(
+        "the refusals",
+        Promise.all(
+          numbers(5).map(() => assert.rejects(publish(client), FORBIDDEN)),
+        ),
+      );
+      await until("the call", () => gate.waiting > 0);
+      gate.open();
+      await until("the renewal", () => client.renewals() > 0);
+      await within("the next try", publish(client));
+      assert.equal(client.asked.length, 2);
+    });
+  }
+
   test("gets the roles that a connect handler gives, and ends the session if that refuses", async (t) => {
     const hub = hubOf("roles");
     const client = await signIn(t, {}, { hub });

@@ -695,7 +695,7 @@ test("with the recipe for changing rights, a page gains a group, loses it, and i
     "page.mjs",
     `import { OncewireClient } from "oncewire-client";
     import { Hub } from "oncewire-client/server";
-    import { GET, rightsReduced } from "./route.mjs";
+    import { GET, rightsChanged } from "./route.mjs";
     import { ann } from "./users.mjs";
 
     const hub = new Hub("chat");
@@ -715,14 +715,14 @@ test("with the recipe for changing rights, a page gains a group, loses it, and i
     await proceed();
 
     ann.groups = ["orders"];
-    await rightsReduced("ann");
+    await rightsChanged("ann");
     await hub.publish("courier", { text: "secret" });
     await courier;
     await hub.publish("orders", { text: "delivered" });
     await proceed();
 
     ann.active = false;
-    await rightsReduced("ann");
+    await rightsChanged("ann");
     await hub.publish("orders", { text: "secret" });
     await orders;
     process.exit();`,
