@@ -48,6 +48,26 @@ onEachDeployment("subscriptions", async (t, deployment) => {
 
   for (const protocol of PROTOCOLS) {
     await t.test(
+      `a rewind from a job's position gives the later messages, in ${protocol}`,
+      async (t) => {
+        const group = `kept.position-${protocol}`;
+        const name = await create({ groups: [group] });
+        await producer.transaction((transaction) =>
+          numbers(3).forEach((json) => transaction.publish(group, { json })),
+        );
+        await publishAll(producer, group, [4]);
+        const client = await connect(t, last, { protocol });
+        const jobs = jobsOf(client, name, { credit: 2 });
+        const [, { data, position }] = [await next(jobs), await next(jobs)];
+        assert.equal(data.json, 2);
+        const later = client.group(group, { rewind: position });
+        const reader = later[Symbol.asyncIterator]();
+        assert.equal((await next(reader)).data.json, 3);
+        assert.equal((await next(reader)).data.json, 4);
+      },
+    );
+
+    await t.test(
       `each outcome, and a completion in a transaction, in ${protocol}`,
       async (t) => {
         const name = await create({ outstandingMax: 1 });
