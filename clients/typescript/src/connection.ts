@@ -65,8 +65,6 @@ export interface SocketEnd {
   status?: number;
   /** True if the second socket of a swap takes this one's place. */
   hasSuccessor?: boolean;
-  /** True if the socket had the session, unlike that of a refused resume. */
-  hadSession?: boolean;
   /** From the gateway's `ended` message, if there was one. */
   tombstone?: Tombstone;
 }
@@ -286,7 +284,7 @@ export class Connection {
       return this.#drop(attempt, "the gateway sent a malformed frame");
     }
     if (frame.type === "system" && frame.event === "disconnected") {
-      attempt.farewell = frame.message ?? "";
+      attempt.farewell = frame.message;
     } else if (frame.type === "system" && frame.event === "ended") {
       attempt.tombstone = frame;
     } else if (!attempt.isConfirmed) {
@@ -383,11 +381,6 @@ export class Connection {
   #end(attempt: Attempt, end: SocketEnd): void {
     end.reason = attempt.farewell || end.reason;
     end.tombstone = attempt.tombstone;
-    // A session can end right after its resume, so that its first frame is the
-    // farewell.
-    end.hadSession =
-      !attempt.tombstone &&
-      (attempt.isConfirmed || attempt.farewell !== undefined);
     if (end.code === CLOSE_SESSION_ENDED && attempt === this.#attempt) {
       this.#cancelSwap();
     }

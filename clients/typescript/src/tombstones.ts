@@ -16,7 +16,7 @@ const NOT_EXECUTED = {
 export class Tombstones {
   readonly #session: Session;
   readonly #requests: Requests;
-  /** Keeps the client from asking again if the answer has no tombstone. */
+  /** True after a 1008 without a tombstone, until a socket has a session. */
   #isAsking = false;
 
   constructor(session: Session, requests: Requests) {
@@ -26,11 +26,12 @@ export class Tombstones {
 
   /**
    * Takes the end of a socket with 1008. Returns true if the client must resume
-   * before it gives the session up, because the socket that had the session gets
-   * no tombstone.
+   * before it gives the session up. The socket that had the session gets no
+   * tombstone, and if that ends before its first frame, it looks like a refused
+   * resume. So only the second 1008 in a row shows that there is none.
    */
-  mustAsk({ hadSession }: SocketEnd): boolean {
-    if (!hadSession || this.#isAsking) return false;
+  mustAsk({ tombstone }: SocketEnd): boolean {
+    if (tombstone || this.#isAsking) return false;
     if (!this.#session.current?.leavesTombstone) return false;
     this.#isAsking = this.#covered().some(({ copies }) => copies > 0);
     return this.#isAsking;
