@@ -22,8 +22,7 @@ export class RefusedError extends Error {
      * The gateway's name for the error, such as `Forbidden`, `BadRequest`,
      * `PayloadMismatch`, `Compacted` or `Stale`. `Hub` has `NotAGateway` for a
      * response from elsewhere, such as a proxy. The client has `Expired` for a
-     * publish whose `ttlSeconds` ran out before it was sent, and `NotExecuted`
-     * for a settlement whose session ended before it took effect.
+     * publish whose `ttlSeconds` ran out before it was sent.
      */
     readonly code: string,
     message: string,

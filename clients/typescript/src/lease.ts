@@ -63,8 +63,9 @@ export interface ReleaseOptions extends DeadLetterOptions {
 /**
  * A message of a subscription, leased to this client. Settle it with one of its
  * methods, or in a transaction. They reject with the code `Stale` if the lease
- * has ended. In a loop, any attempt to settle ends the renewals. A handler whose
- * settlement is refused for another reason still has the job.
+ * has ended, or the session was lost before it executed them. In a loop, any
+ * attempt to settle ends the renewals. A handler whose settlement is refused for
+ * another reason still has the job.
  */
 export interface Job<Json = any> extends Envelope<Json> {
   readonly subscription: string;

@@ -8,8 +8,9 @@ import type { Tombstone } from "./frames.js";
 import { type Request, type Requests, startedStreamOf } from "./requests.js";
 import type { Session } from "./session.js";
 
+/** After `Stale`, a worker leaves the job to its next attempt. */
 const NOT_EXECUTED = {
-  name: "NotExecuted",
+  name: "Stale",
   message: "the session ended before the job was settled",
 };
 
