@@ -83,9 +83,10 @@ import { type JobHandler, work, type WorkOptions } from "./work.js";
  * with a store, restarts of the application.
  *
  * A request's promise settles with the gateway's final answer, however many
- * reconnects that takes. It rejects with a `RefusedError`, a `ClosedError` or
- * an `OutcomeUnknownError`, such as a `SessionLostError`. Requests are sent in
- * the order of the calls. An unknown option is a `TypeError`.
+ * reconnects that takes, and that of a publish also outlasts a lost session. It
+ * rejects with a `RefusedError`, a `ClosedError` or an `OutcomeUnknownError`,
+ * such as a `SessionLostError`. Requests are sent in the order of the calls. An
+ * unknown option is a `TypeError`.
  */
 export class OncewireClient {
   readonly #settings: Settings;

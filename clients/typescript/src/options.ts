@@ -228,8 +228,8 @@ export interface StartResult {
   /** The last `state` that was stored. It outlives sessions. */
   state: any;
   /**
-   * The requests that the previous client left without an outcome. They are
-   * being resent, so don't repeat them.
+   * The requests that the previous client left without an outcome. This client
+   * finishes them, so don't repeat them.
    */
   pending: (RequestSummary & {
     result: Promise<PublishResult & InvokeResult>;
