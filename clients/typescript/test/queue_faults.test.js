@@ -57,9 +57,8 @@ function checkGroup(calls, received) {
   for (const { json, latest, outcome } of calls) {
     const copies = received.filter((value) => value === json).length;
     const what = `${json} is ${outcome}, and has arrived ${copies} times`;
-    const mayEndAs = latest ? "dropped" : "SessionLostError";
-    assert.ok(outcome === "sent" ? copies > 0 : outcome === mayEndAs, what);
-    assert.ok(latest || copies <= 1, what);
+    assert.ok(outcome === "sent" || (latest && outcome === "dropped"), what);
+    assert.equal(copies, outcome === "sent" ? 1 : 0, what);
   }
   const newest = calls.filter(({ latest }) => latest).at(-1);
   assert.notEqual(newest?.outcome, "dropped");

@@ -33,7 +33,7 @@ async function start(more) {
   client.on("sessionLost", () => console.log("session lost"));
   client.on("frame", ({ direction, frame }) =>
     reach(
-      `${direction} ${frame.type} ${frame.data ?? frame.messages?.[0].data ?? ""}`.trim(),
+      `${direction} ${frame.type} ${frame.data ?? frame.messages?.[0].data ?? frame.event ?? ""}`.trim(),
     ),
   );
   const started = await client.start();
@@ -47,9 +47,14 @@ const roles = {
     const store = fileStore(directory);
     const write = store.write.bind(store);
     store.write = async (changes) => {
-      reach(`before storing ${changes.get("state")}`);
+      const steps = [`storing ${changes.get("state")}`];
+      if (changes.has("session")) {
+        const verb = changes.get("session") ? "storing" : "forgetting";
+        steps.push(`${verb} the session`);
+      }
+      for (const step of steps) reach(`before ${step}`);
       await write(changes);
-      reach(`after storing ${changes.get("state")}`);
+      for (const step of steps) reach(`after ${step}`);
     };
     const { client, state = 0, pending } = await start({ store });
     const results = pending.map(({ result }) => result);
