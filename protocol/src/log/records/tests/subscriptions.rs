@@ -170,6 +170,8 @@ fn deliveries() -> Vec<(&'static str, SubscriptionRecord)> {
         held: vec![held(&queued())],
         next_waiting: Some((MessageRef::at(Offset(30)), Time(1_500))),
     };
+    let mut without_position = assigned.clone();
+    without_position.messages[0].lacks_position = true;
     let advanced = Advanced {
         subscription: name(),
         previous: Offset(300),
@@ -185,6 +187,10 @@ fn deliveries() -> Vec<(&'static str, SubscriptionRecord)> {
     };
     vec![
         ("assigned", SubscriptionRecord::Assigned(Box::new(assigned))),
+        (
+            "assigned-without-position",
+            SubscriptionRecord::Assigned(Box::new(without_position)),
+        ),
         ("advanced", SubscriptionRecord::Advanced(Box::new(advanced))),
     ]
 }
