@@ -452,17 +452,19 @@ describe("an unanswered request", { concurrency: true }, () => {
   test("rejects if it is older than the tombstone's ranges", async (t) => {
     const scene = await startRestricted(t);
     scene.relay.down = exceptAcks;
-    for (const json of numbers(17)) {
-      scene.publish(json);
-      scene.client.publish("forbidden", { json }).catch(nothing);
+    scene.publish(1);
+    // These make 16 more ranges, and with `latest` they overtake nothing.
+    for (const json of numbers(16)) {
+      for (const prefix of ["forbidden", scene.group]) {
+        const group = `${prefix}-${json}`;
+        scene.client.publish(group, { json }, { latest: true }).catch(nothing);
+      }
     }
-    await scene.arrived(17);
+    scene.publish(2, { latest: true });
+    await scene.arrived(2);
     await scene.loseSession();
-    assert.deepEqual(await scene.outcomes(), [
-      LOST,
-      ...Array(16).fill("duplicate"),
-    ]);
-    assert.deepEqual(await scene.received(), numbers(17));
+    assert.deepEqual(await scene.outcomes(), [LOST, "duplicate"]);
+    assert.deepEqual(await scene.received(), [1, 2]);
   });
 
   test("is not pushed out of the next tombstone by the gaps that others leave", async (t) => {
