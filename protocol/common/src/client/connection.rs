@@ -223,8 +223,7 @@ impl Client {
 
     pub(super) fn on_closed(&mut self, now: ClientTime, socket: SocketId, code: Option<u16>) {
         if self.current_socket() == Some(socket) {
-            let has_received = matches!(&self.state, State::Open(open) if open.has_received);
-            let is_session_over = code.is_some_and(|code| self.note_close_code(code, has_received));
+            let is_session_over = code.is_some_and(|code| self.note_close_code(code));
             self.on_socket_lost(now, is_session_over);
         }
     }

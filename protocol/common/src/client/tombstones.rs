@@ -50,11 +50,11 @@ impl Client {
     }
 
     /// Notes the code with which the gateway has closed a socket, and returns true if a resume is of no use.
-    /// `has_received` is true if a frame arrived on that socket.
     ///
     /// After 1008 no resume can succeed, and after 4001 only a renewal can, which this client does not make. But a
-    /// socket that was attached gets no tombstone, so it may take another resume to ask.
-    pub(super) fn note_close_code(&mut self, code: u16, has_received: bool) -> bool {
+    /// socket that was attached gets no tombstone, and may be closed before its first frame, just like a refused
+    /// resume. So only the second 1008 in a row shows that there is none.
+    pub(super) fn note_close_code(&mut self, code: u16) -> bool {
         self.ending.is_frame_at_fault |= BAD_FRAME_CODES.contains(&code);
         if code == CloseCode::TokenRefused as u16 {
             return !self.needs_tombstone();
@@ -62,9 +62,8 @@ impl Client {
         if code != CloseCode::PolicyViolation as u16 {
             return false;
         }
-        let is_refused_resume = self.ending.is_asking || !has_received;
-        self.ending.is_asking = true;
-        is_refused_resume || !self.needs_tombstone()
+        let was_asking = std::mem::replace(&mut self.ending.is_asking, true);
+        was_asking || !self.needs_tombstone()
     }
 
     /// Completes the requests that the lost session's tombstone decides, and marks those that can be sent again as

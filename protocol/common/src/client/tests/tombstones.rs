@@ -172,7 +172,9 @@ fn a_publish_below_known_from_is_unknown() {
 #[test]
 fn without_a_tombstone_the_outcomes_are_unknown() {
     let mut harness = abc();
-    harness.drop_and_resume();
+    harness.close_with(1008);
+    harness.expect(&[ASK]);
+    harness.open();
     harness.close_with(1008);
     harness.expect(&[
         PING,
@@ -244,17 +246,14 @@ fn with_nothing_unanswered_the_client_does_not_ask() {
 }
 
 #[test]
-fn a_resume_that_was_attached_before_its_1008_is_followed_by_one_more() {
+fn a_resume_whose_session_ends_before_its_first_frame_is_followed_by_one_more() {
     let mut harness = unanswered([publish("a", 1)]);
-    let goodbye = r#"{"type":"system","event":"disconnected","message":"bye"}"#;
     harness.drop_and_resume();
-    harness.receive(goodbye);
     harness.close_with(1008);
-    harness.expect(&[PING, "told: bye", ASK]);
-    harness.open();
-    harness.receive(goodbye);
-    harness.close_with(1008);
-    harness.expect(&[PING, "told: bye", "1 unknown", "lost c1", "connect"]);
+    harness.wait_ms(1_000);
+    harness.expect(&[PING, ASK]);
+    harness.refuse_resume(1, "[[1,1]]");
+    harness.expect(&["1 done", "lost c1", "connect"]);
 }
 
 #[test]
