@@ -39,6 +39,19 @@ fn group_names() -> [(String, String); 2] {
     [(full.clone(), full + "é"), (half.clone(), half + "x")]
 }
 
+#[tokio::test]
+async fn connected_names_the_message_limit_only_if_the_url_asks() {
+    let gateway = Gateway::with(|config| config.message_bytes_max = 1234).await;
+    let connector = || gateway.connector().token(&Token::bare()).offer(RELIABLE);
+    for (value, limit) in [("on", Some(&json!(1234))), ("off", None), ("", None)] {
+        let opening = connector().query("oncewire_limits", value).open();
+        let connected = opening.await.unwrap().read().await;
+        assert_eq!(connected.get("messageBytesMax"), limit, "{connected}");
+    }
+    let status = connector().query("oncewire_limits", "yes").status().await;
+    assert_eq!(status, 400);
+}
+
 /// Sends a JSON message and asserts that it is accepted, with a response of type `answer`.
 async fn expect_json_accepted(gateway: &Gateway, message: Value, answer: &str) {
     let mut socket = gateway.reliable("a").await;

@@ -208,6 +208,82 @@ fn connected_names_the_groups_with_history() {
 }
 
 #[test]
+fn a_tombstone_and_the_message_limit_have_their_wire_forms() {
+    let ended = Downstream::Ended(Tombstone {
+        known_from: 1,
+        executed: vec![1..=57, 59..=60],
+    });
+    let connected = Downstream::Connected {
+        connection_id: ConnectionId::new("c"),
+        user_id: None,
+        reconnection_token: None,
+        position: None,
+        message_bytes_max: Some(100),
+    };
+    let json = (Encoding::Json, FrameKind::Text);
+    let protobuf = (Encoding::Protobuf, FrameKind::Binary);
+    let cases: [(_, _, &[u8]); 4] = [
+        (
+            &ended,
+            json,
+            br#"{"type":"system","event":"ended","knownFrom":1,"executed":[[1,57],[59,60]]}"#,
+        ),
+        (
+            &ended,
+            protobuf,
+            b"\xda\x3e\x0e\x08\x01\x12\x04\x08\x01\x10\x39\x12\x04\x08\x3b\x10\x3c",
+        ),
+        (&connected, json, br#","messageBytesMax":100}"#),
+        (&connected, protobuf, b"\xf0\x3e\x64"),
+    ];
+    for (message, (encoding, kind), ending) in cases {
+        let mut out = BytesMut::new();
+        encode_downstream(encoding, message, &mut out);
+        assert!(out.ends_with(ending), "{out:?}");
+        let decoded = decode_downstream(encoding, kind, &out.freeze().slice(2..));
+        assert_eq!(decoded, Ok(ServerMessage::Control(message.clone())));
+    }
+}
+
+#[test]
+fn a_malformed_tombstone_is_not_taken_for_an_empty_one() {
+    let decode = |fields: &str| {
+        let text = format!(r#"{{"type":"system","event":"ended",{fields}}}"#);
+        decode_downstream(Encoding::Json, FrameKind::Text, &text.into())
+    };
+    let ranges = |count: usize| {
+        let pairs = Vec::from_iter((1..=count).map(|number| [2 * number, 2 * number]));
+        format!(r#""knownFrom":1,"executed":{pairs:?}"#)
+    };
+    assert!(decode(&ranges(0)).is_ok());
+    assert!(decode(&ranges(limits::TOMBSTONE_RANGES_MAX)).is_ok());
+    for fields in [
+        &ranges(limits::TOMBSTONE_RANGES_MAX + 1),
+        r#""knownFrom":1"#,
+        r#""executed":[]"#,
+        r#""knownFrom":1,"executed":[[1]]"#,
+        r#""knownFrom":1,"executed":[[2,1]]"#,
+        r#""knownFrom":1,"executed":[[1,3],[3,4]]"#,
+    ] {
+        assert!(decode(fields).is_err(), "{fields}");
+    }
+}
+
+#[test]
+fn a_tombstone_covers_the_ids_from_known_from_up_to_its_end() {
+    let end = limits::TOMBSTONE_ACK_ID_END;
+    let tombstone = Tombstone {
+        known_from: 5,
+        executed: vec![6..=7],
+    };
+    let answers = [4, 5, 6, 7, end - 1, end].map(|ack_id| tombstone.was_executed(ack_id));
+    assert_eq!(
+        answers,
+        [None, Some(false), Some(true), Some(true), Some(false), None]
+    );
+}
+
+#[test]
 fn only_a_joined_message_has_parts() {
     for (parts, ending) in [(1, r#"Id":5}}"#), (3, r#"Id":5,"parts":3}}"#)] {
         let part = StreamPart {
