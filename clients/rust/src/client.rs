@@ -117,8 +117,9 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the content is invalid or too large, the gateway refuses it, or the client stops. Fails with
-    /// [`Error::OutcomeUnknown`] if the session is lost before the ack arrives, or the gateway answers
-    /// `AlreadyUsed`.
+    /// [`Error::OutcomeUnknown`] if the session is lost before the ack arrives and no tombstone tells the outcome,
+    /// or the gateway answers `AlreadyUsed`. Fails with [`Error::SessionLost`] if the lost session has not executed
+    /// it, and the next one can't: a later publish was executed, it ends sessions itself, or the user has changed.
     pub async fn publish(&self, group: &str, content: impl Into<Content>) -> Result<Ack, Error> {
         self.enqueue(group, content).await?.await
     }
@@ -159,7 +160,7 @@ impl Client {
     ///
     /// # Errors
     /// Fails as [`Client::publish`] does, and with the name `InternalServerError` if the handler still fails
-    /// after three retries.
+    /// after three retries. If the session is lost before the ack arrives, the outcome is always unknown.
     pub async fn send_event(&self, event: &str, content: impl Into<Content>) -> Result<Ack, Error> {
         let mut content = content.into();
         let state = content.state.take();
@@ -355,7 +356,8 @@ impl Client {
     /// Sends a request of the wire protocol as it is, for tools and for debugging. A later release may add
     /// fields to a request, which breaks code that builds it. See [Stability](crate#stability).
     ///
-    /// * A request with an ack id is saved in the client's store and resent, like any other.
+    /// * A request with an ack id is saved in the client's store and resent, like any other. But if the session is
+    ///   lost before the ack arrives, its outcome is unknown.
     /// * A request without an ack id is sent once, and succeeds when it is queued for the socket.
     ///
     /// Once a `subscribe` request has been sent this way, the messages of all subscriptions arrive as
@@ -406,8 +408,8 @@ impl Client {
     }
 
     /// Stops the client, and keeps its session and outstanding requests in the store. The next process must
-    /// resume the session within the gateway's `session_retention_seconds`. Without a store, this is
-    /// [`Client::close`].
+    /// resume the session within the gateway's `session_retention_seconds`, or it opens a new one, where it
+    /// sends the publishes that were not executed. Without a store, this is [`Client::close`].
     ///
     /// # Errors
     /// Fails if the store can't be written, or the client had stopped already.

@@ -35,8 +35,8 @@ pub enum Event {
         /// A human-readable reason.
         reason: String,
         /// The application's requests that may or may not have been executed, in order, followed by the
-        /// invocations that were sent but not answered. None of these is sent again. Outstanding requests
-        /// that are not listed were not executed, and are sent in the next session.
+        /// invocations that were sent but not answered. None of these is sent again. Requests that are
+        /// still outstanding were not executed, and are sent in the next session.
         unknown: Vec<Upstream>,
     },
     /// After a lost session, the new one has joined a group again.

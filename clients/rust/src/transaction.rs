@@ -78,9 +78,9 @@ impl<'a> Transaction<'a> {
     ///
     /// # Errors
     /// Fails in the same cases as [`Client::publish`](crate::Client::publish). Also fails with the name
-    /// [`Stale`](crate::ErrorName::Stale) if a job's lease was lost, and with [`Error::Invalid`] if the input
-    /// is already acknowledged, there is more than one input, or a published `Content` carries application
-    /// state.
+    /// [`Stale`](crate::ErrorName::Stale) if a job's lease was lost, or the session ended without settling the job.
+    /// Fails with [`Error::Invalid`] if the input is already acknowledged, there is more than one input, or a
+    /// published `Content` carries application state.
     pub async fn commit(self) -> Result<Ack, Error> {
         let Self {
             handle,
