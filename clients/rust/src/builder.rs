@@ -16,6 +16,7 @@ use crate::handle::Handle;
 use crate::settings::{Acknowledge, OUTSTANDING_MAX, Protocol, Settings};
 use crate::socket::{Dialer, UrlSource};
 use crate::store::Store;
+use crate::terms::SharedTerms;
 use crate::watermark::Watermark;
 
 impl Client {
@@ -106,13 +107,6 @@ impl Builder {
         self
     }
 
-    /// Sets the size of the largest request, in bytes. It must not exceed the gateway's
-    /// `message_bytes_max`. The default of both is 1 MiB.
-    pub fn message_bytes_max(mut self, bytes: usize) -> Self {
-        self.settings.message_bytes_max = bytes;
-        self
-    }
-
     /// Sets how many bytes of received messages may wait for the application to take them. Each message
     /// counts as the size of its frame plus 1 KiB. The default is 32 MiB, like the gateway's outbox. Once
     /// this limit is exceeded, the client ignores further messages. They stay in the gateway's outbox, and
@@ -145,6 +139,10 @@ impl Builder {
     /// Sets how long the client tries to resume before it gives its session up, and how long it retries
     /// opening its first session while the gateway is busy. By default, it tries to resume until the gateway
     /// accepts or refuses the resume, and retries opening the first session for 60 s.
+    ///
+    /// While a publish is unanswered, the client opens no new session before the gateway has told its outcome. So it
+    /// tries on after `timeout`, unless [`Builder::stop_on_session_loss`] is set or [`Builder::connect`] is still
+    /// waiting. It then stops with [`Error::SessionLost`], and its store keeps the session for the next process.
     pub fn reconnect_timeout(mut self, timeout: Duration) -> Self {
         self.settings.reconnect_timeout = Some(timeout);
         self
@@ -238,7 +236,13 @@ impl Builder {
         let (messages, inbox) = mpsc::unbounded_channel();
         let (ready, is_resumed) = oneshot::channel();
         let stop_reason = Arc::new(OnceLock::new());
-        let handle = Handle::new(settings.clone(), command_sender, Arc::clone(&stop_reason));
+        let terms = SharedTerms::new(snapshot.session.terms.clone());
+        let handle = Handle::new(
+            settings.clone(),
+            terms.clone(),
+            command_sender,
+            Arc::clone(&stop_reason),
+        );
         let reading = Arc::new(Reading {
             has_reader: (settings.acknowledge == Acknowledge::Processed).into(),
             has_dropped: snapshot.has_passed_messages.into(),
@@ -247,6 +251,7 @@ impl Builder {
         let dialer = Dialer::new(self.get_url, self.tls, settings.protocol);
         let setup = Setup {
             settings,
+            terms,
             dialer,
             store,
             commands,

@@ -19,9 +19,9 @@ pub enum Error {
     /// An argument or a setting is invalid. Nothing was sent.
     #[error("{0}")]
     Invalid(String),
-    /// The request exceeds [`Builder::message_bytes_max`](crate::Builder::message_bytes_max). It was not
-    /// sent, because the gateway would end the session.
-    #[error("the request has {bytes} bytes, but the limit is {limit}")]
+    /// The request exceeds the gateway's setting `message_bytes_max`, as it was when the session started. It was
+    /// not sent, because the gateway would end the session.
+    #[error("the request has {bytes} bytes, but the gateway's message_bytes_max is {limit}")]
     TooLarge {
         /// The size of the encoded request.
         bytes: usize,

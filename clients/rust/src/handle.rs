@@ -12,6 +12,7 @@ use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
 use crate::command::{Ack, AckIdSource, Capacity, Command, Reply, Submission};
 use crate::error::Error;
 use crate::settings::{OUTSTANDING_BYTES_MAX, Settings};
+use crate::terms::{OTHER_USER, SharedTerms};
 
 /// A placeholder for the ack id that the driver assigns. No id has a longer encoding, so a request's size can
 /// be checked with it.
@@ -21,6 +22,7 @@ pub(crate) const UNASSIGNED: Option<AckId> = Some(AckId::MAX);
 #[derive(Debug)]
 pub(crate) struct Handle {
     pub settings: Settings,
+    terms: SharedTerms,
     commands: mpsc::UnboundedSender<Command>,
     /// Set by the driver when it stops.
     stop_reason: Arc<OnceLock<Error>>,
@@ -35,6 +37,7 @@ pub(crate) struct Handle {
 impl Handle {
     pub fn new(
         settings: Settings,
+        terms: SharedTerms,
         commands: mpsc::UnboundedSender<Command>,
         stop_reason: Arc<OnceLock<Error>>,
     ) -> Self {
@@ -42,6 +45,7 @@ impl Handle {
         let bytes = Arc::new(Semaphore::new(OUTSTANDING_BYTES_MAX as usize));
         Self {
             settings,
+            terms,
             commands,
             stop_reason,
             requests,
@@ -75,41 +79,38 @@ impl Handle {
     /// Validates a request, and returns the size of its frame, in bytes. Fails if the frame is too large or
     /// invalid, because the gateway would end the session on receiving such a frame.
     pub fn check(&self, request: &Upstream) -> Result<usize, Error> {
-        let Settings {
-            protocol,
-            message_bytes_max: limit,
-            ..
-        } = self.settings;
+        let protocol = self.settings.protocol;
         let encoding = protocol.subprotocol().encoding();
         let frame = encode_upstream(encoding, request);
-        if frame.len() > limit {
-            return Err(Error::TooLarge {
-                bytes: frame.len(),
-                limit,
-            });
-        }
+        self.terms.check_size(frame.len())?;
         decode_upstream(encoding, protocol.frame_kind(), &frame)
             .map_err(|error| Error::invalid("request", error))?;
         Ok(frame.len())
     }
 
     /// Waits until a request of this size fits within the limits on outstanding requests and bytes, and then
-    /// calls `submit` with the request's permits. Callers are served in order.
+    /// calls `submit` with the request's permits. Callers are served in order. Fails if a session has started
+    /// meanwhile that has another user, or too low a limit.
     pub async fn with_capacity<T>(
         &self,
         bytes: usize,
         submit: impl FnOnce(Capacity) -> T,
     ) -> Result<T, Error> {
+        let user = self.terms.user();
         let _turn = self.queue.lock().await;
         let request = Arc::clone(&self.requests)
             .acquire_owned()
             .await
             .map_err(|_| self.stop_error())?;
-        let bytes = Arc::clone(&self.bytes)
+        let size = Arc::clone(&self.bytes)
             .acquire_many_owned(permits(bytes))
             .await
             .map_err(|_| self.stop_error())?;
-        Ok(submit([request, bytes]))
+        if user.is_some() && user != self.terms.user() {
+            return Err(Error::SessionLost(OTHER_USER.to_owned()));
+        }
+        self.terms.check_size(bytes)?;
+        Ok(submit([request, size]))
     }
 
     /// Takes the permits for a request of this size without waiting. Fails with `Error::OutstandingLimit` if

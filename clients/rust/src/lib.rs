@@ -33,8 +33,9 @@
 //!   that it had not processed. To process each exactly once, save its [`Watermark`] together with its
 //!   effect, or make the effect a [`Transaction`].
 //!
-//! If the session is lost, [`Event::SessionLost`] lists the requests whose outcome is unknown. Work that must
-//! outlive sessions belongs in a [`Subscription`].
+//! A publish takes effect once and in order even if the session is lost: the client asks the gateway which
+//! publishes the session executed, and sends the others in the next one. [`Event::SessionLost`] lists the requests
+//! whose outcome stays unknown. Work that must outlive sessions belongs in a [`Subscription`].
 //!
 //! # Stability
 //!
@@ -66,6 +67,7 @@ mod socket;
 mod store;
 mod stream;
 mod subscription;
+mod terms;
 mod transaction;
 mod watermark;
 

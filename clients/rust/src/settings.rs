@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use oncewire_common::client::{ClientSettings, ProbeSettings};
-use oncewire_common::wire::limits::WEBSOCKET_MESSAGE_BYTES_MAX;
 use oncewire_common::wire::{FrameKind, MESSAGE_ID_KEY, Subprotocol};
 
 /// The highest allowed value of [`Builder::max_outstanding`](crate::Builder::max_outstanding).
@@ -58,7 +57,6 @@ pub(crate) struct Settings {
     pub protocol: Protocol,
     pub acknowledge: Acknowledge,
     pub max_outstanding: u32,
-    pub message_bytes_max: usize,
     pub backlog_bytes_max: usize,
     pub message_id_key: String,
     pub response_timeout: Duration,
@@ -73,7 +71,6 @@ impl Default for Settings {
             protocol: Protocol::default(),
             acknowledge: Acknowledge::default(),
             max_outstanding: 100,
-            message_bytes_max: WEBSOCKET_MESSAGE_BYTES_MAX,
             backlog_bytes_max: 32 * 1024 * 1024,
             message_id_key: MESSAGE_ID_KEY.to_owned(),
             response_timeout: Duration::from_secs(5),

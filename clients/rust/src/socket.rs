@@ -21,10 +21,10 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
-use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder, Message, Utf8Bytes};
-use tokio_tungstenite::{WebSocketStream, client_async};
+use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 use tokio_util::either::Either;
 use url::Url;
 
@@ -33,6 +33,9 @@ use crate::settings::Protocol;
 
 /// The timeout for the gateway's reply to a close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The size of the largest message that the client receives. It is above anything that a gateway sends: the highest
+/// `message_bytes_max` is 64 MiB, and JSON can take six bytes for one of text.
+const RECEIVED_BYTES_MAX: usize = 400 << 20;
 /// The maximum number of characters kept from an error response. A proxy may send a whole page.
 const ERROR_BODY_CHARS_MAX: usize = 300;
 
@@ -132,7 +135,8 @@ impl Dialer {
                 .append_pair("oncewire_guard", "off");
         } else {
             url.query_pairs_mut()
-                .append_pair("oncewire_tombstone", "on");
+                .append_pair("oncewire_tombstone", "on")
+                .append_pair("oncewire_limits", "on");
         }
         Ok(url)
     }
@@ -159,9 +163,13 @@ impl Dialer {
             .parse()
             .map_err(|error| ConnectError::Url(Box::new(error)))?;
         let subprotocol = self.protocol.subprotocol().name().unwrap_or_default();
-        match client_async(
+        let config = WebSocketConfig::default()
+            .max_message_size(Some(RECEIVED_BYTES_MAX))
+            .max_frame_size(Some(RECEIVED_BYTES_MAX));
+        match client_async_with_config(
             ClientRequestBuilder::new(uri).with_sub_protocol(subprotocol),
             transport,
+            Some(config),
         )
         .await
         {

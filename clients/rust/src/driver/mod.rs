@@ -48,6 +48,7 @@ use crate::error::Error;
 use crate::event::Event;
 use crate::settings::Settings;
 use crate::socket::Dialer;
+use crate::terms::SharedTerms;
 use connection::Connection;
 use groups::Groups;
 use inbox::Inbox;
@@ -66,6 +67,7 @@ const STORE_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The settings, channels and callbacks with which the builder creates the driver.
 pub(crate) struct Setup {
     pub settings: Settings,
+    pub terms: SharedTerms,
     pub dialer: Arc<Dialer>,
     pub store: Option<StoreWriter>,
     pub commands: mpsc::UnboundedReceiver<Command>,
@@ -99,6 +101,7 @@ struct Stop {
 /// The state of the client's task.
 pub(crate) struct Driver {
     settings: Settings,
+    terms: SharedTerms,
     commands: mpsc::UnboundedReceiver<Command>,
     connection: Connection,
     session: Session,
@@ -144,6 +147,7 @@ impl Driver {
         let processed = snapshot.session.acknowledged;
         let mut session = Session::new(&settings, snapshot.session, setup.on_event, capacity_for);
         Self {
+            terms: setup.terms,
             commands: setup.commands,
             connection: Connection::new(setup.dialer, setup.on_frame),
             inbox: Inbox::new(

@@ -18,6 +18,7 @@ use crate::command::{Ack, Received};
 use crate::error::{ConnectError, Error};
 use crate::event::Event;
 use crate::socket::{Resume, SocketEvent};
+use crate::terms::OTHER_USER;
 use crate::watermark::Watermark;
 
 /// The default time for which a client tries to open its first session.
@@ -54,6 +55,10 @@ impl Driver {
                 Err(error) => return self.request_stop(Error::Protocol(error)),
             };
         let mut token = None;
+        let is_connected = matches!(
+            received,
+            ServerMessage::Control(Downstream::Connected { .. })
+        );
         match &received {
             ServerMessage::Message { .. } if self.is_ignoring_messages || self.inbox.is_full() => {
                 // There is no room for this message. Ignore it, but keep reading from the socket, because the
@@ -92,6 +97,10 @@ impl Driver {
             _ => None,
         };
         self.session.handle(Input::Received { socket, received });
+        // The outputs may free capacity, and the calls that wait for it must see the new session's terms.
+        if is_connected {
+            self.terms.set(self.session.protocol.terms());
+        }
         self.process_outputs(Some(&data));
         if let Some((ack_id, error)) = refusal
             && self.session.outstanding.contains_key(&ack_id)
@@ -263,7 +272,7 @@ impl Driver {
 
     /// Fails the invocations and streams that were waiting for a session. The outcomes of the requests follow.
     fn on_user_changed(&mut self) {
-        self.connection.reason = "the new session is another user's".to_owned();
+        self.connection.reason = OTHER_USER.to_owned();
         let error = Error::SessionLost(self.connection.reason.clone());
         self.invocations.fail_all(&mut self.session, &error);
         self.streams.on_session_lost(&mut self.session, &error);

@@ -72,8 +72,6 @@ impl Connector {
             // second, so it retries a request for about `retry_seconds`.
             .retries_max(self.retry_seconds)
             .max_outstanding(OUTSTANDING_MAX)
-            // The gateway's maximum message size is not known here, so leave that check to the gateway.
-            .message_bytes_max(usize::MAX)
             .on_event(move |event| {
                 if let Some(text) = notices.describe(&event) {
                     print_notice(&text);
