@@ -64,8 +64,9 @@ export class OutcomeUnknownError extends Error {
 
 /**
  * The session ended after the request was sent and before its outcome arrived.
- * It may or may not have taken effect. A publish gets this only if the
- * session's tombstone is gone, or a resend would break the order.
+ * It may or may not have taken effect. A publish gets this only if there is no
+ * tombstone that reaches back to it, if a resend would break the order, or if
+ * `getUrl` names another user.
  */
 export class SessionLostError extends OutcomeUnknownError {
   override readonly name = "SessionLostError";

@@ -65,8 +65,12 @@ export class Tombstones {
     for (const request of unexecuted) {
       if (settlesJob(request) && request.copies > 0) {
         this.#requests.finish(request, { error: NOT_EXECUTED });
+      } else if (request.isOvertaken) {
+        // A resend would reorder, so it fails with those that may have taken
+        // effect.
+        request.copies = 1;
       } else {
-        request.copies = request.isOvertaken ? 1 : 0;
+        request.copies = 0;
       }
     }
   }
