@@ -147,21 +147,26 @@ test("the client's queue", async (t) => {
     },
   );
 
-  await t.test(
-    "a value that is sent again in a new session still precedes a later publish",
-    async (t) => {
-      const { route, received, client, publish } = await setUp(t);
-      await route.proxy.stall(DOWN);
-      const results = outcomes([publish(1, LATEST), publish(2)]);
-      await until("the value", () => received.messages.length > 0);
-      const plug = await unplug(route, client);
-      await serviceOf(gateway).closeConnection(client.connectionId);
-      await route.proxy.resume(DOWN);
-      await plug();
-      await results;
-      assert.deepEqual(await received(), [1, 1, 2]);
-    },
-  );
+  for (const isExecuted of [false, true]) {
+    await t.test(
+      `a value that ${isExecuted ? "a lost session has executed" : "is sent again in a new session"} still precedes a later publish`,
+      async (t) => {
+        const { route, received, client, publish } = await setUp(t);
+        const direction = isExecuted ? DOWN : UP;
+        await route.proxy.stall(direction);
+        const results = outcomes([publish(1, LATEST), publish(2)]);
+        await until("the value", () =>
+          isExecuted ? received.messages.length > 0 : ttlsOf(client).length > 0,
+        );
+        const plug = await unplug(route, client);
+        await serviceOf(gateway).closeConnection(client.connectionId);
+        await route.proxy.resume(direction);
+        await plug();
+        assert.deepEqual(await results, [{ duplicate: isExecuted }, SENT]);
+        assert.deepEqual(await received(), [1, 2]);
+      },
+    );
+  }
 
   await t.test(
     "after a lost session, only the newest value is sent, unless it has expired",
