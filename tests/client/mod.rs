@@ -39,3 +39,4 @@ mod sockets;
 mod stores;
 mod subscriptions;
 mod support;
+mod tombstones;

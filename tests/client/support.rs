@@ -29,6 +29,11 @@ pub enum Setup {
 
 /// Runs a scenario, or else the program that this process was started for.
 pub fn run(setup: Setup, scenario: impl AsyncFnOnce(&mut Hub)) {
+    run_with(setup, "", scenario);
+}
+
+/// Like `run`, with `settings` for the gateways.
+pub fn run_with(setup: Setup, settings: &str, scenario: impl AsyncFnOnce(&mut Hub)) {
     if let Ok(program) = std::env::var("PROGRAM") {
         return super::programs::run(&program, protocol(setup));
     }
@@ -36,7 +41,7 @@ pub fn run(setup: Setup, scenario: impl AsyncFnOnce(&mut Hub)) {
         .enable_all()
         .build()
         .unwrap();
-    runtime.block_on(async { scenario(&mut Hub::start(setup).await).await });
+    runtime.block_on(async { scenario(&mut Hub::start(setup, settings).await).await });
 }
 
 fn protocol(setup: Setup) -> Protocol {
@@ -114,7 +119,7 @@ impl Handler {
 }
 
 impl Hub {
-    async fn start(setup: Setup) -> Self {
+    async fn start(setup: Setup, settings: &str) -> Self {
         let handler = Arc::new(Handler {
             calls: AtomicUsize::new(0),
             releases: Semaphore::new(0),
@@ -127,7 +132,8 @@ impl Hub {
         tokio::spawn(axum::serve(listener, router).into_future());
 
         let settings = format!(
-            "[hubs.chat]
+            "{settings}
+            [hubs.chat]
             retry_guard_seconds = 60
             history = [{{ groups = 'kept.*' }}, {{ groups = 'room' }}]
             presence = [{{ groups = 'room' }}]
@@ -165,6 +171,13 @@ impl Hub {
                 .collect(),
             protocol(self.setup),
         )
+    }
+
+    /// Returns a builder for a client under test that asks `token` for its token before each attempt.
+    pub fn builder_with(&self, token: impl Fn() -> Token + Send + Sync + 'static) -> Builder {
+        let address = self.proxies[0].address();
+        Client::builder_with(move || ready(std::io::Result::Ok(token().client_url(address, HUB))))
+            .protocol(protocol(self.setup))
     }
 
     /// Connects a client in `groups` that faults of the proxies do not affect, to the last gateway first.
@@ -265,6 +278,18 @@ impl Hub {
     pub async fn end_session(&self, connection_id: &str) {
         self.rest("DELETE", &format!("connections/{connection_id}"), "")
             .await;
+    }
+
+    /// Waits until the gateway no longer has a session.
+    pub async fn wait_until_ended(&self, connection_id: &str) {
+        let target = format!("/api/hubs/chat/connections/{connection_id}?api-version=2024-12-01");
+        let request = signed_at(self.site.address(), "HEAD", &target);
+        with_timeout(async {
+            while request.send_until_served().await.status != 404 {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        })
+        .await;
     }
 
     /// Starts one of the `programs` in the hub's directory. The first connects to the first gateway, and each
