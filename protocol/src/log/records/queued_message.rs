@@ -5,6 +5,7 @@ use std::fmt;
 use minicbor::{Decode, Encode};
 
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
+use crate::cbor;
 use crate::log::{MessageRef, Offset, Position, Rewind, Time};
 use crate::wire::{GroupName, Message, Metadata, Payload, Sender, UserId};
 
@@ -41,7 +42,7 @@ pub struct QueuedMessage {
     /// True if `origin` is no place to rewind from: it is that of a replay, which members did not get, or it lies
     /// in an earlier epoch. The leader notes the latter as it offers the message, so that a delivery depends only
     /// on its record.
-    #[cbor(n(8), skip_if = "std::ops::Not::not")]
+    #[cbor(n(8), skip_if = "cbor::is_false")]
     pub lacks_position: bool,
 }
 
