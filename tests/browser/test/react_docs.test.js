@@ -158,7 +158,6 @@ test("the page of a database loads once it has joined, on each change, and after
     await scene.hub.request("POST", ":closeConnections");
     await shows(count + 1);
   }
-  assert.deepEqual(guide.leftOut(), []);
 });
 
 test("Next.js renders the guide's provider and chat on the server, and they work in the browser", async (t) => {

@@ -45,8 +45,8 @@ export function start(name, args, options) {
 }
 
 /** The same for any command. */
-export function startCommand(command, args, { env = {}, onLine }) {
-  const child = spawn(command, args, { env: { ...process.env, ...env } });
+export function startCommand(command, args, { cwd, env = {}, onLine }) {
+  const child = spawn(command, args, { cwd, env: { ...process.env, ...env } });
   running.add(child);
   for (const stream of ["stdout", "stderr"]) {
     readline
