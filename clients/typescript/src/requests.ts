@@ -344,6 +344,7 @@ export class Requests {
   hold(request: Request): void {
     request.phase = "held";
     request.copies = 0;
+    this.#passTurn();
   }
 
   /** Sends a request again as a new one, unless it has ended. */
@@ -368,6 +369,7 @@ export class Requests {
     }, backoff(this.#retries++));
     // Only publishes wait behind a refusal, so others need not wait any more.
     if (request.latestOf !== undefined) this.#sendReady();
+    this.#passTurn();
   }
 
   /** Ends a request with the gateway's final response. */
@@ -739,12 +741,18 @@ export class Requests {
     this.#charge(request, -1);
     if (request.unsentAckId) this.#freeAckIds.push(request.unsentAckId);
     if (!request.scope) this.#journal.set(KEY_PREFIX + request.id, undefined);
-    if (!this.#suspects.isEmpty) {
-      this.#suspects.delete(request);
-      // It is the next one's turn, once the caller has finished with this one.
-      void Promise.resolve().then(() => this.#sendReady());
-    }
+    this.#passTurn();
+    this.#suspects.delete(request);
     return true;
+  }
+
+  /**
+   * While requests go one at a time, sends the next, once the caller has
+   * finished with the one that was in flight.
+   */
+  #passTurn(): void {
+    if (this.#suspects.isEmpty) return;
+    void Promise.resolve().then(() => this.#sendReady());
   }
 
   #charge({ isUrgent, bytes }: Request, sign: 1 | -1): void {

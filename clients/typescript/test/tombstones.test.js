@@ -39,6 +39,8 @@ const brief = await Gateway.start(
   { toml: "session_retention_seconds = 1" },
 );
 
+const subscriptions = subscriptionsOf(gateway);
+
 const nothing = () => undefined;
 const exceptAcks = (frame) => frame.type !== "ack" && frame;
 
@@ -508,7 +510,7 @@ describe("an unanswered request", { concurrency: true }, () => {
   test("that settles a job resolves or is refused", async (t) => {
     const scene = await Scene.start(t);
     const { client } = scene;
-    const { create, status } = subscriptionsOf(gateway);
+    const { create, status } = subscriptions;
     const name = await create();
     const jobs = client.subscribe(name, { credit: 4 })[Symbol.asyncIterator]();
     const held = [];
@@ -651,6 +653,22 @@ describe("a request that ends sessions", { concurrency: true }, () => {
       "BadRequest",
       "new",
     ]);
+  });
+
+  test("is looked for without starving the worker that a suspect waits for", async (t) => {
+    const scene = await Scene.start(t);
+    const { client, relay } = scene;
+    const name = await subscriptions.create({ backlogMax: 1 });
+    await client.publish(name, { json: 1 });
+    relay.up = (frame) => frame.data === 2 && { ...frame, group: 7 };
+    scene.mendOnDisconnect();
+    scene.track(client.publish(name, { json: 2 }));
+    const done = [];
+    client.on("sessionLost", () => {
+      void client.work(name, ({ data }) => void done.push(data.json));
+    });
+    await until("both jobs", () => done.length === 2);
+    assert.deepEqual([await scene.outcomes(), done], [["new"], [1, 2]]);
   });
 
   test("with its own echo is published once", async (t) => {
