@@ -825,7 +825,7 @@ export class OncewireClient {
   #onSessionLost(reason: string, tombstone?: Tombstone): void {
     const { connectionId } = this;
     if (connectionId === undefined) return;
-    this.#session.forget();
+    this.#session.lose();
     this.#renewal.onSessionLost();
     if (tombstone) this.#tombstones.apply(tombstone);
     const unknown = this.#requests

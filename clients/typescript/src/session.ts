@@ -7,6 +7,8 @@ import { type Journal, Stored } from "./journal.js";
 import { withParameters } from "./query.js";
 
 const SESSION_KEY = "session";
+/** Set between two sessions: the user of the first. */
+const LOST_KEY = "lost";
 const OWNER_KEY = "owner";
 /** An owner that no URL names. */
 const NOBODY = "";
@@ -38,8 +40,8 @@ export class Session {
   #writing: Promise<void> | undefined;
   /** The hub and user whose requests the client has, as a URL names them. */
   #subject: string | undefined;
-  /** The current session, or else the last one. */
-  #latest: StoredSession | undefined;
+  /** The user of the current session, or else of the last one. */
+  #latest: Pick<StoredSession, "userId"> | undefined;
 
   constructor(journal: Journal, connection: Connection, protocol: Protocol) {
     this.#journal = journal;
@@ -95,7 +97,7 @@ export class Session {
    */
   restore(stored: Stored, url: ClientUrl | undefined): void {
     this.#current = stored.get(SESSION_KEY);
-    this.#latest = this.#current;
+    this.#latest = this.#current ?? stored.get(LOST_KEY);
     this.#subject = url?.subject;
     if (this.#current && url) this.move(url);
   }
@@ -165,6 +167,15 @@ export class Session {
     this.#set(undefined);
   }
 
+  /**
+   * Forgets a session whose requests stay in the store. It keeps the user,
+   * because a `connect` handler may choose another for the same URL.
+   */
+  lose(): void {
+    this.forget();
+    this.#journal.set(LOST_KEY, { userId: this.#latest?.userId });
+  }
+
   async #end(session: StoredSession | undefined): Promise<void> {
     if (!session) return;
     const url = resumeUrlOf(session);
@@ -176,6 +187,7 @@ export class Session {
   #set(session: StoredSession | undefined): void {
     this.#current = session;
     this.#journal.set(SESSION_KEY, session);
+    this.#journal.set(LOST_KEY, undefined);
   }
 }
 

@@ -34,7 +34,7 @@ const FORBIDDEN = { code: "Forbidden" };
 const DENIED = { name: "AccessDeniedError" };
 
 /** These hubs have a `connect` handler. Each belongs to one test. */
-const HANDLED = ["roles", "slow", "down", "cookie"];
+const HANDLED = ["roles", "slow", "down", "cookie", "restart"];
 const application = await Application.start(...HANDLED);
 const toml = CONFIG + HANDLED.map((name) => application.toml(name)).join("");
 const gateway = await Gateway.start({ after }, { toml });
@@ -525,4 +525,29 @@ describe("a renewal", { concurrency: true }, () => {
       );
     });
   }
+
+  test("for another user sends none of the stored requests, after a restart between two sessions", async (t) => {
+    const hub = hubOf("restart");
+    const choose = (userId) =>
+      application.answer("restart", "connect", accept({ userId }));
+    const claims = { user: undefined, roles: [SEND] };
+    const options = { hub, store: memoryStore() };
+    choose("ann");
+    let client = await signIn(t, claims, options);
+
+    for (const userId of ["ann", "bob"]) {
+      client.answer = () => Promise.reject(new Error("signed out"));
+      await hub.request("DELETE", `connections/${client.connectionId}`);
+      await until("the loss", () => client.events.sessionLost.length > 0);
+      client.publish("private", { text: "secret" }).catch(() => {});
+      await client.suspend();
+
+      choose(userId);
+      client = await signIn(t, claims, options);
+      const result = within("the outcome", client.started.pending[0].result);
+      if (userId === "ann") await result;
+      else await assert.rejects(result, { name: "SessionLostError" });
+    }
+    assert.deepEqual(client.frames("sendToGroup"), []);
+  });
 });
