@@ -136,7 +136,7 @@ fn what_can_not_be_sent_again_fails_with_what_is_known() {
 
         let overtaken = with_timeout(overtaken).await;
         assert!(
-            matches!(overtaken, Err(Error::SessionLost(_))),
+            matches!(overtaken, Err(Error::OutcomeUnknown(_))),
             "{overtaken:?}"
         );
         with_timeout(transaction).await.unwrap();

@@ -117,9 +117,10 @@ impl Client {
     ///
     /// # Errors
     /// Fails if the content is invalid or too large, the gateway refuses it, or the client stops. Fails with
-    /// [`Error::OutcomeUnknown`] if the session is lost before the ack arrives and no tombstone tells the outcome,
-    /// or the gateway answers `AlreadyUsed`. Fails with [`Error::SessionLost`] if the lost session has not executed
-    /// it, and the next one can't: a later publish was executed, it ends sessions itself, or the user has changed.
+    /// [`Error::OutcomeUnknown`] if the gateway answers `AlreadyUsed`, or if the session is lost before the ack
+    /// arrives, and either no tombstone tells the outcome or a later publish has overtaken this one. Fails with the
+    /// name `BadRequest` if it ends sessions itself, and with [`Error::SessionLost`] if the next session is another
+    /// user's.
     pub async fn publish(&self, group: &str, content: impl Into<Content>) -> Result<Ack, Error> {
         self.enqueue(group, content).await?.await
     }

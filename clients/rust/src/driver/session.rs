@@ -225,6 +225,7 @@ impl Session {
                 .map(|outstanding| outstanding.request.clone())
                 .collect(),
             chosen_ack_ids: self.protocol.chosen_ack_ids(),
+            overtaken_ack_ids: self.protocol.overtaken_ack_ids(),
             terms: self.protocol.terms().cloned(),
         }
     }

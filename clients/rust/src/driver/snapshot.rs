@@ -75,6 +75,9 @@ struct Stored {
     chosen_ack_ids: Vec<u64>,
     #[prost(message, optional, tag = 14)]
     terms: Option<StoredTerms>,
+    /// The ack ids in `requests` of the publishes that a later one has overtaken.
+    #[prost(uint64, repeated, tag = 15)]
+    overtaken_ack_ids: Vec<u64>,
     /// The format's version. This field has the highest tag, and so is written last. A value that was cut
     /// short lacks it.
     #[prost(uint32, tag = 100)]
@@ -98,6 +101,7 @@ impl Snapshot {
             next_ack_id,
             requests,
             chosen_ack_ids,
+            overtaken_ack_ids,
             terms,
         } = self.session;
         let encoding = self.protocol.subprotocol().encoding();
@@ -126,6 +130,7 @@ impl Snapshot {
             last_job: self.last_job,
             has_passed_messages: self.has_passed_messages,
             chosen_ack_ids: chosen_ack_ids.into_iter().collect(),
+            overtaken_ack_ids: overtaken_ack_ids.into_iter().collect(),
             terms: terms.map(|terms| StoredTerms {
                 user_id: terms.user_id.map(|user_id| user_id.to_string()),
                 message_bytes_max: terms.message_bytes_max,
@@ -167,6 +172,7 @@ impl Snapshot {
             next_ack_id: stored.next_ack_id,
             requests: stored.requests.iter().map(request).collect::<Option<_>>()?,
             chosen_ack_ids: stored.chosen_ack_ids.into_iter().collect(),
+            overtaken_ack_ids: stored.overtaken_ack_ids.into_iter().collect(),
             terms: stored.terms.map(|terms| SessionTerms {
                 user_id: terms.user_id.as_deref().map(UserId::new),
                 message_bytes_max: terms.message_bytes_max,
@@ -217,6 +223,7 @@ mod tests {
                 next_ack_id: 7,
                 requests,
                 chosen_ack_ids: [6].into(),
+                overtaken_ack_ids: [5].into(),
                 terms: Some(SessionTerms {
                     user_id: Some(UserId::new("ann")),
                     message_bytes_max: Some(1000),
@@ -262,6 +269,7 @@ mod tests {
         let snapshot = Snapshot::decode(&fields.concat()).unwrap();
         let mut expected = sample(Protocol::Json);
         expected.session.chosen_ack_ids.clear();
+        expected.session.overtaken_ack_ids.clear();
         expected.session.terms = None;
         assert_eq!(snapshot, expected);
     }

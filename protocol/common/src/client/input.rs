@@ -206,7 +206,9 @@ pub enum Outcome {
     Done,
     /// A request with the same ack id was executed earlier. This counts as success.
     Duplicate,
-    /// The gateway returned an error that is not retryable, or the retries are exhausted.
+    /// The gateway returned an error that is not retryable, or the retries are exhausted. The client itself
+    /// refuses a settlement that a lost session has not executed (`Stale`), and a publish that ends sessions
+    /// (`BadRequest`).
     Refused {
         /// The gateway's error.
         error: AckError,
@@ -215,11 +217,10 @@ pub enum Outcome {
         may_have_happened: bool,
     },
     /// The request was sent one or more times, and the gateway did not answer every copy. It may or may not
-    /// have been executed.
+    /// have been executed. Also the outcome of a lost session's publish that a later one has overtaken.
     Unknown,
     /// The request was definitely not executed. When the client gave it up, it had not been sent yet, or the
-    /// gateway had answered every copy with a temporary error. Or the tombstone of its session does not list it,
-    /// and it can't be sent again: a later publish was executed, or it has ended a session by itself.
+    /// gateway had answered every copy with a temporary error. Or the tombstone of its session does not list it.
     NotExecuted,
     /// The request was waiting for a new session, whose limit it exceeds. It was not executed.
     TooLarge {

@@ -60,6 +60,8 @@ pub struct SavedState {
     pub requests: Vec<Upstream>,
     /// The ack ids of those `requests` that were submitted with [`Client::request_with_chosen_id`].
     pub chosen_ack_ids: BTreeSet<AckId>,
+    /// The ack ids of those `requests` that a later publish has overtaken.
+    pub overtaken_ack_ids: BTreeSet<AckId>,
     /// The terms of the latest session, even if it is lost, or `None` if they are unknown.
     pub terms: Option<SessionTerms>,
 }
@@ -119,6 +121,7 @@ impl Client {
             let mut pending =
                 PendingRequest::new(ack_id, client.encode(request), RequestKind::of(request));
             pending.has_chosen_id = saved.chosen_ack_ids.contains(&ack_id);
+            pending.is_overtaken = saved.overtaken_ack_ids.contains(&ack_id);
             if client.session.is_some() {
                 pending.mark_sent(now);
             }
@@ -265,6 +268,13 @@ impl Client {
         let requests = self.requests.iter();
         let chosen = requests.filter(|(_, pending)| pending.has_chosen_id);
         chosen.map(|(_, pending)| pending.ack_id).collect()
+    }
+
+    /// Returns the ack ids of the pending publishes that a later one has overtaken.
+    pub fn overtaken_ack_ids(&self) -> BTreeSet<AckId> {
+        let requests = self.requests.iter();
+        let overtaken = requests.filter(|(_, pending)| pending.is_overtaken);
+        overtaken.map(|(_, pending)| pending.ack_id).collect()
     }
 
     /// Returns the largest sequence id delivered in the current session, or 0 before the first.

@@ -81,6 +81,8 @@ pub(super) struct PendingRequest {
     pub(super) kind: RequestKind,
     /// True if the session may have seen `ack_id` with another request.
     pub(super) has_chosen_id: bool,
+    /// True if this is a publish, and a later one has taken effect. It is not sent in another session.
+    pub(super) is_overtaken: bool,
     /// True if the request may have ended a session. See the module `tombstones`.
     is_suspect: bool,
     /// True once the request has been sent in the current session.
@@ -108,6 +110,7 @@ impl PendingRequest {
             frame,
             kind,
             has_chosen_id: false,
+            is_overtaken: false,
             is_suspect: false,
             is_sent: false,
             sent_at: ClientTime::default(),
@@ -165,7 +168,7 @@ impl PendingRequest {
 
     /// Returns the outcome of a request that will not be sent again.
     fn give_up(self) -> Output {
-        let outcome = if self.is_in_doubt() {
+        let outcome = if self.is_in_doubt() || self.is_overtaken {
             Outcome::Unknown
         } else {
             Outcome::NotExecuted
@@ -219,6 +222,13 @@ impl RequestQueue {
         self.queue
             .iter()
             .map(|(position, pending)| (*position, pending))
+    }
+
+    /// Notes that the publish at `position` has taken effect before those that are still ahead of it.
+    fn mark_overtaken(&mut self, position: QueuePosition) {
+        for (_, pending) in self.queue.range_mut(..position) {
+            pending.is_overtaken |= pending.kind == RequestKind::Publish;
+        }
     }
 
     pub(super) fn is_suspect(&self, position: QueuePosition) -> bool {
@@ -518,6 +528,9 @@ impl Client {
             RequestKind::Join(group) if succeeded && self.settings.auto_rejoin => {
                 self.groups.insert(group);
             }
+            RequestKind::Publish if succeeded && self.settings.use_tombstones => {
+                self.requests.mark_overtaken(position);
+            }
             RequestKind::Leave(group) if succeeded => {
                 self.groups.remove(&group);
             }
@@ -556,7 +569,8 @@ impl Client {
     /// Decides which requests stay queued for the next session after the current one is lost:
     ///
     /// * The session's tombstone, if there is one, decides first.
-    /// * A request that was definitely not executed stays.
+    /// * A request that was definitely not executed stays, unless it is a publish that was overtaken. That would
+    ///   reorder, so it is reported as `Unknown`.
     /// * A request that may have been executed is reported as `Unknown`, because the next session would not
     ///   recognize it as a duplicate. With `resend_to_new_session`, it stays if it has a retry left.
     /// * A transaction that names a sequence id never stays, because the id is valid only in the lost
@@ -576,6 +590,7 @@ impl Client {
             let is_in_doubt = pending.is_in_doubt();
             let may_resend = self.settings.resend_to_new_session;
             if pending.kind != RequestKind::SessionBound
+                && !pending.is_overtaken
                 && (!is_in_doubt || (may_resend && pending.try_consume_retry(&self.settings)))
             {
                 pending.reset_for_new_session();

@@ -73,60 +73,49 @@ impl Client {
         let Some(tombstone) = ending.tombstone else {
             return;
         };
-        let mut last_executed_publish = None;
-        let mut possible_culprits = 0;
-        for (position, pending) in self.requests.iter() {
-            let is_listed = pending.is_sent && tombstone.was_executed(pending.ack_id) == Some(true);
-            if is_listed && pending.kind == RequestKind::Publish {
-                last_executed_publish = Some(position);
-            }
-            if !is_listed && pending.is_in_doubt() && ending.is_frame_at_fault {
-                possible_culprits += 1;
-            }
-        }
+        let mut unexecuted = Vec::new();
         for position in self.requests.positions() {
             let Some(pending) = self.requests.get_mut(position) else {
                 continue;
             };
-            if !pending.is_sent || !is_covered(pending) {
+            if !pending.is_in_doubt() || !is_covered(pending) {
                 continue;
             }
             match tombstone.was_executed(pending.ack_id) {
-                None => {}
                 Some(true) => self.complete_request(position, Outcome::Done),
-                Some(false) => {
-                    let is_overtaken = Some(position) < last_executed_publish;
-                    self.on_not_executed(position, is_overtaken, possible_culprits);
-                }
+                Some(false) => unexecuted.push(position),
+                None => {}
             }
+        }
+        let mut possible_culprits = 0;
+        if ending.is_frame_at_fault {
+            let requests = self.requests.iter();
+            possible_culprits = requests
+                .filter(|(_, pending)| pending.is_in_doubt())
+                .count();
+        }
+        for position in unexecuted {
+            self.on_not_executed(position, possible_culprits);
         }
     }
 
     /// Fails a request that the lost session has not executed, or leaves it for the next session.
     /// `possible_culprits` is the number of requests that may have ended the session.
-    fn on_not_executed(
-        &mut self,
-        position: QueuePosition,
-        is_overtaken: bool,
-        possible_culprits: usize,
-    ) {
+    fn on_not_executed(&mut self, position: QueuePosition, possible_culprits: usize) {
         let was_suspect = self.requests.is_suspect(position);
         let Some(pending) = self.requests.get_mut(position) else {
             return;
         };
-        let was_in_doubt = pending.is_in_doubt();
         pending.mark_not_executed();
         if pending.kind == RequestKind::Settlement {
-            if was_in_doubt {
-                self.complete_request(position, lost_settlement());
-            }
-            return;
-        }
-        let is_suspect = was_in_doubt && possible_culprits > 0;
-        let is_culprit = is_suspect && was_suspect && possible_culprits == 1;
-        if is_overtaken || is_culprit {
-            self.complete_request(position, Outcome::NotExecuted);
-        } else if is_suspect {
+            // After `Stale`, a worker leaves a job to its next attempt.
+            let message =
+                "The session ended before the job was settled. The request had no effect.";
+            self.complete_request(position, refusal(ErrorName::Stale, message));
+        } else if was_suspect && possible_culprits == 1 {
+            let message = "The gateway ends a session that sends this request. It had no effect.";
+            self.complete_request(position, refusal(ErrorName::BadRequest, message));
+        } else if possible_culprits > 0 {
             self.requests.add_suspect(position);
         }
     }
@@ -164,15 +153,10 @@ fn is_covered(pending: &PendingRequest) -> bool {
     matches!(pending.kind, RequestKind::Publish | RequestKind::Settlement) && !pending.has_chosen_id
 }
 
-/// Returns the outcome of a settlement that a lost session has not executed. `Stale` is the refusal after which a
-/// worker leaves a job to its next attempt.
-fn lost_settlement() -> Outcome {
-    let message = "The session ended before the job was settled. The request had no effect.";
+fn refusal(name: ErrorName, message: &str) -> Outcome {
+    let message = message.to_owned();
     Outcome::Refused {
-        error: AckError {
-            name: ErrorName::Stale,
-            message: message.to_owned(),
-        },
+        error: AckError { name, message },
         may_have_happened: false,
     }
 }

@@ -93,7 +93,10 @@ fn a_session_that_did_not_ask_costs_no_record_and_leaves_none() {
     let ann = world.open("ann");
     world.expire(&ann);
     assert_eq!(world.tombstone("ann"), Absent);
-    assert_eq!(world.record_summaries().last().unwrap(), "ann ended Expired");
+    assert_eq!(
+        world.record_summaries().last().unwrap(),
+        "ann ended Expired"
+    );
 }
 
 #[test]

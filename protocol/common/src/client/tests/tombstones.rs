@@ -123,14 +123,40 @@ fn a_publish_that_a_later_one_has_overtaken_fails() {
     for later in [publish("b", 2), transaction(2, None, Vec::new())] {
         let mut harness = unanswered([publish("a", 1), later, publish("c", 3)]);
         harness.lose_session("[[2,2]]");
-        harness.expect(&[
-            "1 notexecuted",
-            "2 done",
-            "3 is now 4",
-            "lost c1",
-            "connect",
-        ]);
+        harness.expect(&["2 done", "1 unknown", "3 is now 4", "lost c1", "connect"]);
     }
+}
+
+#[test]
+fn an_acknowledged_publish_has_overtaken_too_also_for_the_next_process() {
+    let mut harness = abc();
+    harness.receive(&failure(1, "InternalServerError"));
+    harness.receive(&success(2));
+    let saved = SavedState {
+        recovery: harness.client.recovery(),
+        next_ack_id: 4,
+        requests: vec![publish("a", 1), publish("c", 3)],
+        overtaken_ack_ids: harness.client.overtaken_ack_ids(),
+        ..SavedState::default()
+    };
+    harness.lose_session("[[2,2]]");
+    harness.expect(&["1 unknown", "3 is now 4", "lost c1", "connect"]);
+
+    harness.client = Client::restore(settings(), harness.now, saved);
+    harness.input(Input::Start);
+    harness.refuse_resume(1, "[[2,2]]");
+    harness.expect(&["1 unknown", "3 is now 4", "lost c1"]);
+}
+
+#[test]
+fn a_listed_ack_id_that_the_caller_chose_overtakes_nothing() {
+    let mut harness = unanswered([publish("a", 2)]);
+    let result = harness
+        .client
+        .request_with_chosen_id(harness.now, publish("again", 1));
+    assert_eq!(result, Ok(()));
+    harness.lose_session("[[1,1]]");
+    harness.expect(&["1 unknown", "2 is now 3", "lost c1", "connect"]);
 }
 
 #[test]
@@ -365,7 +391,7 @@ fn a_publish_that_waits_for_its_retry_keeps_its_place() {
         let mut harness = abc();
         harness.receive(&failure(1, error));
         harness.lose_session("[[2,3]]");
-        harness.expect(&["1 notexecuted", "2 done", "3 done", "lost c1", "connect"]);
+        harness.expect(&["2 done", "3 done", "1 unknown", "lost c1", "connect"]);
     }
 }
 
@@ -389,7 +415,7 @@ fn only_the_request_that_ends_sessions_fails() {
         harness.close_with(code);
         harness.refuse_resume(1, "[[8,8]]");
         harness.expect(&[
-            "9 notexecuted",
+            "9 refused: BadRequest",
             "10 is now 12",
             "11 is now 13",
             "lost c3",
@@ -455,6 +481,7 @@ fn a_restored_client_asks_first_and_remembers_chosen_ids_and_its_user() {
         next_ack_id: 4,
         requests: vec![publish("a", 1), publish("chosen", 2), publish("c", 3)],
         chosen_ack_ids: [2].into(),
+        overtaken_ack_ids: [].into(),
         terms: Some(SessionTerms {
             user_id: Some(UserId::new("ann")),
             message_bytes_max: None,
