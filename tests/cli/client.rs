@@ -302,7 +302,7 @@ fn errors_say_what_to_do_and_show_no_secret() {
     assert_exits(
         send("text", &vec![b'x'; 1 << 20]),
         1,
-        "the gateway closed with code",
+        "the gateway's message_bytes_max is 1048576",
     );
     assert_exits(send("json", b"{"), 2, "not valid JSON");
     assert_exits(send("binary", &vec![b'!'; 16 << 20]), 2, "not valid base64");
