@@ -191,8 +191,8 @@ fn a_settlement_that_is_not_listed_is_refused() {
 fn a_publish_below_known_from_is_unknown() {
     let mut harness = abc();
     harness.drop_socket();
-    harness.refuse_resume(2, "[[2,2]]");
-    harness.expect(&["2 done", "1 unknown", "3 is now 4", "lost c1", "connect"]);
+    harness.refuse_resume(3, "[]");
+    harness.expect(&["1 unknown", "2 unknown", "3 is now 4", "lost c1", "connect"]);
 }
 
 #[test]
