@@ -408,15 +408,74 @@ async fn a_hub_is_kept_until_its_last_producer_is_removed() {
     }
 }
 
+/// Opens a session that asks for a tombstone, and closes it as the application.
+async fn leave_tombstone(engine: &Engine) {
+    let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
+    let asking = NewSession {
+        wants_tombstone: true,
+        ..session("c1", &[])
+    };
+    let _socket = hub.open(asking).await.unwrap();
+    let close = Action::Close {
+        selection: Selection::unfiltered(Audience::All),
+        reason: String::new(),
+    };
+    hub.execute(close, None).await.unwrap();
+    assert!(hub.wait_until_empty().await);
+}
+
+#[tokio::test]
+async fn a_hub_is_kept_until_its_tombstones_expire() {
+    let directory = TempDir::new().unwrap();
+    let disk = store(directory.path()).await;
+    let engines = [
+        start(MemoryStore::default(), without_ids(), REMOVE_IMMEDIATELY, 0).await,
+        start(disk, without_ids(), REMOVE_IMMEDIATELY, 0).await,
+    ];
+    for engine in &engines {
+        leave_tombstone(engine).await;
+    }
+    sweep_until(&engines[1], || open_files(&directory) == 0).await;
+    for engine in &engines {
+        sweep_often(engine).await;
+        assert_eq!(engine.hub_names(), [hub_name()]);
+    }
+
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(7 * 24 * 60 * 60)).await;
+    tokio::time::resume();
+    for engine in &engines {
+        sweep_until(engine, || engine.hub_names().is_empty()).await;
+    }
+}
+
+#[tokio::test]
+async fn tombstones_do_not_keep_a_hub_in_memory_from_being_evicted() {
+    let engine = start_with_few_hubs().await;
+    leave_tombstone(&engine).await;
+    open_other_hubs(&engine).await;
+    assert!(!engine.hub_names().contains(&hub_name()));
+}
+
 #[tokio::test]
 async fn a_hub_in_memory_with_ids_is_not_evicted() {
+    let engine = start_with_few_hubs().await;
+    assert!(!is_duplicate(&engine).await);
+    open_other_hubs(&engine).await;
+    assert!(is_duplicate(&engine).await);
+}
+
+/// Starts an engine that keeps at most 256 hubs in memory.
+async fn start_with_few_hubs() -> Engine {
     let config = Config {
         store: crate::config::Store::Memory,
         message_memory_bytes_max: 1 << 20,
         ..with_ids()
     };
-    let engine = start(MemoryStore::default(), config, CLOSE_IMMEDIATELY, 0).await;
-    assert!(!is_duplicate(&engine).await);
+    start(MemoryStore::default(), config, CLOSE_IMMEDIATELY, 0).await
+}
+
+async fn open_other_hubs(engine: &Engine) {
     for number in 0..300 {
         let name = format!("other{number}");
         let principal = Principal::user(&oncewire_protocol::wire::UserId::new(&name));
@@ -427,7 +486,6 @@ async fn a_hub_in_memory_with_ids_is_not_evicted() {
             .unwrap();
     }
     assert_eq!(engine.hub_names().len(), 256, "other hubs were evicted");
-    assert!(is_duplicate(&engine).await);
 }
 
 #[tokio::test]

@@ -29,5 +29,6 @@ mod rest_streams;
 mod retry_guard;
 mod streams;
 mod tokens;
+mod tombstones;
 mod transactions;
 pub mod workers;

@@ -206,6 +206,16 @@ pub fn decode(bytes: &[u8]) -> Value {
                 }),
             ..
         } => json!({"type": "system", "event": "renewed", "groups": renewed.groups}),
+        Downstream {
+            system: Some(System {
+                ended: Some(ended), ..
+            }),
+            ..
+        } => {
+            let executed =
+                Vec::from_iter(ended.executed.iter().map(|range| [range.first, range.last]));
+            json!({"type": "system", "event": "ended", "knownFrom": ended.known_from, "executed": executed})
+        }
         Downstream { pong: Some(()), .. } => json!({"type": "pong"}),
         Downstream {
             response: Some(response),
@@ -315,6 +325,24 @@ struct System {
     unsubscribed: Option<Unsubscribed>,
     #[prost(message, optional, tag = "1002")]
     renewed: Option<Renewed>,
+    #[prost(message, optional, tag = "1003")]
+    ended: Option<Ended>,
+}
+
+#[derive(Message)]
+struct Ended {
+    #[prost(uint64, tag = "1")]
+    known_from: u64,
+    #[prost(message, repeated, tag = "2")]
+    executed: Vec<IdRange>,
+}
+
+#[derive(Message)]
+struct IdRange {
+    #[prost(uint64, tag = "1")]
+    first: u64,
+    #[prost(uint64, tag = "2")]
+    last: u64,
 }
 
 #[derive(Message)]

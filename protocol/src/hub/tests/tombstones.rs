@@ -427,3 +427,30 @@ fn tombstones_are_charged_and_a_pool_that_they_fill_takes_no_more() {
     world.leave_tombstone("second", "ann");
     assert_eq!(world.tombstone("second"), Absent);
 }
+
+/// Prints the figures for `docs/operations/sizing.md`.
+#[test]
+#[ignore = "takes a minute"]
+#[allow(clippy::print_stdout, reason = "the figures are its result")]
+fn manual_100_000_tombstones_take_at_most_16_mib() {
+    const COUNT: usize = 100_000;
+
+    let mut world = World::new();
+    let before = world.budget.hub_state().used();
+    let mut random = 1_u128;
+    while world.hub.tombstone_count() < COUNT {
+        random = random.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645);
+        let id = format!("{random:032x}");
+        let mut session = asking(&id);
+        session.identity.user_id = Some(UserId::new(&id));
+        let client = world.open_with(session);
+        world.publish_under(&client, [1]);
+        world.execute(close_action(&id)).unwrap();
+    }
+    world.write_checkpoint();
+
+    let memory_bytes = world.budget.hub_state().used() - before;
+    let stored_bytes: usize = world.checkpoint.values().map(|(_, part)| part.len()).sum();
+    println!("{memory_bytes} bytes of memory, and {stored_bytes} in a whole checkpoint");
+    assert!(memory_bytes <= 16 << 20);
+}
