@@ -175,7 +175,9 @@ impl Tombstones {
     fn insert(&mut self, new: TombstoneCheckpoint) {
         self.change_chunk(chunk_of(&new.connection_id), |tombstones| {
             tombstones.retain(|tombstone| !has_expired(tombstone, new.ended_at));
-            tombstones.push(new);
+            // The order in which one record ends its sessions differs between gateways, and must not matter.
+            let index = tombstones.partition_point(|other| age_order(other) < age_order(&new));
+            tombstones.insert(index, new);
             if tombstones.len() > TOMBSTONES_PER_CHUNK_MAX {
                 tombstones.remove(oldest_of_largest_holder(tombstones));
             }
@@ -342,6 +344,11 @@ fn build(ctx: &ApplyContext, ended: &EndedSession) -> TombstoneCheckpoint {
 
 fn has_expired(tombstone: &TombstoneCheckpoint, now: Time) -> bool {
     tombstone.ended_at.plus_seconds(TOMBSTONE_SECONDS) <= now
+}
+
+/// Returns the key by which a chunk's tombstones are sorted.
+fn age_order(tombstone: &TombstoneCheckpoint) -> (Time, &ConnectionId) {
+    (tombstone.ended_at, &tombstone.connection_id)
 }
 
 /// Returns the index of the oldest tombstone among those of the principals that have the most.

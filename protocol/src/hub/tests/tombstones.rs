@@ -1,5 +1,6 @@
 //! Tombstones: what they list, when they are final, and how long they are kept.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -57,11 +58,16 @@ impl World {
         self.commit_all();
     }
 
-    /// Opens a session of `user` that asks for a tombstone, and closes it as the application.
-    fn leave_tombstone(&mut self, id: &str, user: &str) {
+    fn open_asking_as(&mut self, id: &str, user: &str) -> Client {
         let mut session = asking(id);
         session.identity.user_id = Some(UserId::new(user));
-        self.open_with(session);
+        self.open_with(session)
+    }
+
+    /// Opens a session of `user` that asks for a tombstone, and a moment later closes it as the application.
+    fn leave_tombstone(&mut self, id: &str, user: &str) {
+        self.open_asking_as(id, user);
+        self.wait_ms(1);
         self.execute(close_action(id)).unwrap();
     }
 }
@@ -416,6 +422,31 @@ fn in_a_full_chunk_the_user_with_the_most_loses_their_oldest() {
 }
 
 #[test]
+fn the_order_in_which_one_record_ends_sessions_does_not_decide_which_tombstones_are_kept() {
+    let kept_after_opening = |ids: &[String]| {
+        let mut world = World::new();
+        for id in ids {
+            world.open_asking_as(id, "ann");
+        }
+        let close = Action::Close {
+            selection: Selection::unfiltered(Audience::User(UserId::new("ann"))),
+            reason: String::new(),
+        };
+        world.execute(close).unwrap();
+        BTreeSet::from_iter(
+            ids.iter()
+                .filter(|id| world.tombstone(id) != Absent)
+                .cloned(),
+        )
+    };
+    let mut ids = ids_of_one_chunk(120);
+    let kept = kept_after_opening(&ids);
+    ids.reverse();
+    assert_eq!(kept.len(), 100);
+    assert_eq!(kept, kept_after_opening(&ids));
+}
+
+#[test]
 fn tombstones_are_charged_and_a_pool_that_they_fill_takes_no_more() {
     let mut world = World::with_config(settings(), 1 << 20);
     let before = world.budget.hub_state().used();
@@ -441,9 +472,7 @@ fn manual_100_000_tombstones_take_at_most_16_mib() {
     while world.hub.tombstone_count() < COUNT {
         random = random.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645);
         let id = format!("{random:032x}");
-        let mut session = asking(&id);
-        session.identity.user_id = Some(UserId::new(&id));
-        let client = world.open_with(session);
+        let client = world.open_asking_as(&id, &id);
         world.publish_under(&client, [1]);
         world.execute(close_action(&id)).unwrap();
     }
