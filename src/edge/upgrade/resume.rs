@@ -13,6 +13,7 @@ use oncewire_protocol::driver::socket::frames;
 use oncewire_protocol::hub::{NewToken, OpenError, TombstoneLookup};
 use oncewire_protocol::log::LogEpoch;
 use oncewire_protocol::wire::{Close, Downstream, ReconnectionToken, encode_downstream};
+use tokio::time::timeout_at;
 
 use super::request::{ResumeParams, SubprotocolSelection};
 use super::resume_failure::Failure;
@@ -77,19 +78,12 @@ async fn decide(
         result => return result,
     };
     let id = params.connection_id.clone();
-    let lookup = async {
-        Err(
-            match hub
-                .tombstone(id, selection.subprotocol, params.options)
-                .await
-            {
-                TombstoneLookup::Found(tombstone) => Failure::Ended(tombstone),
-                TombstoneLookup::Pending => Refusal::Unavailable.into(),
-                TombstoneLookup::Absent => Failure::Session(cause),
-            },
-        )
-    };
-    handshake.with_deadline(lookup).await
+    let lookup = hub.tombstone(id, selection.subprotocol, params.options);
+    match timeout_at(handshake.deadline, lookup).await {
+        Ok(TombstoneLookup::Found(tombstone)) => Err(Failure::Ended(tombstone)),
+        Ok(TombstoneLookup::Absent) => Err(Failure::Session(cause)),
+        Ok(TombstoneLookup::Pending) | Err(_) => Err(Refusal::Unavailable.into()),
+    }
 }
 
 /// Checks the access token of a resume, and attaches its socket. A client in a reconnect loop, which keeps resuming without

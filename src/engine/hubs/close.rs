@@ -3,8 +3,8 @@
 //!
 //! A hub has lasting state if it has producers, subscriptions or revocations, or if it has message ids, history or
 //! messages in its retained log that have not expired. Such a hub is never removed. A hub with subscriptions
-//! is not even closed. Tombstones count as lasting state too, except that they don't keep an in-memory hub from being
-//! evicted. A transition is the task that starts, closes or removes a hub. Lookups of the hub
+//! is not even closed. Tombstones keep a hub like lasting state, except that an in-memory hub may be evicted with
+//! them. A transition is the task that starts, closes or removes a hub. Lookups of the hub
 //! wait for it.
 
 use std::time::{Duration, Instant};
@@ -50,7 +50,8 @@ impl Default for HubRetention {
 pub(super) enum Keep {
     /// The hub may be removed.
     Nothing,
-    /// The hub's only lasting state is tombstones. It may be removed only to make room for another hub.
+    /// The hub has tombstones, and no lasting state. A stored hub may be closed. One in memory stays open unless it is
+    /// evicted.
     Tombstones,
     /// The hub has lasting state. It may be closed, but not removed.
     Log,
@@ -236,7 +237,7 @@ impl Engine {
         }
     }
 
-    /// Stops the task of an empty hub, and closes its log. Removes the hub instead if it has no lasting state, and is
+    /// Stops the task of an empty hub, and closes its log. Removes the hub instead if nothing must be kept, and it is
     /// unused or has its log in memory. If that log must be kept, or [`Keep::Open`] applies, the hub stays in service and
     /// its idle time restarts.
     pub(super) async fn close_empty_hub(

@@ -21,7 +21,7 @@
 //! * Its log is in memory, so closing the hub would lose that state.
 //! * It has subscriptions, whose leases expire only while the hub runs.
 //!
-//! Tombstones are lasting state too, but an in-memory hub loses them when it is evicted.
+//! Tombstones keep a hub like lasting state, except that an in-memory hub may be evicted with them.
 //!
 //! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent. If the hub has
 //! tombstones, a resume with a genuine token starts it first.

@@ -299,13 +299,13 @@ impl Groups {
             let cursor = self.cursors.get(name);
             let is_same_epoch = group.epoch == self.initial_epoch;
             // An older copy of the log has been put back, and will use these revisions for other messages.
-            let is_rolled_back = is_same_epoch
+            let may_show_rollback = is_same_epoch
                 && (received.is_some_and(|range| range.end > opened_revision)
                     || cursor.is_some_and(|cursor| cursor.revision >= opened_revision));
-            if is_rolled_back || !is_same_epoch {
+            if may_show_rollback || !is_same_epoch {
                 group.clear_repeats();
                 self.received.remove(name);
-                if is_rolled_back || group.is_implicit {
+                if may_show_rollback || group.is_implicit {
                     group.epoch.clone_from(&self.initial_epoch);
                     self.cursors.remove(name);
                     self.exact_rejoins.remove(name);

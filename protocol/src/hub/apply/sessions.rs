@@ -44,14 +44,14 @@ pub fn apply_session_record(
             reason,
             disconnected_number,
             close_reason,
-            is_rolled_back,
+            may_show_rollback,
             ..
         } => {
             let cause = EndCause::Decided {
                 reason: *reason,
                 event_number: *disconnected_number,
                 close_reason: close_reason.clone(),
-                is_rolled_back: *is_rolled_back,
+                may_show_rollback: *may_show_rollback,
             };
             if let Some(key) = ctx.session {
                 ctx.end_session(key, cause);
@@ -188,6 +188,7 @@ fn apply_attached(ctx: &mut ApplyContext) {
 /// * The boot does not own the session.
 /// * The session has come back to the boot since that `Attached` record.
 /// * The session never left the boot, which only reports that the session has lost its socket.
+/// * The session has ended. The release then concerns only its tombstone.
 fn apply_released(ctx: &mut ApplyContext, releases: &[Release]) {
     let boot = ctx.record.key.append.boot;
     let offset = ctx.offset;

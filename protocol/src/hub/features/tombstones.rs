@@ -162,7 +162,7 @@ impl Tombstones {
         if tombstone.awaited.is_some() {
             return TombstoneLookup::Pending;
         }
-        TombstoneLookup::Found(tombstone.executed.to_tombstone())
+        TombstoneLookup::Found(tombstone.executed.to_wire())
     }
 
     fn find(&self, id: &ConnectionId) -> Option<&TombstoneCheckpoint> {
@@ -205,7 +205,9 @@ impl Tombstones {
             } => self.change_all_chunks(ctx, Vec::clear),
             ClusterRecord::Booted { .. } => self.stop_waiting_for(ctx, |_| true),
             ClusterRecord::NodeStarted(_) | ClusterRecord::NodeGone(_) => {
-                self.stop_waiting_for(ctx, |owner| Some(owner) == ctx.gone_boot)
+                if let Some(gone_boot) = ctx.gone_boot {
+                    self.stop_waiting_for(ctx, |owner| owner == gone_boot);
+                }
             }
             ClusterRecord::Attached { .. }
             | ClusterRecord::Resigned { .. }
@@ -240,14 +242,12 @@ impl Tombstones {
         change: impl FnOnce(&mut TombstoneCheckpoint),
     ) {
         let chunk = chunk_of(id);
-        if !ctx.sessions.contains_chunk(chunk) || self.find(id).is_none() {
-            return;
+        if ctx.sessions.contains_chunk(chunk)
+            && let Some(tombstones) = self.by_chunk.get(&chunk)
+            && let Some(index) = tombstones.iter().position(|one| one.connection_id == *id)
+        {
+            self.change_chunk(chunk, |tombstones| change(&mut tombstones[index]));
         }
-        self.change_chunk(chunk, |tombstones| {
-            if let Some(tombstone) = tombstones.iter_mut().find(|one| one.connection_id == *id) {
-                change(tombstone);
-            }
-        });
     }
 
     /// Changes each chunk that lacks the record that is being applied.
@@ -317,9 +317,9 @@ fn leaves_tombstone(ended: &EndedSession) -> bool {
     match ended.cause {
         EndCause::Decided {
             reason,
-            is_rolled_back,
+            may_show_rollback,
             ..
-        } => !is_rolled_back && reason != EndReason::ClientClosed,
+        } => !may_show_rollback && reason != EndReason::ClientClosed,
         EndCause::Closed { .. } | EndCause::TokenRevoked { .. } => true,
         // Only a new epoch ends a reliable session in this way.
         EndCause::BootGone { .. } => false,

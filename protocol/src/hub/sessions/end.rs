@@ -76,7 +76,7 @@ pub fn propose_restored_ends(ctx: &mut LiveContext) {
     for key in ctx.sessions.keys_where(|_| true) {
         if let Phase::Ending(reason) = ctx.sessions[key].phase {
             // A checkpoint does not say whether the violation was that of a rollback.
-            ctx.sessions[key].local.is_rolled_back = reason == EndReason::ProtocolViolation;
+            ctx.sessions[key].local.may_show_rollback = reason == EndReason::ProtocolViolation;
             propose_end(ctx, key, reason, None, Purpose::End(key));
         }
     }
@@ -129,7 +129,7 @@ pub fn propose_end(
         disconnected_number,
         attach_offset,
         close_reason,
-        is_rolled_back: local.is_rolled_back,
+        may_show_rollback: local.may_show_rollback,
     });
     ctx.propose_with(
         body,
@@ -237,7 +237,7 @@ pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseReq
 /// Like `close_for_refusal`, because the client has named a sequence id that the log never assigned (R12).
 pub fn close_for_rollback(ctx: &mut LiveContext, key: SessionKey) {
     ctx.stats.ended_for_rollback += 1;
-    ctx.sessions[key].local.is_rolled_back = true;
+    ctx.sessions[key].local.may_show_rollback = true;
     close_for_refusal(ctx, key, CloseRequest::Now(Close::UNKNOWN_SEQUENCE_ID));
 }
 

@@ -276,8 +276,8 @@ pub enum EndCause {
         event_number: Option<u64>,
         /// The reason in the client's close frame.
         close_reason: Option<Box<str>>,
-        /// True if the client has shown that the log was rolled back (R12).
-        is_rolled_back: bool,
+        /// True if the client may have shown that the log was rolled back (R12).
+        may_show_rollback: bool,
     },
     /// The application closed it. The client receives `message`.
     Closed { message: String, notify: bool },

@@ -84,7 +84,7 @@ pub struct LocalState {
     /// eviction and hold any amount of memory.
     pub was_end_cancelled: bool,
     /// True if the session's client may have shown that the log was rolled back (R12).
-    pub is_rolled_back: bool,
+    pub may_show_rollback: bool,
     /// Detects a reconnect loop: a client that keeps resuming without acknowledging any message. Created by the
     /// first resume.
     pub reconnect_loop: Option<Box<ReconnectLoopDetector>>,

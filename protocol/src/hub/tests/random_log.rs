@@ -496,7 +496,7 @@ impl LogWriter {
                         disconnected_number: disconnected,
                         attach_offset: None,
                         close_reason: None,
-                        is_rolled_back: false,
+                        may_show_rollback: false,
                     }),
                 )
             }

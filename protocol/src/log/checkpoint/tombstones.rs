@@ -95,7 +95,7 @@ impl ExecutedIds {
     }
 
     /// Returns the ids as a client gets them.
-    pub fn to_tombstone(&self) -> Tombstone {
+    pub fn to_wire(&self) -> Tombstone {
         Tombstone {
             known_from: self.known_from,
             executed: Vec::from_iter(self.ranges.iter().map(|&(first, last)| first..=last)),

@@ -72,8 +72,8 @@ pub enum ClusterRecord {
     ///   The new holder becomes the session's owner (R7).
     /// * The session has not moved. The proposer remains its holder and owner, and only tells the other
     ///   gateways that the session has lost its socket.
-    /// * The session has ended, and no later record of it can take effect. Its tombstone becomes final. Only this
-    ///   occurs in a log that is not shared.
+    /// * The session has ended, and no later record of it can take effect. Its tombstone becomes final. A log that
+    ///   is not shared has only this kind.
     #[n(5)]
     Released {
         /// The released sessions, at least one.

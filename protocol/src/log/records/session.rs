@@ -89,9 +89,9 @@ pub enum SessionRecord {
         /// The reason in the close frame with which the client has ended the session, if it gave one.
         #[n(4)]
         close_reason: Option<Box<str>>,
-        /// True if the session's client has shown that the log was rolled back (R12). It then gets no tombstone.
+        /// True if the session's client may have shown that the log was rolled back (R12). It then gets no tombstone.
         #[cbor(n(5), skip_if = "cbor::is_false")]
-        is_rolled_back: bool,
+        may_show_rollback: bool,
     },
     /// A member of a watched group has been unreachable for a while, or is reachable again.
     #[n(6)]

@@ -278,7 +278,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 disconnected_number: None,
                 attach_offset: None,
                 close_reason: None,
-                is_rolled_back: true,
+                may_show_rollback: true,
             })),
         ),
         (
@@ -289,7 +289,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
                 disconnected_number: None,
                 attach_offset: None,
                 close_reason: None,
-                is_rolled_back: false,
+                may_show_rollback: false,
             })),
         ),
     ]
@@ -440,7 +440,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
                 disconnected_number: Some(3),
                 attach_offset: None,
                 close_reason: None,
-                is_rolled_back: false,
+                may_show_rollback: false,
             })),
         ),
         (
@@ -541,7 +541,7 @@ fn node_records() -> Vec<(&'static str, Record)> {
         disconnected_number: None,
         attach_offset: Some(Offset(300)),
         close_reason: None,
-        is_rolled_back: false,
+        may_show_rollback: false,
     });
     let status = crate::log::NodeStatus {
         version: "1".to_owned(),

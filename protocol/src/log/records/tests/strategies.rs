@@ -264,7 +264,7 @@ fn body() -> impl Strategy<Value = Body> {
                         disconnected_number,
                         attach_offset,
                         close_reason,
-                        is_rolled_back: false,
+                        may_show_rollback: false,
                     })
                 }
             ),
