@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::hooks::Feature;
-use crate::hub::ownership::handoff;
 use crate::hub::state::context::{ApplyContext, Change, EndCause, EndedSession, LiveContext};
 use crate::hub::state::table::INDEXING_STEPS;
 use crate::log::{
@@ -306,7 +305,7 @@ impl Tombstones {
         {
             due.extend(entry.remove());
         }
-        handoff::propose_released(ctx, &due);
+        ctx.propose_releases(&due);
     }
 }
 

@@ -16,9 +16,6 @@ use crate::hub::state::user_limit;
 use crate::log::{Body, BootId, ClusterRecord, NodeGone, Release};
 use crate::session::ack_for_applied;
 
-/// The maximum number of sessions in one `Released` record.
-pub const RELEASES_PER_RECORD_MAX: usize = 1_000;
-
 /// Proposes a `NodeGone` record, after which the records of `boot` are ignored even if it still runs. Does
 /// nothing if `boot` is gone already, if such a record is in flight, or if this boot has not joined the log
 /// or is gone itself.
@@ -250,17 +247,5 @@ pub fn propose_releases(ctx: &mut LiveContext) {
         })
     });
     let releases = Vec::from_iter(releases);
-    propose_released(ctx, &releases);
-}
-
-/// Proposes as few `Released` records as hold `releases`.
-pub fn propose_released(ctx: &mut LiveContext, releases: &[Release]) {
-    for batch in releases.chunks(RELEASES_PER_RECORD_MAX) {
-        ctx.propose(
-            Body::Cluster(ClusterRecord::Released {
-                releases: batch.to_vec(),
-            }),
-            Purpose::Background,
-        );
-    }
+    ctx.propose_releases(&releases);
 }

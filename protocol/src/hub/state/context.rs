@@ -26,14 +26,17 @@ use crate::hub::base::verdict::ValidatedRecord;
 use crate::hub::features::{HubRules, HubState, Shared};
 use crate::hub::output::{OpenError, Output};
 use crate::log::{
-    Body, BootId, EndReason, IdempotencyKey, Key, LogEpoch, MessageRef, Offset, ProducerEpoch,
-    Proposer, Record, RewindError, Time, TokenStamp,
+    Body, BootId, ClusterRecord, EndReason, IdempotencyKey, Key, LogEpoch, MessageRef, Offset,
+    ProducerEpoch, Proposer, Record, Release, RewindError, Time, TokenStamp,
 };
 use crate::session::{
     Account, DELIVERY_BYTES, MemoryBudget, Outbox, Principal, RateLimits, SharedMessage,
     SharedOutbox, UserRates,
 };
 use crate::wire::{GroupName, RewindOutcome, SequenceId};
+
+/// The maximum number of sessions in one `Released` record.
+pub const RELEASES_PER_RECORD_MAX: usize = 1_000;
 
 /// The view of a hub for applying one record.
 pub struct ApplyContext<'a> {
@@ -472,6 +475,17 @@ impl LiveContext<'_> {
                 is_in_doubt: false,
             },
         );
+    }
+
+    /// Proposes as few `Released` records as hold `releases`.
+    pub fn propose_releases(&mut self, releases: &[Release]) {
+        for batch in releases.chunks(RELEASES_PER_RECORD_MAX) {
+            let releases = batch.to_vec();
+            self.propose(
+                Body::Cluster(ClusterRecord::Released { releases }),
+                Purpose::Background,
+            );
+        }
     }
 
     /// Charges a record that no request has asked for to the session that it is about, if any.

@@ -2,7 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::ownership::handoff::RELEASES_PER_RECORD_MAX;
+use crate::hub::state::context::RELEASES_PER_RECORD_MAX;
 use crate::hub::{
     Action, CommandError, CommandOutcome, HolderCounts, HubConfig, Input, RETRY_WAIT_MS, SocketEnd,
 };
