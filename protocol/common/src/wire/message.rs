@@ -3,14 +3,10 @@
 use minicbor::{Decode, Encode};
 
 use super::{
-    AckError, ConnectionId, Delivery, ErrorName, EventName, GroupName, Metadata, Payload,
+    AckError, AckId, ConnectionId, Delivery, ErrorName, EventName, GroupName, Metadata, Payload,
     PayloadKind, Settle, StreamAction, StreamId, StreamPart, Tombstone, UserId,
 };
 use crate::cbor;
-
-/// The id that a client gives a request to get an ack. Any `u64`, including 0. The client should reuse an id
-/// within a session only to retry a request.
-pub type AckId = u64;
 
 /// The id of a message among one session's deliveries: from 1, strictly increasing, below 2^53 (R2).
 pub type SequenceId = u64;

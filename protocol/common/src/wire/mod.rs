@@ -35,13 +35,13 @@ pub use frame::{FrameKind, Opcode, frame_header_bytes, write_frame_header};
 pub use json::{decode_json_content, encode_rest_message};
 pub use memory::allocation_bytes;
 pub use message::{
-    AckId, Downstream, InvokeResponse, Message, MessageDetail, PositionFields, ReconnectionToken,
+    Downstream, InvokeResponse, Message, MessageDetail, PositionFields, ReconnectionToken,
     RewindOutcome, Sender, SequenceId, ServerMessage, TransactionMessage, Upstream,
 };
 #[cfg(debug_assertions)]
 pub use names::name_read_count;
 pub use names::{
-    ConnectionId, EventName, GroupName, HubName, MESSAGE_ID_KEY, NameError, PRESENCE_SUFFIX,
+    AckId, ConnectionId, EventName, GroupName, HubName, MESSAGE_ID_KEY, NameError, PRESENCE_SUFFIX,
     StreamId, SubscriptionName, UserId, WorkerName,
 };
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind, unshare};

@@ -8,6 +8,10 @@ use super::limits::{
 };
 use crate::cbor::stored_as_text;
 
+/// The id that a client gives a request to get an ack. Any `u64`, including 0. The client should reuse an id
+/// within a session only to retry a request.
+pub type AckId = u64;
+
 /// The metadata key whose value is a message's id in every hub that checks ids. No application that was written
 /// for Azure Web PubSub sends it.
 pub const MESSAGE_ID_KEY: &str = "oncewire-message-id";
