@@ -252,9 +252,20 @@ impl RequestQueue {
         if self.suspects == 0 || self.queue.keys().next() == Some(&position) {
             return false;
         }
-        self.queue
-            .get(&position)
-            .is_some_and(|pending| !pending.kind.may_overtake())
+        let Some(pending) = self.queue.get(&position) else {
+            return false;
+        };
+        if matches!(
+            pending.kind,
+            RequestKind::Publish | RequestKind::SessionBound
+        ) {
+            return true;
+        }
+        // The gateway could read a request that it has refused. Its retries may succeed only once a later
+        // `subscribe` has drained a backlog.
+        let first = self.queue.values().next();
+        let is_first_refused = first.is_some_and(|first| first.retry_pause_ms.is_some());
+        !is_first_refused && !pending.kind.may_overtake()
     }
 
     /// Returns the groups that pending requests would join.

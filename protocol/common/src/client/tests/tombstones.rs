@@ -430,6 +430,20 @@ fn only_the_request_that_ends_sessions_fails() {
 }
 
 #[test]
+fn a_suspect_that_a_full_backlog_refuses_holds_up_only_publishes() {
+    let mut harness = unanswered([publish("a", 1), publish("b", 2)]);
+    harness.close_with(1007);
+    harness.refuse_resume(1, "[]");
+    harness.open_session("c2");
+    harness.request(join("g", 5));
+    harness.expect(&["connected c2", &sent_publish("a", 3)]);
+
+    harness.receive(&failure(3, "TooManyRequests"));
+    harness.wait_ms(settings().request_retry_ms);
+    harness.expect(&[&sent_publish("a", 3), &sent_join("g", 5)]);
+}
+
+#[test]
 fn a_suspect_does_not_hold_up_a_settlement_and_is_not_blamed_for_it() {
     let mut harness = unanswered([publish("a", 1)]);
     harness.close_with(1007);
