@@ -136,8 +136,7 @@ impl Properties for Downstream {
                 position,
                 message_bytes_max,
             } => {
-                object.serialize_entry("type", "system")?;
-                object.serialize_entry("event", "connected")?;
+                system_event(object, "connected")?;
                 object.serialize_entry("userId", &user_id.as_ref().map(UserId::as_str))?;
                 object.serialize_entry("connectionId", connection_id.as_str())?;
                 if let Some(token) = reconnection_token {
@@ -147,21 +146,18 @@ impl Properties for Downstream {
                 position_fields(object, position.as_deref())
             }
             Self::Ended(tombstone) => {
-                object.serialize_entry("type", "system")?;
-                object.serialize_entry("event", "ended")?;
+                system_event(object, "ended")?;
                 object.serialize_entry("knownFrom", &tombstone.known_from)?;
                 let ranges = tombstone.executed.iter();
                 let pairs = Vec::from_iter(ranges.map(|range| [range.start(), range.end()]));
                 object.serialize_entry("executed", &pairs)
             }
             Self::Disconnected { message } => {
-                object.serialize_entry("type", "system")?;
-                object.serialize_entry("event", "disconnected")?;
+                system_event(object, "disconnected")?;
                 object.serialize_entry("message", message)
             }
             Self::Renewed { groups } => {
-                object.serialize_entry("type", "system")?;
-                object.serialize_entry("event", "renewed")?;
+                system_event(object, "renewed")?;
                 let names = Vec::from_iter(groups.iter().map(GroupName::as_str));
                 object.serialize_entry("groups", &names)
             }
@@ -169,8 +165,7 @@ impl Properties for Downstream {
                 subscription,
                 error,
             } => {
-                object.serialize_entry("type", "system")?;
-                object.serialize_entry("event", "unsubscribed")?;
+                system_event(object, "unsubscribed")?;
                 object.serialize_entry("subscription", subscription)?;
                 object.serialize_entry("error", &Object(error))
             }
@@ -523,6 +518,11 @@ fn content<M: SerializeMap>(object: &mut M, message: &Message) -> Result<(), M::
     message.payload.write(object)?;
     metadata_field(object, &message.metadata)?;
     optional(object, "stream", message.stream().map(Object))
+}
+
+fn system_event<M: SerializeMap>(object: &mut M, event: &str) -> Result<(), M::Error> {
+    object.serialize_entry("type", "system")?;
+    object.serialize_entry("event", event)
 }
 
 fn group_request<M: SerializeMap>(
