@@ -1,4 +1,4 @@
-//! The simulated clients: honest, malicious and raw ones, and those that run a workload.
+//! The simulated clients: honest, malicious and raw ones, publishers, and those that run a workload.
 
 use oncewire_protocol::client::ClientSettings;
 use oncewire_protocol::wire::{GroupName, Subprotocol};
@@ -6,6 +6,7 @@ use oncewire_protocol::wire::{GroupName, Subprotocol};
 use crate::honest::{HonestClient, Role};
 use crate::malicious::MaliciousClient;
 use crate::pipe::RawFrame;
+use crate::publisher::Publisher;
 use crate::raw::RawClient;
 use crate::workloads::WorkloadClient;
 use crate::world::{Event, World};
@@ -22,6 +23,8 @@ pub enum Actor {
     Malicious(Box<MaliciousClient>),
     /// A client without a subprotocol.
     Raw(Box<RawClient>),
+    /// One of Oncewire's own clients, which publishes through lost sessions.
+    Publisher(Box<Publisher>),
     /// A client that runs a workload.
     Workload(Box<WorkloadClient>),
 }
@@ -33,6 +36,7 @@ impl Actor {
             Self::Honest(client) => client.on_opened(world, conn),
             Self::Malicious(client) => client.on_opened(world, conn),
             Self::Raw(client) => client.on_opened(world, conn),
+            Self::Publisher(client) => client.on_opened(world, conn),
             Self::Workload(client) => client.on_opened(conn),
         }
     }
@@ -43,6 +47,7 @@ impl Actor {
             Self::Honest(client) => client.on_failed(world, conn),
             Self::Malicious(client) => client.on_failed(world, conn),
             Self::Raw(client) => client.on_failed(world, conn),
+            Self::Publisher(client) => client.on_failed(world, conn),
             Self::Workload(client) => client.on_ended(world, conn, None),
         }
     }
@@ -53,6 +58,7 @@ impl Actor {
             Self::Honest(client) => client.frame(world, conn, frame),
             Self::Malicious(client) => client.frame(world, conn, frame),
             Self::Raw(client) => client.frame(world, conn, frame),
+            Self::Publisher(client) => client.frame(world, conn, frame),
             Self::Workload(client) => client.frame(world, conn, frame),
         }
     }
@@ -63,6 +69,7 @@ impl Actor {
             Self::Honest(client) => client.on_ended(world, conn, code),
             Self::Malicious(client) => client.on_ended(world, conn, code),
             Self::Raw(client) => client.on_ended(world, conn, code),
+            Self::Publisher(client) => client.on_ended(world, conn, code),
             Self::Workload(client) => client.on_ended(world, conn, code),
         }
     }
@@ -71,14 +78,20 @@ impl Actor {
     pub fn session_in(&self, hub: usize) -> Option<String> {
         match self {
             Self::Honest(client) if client.hub == hub => client.session().map(str::to_owned),
-            Self::Honest(_) | Self::Malicious(_) | Self::Raw(_) | Self::Workload(_) => None,
+            Self::Honest(_)
+            | Self::Malicious(_)
+            | Self::Raw(_)
+            | Self::Publisher(_)
+            | Self::Workload(_) => None,
         }
     }
 
     /// Handles the client's timer.
     pub fn on_timer(&mut self, world: &mut World) {
-        if let Self::Honest(client) = self {
-            client.on_timer(world);
+        match self {
+            Self::Honest(client) => client.on_timer(world),
+            Self::Publisher(client) => client.on_timer(world),
+            Self::Malicious(_) | Self::Raw(_) | Self::Workload(_) => {}
         }
     }
 
@@ -88,6 +101,7 @@ impl Actor {
             Self::Honest(client) => client.act(world),
             Self::Malicious(client) => client.act(world),
             Self::Raw(client) => client.act(world),
+            Self::Publisher(client) => client.act(world),
             Self::Workload(client) => client.act(world),
         }
     }
@@ -147,6 +161,13 @@ impl World {
                     actor, hub, group,
                 )))));
                 self.schedule_in((0, 500), Event::Act { actor });
+            }
+            for _ in 0..self.profile.publishers {
+                let actor = self.actors.len();
+                let publisher = Publisher::new(&mut self.random, actor, hub);
+                self.actors
+                    .push(Some(Actor::Publisher(Box::new(publisher))));
+                self.schedule_in((0, 300), Event::Act { actor });
             }
         }
         self.add_workloads();

@@ -6,20 +6,51 @@ use oncewire_protocol::log::{
     AckRecord, Body, ClusterRecord, CommandRecord, Configured, EndReason, FailureCertainty,
     HistoryRecord, MessageRecord, Offset, Record, SessionRecord, WebhookRecord,
 };
+use oncewire_protocol::wire::ConnectionId;
 
 use crate::coverage::Path;
 use crate::log::{Append, AppendOutcome, Appender};
 use crate::node::HubLocation;
 use crate::world::{Event, HubEvent, World};
 
+/// A period in which the outcome of each append with a request of one session is unknown. Other appends overtake
+/// those, among them the one that ends the session.
+pub struct SessionDoubt {
+    until_us: u64,
+    has_hit: bool,
+}
+
+impl SessionDoubt {
+    /// Returns true if it keeps an append from being resolved.
+    pub fn is_unresolved(&self, now_us: u64) -> bool {
+        self.has_hit && now_us < self.until_us
+    }
+}
+
+/// Returns the session whose request a record executes, if the request has an ack id.
+pub fn requester_of(record: &Record) -> Option<&ConnectionId> {
+    record.key.ack.and(record.body.connection_id())
+}
+
 impl World {
+    /// Starts a `SessionDoubt`, which often outlasts the session's retention.
+    pub(crate) fn cast_doubt(&mut self, id: ConnectionId) {
+        let doubt = SessionDoubt {
+            until_us: self.now_us + self.random.within((300_000, 3_000_000)),
+            has_hit: false,
+        };
+        self.session_doubts.entry(id).or_insert(doubt);
+    }
+
     pub(crate) fn append(
         &mut self,
         at: HubLocation,
         appender: Appender,
         records: Vec<Arc<Record>>,
     ) {
-        let append_outcome = self.draw_outcome(records.len());
+        let append_outcome = self
+            .draw_doubt(&records)
+            .unwrap_or_else(|| self.draw_outcome(records.len()));
         if let Appender::Hub(_) = &appender {
             let doubts = &mut self.nodes[at].in_doubt;
             let mut counters = records.iter().map(|record| record.key.append.counter);
@@ -53,6 +84,19 @@ impl World {
             outcome: append_outcome,
         });
         self.schedule_at(at_us, self.event_for(at, HubEvent::Append));
+    }
+
+    /// Returns the outcome of an append that a `SessionDoubt` applies to. Nothing is stored before that is over.
+    fn draw_doubt(&mut self, records: &[Arc<Record>]) -> Option<AppendOutcome> {
+        self.session_doubts
+            .retain(|_, doubt| self.now_us < doubt.until_us);
+        let mut requesters = records.iter().filter_map(|record| requester_of(record));
+        let id = requesters.find(|id| self.session_doubts.contains_key(*id))?;
+        let doubt = self.session_doubts.get_mut(id)?;
+        doubt.has_hit = true;
+        let after_ms = (doubt.until_us - self.now_us) / 1000 + self.random.below(500);
+        let landing = self.random.pick(&[0, 1, records.len()]);
+        Some(AppendOutcome::Late(landing, after_ms))
     }
 
     fn draw_outcome(&mut self, records: usize) -> AppendOutcome {

@@ -35,6 +35,7 @@ impl World {
             for path in paths {
                 self.cover(path);
             }
+            self.follow_session_ends(hub, offset, &record);
             if let Body::Subscription(SubscriptionRecord::Paged(_)) = record.body {
                 self.check_pages_stored(hub);
             }
@@ -106,6 +107,7 @@ impl World {
             Ok(false) => {}
             Err(what) => self.fail(Failure::Oracle(format!("{at}: {what}"))),
         }
+        self.audit_tombstones(at);
     }
 }
 

@@ -342,10 +342,42 @@ paths! {
     FormerLeaderSwept = "pages swept by a leader that is gone",
     ResignedLeaderSwept = "pages swept by a leader that has resigned",
     PageDeleted = "page deleted",
+    // Lost sessions. `Path::of_lost_sessions` needs the first and the last to stay in their places.
+    ToldExpired = "tombstone given: expired",
+    ToldExpiredInFlight = "tombstone given: expired, publish behind the end",
+    ToldDisplaced = "tombstone given: user's limit",
+    ToldDisplacedInFlight = "tombstone given: user's limit, publish behind the end",
+    ToldOverflow = "tombstone given: outbox full",
+    ToldOverflowInFlight = "tombstone given: outbox full, publish behind the end",
+    ToldEvicted = "tombstone given: memory",
+    ToldEvictedInFlight = "tombstone given: memory, publish behind the end",
+    ToldClosed = "tombstone given: closed",
+    ToldClosedInFlight = "tombstone given: closed, publish behind the end",
+    ToldRevoked = "tombstone given: revoked",
+    ToldRevokedInFlight = "tombstone given: revoked, publish behind the revocation",
+    ToldGone = "tombstone given: gateway gone",
+    ToldGoneInFlight = "tombstone given: gateway gone with a publish in flight",
+    ToldViolation = "tombstone given: protocol violation",
+    LatePublishListed = "publish behind its session's end took effect",
+    LatePublishFenced = "publish behind its session's end ignored",
+    TombstoneNotFinal = "resume answered 503: the tombstone is not final",
+    TombstoneTruncated = "tombstone without its oldest ids",
+    TombstoneRestored = "tombstone restored: its end is trimmed from the log",
+    PublisherKilled = "publisher killed with unanswered publishes",
+    PublishListed = "publish resolved by a tombstone",
+    PublishResent = "publish sent again in a new session",
+    PublishUnknown = "executed publish rejected: no tombstone",
     // The delivery audit.
     AuditCompared = "audit equal to the oracle's exact count",
     // The end of a run.
     Healed = "world healed and quiescent",
+}
+
+impl Path {
+    /// Returns the paths of lost sessions, which must be reached both by single gateways and by clusters.
+    pub fn of_lost_sessions() -> &'static [Self] {
+        &Self::ALL[Self::ToldExpired as usize..=Self::PublishUnknown as usize]
+    }
 }
 
 /// The number of times that each path was reached.
@@ -376,10 +408,10 @@ impl Coverage {
         }
     }
 
-    /// Returns the descriptions of the paths that were never reached.
-    pub fn missing(&self) -> Vec<&'static str> {
-        Path::ALL
-            .iter()
+    /// Returns the descriptions of those of `paths` that were never reached.
+    pub fn missing<'a>(&self, paths: impl IntoIterator<Item = &'a Path>) -> Vec<&'static str> {
+        paths
+            .into_iter()
             .filter(|path| self.count(**path) == 0)
             .map(|path| path.text())
             .collect()

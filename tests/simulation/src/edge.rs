@@ -2,14 +2,17 @@
 
 use std::task::Waker;
 
+use bytes::BytesMut;
 use oncewire_protocol::driver::socket::frames;
 use oncewire_protocol::hub::{
     Attachment, Input, NewSession, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
-    SocketEnd,
+    SocketEnd, TombstoneLookup,
 };
 use oncewire_protocol::log::SessionIdentity;
 use oncewire_protocol::session::CloseRequest;
-use oncewire_protocol::wire::{Close, ConnectionId, ReconnectionToken};
+use oncewire_protocol::wire::{
+    Close, ConnectionId, Downstream, ReconnectionToken, Subprotocol, Tombstone, encode_downstream,
+};
 
 use crate::coverage::Path;
 use crate::network::{Upgrade, UpgradeResponse};
@@ -74,6 +77,7 @@ impl World {
                 producer,
                 rewind,
                 access_token,
+                parameters,
             } => {
                 let connection_id = ConnectionId::new(&session_name(self.hubs[at.hub].name, conn));
                 self.hubs[at.hub]
@@ -82,6 +86,9 @@ impl World {
                 let reconnection_token = subprotocol
                     .is_reliable()
                     .then(|| token(connection_id.as_str(), epoch));
+                if parameters.wants_tombstone {
+                    self.expect_tombstone(at.hub, &connection_id, subprotocol);
+                }
                 let state = self.accept(at.hub, &connection_id);
                 let session = NewSession {
                     identity: SessionIdentity {
@@ -96,7 +103,7 @@ impl World {
                     state,
                     producer,
                     token: access_token,
-                    wants_tombstone: false,
+                    wants_tombstone: parameters.wants_tombstone,
                 };
                 self.send(
                     at,
@@ -115,6 +122,7 @@ impl World {
                 token: proof,
                 subprotocol,
                 access_token,
+                parameters,
             } => {
                 let is_old = proof != token(&connection_id, epoch);
                 let is_bad = !proof.0.starts_with(&format!("{connection_id}|"));
@@ -137,7 +145,7 @@ impl World {
                     has_waited: true,
                     options: ResumeOptions {
                         token_id: access_token.as_ref().map(|named| named.token.id),
-                        ..ResumeOptions::default()
+                        ..parameters.resume
                     },
                     new_token: access_token,
                 };
@@ -150,6 +158,52 @@ impl World {
     fn refuse(&mut self, conn: u64, close: &Close) {
         self.reply(conn, UpgradeResponse::Switched);
         self.gateway_write(conn, &frames::close(close));
+        self.close_gateway_end(conn);
+    }
+
+    /// Responds with a status other than 101.
+    fn fail_upgrade(&mut self, conn: u64) {
+        self.reply(conn, UpgradeResponse::Failed);
+        self.close_gateway_end(conn);
+    }
+
+    /// Answers an upgrade that the hub has refused, with the session's tombstone if there is one.
+    fn on_refused(&mut self, at: HubLocation, conn: u64) {
+        let Some(Upgrade::Resume {
+            connection_id,
+            subprotocol,
+            parameters,
+            ..
+        }) = self.conns.get(&conn).map(|state| state.upgrade.clone())
+        else {
+            return self.refuse(conn, &Close::RECOVERY_REFUSED);
+        };
+        let id = ConnectionId::new(&connection_id);
+        let last_seen = parameters.resume.last_seen();
+        let hub = self.nodes[at].task().hub();
+        let lookup = hub.tombstone(&id, subprotocol, last_seen, self.hub_time(at));
+        self.check_answer(at, &id, &lookup);
+        match lookup {
+            TombstoneLookup::Found(tombstone) => self.send_tombstone(conn, subprotocol, tombstone),
+            TombstoneLookup::Pending => self.fail_upgrade(conn),
+            TombstoneLookup::Absent => self.refuse(conn, &Close::RECOVERY_REFUSED),
+        }
+    }
+
+    /// Like `refuse`, with `ended` before the close.
+    fn send_tombstone(&mut self, conn: u64, subprotocol: Subprotocol, tombstone: Tombstone) {
+        let mut bytes = BytesMut::new();
+        encode_downstream(
+            subprotocol.encoding(),
+            &Downstream::Ended(tombstone),
+            &mut bytes,
+        );
+        bytes.extend_from_slice(&frames::close(&Close::RECOVERY_REFUSED));
+        if let Some(state) = self.conns.get_mut(&conn) {
+            state.down.reserve(bytes.len());
+        }
+        self.reply(conn, UpgradeResponse::Switched);
+        self.gateway_write(conn, &bytes);
         self.close_gateway_end(conn);
     }
 
@@ -187,7 +241,7 @@ impl World {
                 );
             }
             Err(_) if !is_waiting => {}
-            Err(OpenError::Refused) => self.refuse(conn, &Close::RECOVERY_REFUSED),
+            Err(OpenError::Refused) => self.on_refused(at, conn),
             Err(OpenError::Token(refusal)) if is_resume => self.refuse(conn, &refusal.to_close()),
             Err(
                 OpenError::Unavailable
@@ -199,10 +253,7 @@ impl World {
                 | OpenError::Token(_)
                 | OpenError::NoPresenceRule
                 | OpenError::TooManyGroups,
-            ) => {
-                self.reply(conn, UpgradeResponse::Failed);
-                self.close_gateway_end(conn);
-            }
+            ) => self.fail_upgrade(conn),
         }
     }
 
@@ -210,6 +261,9 @@ impl World {
         let Some(state) = self.conns.get(&conn) else {
             return;
         };
+        if state.upgrade.parameters().is_order_strict {
+            attachment.require_strict_order();
+        }
         let hub = &self.hubs[state.at.hub];
         let name = match &state.upgrade {
             Upgrade::Open {

@@ -15,7 +15,7 @@ const BUDGET_BYTES: usize = 1 << 30;
 /// Longer than the fault phase.
 const RETENTION_SECONDS: usize = 60;
 
-const SMALL_ACK_WINDOW_IDS: u32 = 128;
+pub const SMALL_ACK_WINDOW_IDS: u32 = 128;
 /// Lets fingerprints expire many times within the fault phase.
 const FEW_FINGERPRINTS: FingerprintLimits = FingerprintLimits {
     newest: 1,
@@ -185,6 +185,8 @@ pub struct FaultProfile {
     pub workload_chance: u64,
     /// True if the workloads of subscriptions run.
     pub has_subscriptions: bool,
+    /// The publishers of each hub.
+    pub publishers: u64,
 }
 
 impl FaultProfile {
@@ -196,6 +198,16 @@ impl FaultProfile {
             10..35 => {}
             35.. => profile.add_workloads(random),
         }
+        if is_cluster {
+            profile.make_cluster(random);
+        }
+        profile
+    }
+
+    /// Draws the profile of a world in which publishers keep losing their sessions.
+    pub fn draw_with_lost_sessions(random: &mut Random, is_cluster: bool) -> Self {
+        let mut profile = Self::draw_plain(random);
+        profile.add_publishers(random);
         if is_cluster {
             profile.make_cluster(random);
         }
@@ -261,6 +273,7 @@ impl FaultProfile {
             has_raw_client: random.permille(200),
             workload_chance: 0,
             has_subscriptions: false,
+            publishers: 0,
         }
     }
 
@@ -328,6 +341,23 @@ impl FaultProfile {
                 self.checkpoints.write_bytes = 1 << 20;
                 self.checkpoints.step_bytes = 1 << 20;
             }
+        }
+    }
+
+    /// Replaces most clients with publishers, and sets limits at which their sessions end soon.
+    fn add_publishers(&mut self, random: &mut Random) {
+        self.publishers = 2;
+        self.clients = random.pick(&[0, 0, 1]);
+        self.has_malicious_client = false;
+        self.has_raw_client = false;
+        self.fault_phase_ms = self.fault_phase_ms.min(16_000);
+        // The promise does not cover the publishes that the log has lost.
+        self.faults
+            .retain(|(fault, _)| *fault != Fault::HistoryLoss);
+        self.budget_bytes = random.pick(&[BUDGET_BYTES, 40_000]);
+        for settings in &mut self.settings {
+            settings.session_retention_seconds = random.pick(&[1, 1, 2]);
+            settings.outbox.messages_max = random.pick(&[40, MESSAGES_MAX]);
         }
     }
 

@@ -38,7 +38,10 @@ impl World {
             Fault::StallUp => self.stall(true),
             Fault::StallDown => self.stall(false),
             Fault::SecondUpgrade => self.second_upgrade(),
-            Fault::Crash => self.crash(),
+            Fault::Crash => {
+                let node = self.random_node();
+                self.crash(node);
+            }
             Fault::HistoryLoss => {
                 self.cancel_retries();
                 self.lose_history();
@@ -92,7 +95,7 @@ impl World {
         }
     }
 
-    /// Picks a random socket of an honest client or a workload.
+    /// Picks a random socket of an honest client, a publisher or a workload.
     fn random_socket(&mut self) -> Option<u64> {
         let used = self
             .actors
@@ -100,6 +103,7 @@ impl World {
             .flatten()
             .filter_map(|actor| match actor {
                 Actor::Honest(client) => client.conn(),
+                Actor::Publisher(client) => client.conn(),
                 Actor::Workload(client) => client.conn(),
                 Actor::Malicious(_) | Actor::Raw(_) => None,
             });
@@ -191,6 +195,7 @@ impl World {
                 token,
                 subprotocol,
                 access_token: None,
+                parameters: state.upgrade.parameters(),
             },
         ))
     }
@@ -202,8 +207,7 @@ impl World {
             .then(|| (self.now_ms(), ack_ms))
     }
 
-    fn crash(&mut self) {
-        let node = self.random_node();
+    pub(crate) fn crash(&mut self, node: usize) {
         if !self.nodes[node].is_up {
             return;
         }

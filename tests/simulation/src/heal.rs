@@ -133,6 +133,7 @@ impl World {
         let clients = || {
             self.actors.iter().flatten().find_map(|actor| match actor {
                 Actor::Honest(client) => client.pending_work(),
+                Actor::Publisher(client) => client.pending_work(),
                 Actor::Workload(client) => client.pending_work(self),
                 Actor::Malicious(_) | Actor::Raw(_) => None,
             })
@@ -199,12 +200,13 @@ impl World {
         }
         self.audit_all();
         for actor in 0..self.actors.len() {
-            self.with_actor(actor, |actor, world| {
-                if let Actor::Workload(client) = actor {
-                    client.finish(world);
-                }
+            self.with_actor(actor, |actor, world| match actor {
+                Actor::Publisher(client) => client.finish(world),
+                Actor::Workload(client) => client.finish(world),
+                Actor::Honest(_) | Actor::Malicious(_) | Actor::Raw(_) => {}
             });
         }
+        self.check_final_tombstones();
         self.check_pulls_answered();
         self.check_all_listings();
         if let Some(what) = self.find_leak() {
@@ -221,6 +223,7 @@ impl World {
             let hub = &self.nodes[at];
             let is_its = |actor: &&Actor| match actor {
                 Actor::Honest(client) => client.hub == at.hub,
+                Actor::Publisher(client) => client.hub == at.hub,
                 Actor::Workload(client) => client.hub() == at.hub,
                 Actor::Malicious(_) | Actor::Raw(_) => false,
             };

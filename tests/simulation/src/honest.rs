@@ -521,6 +521,7 @@ impl HonestClient {
                         token: recovery.reconnection_token,
                         subprotocol: self.settings.subprotocol,
                         access_token: None,
+                        parameters: Default::default(),
                     },
                     None => Upgrade::Open {
                         subprotocol: self.settings.subprotocol,
@@ -531,6 +532,7 @@ impl HonestClient {
                         producer: None,
                         rewind: None,
                         access_token: Default::default(),
+                        parameters: Default::default(),
                     },
                 };
                 let conn = world.connect(self.index, self.hub, upgrade);

@@ -26,6 +26,9 @@
 //! presence. Most worlds also have workloads: clients that use those features, invocations, transactions,
 //! producers, streams, subscriptions and renewals, and that are checked against the oracle.
 //!
+//! In both ranges of seeds, those from [`LOST_SESSION_SEEDS_FROM`] on simulate publishers that keep losing their
+//! sessions. Each publish must take effect once and in order, and each tombstone must agree with the oracle.
+//!
 //! The fuzz target `hub` runs short worlds, whose first random choices it makes itself: see [`run_input`].
 //!
 //! The patches in `mutations/` are deliberate bugs in the core and its driver. `oncewire-mutate` applies them
@@ -57,18 +60,21 @@ mod pages;
 mod pipe;
 mod presence_events;
 mod process;
+mod publisher;
 mod random;
 mod raw;
 mod recorder;
 mod rules;
 mod socket;
 mod subscriptions;
+mod tombstones;
 mod trace;
 mod workloads;
 mod world;
 
 pub use cluster::CLUSTER_SEEDS_FROM;
 pub use coverage::{Coverage, Path};
+pub use publisher::LOST_SESSION_SEEDS_FROM;
 pub use trace::Trace;
 
 use std::fmt;
@@ -121,6 +127,10 @@ pub enum Failure {
     Imbalance(String),
     /// A gateway's counts, or a workload's messages or responses, contradict the oracle.
     Oracle(String),
+    /// A tombstone is missing, or contradicts the log.
+    Tombstone(String),
+    /// A publisher's publish was lost, duplicated, reordered or rejected.
+    Promise(String),
 }
 
 impl fmt::Display for Failure {
@@ -144,6 +154,8 @@ impl fmt::Display for Failure {
             Self::Pages(what) => write!(f, "the pages violate an invariant: {what}"),
             Self::Imbalance(what) => write!(f, "the audit does not balance: {what}"),
             Self::Oracle(what) => write!(f, "the oracle disagrees: {what}"),
+            Self::Tombstone(what) => write!(f, "a tombstone is wrong: {what}"),
+            Self::Promise(what) => write!(f, "not once and in order: {what}"),
             Self::Driver(what) => write!(f, "driver and core disagree: {what}"),
         }
     }
@@ -165,7 +177,12 @@ pub struct Outcome {
 /// Runs one world. A panic is caught and reported as a failure.
 pub fn run(seed: u64, trace: Trace) -> Outcome {
     let mut random = Random::new(seed);
-    let profile = FaultProfile::draw(&mut random, seed >= CLUSTER_SEEDS_FROM);
+    let is_cluster = seed >= CLUSTER_SEEDS_FROM;
+    let profile = if seed % CLUSTER_SEEDS_FROM >= LOST_SESSION_SEEDS_FROM {
+        FaultProfile::draw_with_lost_sessions(&mut random, is_cluster)
+    } else {
+        FaultProfile::draw(&mut random, is_cluster)
+    };
     catch_unwind(AssertUnwindSafe(|| {
         run_to_completion(profile, random, trace)
     }))

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use clap::Parser;
-use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Failure, Trace, reproduce_command, run};
+use oncewire_simulation::{
+    CLUSTER_SEEDS_FROM, Coverage, Failure, LOST_SESSION_SEEDS_FROM, Trace, reproduce_command, run,
+};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -23,6 +25,9 @@ struct Arguments {
     /// Simulate clusters instead of single gateways. This adds 1000000000 to the first seed.
     #[arg(long)]
     cluster: bool,
+    /// Simulate publishers that keep losing their sessions. This adds 500000000 to the first seed.
+    #[arg(long)]
+    lost_sessions: bool,
     /// Run only this seed, and print its trace.
     #[arg(long)]
     seed: Option<u64>,
@@ -56,11 +61,13 @@ fn run_one(seed: u64) -> anyhow::Result<ExitCode> {
 }
 
 fn run_many(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    let from = arguments.from.saturating_add(if arguments.cluster {
-        CLUSTER_SEEDS_FROM
-    } else {
-        0
-    });
+    let mut from = arguments.from;
+    if arguments.cluster {
+        from = from.saturating_add(CLUSTER_SEEDS_FROM);
+    }
+    if arguments.lost_sessions {
+        from = from.saturating_add(LOST_SESSION_SEEDS_FROM);
+    }
     let next = AtomicU64::new(0);
     let end = arguments.seeds;
     let total = Mutex::new((Coverage::default(), Vec::new()));

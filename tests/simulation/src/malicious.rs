@@ -295,6 +295,7 @@ impl MaliciousClient {
                     producer: None,
                     rewind: None,
                     access_token: Default::default(),
+                    parameters: Default::default(),
                 }
             }
         };
@@ -506,6 +507,7 @@ fn resume(connection_id: String, token: ReconnectionToken) -> Upgrade {
         token,
         subprotocol: Subprotocol::JsonReliable,
         access_token: None,
+        parameters: Default::default(),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The simulated network: sockets with two pipes each, the HTTP upgrade, and the client's end of both.
 
 use bytes::BytesMut;
-use oncewire_protocol::hub::NewToken;
+use oncewire_protocol::hub::{NewToken, ResumeOptions};
 use oncewire_protocol::log::{ProducerEpoch, Rewind, SessionToken};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{GroupName, Opcode, ReconnectionToken, Subprotocol, UserId};
@@ -33,6 +33,8 @@ pub enum Upgrade {
         rewind: Option<Rewind>,
         /// The identity and the issue time of the access token.
         access_token: SessionToken,
+        /// The URL's other parameters.
+        parameters: Parameters,
     },
     /// Resumes an existing session.
     Resume {
@@ -44,7 +46,28 @@ pub enum Upgrade {
         subprotocol: Subprotocol,
         /// The access token that it names.
         access_token: Option<Box<NewToken>>,
+        /// The URL's other parameters.
+        parameters: Parameters,
     },
+}
+
+impl Upgrade {
+    pub fn parameters(&self) -> Parameters {
+        match self {
+            Self::Open { parameters, .. } | Self::Resume { parameters, .. } => *parameters,
+        }
+    }
+}
+
+/// The URL parameters that Oncewire's own clients add. The official SDKs send none of them.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Parameters {
+    /// `oncewire_tombstone=on`.
+    pub wants_tombstone: bool,
+    /// `oncewire_order=strict`.
+    pub is_order_strict: bool,
+    /// Those of a resume.
+    pub resume: ResumeOptions,
 }
 
 /// The result of an upgrade request.

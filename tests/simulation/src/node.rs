@@ -16,6 +16,7 @@ use crate::observer::Observer;
 use crate::oracle::Oracle;
 use crate::pages::PageStore;
 use crate::process::HubTask;
+use crate::tombstones::Tombstones;
 
 /// Hubs in each world.
 pub const HUBS: usize = 2;
@@ -32,6 +33,8 @@ pub struct SharedHub {
     pub oracle: Oracle,
     /// Sessions that were opened, for the application's commands.
     pub opened_sessions: Vec<ConnectionId>,
+    /// The sessions that have asked for a tombstone.
+    pub tombstones: Tombstones,
     /// The observer of the log. Only clusters have one.
     pub observer: Option<Observer>,
 }

@@ -53,6 +53,11 @@ impl Pipe {
         taken
     }
 
+    /// Makes an unused pipe hold at least `bytes`.
+    pub fn reserve(&mut self, bytes: usize) {
+        self.capacity = self.capacity.max(bytes);
+    }
+
     /// Closes the writing end.
     pub fn finish(&mut self) {
         self.is_finished = true;

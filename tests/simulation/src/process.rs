@@ -183,6 +183,7 @@ impl World {
             if kept_records > durable {
                 self.cover(Path::CrashKeptUnsynced);
             }
+            self.note_gateway_gone(at);
             self.lose_appends(at);
             self.stop_hub_clock(at);
             self.lose_checkpoint_writes(at);
@@ -344,7 +345,10 @@ impl World {
         while let Some(output) = self.nodes[at].task_mut().driver.poll_output() {
             match output {
                 Output::Replayed => self.start_hub_time(at, self.nodes[at].task().hub().time()),
-                Output::Live => self.schedule_for(at, (0, 0), HubEvent::CheckRules),
+                Output::Live => {
+                    self.check_restored_tombstones(at);
+                    self.schedule_for(at, (0, 0), HubEvent::CheckRules);
+                }
                 Output::Append { append, records } => {
                     self.append(at, Appender::Hub(append), records);
                 }

@@ -146,6 +146,7 @@ impl RawClient {
             producer: None,
             rewind: None,
             access_token: Default::default(),
+            parameters: Default::default(),
         };
         self.opening = Some(world.connect(self.index, self.hub, upgrade));
     }

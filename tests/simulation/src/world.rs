@@ -10,6 +10,7 @@ use oncewire_protocol::wire::{ConnectionId, GroupName};
 
 use crate::Failure;
 use crate::actor::{Actor, GROUPS};
+use crate::appends::SessionDoubt;
 use crate::application::ApplicationRequest;
 use crate::clocks::Clocks;
 use crate::coverage::{Coverage, Path};
@@ -27,6 +28,7 @@ use crate::presence_events::ReceivedEvents;
 use crate::random::Random;
 use crate::recorder::Recorder;
 use crate::rules::RulesPlan;
+use crate::tombstones::Tombstones;
 use crate::trace::Trace;
 
 /// A world that has not finished after this many events is considered stuck.
@@ -117,6 +119,8 @@ pub enum Event {
     Act { actor: usize },
     /// A fault.
     Fault(Fault),
+    /// A gateway is killed, apart from the recurring faults.
+    Crash { node: usize },
     /// The process continues its graceful shutdown, after closing its sockets.
     Stop { node: usize, process: u64 },
     /// The gateway starts.
@@ -177,6 +181,7 @@ pub struct World {
     pub(crate) ended_at: Option<(u64, u64)>,
     pub(crate) hubs: Vec<SharedHub>,
     pub(crate) outage_until: u64,
+    pub(crate) session_doubts: BTreeMap<ConnectionId, SessionDoubt>,
     /// The pending commands, each with its gateway and its application request, if any.
     pub(crate) commands: BTreeMap<u64, (usize, Option<u64>)>,
     /// The application's requests.
@@ -216,6 +221,7 @@ impl World {
                 pages: PageStore::default(),
                 oracle: Oracle::default(),
                 opened_sessions: Vec::new(),
+                tombstones: Tombstones::default(),
                 observer,
             }
         };
@@ -237,6 +243,7 @@ impl World {
             ended_at: None,
             hubs,
             outage_until: 0,
+            session_doubts: BTreeMap::new(),
             commands: BTreeMap::new(),
             application_requests: BTreeMap::new(),
             next_request: 0,
@@ -326,6 +333,7 @@ impl World {
             }
             Event::Act { actor } => self.with_actor(actor, |actor, world| actor.act(world)),
             Event::Fault(fault) => self.inject_fault(fault),
+            Event::Crash { node } => self.crash(node),
             Event::Stop { node, process } => {
                 if process == self.nodes[node].process {
                     self.stop_gracefully(node);

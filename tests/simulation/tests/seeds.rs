@@ -1,18 +1,23 @@
 //! The default run: the worlds must pass, and together reach every coverage path.
 //!
 //! It stops after 300 worlds, or as soon after as every path is reached. With `ONCEWIRE_FULL_SIZE=1`, it runs
-//! all 1,000.
+//! all 1,000. The worlds with lost sessions come on top, and have paths of their own.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use oncewire_simulation::{CLUSTER_SEEDS_FROM, Coverage, Trace, reproduce_command, run};
+use oncewire_simulation::{
+    CLUSTER_SEEDS_FROM, Coverage, LOST_SESSION_SEEDS_FROM, Path, Trace, reproduce_command, run,
+};
 
 const SINGLE_WORLDS: u64 = 600;
 const CLUSTER_WORLDS: u64 = 400;
 /// Half of them are clusters. Most mutations are caught within 150 worlds of one kind.
 const WORLDS_MIN: usize = 300;
+/// The worlds with lost sessions, of one kind.
+const LOST_SESSION_WORLDS_MIN: u64 = 25;
+const LOST_SESSION_WORLDS_MAX: u64 = 300;
 
 #[derive(Default)]
 struct Total {
@@ -33,10 +38,15 @@ impl Total {
             .collect()
     }
 
+    fn missing_paths(&self) -> Vec<&'static str> {
+        let is_general = |path: &&Path| !Path::of_lost_sessions().contains(path);
+        self.coverage.missing(Path::ALL.iter().filter(is_general))
+    }
+
     fn is_enough(&self) -> bool {
-        std::env::var_os("ONCEWIRE_FULL_SIZE").is_none()
+        !is_full_size()
             && self.worlds >= WORLDS_MIN
-            && self.coverage.missing().is_empty()
+            && self.missing_paths().is_empty()
             && self.idle_checks().is_empty()
     }
 }
@@ -58,7 +68,7 @@ fn all_seeds_pass_and_cover_every_path() {
     }
     assert!(total.failures.is_empty(), "{}", total.failures.join("\n"));
     assert_eq!(
-        total.coverage.missing(),
+        total.missing_paths(),
         Vec::<&str>::new(),
         "these never happened"
     );
@@ -67,8 +77,19 @@ fn all_seeds_pass_and_cover_every_path() {
 }
 
 #[test]
+fn a_publish_keeps_its_promise_however_its_session_ends_on_one_gateway() {
+    run_lost_sessions(LOST_SESSION_SEEDS_FROM);
+}
+
+#[test]
+fn a_publish_keeps_its_promise_however_its_session_ends_in_a_cluster() {
+    run_lost_sessions(CLUSTER_SEEDS_FROM + LOST_SESSION_SEEDS_FROM);
+}
+
+#[test]
 fn the_same_seed_gives_the_same_trace() {
-    for seed in (0..8).flat_map(|seed| [seed, CLUSTER_SEEDS_FROM + seed]) {
+    let seeds = (0..8).chain([LOST_SESSION_SEEDS_FROM]);
+    for seed in seeds.flat_map(|seed| [seed, CLUSTER_SEEDS_FROM + seed]) {
         let [first, second] = [(); 2].map(|()| run(seed, Trace::default()));
         assert_eq!(
             first.trace_hash,
@@ -86,6 +107,30 @@ fn different_seeds_give_different_traces() {
         run(1, Trace::default()).trace_hash,
         run(2, Trace::default()).trace_hash
     );
+}
+
+fn is_full_size() -> bool {
+    std::env::var_os("ONCEWIRE_FULL_SIZE").is_some()
+}
+
+/// Runs worlds from the seed `first` on, until they have reached every path of lost sessions.
+fn run_lost_sessions(first: u64) {
+    let mut coverage = Coverage::default();
+    let mut missing = Vec::new();
+    for count in 1..=LOST_SESSION_WORLDS_MAX {
+        let seed = first + count - 1;
+        let outcome = run(seed, Trace::default());
+        if let Some(failure) = outcome.failure {
+            panic!("{}\nseed {seed}: {failure}", reproduce_command(seed));
+        }
+        coverage.add(&outcome.coverage);
+        missing = coverage.missing(Path::of_lost_sessions());
+        if missing.is_empty() && count >= LOST_SESSION_WORLDS_MIN && !is_full_size() {
+            println!("{count} worlds");
+            break;
+        }
+    }
+    assert!(missing.is_empty(), "these never happened: {missing:?}");
 }
 
 /// Returns the seeds of all worlds. The two kinds take turns.

@@ -7,6 +7,7 @@
 //! - `Caught within N clusters.`: the simulation of a cluster.
 //! - `Caught by the audit within N worlds.`: the same as the first, but only an audit that does not balance
 //!   counts.
+//! - `The worlds lose sessions.`: in addition to one of those, selects the seeds with publishers.
 //! - `Caught by the test NAME.`: a test of the protocol crate, alone or in addition.
 //!
 //! To add one, change the code, save `git diff` there, write that text above it, and revert the change. If a
@@ -95,6 +96,7 @@ struct Mutation {
     /// The number of simulated worlds within which it must be caught.
     worlds: Option<u64>,
     is_cluster: bool,
+    loses_sessions: bool,
     /// True if the delivery audit alone must catch it.
     is_audit_only: bool,
     /// A test of the protocol crate that catches it.
@@ -130,6 +132,7 @@ impl Mutation {
         let audited = value("Caught by the audit within ", " worlds.");
         Ok(Self {
             is_cluster: clusters.is_some(),
+            loses_sessions: head.lines().any(|line| line == "The worlds lose sessions."),
             is_audit_only: audited.is_some(),
             name: patch
                 .file_stem()
@@ -310,6 +313,7 @@ impl SourceCopy {
         );
         let mut simulate = Command::new(self.target.join(directory).join("oncewire-simulate"));
         simulate.args(mutation.is_cluster.then_some("--cluster"));
+        simulate.args(mutation.loses_sessions.then_some("--lost-sessions"));
         simulate.args(mutation.is_audit_only.then_some("--audit-only"));
         let run = simulate.arg("--seeds").arg(worlds.to_string()).output()?;
         let out = String::from_utf8_lossy(&run.stdout);

@@ -66,6 +66,12 @@ impl Session {
         matches!(self.holders.last(), Some((_, None)))
     }
 
+    /// Returns the offset of the record that ended the session.
+    pub fn ended_at(&self) -> Option<Offset> {
+        let (offset, holder) = self.holders.last()?;
+        holder.is_none().then_some(*offset)
+    }
+
     /// Moves the session to a holder, or ends it. An ended session stays ended.
     pub(super) fn set_holder(&mut self, offset: Offset, holder: Option<BootId>) {
         if !self.is_ended() {

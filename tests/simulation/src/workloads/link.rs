@@ -147,6 +147,7 @@ impl Link {
             token,
             subprotocol: self.subprotocol,
             access_token: access_token.map(Box::new),
+            parameters: Default::default(),
         })
     }
 
@@ -165,6 +166,7 @@ impl Link {
             producer: self.producer,
             rewind: self.rewind,
             access_token: rights.token,
+            parameters: Default::default(),
         }
     }
 

@@ -429,7 +429,7 @@ impl WorkloadClient {
 }
 
 #[expect(clippy::unwrap_used, reason = "the names in this module are valid")]
-fn group(name: &str) -> GroupName {
+pub fn group(name: &str) -> GroupName {
     GroupName::new(name).unwrap()
 }
 
