@@ -120,13 +120,11 @@ fn run_lost_sessions(first: u64) {
     for count in 1..=LOST_SESSION_WORLDS_MAX {
         let seed = first + count - 1;
         let outcome = run(seed, Trace::default());
-        if let Some(failure) = outcome.failure {
-            panic!("{}\nseed {seed}: {failure}", reproduce_command(seed));
-        }
+        let failure = outcome.failure.map(|failure| failure.to_string());
+        assert_eq!(failure, None, "{}", reproduce_command(seed));
         coverage.add(&outcome.coverage);
         missing = coverage.missing(Path::of_lost_sessions());
         if missing.is_empty() && count >= LOST_SESSION_WORLDS_MIN && !is_full_size() {
-            println!("{count} worlds");
             break;
         }
     }
