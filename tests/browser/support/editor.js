@@ -77,7 +77,10 @@ const SERVER = `import express from "express";
   const hub = new Hub("chat");
   const roles = ["webpubsub.joinLeaveGroup.${GROUP}", "webpubsub.sendToGroup.${GROUP}"];
   const app = express().use(snapshots);
-  app.get("/api/url", async ({ query }, response) => response.send(await hub.clientUrl({ ...query, roles })));
+  app.get("/api/url", async ({ query }, response) => {
+    const granted = query.user === "viewer" ? roles.slice(0, 1) : roles;
+    response.send(await hub.clientUrl({ ...query, roles: granted }));
+  });
   app.get("/saved", (_, response) => {
     const { state, position } = load("${GROUP}");
     const doc = new Y.Doc();

@@ -199,6 +199,22 @@ async function openThroughFaults(t) {
     await bob.page.close();
   });
 
+  await t.test("although the publish of its retry is refused", async () => {
+    const viewer = await editor.open("viewer");
+    await goOffline(editor, viewer);
+    await ada.type(25);
+    await ada.settled();
+    await allSaved();
+    await mendLink(viewer);
+    await viewer.waitFor("a second join", ({ joins }) => joins.length > 1);
+    await ada.type(3);
+    await editor.agreeWithDatabase([ada, viewer], authors);
+    await viewer.page.close();
+    const shown = editor.browser.errors.splice(0);
+    assert.ok(shown.length > 0);
+    for (const error of shown) assert.match(error, /RefusedError/);
+  });
+
   await t.test("although the database fails for a while", async () => {
     await allSaved();
     const lock = `import Database from "libsql";
@@ -270,7 +286,7 @@ async function openThroughFaults(t) {
     await mendLink(ada);
     await editor.agreeWithDatabase([ada, reader], authors);
 
-    // A new epoch has no tombstones. The sample leaves such rejections unhandled.
+    // A new epoch has no tombstones. The sample shows such rejections.
     const { rejected } = await ada.report();
     assert.deepEqual(
       rejected,
