@@ -475,7 +475,9 @@ async fn start_with_few_hubs() -> Engine {
     start(MemoryStore::default(), config, CLOSE_IMMEDIATELY, 0).await
 }
 
+/// Opens more hubs than fit. The test's own hub is the first choice for an eviction, being the oldest that has a user.
 async fn open_other_hubs(engine: &Engine) {
+    engine.charge_hub(&hub_name(), Principal::APPLICATION);
     for number in 0..300 {
         let name = format!("other{number}");
         let principal = Principal::user(&oncewire_protocol::wire::UserId::new(&name));
