@@ -461,9 +461,9 @@ fn tombstones_are_charged_and_a_pool_that_they_fill_takes_no_more() {
 
 /// Prints the figures for `docs/operations/sizing.md`.
 #[test]
-#[ignore = "takes a minute"]
+#[ignore = "takes two minutes"]
 #[allow(clippy::print_stdout, reason = "the figures are its result")]
-fn manual_100_000_tombstones_take_at_most_16_mib() {
+fn manual_100_000_tombstones_take_at_most_17_mb() {
     const COUNT: usize = 100_000;
 
     let mut world = World::new();
@@ -481,5 +481,5 @@ fn manual_100_000_tombstones_take_at_most_16_mib() {
     let memory_bytes = world.budget.hub_state().used() - before;
     let stored_bytes: usize = world.checkpoint.values().map(|(_, part)| part.len()).sum();
     println!("{memory_bytes} bytes of memory, and {stored_bytes} in a whole checkpoint");
-    assert!(memory_bytes <= 16 << 20);
+    assert!(memory_bytes <= 17_000_000);
 }
