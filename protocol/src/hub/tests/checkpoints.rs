@@ -13,8 +13,8 @@ use super::harness::{audit_of, record_summary, settings};
 use super::random_log::{CommandKind, LogWriter, SESSIONS, SelectionSpec, Step, offset_of, step};
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::log::{
-    BootId, CHUNKS, CheckpointChange, Disconnected, HubCheckpoint, MessageCheckpoint, Offset,
-    RememberedRequest, SessionCheckpoint, Time,
+    BootId, CHUNKS, CheckpointChange, ChunkCheckpoint, Disconnected, HubCheckpoint,
+    MessageCheckpoint, Offset, RememberedRequest, SessionCheckpoint, Time, TombstoneCheckpoint,
 };
 use crate::session::MemoryBudget;
 use crate::wire::{ConnectionId, GroupName, SequenceId};
@@ -293,9 +293,11 @@ impl World {
             let is_notified = matches!(output, Output::Disconnected(_) | Output::Ended(_));
             let ends_stream = matches!(&output, Output::Append { records, .. }
                 if record_summary(&records[0]) == "streamed s 1");
+            let is_release = matches!(&output, Output::Append { records, .. }
+                if record_summary(&records[0]).starts_with("released "));
             assert!(
-                is_notified || ends_stream,
-                "only cancelled streams are left to end"
+                is_notified || ends_stream || is_release,
+                "only cancelled streams are left to end, and ended sessions to release"
             );
         }
     }
@@ -321,6 +323,7 @@ impl World {
             pending_notifications(&self.hub),
             pending_notifications(&reference)
         );
+        assert_eq!(tombstones(&self.hub), tombstones(&reference));
         let counts = audit_of(&self.hub);
         let expected_counts = audit_of(&reference);
         assert_eq!((counts.imbalance, expected_counts.imbalance), (0, 0));
@@ -358,6 +361,16 @@ impl World {
         }
         assert_eq!(restored, expected);
     }
+}
+
+fn tombstones(hub: &Hub) -> Vec<TombstoneCheckpoint> {
+    let mut tombstones = Vec::new();
+    for chunk in 0..CHUNKS {
+        let mut checkpoint = ChunkCheckpoint::default();
+        hub.features.save_chunk(chunk, &mut checkpoint);
+        tombstones.extend(checkpoint.tombstones);
+    }
+    tombstones
 }
 
 fn unacked_ids(session: &SessionCheckpoint) -> Vec<SequenceId> {
