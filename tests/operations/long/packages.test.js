@@ -30,6 +30,7 @@ assert.ok(
 );
 
 const GUIDE = page("docs/operations/deploy.md");
+const BACKUPS = page("docs/operations/backups.md");
 const NAMES = readFileSync(`${PACKAGES}/SHA256SUMS`, "utf8").match(
   /oncewire.*/g,
 );
@@ -179,8 +180,8 @@ test("an operator follows the guide with the Debian package", async (t) => {
   });
 
   await t.test("back up and restore", async () => {
-    await follow("log backup");
-    await follow("systemctl stop");
+    await sh(BACKUPS.block("sh", "sudo", "log backup"));
+    await sh(BACKUPS.block("sh", "systemctl stop"));
     assert.ok(
       !(await sessions()).includes(first),
       "a restore ends all sessions",

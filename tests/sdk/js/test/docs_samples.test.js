@@ -582,7 +582,7 @@ test("a backup is created while the gateway runs", async (t) => {
   await service.sendToAll("x", { contentType: "text/plain" });
   await mkdir(path.join(reader.home, "backups"));
   const told = await reader
-    .run(page("docs/operations/storage.md").block("sh", "oncewire log backup"))
+    .run(page("docs/operations/backups.md").block("sh", "/backups/monday"))
     .done();
   assert.match(told.at(-1), /backed up to .*backups\/monday/);
 });
