@@ -26,8 +26,8 @@ mod nats;
 pub use blocking::BlockingPool;
 pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
 pub use embedded::{
-    CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HubBackupOutcome, HubReport, OfflineLog,
-    OfflineStore, RepairedHub, ScanItem, SegmentReport, disk_usage, remove_hub,
+    CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HUBS_DIRECTORY, HubBackupOutcome, HubReport,
+    OfflineLog, OfflineStore, RepairedHub, ScanItem, SegmentReport, disk_usage, remove_hub,
     sync_duration_histogram,
 };
 pub use error::{StoreError, StoreErrorCause};

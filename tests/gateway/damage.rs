@@ -20,17 +20,17 @@ const UNNEEDED: &str = "a message that nobody needs";
 
 /// A hub with one subscription, whose jobs have numbers.
 #[derive(Clone, Copy)]
-struct Queue<'a> {
+pub(super) struct Queue<'a> {
     address: SocketAddr,
     hub: &'a str,
 }
 
 impl<'a> Queue<'a> {
-    fn at(address: SocketAddr, hub: &'a str) -> Self {
+    pub(super) fn at(address: SocketAddr, hub: &'a str) -> Self {
         Self { address, hub }
     }
 
-    async fn create(address: SocketAddr, hub: &'a str) -> Self {
+    pub(super) async fn create(address: SocketAddr, hub: &'a str) -> Self {
         let queue = Self::at(address, hub);
         let settings = json!({"groups": ["jobs"], "ackWaitSeconds": 3600});
         queue.call("PUT", "subscriptions/work", settings).await;
@@ -47,7 +47,7 @@ impl<'a> Queue<'a> {
         body
     }
 
-    async fn publish(self, jobs: Range<u64>) {
+    pub(super) async fn publish(self, jobs: Range<u64>) {
         let message = |number| json!({"group": "jobs", "data": job_text(number)});
         let messages = Vec::from_iter(jobs.map(message));
         for batch in messages.chunks(BATCH_JOBS as usize) {
@@ -65,7 +65,7 @@ impl<'a> Queue<'a> {
     }
 
     /// Completes jobs until none waits or some are reported as lost. Returns their numbers.
-    async fn drain(self) -> Vec<u64> {
+    pub(super) async fn drain(self) -> Vec<u64> {
         let mut numbers = Vec::new();
         wait_until(async || {
             let status = self.status().await;
@@ -99,11 +99,11 @@ impl<'a> Queue<'a> {
     }
 }
 
-fn job_text(number: u64) -> String {
+pub(super) fn job_text(number: u64) -> String {
     format!("job {number} {}", "x".repeat(100))
 }
 
-fn new_site() -> Site {
+pub(super) fn new_site() -> Site {
     Site::new(Path::new(BINARY), &patient("metrics = true")).unwrap()
 }
 
@@ -135,25 +135,25 @@ async fn site_with_pages(jobs: u64) -> Site {
 }
 
 /// Returns the first batch of the test hub that has this text.
-fn batch_with(site: &Site, text: &str) -> Frame {
+pub(super) fn batch_with(site: &Site, text: &str) -> Frame {
     let snapshot = site.snapshot().unwrap();
     let mut batches = snapshot.batches(HUB).into_iter();
     batches.find(|it| snapshot.has_text(it, text)).unwrap()
 }
 
-fn flip_a_bit(site: &Site, frame: &Frame) {
+pub(super) fn flip_a_bit(site: &Site, frame: &Frame) {
     let path = site.data().join(&frame.file);
     let flip = Injury::Flip(Place::Middle);
     flip.apply(&path, frame.bytes.clone(), 0).unwrap();
 }
 
-async fn run(site: &Site, arguments: &[&str], code: i32) -> CommandOutput {
+pub(super) async fn run(site: &Site, arguments: &[&str], code: i32) -> CommandOutput {
     let output = site.run(arguments).await.unwrap();
     assert_eq!(output.code, code, "{}", site.log());
     output
 }
 
-async fn start_healthy(site: &mut Site) -> SocketAddr {
+pub(super) async fn start_healthy(site: &mut Site) -> SocketAddr {
     let address = site.start().await.unwrap();
     let (status, body) = site.health().await.unwrap();
     assert_eq!(status, 200, "{body}\n{}", site.log());

@@ -38,6 +38,8 @@ mod metrics;
 mod ordering;
 mod origins;
 mod outbound_proxy;
+#[cfg(target_os = "linux")]
+mod owners;
 mod payloads;
 mod permissions;
 mod pools;

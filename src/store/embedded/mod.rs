@@ -67,7 +67,7 @@ mod segments;
 mod space;
 
 pub use backup::HubBackupOutcome;
-pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION};
+pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION, HUBS_DIRECTORY};
 pub use disk::sync_duration_histogram;
 pub use offline::{HubReport, OfflineStore, ScanItem, SegmentReport, remove_hub};
 pub use offline_log::OfflineLog;

@@ -15,6 +15,7 @@ use oncewire::traces;
 use sd_notify::NotifyState;
 use tokio::sync::Notify;
 
+use super::owner::become_owner;
 use super::signals::{ReloadSignal, StopSignals};
 use crate::failure::{Failure, usage_failure};
 use crate::progress::PolledBar;
@@ -45,6 +46,9 @@ pub fn run(
     prepare: impl FnOnce(Gateway) -> Gateway,
     on_ready: impl FnOnce(&[(Scheme, SocketAddr)], &Config) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
+    if (config.store == Store::Disk || config.tls_self_signed) && config.data_dir.exists() {
+        become_owner(&config.data_dir, None)?;
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .on_thread_park(oncewire::idle_memory::collect_if_due)

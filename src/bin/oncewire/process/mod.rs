@@ -1,7 +1,8 @@
-//! Support for the operating system process: allocator, DNS resolver, async runtime, signals and lifecycle.
+//! Support for the operating system process: allocator, DNS resolver, async runtime, user, signals and lifecycle.
 
 pub mod allocator;
 pub mod lifecycle;
+pub mod owner;
 pub mod signals;
 pub mod supervised;
 

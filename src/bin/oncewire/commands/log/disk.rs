@@ -15,7 +15,7 @@ use super::record_kinds::KindCounts;
 use super::verify::{Verdict, reading_bar, verify};
 use super::{Operation, repair};
 use crate::failure::{Failure, print};
-use crate::process::block_on;
+use crate::process::{block_on, owner};
 use crate::progress::PolledBar;
 
 /// Runs `operation` on the hub `hub_filter`, or on all hubs.
@@ -24,6 +24,11 @@ pub(super) fn run(
     hub_filter: Option<&HubName>,
     operation: Operation,
 ) -> Result<(), Failure> {
+    if operation.is_destructive() {
+        owner::require_owner(directory, None)?;
+    } else {
+        owner::become_owner(directory, None)?;
+    }
     match operation {
         Operation::Inspect | Operation::Verify => {
             scan_hubs(directory, hub_filter, operation == Operation::Verify)
@@ -42,6 +47,7 @@ pub(super) fn run(
 pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     // Make the path absolute, because the gateway may have a different working directory.
     let destination = std::path::absolute(destination)?;
+    owner::prepare_backup(directory, &destination)?;
     let progress = PolledBar::for_backup(directory, &destination);
     let mut skipped_hubs = 0;
     let mut report_hub = |outcome: HubBackup| {
