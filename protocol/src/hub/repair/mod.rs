@@ -19,7 +19,7 @@ mod refusals;
 
 pub use parts::StoredParts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -201,7 +201,6 @@ impl Repair {
         Ok(Search {
             state: self.state,
             rebuild,
-            given_up: BTreeMap::new(),
             report: self.report,
         })
     }
@@ -363,13 +362,14 @@ fn check_behind_hole(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason
 /// The second stage of a repair: looks for the messages that subscriptions lack.
 ///
 /// Unless `is_done`, pass all intact records to `search_record`. Then, until `is_done`, pass the `pages_to_search` to
-/// `search_page`, and store the result of `take_pages`. Each such round has one subscription's damaged part in memory.
+/// `search_page`, and store the result of `take_pages`. Such a round needs one page, or a few that
+/// overlap. Whole pages are adopted, so only what is found in records and in damaged pages is written.
+///
+/// The new pages depend only on what is passed in, so a repair that stores nothing tells their size.
 #[derive(Debug)]
 pub struct Search {
     state: HubState,
     rebuild: Rebuild,
-    /// The number of messages that were not found, by subscription.
-    given_up: BTreeMap<Offset, u64>,
     report: RepairReport,
 }
 
@@ -396,21 +396,22 @@ impl Search {
 
     /// Ends a round, and returns the pages that must be stored before the new checkpoint.
     pub fn take_pages(&mut self) -> Vec<Page> {
-        let Some((subscription, given_up, pages)) = self.rebuild.fill_next(&mut self.state) else {
-            return Vec::new();
-        };
-        self.given_up.insert(subscription, given_up);
-        pages
+        self.rebuild.fill_next(&mut self.state)
+    }
+
+    /// Returns the pages that the new checkpoint refers to, once `is_done`. When that checkpoint is stored, the hub's
+    /// other pages can be deleted.
+    pub fn pages_in_use(&self) -> BTreeSet<PageId> {
+        self.state.subscriptions.pages()
     }
 
     /// Returns all parts of the new checkpoint, and the report.
     pub fn finish(mut self) -> (Vec<CheckpointChange>, RepairReport) {
         for subscription in self.state.subscriptions.iter() {
-            let given_up = self.given_up.get(&subscription.created());
             self.report.subscriptions.push(RepairedSubscription {
                 name: subscription.name().clone(),
                 kept: subscription.message_count(),
-                given_up: given_up.copied().unwrap_or(0),
+                given_up: self.rebuild.given_up(subscription.created()),
             });
         }
         (parts::save(&self.state), self.report)

@@ -369,8 +369,10 @@ impl Backlog {
         }
     }
 
-    /// Moves the cursor back to a waiting message that a repair has found.
-    pub fn move_cursor_back(&mut self, place: MessageRef) {
+    /// Moves the cursor back to a waiting message that a repair has found, and is about to add.
+    pub fn move_cursor_back(&mut self, place: MessageRef, published_at: Time) {
+        let oldest = self.first_published_at().unwrap_or(published_at);
+        self.first_published_at = oldest.min(published_at);
         self.cursor = self.cursor.min(place);
     }
 

@@ -232,9 +232,8 @@ impl Paging {
 
     fn sweep(&mut self, ctx: &mut LiveContext) {
         let subscriptions = &ctx.state.subscriptions;
-        let pages = subscriptions.iter().flat_map(|found| found.backlog.pages());
         ctx.outputs.push_back(Output::Sweep(Box::new(Sweep {
-            in_use: pages.collect(),
+            in_use: subscriptions.pages(),
             barrier: subscriptions.page_barrier(),
             boot: ctx.boot,
         })));

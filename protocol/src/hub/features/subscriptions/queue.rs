@@ -697,7 +697,7 @@ impl Subscription {
         count - self.message_count()
     }
 
-    /// Replaces the extents `removed` by pages that a repair has written. Returns the number of messages that
+    /// Replaces the extents `removed` by pages that a repair has written or adopted. Returns the number of messages that
     /// are dropped because they are in none.
     pub(super) fn replace_extents(&mut self, removed: &[ExtentId], pages: &[Extent]) -> u64 {
         let count = self.message_count();

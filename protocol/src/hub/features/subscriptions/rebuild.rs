@@ -3,9 +3,12 @@
 //! A *gap* is a range of places in which a subscription may lack items. It is an extent that can't be read whole, or
 //! a hole in the log whose messages were never counted. The items of a gap may still exist elsewhere: in the intact
 //! records and blocks of its extent, in pages that the state does not know, and in the `Assigned` records that
-//! delivered them. Whatever is found goes into new pages, which replace the gap.
+//! delivered them. An item that is found in a whole page stays there: the backlog adopts that page. The others go into
+//! new pages.
+//!
+//! The pages are searched in *rounds*, in the order of their places, so that only a few are in memory at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Range, RangeInclusive};
 
 use super::backlog::EXTENT_BYTES;
@@ -14,7 +17,7 @@ use super::read::{BacklogRead, Waiting};
 use crate::hub::features::HubState;
 use crate::log::{
     Body, DecodedPage, Extent, ExtentId, Item, LogEpoch, MessageRef, Offset, Page, PageId,
-    QueuedMessage, Record, SubscriptionRecord,
+    QueuedMessage, Record, SubscriptionRecord, Time,
 };
 
 /// An index of a hub's stored pages, whether its state knows them or not.
@@ -52,6 +55,8 @@ pub struct Rebuild {
     read: BacklogRead,
     pages: PageIndex,
     next_page: PageId,
+    /// The number of counted messages that were not found, by subscription.
+    given_up: BTreeMap<Offset, u64>,
 }
 
 /// The gaps of one subscription.
@@ -61,7 +66,24 @@ struct Gaps {
     gaps: BTreeMap<MessageRef, Gap>,
     /// The places of the subscription's open messages and of their reasons.
     open: BTreeSet<MessageRef>,
-    found: BTreeMap<MessageRef, Item>,
+    /// The rounds that have yet to end.
+    rounds: VecDeque<Round>,
+    /// The items that are in no extent yet, each with a whole page that has it, if there is one.
+    found: BTreeMap<MessageRef, (Item, Option<PageId>)>,
+    /// The extents that replace damaged ones.
+    replacements: Vec<Extent>,
+    /// The extents in the holes of the log.
+    additions: Vec<Extent>,
+    /// The place and the time of the first message in `additions`.
+    first_added: Option<(MessageRef, Time)>,
+}
+
+/// Pages whose ranges overlap. There are several if a copy has replaced pages that were not deleted yet.
+#[derive(Debug)]
+struct Round {
+    pages: Vec<PageId>,
+    /// The last place in any of them.
+    last: MessageRef,
 }
 
 #[derive(Debug)]
@@ -102,6 +124,8 @@ impl Rebuild {
                 gaps.add_hole(hole);
             }
             if !gaps.gaps.is_empty() {
+                let own_pages = pages.by_subscription.get(&subscription.created());
+                gaps.plan_rounds(own_pages.cloned().unwrap_or_default());
                 backlogs.insert(subscription.created(), gaps);
             }
         }
@@ -110,6 +134,7 @@ impl Rebuild {
             read,
             pages,
             next_page: first_page,
+            given_up: BTreeMap::new(),
         }
     }
 
@@ -127,32 +152,22 @@ impl Rebuild {
             && let Some(gaps) = self.backlogs.get_mut(&subscription.created())
         {
             for message in &assigned.messages {
-                gaps.offer(Item::Message(QueuedMessage {
+                let message = QueuedMessage {
                     attempt: 1,
                     ..message.clone()
-                }));
+                };
+                gaps.offer(Item::Message(message), None);
             }
         }
     }
 
-    /// Returns the pages that may have items for the subscription that `fill_next` fills.
+    /// Returns the pages of the round that `fill_next` ends, oldest first.
     pub fn pages_to_search(&self) -> Vec<PageId> {
-        let mut ids = Vec::new();
-        let Some((subscription, gaps)) = self.backlogs.first_key_value() else {
-            return ids;
-        };
-        for (id, places) in self
-            .pages
-            .by_subscription
-            .get(subscription)
-            .into_iter()
-            .flatten()
-        {
-            let last_gap = gaps.gaps.range(..=places.end()).next_back();
-            if last_gap.is_some_and(|(_, gap)| gap.range.last >= *places.start()) {
-                ids.push(*id);
-            }
-        }
+        let gaps = self.backlogs.values().next();
+        let round = gaps.and_then(|gaps| gaps.rounds.front());
+        let mut ids = round.map_or(Vec::new(), |round| round.pages.clone());
+        // A copy only leaves items out. So the older page has all items in its range, and is adopted in one piece.
+        ids.sort_unstable();
         ids
     }
 
@@ -161,77 +176,43 @@ impl Rebuild {
         let Some(DecodedPage { page, .. }) = Page::decode(id, bytes) else {
             return;
         };
+        let whole_page = self.pages.whole.get(&id).copied();
         if let Some(gaps) = self.backlogs.get_mut(&page.subscription) {
             for item in page.items {
-                gaps.offer(item);
+                gaps.offer(item, whole_page);
             }
         }
     }
 
-    /// Replaces the gaps of one subscription by new pages, and returns those. Also returns the subscription's id, and
-    /// the number of its counted messages that were not found.
-    pub fn fill_next(&mut self, state: &mut HubState) -> Option<(Offset, u64, Vec<Page>)> {
-        let (subscription, mut gaps) = self.backlogs.pop_first()?;
-        let mut pages = Vec::new();
-        let mut removed = Vec::new();
-        let mut replacements = Vec::new();
-        let mut additions = Vec::new();
-        for gap in std::mem::take(&mut gaps.gaps).into_values() {
-            let ExtentId { first, last, .. } = gap.range;
-            // Prefer an item from a page or an `Assigned` record: it has the key that workers may have seen.
-            for item in self.read.take_between(subscription, first, last) {
-                gaps.found.entry(item.place()).or_insert(item);
-            }
-            let extents = self.write_pages(subscription, &mut gaps, gap.range, &mut pages);
-            if gap.is_extent {
-                removed.push(gap.range);
-                replacements.extend(extents);
-            } else {
-                additions.extend(extents);
-            }
+    /// Ends a round, and returns its new pages. After a subscription's last round, replaces its gaps in `state`.
+    pub fn fill_next(&mut self, state: &mut HubState) -> Vec<Page> {
+        let Some(mut entry) = self.backlogs.first_entry() else {
+            return Vec::new();
+        };
+        let subscription = *entry.key();
+        let gaps = entry.get_mut();
+        let last = match gaps.rounds.pop_front() {
+            Some(round) if !gaps.rounds.is_empty() => round.last,
+            Some(_) | None => MessageRef::at(Offset(u64::MAX)),
+        };
+        // Prefer an item from a page or an `Assigned` record: it has the key that workers may have seen.
+        let first = MessageRef::default();
+        for item in self.read.take_between(subscription, first, last) {
+            gaps.found.entry(item.place()).or_insert((item, None));
         }
-        let dropped = state.subscriptions.update_by_id(subscription, |found| {
-            let dropped = found.replace_extents(&removed, &replacements);
-            found.replace_extents(&[], &additions);
-            if let Some(first) = additions.first() {
-                found.backlog.move_cursor_back(first.id.first);
-            }
-            dropped
-        })?;
-        Some((subscription, dropped, pages))
+        let pages = gaps.fill_through(last, subscription, &mut self.next_page);
+        if gaps.rounds.is_empty() {
+            let gaps = entry.remove();
+            let subscriptions = &mut state.subscriptions;
+            let given_up = subscriptions.update_by_id(subscription, |found| gaps.replace_in(found));
+            self.given_up.insert(subscription, given_up.unwrap_or(0));
+        }
+        pages
     }
 
-    /// Moves the items that were found in `range` into new `pages`, and returns their extents.
-    fn write_pages(
-        &mut self,
-        subscription: Offset,
-        gaps: &mut Gaps,
-        range: ExtentId,
-        pages: &mut Vec<Page>,
-    ) -> Vec<Extent> {
-        let mut extents: Vec<Extent> = Vec::new();
-        for (place, item) in gaps.found.extract_if(range.first..=range.last, |_, _| true) {
-            // An extent must not span an open message that it lacks.
-            let is_continued = extents.last().is_some_and(|previous| {
-                let mut skipped = gaps.open.range(previous.id.last.next()..place);
-                previous.stored_bytes < EXTENT_BYTES && skipped.next().is_none()
-            });
-            if !is_continued {
-                let id = self.next_page;
-                self.next_page.number += 1;
-                extents.push(Extent::empty_at(place, Some(id)));
-                pages.push(Page {
-                    id,
-                    subscription,
-                    items: Vec::new(),
-                });
-            }
-            if let Some((extent, page)) = extents.last_mut().zip(pages.last_mut()) {
-                extent.push(&item, !gaps.open.contains(&place));
-                page.items.push(item);
-            }
-        }
-        extents
+    /// Returns the number of a subscription's counted messages that were not found.
+    pub fn given_up(&self, subscription: Offset) -> u64 {
+        self.given_up.get(&subscription).copied().unwrap_or(0)
     }
 }
 
@@ -281,17 +262,125 @@ impl Gaps {
         self.gaps.insert(first, gap);
     }
 
+    /// Returns the last gap that begins at or before `place`.
+    fn last_through(&self, place: MessageRef) -> Option<&Gap> {
+        let (_, gap) = self.gaps.range(..=place).next_back()?;
+        Some(gap)
+    }
+
+    /// Divides those of the subscription's `pages` that reach into a gap among rounds.
+    fn plan_rounds(&mut self, mut pages: Vec<(PageId, RangeInclusive<MessageRef>)>) {
+        pages.sort_unstable_by_key(|(_, places)| *places.start());
+        for (id, places) in pages {
+            let (first, last) = places.into_inner();
+            let last_gap = self.last_through(last);
+            if last_gap.is_none_or(|gap| gap.range.last < first) {
+                continue;
+            }
+            match self.rounds.back_mut() {
+                Some(round) if first <= round.last => {
+                    round.pages.push(id);
+                    round.last = round.last.max(last);
+                }
+                Some(_) | None => {
+                    let pages = vec![id];
+                    self.rounds.push_back(Round { pages, last });
+                }
+            }
+        }
+    }
+
     /// Keeps an item if it lies in a gap, and has not been finished as far as the state knows.
-    fn offer(&mut self, item: Item) {
+    fn offer(&mut self, item: Item, whole_page: Option<PageId>) {
         let place = item.place();
-        let Some((_, gap)) = self.gaps.range(..=place).next_back() else {
+        let Some(gap) = self.last_through(place) else {
             return;
         };
         let is_message = matches!(item, Item::Message(_));
         let is_waiting = is_message && gap.waiting_from.is_some_and(|from| from <= place);
-        if gap.range.contains(place) && (is_waiting || self.open.contains(&place)) {
-            self.found.insert(place, item);
+        let is_needed = gap.range.contains(place) && (is_waiting || self.open.contains(&place));
+        let is_stored = matches!(self.found.get(&place), Some((_, Some(_))));
+        if is_needed && !is_stored {
+            self.found.insert(place, (item, whole_page));
         }
+    }
+
+    /// Makes extents of the items that were found through the place `last`. Returns the new pages that they need.
+    fn fill_through(
+        &mut self,
+        last: MessageRef,
+        subscription: Offset,
+        next_page: &mut PageId,
+    ) -> Vec<Page> {
+        let mut extents: Vec<Extent> = Vec::new();
+        let mut pages: Vec<Page> = Vec::new();
+        let mut previous_source = None;
+        let found = Vec::from_iter(self.found.extract_if(..=last, |_, _| true));
+        for (place, (item, source)) in found {
+            let is_continued = extents.last().is_some_and(|previous| {
+                let has_room = source.is_some() || previous.stored_bytes < EXTENT_BYTES;
+                source == previous_source && has_room && self.may_span(previous.id.last, place)
+            });
+            previous_source = source;
+            if !is_continued {
+                extents.push(Extent::empty_at(place, source.or(Some(*next_page))));
+            }
+            if !is_continued && source.is_none() {
+                pages.push(Page {
+                    id: *next_page,
+                    subscription,
+                    items: Vec::new(),
+                });
+                next_page.number += 1;
+            }
+            if let Some(extent) = extents.last_mut() {
+                extent.push(&item, !self.open.contains(&place));
+            }
+            if let Item::Message(message) = &item
+                && self.is_in_hole(place)
+            {
+                let first = (place, message.published_at);
+                self.first_added.get_or_insert(first);
+            }
+            if source.is_none()
+                && let Some(page) = pages.last_mut()
+            {
+                page.items.push(item);
+            }
+        }
+        for extent in extents {
+            if self.is_in_hole(extent.id.first) {
+                self.additions.push(extent);
+            } else {
+                self.replacements.push(extent);
+            }
+        }
+        pages
+    }
+
+    /// Returns true if the item at `place` may follow the one at `previous` in an extent. That must stay within its
+    /// gap, and must not span an open message that it lacks.
+    fn may_span(&self, previous: MessageRef, place: MessageRef) -> bool {
+        let gap = self.last_through(place);
+        gap.is_some_and(|gap| gap.range.contains(previous))
+            && self.open.range(previous.next()..place).next().is_none()
+    }
+
+    /// Returns true if the gap with the item at `place` is a hole in the log.
+    fn is_in_hole(&self, place: MessageRef) -> bool {
+        self.last_through(place).is_some_and(|gap| !gap.is_extent)
+    }
+
+    /// Puts the new extents into the backlog. Returns the number of its counted messages that are in none.
+    fn replace_in(self, subscription: &mut Subscription) -> u64 {
+        let damaged = self.gaps.values().filter(|gap| gap.is_extent);
+        let removed = Vec::from_iter(damaged.map(|gap| gap.range));
+        let given_up = subscription.replace_extents(&removed, &self.replacements);
+        if let Some((place, published_at)) = self.first_added {
+            subscription.backlog.move_cursor_back(place, published_at);
+        }
+        subscription.replace_extents(&[], &self.additions);
+        given_up
     }
 }
 

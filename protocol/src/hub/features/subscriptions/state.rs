@@ -1,6 +1,6 @@
 //! All subscriptions of a hub, and the validation of their records. This is hub-wide state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use super::index::PrefixIndex;
@@ -13,7 +13,7 @@ use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::log::{
     Body, BootId, ClusterRecord, DeathCause, DeliveryId, Extent, HubCheckpoint, MessageKey,
-    MessageRecord, MessageRef, NewPage, Offset, Paged, PurgeTarget, Replayed, Settlement,
+    MessageRecord, MessageRef, NewPage, Offset, PageId, Paged, PurgeTarget, Replayed, Settlement,
     SubscriptionChange, SubscriptionDefinition, SubscriptionError, SubscriptionRecord,
     SubscriptionStart, SubscriptionsCheckpoint, Time, Transaction, Worker, WorkerChange,
 };
@@ -388,6 +388,12 @@ impl Subscriptions {
             .iter()
             .filter_map(|found| found.backlog.first_in_log_after(self.sealed_at));
         firsts.any(|first| first < offset)
+    }
+
+    /// Returns the pages that the backlogs refer to.
+    pub fn pages(&self) -> BTreeSet<PageId> {
+        let pages = self.iter().flat_map(|found| found.backlog.pages());
+        pages.collect()
     }
 
     /// Returns the subscriptions without their messages.

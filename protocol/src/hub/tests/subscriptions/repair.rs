@@ -16,6 +16,9 @@ use crate::log::{
 };
 use crate::wire::ErrorName;
 
+/// No test leaves more pages that overlap. The memory of a repair depends on this number, and not on the backlogs.
+const ROUND_PAGES_MAX: usize = 8;
+
 /// What is lost.
 #[derive(Default)]
 struct Damage {
@@ -84,13 +87,17 @@ impl World {
             search.search_record(*offset, record);
         }
         while !search.is_done() {
-            for id in search.pages_to_search() {
+            let ids = search.pages_to_search();
+            assert!(ids.len() <= ROUND_PAGES_MAX, "a round needs {ids:?}");
+            for id in ids {
                 search.search_page(id, &store.pages[&id]);
             }
             for page in search.take_pages() {
                 store.pages.insert(page.id, page.encode());
             }
         }
+        let in_use = search.pages_in_use();
+        store.pages.retain(|id, _| in_use.contains(id));
         store.damaged.extend(&damage.records);
         store.damaged.extend((0..damage.first.0).map(Offset));
         drop(store);
@@ -282,6 +289,61 @@ fn without_the_hub_part_the_jobs_are_found_in_pages_and_records() {
             "{number} in {numbers:?}"
         );
     }
+}
+
+/// Returns the loss of the hub part, in a log that is trimmed to its end.
+fn hub_part_of(world: &mut World) -> Damage {
+    world.write_checkpoint();
+    Damage {
+        parts: vec!["hub"],
+        first: world.log_end(),
+        ..Damage::default()
+    }
+}
+
+#[test]
+fn without_the_hub_part_whole_pages_are_adopted_and_only_a_damaged_one_is_copied() {
+    let mut world = world_with(over("g"));
+    world.publish_numbers(0..40, 130 * KIB);
+    world.trim();
+    let before = world.stored_pages();
+    assert_eq!(before.len(), 20);
+    let mut store = world.store.borrow_mut();
+    let bytes = store.pages.get_mut(&before[7]).unwrap();
+    bytes.truncate(bytes.len() - 1);
+    drop(store);
+    let damage = hub_part_of(&mut world);
+    world.pass_ms(1_000);
+    world.repair(&damage).unwrap();
+    let (old, new): (Vec<_>, Vec<_>) = world
+        .stored_pages()
+        .into_iter()
+        .partition(|id| before.contains(id));
+    assert_eq!((old.len(), new.len()), (19, 1));
+    assert_eq!(world.status("q").oldest_waiting, Some(START));
+    assert_eq!(world.drain("q"), Vec::from_iter((0..15).chain(16..40)));
+    assert_eq!(world.swept_page_count(), 0);
+}
+
+#[test]
+fn pages_that_overlap_each_other_and_the_log_give_each_job_once() {
+    let mut world = world_with(over("g"));
+    let mut pages = BTreeMap::new();
+    let mut first = Offset(0);
+    for start in [0, 3, 6] {
+        first = world.log_end();
+        world.publish_numbers(start..start + 3, 0);
+        world.trim();
+        pages.extend(world.store.borrow().pages.clone());
+    }
+    let damage = Damage {
+        first,
+        ..hub_part_of(&mut world)
+    };
+    world.store.borrow_mut().pages = pages.clone();
+    world.repair(&damage).unwrap();
+    assert!(world.stored_pages().iter().all(|id| pages.contains_key(id)));
+    assert_eq!(world.drain("q"), Vec::from_iter(0..9));
 }
 
 #[test]
