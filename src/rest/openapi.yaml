@@ -1209,8 +1209,9 @@ components:
       in: query
       description: >
         The earlier messages that the connection gets first: the last so many (at most 1000), those of a time such as `90s`,
-        `15m` or `2h`, or those after a position. The group must have history. Without it, the default of the group's rule applies.
-      schema: { type: string, pattern: '^([0-9]+[smh]?|[0-9a-f]{16}\.(0|[1-9][0-9]{0,18}))$' }
+        `15m` or `2h`, those after a position, or with `epoch` those since the last restore.
+        The group must have history. Without it, the default of the group's rule applies.
+      schema: { type: string, pattern: '^([0-9]+[smh]?|epoch|[0-9a-f]{16}\.(0|[1-9][0-9]{0,18}))$' }
     reason:
       name: reason
       in: query

@@ -21,6 +21,9 @@ pub enum Rewind {
     /// The messages after one message of the record at this position. Written as `EPOCH.REVISION.PART`.
     /// [`REWIND_MESSAGES_MAX`] does not apply.
     AfterMessage(Position, u32),
+    /// The newest messages that were published in the log's current epoch, and so none that a restore has brought
+    /// back. Written as `epoch`.
+    Epoch,
 }
 
 impl Rewind {
@@ -36,6 +39,7 @@ impl Rewind {
             (Some(seconds), "s") => Ok(Self::Since(seconds)),
             (Some(minutes), "m") => Ok(Self::Since(minutes.saturating_mul(60))),
             (Some(hours), "h") => Ok(Self::Since(hours.saturating_mul(3_600))),
+            (None, "epoch") => Ok(Self::Epoch),
             _ => Position::parse(text)
                 .map(Self::After)
                 .or_else(|| Self::parse_message(text))
@@ -57,6 +61,7 @@ impl fmt::Display for Rewind {
             Self::Since(seconds) => write!(f, "{seconds}s"),
             Self::After(position) => position.fmt(f),
             Self::AfterMessage(position, index) => write!(f, "{position}.{index}"),
+            Self::Epoch => f.write_str("epoch"),
         }
     }
 }
@@ -104,6 +109,7 @@ mod tests {
             ("4000000000h", Rewind::Since(u32::MAX)),
             ("0000000000000012.7", Rewind::After(position)),
             ("0000000000000012.7.3", Rewind::AfterMessage(position, 3)),
+            ("epoch", Rewind::Epoch),
         ] {
             assert_eq!(Rewind::parse(text), Ok(rewind), "{text}");
             assert_eq!(Rewind::parse(&rewind.to_string()), Ok(rewind), "{text}");

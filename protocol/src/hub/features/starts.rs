@@ -67,6 +67,14 @@ impl Starts {
         self.0.last().map(|start| start.offset)
     }
 
+    /// Returns the offset of the start that began the current epoch. If that start is forgotten, returns a later one.
+    pub fn epoch_offset(&self) -> Offset {
+        let mut newest_first = self.0.iter().rev();
+        let restore = newest_first.find(|start| start.ended_epoch_prefix.is_some());
+        let start = restore.or(self.0.first());
+        start.map_or(Offset(0), |start| start.offset)
+    }
+
     /// Takes the starts in `hole`, a range of lost records, from a copy of the list. Does nothing if the copy
     /// has none there.
     pub fn recover(&mut self, copy: &[Start], hole: Range<Offset>) {

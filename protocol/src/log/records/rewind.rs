@@ -81,7 +81,7 @@ impl RewindStart {
         match Rewind::parse(text).ok()? {
             Rewind::Last(count) => Some(Self::Last(count.min(REWIND_MESSAGES_MAX))),
             Rewind::Since(seconds) => Some(Self::Since(seconds)),
-            Rewind::After(_) | Rewind::AfterMessage(..) => None,
+            Rewind::After(_) | Rewind::AfterMessage(..) | Rewind::Epoch => None,
         }
     }
 }

@@ -56,7 +56,7 @@ impl<'a> RewindCheck<'a> {
     /// * `Compacted`: the rewind starts at a position whose epoch is not the log's, or after which a
     ///   rewound group may have pruned messages.
     /// * `TooLarge`: the messages after a position would fill more than half of the outbox's free space. A
-    ///   count or a time gives the newest messages that fit instead.
+    ///   count, a time or the epoch gives the newest messages that fit instead.
     ///
     /// A position that this gateway's fold has not reached is accepted here, because the gateway may lag. The
     /// fold checks the position when it applies the join. By then it has read every earlier record, so it can
@@ -104,7 +104,7 @@ impl<'a> RewindCheck<'a> {
         let selected = select(&plan, &views, time);
         cost.set(cost.get() + selected.visited * VISIT_COST);
         // A client that continues from a position must not get a gap.
-        let is_from_position = plan.start.and_then(RewindStart::position).is_some();
+        let is_from_position = matches!(asked, Some(Rewind::After(_) | Rewind::AfterMessage(..)));
         if is_from_position && selected.is_clipped {
             return Err(RewindError::TooLarge);
         }
@@ -126,6 +126,7 @@ impl<'a> RewindCheck<'a> {
             Rewind::Last(count) if count > REWIND_MESSAGES_MAX => return Err(RewindError::TooMany),
             Rewind::Last(count) => RewindStart::Last(count),
             Rewind::Since(seconds) => RewindStart::Since(seconds),
+            Rewind::Epoch => return Ok(RewindStart::After(self.state.starts.epoch_offset())),
             Rewind::After(position) => RewindStart::After(offset_of(position)?),
             Rewind::AfterMessage(position, part) => {
                 let offset = offset_of(position)?;

@@ -171,6 +171,21 @@ fn a_position_of_another_epoch_or_beyond_the_log_is_compacted_everywhere() {
 }
 
 #[test]
+fn the_epoch_brings_what_is_kept_since_the_last_restore() {
+    let mut world = hub(keep(3));
+    world.say("g", "a");
+    assert_eq!(world.rewind_outcome("g", Rewind::Epoch), "1");
+    world.restart_after(0, Some(LogEpoch(1 << 64)));
+    assert_eq!(world.rewind_outcome("g", Rewind::Epoch), "0");
+    world.say("g", "b");
+    world.restart_from_checkpoint();
+    world.say("g", "c");
+    assert_eq!(world.rewind_outcome("g", Rewind::Epoch), "2");
+    world.say("g", "d e");
+    assert_eq!(world.rewind_outcome("g", Rewind::Epoch), "3 incomplete");
+}
+
+#[test]
 fn a_position_that_is_pruned_during_the_append_gives_an_incomplete_join() {
     let mut world = hub(keep(1));
     let alice = world.open("alice");

@@ -7,7 +7,11 @@ use crate::log::LogEpoch;
 const MONTH_MS: u64 = 30 * 24 * 3_600_000;
 
 impl World {
-    pub(super) fn restart_after(&mut self, downtime_ms: u64, backup_epoch: Option<LogEpoch>) {
+    pub(in crate::hub::tests) fn restart_after(
+        &mut self,
+        downtime_ms: u64,
+        backup_epoch: Option<LogEpoch>,
+    ) {
         self.start();
         self.now = self.now.plus_ms(downtime_ms);
         let booted =
