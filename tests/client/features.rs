@@ -252,12 +252,14 @@ async fn a_new_session_continues_from_history(hub: &mut Hub) {
 
     hub.set_refusing(true);
     hub.site.wipe().await;
-    // The new log could be a restored backup, so the client takes nothing from its history.
     hub.publish("kept.a", ["before the rejoin"]).await;
     hub.cut().await;
     assert!(!is_rejoin_complete(&mut events).await);
     hub.publish("kept.a", ["after the rejoin", "end"]).await;
-    assert_eq!(texts_until_end(&client).await, ["after the rejoin"]);
+    assert_eq!(
+        texts_until_end(&client).await,
+        ["before the rejoin", "after the rejoin"]
+    );
 }
 
 async fn is_rejoin_complete(events: &mut Events) -> bool {

@@ -25,8 +25,11 @@ use crate::event::Event;
 /// for the group (the setting `rewind_on_join`), which could repeat messages.
 const NO_MESSAGES: &str = "0";
 
+/// The rewind that asks for the messages of the log's current epoch, without those that a restore has brought back.
+const WHOLE_EPOCH: &str = "epoch";
+
 /// How far the client has read a group: the revision of the last message received, or of the join if no
-/// message has arrived yet. Unrelated to a subscription's cursor.
+/// message has arrived yet. It is 0 at the start of a new epoch. Unrelated to a subscription's cursor.
 struct Cursor {
     revision: u64,
     /// The checksums of the received messages that have this revision. The messages of a transaction share
@@ -47,6 +50,14 @@ impl Cursor {
             checksums: Vec::new(),
             is_exact,
             tail: Tail::at(revision),
+        }
+    }
+
+    /// Returns the rewind that continues from here.
+    fn rewind(&self, epoch: &str) -> String {
+        match self.tail.base {
+            0 => WHOLE_EPOCH.to_owned(),
+            base => format!("{epoch}.{base}"),
         }
     }
 }
@@ -115,6 +126,13 @@ impl Group {
         self.lost_tail = None;
     }
 
+    /// Forgets what was received, because revisions of different epochs can't be compared.
+    fn set_new_epoch(&mut self, epoch: Option<&str>) {
+        self.epoch = epoch.map(str::to_owned);
+        self.received_start = None;
+        self.clear_repeats();
+    }
+
     /// Returns true if the application has had the message. If it has had only some of its parts, removes them.
     fn is_repeat(&mut self, revision: u64, sequence_id: SequenceId, message: &mut Message) -> bool {
         if let Some(replay) = &mut self.replay
@@ -144,12 +162,16 @@ impl Group {
         true
     }
 
-    /// Submits a rejoin. `rewind` is the position after which to get the group's messages, or `NO_MESSAGES`.
-    /// With `None`, the gateway's default for the group applies.
+    /// Submits a rejoin. `rewind` is the position after which to get the group's messages, `WHOLE_EPOCH` or
+    /// `NO_MESSAGES`. With `None`, the gateway's default for the group applies.
     fn submit_rejoin(&mut self, session: &mut Session, name: &GroupName, rewind: Option<&str>) {
         // An earlier try in this session has noted the messages that have arrived.
         let earlier = self.replay.take();
-        if let Some((_, base)) = rewind.and_then(parse_position) {
+        let base = match rewind {
+            Some(WHOLE_EPOCH) => Some(0),
+            _ => rewind.and_then(parse_position).map(|(_, base)| base),
+        };
+        if let Some(base) = base {
             self.replay = Some(earlier.unwrap_or_else(|| Replay::new(base)));
         }
         let join = Upstream::JoinGroup {
@@ -166,6 +188,12 @@ impl Group {
 fn parse_position(position: &str) -> Option<(&str, u64)> {
     let (epoch, revision) = position.split_once('.')?;
     Some((epoch, revision.parse().ok()?))
+}
+
+fn epoch_of(position: &str) -> &str {
+    position
+        .split_once('.')
+        .map_or(position, |(epoch, _)| epoch)
 }
 
 /// The result of checking a received message against the state of its group.
@@ -309,6 +337,10 @@ impl Groups {
                     group.epoch.clone_from(&self.initial_epoch);
                     self.cursors.remove(name);
                     self.exact_rejoins.remove(name);
+                } else if group.epoch.is_some() && cursor.is_some() {
+                    group.set_new_epoch(Some(epoch));
+                    self.cursors.insert(name.clone(), Cursor::new(0, false));
+                    self.exact_rejoins.remove(name);
                 }
             } else if let Some(&Range { start, end }) = received {
                 // The last revision may be incomplete. `repeats` then has the messages that did arrive.
@@ -435,7 +467,7 @@ impl Groups {
                     .epoch
                     .as_ref()
                     .map(|epoch| match self.cursors.get(name) {
-                        Some(cursor) => format!("{epoch}.{}", cursor.tail.base),
+                        Some(cursor) => cursor.rewind(epoch),
                         None => NO_MESSAGES.to_owned(),
                     });
                 group.submit_rejoin(session, name, rewind.as_deref());
@@ -446,6 +478,7 @@ impl Groups {
     /// Handles the outcome of a rejoin:
     ///
     /// * A success is reported as `Event::Rejoined`.
+    /// * If the rewind was refused because the log has a new epoch, the rejoin asks for that epoch's messages.
     /// * If the rewind was refused, because its position is no longer in the history (`Compacted`) or it is
     ///   invalid or too large (`BadRequest`), the rejoin is submitted again with a shorter rewind or none.
     /// * Any other refusal is reported as `Event::Failed`, and the group is forgotten.
@@ -477,11 +510,23 @@ impl Groups {
                 {
                     has_all = replay.on_ack(after) && rewind.is_complete;
                 }
+                has_all &= ack.position.as_deref().map(epoch_of) == group.epoch.as_deref();
                 self.on_join_ack(name, &ack);
                 session.emit(Event::Rejoined {
                     group: name.clone(),
                     is_complete: is_exact && has_all,
                 });
+            }
+            Err(Error::Refused {
+                name: ErrorName::Compacted,
+                position: Some(position),
+                ..
+            }) if group.epoch.as_deref() != Some(epoch_of(&position)) => {
+                group.set_new_epoch(Some(epoch_of(&position)));
+                group.replay = None;
+                self.received.remove(name);
+                self.cursors.insert(name.clone(), Cursor::new(0, false));
+                group.submit_rejoin(session, name, Some(WHOLE_EPOCH));
             }
             Err(Error::Refused {
                 name: ErrorName::Compacted | ErrorName::BadRequest,
@@ -495,16 +540,10 @@ impl Groups {
                 // * The oldest position that the history still has, which a `Compacted` refusal names. This
                 //   needs `is_exact`, which is true only for the first try, because the group was removed
                 //   from `exact_rejoins` above. More tries might never end: a busy group may prune its oldest
-                //   message before each rejoin arrives. The position must also have the group's epoch.
-                //   Otherwise the log may be a restored backup, whose messages the application has already
-                //   seen.
+                //   message before each rejoin arrives.
                 // * `NO_MESSAGES`, unless that is what was refused.
                 // * No rewind.
-                let oldest = position.as_deref().filter(|position| {
-                    is_exact
-                        && parse_position(position).map(|(epoch, _)| epoch)
-                            == group.epoch.as_deref()
-                });
+                let oldest = position.as_deref().filter(|_| is_exact);
                 let empty = (rewind.as_deref() != Some(NO_MESSAGES)).then_some(NO_MESSAGES);
                 group.submit_rejoin(session, name, oldest.or(empty));
             }
@@ -529,12 +568,12 @@ impl Groups {
         let position = ack.position.as_deref().and_then(parse_position);
         group.is_joined = true;
         group.needs_rejoin = false;
-        let epoch = position.map(|(epoch, _)| epoch.to_owned());
-        if group.epoch.is_some() && group.epoch != epoch {
-            group.received_start = None;
+        let epoch = position.map(|(epoch, _)| epoch);
+        if group.epoch.is_some() && group.epoch.as_deref() != epoch {
+            group.set_new_epoch(epoch);
             self.received.remove(name);
         }
-        group.epoch = epoch;
+        group.epoch = epoch.map(str::to_owned);
         // If the group has no cursor, start one at the join's position, except in two cases in which that is
         // not how far the group has been read:
         //
@@ -543,9 +582,13 @@ impl Groups {
         if !self.restored_joins.remove(name)
             && let Some((_, revision)) = position
             && ack.rewind.is_none_or(|rewind| rewind.rewound == 0)
+            && self
+                .cursors
+                .get(name)
+                .is_none_or(|cursor| cursor.revision == 0)
         {
             let cursor = Cursor::new(revision, true);
-            self.cursors.entry(name.clone()).or_insert(cursor);
+            self.cursors.insert(name.clone(), cursor);
         }
     }
 

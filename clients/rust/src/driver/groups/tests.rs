@@ -312,6 +312,43 @@ fn an_initial_rewind_does_not_repeat_what_an_earlier_process_has_received() {
 }
 
 #[test]
+fn a_new_epoch_is_read_from_its_start_also_if_another_session_is_lost_first() {
+    let mut fixture = Fixture::new();
+    fixture.receive(30, 1, "a");
+    fixture.lose_session();
+    let refusal = Error::Refused {
+        name: ErrorName::Compacted,
+        message: String::new(),
+        position: Some("new.1".into()),
+    };
+    assert_eq!(fixture.answer(Err(refusal)).as_deref(), Some("e.29"));
+    for _ in 0..2 {
+        let rewind = fixture.answer(Ok(joined_at("new.40", 2)));
+        assert_eq!(rewind.as_deref(), Some("epoch"));
+        fixture.lose_session();
+    }
+    assert!(fixture.receive(10, 1, "b") && fixture.receive(30, 2, "a"));
+    fixture.answer(Ok(joined_at("new.50", 2)));
+    fixture.lose_session();
+    let rewind = fixture.answer(Ok(joined_at("new.60", 1)));
+    assert_eq!(rewind.as_deref(), Some("new.29"));
+}
+
+#[test]
+fn a_member_by_its_token_gets_no_message_of_a_new_epoch_twice() {
+    let mut fixture = Fixture::new();
+    fixture.receive(30, 1, "a");
+    fixture.groups.on_session_lost();
+    fixture.groups.on_initial_rewind("new.9");
+    fixture.groups.rejoin(&mut fixture.session);
+    assert!(fixture.receive(10, 1, "live"));
+    let mut ack = joined_at("new.11", 1);
+    ack.rewind.as_mut().unwrap().after = Some(1);
+    assert_eq!(fixture.answer(Ok(ack)).as_deref(), Some("epoch"));
+    assert!(!fixture.receive(10, 2, "live"));
+}
+
+#[test]
 fn a_refused_rewind_is_followed_by_an_empty_one_and_only_then_by_none() {
     let mut fixture = Fixture::new();
     fixture.lose_session();
