@@ -14,6 +14,12 @@ import { toPayload } from "./payload.js";
 const EMPTY_CHECKSUM = 0x811c9dc5;
 
 /**
+ * The rewind that asks for the messages of the log's current epoch, without
+ * those that a restore has brought back.
+ */
+export const REWIND_EPOCH = "epoch";
+
+/**
  * What a reader has received of a group. It is never changed, so an old one can
  * be stored when its message is processed.
  */
@@ -31,6 +37,8 @@ export interface Progress {
    * because its first message is not known.
    */
   readonly isExact: boolean;
+  /** True at the start of a new epoch, whose revision is not known. */
+  readonly isEpochStart?: boolean;
   /**
    * The checksums of the messages with `revision`. Counting would not do: a
    * rewind omits expired messages, and adds unechoed ones.
@@ -76,8 +84,21 @@ export class Cursor {
       base: revision,
       revision,
       isExact: true,
+      isEpochStart: undefined,
       checksums: [],
     };
+  }
+
+  /** Forgets what was read of the old log, and continues where `epoch` began. */
+  beginEpoch(epoch: string): void {
+    this.epoch = epoch;
+    this.progress = { ...progressAt(0), isEpochStart: true };
+    this.overlap = undefined;
+  }
+
+  /** Whether `position` has another epoch than the log that was read. */
+  isReplacedAt(position: string): boolean {
+    return this.epoch !== undefined && this.epoch !== epochOf(position);
   }
 
   /**
@@ -86,7 +107,7 @@ export class Cursor {
    */
   isContinuedAt(position: string): boolean {
     return (
-      epochOf(position) === (this.epoch ?? epochOf(position)) &&
+      !this.isReplacedAt(position) &&
       revisionOf(position) > (this.progress?.revision ?? 0)
     );
   }

@@ -4,7 +4,7 @@
  * `messages()`.
  */
 import { ignore } from "./async.js";
-import { epochOf, revisionOf, rewindAfter } from "./cursor.js";
+import { epochOf, revisionOf, REWIND_EPOCH, rewindAfter } from "./cursor.js";
 import { ClosedError } from "./errors.js";
 import type {
   ConnectedFrame,
@@ -27,9 +27,6 @@ import { type Listener, NO_MESSAGE, Reader } from "./reader.js";
 import type { Request, Requests } from "./requests.js";
 
 const EPOCH_KEY = "epoch";
-
-/** The largest count of a rewind. */
-const REWIND_ALL = "1000";
 
 /** Controls a reader that `Groups.open` has added. */
 export interface Handle {
@@ -255,7 +252,7 @@ export class Groups {
   /**
    * The `oncewire_rewind` that continues the token's groups in a new session. A
    * browser can't see why a handshake has failed, so the attempts take turns in
-   * asking for the gap, for all that is kept, and for nothing.
+   * asking for the gap, for all that is kept of the epoch, and for nothing.
    */
   rewindOfToken(groups: string[], attempt: number): string | undefined {
     const cursors = groups
@@ -265,7 +262,9 @@ export class Groups {
     const epoch = cursors[0]?.epoch;
     if (epoch === undefined) return undefined;
     const base = Math.min(...cursors.map(({ progress }) => progress!.base));
-    const turns = [rewindAfter(epoch, base), REWIND_ALL, undefined];
+    const isEpochStart = cursors.some(({ progress }) => progress!.isEpochStart);
+    const gap = isEpochStart ? REWIND_EPOCH : rewindAfter(epoch, base);
+    const turns = [gap, REWIND_EPOCH, undefined];
     return turns[attempt % turns.length];
   }
 
@@ -280,7 +279,7 @@ export class Groups {
   ): void {
     const { position, rewound = 0, complete, historyGroups } = frame;
     this.onPosition(position);
-    const rewindsAll = rewind === REWIND_ALL;
+    const rewindsAll = rewind === REWIND_EPOCH;
     // All that is kept need not reach back to the lost session.
     const fillsGap = rewind !== undefined && !rewindsAll && complete;
     const session: NewSession = {

@@ -5,7 +5,13 @@
  * again from its cursor. Only a group of the token, which the session may lack
  * the right to join, is rewound by the new session's URL instead.
  */
-import { epochOf, type Progress, revisionOf, rewindAfter } from "./cursor.js";
+import {
+  epochOf,
+  type Progress,
+  revisionOf,
+  REWIND_EPOCH,
+  rewindAfter,
+} from "./cursor.js";
 import { ClosedError, RefusedError } from "./errors.js";
 import type { MessageFrame, Metadata, Response, Upstream } from "./frames.js";
 import type { Journal, Stored } from "./journal.js";
@@ -72,7 +78,7 @@ export interface NewSession {
   tokenGroups: Set<string>;
   /** The token's groups for which the URL's rewind brings the whole gap. */
   filledGroups: Set<string>;
-  /** True if the URL has asked for all that history keeps. */
+  /** True if the URL has asked for all that history keeps of the epoch. */
   rewindsAll: boolean;
 }
 
@@ -251,8 +257,10 @@ export class Membership {
     const reader = this.#messages;
     const progress = reader?.cursor.progress;
     if (!reader || !progress) return undefined;
+    const { epoch } = reader.cursor;
     return () => {
       if (reader.state === "closed") return;
+      if (epoch !== undefined && epoch !== reader.cursor.epoch) return;
       this.#context.journal.set(PROGRESS_KEY_PREFIX + this.name, progress);
     };
   }
@@ -383,8 +391,8 @@ export class Membership {
   }
 
   /**
-   * Asks for less: first for what is still kept, then for no earlier messages,
-   * and then as for a group without history.
+   * Asks for less: first for what is still kept or what a new epoch has, then
+   * for no earlier messages, and then as for a group without history.
    */
   #onRejoinRefused(request: Request, reader: Reader, error: JoinError): void {
     if (!reader.isHandle && this.#isLeaving()) return;
@@ -397,6 +405,10 @@ export class Membership {
       if (this.#rejoined) this.#rejoined.error = error;
       reader.reportGap();
       this.#end(reader, error);
+    } else if (position && reader.cursor.isReplacedAt(position)) {
+      reader.cursor.beginEpoch(epochOf(position));
+      if (!reader.isHandle) this.#storeProgress();
+      this.#submitRejoin(reader, REWIND_EPOCH);
     } else if (position && reader.cursor.precedes(position)) {
       const kept = rewindAfter(epochOf(position), revisionOf(position));
       this.#submitRejoin(reader, kept);
@@ -543,9 +555,11 @@ export class Membership {
       if (!isFilled || !cursor.progress?.isExact) this.#noteGap(reader);
     }
 
-    if (!isSameLog) {
+    if (this.#isInToken && position && cursor.isReplacedAt(position)) {
+      cursor.beginEpoch(epochOf(position));
+    } else if (!isSameLog) {
       cursor.reset();
-      // The rewind that the URL has asked for may be that of a restored copy.
+      // The URL's rewind may be that of an older copy with the same epoch.
       if (wasInToken && session.rewindsAll && position) {
         reader.skipTo(revisionOf(position));
       }

@@ -5,6 +5,7 @@ import {
   type Overlap,
   type Progress,
   revisionOf,
+  REWIND_EPOCH,
   rewindAfter,
 } from "./cursor.js";
 import type { MessageFrame, Response } from "./frames.js";
@@ -228,6 +229,7 @@ export class Reader {
   continuation(): { rewind: string; isExact: boolean } | undefined {
     const { epoch, progress } = this.cursor;
     if (epoch === undefined) return undefined;
+    if (progress?.isEpochStart) return { rewind: REWIND_EPOCH, isExact: false };
     if (progress) {
       const rewind = rewindAfter(epoch, progress.base);
       return { rewind, isExact: progress.isExact };
