@@ -56,6 +56,10 @@ pub enum RepairError {
 pub struct RepairReport {
     /// True if records are lost that the fold needs, so that the later ones could not be folded exactly.
     pub is_inexact: bool,
+    /// Set if records are lost that the fold needs, so that the later ones could not be folded exactly. Jobs that were
+    /// finished at this time or later may be delivered again. It is the time of the last record before the loss, in
+    /// milliseconds since 1970-01-01 UTC, or that of the oldest job if the checkpoint is lost too.
+    pub repeats_since: Option<Time>,
     /// The number of pages of the history buffers that are lost.
     pub lost_history_pages: u64,
     /// The number of remembered request ids and message ids that are lost.
@@ -74,6 +78,9 @@ pub struct RepairedSubscription {
     /// The number of its known messages that were not found. Messages in a hole after the checkpoint are unknown, so
     /// the true loss may be higher.
     pub given_up: u64,
+    /// The number of its messages that may come from a replay whose record is lost. Nothing tells which dead letters
+    /// those were, so the subscription may also have them under their old keys.
+    pub unmatched_replays: u64,
 }
 
 /// The first stage of a repair: folds the intact records.
@@ -218,6 +225,12 @@ impl Repair {
             return Err(RepairError::NoDefinitions);
         }
         self.report.is_inexact = true;
+        // Before the first record, the state has no time. `Search::finish` allows for the jobs from that part.
+        let exact_until = match self.state.applied() {
+            Some(_) => self.state.time(),
+            None => next_record.map_or(self.now, |record| record.time),
+        };
+        self.report.repeats_since.get_or_insert(exact_until);
         self.state.subscriptions.revoke_leases(self.state.time());
         let mut added = BTreeMap::new();
         if let Some((covered_offset, definitions)) = &self.definitions
@@ -408,10 +421,17 @@ impl Search {
     /// Returns all parts of the new checkpoint, and the report.
     pub fn finish(mut self) -> (Vec<CheckpointChange>, RepairReport) {
         for subscription in self.state.subscriptions.iter() {
+            let findings = self.rebuild.findings(subscription.created());
+            if let Some((_, published_at)) = findings.first_added
+                && let Some(since) = &mut self.report.repeats_since
+            {
+                *since = published_at.min(*since);
+            }
             self.report.subscriptions.push(RepairedSubscription {
                 name: subscription.name().clone(),
                 kept: subscription.message_count(),
-                given_up: self.rebuild.given_up(subscription.created()),
+                given_up: findings.given_up,
+                unmatched_replays: findings.unmatched_replays,
             });
         }
         (parts::save(&self.state), self.report)

@@ -55,8 +55,19 @@ pub struct Rebuild {
     read: BacklogRead,
     pages: PageIndex,
     next_page: PageId,
-    /// The number of counted messages that were not found, by subscription.
-    given_up: BTreeMap<Offset, u64>,
+    /// By subscription.
+    findings: BTreeMap<Offset, Findings>,
+}
+
+/// What the search in the gaps of one subscription has shown.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Findings {
+    /// The number of its counted messages that were not found.
+    pub given_up: u64,
+    /// The place and the time of the first message that was found in a hole of the log.
+    pub first_added: Option<(MessageRef, Time)>,
+    /// The number of messages in holes of the log that may be copies of dead letters.
+    pub unmatched_replays: u64,
 }
 
 /// The gaps of one subscription.
@@ -74,8 +85,7 @@ struct Gaps {
     replacements: Vec<Extent>,
     /// The extents in the holes of the log.
     additions: Vec<Extent>,
-    /// The place and the time of the first message in `additions`.
-    first_added: Option<(MessageRef, Time)>,
+    findings: Findings,
 }
 
 /// Pages whose ranges overlap. There are several if a copy has replaced pages that were not deleted yet.
@@ -134,7 +144,7 @@ impl Rebuild {
             read,
             pages,
             next_page: first_page,
-            given_up: BTreeMap::new(),
+            findings: BTreeMap::new(),
         }
     }
 
@@ -204,15 +214,19 @@ impl Rebuild {
         if gaps.rounds.is_empty() {
             let gaps = entry.remove();
             let subscriptions = &mut state.subscriptions;
-            let given_up = subscriptions.update_by_id(subscription, |found| gaps.replace_in(found));
-            self.given_up.insert(subscription, given_up.unwrap_or(0));
+            let findings = subscriptions.update_by_id(subscription, |found| gaps.replace_in(found));
+            self.findings
+                .insert(subscription, findings.unwrap_or_default());
         }
         pages
     }
 
-    /// Returns the number of a subscription's counted messages that were not found.
-    pub fn given_up(&self, subscription: Offset) -> u64 {
-        self.given_up.get(&subscription).copied().unwrap_or(0)
+    /// Returns the findings for a subscription whose gaps have been filled, or that had none.
+    pub fn findings(&self, subscription: Offset) -> Findings {
+        self.findings
+            .get(&subscription)
+            .copied()
+            .unwrap_or_default()
     }
 }
 
@@ -340,7 +354,8 @@ impl Gaps {
                 && self.is_in_hole(place)
             {
                 let first = (place, message.published_at);
-                self.first_added.get_or_insert(first);
+                self.findings.first_added.get_or_insert(first);
+                self.findings.unmatched_replays += u64::from(message.lacks_position);
             }
             if source.is_none()
                 && let Some(page) = pages.last_mut()
@@ -371,16 +386,16 @@ impl Gaps {
         self.last_through(place).is_some_and(|gap| !gap.is_extent)
     }
 
-    /// Puts the new extents into the backlog. Returns the number of its counted messages that are in none.
-    fn replace_in(self, subscription: &mut Subscription) -> u64 {
+    /// Puts the new extents into the backlog.
+    fn replace_in(mut self, subscription: &mut Subscription) -> Findings {
         let damaged = self.gaps.values().filter(|gap| gap.is_extent);
         let removed = Vec::from_iter(damaged.map(|gap| gap.range));
-        let given_up = subscription.replace_extents(&removed, &self.replacements);
-        if let Some((place, published_at)) = self.first_added {
+        self.findings.given_up = subscription.replace_extents(&removed, &self.replacements);
+        if let Some((place, published_at)) = self.findings.first_added {
             subscription.backlog.move_cursor_back(place, published_at);
         }
         subscription.replace_extents(&[], &self.additions);
-        given_up
+        self.findings
     }
 }
 

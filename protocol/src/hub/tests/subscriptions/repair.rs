@@ -347,6 +347,44 @@ fn pages_that_overlap_each_other_and_the_log_give_each_job_once() {
 }
 
 #[test]
+fn the_report_says_from_what_time_jobs_may_repeat() {
+    for is_hub_part_lost in [false, true] {
+        let mut world = world_with(over("g"));
+        world.pass_ms(1_000);
+        world.publish_numbers(0..3, 0);
+        world.trim();
+        world.pass_ms(1_000);
+        let job = world.pull_one("q");
+        world.execute(job.settle(Outcome::Complete)).unwrap();
+        world.pass_ms(1_000);
+        let mut damage = records([world.publish_filler()]);
+        let job = world.pull_one("q");
+        world.execute(job.settle(Outcome::Complete)).unwrap();
+        let mut expected = (Some(START.plus_ms(2_000)), vec![1, 2]);
+        if is_hub_part_lost {
+            damage = hub_part_of(&mut world);
+            expected = (Some(START.plus_ms(1_000)), vec![0, 1, 2]);
+        }
+        let report = world.repair(&damage).unwrap();
+        assert_eq!((report.repeats_since, world.drain("q")), expected);
+    }
+}
+
+#[test]
+fn a_job_whose_replay_is_lost_is_reported_because_its_dead_letter_is_back() {
+    let mut world = world_with(over("g"));
+    world.publish_numbers(0..1, 0);
+    world.reject_all();
+    let hole = world.log_end();
+    world.replay(None);
+    world.pull_one("q");
+    let report = world.repair(&records([hole])).unwrap();
+    let counts = &report.subscriptions[0];
+    assert_eq!((counts.kept, counts.unmatched_replays), (2, 1));
+    assert_eq!(world.status("q").dead, 1);
+}
+
+#[test]
 fn without_any_definition_of_its_subscriptions_a_hub_is_not_repaired() {
     let (mut world, _, checkpoint_end) = busy_world();
     let damage = Damage {
