@@ -233,13 +233,11 @@ fn an_unused_directory_is_backed_up_and_a_restored_one_keeps_its_data() {
     let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.as_str()), (0, ""), "{stdout}");
     let (code, stdout, _) = log(directory.path(), &["repair", "--restored"]);
-    assert_eq!(
-        (code, stdout.as_str()),
-        (
-            0,
-            "hub chat: not damaged. The next start begins a new epoch and ends its sessions, and all else is kept\n"
-        )
-    );
+    assert_eq!(code, 0, "{stdout}");
+    assert!(stdout.starts_with("hub chat: not damaged, and marked as restored\n"));
+    for cost in ["new epoch", "sessions end", "409", "410", "revocations"] {
+        assert!(stdout.contains(cost), "{stdout}");
+    }
     let (_, stdout, _) = log(directory.path(), &["inspect"]);
     assert!(
         stdout.contains("backup or repair: the next start begins a new epoch"),

@@ -293,6 +293,10 @@ async fn a_repair_keeps_the_jobs_behind_a_hole_and_moves_the_damaged_file_aside(
 
     let text = run(&site, &["repair"], 0).await.text;
     assert!(text.contains("may repeat") && text.contains("may return"));
+    assert!(
+        text.contains("get 409") && text.contains("get 410"),
+        "{text}"
+    );
     let repaired = site.snapshot().unwrap();
     let is_kept = |file: &PathBuf| {
         file.starts_with("damaged") && repaired.bytes(file) == damaged.bytes(&batch.file)

@@ -3,6 +3,7 @@
 
 mod audit;
 mod disk;
+mod epoch;
 mod fold;
 mod nats;
 mod record_kinds;

@@ -12,6 +12,7 @@ use oncewire_protocol::log::{BootId, CheckpointChange, LogEpoch, Offset, Time};
 use oncewire_protocol::wire::HubName;
 
 use super::RepairOptions;
+use super::epoch::{NEW_EPOCH, SINCE_THE_COPY};
 use super::verify::{reading_bar, verify};
 use crate::failure::{Failure, print, usage_failure};
 
@@ -130,7 +131,7 @@ impl Run<'_> {
                 return Ok(false);
             }
         };
-        let details = indent(describe(&report, &outcome));
+        let details = indent(describe(&report, &outcome)) + &indent(self.epoch_costs());
         if self.options.is_dry_run {
             print(&format!("hub {hub}: would be repaired{damage}{details}"))?;
             return Ok(true);
@@ -161,15 +162,25 @@ impl Run<'_> {
         if !self.options.is_restored {
             return print(&format!("hub {hub}: not damaged"));
         }
+        let costs = indent(self.epoch_costs());
         if self.options.is_dry_run {
             return print(&format!(
-                "hub {hub}: not damaged. Its sessions would end, and all else would be kept"
+                "hub {hub}: not damaged, and would be marked as restored{costs}"
             ));
         }
         self.store.flag_as_restored(hub)?;
         print(&format!(
-            "hub {hub}: not damaged. The next start begins a new epoch and ends its sessions, and all else is kept"
+            "hub {hub}: not damaged, and marked as restored{costs}"
         ))
+    }
+
+    /// Returns the lines that say what a hub loses even if all its data is kept.
+    fn epoch_costs(&self) -> Vec<String> {
+        let mut lines = vec![NEW_EPOCH.to_owned()];
+        if self.options.is_restored {
+            lines.push(SINCE_THE_COPY.to_owned());
+        }
+        lines
     }
 
     /// Computes the new state of a hub. Unless this is a dry run, also stores the pages that it refers to.
@@ -323,7 +334,6 @@ fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
             lines.push(format!("given up: {} {what}", HumanCount(count)));
         }
     }
-    lines.push("given up: its sessions, with their undelivered messages. The next start begins a new epoch".to_owned());
     if files.epoch.or(files.marked_epoch).is_none() && !outcome.subscriptions.is_empty() {
         lines.push(
             "given up: its epoch, so jobs that are delivered again may have new idempotency keys"
@@ -333,7 +343,7 @@ fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
     if outcome.is_inexact {
         lines.push(
             "what followed the lost records can't be replayed exactly. Its publishes are kept, even those that were \
-             refused. All leases and streams end, and all producers are fenced. \
+             refused. All leases and streams end. \
              Jobs and outputs from that time may repeat, and deleted data may return"
                 .to_owned(),
         );
