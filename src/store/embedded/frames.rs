@@ -407,13 +407,25 @@ impl FrameWriter {
         first_number: u64,
         fill: impl FnOnce(&mut Self) -> Result<()>,
     ) -> Result<Self> {
+        let writer = Self::create_temp(disk, path, label, first_number, fill)?;
+        persist_temp_file(disk, path).inspect_err(|_| drop(disk.remove(&temp_path(path))))?;
+        Ok(writer)
+    }
+
+    /// Like `create`, but leaves the file at `temp_path(path)`.
+    pub fn create_temp(
+        disk: &dyn Disk,
+        path: &Path,
+        label: [u64; 2],
+        first_number: u64,
+        fill: impl FnOnce(&mut Self) -> Result<()>,
+    ) -> Result<Self> {
         let temp = temp_path(path);
         let create = || {
             let file = disk.create(&temp).with_path(path)?;
             let mut writer = Self::start(path, file, label, first_number)?;
             fill(&mut writer)?;
             writer.file.file.sync().with_path(path)?;
-            persist_temp_file(disk, path)?;
             Ok(writer)
         };
         create().inspect_err(|_| drop(disk.remove(&temp)))

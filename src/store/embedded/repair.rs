@@ -2,15 +2,17 @@
 //!
 //! A repair can be interrupted after any step, and run again:
 //!
-//! 1. New pages are written. Nothing refers to them yet.
+//! 1. New pages are written, and a temporary copy of each damaged segment, with placeholders for its lost records.
+//!    Nothing refers to them yet, and they are removed if this step or the next one fails.
 //! 2. `meta` is replaced by one whose checkpoint covers the whole log, so the hub can start from here on. The log is
 //!    flagged as a backup, so that this start begins a new epoch.
-//! 3. Each damaged segment is replaced by a copy with placeholders for its lost records.
+//! 3. The copies replace the damaged segments, and unused pages are deleted. That needs no space.
 //!
 //! Before a file is replaced, it is linked or copied into `damaged/TIME/`. The store never reads or deletes those.
 
 use std::fs;
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,7 +21,7 @@ use oncewire_protocol::log::{LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 
 use super::directory::DAMAGED_DIRECTORY;
-use super::disk::{remove_if_present, sync_file};
+use super::disk::{persist_temp_file, remove_if_present, sync_file, temp_path};
 use super::errors::IoResultExt;
 use super::frames::FrameWriter;
 use super::log::files::flag_as_backup;
@@ -27,7 +29,7 @@ use super::meta::{META_FILE, Meta, State};
 use super::offline::{HubReport, OfflineStore};
 use super::segments::{self, SegmentList};
 use super::space::{BALLAST_FILE, SpaceTracker};
-use crate::store::error::Result;
+use crate::store::error::{Result, in_doubt};
 use crate::store::{CheckpointChange, StoreError};
 
 /// The outcome of repairing a hub, ready to be stored.
@@ -104,6 +106,14 @@ impl OfflineStore {
         self.directory.pages(hub).write(pages)
     }
 
+    /// Deletes pages. A missing one is no error.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn delete_pages(&self, hub: &HubName, ids: Vec<PageId>) -> Result<()> {
+        self.directory.pages(hub).delete(ids)
+    }
+
     /// Makes the next start of an intact hub end its sessions and begin a new epoch (R12).
     ///
     /// # Errors
@@ -116,7 +126,7 @@ impl OfflineStore {
     /// Stores a repaired hub. `report` is the result of [`Self::scan`]. Replaced files are kept in `aside`.
     ///
     /// # Errors
-    /// Fails on an I/O error. The hub can then be repaired again.
+    /// Fails on an I/O error. If that is definite, the hub is unchanged. Otherwise it can be repaired again.
     pub fn store_repaired(
         &self,
         hub: &HubName,
@@ -126,53 +136,71 @@ impl OfflineStore {
     ) -> Result<()> {
         let disk = &**self.directory.disk();
         let path = &self.directory.create_hub(hub)?;
+        let copies = segment_copies(path, report);
+        match self.replace_meta(hub, report, repaired, &copies, aside) {
+            Ok(()) => {}
+            // The new `meta` is in place, but may not be durable.
+            Err(error) if error.is_fatal() => return Err(in_doubt(error)),
+            Err(error) => {
+                self.undo_preparations(path, &copies, aside);
+                return Err(error);
+            }
+        }
+        for copy in &copies {
+            persist_temp_file(disk, &copy.file).map_err(in_doubt)?;
+        }
+        let outcome = self.delete_pages(hub, repaired.damaged_pages.clone());
+        outcome.map_err(in_doubt)
+    }
+
+    /// Does all that needs space, and last replaces `meta`.
+    fn replace_meta(
+        &self,
+        hub: &HubName,
+        report: &HubReport,
+        repaired: &RepairedHub,
+        copies: &[SegmentCopy],
+        aside: &Path,
+    ) -> Result<()> {
+        let disk = self.directory.disk();
+        let path = &self.directory.hub_path(hub);
+        let bases = report.segments.iter().map(|segment| segment.first);
+        let segments = SegmentList::new(Arc::clone(disk), path, bases);
+        segments.sync_all()?;
+        for SegmentCopy { file, offsets, .. } in copies {
+            let fill = |writer: &mut FrameWriter| segments.copy_to(writer, offsets.end, || Ok(()));
+            FrameWriter::create_temp(&**disk, file, [0; 2], offsets.start.0, fill)?;
+            self.keep_aside(file, aside)?;
+        }
         let pages = self.directory.pages(hub);
         for &id in &repaired.damaged_pages {
             self.keep_aside(&pages.path(id), aside)?;
         }
         self.keep_aside(&path.join(META_FILE), aside)?;
-        let bases = report.segments.iter().map(|segment| segment.first);
-        let segments = SegmentList::new(Arc::clone(self.directory.disk()), path, bases);
-        segments.sync_all()?;
         let mut state = State::new();
         state.epoch = repaired.epoch.0;
         state.set_backup(Some(report.end));
-        Meta::create(disk, path, &state, &repaired.checkpoint)?;
-        pages.delete(repaired.damaged_pages.clone())?;
-        self.replace_segments(path, &segments, report, aside)
+        Meta::create(&**disk, path, &state, &repaired.checkpoint)
     }
 
-    /// Makes the segments in `directory` whole, up to the offset `report.end`.
-    fn replace_segments(
-        &self,
-        directory: &Path,
-        list: &SegmentList,
-        report: &HubReport,
-        aside: &Path,
-    ) -> Result<()> {
-        let disk = self.directory.disk();
-        let bases = Vec::from_iter(report.segments.iter().map(|segment| segment.first));
-        let create = |base: Offset, until: Offset| {
-            let fill = |writer: &mut FrameWriter| list.copy_to(writer, until, || Ok(()));
-            FrameWriter::create(
-                &**disk,
-                &segments::path(directory, base),
-                [0; 2],
-                base.0,
-                fill,
-            )
-        };
-        if bases.is_empty() {
-            create(report.end, report.end)?;
+    /// Removes what a failed `replace_meta` has written for the hub in `path`. Whatever stays only takes space.
+    fn undo_preparations(&self, path: &Path, copies: &[SegmentCopy], aside: &Path) {
+        for copy in copies {
+            let _ = self.directory.disk().remove(&temp_path(&copy.file));
         }
-        for (index, segment) in report.segments.iter().enumerate() {
-            let until = bases.get(index + 1).copied().unwrap_or(report.end);
-            if segment.is_damaged || segment.end < until {
-                self.keep_aside(&segment.file, aside)?;
-                create(segment.first, until)?;
+        let kept = self.place_aside(path, aside);
+        let _ = fs::remove_dir_all(&kept);
+        for parent in kept.ancestors().skip(1) {
+            // This ends at the first directory that has something else.
+            if fs::remove_dir(parent).is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+                break;
             }
         }
-        Ok(())
+    }
+
+    /// Returns the place below `aside` that matches a path in the data directory.
+    fn place_aside(&self, path: &Path, aside: &Path) -> PathBuf {
+        aside.join(path.strip_prefix(self.directory.path()).unwrap_or(path))
     }
 
     /// Gives a file of the data directory a second name at the same place below `aside`, unless it is missing.
@@ -181,7 +209,7 @@ impl OfflineStore {
             return Ok(());
         }
         let root = self.directory.path();
-        let target = aside.join(path.strip_prefix(root).unwrap_or(path));
+        let target = self.place_aside(path, aside);
         let parent = target.parent().unwrap_or(aside);
         let disk = self.directory.disk();
         disk.create_directory(parent).with_path(parent)?;
@@ -198,4 +226,32 @@ impl OfflineStore {
         }
         Ok(())
     }
+}
+
+/// A segment that a repair writes anew, with placeholders for its lost records.
+struct SegmentCopy {
+    file: PathBuf,
+    offsets: Range<Offset>,
+}
+
+/// Returns the segments that must be written to make the log in `directory` whole, up to the offset `report.end`.
+fn segment_copies(directory: &Path, report: &HubReport) -> Vec<SegmentCopy> {
+    let mut copies = Vec::new();
+    if report.segments.is_empty() {
+        copies.push(SegmentCopy {
+            file: segments::path(directory, report.end),
+            offsets: report.end..report.end,
+        });
+    }
+    for (index, segment) in report.segments.iter().enumerate() {
+        let next = report.segments.get(index + 1);
+        let until = next.map_or(report.end, |next| next.first);
+        if segment.is_damaged || segment.end < until {
+            copies.push(SegmentCopy {
+                file: segment.file.clone(),
+                offsets: segment.first..until,
+            });
+        }
+    }
+    copies
 }

@@ -1,14 +1,18 @@
 //! `oncewire log repair` for a data directory.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::anyhow;
+use bytes::Bytes;
 use indicatif::HumanCount;
 use oncewire::store::{HubReport, OfflineStore, RepairedHub, ScanItem, StoreError};
 use oncewire_protocol::hub::{Repair, RepairError, RepairReport, Search, StoredParts};
-use oncewire_protocol::log::{BootId, CheckpointChange, LogEpoch, Offset, Time};
+use oncewire_protocol::log::{
+    BootId, CheckpointChange, FailureCertainty, LogEpoch, Offset, PageId, Time,
+};
 use oncewire_protocol::wire::HubName;
 
 use super::RepairOptions;
@@ -28,12 +32,28 @@ enum Refusal {
     Store(#[from] StoreError),
 }
 
+impl Refusal {
+    /// Returns false if the hub may have changed after all.
+    fn is_definite(&self) -> bool {
+        !matches!(self, Self::Store(error) if error.certainty == FailureCertainty::Indefinite)
+    }
+}
+
+/// The repair of one hub.
+struct Plan {
+    repaired: RepairedHub,
+    outcome: RepairReport,
+    /// The pages that must be written first, with their sizes in bytes.
+    new_pages: BTreeMap<PageId, u64>,
+}
+
 /// One run of the command.
 struct Run<'a> {
     store: OfflineStore,
     directory: &'a Path,
     options: RepairOptions,
     now: Time,
+    boot: BootId,
     /// The directory that keeps the files that are replaced.
     aside: PathBuf,
 }
@@ -59,6 +79,7 @@ pub(super) fn run(
         directory,
         options,
         now,
+        boot: BootId(rand::random()),
     };
     run.repair_directory()?;
     if hubs.is_empty() {
@@ -121,27 +142,35 @@ impl Run<'_> {
                 .iter()
                 .map(|problem| format!("damaged: {}", first_sentence(problem))),
         );
-        let (repaired, outcome) = match self.recover(hub, &report) {
-            Ok(recovered) => recovered,
-            Err(refusal) => {
-                let advice = self.advice(hub, &refusal);
-                print(&format!(
-                    "hub {hub}: can't be repaired, and is unchanged: {refusal}{damage}\n  {advice}"
-                ))?;
-                return Ok(false);
-            }
+        let plan = match self.plan(hub, &report) {
+            Ok(plan) => plan,
+            Err(refusal) => return self.refuse(hub, &refusal, &damage),
         };
-        let details = indent(describe(&report, &outcome)) + &indent(self.epoch_costs());
+        let details = indent(describe(&report, &plan.outcome)) + &indent(self.epoch_costs());
         if self.options.is_dry_run {
             print(&format!("hub {hub}: would be repaired{damage}{details}"))?;
             return Ok(true);
         }
         // The losses are printed first, because a second run after an interruption may no longer see them.
         print(&format!("hub {hub}: repairing{damage}{details}"))?;
-        self.store
-            .store_repaired(hub, &report, &repaired, &self.aside)?;
-        print(&format!("hub {hub}: repaired"))?;
+        match self.carry_out(hub, &report, &plan) {
+            Ok(()) => print(&format!("hub {hub}: repaired"))?,
+            Err(error) if !error.is_definite() => {
+                let advice = format!("the repair of hub {hub} is unfinished. Run it again");
+                return Err(anyhow!(error).context(advice).into());
+            }
+            Err(refusal) => return self.refuse(hub, &refusal, ""),
+        }
         Ok(true)
+    }
+
+    /// Prints that a hub is left as it is, and returns false.
+    fn refuse(&self, hub: &HubName, refusal: &Refusal, damage: &str) -> Result<bool, Failure> {
+        let advice = self.advice(hub, refusal);
+        print(&format!(
+            "hub {hub}: can't be repaired, and is unchanged: {refusal}{damage}\n  {advice}"
+        ))?;
+        Ok(false)
     }
 
     fn advice(&self, hub: &HubName, refusal: &Refusal) -> String {
@@ -183,17 +212,52 @@ impl Run<'_> {
         lines
     }
 
-    /// Computes the new state of a hub. Unless this is a dry run, also stores the pages that it refers to.
+    /// Computes the repair of a hub, and writes nothing.
+    fn plan(&self, hub: &HubName, report: &HubReport) -> Result<Plan, Refusal> {
+        let known_epoch = report.marked_epoch.or(report.epoch);
+        let epoch = known_epoch.unwrap_or_else(|| LogEpoch(rand::random()));
+        self.recover(hub, report, epoch, |_, _| Ok(()))
+    }
+
+    /// Stores a repair. Unless the error is indefinite, a failure leaves the hub unchanged.
+    fn carry_out(&self, hub: &HubName, report: &HubReport, plan: &Plan) -> Result<(), Refusal> {
+        self.store.remove_ballast()?;
+        let store = || {
+            if !plan.new_pages.is_empty() {
+                // They may not fit in memory, so they are computed again.
+                let write = |id, bytes| self.store.write_pages(hub, &[(id, bytes)]);
+                let written = self.recover(hub, report, plan.repaired.epoch, write)?;
+                if written.new_pages != plan.new_pages {
+                    return Err(Refusal::UnreadData);
+                }
+            }
+            Ok(self
+                .store
+                .store_repaired(hub, report, &plan.repaired, &self.aside)?)
+        };
+        let outcome = store();
+        if outcome.as_ref().is_err_and(Refusal::is_definite) {
+            // The next start deletes any that stay.
+            let _ = self
+                .store
+                .delete_pages(hub, plan.new_pages.keys().copied().collect());
+        }
+        outcome
+    }
+
+    /// Computes the new state of a hub, and passes its new pages to `on_page`. Each call has the same result.
     fn recover(
         &self,
         hub: &HubName,
         report: &HubReport,
-    ) -> Result<(RepairedHub, RepairReport), Refusal> {
+        epoch: LogEpoch,
+        on_page: impl Fn(PageId, Bytes) -> Result<(), StoreError>,
+    ) -> Result<Plan, Refusal> {
         if report.has_unread_data {
             return Err(Refusal::UnreadData);
         }
         let parts = self.load_parts(hub, report)?;
-        let mut repair = Repair::new(parts, BootId(rand::random()), self.now)?;
+        let mut repair = Repair::new(parts, self.boot, self.now)?;
         self.read_again(hub, report, |item| {
             if let ScanItem::Record(offset, record) = item {
                 repair.preview(offset, &record);
@@ -214,13 +278,8 @@ impl Run<'_> {
                 damaged_pages.push(id);
             }
         }
-        let known_epoch = report.marked_epoch.or(report.epoch);
-        let epoch = known_epoch.unwrap_or_else(|| LogEpoch(rand::random()));
         let mut search = repair.into_search(report.end, epoch)?;
-        if !self.options.is_dry_run {
-            self.store.remove_ballast()?;
-        }
-        self.search(hub, report, &mut search)?;
+        let new_pages = self.search(hub, report, &mut search, on_page)?;
         let (changes, outcome) = search.finish();
         let repaired = RepairedHub {
             epoch,
@@ -230,7 +289,11 @@ impl Run<'_> {
                 .collect(),
             damaged_pages,
         };
-        Ok((repaired, outcome))
+        Ok(Plan {
+            repaired,
+            outcome,
+            new_pages,
+        })
     }
 
     fn load_parts(&self, hub: &HubName, report: &HubReport) -> Result<StoredParts, Refusal> {
@@ -253,15 +316,17 @@ impl Run<'_> {
         Ok(parts)
     }
 
-    /// Looks for the messages that subscriptions lack, and stores those that it finds.
+    /// Looks for the messages that subscriptions lack. Passes the new pages to `on_page`, and returns their sizes.
     fn search(
         &self,
         hub: &HubName,
         report: &HubReport,
         search: &mut Search,
-    ) -> Result<(), Refusal> {
+        on_page: impl Fn(PageId, Bytes) -> Result<(), StoreError>,
+    ) -> Result<BTreeMap<PageId, u64>, Refusal> {
+        let mut new_pages = BTreeMap::new();
         if search.is_done() {
-            return Ok(());
+            return Ok(new_pages);
         }
         self.read_again(hub, report, |item| {
             if let ScanItem::Record(offset, record) = item {
@@ -273,12 +338,12 @@ impl Run<'_> {
                 search.search_page(id, &self.store.read_page(hub, id)?);
             }
             for page in search.take_pages() {
-                if !self.options.is_dry_run {
-                    self.store.write_pages(hub, &[(page.id, page.encode())])?;
-                }
+                let bytes = page.encode();
+                new_pages.insert(page.id, bytes.len() as u64);
+                on_page(page.id, bytes)?;
             }
         }
-        Ok(())
+        Ok(new_pages)
     }
 
     /// Scans a hub's files once more. Fails if the result differs from `first_report`, as it may on a failing disk.
