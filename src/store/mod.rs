@@ -27,8 +27,8 @@ pub use blocking::BlockingPool;
 pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
 pub use embedded::{
     CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HUBS_DIRECTORY, HubBackupOutcome, HubReport,
-    OfflineLog, OfflineStore, RepairedHub, ScanItem, SegmentReport, disk_usage, remove_hub,
-    sync_duration_histogram,
+    OfflineLog, OfflineStore, RepairSpace, RepairedHub, ScanItem, SegmentReport, disk_usage,
+    remove_hub, sync_duration_histogram,
 };
 pub use error::{StoreError, StoreErrorCause};
 #[cfg(debug_assertions)]

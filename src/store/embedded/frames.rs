@@ -32,10 +32,12 @@ use crate::store::{StoreError, StoreErrorCause};
 
 const MAGIC: &[u8; 4] = b"OWFR";
 const VERSION: u32 = 2;
-const FILE_HEADER_BYTES: usize = 40;
+pub const FILE_HEADER_BYTES: usize = 40;
 const FRAME_HEADER_BYTES: usize = 24;
 /// The size of the checksum that ends a file header and each frame.
 const CHECKSUM_BYTES: usize = 8;
+/// The size of a frame without its payload.
+pub const FRAME_OVERHEAD_BYTES: usize = FRAME_HEADER_BYTES + CHECKSUM_BYTES;
 /// The size of the mark that [`FrameWriter::mark_end`] writes.
 pub const END_MARK_BYTES: u64 = 8;
 

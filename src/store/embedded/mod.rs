@@ -72,7 +72,7 @@ pub use disk::sync_duration_histogram;
 pub use offline::{HubReport, OfflineStore, ScanItem, SegmentReport, remove_hub};
 pub use offline_log::OfflineLog;
 pub use repair::RepairedHub;
-pub use space::disk_usage;
+pub use space::{RepairSpace, disk_usage};
 
 use std::collections::HashMap;
 use std::path::Path;

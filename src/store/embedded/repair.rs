@@ -21,16 +21,24 @@ use oncewire_protocol::log::{LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 
 use super::directory::DAMAGED_DIRECTORY;
-use super::disk::{persist_temp_file, remove_if_present, sync_file, temp_path};
+use super::disk::{persist_temp_file, sync_file, temp_path};
 use super::errors::IoResultExt;
-use super::frames::FrameWriter;
+use super::frames::{FILE_HEADER_BYTES, FRAME_OVERHEAD_BYTES, FrameWriter};
 use super::log::files::flag_as_backup;
 use super::meta::{META_FILE, Meta, State};
-use super::offline::{HubReport, OfflineStore};
+use super::offline::{HubReport, OfflineStore, SegmentReport};
+use super::record_batch::LENGTH_BYTES;
 use super::segments::{self, SegmentList};
-use super::space::{BALLAST_FILE, SpaceTracker};
+use super::space::{RepairSpace, SpaceTracker};
 use crate::store::error::{Result, in_doubt};
 use crate::store::{CheckpointChange, StoreError};
+
+/// The unit in which most file systems allocate space.
+const BLOCK_BYTES: u64 = 4096;
+/// The most that an entry of `meta` takes besides its key and its content.
+const ENTRY_OVERHEAD_BYTES: u64 = 128;
+/// The space for the rest of a hub's `meta`, and for its directories in `damaged/`.
+const HUB_OVERHEAD_BYTES: u64 = 8 * BLOCK_BYTES;
 
 /// The outcome of repairing a hub, ready to be stored.
 #[derive(Debug)]
@@ -64,8 +72,10 @@ impl OfflineStore {
     /// Fails on an I/O error.
     pub fn repair_directory(&self, aside: &Path) -> Result<()> {
         for (path, _) in self.directory.damaged_files() {
-            self.keep_aside(&path, aside)?;
-            self.directory.replace_file(&path)?;
+            self.with_room(0, || {
+                self.keep_aside(&path, aside)?;
+                self.directory.replace_file(&path)
+            })?;
         }
         Ok(())
     }
@@ -89,13 +99,44 @@ impl OfflineStore {
         }
     }
 
-    /// Frees the space that the ballast holds, for the writes of a repair. The next start takes it again.
+    /// Measures the space for repairs.
+    pub fn repair_space(&self) -> RepairSpace {
+        self.space().repair_space()
+    }
+
+    /// Returns the most space that a hub's repair takes, in bytes. `page_bytes` has the size of each new page.
     ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub fn remove_ballast(&self) -> Result<()> {
-        let path = self.directory.path().join(BALLAST_FILE);
-        remove_if_present(&**self.directory.disk(), &path).with_path(&path)
+    /// Replaced files are kept, so they free nothing.
+    pub fn repair_bytes(
+        &self,
+        hub: &HubName,
+        report: &HubReport,
+        repaired: &RepairedHub,
+        page_bytes: impl Iterator<Item = u64>,
+    ) -> u64 {
+        let in_blocks = |bytes: u64| bytes.next_multiple_of(BLOCK_BYTES);
+        let mut total = HUB_OVERHEAD_BYTES + page_bytes.map(in_blocks).sum::<u64>();
+        for change in &repaired.checkpoint {
+            if let CheckpointChange::Save { key, bytes, .. } = change {
+                total += (key.len() + bytes.len()) as u64 + ENTRY_OVERHEAD_BYTES;
+            }
+        }
+        for copy in segment_copies(&self.directory.hub_path(hub), report) {
+            // It replaces the copy of a repair that was killed.
+            let leftover = fs::metadata(temp_path(&copy.file)).map_or(0, |file| file.len());
+            total += in_blocks(copy.bytes).saturating_sub(leftover);
+        }
+        total
+    }
+
+    /// Calls `write`, for which the ballast makes room if the volume lacks `bytes`. The ballast keeps its size if
+    /// that fits afterwards.
+    pub fn with_room<T>(&self, bytes: u64, write: impl FnOnce() -> T) -> T {
+        self.space().with_room(bytes, write)
+    }
+
+    fn space(&self) -> SpaceTracker {
+        SpaceTracker::new(Arc::clone(self.directory.disk()), self.directory.path())
     }
 
     /// Stores pages durably.
@@ -119,8 +160,8 @@ impl OfflineStore {
     /// # Errors
     /// Fails on an I/O error, or if the hub's `meta` is damaged.
     pub fn flag_as_restored(&self, hub: &HubName) -> Result<()> {
-        let space = SpaceTracker::new(Arc::clone(self.directory.disk()), self.directory.path());
-        flag_as_backup(&self.directory, hub, &Arc::new(space))
+        let space = Arc::new(self.space());
+        space.with_room(0, || flag_as_backup(&self.directory, hub, &space))
     }
 
     /// Stores a repaired hub. `report` is the result of [`Self::scan`]. Replaced files are kept in `aside`.
@@ -232,6 +273,8 @@ impl OfflineStore {
 struct SegmentCopy {
     file: PathBuf,
     offsets: Range<Offset>,
+    /// The most that the file takes, in bytes.
+    bytes: u64,
 }
 
 /// Returns the segments that must be written to make the log in `directory` whole, up to the offset `report.end`.
@@ -241,6 +284,7 @@ fn segment_copies(directory: &Path, report: &HubReport) -> Vec<SegmentCopy> {
         copies.push(SegmentCopy {
             file: segments::path(directory, report.end),
             offsets: report.end..report.end,
+            bytes: FILE_HEADER_BYTES as u64,
         });
     }
     for (index, segment) in report.segments.iter().enumerate() {
@@ -250,8 +294,18 @@ fn segment_copies(directory: &Path, report: &HubReport) -> Vec<SegmentCopy> {
             copies.push(SegmentCopy {
                 file: segment.file.clone(),
                 offsets: segment.first..until,
+                bytes: copy_bytes(segment, until),
             });
         }
     }
     copies
+}
+
+/// Returns the most bytes that a copy of `segment` up to the offset `until` has.
+fn copy_bytes(segment: &SegmentReport, until: Offset) -> u64 {
+    // A hole gets one placeholder, and has at least one record.
+    let lost_records = (until.0 - segment.first.0).saturating_sub(segment.records);
+    let frames = segment.batches + lost_records.min(segment.batches + 1);
+    let payload_bytes = segment.record_bytes + segment.records * LENGTH_BYTES as u64;
+    FILE_HEADER_BYTES as u64 + frames * FRAME_OVERHEAD_BYTES as u64 + payload_bytes
 }

@@ -88,6 +88,22 @@ pub enum Priority {
     Essential,
 }
 
+/// The space that repairs find on the data directory's volume.
+#[derive(Debug, Clone, Copy)]
+pub struct RepairSpace {
+    /// The free space including the ballast, in bytes.
+    pub free_bytes: u64,
+    /// The part of it that repairs must leave, in bytes. It may be more than is free.
+    pub reserve_bytes: u64,
+}
+
+impl RepairSpace {
+    /// Returns how many more bytes must be free for repairs that write `bytes` in all.
+    pub fn missing_bytes(self, bytes: u64) -> u64 {
+        (self.reserve_bytes + bytes).saturating_sub(self.free_bytes)
+    }
+}
+
 /// The free space of a data directory, shared by all its hubs.
 #[derive(Debug)]
 pub struct SpaceTracker {
@@ -286,6 +302,38 @@ impl SpaceTracker {
             (true, true) => StoragePressure::Low,
             (true, false) => StoragePressure::Normal,
         }
+    }
+
+    /// Returns the space for repairs, which need a stopped gateway. They may take the margin, so that a small one
+    /// works on a volume that others have filled, but they leave the rest of the ballast. If that is missing or
+    /// used up, they leave enough for workers to drain backlogs.
+    pub fn repair_space(&self) -> RepairSpace {
+        let state = self.state.lock();
+        let own_bytes = disk_usage(&self.path).saturating_sub(state.ballast_bytes);
+        let for_workers = (own_bytes / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX);
+        let ballast_bytes = state.ballast_bytes.saturating_sub(state.margin_bytes());
+        RepairSpace {
+            free_bytes: state.free_bytes(),
+            reserve_bytes: ballast_bytes.max(for_workers),
+        }
+    }
+
+    /// Shrinks the ballast as far as necessary for `write` to write `bytes`. Afterwards, gives the ballast its old
+    /// size again, if that fits.
+    pub fn with_room<T>(&self, bytes: u64, write: impl FnOnce() -> T) -> T {
+        let mut state = self.state.lock();
+        let old_bytes = state.ballast_bytes;
+        let missing = (bytes + COMMIT_OVERHEAD_BYTES).saturating_sub(state.volume.available);
+        let new_bytes = old_bytes.saturating_sub(missing);
+        if new_bytes < old_bytes {
+            self.resize_ballast(&mut state, new_bytes);
+        }
+        drop(state);
+        let outcome = write();
+        if new_bytes < old_bytes {
+            self.resize_ballast(&mut self.state.lock(), old_bytes);
+        }
+        outcome
     }
 
     /// Measures the free space, and updates `capacity`, from which the reserve is computed. That needs the

@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use anyhow::anyhow;
 use bytes::Bytes;
-use indicatif::HumanCount;
-use oncewire::store::{HubReport, OfflineStore, RepairedHub, ScanItem, StoreError};
+use indicatif::{HumanBytes, HumanCount};
+use oncewire::store::{HubReport, OfflineStore, RepairSpace, RepairedHub, ScanItem, StoreError};
 use oncewire_protocol::hub::{Repair, RepairError, RepairReport, Search, StoredParts};
 use oncewire_protocol::log::{
     BootId, CheckpointChange, FailureCertainty, LogEpoch, Offset, PageId, Time,
@@ -28,6 +28,8 @@ enum Refusal {
     /// What was not read may be intact.
     #[error("some of its data can't be read by this build or by this user, or the disk has failed")]
     UnreadData,
+    #[error("its repair takes {} of disk space, which is {} too much", HumanBytes(*bytes), HumanBytes(*missing))]
+    NoSpace { bytes: u64, missing: u64 },
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -56,6 +58,12 @@ struct Run<'a> {
     boot: BootId,
     /// The directory that keeps the files that are replaced.
     aside: PathBuf,
+    /// The space before the first repair, so that a dry run decides as a real one does.
+    space: RepairSpace,
+    /// The space that the repairs so far take, in bytes.
+    claimed_bytes: u64,
+    /// The same, with the repairs that were refused for lack of space.
+    wanted_bytes: u64,
 }
 
 /// Repairs the hub `hub_filter`, or all hubs, if they need it. Fails after the last if any can't be repaired.
@@ -73,7 +81,10 @@ pub(super) fn run(
     let hubs = store.hubs(hub_filter)?;
     let since_1970 = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let now = Time(since_1970.as_millis() as u64);
-    let run = Run {
+    let mut run = Run {
+        space: store.repair_space(),
+        claimed_bytes: 0,
+        wanted_bytes: 0,
         aside: store.aside_path(now),
         store,
         directory,
@@ -94,6 +105,11 @@ pub(super) fn run(
         print(&format!(
             "the replaced files are in {aside}. Delete them when you no longer need them"
         ))?;
+    }
+    if run.wanted_bytes > run.claimed_bytes {
+        let missing = run.space.missing_bytes(run.wanted_bytes).div_ceil(1 << 20);
+        let advice = format!("Free {missing} MiB on the volume, and run this again");
+        return Err(anyhow!("hubs that can't be repaired: {refusals}. {advice}").into());
     }
     if refusals > 0 {
         return Err(anyhow!("hubs that can't be repaired: {refusals}").into());
@@ -122,7 +138,7 @@ impl Run<'_> {
     }
 
     /// Repairs a hub if it needs that, and prints the outcome. Returns false if it can't be repaired.
-    fn repair_hub(&self, hub: &HubName) -> Result<bool, Failure> {
+    fn repair_hub(&mut self, hub: &HubName) -> Result<bool, Failure> {
         let progress = reading_bar(&self.store, std::slice::from_ref(hub))?;
         let report = self.store.scan(hub, |item| {
             if let ScanItem::Progress(bytes) = item {
@@ -146,14 +162,30 @@ impl Run<'_> {
             Ok(plan) => plan,
             Err(refusal) => return self.refuse(hub, &refusal, &damage),
         };
-        let details = indent(describe(&report, &plan.outcome)) + &indent(self.epoch_costs());
+        let page_bytes = plan.new_pages.values().copied();
+        let bytes = self
+            .store
+            .repair_bytes(hub, &report, &plan.repaired, page_bytes);
+        let mut lines = describe(&report, &plan.outcome);
+        lines.extend(self.epoch_costs());
+        lines.push(format!(
+            "the repair takes {} of disk space",
+            HumanBytes(bytes)
+        ));
+        let details = indent(lines);
+        if let Err(refusal) = self.claim_space(bytes) {
+            return self.refuse(hub, &refusal, &damage);
+        }
         if self.options.is_dry_run {
             print(&format!("hub {hub}: would be repaired{damage}{details}"))?;
             return Ok(true);
         }
         // The losses are printed first, because a second run after an interruption may no longer see them.
         print(&format!("hub {hub}: repairing{damage}{details}"))?;
-        match self.carry_out(hub, &report, &plan) {
+        match self
+            .store
+            .with_room(bytes, || self.carry_out(hub, &report, &plan))
+        {
             Ok(()) => print(&format!("hub {hub}: repaired"))?,
             Err(error) if !error.is_definite() => {
                 let advice = format!("the repair of hub {hub} is unfinished. Run it again");
@@ -162,6 +194,17 @@ impl Run<'_> {
             Err(refusal) => return self.refuse(hub, &refusal, ""),
         }
         Ok(true)
+    }
+
+    /// Counts the space that a hub's repair takes. Fails if the repairs so far would then spend the reserve.
+    fn claim_space(&mut self, bytes: u64) -> Result<(), Refusal> {
+        self.wanted_bytes += bytes;
+        let missing = self.space.missing_bytes(self.claimed_bytes + bytes);
+        if missing > 0 {
+            return Err(Refusal::NoSpace { bytes, missing });
+        }
+        self.claimed_bytes += bytes;
+        Ok(())
     }
 
     /// Prints that a hub is left as it is, and returns false.
@@ -178,6 +221,11 @@ impl Run<'_> {
         match refusal {
             Refusal::Unrecoverable(_) => format!(
                 "Restore it from a backup, or delete it with `oncewire log remove --data-dir {directory} --hub {hub}`"
+            ),
+            Refusal::NoSpace { .. } => format!(
+                "A reserve of {} must stay free, so that workers can drain the hubs. Add space, or delete what \
+                 earlier repairs have left in the data directory's damaged/",
+                HumanBytes(self.space.reserve_bytes)
             ),
             Refusal::UnreadData | Refusal::Store(_) => {
                 "Its data may be intact. Repair it as the gateway's user, with the gateway's version, and on a disk \
@@ -221,7 +269,6 @@ impl Run<'_> {
 
     /// Stores a repair. Unless the error is indefinite, a failure leaves the hub unchanged.
     fn carry_out(&self, hub: &HubName, report: &HubReport, plan: &Plan) -> Result<(), Refusal> {
-        self.store.remove_ballast()?;
         let store = || {
             if !plan.new_pages.is_empty() {
                 // They may not fit in memory, so they are computed again.

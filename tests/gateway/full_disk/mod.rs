@@ -1,5 +1,7 @@
 //! A data directory on a small file system that fills up and is then freed.
 
+mod repair;
+
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -13,14 +15,18 @@ use crate::support::*;
 /// A payload size large enough for a few messages to fill the disk.
 const PAYLOAD_BYTES: usize = 200_000;
 
-/// A temporary 16 MiB file system.
+/// A temporary file system, by default of 16 MiB.
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
     fn mount() -> Self {
+        Self::mount_with("size=16m")
+    }
+
+    fn mount_with(options: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let mounted = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", "size=16m", "tmpfs"])
+            .args(["-t", "tmpfs", "-o", options, "tmpfs"])
             .arg(directory.path())
             .output()
             .unwrap();
