@@ -212,6 +212,7 @@ impl Engine {
             bytes_max,
             SESSION_OVERHEAD_BYTES,
         ));
+        let storage = Arc::new(StorageMonitor::new(store.damaged_directory()));
         Self(Arc::new(EngineState {
             node: config
                 .node()
@@ -236,7 +237,7 @@ impl Engine {
             busy_readers: Turns::new(BUSY_READERS_PER_LANE_MAX, usize::MAX),
             restore_pool: BlockingPool::default(),
             replay_progress: Arc::default(),
-            storage: Arc::default(),
+            storage,
             lag: Mutex::default(),
             fatal_errors: FatalErrors::default(),
             event_handlers: options.event_handlers,

@@ -2,6 +2,7 @@
 //! Release builds leave it out.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -110,6 +111,10 @@ impl Store for FaultyStore {
 
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
         self.inner.check_space()
+    }
+
+    fn damaged_directory(&self) -> Option<PathBuf> {
+        self.inner.damaged_directory()
     }
 
     fn wait_until_writable(&self) -> BoxFuture<'_, ()> {

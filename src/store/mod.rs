@@ -37,6 +37,7 @@ pub use interceptor::{Interceptor, intercept};
 pub use memory::MemoryStore;
 pub use nats::{NATS_LAYOUT_VERSION, NATS_VERSION_MIN, NatsSettings, NatsStore};
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -98,6 +99,12 @@ pub trait Store: Send + Sync + 'static {
     /// only while it refuses writes.
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
         ready(StoragePressure::Normal).boxed()
+    }
+
+    /// Returns the directory in which repairs keep the files that they replace, if the store has such a place. It may
+    /// not exist.
+    fn damaged_directory(&self) -> Option<PathBuf> {
+        None
     }
 
     /// Waits for as long as a local volume holds back all writes, as a frozen one does. Changes nothing. The

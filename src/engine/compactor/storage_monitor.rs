@@ -5,6 +5,7 @@
 //! normal, low on space, or full. Each hub has a compactor, which writes its checkpoints and trims its log.
 //! Under pressure, it does both sooner.
 
+use std::path::PathBuf;
 use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -31,6 +32,8 @@ const EARLY_TRIM_PERIOD: Duration = Duration::from_secs(25);
 pub(crate) struct StorageMonitor {
     state: Mutex<State>,
     is_full: AtomicBool,
+    /// See [`Store::damaged_directory`](crate::store::Store::damaged_directory).
+    damaged_directory: Option<PathBuf>,
 }
 
 #[derive(Default)]
@@ -51,6 +54,13 @@ struct RegisteredHub {
 }
 
 impl StorageMonitor {
+    pub(crate) fn new(damaged_directory: Option<PathBuf>) -> Self {
+        Self {
+            damaged_directory,
+            ..Self::default()
+        }
+    }
+
     /// Registers a hub. The returned channel has the hub's storage pressure for as long as it is kept.
     pub(super) fn register(&self) -> Arc<watch::Sender<StoragePressure>> {
         let mut state = self.state.lock();
@@ -125,10 +135,19 @@ impl StorageMonitor {
     fn report_full(&self, state: &mut State, cause: &dyn std::fmt::Display) {
         state.report_full_until = Some(Instant::now() + FULL_REPORT_PERIOD);
         if !self.is_full.swap(true, Ordering::Relaxed) {
+            let advice = match &self.damaged_directory {
+                Some(path) if path.exists() => {
+                    format!(
+                        ". The files that a repair has left in {}/ can be deleted",
+                        path.display()
+                    )
+                }
+                Some(_) | None => String::new(),
+            };
             tracing::warn!(
                 %cause,
                 "storage is full: publishes and new sessions are refused until logs are trimmed or space is \
-                 added"
+                 added{advice}"
             );
         }
     }

@@ -75,7 +75,7 @@ pub use repair::RepairedHub;
 pub use space::{RepairSpace, disk_usage};
 
 use std::collections::HashMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -90,7 +90,7 @@ use super::{Log, MemoryStore, Store, StoreErrorCause};
 use crate::config::Durability;
 use backup::Backup;
 use boot_id::kernel_boot_id;
-use directory::DataDirectory;
+use directory::{DAMAGED_DIRECTORY, DataDirectory};
 use disk::{Disk, SystemDisk};
 use journal::Journal;
 use log::EmbeddedLog;
@@ -448,6 +448,10 @@ impl Store for EmbeddedStore {
 
     fn space(&self) -> Option<Arc<StoreSpace>> {
         Some(self.space.account())
+    }
+
+    fn damaged_directory(&self) -> Option<PathBuf> {
+        Some(self.directory.path().join(DAMAGED_DIRECTORY))
     }
 
     fn wait_until_writable(&self) -> BoxFuture<'_, ()> {

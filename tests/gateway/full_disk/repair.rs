@@ -143,11 +143,18 @@ async fn a_repair_says_how_much_to_free_and_then_leaves_the_reserve() {
     // It may take the margin, and a block or so for rounding.
     assert!(volume.ballast_bytes() + (4 << 20) + 70_000 >= ballast_bytes);
 
+    volume.fill();
     let gateway = volume.start().await;
     let api = Api::new([gateway.address]);
-    let health = HttpRequest::new(gateway.address, "GET", "/api/health");
-    wait_until(async || health.send().await.json()["status"] == "full").await;
     drain(&api, (0..JOBS).filter(|job| *job != LOST_JOB)).await;
+
+    let job = "x".repeat(JOB_BYTES);
+    let health = HttpRequest::new(gateway.address, "GET", "/api/health");
+    wait_until(async || {
+        api.send("in", &job).await;
+        String::from_utf8_lossy(health.send().await.body.as_ref()).contains("full")
+    })
+    .await;
     let (stdout, stderr) = gateway.stop().await;
     let log = stdout + &stderr;
     let warning = log.lines().find(|line| line.contains("storage is full"));
