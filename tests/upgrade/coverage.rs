@@ -15,7 +15,7 @@ use oncewire_protocol::log::{
     AckRecord, Body, CheckpointKey, ChunkCheckpoint, ClusterRecord, CommandRecord,
     DefinitionsCheckpoint, HistoryRecord, HubCheckpoint, MessageCheckpoint, MessageRecord, Offset,
     Record, RequestKind, RequestPage, SessionRecord, SubscriptionRecord, WebhookRecord,
-    decode_history_page, decode_requests,
+    decode_history_page, decode_requests, decode_revocations,
 };
 use oncewire_protocol::wire::HubName;
 
@@ -27,6 +27,8 @@ use crate::support::with_timeout;
 const ABSENT_KINDS: &[&str] = &[
     // NATS deletes it after an hour by its own clock, and a gateway reads none from before its start.
     "Heartbeat",
+    // The files were written while the hub part had all revocations.
+    "revocations",
 ];
 /// The kinds that only a cluster writes.
 const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Released", "Resigned"];
@@ -102,6 +104,7 @@ kinds!(RECORD_KINDS, record_kind, Body, {
 kinds!(PART_KINDS, part_kind, CheckpointKey, {
     "hub" => CheckpointKey::Hub,
     "definitions" => CheckpointKey::Definitions,
+    "revocations" => CheckpointKey::Revocations(_) | CheckpointKey::RevocationsCopy(_),
     "chunk" => CheckpointKey::Chunk(_),
     "history" => CheckpointKey::History(_),
     "message" => CheckpointKey::Message(_),
@@ -158,6 +161,9 @@ impl Contents {
                 }
                 CheckpointKey::Chunk(_) => self.add_fields(ChunkCheckpoint::decode(bytes).unwrap()),
                 CheckpointKey::History(_) => self.add_fields(decode_history_page(bytes).unwrap()),
+                CheckpointKey::Revocations(_) | CheckpointKey::RevocationsCopy(_) => {
+                    self.add_fields(decode_revocations(bytes).unwrap())
+                }
                 CheckpointKey::Message(_) => {
                     self.add_fields(MessageCheckpoint::decode(bytes).unwrap())
                 }

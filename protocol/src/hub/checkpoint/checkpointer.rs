@@ -43,7 +43,7 @@
 //! * *Requests.* A page of requests only grows, so a later round may have stored a longer version. The stored
 //!   hub part says which of the page's requests existed at H, and a restore ignores the others. A page is
 //!   deleted only when the stored hub part does not use it.
-//! * *History.* A stored page never changes, and is deleted only when the stored hub part does not list it.
+//! * *History and revocations.* A stored page never changes, and is deleted only when the stored hub part does not list it.
 //! * *Rewinds.* A rewind can put a message into an outbox long after its record was trimmed. After a crash,
 //!   the store may then have a chunk that refers to the message, but no copy of the message yet. Such a
 //!   rewind happened after H, or the completed round would have made the copy. So the message was in the
@@ -148,7 +148,7 @@ impl Checkpointer {
 
     /// Makes the checkpointer also save what a repair needs. Only a log that is not shared can be repaired.
     pub fn prepare_for_repair(&mut self) {
-        self.definitions = Some(DefinitionsWriter::new(self.stored.definitions));
+        self.definitions = Some(DefinitionsWriter::new(&self.stored));
     }
 
     /// Notes that the store has found damage in the log or in the checkpoint.
@@ -184,7 +184,7 @@ impl Checkpointer {
             && writer.is_due(now, &hub.state)
         {
             self.write_in_flight = Some(Write::Definitions);
-            return CheckpointStep::Write(vec![writer.start_write(now, &hub.state, applied)]);
+            return CheckpointStep::Write(writer.start_write(&hub.state, applied));
         }
         if self.round.is_none() && self.needs_rescue {
             self.start_rescue(hub, applied);
@@ -241,7 +241,10 @@ impl Checkpointer {
     pub fn on_write_done(&mut self, now: Time, is_success: bool) -> Option<Offset> {
         let write = self.write_in_flight.take()?;
         if let Write::Definitions = write {
-            if !is_success && let Some(writer) = &mut self.definitions {
+            let writer = self.definitions.as_mut()?;
+            if is_success {
+                writer.on_written(now);
+            } else {
                 writer.on_write_failed(now.plus_ms(self.config.retry_ms));
             }
             return None;

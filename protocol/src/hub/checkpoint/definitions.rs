@@ -1,11 +1,14 @@
 //! Saves a hub's [`DefinitionsCheckpoint`](crate::log::DefinitionsCheckpoint) whenever it has changed, without waiting for a round.
 
-use crate::hub::features::HubState;
-use crate::log::{CheckpointChange, CheckpointKey, Offset, Time};
+use std::collections::BTreeSet;
 
-/// Sets the pause between two writes for revocations: a millisecond per this many remembered users, so at most a second.
-/// Each write lists all of those users, so frequent revocations would otherwise keep the store busy.
-const REVOKED_USERS_PER_MS: usize = 100;
+use super::inventory::Inventory;
+use crate::hub::features::HubState;
+use crate::log::{CheckpointChange, CheckpointKey, Offset, Time, encode_revocations};
+
+/// The time after a write for which further revocations wait, in milliseconds. Frequent revocations would otherwise leave
+/// no turn to a round.
+const REVOCATIONS_PAUSE_MS: u64 = 50;
 
 /// Tracks whether the stored definitions are current.
 #[derive(Debug)]
@@ -19,16 +22,22 @@ pub(super) struct DefinitionsWriter {
     revocations_version: u64,
     /// The time until which a newer version waits.
     revocations_due_at: Time,
-    /// True if the last write must be repeated.
+    /// The numbers of the pages of revocations that are stored, or may be if `is_in_doubt`.
+    pages: BTreeSet<u64>,
+    /// The last write deletes the pages before this one.
+    first_listed_page: u64,
+    /// True if the last write must be repeated, with all pages.
     is_in_doubt: bool,
     /// After a failed write, the time of the next attempt.
     retry_at: Option<Time>,
 }
 
 impl DefinitionsWriter {
-    pub fn new(covered_offset: Option<Offset>) -> Self {
+    pub fn new(stored: &Inventory) -> Self {
         Self {
-            covered_offset,
+            covered_offset: stored.definitions,
+            pages: stored.revocation_copies.clone(),
+            first_listed_page: 0,
             started_at: None,
             revocations_version: 0,
             revocations_due_at: Time(0),
@@ -59,24 +68,37 @@ impl DefinitionsWriter {
         (state.revocations_version() != self.revocations_version).then_some(self.revocations_due_at)
     }
 
-    /// Returns the change that stores the definitions in `state`, which has applied the log up to `applied`.
-    pub fn start_write(
-        &mut self,
-        now: Time,
-        state: &HubState,
-        applied: Offset,
-    ) -> CheckpointChange {
+    /// Returns the changes that store the definitions in `state`, which has applied the log up to `applied`. They must be
+    /// stored atomically.
+    pub fn start_write(&mut self, state: &HubState, applied: Offset) -> Vec<CheckpointChange> {
         let covered_offset = match self.covered_offset {
             Some(offset) if state.defined_at() <= Some(offset) => offset,
             Some(_) | None => applied,
         };
         self.covered_offset = Some(covered_offset);
         self.started_at = state.last_needed_start();
-        let pause_ms = (state.revoked_user_count() / REVOKED_USERS_PER_MS) as u64;
         self.revocations_version = state.revocations_version();
-        self.revocations_due_at = now.plus_ms(pause_ms);
+        let first_unsaved = match self.pages.last() {
+            Some(last) if !self.is_in_doubt => last + 1,
+            Some(_) | None => 0,
+        };
         self.is_in_doubt = false;
-        save_definitions(state, covered_offset)
+        let mut changes = copy_revocations(state, first_unsaved, covered_offset);
+        changes.push(save_definitions(state, covered_offset));
+        let listed = state.tokens.pages().numbers();
+        self.first_listed_page = listed.start;
+        for number in self.pages.range(..listed.start) {
+            let key = CheckpointKey::RevocationsCopy(*number);
+            changes.push(CheckpointChange::Delete { key });
+        }
+        self.pages
+            .extend(first_unsaved.max(listed.start)..listed.end);
+        changes
+    }
+
+    pub fn on_written(&mut self, now: Time) {
+        self.pages = self.pages.split_off(&self.first_listed_page);
+        self.revocations_due_at = now.plus_ms(REVOCATIONS_PAUSE_MS);
     }
 
     /// Notes that the stored definitions may be damaged.
@@ -92,6 +114,7 @@ impl DefinitionsWriter {
 }
 
 /// Returns the change that stores the definitions in `state`, which has applied the log up to `covered_offset`.
+/// They refer to the pages of `copy_revocations`.
 pub(in crate::hub) fn save_definitions(
     state: &HubState,
     covered_offset: Offset,
@@ -101,4 +124,21 @@ pub(in crate::hub) fn save_definitions(
         covered_offset,
         bytes: state.definitions().encode(),
     }
+}
+
+/// Returns the changes that store the definitions' pages of revocations, from the number `from` on.
+pub(in crate::hub) fn copy_revocations(
+    state: &HubState,
+    from: u64,
+    covered_offset: Offset,
+) -> Vec<CheckpointChange> {
+    let mut changes = Vec::new();
+    for (number, page) in state.tokens.pages().full_from(from) {
+        changes.push(CheckpointChange::Save {
+            key: CheckpointKey::RevocationsCopy(number),
+            covered_offset,
+            bytes: encode_revocations(page),
+        });
+    }
+    changes
 }

@@ -22,6 +22,8 @@ pub struct Inventory {
     pub listed_pages: BTreeSet<CheckpointKey>,
     /// The offset that the definitions covered when the hub was restored.
     pub definitions: Option<Offset>,
+    /// The numbers of the pages of revocations that they had then.
+    pub revocation_copies: BTreeSet<u64>,
 }
 
 /// The hash and size of a stored chunk.
@@ -45,6 +47,7 @@ impl Default for Inventory {
             pages: BTreeMap::new(),
             listed_pages: BTreeSet::new(),
             definitions: None,
+            revocation_copies: BTreeSet::new(),
         }
     }
 }

@@ -86,11 +86,16 @@ impl CheckpointLoader {
                 self.chunks
                     .insert(chunk, (covered_offset, ChunkCheckpoint::decode(bytes)?));
             }
-            key @ (CheckpointKey::Requests(_) | CheckpointKey::History(_)) => {
+            key @ (CheckpointKey::Requests(_)
+            | CheckpointKey::History(_)
+            | CheckpointKey::Revocations(_)) => {
                 self.pages.load(key, bytes)?;
                 self.stored.pages.insert(key, None);
             }
             CheckpointKey::Definitions => self.stored.definitions = Some(covered_offset),
+            CheckpointKey::RevocationsCopy(number) => {
+                self.stored.revocation_copies.insert(number);
+            }
             CheckpointKey::Message(message_ref) => {
                 self.stored.messages.insert(message_ref, true);
                 self.messages.insert(message_ref, bytes);

@@ -10,11 +10,6 @@ impl HubState {
         self.tokens.version()
     }
 
-    /// Returns the number of users whose revocations the definitions list.
-    pub fn revoked_user_count(&self) -> usize {
-        self.tokens.len()
-    }
-
     /// Returns the rules, the settings of the subscriptions, the starts and the revocations.
     pub fn definitions(&self) -> DefinitionsCheckpoint {
         let mut hub = HubCheckpoint::default();

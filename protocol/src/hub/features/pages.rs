@@ -1,5 +1,5 @@
-//! The hub-wide state that is too large for a checkpoint's hub part: remembered requests, message ids and history. It is
-//! stored in pages, which the hub part lists. A round writes only those that have changed.
+//! The hub-wide state that is too large for a checkpoint's hub part: remembered requests, message ids, history and
+//! revocations. It is stored in pages, which the hub part lists. A round writes only those that have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,8 +10,9 @@ use super::HubState;
 use super::history::pages::Page;
 use crate::log::{
     CheckpointError, CheckpointKey, HistoryItem, HistoryMessage, HubCheckpoint, MessageRef, Offset,
-    REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, Time,
-    decode_history_page, decode_requests, encode_requests,
+    REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, Revocation,
+    RevocationsCheckpoint, Time, decode_history_page, decode_requests, decode_revocations,
+    encode_requests, encode_revocations,
 };
 use crate::wire::{GroupName, Sender};
 
@@ -20,6 +21,7 @@ use crate::wire::{GroupName, Sender};
 pub enum StatePage {
     Requests(RequestPage, Arc<Vec<RememberedRequest>>),
     History(Arc<Page>),
+    Revocations(u64, Arc<[Revocation]>),
 }
 
 impl StatePage {
@@ -27,15 +29,16 @@ impl StatePage {
         match self {
             Self::Requests(page, _) => CheckpointKey::Requests(*page),
             Self::History(page) => CheckpointKey::History(page.id),
+            Self::Revocations(number, _) => CheckpointKey::Revocations(*number),
         }
     }
 
-    /// Returns a number that tells pages with the same key apart. A page of requests only grows, and a page of history
+    /// Returns a number that tells pages with the same key apart. A page of requests only grows, and any other page
     /// gets a new key when it changes.
     pub fn version(&self) -> usize {
         match self {
             Self::Requests(_, requests) => requests.len(),
-            Self::History(_) => 0,
+            Self::History(_) | Self::Revocations(..) => 0,
         }
     }
 
@@ -43,6 +46,7 @@ impl StatePage {
         match self {
             Self::Requests(_, requests) => encode_requests(requests),
             Self::History(page) => page.encode(),
+            Self::Revocations(_, page) => encode_revocations(page),
         }
     }
 }
@@ -62,6 +66,9 @@ impl HubState {
             }
         }
         pages.extend(self.history.pages().into_iter().map(StatePage::History));
+        for (number, page) in self.tokens.pages().full_from(0) {
+            pages.push(StatePage::Revocations(number, Arc::clone(page)));
+        }
         pages
     }
 
@@ -83,6 +90,7 @@ pub type StoredHistoryPages = BTreeMap<u64, Vec<Option<HistoryItem>>>;
 pub struct StoredPages {
     pub(super) requests: BTreeMap<RequestPage, Arc<Vec<RememberedRequest>>>,
     pub(super) history: StoredHistoryPages,
+    revocations: BTreeMap<u64, Vec<Revocation>>,
 }
 
 impl StoredPages {
@@ -93,8 +101,32 @@ impl StoredPages {
             self.requests.insert(page, Arc::new(requests));
         } else if let CheckpointKey::History(id) = key {
             self.history.insert(id, decode_history_page(bytes)?);
+        } else if let CheckpointKey::Revocations(number) | CheckpointKey::RevocationsCopy(number) =
+            key
+        {
+            self.revocations.insert(number, decode_revocations(bytes)?);
         }
         Ok(())
+    }
+
+    /// Iterates over those pages of `stored` that have been loaded, oldest first.
+    pub fn revocations_of(
+        &self,
+        stored: &RevocationsCheckpoint,
+    ) -> impl Iterator<Item = &Vec<Revocation>> {
+        let numbers = stored.page_numbers();
+        let listed = self
+            .revocations
+            .iter()
+            .filter(move |(number, _)| numbers.contains(number));
+        listed.map(|(_, page)| page)
+    }
+
+    /// Returns true if all pages of `stored` have been loaded.
+    pub fn has_pages_of(&self, stored: &RevocationsCheckpoint) -> bool {
+        stored
+            .page_numbers()
+            .all(|number| self.revocations.contains_key(&number))
     }
 
     /// Drops the pages that `hub` does not list. Returns the key and [version](StatePage::version) of each other one.
@@ -109,6 +141,9 @@ impl StoredPages {
             };
             numbers.pages().contains(&page.number)
         });
+        let numbers = hub.revocations.page_numbers();
+        self.revocations
+            .retain(|number, _| numbers.contains(number));
 
         let mut versions = Vec::new();
         for (page, requests) in &self.requests {
@@ -116,6 +151,9 @@ impl StoredPages {
         }
         for id in self.history.keys() {
             versions.push((CheckpointKey::History(*id), 0));
+        }
+        for number in self.revocations.keys() {
+            versions.push((CheckpointKey::Revocations(*number), 0));
         }
         versions
     }

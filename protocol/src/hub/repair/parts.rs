@@ -5,9 +5,10 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{RepairError, RepairReport};
-use crate::hub::checkpoint::definitions::save_definitions;
+use crate::hub::checkpoint::definitions::{copy_revocations, save_definitions};
 use crate::hub::features::pages::StoredPages;
 use crate::hub::features::state::{State as _, StoredState};
+use crate::hub::features::tokens::Revocations;
 use crate::hub::features::{HubRules, HubState};
 use crate::log::{
     BootId, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey, DefinitionsCheckpoint,
@@ -72,9 +73,10 @@ impl StoredParts {
             CheckpointKey::Definitions => {
                 self.definitions = Some((covered_offset, DefinitionsCheckpoint::decode(bytes)?));
             }
-            key @ (CheckpointKey::Requests(_) | CheckpointKey::History(_)) => {
-                self.pages.load(key, bytes)?
-            }
+            key @ (CheckpointKey::Requests(_)
+            | CheckpointKey::History(_)
+            | CheckpointKey::Revocations(_)
+            | CheckpointKey::RevocationsCopy(_)) => self.pages.load(key, bytes)?,
             CheckpointKey::Chunk(_) | CheckpointKey::Message(_) => {}
         }
         Ok(())
@@ -93,8 +95,12 @@ impl StoredParts {
         }
     }
 
+    /// Returns the definitions, with those of their revocations that can be read and without pages.
     pub(super) fn definitions(&self) -> Option<(Offset, DefinitionsCheckpoint)> {
-        self.definitions.clone()
+        let (covered_offset, mut definitions) = self.definitions.clone()?;
+        definitions.revocations =
+            Revocations::read(&definitions.revocations, &self.pages).remembered();
+        Some((covered_offset, definitions))
     }
 
     /// Returns the offsets at which subscriptions may have changed in a way that no intact part tells.
@@ -125,6 +131,13 @@ impl StoredParts {
             None if self.log_start == Offset(0) => return Ok(HubState::new(boot)),
             None => (None, self.guess_hub_part(now)),
         };
+        // The definitions are saved first, so they have the revocations of a page that is lost.
+        if let Some((_, definitions)) = &self.definitions
+            && !self.pages.has_pages_of(&hub.revocations)
+            && self.pages.has_pages_of(&definitions.revocations)
+        {
+            hub.revocations = Revocations::read(&hub.revocations, &self.pages).remembered();
+        }
         if applied.is_some()
             && let Some(state) = self.restore(applied, &hub, boot)
         {
@@ -177,6 +190,7 @@ pub(super) fn save(state: &HubState) -> Vec<CheckpointChange> {
         parts.push((page.key(), page.encode()));
     }
     let mut changes = vec![save_definitions(state, covered_offset)];
+    changes.extend(copy_revocations(state, 0, covered_offset));
     for (key, bytes) in parts {
         changes.push(CheckpointChange::Save {
             key,

@@ -4,6 +4,8 @@
 //! key                        contents
 //! hub                        the "hub part": hub-wide state, and the offset that each chunk covers
 //! definitions                a copy of the rules, the subscriptions' settings, the starts and the revocations, for a repair
+//! revocations/<page>         a page of revocations; the hub part has those that don't fill one yet
+//! definitions/<page>         a copy of such a page, for the definitions
 //! chunk/0000 .. chunk/1023   the sessions whose connection ids hash to this chunk, and the tombstones of ended ones
 //! requests/<kind>/<page>     a page of remembered application requests or message ids
 //! history/<id>               a page of the messages that groups keep as history
@@ -59,7 +61,10 @@ pub use subscriptions::{
     BacklogCheckpoint, DeathCause, EarlierRetention, Lease, OpenMessage, OrderCheckpoint,
     ReasonRef, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint, Worker,
 };
-pub use tokens::{RevocationsCheckpoint, TokenCheckpoint};
+pub use tokens::{
+    REVOCATIONS_PER_PAGE, RevocationsCheckpoint, TokenCheckpoint, decode_revocations,
+    encode_revocations,
+};
 pub use tombstones::{AwaitedRelease, ExecutedIds, TombstoneCheckpoint};
 
 use bytes::Bytes;
@@ -217,6 +222,10 @@ pub enum CheckpointKey {
     History(u64),
     /// The [`DefinitionsCheckpoint`].
     Definitions,
+    /// The page of revocations with this number, for the hub part.
+    Revocations(u64),
+    /// The same page, for the definitions.
+    RevocationsCopy(u64),
 }
 
 impl CheckpointKey {
@@ -269,6 +278,12 @@ impl CheckpointKey {
         if let Some(id) = key.strip_prefix("history/") {
             return parse_number(id, 20).map(Self::History);
         }
+        if let Some(page) = key.strip_prefix("revocations/") {
+            return parse_number(page, 20).map(Self::Revocations);
+        }
+        if let Some(page) = key.strip_prefix("definitions/") {
+            return parse_number(page, 20).map(Self::RevocationsCopy);
+        }
         let (offset, part) = key.strip_prefix("message/")?.split_once('.')?;
         let part = u32::try_from(parse_number(part, 1)?).ok()?;
         Some(Self::Message(MessageRef {
@@ -288,6 +303,8 @@ impl std::fmt::Display for CheckpointKey {
                 write!(f, "requests/{}/{number:020}", kind.name())
             }
             Self::History(id) => write!(f, "history/{id:020}"),
+            Self::Revocations(page) => write!(f, "revocations/{page:020}"),
+            Self::RevocationsCopy(page) => write!(f, "definitions/{page:020}"),
             Self::Message(MessageRef { offset, part }) => {
                 write!(f, "message/{:020}.{part}", offset.0)
             }

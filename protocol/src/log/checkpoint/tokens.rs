@@ -1,19 +1,53 @@
 //! The stored state of access tokens: a hub's revocations, and each session's token.
 
+use std::ops::Range;
+
+use bytes::Bytes;
 use minicbor::{Decode, Encode};
 
+use super::{CheckpointError, decode_part, encode_part};
 use crate::log::{IssueTime, Revocation, SessionToken};
 use crate::wire::GroupName;
 
-/// The revocations that a hub remembers.
+/// The number of revocations in a page. Part of the checkpoint format.
+pub const REVOCATIONS_PER_PAGE: usize = 64;
+
+/// The revocations that a hub remembers, in the order in which they were made. A user's last one counts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct RevocationsCheckpoint {
-    /// One revocation for each user, oldest first.
+    /// The revocations that follow those in the pages.
     #[n(0)]
     pub users: Vec<Revocation>,
     /// The latest time among the revocations that have been forgotten.
     #[n(1)]
     pub floor: IssueTime,
+    /// The numbers of the pages with the older revocations, if there are any.
+    #[n(2)]
+    pub pages: Option<Range<u64>>,
+}
+
+impl RevocationsCheckpoint {
+    /// Returns the numbers of the pages, oldest first.
+    pub fn page_numbers(&self) -> Range<u64> {
+        self.pages.clone().unwrap_or_default()
+    }
+}
+
+/// Encodes a page of revocations.
+pub fn encode_revocations(page: &[Revocation]) -> Bytes {
+    encode_part(&page)
+}
+
+/// Decodes a page of revocations.
+///
+/// # Errors
+/// Fails if the bytes are empty, of an unknown version or damaged, or if the page is not full.
+pub fn decode_revocations(bytes: Bytes) -> Result<Vec<Revocation>, CheckpointError> {
+    let page: Vec<Revocation> = decode_part(&bytes)?;
+    if page.len() != REVOCATIONS_PER_PAGE {
+        return Err(CheckpointError::Invalid("page of revocations"));
+    }
+    Ok(page)
 }
 
 /// A session's token, and what has happened to it.

@@ -10,11 +10,13 @@
 //! that the new token does not allow.
 //!
 //! * [`revocations`] is the hub-wide state, by which the fold ignores the records of revoked tokens.
+//! * `pages` has the same revocations in the form in which they are stored.
 //! * [`session`] has each session's token, and says whether the session is suspended.
 //! * [`renewal`] checks a new token, and applies it with the `Attached` record of its socket.
 //!
 //! `hub::sessions::suspension` closes the sockets.
 
+mod pages;
 pub mod renewal;
 pub mod revocations;
 pub mod session;

@@ -5,15 +5,17 @@
 
 use std::collections::BTreeMap;
 
+use super::pages::RevocationPages;
 use crate::hub::base::token_refusal::TokenRefusal;
 use crate::hub::base::verdict::IgnoreReason;
 use crate::hub::features::HubState;
+use crate::hub::features::pages::StoredPages;
 use crate::hub::features::state::{Entry, State, StoredState};
 use crate::hub::state::context::{ApplyContext, Change, EndCause};
 use crate::hub::state::table::INDEXING_STEPS;
 use crate::log::{
-    Body, CommandRecord, HubCheckpoint, IssueTime, Revocation, RevocationsCheckpoint,
-    SessionRecord, SessionToken, TokenStamp, UserHash,
+    Body, CommandRecord, HubCheckpoint, IssueTime, REVOCATIONS_PER_PAGE, Revocation,
+    RevocationsCheckpoint, SessionRecord, SessionToken, TokenStamp, UserHash,
 };
 use crate::session::Rejection;
 use crate::wire::UserId;
@@ -23,7 +25,7 @@ use crate::wire::UserId;
 pub const REVOKED_USERS_MAX: usize = 100_000;
 
 /// The approximate memory of a user's revocation, in bytes.
-const USER_BYTES: usize = 80;
+const USER_BYTES: usize = 112;
 
 /// The latest revocation of each user. This is hub-wide state.
 #[derive(Debug, Default)]
@@ -36,6 +38,8 @@ pub struct Revocations {
     count: u64,
     /// The latest `issued_before` among the forgotten revocations. No older token opens or renews a session.
     floor: IssueTime,
+    /// Adding these revocations in order gives the other fields.
+    pages: RevocationPages,
 }
 
 impl Revocations {
@@ -85,13 +89,12 @@ impl Revocations {
             self.by_age.remove(&age);
         }
         self.by_user.insert(user, (issued_before, self.count));
-        self.by_age.insert(
-            self.count,
-            Revocation {
-                user,
-                issued_before,
-            },
-        );
+        let revocation = Revocation {
+            user,
+            issued_before,
+        };
+        self.by_age.insert(self.count, revocation);
+        self.pages.push(revocation);
         self.count += 1;
         if self.by_user.len() > REVOKED_USERS_MAX
             && let Some((_, oldest)) = self.by_age.pop_first()
@@ -99,9 +102,39 @@ impl Revocations {
             self.by_user.remove(&oldest.user);
             self.floor = self.floor.max(oldest.issued_before);
         }
+        if self.pages.paged_count() > 2 * self.len() + REVOCATIONS_PER_PAGE {
+            self.rewrite_pages();
+        }
     }
 
-    /// Adds stored revocations. Adding one again changes no answer, so a repair can pass any copy that it finds.
+    /// Replaces the pages by new ones that have only the remembered revocations. More than as many were made since the
+    /// last call, so this at most doubles what a revocation writes.
+    fn rewrite_pages(&mut self) {
+        self.pages = RevocationPages::starting_at(self.pages.numbers().end);
+        for revocation in self.by_age.values() {
+            self.pages.push(*revocation);
+        }
+    }
+
+    /// Restores the revocations of a checkpoint, except those whose page is not in `pages`.
+    pub fn read(stored: &RevocationsCheckpoint, pages: &StoredPages) -> Self {
+        let mut revocations = Self {
+            floor: stored.floor,
+            pages: RevocationPages::starting_at(stored.page_numbers().start),
+            ..Self::default()
+        };
+        for revocation in pages.revocations_of(stored).flatten().chain(&stored.users) {
+            revocations.add(*revocation);
+        }
+        revocations
+    }
+
+    pub fn pages(&self) -> &RevocationPages {
+        &self.pages
+    }
+
+    /// Adds a result of `remembered`. Adding a revocation again changes no answer, so a repair can pass any copy that it
+    /// finds.
     pub fn merge(&mut self, stored: &RevocationsCheckpoint) {
         self.floor = self.floor.max(stored.floor);
         for revocation in &stored.users {
@@ -112,11 +145,24 @@ impl Revocations {
         }
     }
 
-    /// Returns all revocations, oldest first, so that `merge` restores the order in which they are forgotten.
-    pub fn to_checkpoint(&self) -> RevocationsCheckpoint {
+    /// Returns one revocation for each user, and no pages. The oldest is first, so that `merge` restores the order in
+    /// which they are forgotten.
+    pub fn remembered(&self) -> RevocationsCheckpoint {
         RevocationsCheckpoint {
             users: self.by_age.values().copied().collect(),
             floor: self.floor,
+            pages: None,
+        }
+    }
+
+    /// Returns the stored form, which refers to `pages`.
+    pub fn to_checkpoint(&self) -> RevocationsCheckpoint {
+        let numbers = self.pages.numbers();
+        RevocationsCheckpoint {
+            users: self.pages.rest().to_vec(),
+            floor: self.floor,
+            // An empty range still tells which numbers have been used.
+            pages: (numbers.end > 0).then_some(numbers),
         }
     }
 }
@@ -127,9 +173,11 @@ impl State for Revocations {
     }
 
     fn restore(stored: &StoredState) -> Option<Self> {
-        let mut revocations = Self::default();
-        revocations.merge(&stored.hub.revocations);
-        Some(revocations)
+        let revocations = &stored.hub.revocations;
+        if !stored.pages.has_pages_of(revocations) {
+            return None;
+        }
+        Some(Self::read(revocations, stored.pages))
     }
 
     #[inline]

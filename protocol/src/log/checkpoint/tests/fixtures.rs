@@ -255,6 +255,7 @@ pub(super) fn hub() -> HubCheckpoint {
                 issued_before: IssueTime(18),
             }],
             floor: IssueTime(17),
+            pages: None,
         },
     }
 }

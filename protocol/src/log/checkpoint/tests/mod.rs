@@ -565,6 +565,14 @@ fn keys_round_trip_and_their_strings_sort_numerically() {
         (CheckpointKey::Definitions, "definitions"),
         (CheckpointKey::History(12), "history/00000000000000000012"),
         (CheckpointKey::Hub, "hub"),
+        (
+            CheckpointKey::Revocations(3),
+            "revocations/00000000000000000003",
+        ),
+        (
+            CheckpointKey::RevocationsCopy(3),
+            "definitions/00000000000000000003",
+        ),
         (message(12, 0), "message/00000000000000000012.0"),
         (message(u64::MAX, 11), "message/18446744073709551615.11"),
         (
