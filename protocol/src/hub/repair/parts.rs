@@ -12,7 +12,8 @@ use crate::hub::features::tokens::Revocations;
 use crate::hub::features::{HubRules, HubState};
 use crate::log::{
     BootId, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey, DefinitionsCheckpoint,
-    HubCheckpoint, Offset, Time,
+    HubCheckpoint, Offset, RetainedLogCheckpoint, RevocationsCheckpoint, SubscriptionDefinition,
+    Time,
 };
 use crate::wire::GroupName;
 
@@ -93,6 +94,98 @@ impl StoredParts {
         if !self.is_whole {
             self.hub = None;
         }
+    }
+
+    /// Returns the offset after the last record that the hub part or the definitions cover, or 0 if neither is loaded.
+    pub fn covered_end(&self) -> Offset {
+        let of_hub = self.hub.as_ref().map(|(offset, _)| *offset);
+        let of_definitions = self.definitions.as_ref().map(|(offset, _)| *offset);
+        let covered = of_hub.max(of_definitions);
+        covered.map_or(Offset(0), |offset| Offset(offset.0.saturating_add(1)))
+    }
+
+    /// Returns all revocations that can be read, without pages.
+    pub fn revocations(&self) -> RevocationsCheckpoint {
+        let mut revocations = match &self.hub {
+            Some((_, hub)) => Revocations::read(&hub.revocations, &self.pages),
+            None => Revocations::default(),
+        };
+        if let Some((_, definitions)) = self.definitions() {
+            revocations.merge(&definitions.revocations);
+        }
+        revocations.remembered()
+    }
+
+    /// Returns all parts of the checkpoint of a hub that has only the last saved rules, subscriptions and revocations.
+    /// It needs no record, and its log continues at `end`. The subscriptions take every message from there on. `now` is
+    /// the wall clock's time.
+    ///
+    /// # Errors
+    /// `NoDefinitions` if the last saved ones can't be read. `Inconsistent` if `end` is 0, or before
+    /// [`covered_end`](Self::covered_end).
+    pub fn into_emptied(
+        self,
+        end: Offset,
+        boot: BootId,
+        now: Time,
+    ) -> Result<Vec<CheckpointChange>, RepairError> {
+        if self.lacks_definitions() {
+            return Err(RepairError::NoDefinitions);
+        }
+        if end < self.covered_end().max(Offset(1)) {
+            return Err(RepairError::Inconsistent);
+        }
+        let DefinitionsCheckpoint {
+            rules,
+            subscriptions,
+            ..
+        } = self.newest_definitions();
+        let is_retained = rules.rules.log_retention.is_some() || !subscriptions.is_empty();
+        let hub = HubCheckpoint {
+            time: now,
+            rules,
+            retained_log: is_retained.then(|| RetainedLogCheckpoint {
+                start: end.0,
+                ..RetainedLogCheckpoint::default()
+            }),
+            revocations: self.revocations(),
+            ..HubCheckpoint::default()
+        };
+        let mut state = self
+            .restore(Some(Offset(end.0 - 1)), &hub, boot)
+            .ok_or(RepairError::Inconsistent)?;
+        state.subscriptions.redefine(&subscriptions, end, end);
+        Ok(save(&state))
+    }
+
+    /// Returns true if rules, subscriptions or revocations may have been saved that no intact part has.
+    fn lacks_definitions(&self) -> bool {
+        let has_revocations = match (&self.definitions, &self.hub) {
+            (Some((_, definitions)), _) => self.pages.has_pages_of(&definitions.revocations),
+            (None, Some((_, hub))) => self.is_whole && self.pages.has_pages_of(&hub.revocations),
+            (None, None) => self.is_whole,
+        };
+        !has_revocations || self.covered_end() < self.defined_end
+    }
+
+    /// Returns the rules and the subscriptions of the definitions, or those of the hub part if that is newer.
+    fn newest_definitions(&self) -> DefinitionsCheckpoint {
+        let (defined_at, mut definitions) = self.definitions.clone().unwrap_or_default();
+        if let Some((covered_offset, hub)) = &self.hub
+            && *covered_offset >= defined_at
+        {
+            definitions.rules = hub.rules.clone();
+            definitions.subscriptions.clear();
+            for subscription in hub.subscriptions.iter().flat_map(|stored| &stored.all) {
+                definitions.subscriptions.push(SubscriptionDefinition {
+                    name: subscription.name.clone(),
+                    settings: subscription.settings.clone(),
+                    created: subscription.created,
+                    start: subscription.created,
+                });
+            }
+        }
+        definitions
     }
 
     /// Returns the definitions, with those of their revocations that can be read and without pages.
