@@ -91,9 +91,7 @@ impl Compactor {
             fatal_errors: engine.fatal_errors.clone(),
             failure_throttle: throttle("the log could not be trimmed"),
         };
-        if !log.is_shared() {
-            checkpointer.prepare_for_repair();
-        }
+        checkpointer.prepare_for_repair();
         let mut damage = log.damage();
         if !damage.borrow().is_empty() {
             damage.mark_changed();

@@ -1,5 +1,5 @@
 //! A key-value stream for small values: the reconnection secret, each log's high-water mark, and the entries
-//! that mark hubs as lost (see `losses.rs`).
+//! of `losses.rs` and `definitions.rs`.
 //!
 //! A high-water mark lets a starting gateway detect a stream that was wiped or restored while no gateway ran.
 //! It holds the log's epoch as u128 and the number (sequence) of a message in its stream as u64, both
@@ -206,6 +206,11 @@ impl KeyValueStore {
 /// Returns the key of the entry that marks a hub as lost.
 pub fn lost_key(hub: &HubName) -> String {
     format!("lost.{}", hub_token(hub))
+}
+
+/// Returns the key of the entry that says that a log has saved definitions.
+pub fn defined_key(LogEpoch(epoch): LogEpoch) -> String {
+    format!("defined.{epoch:032x}")
 }
 
 fn high_water_key(kind: &StreamKind) -> String {

@@ -15,6 +15,7 @@ use super::checkpoints::CheckpointSets;
 use super::client::connection::Connection;
 use super::client::router::Route;
 use super::client::stream::StreamInfo;
+use super::definitions::DefinedMark;
 use super::errors::transient;
 use super::layout::{StreamKind, epoch_of, live_subject};
 use super::losses::LossTracker;
@@ -37,6 +38,7 @@ pub struct NatsLog {
     pub fetcher: Arc<Fetcher>,
     batcher: Arc<Batcher>,
     checkpoint_sets: Arc<CheckpointSets>,
+    defined_mark: Arc<DefinedMark>,
     pub pages: Arc<Pages>,
     /// The time at which `fetch_end` last asked the stream's leader for the last sequence, and the sequence
     /// that the leader reported. Locked while a request is in flight.
@@ -81,6 +83,7 @@ impl NatsLog {
             fetcher,
             batcher,
             checkpoint_sets,
+            defined_mark: Arc::new(DefinedMark::new(connection, epoch)),
             pages: Arc::new(Pages::new(connection, page_subject)),
             last_end_query: Arc::default(),
         }))
@@ -250,7 +253,15 @@ impl Log for NatsLog {
         // Checkpoint writes take a lock. Spawn a task, so that a hub that is too busy to poll this future
         // does not keep the lock and block others.
         let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
-        let task = tokio::spawn(async move { checkpoint_sets.write(term, changes).await });
+        let defined_mark = Arc::clone(&self.defined_mark);
+        let task = tokio::spawn(async move {
+            let defined_end = DefinedMark::value_of(&changes);
+            checkpoint_sets.write(term, changes).await?;
+            if let Some(end) = defined_end {
+                defined_mark.write(end).await.map_err(in_doubt)?;
+            }
+            Ok(())
+        });
         async move { task.await.map_err(|error| in_doubt(transient(error)))? }.boxed()
     }
 

@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 use super::client::connection::Connection;
 use super::client::stream::{Stream, StreamInfo};
 use super::errors::{damaged, history_lost, strip_loss_advice};
-use super::key_value::{KeyValueStore, lost_key};
+use super::key_value::{KeyValueStore, defined_key, lost_key};
 use super::layout::{StreamKind, epoch_of, generation_of};
 use super::placement;
 use super::records::fetcher::Fetcher;
@@ -192,6 +192,29 @@ impl LossTracker {
             .collect())
     }
 
+    /// Returns the epochs of a hub's logs that are not retired, as far as its loss, its high-water mark and its stream name
+    /// them. They differ only if one of those has been replaced, and the likeliest to be the newest is first.
+    pub async fn epochs(&self, hub: &HubName) -> Result<Vec<LogEpoch>> {
+        let loss = self.read_loss(hub).await?;
+        let mark = self
+            .keys
+            .high_water_mark(&StreamKind::Hub(hub.clone()))
+            .await?;
+        let info = self.stream_of(hub).info_from_any_replica().await?;
+        let named = [
+            loss.map(|loss| loss.epoch),
+            mark.map(|(epoch, _)| epoch),
+            info.as_ref().map(epoch_of).transpose()?,
+        ];
+        let mut epochs = Vec::new();
+        for epoch in named.into_iter().flatten() {
+            if !epochs.contains(&epoch) && !self.is_retired(epoch).await? {
+                epochs.push(epoch);
+            }
+        }
+        Ok(epochs)
+    }
+
     /// Clears the loss and the high-water mark of a hub whose stream an operator has deleted, so that the hub
     /// can be created again. `deleted_epoch` is the epoch that the stream had, or `None` if that is unknown.
     ///
@@ -213,6 +236,7 @@ impl LossTracker {
             self.keys
                 .put(&retired_key(LogEpoch(epoch)), Vec::new())
                 .await?;
+            self.keys.delete(&defined_key(LogEpoch(epoch))).await?;
         }
         self.keys.delete_high_water_mark(&kind).await?;
         self.keys.delete(&lost_key(hub)).await?;

@@ -10,7 +10,7 @@
 //! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the heartbeat log, kept for an hour |
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`checkpoints/format.rs`) |
 //! | `OW_PAGES` | `ow.page.<hub>.<epoch>.<bucket>.<id>` | pages (`pages.rs`) |
-//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the reconnection secret and high-water marks (`key_value.rs`), and lost hubs (`losses.rs`) |
+//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the reconnection secret and high-water marks (`key_value.rs`), lost hubs (`losses.rs`), and which hubs have definitions (`definitions.rs`) |
 //!
 //! `OW` and `ow` stand for the configured `nats_prefix`. After storing a message of a log, NATS sends a copy
 //! to the subscribers of `ow.live.<epoch>`. A probe goes to `ow.node.<boot>`.
@@ -18,6 +18,7 @@
 mod checkpoints;
 mod client;
 mod cluster;
+mod definitions;
 mod errors;
 mod key_value;
 mod layout;

@@ -60,6 +60,9 @@
 //! became leader. A starting gateway reads the completed set with the highest term. A new leader acts as if a
 //! round had ended at its term with nothing stored, so its set needs no record before its term.
 //!
+//! Each leader also writes the definitions into its set, at once and after each change. Older sets are deleted only when
+//! a newer one has a hub part. So the newest set that has either of the two has the last saved definitions.
+//!
 //! A former leader may not know yet that it was replaced. In that case its fold has not reached the new
 //! leader's term. It trims only records that it has applied, so it can't trim any that the new set needs. It
 //! also writes only into its own set. Trimming therefore needs no coordination through the log.
@@ -116,7 +119,7 @@ pub struct Checkpointer {
     last_offset: Option<Offset>,
     round: Option<Round>,
     write_in_flight: Option<Write>,
-    /// Saves the definitions for a repair. `None` until `prepare_for_repair` is called.
+    /// Saves the definitions. `None` until `prepare_for_repair` is called.
     definitions: Option<DefinitionsWriter>,
     /// True from a report of damage until a rescue round starts.
     needs_rescue: bool,
@@ -146,7 +149,8 @@ impl Checkpointer {
         }
     }
 
-    /// Makes the checkpointer also save what a repair needs. Only a log that is not shared can be repaired.
+    /// Makes the checkpointer also save the definitions, whenever they change. The store must apply the changes of one
+    /// write atomically.
     pub fn prepare_for_repair(&mut self) {
         self.definitions = Some(DefinitionsWriter::new(&self.stored));
     }
@@ -161,7 +165,8 @@ impl Checkpointer {
     pub fn has_urgent_work(&self, now: Time, hub: &Hub) -> bool {
         let is_rescuing = self.needs_rescue || (self.rescue_offset.is_some() && self.is_in_round());
         let definitions = self.definitions.as_ref();
-        is_rescuing || definitions.is_some_and(|writer| writer.is_urgent(now, &hub.state))
+        let is_unsaved = definitions.is_some_and(|writer| writer.is_urgent(now, &hub.state));
+        is_rescuing || (is_unsaved && hub.role.leads(&hub.state))
     }
 
     /// Performs one checkpoint step, between two of the hub's turns. The work stays within the configured
@@ -224,6 +229,9 @@ impl Checkpointer {
         self.term = term;
         self.round = None;
         self.stored = Inventory::default();
+        if self.definitions.is_some() {
+            self.prepare_for_repair();
+        }
         // Earlier leaders may still trim everything before the term. Treating it as the offset of the last
         // round makes the first round copy the older messages that sessions need.
         self.last_offset = term;

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use minicbor::{Decode, Encode};
 
 use super::{CheckpointError, RevocationsCheckpoint, RulesCheckpoint, decode_part, encode_part};
-use crate::log::{Offset, Start, SubscriptionSettings};
+use crate::log::{Offset, Rules, Start, SubscriptionSettings};
 use crate::wire::SubscriptionName;
 
-/// A copy of a hub's rules, subscription settings, starts and revocations. It is saved soon after each change, and only a
-/// repair uses it. Without this copy, the loss of one record could make all later messages belong to no queue and no
+/// A copy of a hub's rules, subscription settings, starts and revocations. It is saved soon after each change, for a
+/// repair and for a hub that is emptied. Without this copy, the loss of one record could make all later messages belong to no queue and no
 /// history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DefinitionsCheckpoint {
@@ -44,6 +44,19 @@ pub struct SubscriptionDefinition {
 }
 
 impl DefinitionsCheckpoint {
+    /// Returns an offset that the log had passed when it got these definitions, and that later ones cover too. It is 0 only
+    /// if they have no subscription, no revocation and the default rules.
+    pub fn defined_end(&self) -> Offset {
+        let mut defined_at = self.subscriptions.last().map(|newest| newest.created.0);
+        if self.rules.rules != Rules::default() {
+            defined_at = defined_at.max(self.rules.configured_offset);
+        }
+        if self.revocations != RevocationsCheckpoint::default() {
+            defined_at = defined_at.max(Some(0));
+        }
+        Offset(defined_at.map_or(0, |offset| offset.saturating_add(1)))
+    }
+
     /// Encodes the part.
     pub fn encode(&self) -> Bytes {
         encode_part(self)

@@ -99,12 +99,23 @@ impl CheckpointSets {
     /// Returns the parts of the complete set with the highest term, or an empty map if no set is complete. A
     /// set is complete once it has its hub part (`CheckpointKey::Hub`).
     pub async fn load_newest(&self) -> Result<BTreeMap<String, Checkpoint>> {
+        self.load_newest_with(&[CheckpointKey::Hub]).await
+    }
+
+    /// Returns the parts of the set with the highest term that has one of `keys`, or an empty map if none has.
+    pub async fn load_newest_with(
+        &self,
+        keys: &[CheckpointKey],
+    ) -> Result<BTreeMap<String, Checkpoint>> {
         'attempts: for _ in 0..LOAD_ATTEMPTS {
             for term in self.terms().await?.into_keys().rev() {
                 let Some(set) = self.read(term).await? else {
                     continue 'attempts;
                 };
-                if set.parts.contains_key(&CheckpointKey::Hub.to_string()) {
+                if keys
+                    .iter()
+                    .any(|key| set.parts.contains_key(&key.to_string()))
+                {
                     return Ok(set.parts);
                 }
             }
