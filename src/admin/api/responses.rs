@@ -221,6 +221,13 @@ pub enum HubBackup {
         /// The number of its log records.
         records: u64,
     },
+    /// The backup has only the hub's rules, subscriptions and revocations.
+    Emptied {
+        /// The hub's name.
+        hub: String,
+        /// What is lost, and why.
+        loss: String,
+    },
     /// The hub was left out of the backup.
     Skipped {
         /// The hub's name.
@@ -236,6 +243,10 @@ impl HubBackup {
         let hub = hub.to_string();
         match outcome {
             HubBackupOutcome::Complete(records) => Self::BackedUp { hub, records },
+            HubBackupOutcome::Emptied(cause) => Self::Emptied {
+                hub,
+                loss: cause.to_string(),
+            },
             HubBackupOutcome::Skipped(cause) => Self::Skipped {
                 hub,
                 reason: cause.to_string(),

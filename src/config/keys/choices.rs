@@ -26,8 +26,8 @@ pub enum Store {
 pub enum Durability {
     /// Synced to disk. Survives a power failure.
     Sync,
-    /// Written to the operating system. Survives a process crash, but after a power failure the hub starts
-    /// empty.
+    /// Written to the operating system. Survives a process crash, but a power failure leaves only rules,
+    /// subscriptions and revocations.
     Os,
     /// Kept in memory only. Lost on restart. Any earlier data of the hub is removed from the disk.
     Memory,

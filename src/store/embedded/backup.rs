@@ -35,6 +35,7 @@ use super::disk::{Disk, list_entries, write_atomically};
 use super::errors::IoResultExt;
 use super::frames::FrameWriter;
 use super::log::EmbeddedLog;
+use super::log::emptied::EmptiedHub;
 use super::log::stored_log::StoredLog;
 use super::meta::{Snapshot, WriteCache};
 use super::pages::PageFiles;
@@ -50,6 +51,8 @@ const PAGES_PER_WRITE: usize = 16;
 pub enum HubBackupOutcome {
     /// The hub was backed up, with this number of log records.
     Complete(u64),
+    /// The copy has only the hub's rules, subscriptions and revocations, as the hub will after its next start.
+    Emptied(StoreErrorCause),
     /// The hub was omitted, because it is damaged, has lost history or has an unknown format version.
     Skipped(StoreErrorCause),
 }
@@ -69,14 +72,14 @@ pub struct Backup<'a> {
 
 impl Backup<'_> {
     /// Runs the backup. `copy_hub` copies one hub, using [`Backup::copy_open_hub`] or
-    /// [`Backup::copy_closed_hub`], and returns the number of records copied, or `None` to leave the hub out.
+    /// [`Backup::copy_closed_hub`], and returns the outcome, or `None` to leave the hub out.
     /// `on_hub_done` receives the outcome of each hub for which `copy_hub` did not return `None`.
     ///
     /// # Errors
     /// On failure, the partial backup is removed as far as possible. Any remainder cannot be opened.
     pub fn run(
         &self,
-        copy_hub: impl FnMut(&HubName) -> Result<Option<u64>>,
+        copy_hub: impl FnMut(&HubName) -> Result<Option<HubBackupOutcome>>,
         on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
     ) -> Result<()> {
         let is_new = self.check_target()?;
@@ -101,14 +104,14 @@ impl Backup<'_> {
 
     fn write_files(
         &self,
-        mut copy_hub: impl FnMut(&HubName) -> Result<Option<u64>>,
+        mut copy_hub: impl FnMut(&HubName) -> Result<Option<HubBackupOutcome>>,
         mut on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
     ) -> Result<()> {
         use StoreErrorCause::{Damaged, HistoryLost, UnknownVersion};
         start_backup(self.disk, self.target)?;
         for hub in self.source.hubs()? {
             match copy_hub(&hub) {
-                Ok(Some(records)) => on_hub_done(&hub, HubBackupOutcome::Complete(records)),
+                Ok(Some(outcome)) => on_hub_done(&hub, outcome),
                 Ok(None) => {}
                 Err(error)
                     if matches!(
@@ -140,15 +143,15 @@ impl Backup<'_> {
         Ok(())
     }
 
-    /// Copies a hub whose log is open. Returns the number of records copied.
-    pub fn copy_open_hub(&self, hub: &HubName, log: &EmbeddedLog) -> Result<u64> {
+    /// Copies a hub whose log is open.
+    pub fn copy_open_hub(&self, hub: &HubName, log: &EmbeddedLog) -> Result<HubBackupOutcome> {
         let segments_pin = log.files().segments.pin();
         let pages_pin = log.files().pages.pin();
         let result = self.copy_pinned_hub(hub, log);
         drop(pages_pin);
         drop(segments_pin);
         log.retry_trim();
-        result
+        result.map(HubBackupOutcome::Complete)
     }
 
     /// Copies an open hub from which no segment or page is removed meanwhile.
@@ -159,19 +162,26 @@ impl Backup<'_> {
         self.copy_hub(hub, snapshot, &files.segments, log.end(), &files.pages)
     }
 
-    /// Copies a hub whose log no gateway has open. Returns the number of records copied.
-    ///
-    /// Returns `None`, and copies nothing, if the log had unsynced writes and the machine may have restarted
-    /// since, so that those writes may be lost. A gateway would not use such a log either: it would start the
-    /// hub empty.
-    pub fn copy_closed_hub(&self, hub: &HubName) -> Result<Option<u64>> {
-        let disk = Arc::clone(self.source.disk());
-        let Some(log) = StoredLog::read(self.source, disk, hub, self.cache)? else {
+    /// Copies a hub whose log no gateway has open, as its next start would find it. Returns `None`, and copies nothing, if
+    /// the hub was being discarded.
+    pub fn copy_closed_hub(&self, hub: &HubName) -> Result<Option<HubBackupOutcome>> {
+        let disk = self.source.disk();
+        if let Some(log) = StoredLog::read(self.source, Arc::clone(disk), hub, self.cache)? {
+            let pages = self.source.pages(hub);
+            let records =
+                self.copy_hub(hub, log.meta.snapshot(""), &log.segments, log.end, &pages)?;
+            return Ok(Some(HubBackupOutcome::Complete(records)));
+        }
+        let path = self.source.hub_path(hub);
+        let Some(emptied) = EmptiedHub::read(&**disk, &path)? else {
             return Ok(None);
         };
-        let pages = self.source.pages(hub);
-        let records = self.copy_hub(hub, log.meta.snapshot(""), &log.segments, log.end, &pages)?;
-        Ok(Some(records))
+        let mut state = emptied.state();
+        state.is_backup = true;
+        emptied.write(self.disk, &self.create_hub(hub)?, &state)?;
+        Ok(Some(HubBackupOutcome::Emptied(
+            EmptiedHub::loss(&path).cause,
+        )))
     }
 
     /// Copies a hub's checkpoints, its records before `end`, and its pages. Returns the number of records.

@@ -36,7 +36,7 @@
 //! | Failure | Result |
 //! |---|---|
 //! | the process is killed | an unfinished frame is cut off; nothing that was acknowledged is lost |
-//! | the power fails | with durability `sync`, the journal is replayed, and nothing that was acknowledged is lost. With `os`, the changed kernel boot id is detected and the hub starts empty in a new epoch (R12) |
+//! | the power fails | with durability `sync`, the journal is replayed, and nothing that was acknowledged is lost. With `os`, the changed kernel boot id is detected and the hub starts in a new epoch (R12), with only its rules, subscriptions and revocations |
 //! | the log or `meta` ends before its high-water mark | [`StoreErrorCause::HistoryLost`], until the hub is repaired or removed, unless the fold needs nothing that is missing |
 //! | the journal is damaged or missing | if the machine has also restarted, `HistoryLost` for each hub that was open |
 //! | the journal can't be replayed into a segment | that hub stays closed; the others sync their own segments |
@@ -212,7 +212,7 @@ impl EmbeddedStore {
 
     /// Backs up the data directory to `target` while its hubs are in use. `target` must be empty or not
     /// exist. `on_hub_done` receives each hub's result. A hub is left out without a result if it is only in
-    /// memory, or if a reboot may have lost its unsynced writes. Blocks the calling thread; set
+    /// memory. Blocks the calling thread; set
     /// `is_cancelled` to cancel.
     ///
     /// # Errors

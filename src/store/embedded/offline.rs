@@ -13,6 +13,7 @@ use super::backup::{Backup, HubBackupOutcome};
 use super::directory::{DataDirectory, segment_bases};
 use super::disk::SystemDisk;
 use super::journal::{OverlayDisk, StoredJournal};
+use super::log::emptied::EmptiedHub;
 use super::log::stored_log::{
     LastSegment, StoredLog, check_has_meta, expected_bases, has_lost_cache, reached_offset,
     read_mark,
@@ -183,7 +184,7 @@ impl OfflineStore {
     }
 
     /// Backs up the data directory to `target`, which must be empty or not exist. `on_hub_done` receives each
-    /// hub's result. A hub is left out without a result if a reboot may have lost its unsynced writes.
+    /// hub's result.
     ///
     /// # Errors
     /// Fails on an I/O error or an unsuitable target. The partial backup is removed.
@@ -282,7 +283,11 @@ impl OfflineStore {
                 }
                 return Ok(());
             }
-            Ok(None) => {}
+            Ok(None) => match EmptiedHub::read(&**disk, &path) {
+                Ok(Some(_)) => report.add_problem(EmptiedHub::loss(&path)),
+                Ok(None) => {}
+                Err(error) => report.add_problem(error),
+            },
             Err(error) => report.add_problem(error),
         }
         self.inspect_closed_hub(hub, meta.as_ref(), &list, report)

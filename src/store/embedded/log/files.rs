@@ -9,6 +9,7 @@ use oncewire_protocol::hub::PAGE_OVERHEAD_BYTES;
 use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
 
+use super::emptied::EmptiedHub;
 use super::high_water::{EMPTY_SEGMENT, HighWaterMark, HighWaterWriter};
 use super::stored_log::{StoredLog, check_has_meta};
 use crate::store::CheckpointChange;
@@ -70,8 +71,13 @@ impl LogFiles {
             if let Some(log) = StoredLog::read(directory, Arc::clone(&disk), hub, &options.cache)? {
                 break log;
             }
-            tracing::warn!(hub = %path.display(), "the log has unsynced writes from before a reboot: the hub starts empty");
-            reset_hub(directory, hub)?;
+            let emptied = EmptiedHub::read(&*disk, path)?.unwrap_or_default();
+            tracing::warn!(
+                hub = %path.display(),
+                "the log has unsynced writes from before a reboot: the hub starts empty, with the rules, subscriptions \
+                 and revocations that were last saved"
+            );
+            reset_hub(directory, hub, &emptied)?;
         };
         let StoredLog {
             meta,
@@ -301,14 +307,14 @@ pub fn discard_hub(
         let update = |state: &mut State| state.unsynced = Some(WriteCache::default());
         Meta::resume(disk, path, stored, space, Findings::default())?.write(update, &[])?;
     }
-    reset_hub(directory, hub)
+    reset_hub(directory, hub, &EmptiedHub::default())
 }
 
-/// Deletes a hub's high-water mark, pages and segments, and creates a new `meta`.
+/// Deletes a hub's high-water mark, pages and segments, and stores `emptied` in their place.
 ///
 /// Before the call, the old `meta` must be unreadable, or show unsynced writes that are lost. Otherwise, if the
 /// reset is interrupted, the next start would take the remains for an intact log.
-fn reset_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
+fn reset_hub(directory: &DataDirectory, hub: &HubName, emptied: &EmptiedHub) -> Result<()> {
     let disk = &**directory.disk();
     directory.remove_high_water_mark(hub)?;
     directory.pages(hub).remove_all()?;
@@ -318,5 +324,5 @@ fn reset_hub(directory: &DataDirectory, hub: &HubName) -> Result<()> {
         disk.remove(&segment).with_path(&segment)?;
     }
     disk.sync_directory(path).with_path(path)?;
-    Meta::create(disk, path, &State::new(), &[])
+    emptied.write(disk, path, &emptied.state())
 }

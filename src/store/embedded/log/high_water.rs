@@ -4,7 +4,8 @@
 //! A damaged last batch looks like a torn one, which is cut off, and a deleted or replaced file leaves no trace
 //! in the others. So the end of the log is also kept in a file outside the hub's directory. That file is
 //! overwritten after each commit, before any ack or delivery. It is synced only when a segment starts or is removed,
-//! so a mark may be behind its log. A mark is ahead of its log only if the log has lost records or checkpoints. A mark
+//! and for new definitions, so a mark may be behind its log.
+//! A mark is ahead of its log only if the log has lost records or checkpoints. A mark
 //! that is missing or damaged proves nothing, and is written again.
 //!
 //! ```text
@@ -190,9 +191,14 @@ impl HighWaterWriter {
         }
     }
 
-    /// Writes the mark after a write to `meta`, like `advance`.
+    /// Writes the mark after a write to `meta`, like `advance`. Syncs it if the rules or the subscriptions have changed.
+    /// After a power failure, damage to that write would otherwise pass for a torn one.
     pub fn advance_meta(&self, meta: MetaVersion) {
+        let defined_end = self.state.lock().mark.meta.defined_end;
         self.update(|mark| mark.meta = meta);
+        if meta.defined_end > defined_end {
+            self.sync();
+        }
     }
 
     /// Runs `change`, which stores and returns a new epoch. The mark's epoch is cleared and synced first, and

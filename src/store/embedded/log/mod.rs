@@ -4,6 +4,7 @@
 pub mod appender;
 pub mod commands;
 pub mod committer;
+pub mod emptied;
 pub mod files;
 pub mod high_water;
 pub mod stored_log;

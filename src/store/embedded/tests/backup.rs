@@ -616,9 +616,10 @@ async fn a_backup_omits_a_hub_with_unsynced_data_from_an_earlier_boot() {
         let update = |state: &mut meta::State| state.unsynced = Some(cache);
         meta.write(update, &[]).unwrap();
     };
+    let loss = log::emptied::EmptiedHub::loss(&harness.hub_path()).cause;
     for (boot, expected) in [
         ("this", vec![(chat(), HubBackupOutcome::Complete(40))]),
-        ("another", Vec::new()),
+        ("another", vec![(chat(), HubBackupOutcome::Emptied(loss))]),
     ] {
         mark(&harness, boot);
         harness.environment.boot_id = Some("this".to_owned());

@@ -50,10 +50,15 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     owner::prepare_backup(directory, &destination)?;
     let progress = PolledBar::for_backup(directory, &destination);
     let mut skipped_hubs = 0;
+    let mut emptied_hubs = 0;
     let mut report_hub = |outcome: HubBackup| {
         let message = match outcome {
             HubBackup::BackedUp { hub, records } => {
                 format!("hub {hub}: backed up, {} records", HumanCount(records))
+            }
+            HubBackup::Emptied { hub, loss } => {
+                emptied_hubs += 1;
+                format!("hub {hub}: backed up as its next start will leave it: {loss}")
             }
             HubBackup::Skipped { hub, reason } => {
                 skipped_hubs += 1;
@@ -84,6 +89,9 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
         verify_backup(&destination).context("the backup is kept, but can't be verified")?;
     if skipped_hubs > 0 {
         return Err(anyhow!("damaged hubs left out of the backup: {skipped_hubs}").into());
+    }
+    if emptied_hubs > 0 {
+        return Err(anyhow!("the backup is kept, but has emptied hubs: {emptied_hubs}").into());
     }
     if damaged_hubs > 0 {
         let destination = destination.display();
@@ -186,7 +194,7 @@ fn describe(hub: &HubName, kinds: &KindCounts, report: &HubReport) -> String {
     if report.is_unsynced {
         let _ = write!(
             text,
-            "\n  may contain unsynced data: the hub starts empty after a power loss"
+            "\n  may contain unsynced data: after a power loss, the hub keeps only its rules, subscriptions and revocations"
         );
     }
     let _ = write!(
