@@ -111,6 +111,10 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.log.damage()
     }
 
+    fn is_worth_trimming(&self) -> bool {
+        self.log.is_worth_trimming()
+    }
+
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<()>> {
         self.interceptor.trim(&self.log, before)
     }

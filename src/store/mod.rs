@@ -204,6 +204,11 @@ pub trait Log: Send + Sync + 'static {
     /// the ones that were kept.
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<(), StoreError>>;
 
+    /// Returns false if the log is so small that no trim would free any space.
+    fn is_worth_trimming(&self) -> bool {
+        true
+    }
+
     /// Applies changes to the checkpoints, in order and atomically. On `Ok`, they are as durable as this log
     /// can make them. After an error or a crash, either all or none are stored.
     ///

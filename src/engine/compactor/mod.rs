@@ -40,6 +40,8 @@ pub(super) struct Compactor {
     term: Offset,
     /// The highest trim offset requested so far.
     highest_trim: Option<Offset>,
+    /// The time at which `poll_stop` gives up, while that lies ahead.
+    stop_deadline: Option<Time>,
     trimmer: Arc<Trimmer>,
     log: Arc<dyn Log>,
     /// How short of space the store is, as `storage` sets it.
@@ -92,6 +94,9 @@ impl Compactor {
             failure_throttle: throttle("the log could not be trimmed"),
         };
         checkpointer.prepare_for_repair();
+        if !log.is_worth_trimming() {
+            checkpointer.ignore_old_log();
+        }
         let mut damage = log.damage();
         if !damage.borrow().is_empty() {
             damage.mark_changed();
@@ -104,6 +109,7 @@ impl Compactor {
             checkpointed_before: None,
             term: Offset(0),
             highest_trim: None,
+            stop_deadline: None,
             trimmer: Arc::new(trimmer),
             log,
             pressure: engine.storage.register(),
@@ -141,11 +147,16 @@ impl Compactor {
         checkpointer.step(clock.now(), hub)
     }
 
-    /// Returns true if `step` has work that a shutdown should wait for.
-    pub(super) fn has_urgent_work(&mut self, clock: &HubClock, hub: &Hub) -> bool {
+    /// Makes `step` save the hub's changes, because the hub is about to stop. Returns true once the stop need not wait any
+    /// longer. Until then, call it in each turn.
+    pub(super) fn poll_stop(&mut self, clock: &HubClock, hub: &Hub) -> bool {
         self.check_damage();
-        let checkpointer = self.checkpointer.as_ref();
-        hub.is_live() && checkpointer.is_some_and(|found| found.has_urgent_work(clock.now(), hub))
+        let Some(checkpointer) = self.checkpointer.as_mut().filter(|_| hub.is_live()) else {
+            return true;
+        };
+        let now = clock.now();
+        self.stop_deadline = Some(checkpointer.stop(now, hub)).filter(|at| *at > now);
+        !checkpointer.has_urgent_work(now, hub)
     }
 
     /// Reports the damage that the store has found since the last call, and requests a checkpoint for it.
@@ -235,11 +246,12 @@ impl Compactor {
     /// Returns the time at which `step` must be called again if nothing else happens, or `None` if no
     /// checkpoint work is scheduled.
     pub(super) fn poll_timeout(&self, hub: &Hub) -> Option<Time> {
-        self.checkpointer.as_ref()?.poll_timeout(hub)
+        let step_at = self.checkpointer.as_ref()?.poll_timeout(hub);
+        step_at.into_iter().chain(self.stop_deadline).min()
     }
 
     /// Starts any trim that is possible. Then returns true if no trim is in flight, and no checkpoint round is
-    /// running or scheduled.
+    /// running or scheduled, except for the one that `poll_stop` starts.
     pub(super) fn is_idle(&mut self, hub: &Hub) -> bool {
         self.trim_if_possible(hub);
         if self.trimmer.state.lock().is_in_flight {
@@ -249,7 +261,7 @@ impl Compactor {
             return true;
         };
         checkpointer.set_pressure(*self.pressure.borrow());
-        !checkpointer.is_in_round() && checkpointer.poll_timeout(hub).is_none()
+        checkpointer.is_idle(hub)
     }
 
     /// Requests a trim of the records that are no longer needed, but not past the log start, unless an earlier

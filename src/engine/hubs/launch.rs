@@ -117,6 +117,11 @@ impl Engine {
             limits.log_bytes_per_state_byte = 0;
             limits.shared_pause_ms = 10_000;
         }
+        // Tests of recovery need records after the last checkpoint, in a directory that was closed cleanly.
+        if cfg!(debug_assertions) && std::env::var_os("ONCEWIRE_TEST_NO_LAST_CHECKPOINT").is_some()
+        {
+            limits.change_delay_ms = None;
+        }
         let budget = self.0.budget.for_hub(HubId::of(name));
         let backlogs = if log.is_persistent() {
             &self.0.stored_backlogs

@@ -95,7 +95,7 @@ pub(super) enum HubMessage {
     /// Asks if the hub has no sessions and no work in flight, including checkpoints and trims. Also starts
     /// a trim if one is due. It is answered after all earlier inbox messages.
     IsIdle(oneshot::Sender<bool>),
-    /// Stops the hub at the end of the turn, without waiting for work in flight. It is sent when the hub is
+    /// Stops the hub once its changes are saved, without waiting for other work in flight. It is sent when the hub is
     /// idle and no longer in use. Nothing is sent on the channel: it closes once the hub has been dropped.
     Stop(oneshot::Sender<Infallible>),
     /// Lets the hub finish its work in flight, for shutdown. The reply is sent once all earlier requests
@@ -393,6 +393,8 @@ impl HubTask {
             }
             self.poll_checkpoint_write();
             self.drain_if_requested(now);
+            let is_stopped = self.stopped_tx.is_some()
+                && self.compactor.poll_stop(&self.clock, self.driver.hub());
             self.driver.run_due_work(now);
             self.execute_outputs()?;
             self.calls.reply_charges.clear();
@@ -408,7 +410,7 @@ impl HubTask {
                     let _ = drained_tx.send(());
                 }
             }
-            if self.stopped_tx.is_some() || self.is_gone {
+            if is_stopped || self.is_gone {
                 return Ok(());
             }
             // A hub that always has input would otherwise keep its thread for many turns.
@@ -518,13 +520,13 @@ impl HubTask {
         }
     }
 
-    /// Starts a drain that was requested, once no urgent checkpoint is left. A draining driver writes none.
+    /// Starts a drain that was requested, once the hub's changes are saved. A draining driver writes no checkpoint.
     fn drain_if_requested(&mut self, now: Time) {
         if !self.is_drain_requested {
             return;
         }
         let hub = self.driver.hub();
-        if self.driver.is_draining() || !self.compactor.has_urgent_work(&self.clock, hub) {
+        if self.driver.is_draining() || self.compactor.poll_stop(&self.clock, hub) {
             self.is_drain_requested = false;
             self.driver.drain(now);
         }

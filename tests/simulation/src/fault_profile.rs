@@ -472,6 +472,7 @@ fn checkpoints(random: &mut Random) -> CheckpointConfig {
         log_bytes_per_state_byte: random.pick(&[0, 0, 2]),
         idle_log_bytes_min: random.pick(&[0, 10_000]),
         idle_delay_ms: random.pick(&[1_000, 10_000, 60_000]),
+        change_delay_ms: None,
         retry_ms: random.pick(&[10, 1_000]),
         shared_pause_ms: 0,
         log_bytes_max: u64::MAX,

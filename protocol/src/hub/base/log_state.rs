@@ -3,7 +3,10 @@
 use super::appends::AppendDedup;
 use super::nodes::Nodes;
 use super::verdict::IgnoreReason;
-use crate::log::{AppendKey, Body, BootId, ClusterRecord, HubCheckpoint, Offset, Record, Time};
+use crate::log::{
+    AppendKey, Body, BootId, ClusterRecord, HistoryRecord, HubCheckpoint, Offset, Record,
+    SubscriptionRecord, Time,
+};
 
 /// The state of the log itself.
 #[derive(Debug, Default)]
@@ -12,6 +15,8 @@ pub struct LogState {
     pub applied: Option<Offset>,
     /// The approximate size of the records validated since this state was created or restored.
     pub applied_bytes: u64,
+    /// The number of those records that are not upkeep.
+    pub changes: u64,
     /// The fold's time.
     pub time: Time,
     /// The boots that share the log. Empty if the log is not shared.
@@ -33,6 +38,7 @@ impl LogState {
         Self {
             applied,
             applied_bytes: 0,
+            changes: 0,
             time: stored.time,
             nodes: Nodes::restore(&stored.nodes, stored.resignation),
             appends: AppendDedup::restore(&stored.proposers),
@@ -73,6 +79,7 @@ impl LogState {
     ) -> Result<(), IgnoreReason> {
         self.applied = Some(offset);
         self.applied_bytes += record.encoded_bytes() as u64;
+        self.changes += u64::from(!is_upkeep(&record.body));
         let boot = record.key.append.boot;
         if let Body::Cluster(ClusterRecord::NodeStarted(started)) = &record.body {
             if !self.nodes.start(offset, boot, started) {
@@ -110,4 +117,20 @@ impl LogState {
         }
         Ok(())
     }
+}
+
+/// Returns true for the records that a hub writes even if nobody uses it: when gateways come and go, and after a
+/// checkpoint. If they counted as changes, each checkpoint could cause the next.
+#[inline]
+fn is_upkeep(body: &Body) -> bool {
+    matches!(
+        body,
+        Body::Cluster(
+            ClusterRecord::Booted { .. }
+                | ClusterRecord::NodeStarted(_)
+                | ClusterRecord::NodeGone(_)
+                | ClusterRecord::Resigned { .. }
+        ) | Body::History(HistoryRecord::LogStart(_))
+            | Body::Subscription(SubscriptionRecord::Sealed | SubscriptionRecord::Paged(_))
+    )
 }

@@ -75,6 +75,11 @@
 //! a record before it is trimmed. While storage is full, the pause is a third as long. A failed round is
 //! retried without a new pause.
 //!
+//! # Quiet hubs
+//!
+//! A hub that has changed runs a round after [`CheckpointConfig::change_delay_ms`], and one more when it stops. That last
+//! round does not wait for the pause of a shared log, and so allows no trim.
+//!
 //! # Damage
 //!
 //! A running hub has in memory all that its next start needs. So when the store finds damage, a *rescue round* starts
@@ -94,6 +99,10 @@ use super::round::{Round, RoundStep, Write};
 use super::schedule::Schedule;
 use crate::hub::machine::Hub;
 use crate::log::{CheckpointChange, Offset, Time};
+
+/// The time for which a hub that stops goes on saving its changes, in milliseconds. The log has them anyway, and the rest
+/// of a shutdown must not run out of time.
+const STOP_WAIT_MS: u64 = 2_000;
 
 /// The result of a step: the checkpoint work that a hub does between two turns.
 #[derive(Debug, PartialEq, Eq)]
@@ -125,6 +134,8 @@ pub struct Checkpointer {
     needs_rescue: bool,
     /// The offset of the last rescue round, until that or a later round has completed.
     rescue_offset: Option<Offset>,
+    /// Once the hub is to stop, the time at which it stops even with unsaved changes.
+    stop_deadline: Option<Time>,
 }
 
 impl Checkpointer {
@@ -146,6 +157,7 @@ impl Checkpointer {
             definitions: None,
             needs_rescue: false,
             rescue_offset: None,
+            stop_deadline: None,
         }
     }
 
@@ -160,19 +172,40 @@ impl Checkpointer {
         self.needs_rescue = true;
     }
 
-    /// Returns true if work remains that a shutdown should wait for: a rescue round, or saving the definitions. Work
-    /// that has failed is not urgent until its next attempt.
+    /// Notes that no space would be freed by trimming the records that the restored checkpoint includes.
+    pub fn ignore_old_log(&mut self) {
+        self.schedule.ignore_old_log();
+    }
+
+    /// Begins to save the hub's changes, because it is about to stop. Go on taking steps while
+    /// [`has_urgent_work`](Self::has_urgent_work) holds. Returns the time at which that gives up. Further calls change
+    /// nothing.
+    pub fn stop(&mut self, now: Time, hub: &Hub) -> Time {
+        if self.stop_deadline.is_none() {
+            self.schedule.on_stop(now, hub.state.changes());
+        }
+        *self.stop_deadline.get_or_insert(now.plus_ms(STOP_WAIT_MS))
+    }
+
+    /// Returns true if work remains that a stop should wait for: a rescue round, or for a limited time the definitions and
+    /// the last round. Work that has failed is not urgent until its next attempt.
     pub fn has_urgent_work(&self, now: Time, hub: &Hub) -> bool {
-        let is_rescuing = self.needs_rescue || (self.rescue_offset.is_some() && self.is_in_round());
+        if self.needs_rescue || (self.rescue_offset.is_some() && self.is_in_round()) {
+            return true;
+        }
+        if !hub.role.leads(&hub.state) || self.stop_deadline.is_some_and(|at| at <= now) {
+            return false;
+        }
         let definitions = self.definitions.as_ref();
-        let is_unsaved = definitions.is_some_and(|writer| writer.is_urgent(now, &hub.state));
-        is_rescuing || (is_unsaved && hub.role.leads(&hub.state))
+        self.schedule.needs_last_round()
+            || matches!(self.write_in_flight, Some(Write::Definitions))
+            || definitions.is_some_and(|writer| writer.is_urgent(now, &hub.state))
     }
 
     /// Performs one checkpoint step, between two of the hub's turns. The work stays within the configured
     /// limits, except that a single chunk, message or page is never split.
     pub fn step(&mut self, now: Time, hub: &Hub) -> CheckpointStep {
-        self.schedule.on_step(now);
+        self.schedule.on_step(now, hub.state.changes());
         if self.write_in_flight.is_some() {
             return CheckpointStep::Idle;
         }
@@ -271,6 +304,9 @@ impl Checkpointer {
         self.rescue_offset = None;
         self.schedule
             .on_round_completed(now, self.stored.chunk_bytes());
+        if self.stop_deadline.is_some() {
+            return None;
+        }
         // Trimming lags one round behind, so the first round of a single gateway's log allows none.
         let previous = self.last_offset.replace(offset)?;
         Some(Offset(previous.0 + 1))
@@ -281,12 +317,18 @@ impl Checkpointer {
         self.schedule.set_pressure(pressure);
     }
 
+    /// Returns true if no round is running, and none is needed but for changes, which [`stop`](Self::stop) saves.
+    pub fn is_idle(&self, hub: &Hub) -> bool {
+        let trim_at = self.schedule.next_trim_time(hub.applied_bytes());
+        !self.is_in_round() && trim_at.is_none()
+    }
+
     /// Returns true if a round is in progress.
     pub fn is_in_round(&self) -> bool {
         self.round.is_some()
     }
 
-    /// Returns the time at which the hub must take a step to start the next round or to save revocations, even if
+    /// Returns the time at which the hub must take a step to start the next round or to save the definitions, even if
     /// nothing else happens. Returns `None` during a round, if the hub can't be checkpointed now, or if neither is needed.
     pub fn poll_timeout(&self, hub: &Hub) -> Option<Time> {
         if self.is_in_round() || !hub.can_checkpoint() {
@@ -294,7 +336,7 @@ impl Checkpointer {
         }
         let round_at = self.schedule.next_due_time(hub.applied_bytes());
         let definitions_at = match &self.definitions {
-            Some(writer) if self.write_in_flight.is_none() => writer.revocations_due_at(&hub.state),
+            Some(writer) if self.write_in_flight.is_none() => writer.next_due_time(&hub.state),
             Some(_) | None => None,
         };
         round_at.into_iter().chain(definitions_at).min()

@@ -19,6 +19,9 @@ pub struct CheckpointConfig {
     pub idle_log_bytes_min: u64,
     /// The delay before a round triggered by `idle_log_bytes_min`, in milliseconds.
     pub idle_delay_ms: u64,
+    /// The time from a change of the hub to the round that saves it, however little the log has grown, in milliseconds.
+    /// A hub that stops saves its changes at once. `None` turns both off.
+    pub change_delay_ms: Option<u64>,
     /// The delay before a new round after a failed write, in milliseconds.
     pub retry_ms: u64,
     /// In a shared log, the minimum time from the end of a round, or from becoming leader, to the start of
@@ -42,6 +45,8 @@ impl Default for CheckpointConfig {
             log_bytes_per_state_byte: 2,
             idle_log_bytes_min: 1 << 20,
             idle_delay_ms: 60_000,
+            // That leaves a minute of five for the round itself.
+            change_delay_ms: Some(240_000),
             retry_ms: 10_000,
             log_bytes_max: u64::MAX,
             shared_pause_ms: 30_000,

@@ -63,8 +63,14 @@ impl DefinitionsWriter {
         self.is_due(now, state) || (has_revocation && self.retry_at <= Some(now))
     }
 
+    /// Returns the time of the next write, if one is waiting for a pause or a retry.
+    pub fn next_due_time(&self, state: &HubState) -> Option<Time> {
+        let retry_at = self.retry_at.filter(|_| self.is_in_doubt);
+        retry_at.or(self.revocations_due_at(state))
+    }
+
     /// Returns the time at which the revocations are to be written, if they have changed.
-    pub fn revocations_due_at(&self, state: &HubState) -> Option<Time> {
+    fn revocations_due_at(&self, state: &HubState) -> Option<Time> {
         (state.revocations_version() != self.revocations_version).then_some(self.revocations_due_at)
     }
 

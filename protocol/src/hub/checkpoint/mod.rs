@@ -2,6 +2,7 @@
 //!
 //! [`checkpointer`] explains the algorithm. This file converts a hub's state to checkpoint form.
 
+mod changes;
 pub mod checkpointer;
 pub mod config;
 pub mod definitions;

@@ -3,6 +3,7 @@
 //! Sizes of the log are readings of [`Hub::applied_bytes`](crate::hub::Hub::applied_bytes), the total size of
 //! the records that the hub has applied.
 
+use super::changes::Changes;
 use super::config::{CheckpointConfig, StoragePressure};
 use crate::log::Time;
 
@@ -34,6 +35,7 @@ pub(super) struct Schedule {
     /// True from a restore until the first round completes. The log may then still contain records that the
     /// restored checkpoint includes, and that a round would allow to be trimmed.
     has_old_log: bool,
+    changes: Changes,
 }
 
 impl Schedule {
@@ -50,17 +52,38 @@ impl Schedule {
         self.pressure = pressure;
     }
 
-    /// Sets `idle_since` on the first step, so that the delay before the first round has a starting point.
-    pub fn on_step(&mut self, now: Time) {
+    pub fn ignore_old_log(&mut self) {
+        self.has_old_log = false;
+    }
+
+    /// Sets `idle_since` on the first step, so that the delay before the first round has a starting point. `changes` is
+    /// the hub's count of changes.
+    pub fn on_step(&mut self, now: Time, changes: u64) {
         self.idle_since.get_or_insert(now);
+        self.changes.update(now, changes);
+    }
+
+    /// Makes a last round due at once, if the hub has changed.
+    pub fn on_stop(&mut self, now: Time, changes: u64) {
+        self.on_step(now, changes);
+        if self.config.change_delay_ms.is_some() {
+            self.changes.require_save();
+        }
+    }
+
+    /// Returns true from `on_stop` until its round has completed, or any has failed.
+    pub fn needs_last_round(&self) -> bool {
+        self.changes.is_save_required()
     }
 
     /// Starts the pause before the first round in a shared log.
     pub fn on_became_leader(&mut self, now: Time) {
         self.paused_at = Some(now);
+        self.changes.on_round_abandoned();
     }
 
     pub fn on_round_started(&mut self, log_bytes: u64) {
+        self.changes.on_round_started();
         // A failed round has trimmed nothing, so its retry takes its place.
         if self.failed_at.is_none() {
             self.previous_start_bytes = self.last_start_bytes;
@@ -70,9 +93,11 @@ impl Schedule {
 
     pub fn on_round_failed(&mut self, now: Time) {
         self.failed_at = Some(now);
+        self.changes.on_round_failed();
     }
 
     pub fn on_round_completed(&mut self, now: Time, chunk_bytes: u64) {
+        self.changes.on_round_completed();
         self.chunk_bytes = chunk_bytes;
         self.failed_at = None;
         self.idle_since = Some(now);
@@ -82,8 +107,11 @@ impl Schedule {
         }
     }
 
-    /// Returns true if a round should start: the log has grown enough, or `next_due_time` has come.
+    /// Returns true if a round should start: the hub stops, the log has grown enough, or `next_due_time` has come.
     pub fn is_due(&self, now: Time, log_bytes: u64) -> bool {
+        if self.needs_last_round() {
+            return true;
+        }
         if self.earliest_start().is_some_and(|earliest| now < earliest) {
             return false;
         }
@@ -92,6 +120,21 @@ impl Schedule {
 
     /// Returns the time at which the next round is due even without new records, or `None` if none is needed.
     pub fn next_due_time(&self, log_bytes: u64) -> Option<Time> {
+        let trim_at = self.next_trim_time(log_bytes);
+        trim_at.into_iter().chain(self.next_save_time()).min()
+    }
+
+    /// Returns the time at which a round is due because the hub has changed.
+    fn next_save_time(&self) -> Option<Time> {
+        let due_at = self
+            .changes
+            .changed_at()?
+            .plus_ms(self.config.change_delay_ms?);
+        self.earliest_start().max(Some(due_at))
+    }
+
+    /// Returns the time at which a round is due so that the log can be trimmed, or because the last one has failed.
+    pub fn next_trim_time(&self, log_bytes: u64) -> Option<Time> {
         if self.failed_at.is_some() {
             return self.earliest_start();
         }

@@ -250,6 +250,11 @@ impl HubState {
         self.log.applied_bytes
     }
 
+    /// Returns the number of those records that somebody's use of the hub has caused.
+    pub fn changes(&self) -> u64 {
+        self.log.changes
+    }
+
     /// Returns the fold's time: the latest record timestamp so far. In a shared log, only the records of live
     /// boots count, including the `NodeStarted` that makes a boot live. The time never decreases, even with
     /// clock skew.

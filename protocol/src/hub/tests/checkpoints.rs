@@ -117,6 +117,7 @@ const CONFIG: CheckpointConfig = CheckpointConfig {
     log_bytes_per_state_byte: 0,
     idle_log_bytes_min: u64::MAX,
     idle_delay_ms: 1000,
+    change_delay_ms: None,
     retry_ms: 0,
     shared_pause_ms: 0,
     log_bytes_max: u64::MAX,

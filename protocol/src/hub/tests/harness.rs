@@ -43,6 +43,7 @@ const CHECKPOINTS: CheckpointConfig = CheckpointConfig {
     log_bytes_per_state_byte: 0,
     idle_log_bytes_min: 0,
     idle_delay_ms: 0,
+    change_delay_ms: None,
     retry_ms: 0,
     shared_pause_ms: 0,
     log_bytes_max: u64::MAX,

@@ -240,6 +240,12 @@ impl Appender {
         }
     }
 
+    /// Returns true if the active segment is large enough for a trim to seal it. See `QueueState::should_roll`.
+    pub fn is_worth_sealing(&self) -> bool {
+        let state = self.state.lock();
+        state.active.bytes >= LOW_SPACE_SEGMENT_BYTES_MIN.min(state.limits.trimmed_bytes_min / 8)
+    }
+
     /// Requests a roll if damage has been found in the active segment, so that a later start need not read it.
     pub fn seal_if_damaged(self: &Arc<Self>) {
         let mut state = self.state.lock();

@@ -212,6 +212,10 @@ impl Log for EmbeddedLog {
         self.files().findings.subscribe()
     }
 
+    fn is_worth_trimming(&self) -> bool {
+        self.files().segments.has_segment_before(self.end()) || self.appender.is_worth_sealing()
+    }
+
     fn trim(&self, before: Offset) -> BoxFuture<'static, Result<()>> {
         self.appender.mark_trimmed(before);
         if !self.files().segments.has_segment_before(before) {
