@@ -21,6 +21,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// ignores it, so long runs use the profile `sim`.
 pub(crate) const TRIMMED_HUB_VARIABLE: &str = "ONCEWIRE_TEST_TRIMMED_HUB";
 
+/// The environment variable that keeps a gateway from writing a checkpoint when it stops.
+const NO_LAST_CHECKPOINT_VARIABLE: &str = "ONCEWIRE_TEST_NO_LAST_CHECKPOINT";
+
 /// The command that starts a gateway.
 #[derive(Debug, Clone)]
 pub struct GatewayCommand {
@@ -39,6 +42,8 @@ pub struct Gateway {
     trimmed_hub: Option<&'static str>,
     /// The size that no file of later processes may exceed, in bytes.
     pub(crate) file_bytes_max: Option<usize>,
+    /// True if later processes write no checkpoint when they stop.
+    pub(crate) skips_last_checkpoint: bool,
 }
 
 impl Gateway {
@@ -75,6 +80,7 @@ impl Gateway {
             log,
             trimmed_hub,
             file_bytes_max: None,
+            skips_last_checkpoint: false,
         })
     }
 
@@ -177,6 +183,9 @@ impl Gateway {
             let script = format!(r#"ulimit -f {} && exec "$0" "$@""#, bytes / 512);
             command = Command::new("sh");
             command.args(["-c", &script]).arg(&self.command.binary);
+        }
+        if self.skips_last_checkpoint {
+            command.env(NO_LAST_CHECKPOINT_VARIABLE, "1");
         }
         let mut child = command
             .args([

@@ -33,7 +33,8 @@ const CERTIFICATE: &str = "self-signed-certificate.pem";
 
 /// Runs a case on a copy of the scenario. Fails only if that can't be made.
 pub async fn run(scenario: &Scenario, case: Case, seed: u64) -> Result<Report> {
-    let site = scenario.site.copy()?;
+    let mut site = scenario.site.copy()?;
+    site.allow_last_checkpoint();
     let seed = xxh3_64_with_seed(case.to_string().as_bytes(), seed);
     let mut run = Run {
         case,

@@ -36,6 +36,8 @@ pub struct Site {
     directory: TempDir,
     /// The files as the last start left them.
     at_start: Option<Snapshot>,
+    /// True if a stop leaves records after the checkpoint, as a crash does. Damage to those costs the most.
+    skips_last_checkpoint: bool,
 }
 
 /// What an `oncewire log` command did.
@@ -66,6 +68,7 @@ impl Site {
             binary: binary.to_owned(),
             directory: TempDir::with_prefix_in("oncewire-damage-", parent)?,
             at_start: None,
+            skips_last_checkpoint: true,
         };
         fs::write(site.path("oncewire.toml"), configuration)?;
         Ok(site)
@@ -77,6 +80,11 @@ impl Site {
         let copy = Self::new(&self.binary, &configuration)?;
         copy_directory(&self.data(), &copy.data())?;
         Ok(copy)
+    }
+
+    /// Lets later gateways write a checkpoint when they stop, as they do outside of tests.
+    pub fn allow_last_checkpoint(&mut self) {
+        self.skips_last_checkpoint = false;
     }
 
     /// Returns the data directory.
@@ -248,6 +256,7 @@ impl Site {
         let gateway = Gateway::new(command, Some(self.path("log")), checkpointed_hub)?;
         let gateway = self.gateway.insert(gateway);
         gateway.file_bytes_max = file_bytes_max;
+        gateway.skips_last_checkpoint = self.skips_last_checkpoint;
         gateway.restart().await?;
         let address = gateway.address();
         let loaded = async {
