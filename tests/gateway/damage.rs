@@ -4,8 +4,11 @@ use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 use futures_util::future::join_all;
+use oncewire::rest::format_time;
+use oncewire_protocol::log::Time;
 use oncewire_soak::Request;
 use oncewire_soak::damage::{Campaign, CommandOutput, Frame, Injury, Outcome, Place, Site};
 use serde_json::{Value, json};
@@ -283,6 +286,8 @@ async fn the_repair_of_a_restored_snapshot_ends_sessions_and_empties_no_hub() {
 
 #[tokio::test]
 async fn a_repair_keeps_the_jobs_behind_a_hole_and_moves_the_damaged_file_aside() {
+    let now = || Time(UNIX_EPOCH.elapsed().unwrap().as_millis() as u64);
+    let started = now();
     let mut site = new_site();
     let queue = Queue::create(site.start().await.unwrap(), HUB).await;
     queue.publish(0..300).await;
@@ -293,6 +298,13 @@ async fn a_repair_keeps_the_jobs_behind_a_hole_and_moves_the_damaged_file_aside(
 
     let text = run(&site, &["repair"], 0).await.text;
     assert!(text.contains("may repeat") && text.contains("may return"));
+    let (_, since) = text.split_once("finished since ").expect(&text);
+    let since = since.split(' ').next().unwrap();
+    let times = format_time(started)..=format_time(now());
+    assert!(
+        times.contains(&since.to_owned()),
+        "{since} is not in {times:?}"
+    );
     assert!(
         text.contains("get 409") && text.contains("get 410"),
         "{text}"

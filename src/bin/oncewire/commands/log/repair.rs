@@ -8,6 +8,7 @@ use std::time::SystemTime;
 use anyhow::anyhow;
 use bytes::Bytes;
 use indicatif::{HumanBytes, HumanCount};
+use oncewire::rest::format_time;
 use oncewire::store::{HubReport, OfflineStore, RepairSpace, RepairedHub, ScanItem, StoreError};
 use oncewire_protocol::hub::{Repair, RepairError, RepairReport, Search, StoredParts};
 use oncewire_protocol::log::{
@@ -411,7 +412,7 @@ impl Run<'_> {
 fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
     let mut lines = Vec::new();
     // Nothing tells which jobs a record had that was lost before the checkpoint counted it.
-    let uncounted = if outcome.is_inexact {
+    let uncounted = if outcome.repeats_since.is_some() {
         ", and any that were only in the lost records"
     } else {
         ""
@@ -423,6 +424,14 @@ fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
             HumanCount(subscription.kept),
             HumanCount(subscription.given_up)
         ));
+        if subscription.unmatched_replays > 0 {
+            lines.push(format!(
+                "subscription {}: {} jobs may come from a replay whose record is lost, so they may also be there \
+                 under their old keys",
+                subscription.name,
+                HumanCount(subscription.unmatched_replays)
+            ));
+        }
     }
     if outcome.subscriptions.is_empty() {
         lines.push("it has no subscriptions".to_owned());
@@ -452,13 +461,13 @@ fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if outcome.is_inexact {
-        lines.push(
+    if let Some(since) = outcome.repeats_since {
+        lines.push(format!(
             "what followed the lost records can't be replayed exactly. Its publishes are kept, even those that were \
-             refused. All leases and streams end. \
-             Jobs and outputs from that time may repeat, and deleted data may return"
-                .to_owned(),
-        );
+             refused. All leases and streams end. Jobs that were finished since {} may repeat, with their outputs, \
+             and deleted data may return",
+            format_time(since)
+        ));
     }
     lines
 }
