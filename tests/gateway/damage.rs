@@ -427,3 +427,21 @@ async fn a_sample_of_the_damage_campaign_passes() {
         assert!(outcomes.contains(&outcome), "{summary}");
     }
 }
+
+#[tokio::test]
+async fn a_repair_deletes_the_pages_that_the_hub_no_longer_uses() {
+    let mut site = site_with_pages(1_200).await;
+    let paged = site.snapshot().unwrap();
+    site.allow_last_checkpoint();
+    Queue::at(site.start().await.unwrap(), HUB).drain().await;
+    site.stop().await.unwrap();
+    // As if the gateway had stopped before it deleted them.
+    for page in paged.pages(HUB) {
+        std::fs::write(site.data().join(&page), paged.bytes(&page)).unwrap();
+    }
+    flip_a_bit(&site, &batch_with(&site, UNNEEDED));
+
+    assert!(run(&site, &["repair"], 0).await.says(HUB, "repaired"));
+    assert_eq!(site.snapshot().unwrap().pages(HUB), [] as [PathBuf; 0]);
+    run(&site, &["verify"], 0).await;
+}

@@ -99,6 +99,24 @@ impl Volume {
         contents
     }
 
+    /// Leaves the hub only its pages and definitions, as if its log were trimmed and its checkpoint damaged.
+    fn lose_log_and_checkpoint(&self) {
+        let hub = self.data.join("hubs").join(HUB);
+        fs::remove_file(hub.join("00000000000000000000.seg")).unwrap();
+        let mut meta = fs::read(hub.join("meta")).unwrap();
+        for start in Vec::from_iter(memchr::memmem::find_iter(&meta, b"\x03\0\0\0hub\x01")) {
+            meta[start] ^= 1;
+        }
+        fs::write(hub.join("meta"), meta).unwrap();
+    }
+
+    fn pages(&self) -> BTreeMap<PathBuf, u64> {
+        let directory = self.data.join("hubs").join(HUB).join("pages");
+        let mut pages = self.contents();
+        pages.retain(|path, _| path.parent() == Some(&directory));
+        pages
+    }
+
     fn ballast_bytes(&self) -> u64 {
         fs::metadata(self.data.join("ballast")).unwrap().len()
     }
@@ -190,4 +208,19 @@ async fn a_repair_that_fails_at_any_file_changes_nothing() {
     }
     assert!(failures >= 5, "{failures}");
     assert_eq!(volume.log(&["verify"]).0, 0);
+}
+
+#[tokio::test]
+#[ignore = "needs root, to mount a file system"]
+async fn a_repair_that_adopts_the_pages_works_on_a_full_volume() {
+    let volume = Volume::with_jobs(true).await;
+    volume.lose_log_and_checkpoint();
+    volume.fill();
+    let pages = volume.pages();
+    let (code, text) = volume.log(&["repair"]);
+    assert_eq!(code, 0, "{text}");
+    assert_eq!(volume.pages(), pages);
+
+    let gateway = volume.start().await;
+    drain(&Api::new([gateway.address]), 0..JOBS).await;
 }

@@ -29,7 +29,7 @@ enum Refusal {
     /// What was not read may be intact.
     #[error("some of its data can't be read by this build or by this user, or the disk has failed")]
     UnreadData,
-    #[error("its repair takes {} of disk space, which is {} too much", HumanBytes(*bytes), HumanBytes(*missing))]
+    #[error("its repair takes {} of disk space, and the volume is {} short", HumanBytes(*bytes), HumanBytes(*missing))]
     NoSpace { bytes: u64, missing: u64 },
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -48,6 +48,8 @@ struct Plan {
     outcome: RepairReport,
     /// The pages that must be written first, with their sizes in bytes.
     new_pages: BTreeMap<PageId, u64>,
+    /// The stored pages that the repaired hub does not refer to.
+    unused_pages: Vec<PageId>,
 }
 
 /// One run of the command.
@@ -284,12 +286,13 @@ impl Run<'_> {
                 .store_repaired(hub, report, &plan.repaired, &self.aside)?)
         };
         let outcome = store();
-        if outcome.as_ref().is_err_and(Refusal::is_definite) {
-            // The next start deletes any that stay.
-            let _ = self
-                .store
-                .delete_pages(hub, plan.new_pages.keys().copied().collect());
-        }
+        let garbage = match &outcome {
+            Ok(()) => plan.unused_pages.clone(),
+            Err(refusal) if refusal.is_definite() => plan.new_pages.keys().copied().collect(),
+            Err(_) => Vec::new(),
+        };
+        // The gateway deletes any that stay.
+        let _ = self.store.delete_pages(hub, garbage);
         outcome
     }
 
@@ -321,13 +324,16 @@ impl Run<'_> {
         })?;
         outcome?;
         let mut damaged_pages = Vec::new();
-        for id in self.store.page_ids(hub)? {
+        let mut unused_pages = self.store.page_ids(hub)?;
+        for &id in &unused_pages {
             if !repair.add_page(id, &self.store.read_page(hub, id)?) {
                 damaged_pages.push(id);
             }
         }
         let mut search = repair.into_search(report.end, epoch)?;
         let new_pages = self.search(hub, report, &mut search, on_page)?;
+        let pages_in_use = search.pages_in_use();
+        unused_pages.retain(|id| !pages_in_use.contains(id));
         let (changes, outcome) = search.finish();
         let repaired = RepairedHub {
             epoch,
@@ -341,6 +347,7 @@ impl Run<'_> {
             repaired,
             outcome,
             new_pages,
+            unused_pages,
         })
     }
 
