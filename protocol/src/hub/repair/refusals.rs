@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::log::{
-    Body, MessageRecord, Offset, ProducerEpoch, Record, Stream, StreamChange, StreamOwner, Streamed,
+    Body, MessageRecord, Offset, OpenStream, ProducerEpoch, Record, Stream, StreamChange,
+    StreamOwner, Streamed,
 };
 use crate::wire::{ErrorName, StreamId};
 
@@ -37,10 +38,12 @@ struct Step {
 
 impl Step {
     fn new(offset: Offset, record: &Record, streamed: &Streamed) -> Self {
-        let error = streamed.error().map(|error| error.name);
         let mut closes = None;
+        // The end for a session that is gone has the same names. It freezes nothing, so a step may overtake it.
         if let StreamChange::End { start_offset, .. } = streamed.change
-            && matches!(error, Some(ErrorName::Stale | ErrorName::Cancelled))
+            && let Some(error) = streamed.error()
+            && matches!(error.name, ErrorName::Stale | ErrorName::Cancelled)
+            && *error == OpenStream::closing_error_named(error.name)
         {
             closes = start_offset;
         }

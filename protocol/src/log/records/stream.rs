@@ -141,7 +141,11 @@ impl OpenStream {
 
     /// Returns the error with which the stream is about to end, if it is closing.
     pub fn closing_error(&self) -> Option<StreamError> {
-        let name = self.closing?;
+        self.closing.map(Self::closing_error_named)
+    }
+
+    /// Returns the error with which a stream ends that is closing for this cause.
+    pub(crate) fn closing_error_named(name: ErrorName) -> StreamError {
         let message = if name == ErrorName::Stale {
             "The lease under which the stream was written has ended."
         } else if name == ErrorName::Cancelled {
@@ -149,7 +153,7 @@ impl OpenStream {
         } else {
             "Stored data was damaged, so the stream can't go on."
         };
-        Some(StreamError::new(name, message))
+        StreamError::new(name, message)
     }
 }
 
