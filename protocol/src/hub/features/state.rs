@@ -172,15 +172,15 @@ impl HubState {
     /// takes effect without some of its messages, `record` is replaced by one that lacks them.
     #[inline]
     pub fn fold(&mut self, offset: Offset, record: &mut Arc<Record>) -> Verdict {
-        self.fold_with(offset, record, Self::check)
+        self.fold_with(offset, record, |state, entry| state.check(entry))
     }
 
-    /// Like `fold`, with `check` in the place of the features' checks.
+    /// Like `fold`, with `check` in the place of the features' checks. It may change `Entry::left_out`.
     pub fn fold_with(
         &mut self,
         offset: Offset,
         record: &mut Arc<Record>,
-        check: impl FnOnce(&Self, &Entry) -> Result<(), IgnoreReason>,
+        check: impl FnOnce(&Self, &mut Entry) -> Result<(), IgnoreReason>,
     ) -> Verdict {
         let gone_boot = self.boot_ended_by(record);
         let advanced = self.log.advance(offset, record, gone_boot);
@@ -192,14 +192,14 @@ impl HubState {
             gone_boot,
             identified: &identified,
             id_rejection: known.err(),
-            left_out: PartSet::default(),
+            left_out: known.unwrap_or_default(),
             left_out_bytes: 0,
         };
-        if let Err(reason) = advanced.and_then(|()| check(self, &entry)) {
+        if let Err(reason) = advanced.and_then(|()| check(self, &mut entry)) {
+            entry.left_out = PartSet::default();
             each_state!(type S => S::on_ignored(self, &entry, reason));
             return Verdict::Ignored(reason);
         }
-        entry.left_out = known.unwrap_or_default();
         let is_reduced = !entry.left_out.is_empty();
         let reduced = is_reduced.then(|| Arc::new(record.without(entry.left_out)));
         if let Some(reduced) = &reduced {

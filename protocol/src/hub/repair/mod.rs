@@ -9,13 +9,18 @@
 //! checkpoint, the fold is the usual one. The log stores no verdicts, so behind a hole it is unknown which records took
 //! effect. There a repeat is preferred to a loss:
 //!
-//! * A publish is kept, unless it repeats one that is kept or its token is known to be revoked. So is a whole transaction.
+//! * A publish is kept, unless it repeats one that is kept or its token is known to be revoked, or a subscription's
+//!   deliveries show that it was refused. So is a whole transaction.
 //! * No delivery, settlement or purge counts. A job that was unfinished at the hole is delivered again.
+//! * A replay moves its jobs, in whatever state they are. Only their last copies remain, with the keys of those.
 //! * A stream is kept up to its first missing part, without the steps that later ones show to have been refused.
 //! * In the end, no lease is current, every stream is closing, and every producer is fenced.
 
+mod definitions;
+mod offers;
 mod parts;
 mod refusals;
+mod verdicts;
 
 pub use parts::StoredParts;
 
@@ -23,16 +28,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-use self::refusals::Refusals;
-use super::base::verdict::IgnoreReason;
+use self::definitions::Definitions;
+use self::verdicts::Verdicts;
+use super::base::verdict::{IgnoreReason, Verdict};
 use super::features::HubState;
-use super::features::state::Entry;
-use super::features::subscriptions::rebuild::{PageIndex, Rebuild};
+use super::features::subscriptions::rebuild::{Corrections, PageIndex, Rebuild};
 use crate::log::{
-    Body, BootId, CheckpointChange, ClusterRecord, DefinitionsCheckpoint, LogEpoch, MessageRecord,
-    Offset, Page, PageId, Proposer, Record, SubscriptionRecord, Time,
+    Body, BootId, CheckpointChange, ClusterRecord, LogEpoch, MessageRecord, Offset, Page, PageId,
+    Proposer, Record, SubscriptionRecord, Time,
 };
-use crate::session::Rejection;
 use crate::wire::SubscriptionName;
 
 /// The reason why a hub's subscriptions can't be recovered.
@@ -54,8 +58,6 @@ pub enum RepairError {
 /// What a repair keeps and gives up.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RepairReport {
-    /// True if records are lost that the fold needs, so that the later ones could not be folded exactly.
-    pub is_inexact: bool,
     /// Set if records are lost that the fold needs, so that the later ones could not be folded exactly. Jobs that were
     /// finished at this time or later may be delivered again. It is the time of the last record before the loss, in
     /// milliseconds since 1970-01-01 UTC, or that of the oldest job if the checkpoint is lost too.
@@ -78,6 +80,9 @@ pub struct RepairedSubscription {
     /// The number of its known messages that were not found. Messages in a hole after the checkpoint are unknown, so
     /// the true loss may be higher.
     pub given_up: u64,
+    /// The number of its messages that were refused, or were ignored as retries. They come from records that have made
+    /// up for a damaged page, and that are so old that the hub no longer knows which took effect.
+    pub surplus: u64,
     /// The number of its messages that may come from a replay whose record is lost. Nothing tells which dead letters
     /// those were, so the subscription may also have them under their old keys.
     pub unmatched_replays: u64,
@@ -87,8 +92,7 @@ pub struct RepairedSubscription {
 #[derive(Debug)]
 pub struct Repair {
     state: HubState,
-    /// The stored definitions, with the offset that they cover.
-    definitions: Option<(Offset, DefinitionsCheckpoint)>,
+    definitions: Definitions,
     /// The offsets at which only an intact record can tell whether a subscription was created.
     undefined_offsets: Range<Offset>,
     /// The boot that wrote the last record that has been folded.
@@ -100,9 +104,11 @@ pub struct Repair {
     next: Offset,
     /// All offsets that the log lacks, including those before its start.
     unreadable: Vec<Range<Offset>>,
-    /// For each subscription, the offsets whose messages it has not counted.
-    missed: BTreeMap<Offset, Vec<Range<Offset>>>,
-    refusals: Refusals,
+    /// By subscription.
+    corrections: BTreeMap<Offset, Corrections>,
+    /// The offset after the records that `preview` has found to follow the checkpoint without a hole.
+    exact_end: Offset,
+    verdicts: Verdicts,
     pages: PageIndex,
     report: RepairReport,
 }
@@ -114,17 +120,22 @@ impl Repair {
     /// Fails if the parts contradict each other.
     pub fn new(parts: StoredParts, boot: BootId, now: Time) -> Result<Self, RepairError> {
         let mut report = RepairReport::default();
+        let definitions = Definitions::new(parts.definitions());
+        let undefined_offsets = parts.undefined_offsets();
+        let last_boot = parts.last_boot();
+        let state = parts.into_state(boot, now, &mut report)?;
         Ok(Self {
-            definitions: parts.definitions(),
-            undefined_offsets: parts.undefined_offsets(),
-            last_boot: parts.last_boot(),
-            state: parts.into_state(boot, now, &mut report)?,
+            exact_end: next_offset(&state),
+            state,
+            definitions,
+            undefined_offsets,
+            last_boot,
             proposer: Proposer::new(boot),
             now,
             next: Offset(0),
             unreadable: Vec::new(),
-            missed: BTreeMap::new(),
-            refusals: Refusals::default(),
+            corrections: BTreeMap::new(),
+            verdicts: Verdicts::default(),
             pages: PageIndex::default(),
             report,
         })
@@ -137,8 +148,11 @@ impl Repair {
 
     /// Takes one of the log's intact records. Pass all of them, in order, before the first call of `fold`.
     pub fn preview(&mut self, offset: Offset, record: &Record) {
-        if !self.state.is_validated(offset) {
-            self.refusals.add(offset, record);
+        if offset == self.exact_end {
+            self.exact_end = Offset(offset.0 + 1);
+        } else if offset > self.exact_end {
+            self.definitions.preview(record);
+            self.verdicts.preview(offset, record);
         }
     }
 
@@ -153,13 +167,17 @@ impl Repair {
             return Ok(());
         }
         self.last_boot = Some(record.key.append.boot);
-        if !self.report.is_inexact {
+        if self.report.repeats_since.is_none() {
             self.prune();
             self.state.fold(offset, &mut record);
             return Ok(());
         }
         self.check_subscription_is_known(offset, &record)?;
-        let was_refused = self.refusals.contains(offset);
+        self.fold_behind_hole(offset, record);
+        Ok(())
+    }
+
+    fn fold_behind_hole(&mut self, offset: Offset, mut record: Arc<Record>) {
         if let Body::Message(MessageRecord::Streamed(streamed)) = &record.body
             && !self.state.is_late(&record.key.append)
         {
@@ -167,13 +185,25 @@ impl Repair {
             self.state.streams.restore_start(streamed, offset, time);
         }
         self.prune();
-        self.state.fold_with(offset, &mut record, |state, entry| {
-            if was_refused {
+        let state = &mut self.state;
+        let corrections = &mut self.corrections;
+        let is_possible = self
+            .definitions
+            .prepare(state, offset, &record, corrections);
+        let verdict = state.fold_with(offset, &mut record, |state, entry| {
+            if !is_possible {
                 return Err(IgnoreReason::ConditionFailed);
             }
-            check_behind_hole(state, entry)
+            self.verdicts.check(state, entry, corrections)
         });
-        Ok(())
+        if let Body::Subscription(SubscriptionRecord::Replayed(replayed)) = &record.body
+            && verdict == Verdict::TakesEffect
+        {
+            let own = corrections.entry(replayed.subscription).or_default();
+            own.add_replay(&replayed.messages);
+        }
+        let passed = offset..self.next;
+        self.definitions.catch_up(state, &passed, corrections);
     }
 
     /// Ends the fold of a log whose next record will have the offset `end`. That must lie past the checkpoint. `epoch`
@@ -184,12 +214,12 @@ impl Repair {
     pub fn into_search(mut self, end: Offset, epoch: LogEpoch) -> Result<Search, RepairError> {
         self.skip_to(end, None)?;
         self.prune();
-        if self.report.is_inexact {
+        if self.report.repeats_since.is_some() {
             self.state.streams.close_all();
             // A producer that the hub does not know has no current epoch.
             self.state.producers = Default::default();
         }
-        if let Some((_, definitions)) = &self.definitions {
+        if let Some(definitions) = self.definitions.stored() {
             self.state.tokens.merge(&definitions.revocations);
         }
         let first_page = PageId {
@@ -202,7 +232,7 @@ impl Repair {
             epoch,
             self.pages,
             &self.unreadable,
-            &self.missed,
+            self.corrections,
             first_page,
         );
         Ok(Search {
@@ -217,14 +247,13 @@ impl Repair {
         if self.next < end {
             self.unreadable.push(self.next..end);
         }
-        let start = Offset(self.state.applied().map_or(0, |applied| applied.0 + 1));
+        let start = next_offset(&self.state);
         if start >= end {
             return Ok(());
         }
         if start.max(self.undefined_offsets.start) < end.min(self.undefined_offsets.end) {
             return Err(RepairError::NoDefinitions);
         }
-        self.report.is_inexact = true;
         // Before the first record, the state has no time. `Search::finish` allows for the jobs from that part.
         let exact_until = match self.state.applied() {
             Some(_) => self.state.time(),
@@ -232,32 +261,14 @@ impl Repair {
         };
         self.report.repeats_since.get_or_insert(exact_until);
         self.state.subscriptions.revoke_leases(self.state.time());
-        let mut added = BTreeMap::new();
-        if let Some((covered_offset, definitions)) = &self.definitions
-            && start <= *covered_offset
-        {
-            self.state.restore_rules(&definitions.rules);
-            let log_start = self.state.readable_log().map_or(end, |log| log.start());
-            added = self
-                .state
-                .subscriptions
-                .redefine(&definitions.subscriptions, log_start, end);
-        }
-        for subscription in self.state.subscriptions.iter() {
-            let id = subscription.created();
-            let missed = self.missed.entry(id).or_default();
-            match added.get(&id) {
-                // Pages may have what it had imported already.
-                Some(&import_start) => missed.extend([Offset(0)..import_start, id..end]),
-                None => missed.push(start..end),
-            }
-            missed.retain(|offsets| !offsets.is_empty());
-        }
+        let hole = start..end;
+        self.definitions
+            .pass_hole(&mut self.state, &hole, &mut self.corrections);
         let mut stand_in = Arc::new(self.stand_in(next_record));
         self.prune();
         self.state.fold(Offset(end.0 - 1), &mut stand_in);
-        if let Some((_, definitions)) = &self.definitions {
-            self.state.starts.recover(&definitions.starts, start..end);
+        if let Some(definitions) = self.definitions.stored() {
+            self.state.starts.recover(&definitions.starts, hole);
         }
         Ok(())
     }
@@ -307,10 +318,7 @@ impl Repair {
             return Ok(());
         };
         let name = &assigned.subscription;
-        let defined_at = self
-            .definitions
-            .as_ref()
-            .map(|(covered_offset, _)| *covered_offset);
+        let defined_at = self.definitions.covered_offset();
         // The leader may have planned the record just before a deletion.
         let changed_at = defined_at.max(self.state.subscriptions.changed_at());
         if Some(assigned.previous) > changed_at
@@ -329,47 +337,9 @@ impl Repair {
     }
 }
 
-/// Decides whether a record behind a hole takes effect.
-fn check_behind_hole(state: &HubState, entry: &Entry) -> Result<(), IgnoreReason> {
-    let body = &entry.record.body;
-    let mut is_publish = matches!(body, Body::Message(_));
-    if let Body::Subscription(record) = body {
-        match record {
-            SubscriptionRecord::Changed(_) | SubscriptionRecord::Sealed => {}
-            SubscriptionRecord::Replayed(_) => is_publish = true,
-            SubscriptionRecord::Worker(_)
-            | SubscriptionRecord::Assigned(_)
-            | SubscriptionRecord::Advanced(_)
-            | SubscriptionRecord::Paged(_)
-            | SubscriptionRecord::Checked(_)
-            | SubscriptionRecord::Purged(_) => return Err(IgnoreReason::ConditionFailed),
-        }
-    }
-    let Err(reason) = state.check(entry) else {
-        return Ok(());
-    };
-    let is_certain = matches!(
-        reason,
-        IgnoreReason::DuplicateRequest(_)
-            | IgnoreReason::Rejected(Rejection::DuplicateMessage | Rejection::TokenRevoked)
-    );
-    if is_certain || !is_publish {
-        return Err(reason);
-    }
-    if let Body::Message(MessageRecord::Streamed(streamed)) = body {
-        // Only its lease and its producer are in doubt.
-        let is_in_doubt = matches!(
-            reason,
-            IgnoreReason::Rejected(Rejection::Fenced | Rejection::Subscription(_))
-        );
-        // A refused part would take the place of the one that its producer's successor sent.
-        let producer = entry.record.producer;
-        let is_fenced = producer.is_some_and(|epoch| state.producers.is_replaced(epoch));
-        if !is_in_doubt || is_fenced || !state.streams.is_next_step(streamed) {
-            return Err(reason);
-        }
-    }
-    Ok(())
+/// Returns the offset after the last record that `state` has folded.
+fn next_offset(state: &HubState) -> Offset {
+    Offset(state.applied().map_or(0, |applied| applied.0 + 1))
 }
 
 /// The second stage of a repair: looks for the messages that subscriptions lack.
@@ -431,6 +401,7 @@ impl Search {
                 name: subscription.name().clone(),
                 kept: subscription.message_count(),
                 given_up: findings.given_up,
+                surplus: findings.surplus,
                 unmatched_replays: findings.unmatched_replays,
             });
         }

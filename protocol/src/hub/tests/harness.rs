@@ -102,7 +102,7 @@ pub(super) struct World {
     pub checkpoint: BTreeMap<String, (Offset, Bytes)>,
     checkpointer: Option<Checkpointer>,
     settings: HubConfig,
-    applied: usize,
+    pub applied: usize,
     boots: u128,
     last_id: u64,
 }

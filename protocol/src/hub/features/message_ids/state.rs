@@ -185,6 +185,11 @@ impl MessageIds {
         (self.window.expiry(entry, rules.window_seconds) > time).then_some(entry.digest)
     }
 
+    /// Returns the offset of the last record that has published this id, even if it has expired.
+    pub fn offset_of(&self, id: u128) -> Option<Offset> {
+        Some(self.window.newest_with_id(id)?.offset)
+    }
+
     /// Remembers the id of the message that `holder` publishes with the record at `offset`, at the fold's
     /// `time`. Also removes a few expired ids, and evicts ids above `rules.messages_max`.
     pub fn insert(

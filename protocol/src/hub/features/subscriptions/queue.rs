@@ -651,9 +651,11 @@ impl Subscription {
         self.last_death = Some(cause);
     }
 
-    /// Removes a dead letter, because a copy of it is put at the end of the queue.
+    /// Removes a dead letter, because a copy of it is put at the end of the queue. A repair may have missed its
+    /// death, and then finds it delayed or held.
     pub(super) fn remove_replayed(&mut self, place: MessageRef) {
-        if let Some(message) = self.dead.remove(place) {
+        let parked = self.dead.remove(place).or(self.delayed.remove(place));
+        if let Some(message) = parked.or(self.order.remove(place)) {
             self.free(place, &message);
             self.counts.replayed += 1;
         }
@@ -709,6 +711,12 @@ impl Subscription {
         self.counts.skipped += dropped;
         self.counts.received += self.message_count().saturating_sub(count);
         dropped
+    }
+
+    /// Notes that `count` of the messages that `replace_extents` has dropped live on in their replays.
+    pub(super) fn count_as_replayed(&mut self, count: u64) {
+        self.counts.skipped -= count;
+        self.counts.replayed += count;
     }
 
     /// Ends all leases, and makes their messages due at `time`. None becomes a dead letter.

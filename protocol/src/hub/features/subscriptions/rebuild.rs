@@ -1,10 +1,10 @@
 //! Rebuilds the backlogs of a damaged hub.
 //!
-//! A *gap* is a range of places in which a subscription may lack items. It is an extent that can't be read whole, or
-//! a hole in the log whose messages were never counted. The items of a gap may still exist elsewhere: in the intact
-//! records and blocks of its extent, in pages that the state does not know, and in the `Assigned` records that
-//! delivered them. An item that is found in a whole page stays there: the backlog adopts that page. The others go into
-//! new pages.
+//! A *gap* is a range of places in which a subscription's counts can't be trusted. It is an extent that can't be read
+//! whole or that has a replayed message, or a hole in the log whose messages were never counted. The items of a gap may
+//! still exist elsewhere: in the intact records and blocks of its extent, in pages that the state does not know, and in
+//! the `Assigned` records that delivered them. An item that is found in a whole page stays there: the backlog adopts
+//! that page. The others go into new pages.
 //!
 //! The pages are searched in *rounds*, in the order of their places, so that only a few are in memory at a time.
 
@@ -46,6 +46,41 @@ impl PageIndex {
     }
 }
 
+/// What a fold with holes could not apply to a subscription's backlog.
+#[derive(Debug, Default)]
+pub struct Corrections {
+    /// The offsets whose messages it has not counted.
+    pub missed: Vec<Range<Offset>>,
+    /// The places of the messages that have been replayed. The backlog still counts those that are waiting.
+    replayed: BTreeSet<MessageRef>,
+    /// The number of those that may be copies which a lost replay has made.
+    unmatched_replays: u64,
+}
+
+impl Corrections {
+    /// Notes the dead letters of a replay that has been folded.
+    pub fn add_replay(&mut self, messages: &[QueuedMessage]) {
+        for message in messages {
+            self.replayed.insert(message.origin);
+            let is_unmatched = message.lacks_position && self.is_missed(message.origin);
+            self.unmatched_replays += u64::from(is_unmatched);
+        }
+    }
+
+    fn is_missed(&self, place: MessageRef) -> bool {
+        self.missed.iter().any(|hole| hole.contains(&place.offset))
+    }
+
+    /// Returns true if the message at `place` is known to have left `subscription`, which must have no lease.
+    pub fn has_ended(&self, subscription: &Subscription, place: MessageRef) -> bool {
+        let is_open = subscription.dead.by_place().contains_key(&place)
+            || subscription.delayed.by_place().contains_key(&place)
+            || subscription.order.held().contains_key(&place);
+        let may_be_waiting = self.is_missed(place) || place >= subscription.backlog.cursor();
+        self.replayed.contains(&place) || !(is_open || may_be_waiting)
+    }
+}
+
 /// The gaps of all subscriptions, and the items that have been found for them.
 #[derive(Debug)]
 pub struct Rebuild {
@@ -64,9 +99,11 @@ pub struct Rebuild {
 pub struct Findings {
     /// The number of its counted messages that were not found.
     pub given_up: u64,
-    /// The place and the time of the first message that was found in a hole of the log.
+    /// The number of messages that were found in its extents beyond their counts.
+    pub surplus: u64,
+    /// The place and the time of the first message that was found, and had not been counted.
     pub first_added: Option<(MessageRef, Time)>,
-    /// The number of messages in holes of the log that may be copies of dead letters.
+    /// The number of such messages that may be copies of dead letters.
     pub unmatched_replays: u64,
 }
 
@@ -77,13 +114,17 @@ struct Gaps {
     gaps: BTreeMap<MessageRef, Gap>,
     /// The places of the subscription's open messages and of their reasons.
     open: BTreeSet<MessageRef>,
+    /// See [`Corrections::replayed`].
+    replayed: BTreeSet<MessageRef>,
+    /// The number of those that the backlog counts.
+    counted_replays: u64,
     /// The rounds that have yet to end.
     rounds: VecDeque<Round>,
     /// The items that are in no extent yet, each with a whole page that has it, if there is one.
     found: BTreeMap<MessageRef, (Item, Option<PageId>)>,
-    /// The extents that replace damaged ones.
+    /// The extents whose messages the backlog has counted.
     replacements: Vec<Extent>,
-    /// The extents in the holes of the log.
+    /// The other extents.
     additions: Vec<Extent>,
     findings: Findings,
 }
@@ -92,7 +133,7 @@ struct Gaps {
 #[derive(Debug)]
 struct Round {
     pages: Vec<PageId>,
-    /// The last place in any of them.
+    /// The last place that the round fills.
     last: MessageRef,
 }
 
@@ -101,36 +142,45 @@ struct Gap {
     range: ExtentId,
     /// True if the range is that of an extent, and false if it is a hole in the log.
     is_extent: bool,
+    /// The number of items that it needs. Unknown for a hole and for an import.
+    item_count: Option<u64>,
     /// The place from which its messages are waiting, if any are.
     waiting_from: Option<MessageRef>,
 }
 
 impl Rebuild {
-    /// Finds the gaps. `unreadable` has all offsets that the log lacks, and `missed` for each subscription those
-    /// whose messages it has not counted. `first_page` is the id for the first new page.
+    /// Finds the gaps. `unreadable` has all offsets that the log lacks, and `corrections` are by subscription.
+    /// `first_page` is the id for the first new page.
     pub fn new(
         state: &HubState,
         epoch: LogEpoch,
         pages: PageIndex,
         unreadable: &[Range<Offset>],
-        missed: &BTreeMap<Offset, Vec<Range<Offset>>>,
+        mut corrections: BTreeMap<Offset, Corrections>,
         first_page: PageId,
     ) -> Self {
         let mut read = BacklogRead::new(state, epoch, usize::MAX);
         let mut backlogs = BTreeMap::new();
         for subscription in state.subscriptions.iter() {
-            let mut gaps = Gaps::default();
+            let own = corrections.remove(&subscription.created());
+            let own = own.unwrap_or_default();
+            let mut gaps = Gaps {
+                replayed: own.replayed,
+                ..Gaps::default()
+            };
+            gaps.findings.unmatched_replays = own.unmatched_replays;
             for (place, _) in subscription.open_items() {
                 gaps.open.insert(place);
             }
             for extent in subscription.backlog.extents() {
                 // An extent that is marked as lost may lie before the log start, where the hub would not read it.
                 let is_lost = subscription.backlog.is_lost(extent);
-                if is_lost || !is_readable(extent.id, &pages, unreadable) {
+                let is_damaged = is_lost || !is_readable(extent.id, &pages, unreadable);
+                if is_damaged || gaps.waiting_replays(subscription, extent) > 0 {
                     gaps.add_extent(state, subscription, extent, &mut read);
                 }
             }
-            for hole in missed.get(&subscription.created()).into_iter().flatten() {
+            for hole in &own.missed {
                 gaps.add_hole(hole);
             }
             if !gaps.gaps.is_empty() {
@@ -158,7 +208,7 @@ impl Rebuild {
         self.read.on_record(offset, record);
         if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = &record.body
             && let Some(subscription) = state.subscriptions.get(&assigned.subscription)
-            && subscription.created() < offset
+            && subscription.created() <= assigned.previous
             && let Some(gaps) = self.backlogs.get_mut(&subscription.created())
         {
             for message in &assigned.messages {
@@ -205,11 +255,11 @@ impl Rebuild {
             Some(round) if !gaps.rounds.is_empty() => round.last,
             Some(_) | None => MessageRef::at(Offset(u64::MAX)),
         };
-        // Prefer an item from a page or an `Assigned` record: it has the key that workers may have seen.
-        let first = MessageRef::default();
-        for item in self.read.take_between(subscription, first, last) {
-            gaps.found.entry(item.place()).or_insert((item, None));
-        }
+        let mut in_log = self
+            .read
+            .take_between(subscription, MessageRef::default(), last);
+        in_log.retain(|item| !is_deleted(state, subscription, item));
+        gaps.add_from_log(in_log);
         let pages = gaps.fill_through(last, subscription, &mut self.next_page);
         if gaps.rounds.is_empty() {
             let gaps = entry.remove();
@@ -231,7 +281,14 @@ impl Rebuild {
 }
 
 impl Gaps {
-    /// Adds the gap for a damaged extent, and makes `read` collect its items.
+    /// Returns the number of replayed messages that are waiting in an extent.
+    fn waiting_replays(&self, subscription: &Subscription, extent: &Extent) -> u64 {
+        let cursor = subscription.backlog.cursor();
+        let replayed = self.replayed.range(extent.id.first..=extent.id.last);
+        replayed.filter(|place| **place >= cursor).count() as u64
+    }
+
+    /// Adds the gap for an extent, and makes `read` collect its items.
     fn add_extent(
         &mut self,
         state: &HubState,
@@ -241,8 +298,8 @@ impl Gaps {
     ) {
         let backlog = &subscription.backlog;
         let range = extent.id;
-        let has_waiting = extent.waiting > 0 || backlog.is_import(extent);
-        let waiting_from = has_waiting.then_some(backlog.cursor());
+        let is_import = backlog.is_import(extent);
+        let waiting_from = (extent.waiting > 0 || is_import).then_some(backlog.cursor());
         let waiting = waiting_from.map(|from| Waiting {
             from,
             to: range.last,
@@ -254,9 +311,14 @@ impl Gaps {
             ..range
         };
         read.add(state, subscription, in_log, waiting, &open);
+        let replays = self
+            .waiting_replays(subscription, extent)
+            .min(extent.waiting);
+        self.counted_replays += replays;
         let gap = Gap {
             range,
             is_extent: true,
+            item_count: (!is_import).then_some(extent.waiting - replays + open.len() as u64),
             waiting_from,
         };
         self.gaps.insert(range.first, gap);
@@ -271,6 +333,7 @@ impl Gaps {
                 page: None,
             },
             is_extent: false,
+            item_count: None,
             waiting_from: Some(first),
         };
         self.gaps.insert(first, gap);
@@ -286,10 +349,16 @@ impl Gaps {
     fn plan_rounds(&mut self, mut pages: Vec<(PageId, RangeInclusive<MessageRef>)>) {
         pages.sort_unstable_by_key(|(_, places)| *places.start());
         for (id, places) in pages {
-            let (first, last) = places.into_inner();
-            let last_gap = self.last_through(last);
-            if last_gap.is_none_or(|gap| gap.range.last < first) {
+            let (first, mut last) = places.into_inner();
+            let Some(gap) = self
+                .last_through(last)
+                .filter(|gap| gap.range.last >= first)
+            else {
                 continue;
+            };
+            // `add_from_log` needs all that was found for a page.
+            if gap.range.page.is_some() {
+                last = last.max(gap.range.last);
             }
             match self.rounds.back_mut() {
                 Some(round) if first <= round.last => {
@@ -314,8 +383,27 @@ impl Gaps {
         let is_waiting = is_message && gap.waiting_from.is_some_and(|from| from <= place);
         let is_needed = gap.range.contains(place) && (is_waiting || self.open.contains(&place));
         let is_stored = matches!(self.found.get(&place), Some((_, Some(_))));
-        if is_needed && !is_stored {
+        if is_needed && !is_stored && !self.replayed.contains(&place) {
             self.found.insert(place, (item, whole_page));
+        }
+    }
+
+    /// Adds the items that only the log has. A copy from a page or an `Assigned` record is better, because it has the key
+    /// that workers may have seen.
+    fn add_from_log(&mut self, items: Vec<Item>) {
+        let mut items = items.into_iter().peekable();
+        while let Some(first) = items.peek().map(Item::place)
+            && let Some(gap) = self.last_through(first)
+        {
+            let range = gap.range;
+            // The hub may have forgotten which of a page's records took effect, so those are the last resort.
+            let found = self.found.range(range.first..=range.last).count() as u64;
+            let is_complete = range.page.is_some() && Some(found) == gap.item_count;
+            while let Some(item) = items.next_if(|item| item.place() <= range.last.max(first)) {
+                if !is_complete && !self.replayed.contains(&item.place()) {
+                    self.found.entry(item.place()).or_insert((item, None));
+                }
+            }
         }
     }
 
@@ -351,7 +439,7 @@ impl Gaps {
                 extent.push(&item, !self.open.contains(&place));
             }
             if let Item::Message(message) = &item
-                && self.is_in_hole(place)
+                && !self.is_counted(place)
             {
                 let first = (place, message.published_at);
                 self.findings.first_added.get_or_insert(first);
@@ -364,39 +452,57 @@ impl Gaps {
             }
         }
         for extent in extents {
-            if self.is_in_hole(extent.id.first) {
-                self.additions.push(extent);
-            } else {
+            if self.is_counted(extent.id.first) {
                 self.replacements.push(extent);
+            } else {
+                self.additions.push(extent);
             }
         }
         pages
     }
 
     /// Returns true if the item at `place` may follow the one at `previous` in an extent. That must stay within its
-    /// gap, and must not span an open message that it lacks.
+    /// gap, and must span neither an open message that it lacks, nor a replayed one that its page may have.
     fn may_span(&self, previous: MessageRef, place: MessageRef) -> bool {
+        let skipped = previous.next()..place;
         let gap = self.last_through(place);
         gap.is_some_and(|gap| gap.range.contains(previous))
-            && self.open.range(previous.next()..place).next().is_none()
+            && self.open.range(skipped.clone()).next().is_none()
+            && self.replayed.range(skipped).next().is_none()
     }
 
-    /// Returns true if the gap with the item at `place` is a hole in the log.
-    fn is_in_hole(&self, place: MessageRef) -> bool {
-        self.last_through(place).is_some_and(|gap| !gap.is_extent)
+    /// Returns true if the backlog has counted the messages of the gap with the item at `place`.
+    fn is_counted(&self, place: MessageRef) -> bool {
+        self.last_through(place)
+            .is_some_and(|gap| gap.item_count.is_some())
     }
 
     /// Puts the new extents into the backlog.
     fn replace_in(mut self, subscription: &mut Subscription) -> Findings {
         let damaged = self.gaps.values().filter(|gap| gap.is_extent);
         let removed = Vec::from_iter(damaged.map(|gap| gap.range));
-        self.findings.given_up = subscription.replace_extents(&removed, &self.replacements);
+        let expected = subscription
+            .message_count()
+            .saturating_sub(self.counted_replays);
+        let dropped = subscription.replace_extents(&removed, &self.replacements);
+        let replayed = self.counted_replays.min(dropped);
+        subscription.count_as_replayed(replayed);
+        self.findings.given_up = dropped - replayed;
+        self.findings.surplus = subscription.message_count().saturating_sub(expected);
         if let Some((place, published_at)) = self.findings.first_added {
             subscription.backlog.move_cursor_back(place, published_at);
         }
         subscription.replace_extents(&[], &self.additions);
         self.findings
     }
+}
+
+/// Returns true if an import leaves an item out, because its group's history was deleted before the subscription began.
+fn is_deleted(state: &HubState, subscription: Offset, item: &Item) -> bool {
+    let (Item::Message(message), Some(log)) = (item, state.readable_log()) else {
+        return false;
+    };
+    log.is_deleted_between(&message.group, message.origin.offset, subscription)
 }
 
 /// Returns true if an extent's page is whole, or the log has all records in its range.

@@ -440,6 +440,7 @@ impl Subscriptions {
                 let start = start.max(log_start).min(created);
                 self.insert(Subscription::new(name, settings, created, start));
                 self.is_used = true;
+                self.sealed_at = self.sealed_at.max(created);
                 added.insert(created, start);
             }
         }

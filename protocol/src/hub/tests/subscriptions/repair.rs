@@ -21,15 +21,15 @@ const ROUND_PAGES_MAX: usize = 8;
 
 /// What is lost.
 #[derive(Default)]
-struct Damage {
-    records: BTreeSet<Offset>,
+pub(super) struct Damage {
+    pub records: BTreeSet<Offset>,
     /// The start of the keys of the parts of the checkpoint that are lost.
-    parts: Vec<&'static str>,
+    pub parts: Vec<&'static str>,
     /// The offset before which the store has trimmed the log.
-    first: Offset,
+    pub first: Offset,
 }
 
-fn records(offsets: impl IntoIterator<Item = Offset>) -> Damage {
+pub(super) fn records(offsets: impl IntoIterator<Item = Offset>) -> Damage {
     Damage {
         records: offsets.into_iter().collect(),
         ..Damage::default()
@@ -50,7 +50,17 @@ fn to_entry(change: CheckpointChange) -> (String, (Offset, Bytes)) {
 
 impl World {
     /// Repairs the hub's stored data after `damage`, and starts it.
-    fn repair(&mut self, damage: &Damage) -> Result<RepairReport, RepairError> {
+    pub(super) fn repair(&mut self, damage: &Damage) -> Result<RepairReport, RepairError> {
+        let (report, repaired) = self.repaired_copy(damage)?;
+        *self = repaired;
+        Ok(report)
+    }
+
+    /// Like `repair`, but for a copy of the stored data.
+    pub(super) fn repaired_copy(
+        &mut self,
+        damage: &Damage,
+    ) -> Result<(RepairReport, Self), RepairError> {
         let state = &self.hub.state;
         let is_definition = |record: &Arc<Record>| {
             matches!(
@@ -78,7 +88,10 @@ impl World {
         for (offset, record) in &intact {
             repair.fold(*offset, Arc::clone(record))?;
         }
-        let mut store = self.store.borrow_mut();
+        let mut copy = Self::before_first_start(settings(), usize::MAX);
+        let mut store = copy.store.borrow_mut();
+        store.pages = self.store.borrow().pages.clone();
+        store.damaged = self.store.borrow().damaged.clone();
         for (id, bytes) in &store.pages {
             repair.add_page(*id, bytes);
         }
@@ -102,14 +115,17 @@ impl World {
         store.damaged.extend((0..damage.first.0).map(Offset));
         drop(store);
         let (changes, report) = search.finish();
-        self.checkpoint = changes.into_iter().map(to_entry).collect();
-        self.restart_from_stored_checkpoint();
-        self.commit_all();
-        Ok(report)
+        copy.start_as(self.boot_id().0);
+        (copy.now, copy.applied) = (self.now, self.log.len());
+        copy.log.clone_from(&self.log);
+        copy.checkpoint = changes.into_iter().map(to_entry).collect();
+        copy.restart_from_stored_checkpoint();
+        copy.commit_all();
+        Ok((report, copy))
     }
 
     /// Stores a publish that nobody needs, and returns its offset.
-    fn publish_filler(&mut self) -> Offset {
+    pub(super) fn publish_filler(&mut self) -> Offset {
         let offset = self.log_end();
         self.publish_to("nowhere", "filler");
         offset
@@ -123,7 +139,7 @@ impl World {
     }
 }
 
-fn with_history_and_ids() -> World {
+pub(super) fn with_history_and_ids() -> World {
     let mut world = World::with_rules(Rules {
         history: vec![HistoryRule {
             groups: "g".to_owned(),
@@ -138,7 +154,7 @@ fn with_history_and_ids() -> World {
     world
 }
 
-fn send_with_id(id: usize, text: &str) -> Action {
+pub(super) fn send_with_id(id: usize, text: &str) -> Action {
     Action::send(Sent {
         selection: to_group("g"),
         ttl_seconds: 0,
@@ -228,7 +244,7 @@ fn whichever_record_is_lost_every_unfinished_job_with_intact_bytes_arrives_once(
             first: checkpoint_end,
             ..records([hole])
         };
-        assert!(world.repair(&damage).unwrap().is_inexact);
+        assert!(world.repair(&damage).unwrap().repeats_since.is_some());
         let numbers = finish_all(&mut world);
         for (number, fate) in fates.iter().enumerate() {
             let count = numbers.iter().filter(|other| **other == number).count();
@@ -429,8 +445,8 @@ fn a_damaged_page_costs_only_its_own_messages_and_ends_no_lease() {
     let report = world.repair(&damage).unwrap();
     let counts = &report.subscriptions[0];
     assert_eq!(
-        (report.is_inexact, counts.kept, counts.given_up),
-        (false, 19, 1)
+        (report.repeats_since, counts.kept, counts.given_up),
+        (None, 19, 1)
     );
     world.execute(job.settle(Outcome::Complete)).unwrap();
     assert_eq!(world.drain("q"), Vec::from_iter((1..12).chain(13..20)));
@@ -515,9 +531,9 @@ fn a_lost_page_of_history_or_of_ids_costs_only_its_own_entries() {
         (
             report.lost_history_pages,
             report.lost_ids,
-            report.is_inexact
+            report.repeats_since
         ),
-        (1, 4, false)
+        (1, 4, None)
     );
     let expected = Vec::from_iter((0..8).chain(16..40).map(|number| number.to_string()));
     assert_eq!(world.history_of("g"), expected);

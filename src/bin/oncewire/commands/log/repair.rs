@@ -431,6 +431,14 @@ fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
             HumanCount(subscription.kept),
             HumanCount(subscription.given_up)
         ));
+        if subscription.surplus > 0 {
+            lines.push(format!(
+                "subscription {}: {} of its jobs were refused, or were retries of others. They came back with the \
+                 records that made up for a damaged page",
+                subscription.name,
+                HumanCount(subscription.surplus)
+            ));
+        }
         if subscription.unmatched_replays > 0 {
             lines.push(format!(
                 "subscription {}: {} jobs may come from a replay whose record is lost, so they may also be there \

@@ -1,0 +1,172 @@
+//! Makes up for lost changes of the rules and the subscriptions, with the stored definitions.
+//!
+//! Those describe the hub at a later offset than the hole. So only what the hole may have changed is taken from them at
+//! once. The rest follows at their own offset, and the records until then meet the settings of their time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use crate::hub::features::HubState;
+use crate::hub::features::subscriptions::rebuild::Corrections;
+use crate::log::{
+    Body, DefinitionsCheckpoint, HistoryRecord, Offset, Record, SubscriptionChange,
+    SubscriptionDefinition, SubscriptionRecord, SubscriptionStart,
+};
+
+/// The stored definitions, and what the intact records add to them.
+#[derive(Debug)]
+pub struct Definitions {
+    /// With the offset that they cover.
+    stored: Option<(Offset, DefinitionsCheckpoint)>,
+    /// The offsets of the `Configured` records that are known to have taken effect.
+    configured: BTreeSet<Offset>,
+    /// The log start that the leader has asked for. The state's own lags behind it, because no page counts.
+    log_start: Offset,
+}
+
+impl Definitions {
+    pub fn new(stored: Option<(Offset, DefinitionsCheckpoint)>) -> Self {
+        let last = stored
+            .as_ref()
+            .and_then(|(_, it)| it.rules.configured_offset);
+        Self {
+            stored,
+            configured: last.into_iter().map(Offset).collect(),
+            log_start: Offset(0),
+        }
+    }
+
+    pub fn stored(&self) -> Option<&DefinitionsCheckpoint> {
+        self.stored.as_ref().map(|(_, stored)| stored)
+    }
+
+    pub fn covered_offset(&self) -> Option<Offset> {
+        self.stored.as_ref().map(|(offset, _)| *offset)
+    }
+
+    /// Returns the definitions if they include the record at `offset`.
+    fn covering(&self, offset: Offset) -> Option<&DefinitionsCheckpoint> {
+        self.stored()
+            .filter(|_| Some(offset) <= self.covered_offset())
+    }
+
+    /// Takes an intact record behind the first hole, before any is folded.
+    pub fn preview(&mut self, record: &Record) {
+        if let Body::Configured(configured) = &record.body {
+            self.configured.extend(configured.previous);
+        }
+    }
+
+    /// Brings the rules and the subscriptions to the end of a `hole`.
+    pub fn pass_hole(
+        &self,
+        state: &mut HubState,
+        hole: &Range<Offset>,
+        corrections: &mut BTreeMap<Offset, Corrections>,
+    ) {
+        let covering = self.covering(hole.start);
+        let lost_change = self.configured.range(hole.clone()).next_back();
+        // A state that has applied no record may have been given the last rules.
+        if lost_change.is_some() || state.applied().is_none() {
+            let mut rules =
+                covering.map_or_else(|| state.definitions().rules, |it| it.rules.clone());
+            rules.configured_offset = lost_change.map(|offset| offset.0);
+            state.restore_rules(&rules);
+        }
+        for subscription in state.subscriptions.iter() {
+            let own = corrections.entry(subscription.created()).or_default();
+            own.missed.push(hole.clone());
+        }
+        if let Some(stored) = covering {
+            let all = stored.subscriptions.iter();
+            let created = all.filter(|definition| hole.contains(&definition.created));
+            add(state, created.cloned().collect(), hole.end, corrections);
+        }
+        self.catch_up(state, hole, corrections);
+    }
+
+    /// Prepares for a record behind a hole. Returns false if that is known to have had no effect.
+    pub fn prepare(
+        &mut self,
+        state: &mut HubState,
+        offset: Offset,
+        record: &Record,
+        corrections: &mut BTreeMap<Offset, Corrections>,
+    ) -> bool {
+        if let Body::History(HistoryRecord::LogStart(start)) = record.body {
+            self.log_start = self.log_start.max(start.min(offset));
+        }
+        let Body::Subscription(SubscriptionRecord::Changed(change)) = &record.body else {
+            return true;
+        };
+        let existing = state.subscriptions.get(&change.name);
+        let existing = existing.map(|subscription| subscription.created());
+        let first = self.first_offset(change, offset);
+        let Some(stored) = self.covering(offset) else {
+            return existing.is_some() || first >= self.log_start;
+        };
+        let mut all = stored.subscriptions.iter();
+        let Some(definition) = all.find(|definition| definition.name == change.name) else {
+            return true;
+        };
+        if definition.created == offset {
+            let mut definition = definition.clone();
+            definition.start = definition.start.min(first);
+            add(state, vec![definition], Offset(offset.0 + 1), corrections);
+        }
+        // It still exists at the offset of the definitions.
+        change.settings.is_some() || existing != Some(definition.created)
+    }
+
+    /// Returns the first offset of the subscription that the record at `offset` would create.
+    fn first_offset(&self, change: &SubscriptionChange, offset: Offset) -> Offset {
+        match change.start {
+            SubscriptionStart::New => offset,
+            SubscriptionStart::First => self.log_start,
+            SubscriptionStart::After(after) => Offset(after.0.saturating_add(1)),
+        }
+    }
+
+    /// Gives the state exactly the stored subscriptions, if the offsets that have just been `passed` include theirs.
+    pub fn catch_up(
+        &self,
+        state: &mut HubState,
+        passed: &Range<Offset>,
+        corrections: &mut BTreeMap<Offset, Corrections>,
+    ) {
+        if let Some((covered_offset, stored)) = &self.stored
+            && passed.contains(covered_offset)
+        {
+            redefine(state, &stored.subscriptions, passed.end, corrections);
+        }
+    }
+}
+
+/// Creates subscriptions that have missed the records before `end`. They replace those with the same names.
+fn add(
+    state: &mut HubState,
+    new: Vec<SubscriptionDefinition>,
+    end: Offset,
+    corrections: &mut BTreeMap<Offset, Corrections>,
+) {
+    let mut all = state.subscriptions.definitions();
+    all.retain(|old| new.iter().all(|definition| definition.name != old.name));
+    all.extend(new);
+    redefine(state, &all, end, corrections);
+}
+
+/// Makes the subscriptions match `definitions`. Those that are new have missed the records before `end`.
+fn redefine(
+    state: &mut HubState,
+    definitions: &[SubscriptionDefinition],
+    end: Offset,
+    corrections: &mut BTreeMap<Offset, Corrections>,
+) {
+    let log_start = state.readable_log().map_or(end, |log| log.start());
+    for (id, import_start) in state.subscriptions.redefine(definitions, log_start, end) {
+        // Pages may have what it had imported already.
+        let mut missed = vec![Offset(0)..import_start, id..end];
+        missed.retain(|offsets| !offsets.is_empty());
+        corrections.entry(id).or_default().missed = missed;
+    }
+}

@@ -1,0 +1,201 @@
+//! Decides which records behind a hole take effect.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::offers::Offers;
+use super::refusals::Refusals;
+use crate::hub::base::messages::MessageSource;
+use crate::hub::base::verdict::IgnoreReason;
+use crate::hub::features::HubState;
+use crate::hub::features::state::Entry;
+use crate::hub::features::subscriptions::rebuild::Corrections;
+use crate::log::{
+    Body, HistoryRecord, MessageRecord, MessageRef, Offset, PartSet, Record, Replayed, Streamed,
+    SubscriptionRecord,
+};
+use crate::session::Rejection;
+
+const REFUSED: Result<(), IgnoreReason> = Err(IgnoreReason::ConditionFailed);
+
+/// What is known about the verdicts that the log does not store.
+#[derive(Debug, Default)]
+pub struct Verdicts {
+    refusals: Refusals,
+    offers: Offers,
+    /// The publishes that are kept although they may have been refused, and are not in `outdated`.
+    doubtful: BTreeSet<Offset>,
+    /// The doubtful publishes that can't stand in for their retries, because those would reach more.
+    outdated: BTreeSet<Offset>,
+}
+
+impl Verdicts {
+    /// Takes the next intact record behind the first hole. Pass all of them before the first call of `check`.
+    pub fn preview(&mut self, offset: Offset, record: &Record) {
+        self.refusals.add(offset, record);
+        self.offers.add(offset, record);
+    }
+
+    /// Returns the reason to ignore a record, if there is one. May change which of its messages are left out.
+    pub fn check(
+        &mut self,
+        state: &HubState,
+        entry: &mut Entry,
+        corrections: &BTreeMap<Offset, Corrections>,
+    ) -> Result<(), IgnoreReason> {
+        if self.refusals.contains(entry.offset) {
+            return REFUSED;
+        }
+        let body = &entry.record.body;
+        if may_change_receivers(body) {
+            self.outdated.append(&mut self.doubtful);
+        }
+        if let Body::Message(record) = body {
+            return self.check_publish(state, entry, record);
+        }
+        let Body::Subscription(record) = body else {
+            return state.check(entry);
+        };
+        match record {
+            SubscriptionRecord::Changed(_) | SubscriptionRecord::Sealed => state.check(entry),
+            SubscriptionRecord::Replayed(replayed) => {
+                self.check_replay(state, entry.offset, replayed, corrections)
+            }
+            SubscriptionRecord::Worker(_)
+            | SubscriptionRecord::Assigned(_)
+            | SubscriptionRecord::Advanced(_)
+            | SubscriptionRecord::Paged(_)
+            | SubscriptionRecord::Checked(_)
+            | SubscriptionRecord::Purged(_) => REFUSED,
+        }
+    }
+
+    fn check_publish(
+        &mut self,
+        state: &HubState,
+        entry: &mut Entry,
+        record: &MessageRecord,
+    ) -> Result<(), IgnoreReason> {
+        if let Err(reason) = state.check(entry) {
+            if self.is_certain(state, entry, reason) {
+                return Err(reason);
+            }
+            if let MessageRecord::Streamed(streamed) = record
+                && !may_be_next_step(state, entry.record, streamed, reason)
+            {
+                return Err(reason);
+            }
+            self.doubtful.insert(entry.offset);
+        }
+        let passed = self.passed_parts(state, entry);
+        let MessageRecord::Transaction(_) = record else {
+            return if passed.is_empty() { Ok(()) } else { REFUSED };
+        };
+        // A message with an id may have been left out of a transaction that took effect.
+        let mut left_out = PartSet::default();
+        for message in entry.identified {
+            let original = state.message_ids.offset_of(message.id);
+            let is_known = entry.left_out.contains(message.part) && !self.is_outdated(original);
+            if is_known || passed.contains(&message.part) {
+                left_out.insert(message.part);
+            }
+            if !is_known && passed.contains(&message.part) && entry.record.key.request.is_some() {
+                // A retry with the same request id may have published what is left out here.
+                self.outdated.insert(entry.offset);
+            }
+        }
+        if !passed.iter().all(|part| left_out.contains(*part)) {
+            return REFUSED;
+        }
+        entry.left_out = left_out;
+        Ok(())
+    }
+
+    /// Returns true if the gateway must have had this `reason` too, or if the publish is not needed.
+    fn is_certain(&self, state: &HubState, entry: &Entry, reason: IgnoreReason) -> bool {
+        let record = entry.record;
+        let original = if let IgnoreReason::DuplicateRequest(_) = reason {
+            let request = record.key.request.as_ref();
+            request.and_then(|key| state.dedup.offset_of(key))
+        } else if reason == IgnoreReason::Rejected(Rejection::DuplicateMessage) {
+            let first = entry.identified.first();
+            first.and_then(|message| state.message_ids.offset_of(message.id))
+        } else {
+            return reason == IgnoreReason::Rejected(Rejection::TokenRevoked);
+        };
+        !self.is_outdated(original)
+    }
+
+    fn is_outdated(&self, original: Option<Offset>) -> bool {
+        original.is_some_and(|offset| self.outdated.contains(&offset))
+    }
+
+    /// Returns the indexes of the record's messages that a subscription has passed without having them.
+    fn passed_parts(&self, state: &HubState, entry: &Entry) -> Vec<u32> {
+        let mut parts = Vec::new();
+        let Some(source) = MessageSource::published_by(&entry.record.body) else {
+            return parts;
+        };
+        let offset = entry.offset;
+        for (part, group) in source.queued_parts() {
+            let place = MessageRef { offset, part };
+            let mut takers = state.subscriptions.matching(group);
+            if takers.any(|taker| self.offers.was_passed(taker.name(), group, place)) {
+                parts.push(part);
+            }
+        }
+        parts
+    }
+
+    /// A replay's messages need not be dead here, because no death behind a hole counts. But each has only one copy.
+    fn check_replay(
+        &self,
+        state: &HubState,
+        offset: Offset,
+        replayed: &Replayed,
+        corrections: &BTreeMap<Offset, Corrections>,
+    ) -> Result<(), IgnoreReason> {
+        let id = replayed.subscription;
+        let Some(subscription) = state.subscriptions.by_id(id) else {
+            return REFUSED;
+        };
+        let none = Corrections::default();
+        let corrections = corrections.get(&id).unwrap_or(&none);
+        let name = subscription.name();
+        for (message, part) in replayed.messages.iter().zip(0..) {
+            let copy = MessageRef { offset, part };
+            let was_passed = self.offers.was_passed(name, &message.group, copy);
+            if was_passed || corrections.has_ended(subscription, message.origin) {
+                return REFUSED;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if a message that follows this record may be kept in places where an earlier one is not.
+fn may_change_receivers(body: &Body) -> bool {
+    matches!(
+        body,
+        Body::Configured(_)
+            | Body::History(HistoryRecord::HistoryDeleted(_))
+            | Body::Subscription(SubscriptionRecord::Changed(_))
+    )
+}
+
+/// Returns true if a stream's step that the state refuses for `reason` may have taken effect.
+fn may_be_next_step(
+    state: &HubState,
+    record: &Record,
+    streamed: &Streamed,
+    reason: IgnoreReason,
+) -> bool {
+    // Only its lease and its producer are in doubt.
+    let is_in_doubt = matches!(
+        reason,
+        IgnoreReason::Rejected(Rejection::Fenced | Rejection::Subscription(_))
+    );
+    // A refused part would take the place of the one that its producer's successor sent.
+    let producer = record.producer;
+    let is_fenced = producer.is_some_and(|epoch| state.producers.is_replaced(epoch));
+    is_in_doubt && !is_fenced && state.streams.is_next_step(streamed)
+}
