@@ -21,7 +21,7 @@ impl Job {
         })
     }
 
-    fn answer(&self, append: StreamAppend) -> StreamAppend {
+    pub(super) fn answer(&self, append: StreamAppend) -> StreamAppend {
         StreamAppend {
             lease: self.lease(),
             ..append

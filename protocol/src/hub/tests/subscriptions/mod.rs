@@ -8,6 +8,7 @@ mod failing_jobs;
 mod imports;
 mod leases;
 mod loss;
+mod lost_record;
 mod model;
 mod operators;
 mod order;
