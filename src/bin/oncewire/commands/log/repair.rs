@@ -419,11 +419,13 @@ impl Run<'_> {
 fn describe(files: &HubReport, outcome: &RepairReport) -> Vec<String> {
     let mut lines = Vec::new();
     // Nothing tells which jobs a record had that was lost before the checkpoint counted it.
-    let uncounted = if outcome.repeats_since.is_some() {
-        ", and any that were only in the lost records"
-    } else {
-        ""
-    };
+    let mut uncounted = String::new();
+    if let Some(since) = outcome.repeats_since {
+        uncounted = format!(
+            ", and any that were only in the lost records. Those kept may include jobs that were finished since {}",
+            format_time(since)
+        );
+    }
     for subscription in &outcome.subscriptions {
         lines.push(format!(
             "subscription {}: {} jobs kept, {} given up{uncounted}",

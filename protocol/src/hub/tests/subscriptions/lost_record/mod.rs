@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 
-use self::steps::{GROUPS, KINDS, Run, Step, kind_of, steps};
+use self::steps::{GROUPS, ID_SECONDS_MIN, KINDS, Run, Step, kind_of, steps};
 use super::repair::Damage;
 use super::*;
 use crate::hub::base::messages::MessageSource;
@@ -220,9 +220,10 @@ impl Comparison<'_> {
             for subscription in &mut definitions.subscriptions {
                 subscription.start = subscription.created;
             }
-            definitions.revocations.users.sort_by_key(|it| it.user);
+            let mut revocations = world.hub.state.tokens.remembered();
+            revocations.users.sort_by_key(|it| it.user);
             let rules = definitions.rules;
-            (rules, definitions.subscriptions, definitions.revocations)
+            (rules, definitions.subscriptions, revocations)
         });
         assert_eq!(repaired, intact);
     }
@@ -365,7 +366,9 @@ impl Comparison<'_> {
         let accepted = all.iter().filter(|it| self.truth.accepted.contains(it));
         let all_offsets = all[0].offset..all[all.len() - 1].offset;
         let ids = roots.map(|root| self.truth.ids.get(&root));
+        let times = roots.map(|root| self.intact.log[root.offset.0 as usize].time.0);
         accepted.count() > 1
+            || times[0].abs_diff(times[1]) >= u64::from(ID_SECONDS_MIN) * 1_000
             || ids[0].is_none()
             || ids[0] != ids[1]
             || self.is_id_affected(place)

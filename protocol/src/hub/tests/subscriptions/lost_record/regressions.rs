@@ -279,3 +279,22 @@ fn a_lost_replay_is_reported_even_if_its_copy_is_replayed_again() {
     let counts = &report.subscriptions[0];
     assert_eq!((counts.kept, counts.unmatched_replays), (2, 1));
 }
+
+#[test]
+fn without_the_hub_part_a_subscription_that_starts_in_the_trimmed_log_keeps_its_pages() {
+    let mut world = World::new();
+    world.create("old", over("g"));
+    let start = SubscriptionStart::After(world.publish_filler());
+    world.publish_numbers(0..2, 0);
+    let first = world.log_end();
+    world.publish_numbers(2..3, 0);
+    world.execute(put("q", over("g"), start)).unwrap();
+    world.write_checkpoint();
+    let damage = Damage {
+        parts: vec!["hub"],
+        first,
+        ..Damage::default()
+    };
+    world.repair(&damage).unwrap();
+    assert_eq!(world.drain("q"), [0, 1, 2]);
+}

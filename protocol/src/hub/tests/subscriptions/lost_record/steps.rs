@@ -20,6 +20,8 @@ use crate::log::{
 };
 
 pub const GROUPS: [&str; 2] = ["g", "h"];
+/// The shortest time for which the rules remember a message id.
+pub const ID_SECONDS_MIN: u32 = 20;
 const NAMES: [&str; 3] = ["q", "q", "r"];
 
 /// Defines `KINDS` and `kind_of`. A new kind of record does not compile until it is listed here.
@@ -238,7 +240,14 @@ fn recent<T: Clone>(values: &[T], pick: Index) -> Option<T> {
 }
 
 fn rules(bits: u8) -> Rules {
-    let mut rules = id_rules(if is_set(bits, 0) { 20 } else { 3_600 }, 1_000);
+    let mut rules = id_rules(
+        if is_set(bits, 0) {
+            ID_SECONDS_MIN
+        } else {
+            3_600
+        },
+        1_000,
+    );
     rules.message_ids.take_if(|_| bits & 0b110 == 0b110);
     rules.history_bytes_max = 1 << 30;
     for (group, bit) in GROUPS.into_iter().zip(3..) {
