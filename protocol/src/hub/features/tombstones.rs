@@ -310,7 +310,9 @@ impl Tombstones {
 }
 
 fn leaves_tombstone(ended: &EndedSession) -> bool {
-    if !ended.session.features.wants_tombstone {
+    // No other session can be resumed, and gateways need not agree on its sequence ids.
+    let is_reliable = ended.session.identity.subprotocol.is_reliable();
+    if !is_reliable || !ended.session.features.wants_tombstone {
         return false;
     }
     match ended.cause {
