@@ -28,6 +28,7 @@
 //! * `dispatch`: routes changes, timers and the outcomes of appends to the modules above.
 //! * `machine`: [`Hub`] itself.
 //! * `checkpoint`, `inspect` and `repair`: save and restore the state, query it, and recover it from damaged storage.
+//! * `export`: moves the state to another store.
 
 #![cfg_attr(
     not(test),
@@ -43,6 +44,7 @@ mod base;
 mod checkpoint;
 mod commands;
 mod dispatch;
+mod export;
 mod features;
 mod input;
 mod inspect;
@@ -69,6 +71,7 @@ pub use base::token_refusal::TokenRefusal;
 pub use checkpoint::checkpointer::{CheckpointStep, Checkpointer};
 pub use checkpoint::config::{CheckpointConfig, StoragePressure};
 pub use checkpoint::restore::{CheckpointLoader, MessageResolver, RestoredHub};
+pub use export::{Export, FoundRevocations, RetainedMessages};
 pub use features::exports::*;
 pub use input::{
     Action, CallId, CallKind, Command, EventError, HandlerResponse, Input,

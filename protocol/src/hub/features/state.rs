@@ -267,6 +267,11 @@ impl HubState {
         &self.log.nodes
     }
 
+    /// Forgets those gateways, because the state moves to another log.
+    pub fn forget_nodes(&mut self) {
+        self.log.nodes = Nodes::default();
+    }
+
     /// Returns true if several gateways may write the log.
     pub fn is_shared(&self) -> bool {
         !self.log.nodes.is_empty()

@@ -18,7 +18,7 @@
 
 mod definitions;
 mod offers;
-mod parts;
+pub(super) mod parts;
 mod refusals;
 mod verdicts;
 

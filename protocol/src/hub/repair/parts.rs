@@ -272,7 +272,7 @@ impl StoredParts {
 }
 
 /// Returns all parts of a checkpoint that has `state` and no session.
-pub(super) fn save(state: &HubState) -> Vec<CheckpointChange> {
+pub(in crate::hub) fn save(state: &HubState) -> Vec<CheckpointChange> {
     let Some(covered_offset) = state.applied() else {
         return Vec::new();
     };

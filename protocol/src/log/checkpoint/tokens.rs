@@ -50,6 +50,21 @@ pub fn decode_revocations(bytes: Bytes) -> Result<Vec<Revocation>, CheckpointErr
     Ok(page)
 }
 
+impl RevocationsCheckpoint {
+    /// Encodes the revocations by themselves.
+    pub fn encode(&self) -> Bytes {
+        encode_part(self)
+    }
+
+    /// Decodes the result of `encode`.
+    ///
+    /// # Errors
+    /// Fails if the bytes are empty, of an unknown version or damaged.
+    pub fn decode(bytes: &[u8]) -> Result<Self, CheckpointError> {
+        decode_part(bytes)
+    }
+}
+
 /// A session's token, and what has happened to it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TokenCheckpoint {

@@ -47,6 +47,15 @@ impl State for Retention {
     }
 }
 
+impl Retention {
+    /// Gives up the records before `start`, whatever needs them.
+    pub fn raise_start(&mut self, start: Offset) {
+        if let Some(log) = &mut self.0 {
+            log.raise_start(start);
+        }
+    }
+}
+
 /// Adds a record to the retained log, if there is one.
 fn add_record(state: &mut HubState, entry: &Entry, takes_effect: bool) {
     let time = state.time();

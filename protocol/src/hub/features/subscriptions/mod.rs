@@ -38,6 +38,7 @@ pub mod leader;
 pub mod listing;
 mod offer;
 pub mod order;
+pub mod page_out;
 pub mod paging;
 mod parked;
 mod plan;

@@ -26,8 +26,8 @@ use crate::hub::features::HubState;
 use crate::hub::output::Output;
 use crate::hub::state::context::LiveContext;
 use crate::log::{
-    Body, ENCODED_EXTENT_BYTES, Extent, ExtentId, Import, Item, MessageRef, NewPage, Offset, Page,
-    PageId, Paged, QueuedMessage, SubscriptionRecord, Time,
+    Body, ENCODED_EXTENT_BYTES, Extent, ExtentId, Import, Item, LogEpoch, MessageRef, NewPage,
+    Offset, Page, PageId, Paged, QueuedMessage, SubscriptionRecord, Time,
 };
 
 const TIMER: Timer = Timer::Feature(FeatureTimer::Paging);
@@ -36,9 +36,9 @@ const TIMER: Timer = Timer::Feature(FeatureTimer::Paging);
 /// that is read for one extent, however few messages that has.
 const SEAL_BYTES: u64 = 1 << 20;
 /// The size of the items that one job copies, in bytes. The last page may exceed it.
-const JOB_BYTES_MAX: u64 = 8 << 20;
+pub(super) const JOB_BYTES_MAX: u64 = 8 << 20;
 /// The maximum number of pages that one job writes.
-const JOB_PAGES_MAX: usize = 1_024;
+pub(super) const JOB_PAGES_MAX: usize = 1_024;
 /// The number of unused pages at which a sweep starts at once. Fewer wait for `SWEEP_DELAY_MS`.
 const SWEEP_PAGES: u64 = 32;
 const SWEEP_DELAY_MS: u64 = 1_000;
@@ -98,7 +98,7 @@ enum Job {
 
 /// What to make of the items that are being read.
 #[derive(Debug)]
-enum Task {
+pub(super) enum Task {
     /// One page for each run.
     Copy(Vec<Run>),
     /// Pages for the messages of a subscription's import, through the place `last`.
@@ -110,12 +110,28 @@ enum Task {
 
 /// Adjacent extents of a subscription that become one page.
 #[derive(Debug)]
-struct Run {
-    subscription: Offset,
+pub(super) struct Run {
+    pub subscription: Offset,
     /// The extents, newest first. Not empty.
-    extents: Vec<Extent>,
+    pub extents: Vec<Extent>,
     /// The size of their needed items, in bytes.
-    bytes: u64,
+    pub bytes: u64,
+}
+
+impl Run {
+    /// Returns a read of all items that `runs` need. They must be sorted by subscription, and then by place.
+    pub fn read_all(runs: &[Self], state: &HubState, epoch: LogEpoch) -> BacklogRead {
+        let mut read = BacklogRead::new(state, epoch, usize::MAX);
+        for own_runs in runs.chunk_by(|a, b| a.subscription == b.subscription) {
+            let extents = own_runs.iter().flat_map(|run| run.extents.iter().rev());
+            let extents: Vec<Extent> = extents.copied().collect();
+            if let Some(subscription) = state.subscriptions.by_id(own_runs[0].subscription) {
+                read.add_whole(state, subscription, &extents);
+            }
+        }
+        read.sort_by_source();
+        read
+    }
 }
 
 impl Paging {
@@ -296,18 +312,10 @@ impl Paging {
         runs.truncate(count);
         runs.sort_by_key(|run| run.subscription);
 
-        let mut read = BacklogRead::new(ctx.state, *ctx.epoch, usize::MAX);
-        for own_runs in runs.chunk_by(|a, b| a.subscription == b.subscription) {
-            let extents = own_runs.iter().flat_map(|run| run.extents.iter().rev());
-            let extents: Vec<Extent> = extents.copied().collect();
-            if let Some(subscription) = subscriptions.by_id(own_runs[0].subscription) {
-                read.add_whole(ctx.state, subscription, &extents);
-            }
-        }
+        let read = Run::read_all(&runs, ctx.state, *ctx.epoch);
         if read.is_empty() {
             return false;
         }
-        read.sort_by_source();
         self.start_read(ctx, read, Task::Copy(runs));
         true
     }
@@ -405,15 +413,11 @@ impl Paging {
             self.paused_until = ctx.now.plus_ms(RETRY_MS);
             return;
         }
-        let mut writer = PageWriter {
-            next_id: PageId {
-                planned_at,
-                boot: ctx.boot,
-                number: self.page_count,
-            },
-            pages: Vec::new(),
-            entries: Vec::new(),
-        };
+        let mut writer = PageWriter::new(PageId {
+            planned_at,
+            boot: ctx.boot,
+            number: self.page_count,
+        });
         let mut import = None;
         match task {
             Task::Copy(runs) => writer.add_runs(&runs, &mut read),
@@ -475,15 +479,23 @@ impl Paging {
 }
 
 /// Collects the pages of one job.
-struct PageWriter {
-    next_id: PageId,
-    pages: Vec<Page>,
+pub(super) struct PageWriter {
+    pub next_id: PageId,
+    pub pages: Vec<Page>,
     /// The entries of the pages in the job's record.
-    entries: Vec<NewPage>,
+    pub entries: Vec<NewPage>,
 }
 
 impl PageWriter {
-    fn add_runs(&mut self, runs: &[Run], read: &mut BacklogRead) {
+    pub fn new(next_id: PageId) -> Self {
+        Self {
+            next_id,
+            pages: Vec::new(),
+            entries: Vec::new(),
+        }
+    }
+
+    pub fn add_runs(&mut self, runs: &[Run], read: &mut BacklogRead) {
         for run in runs {
             let mut items = Vec::new();
             let mut range = run.extents[0].id;
@@ -496,7 +508,7 @@ impl PageWriter {
     }
 
     /// Adds pages for the messages that `read` has found in an import, which it was to read through `last`.
-    fn add_import(
+    pub fn add_import(
         &mut self,
         state: &HubState,
         subscription: Offset,

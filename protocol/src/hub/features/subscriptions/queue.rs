@@ -319,6 +319,16 @@ impl Subscription {
         items
     }
 
+    /// Returns all extents of the backlog, in order.
+    pub fn extents(&self) -> impl Iterator<Item = &Extent> {
+        self.backlog.extents()
+    }
+
+    /// Returns true if a message at `place` is waiting, provided that its group matches.
+    pub fn has_waiting_at(&self, place: MessageRef) -> bool {
+        place >= self.backlog.cursor() && self.backlog.extent_of(place).is_some()
+    }
+
     /// Returns the number of messages, in all states.
     pub fn message_count(&self) -> u64 {
         self.unfinished_count() + self.dead.len() as u64

@@ -681,7 +681,7 @@ impl Subscriptions {
     }
 
     /// Applies the `Paged` record at `offset`.
-    fn commit_pages(&mut self, offset: Offset, paged: &Paged) {
+    pub(super) fn commit_pages(&mut self, offset: Offset, paged: &Paged) {
         self.page_barrier = offset;
         if let Some(import) = &paged.import {
             let pages: Vec<Extent> = paged.pages.iter().map(|page| page.extent).collect();

@@ -4,6 +4,7 @@ mod answers;
 mod backlog;
 mod dead_letters;
 mod delays;
+mod export;
 mod failing_jobs;
 mod imports;
 mod leases;
