@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use oncewire_protocol::hub::{Hub, SubscriptionStatus};
+use oncewire_protocol::hub::{BacklogRead, Hub, SubscriptionStatus};
 use oncewire_protocol::log::{DeliveryCounts, Loss, MessageRef};
 use oncewire_protocol::wire::{ConnectionId, HubName, SubscriptionName};
 use serde::ser::{Serialize, SerializeMap as _, Serializer};
@@ -101,14 +101,13 @@ pub async fn find_losses(
     hub: &Hub,
     log: &dyn LogReader,
 ) -> Result<Vec<(SubscriptionName, Loss)>, ScanError> {
-    let scanner = Scanner::new(ScanCounters::default());
     let mut losses = Vec::new();
     for SubscriptionStatus { name, .. } in hub.subscriptions(None, usize::MAX) {
         let mut next = Some(MessageRef::default());
         while let Some(from) = next
             && let Ok((mut read, after)) = hub.backlogs().check_backlog(&name, from)
         {
-            scanner.read_backlog(log, &mut read).await?;
+            read_backlog(log, &mut read).await?;
             for loss in read.losses() {
                 losses.push((name.clone(), loss));
             }
@@ -116,6 +115,15 @@ pub async fn find_losses(
         }
     }
     Ok(losses)
+}
+
+/// Serves `read` from `log`. What is missing or damaged is no error: `read` is told.
+///
+/// # Errors
+/// Fails if the store can't be read for a reason that may pass.
+pub async fn read_backlog(log: &dyn LogReader, read: &mut BacklogRead) -> Result<(), ScanError> {
+    let scanner = Scanner::new(ScanCounters::default());
+    scanner.read_backlog(log, read).await
 }
 
 /// Adds up the imbalances of a hub's subscriptions.

@@ -45,7 +45,7 @@ mod turns;
 mod unavailable;
 mod write_queue;
 
-pub use audit::{DeliveryAudit, find_losses};
+pub use audit::{DeliveryAudit, find_losses, read_backlog};
 pub use backlog::{BacklogError, Purge};
 pub use clock::{HubClock, issue_time, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};

@@ -45,6 +45,7 @@ impl HubUnavailable {
                 StoreErrorCause::Damaged { .. }
                     | StoreErrorCause::Hole { .. }
                     | StoreErrorCause::HistoryLost { .. }
+                    | StoreErrorCause::Unfinished { .. }
                     | StoreErrorCause::UnknownVersion { .. }
                     | StoreErrorCause::Trimmed { .. }
             ),

@@ -86,9 +86,12 @@ impl StoreError {
         Some(offsets.clone())
     }
 
-    /// Returns true if the log has lost history.
+    /// Returns true if the log has lost history, or is being replaced. Either ends all of its sessions.
     pub fn is_history_lost(&self) -> bool {
-        matches!(self.cause, StoreErrorCause::HistoryLost { .. })
+        matches!(
+            self.cause,
+            StoreErrorCause::HistoryLost { .. } | StoreErrorCause::Unfinished { .. }
+        )
     }
 
     /// Returns the set of gateways that the hub belongs to, if that is the cause.
@@ -150,6 +153,12 @@ pub enum StoreErrorCause {
         location: String,
         /// The evidence of the loss.
         detail: String,
+    },
+    /// A command has begun to replace the hub, which is out of service until that is done.
+    #[error("`oncewire log {command}` has not finished. If it was interrupted, run it again")]
+    Unfinished {
+        /// The subcommand, with the flags that must be repeated.
+        command: String,
     },
     /// The data has a format version that this build can't read.
     #[error(

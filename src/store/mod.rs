@@ -19,23 +19,27 @@ mod embedded;
 mod error;
 #[cfg(debug_assertions)]
 mod fault_injection;
+mod hub_list;
 mod interceptor;
 mod memory;
 mod nats;
+mod steps;
 
 pub use blocking::BlockingPool;
 pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamReport};
 pub use embedded::{
-    CONTROL_SOCKET, DIRECTORY_VERSION, EmbeddedStore, HUBS_DIRECTORY, HubBackupOutcome, HubReport,
-    OfflineLog, OfflineStore, RepairSpace, RepairedHub, ScanItem, SegmentReport, disk_usage,
-    remove_hub, sync_duration_histogram,
+    BackupWriter, CONTROL_SOCKET, DIRECTORY_VERSION, DiskRestore, EmbeddedStore, HUBS_DIRECTORY,
+    HubBackupOutcome, HubReport, OfflineLog, OfflineStore, RepairSpace, RepairedHub, ScanItem,
+    SegmentReport, disk_usage, has_hubs, remove_hub, sync_duration_histogram,
 };
 pub use error::{StoreError, StoreErrorCause};
 #[cfg(debug_assertions)]
 pub use fault_injection::{FaultPlan, FaultPlanError, FaultyStore};
 pub use interceptor::{Interceptor, intercept};
 pub use memory::MemoryStore;
-pub use nats::{NATS_LAYOUT_VERSION, NATS_VERSION_MIN, NatsSettings, NatsStore};
+pub use nats::{
+    NATS_LAYOUT_VERSION, NATS_VERSION_MIN, NatsSettings, NatsStore, StagedHub, StoredHub,
+};
 
 use std::path::PathBuf;
 use std::sync::Arc;

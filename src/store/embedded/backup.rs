@@ -40,8 +40,8 @@ use super::log::stored_log::StoredLog;
 use super::meta::{Snapshot, WriteCache};
 use super::pages::PageFiles;
 use super::segments::{self, SegmentList};
-use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite};
+use crate::store::{StoreError, StoreErrorCause, steps};
 
 /// The number of pages that are copied at a time.
 const PAGES_PER_WRITE: usize = 16;
@@ -82,24 +82,10 @@ impl Backup<'_> {
         copy_hub: impl FnMut(&HubName) -> Result<Option<HubBackupOutcome>>,
         on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
     ) -> Result<()> {
-        let is_new = self.check_target()?;
-        let result = self.write_files(copy_hub, on_hub_done);
-        if result.is_err() {
-            // A partial backup would use disk space that the original may need.
-            if let Err(error) = self.remove_files(is_new) {
-                tracing::warn!(to = %self.target.display(), %error, "an incomplete backup could not be removed");
-            }
-        }
-        result
-    }
-
-    /// Removes an incomplete backup, and the target directory too if the backup has created it.
-    fn remove_files(&self, is_target_new: bool) -> io::Result<()> {
-        abort_backup(self.disk, self.target)?;
-        if is_target_new {
-            fs::remove_dir(self.target)?;
-        }
-        Ok(())
+        self.check_target()?;
+        let directory = BackupDirectory::create(self.disk, self.target)?;
+        self.write_files(copy_hub, on_hub_done)?;
+        directory.finish()
     }
 
     fn write_files(
@@ -107,8 +93,7 @@ impl Backup<'_> {
         mut copy_hub: impl FnMut(&HubName) -> Result<Option<HubBackupOutcome>>,
         mut on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
     ) -> Result<()> {
-        use StoreErrorCause::{Damaged, HistoryLost, UnknownVersion};
-        start_backup(self.disk, self.target)?;
+        use StoreErrorCause::{Damaged, HistoryLost, Unfinished, UnknownVersion};
         for hub in self.source.hubs()? {
             match copy_hub(&hub) {
                 Ok(Some(outcome)) => on_hub_done(&hub, outcome),
@@ -116,7 +101,10 @@ impl Backup<'_> {
                 Err(error)
                     if matches!(
                         error.cause,
-                        Damaged { .. } | HistoryLost { .. } | UnknownVersion { .. }
+                        Damaged { .. }
+                            | HistoryLost { .. }
+                            | Unfinished { .. }
+                            | UnknownVersion { .. }
                     ) =>
                 {
                     let path = self.target_hub_path(&hub);
@@ -131,16 +119,7 @@ impl Backup<'_> {
         for (name, path) in self.source.certificate_files()? {
             self.copy_file(&path, &self.target.join(name))?;
         }
-        self.sync_directory(&self.target.join(HUBS_DIRECTORY))?;
-        self.sync_directory(self.target)?;
-        self.check_not_cancelled()?;
-        finish_backup(self.disk, self.target)?;
-        // Make the target's entry in its parent directory durable. This comes last, because losing an
-        // incomplete backup does no harm.
-        if let Some(parent) = self.target.parent() {
-            self.sync_directory(parent)?;
-        }
-        Ok(())
+        self.check_not_cancelled()
     }
 
     /// Copies a hub whose log is open.
@@ -256,11 +235,8 @@ impl Backup<'_> {
         fs::set_permissions(target, permissions).with_path(target)
     }
 
-    fn sync_directory(&self, path: &Path) -> Result<()> {
-        self.disk.sync_directory(path).with_path(path)
-    }
-
     fn check_not_cancelled(&self) -> Result<()> {
+        steps::reach();
         let is_cancelled = self.is_cancelled.load(Ordering::Relaxed);
         if is_cancelled {
             Err(definite(StoreErrorCause::BackupCancelled))
@@ -269,38 +245,104 @@ impl Backup<'_> {
         }
     }
 
-    /// Checks that the target is missing or empty, and outside the source directory. Creates the target if it
-    /// is missing, and returns true in that case.
-    fn check_target(&self) -> Result<bool> {
-        let bad_target_error = |detail: &str| {
-            let location = self.target.display().to_string();
-            let detail = detail.to_owned();
-            definite(StoreErrorCause::BadBackupTarget { location, detail })
-        };
-        let unusable_error = |error: io::Error| bad_target_error(&error.to_string());
+    /// Checks that the target is outside the source directory.
+    fn check_target(&self) -> Result<()> {
+        let unusable_error = |error| bad_target_error(self.target, error);
         let source = fs::canonicalize(self.source.path()).map_err(unusable_error)?;
-        if real_path(self.target)
-            .map_err(unusable_error)?
-            .starts_with(source)
-        {
-            return Err(bad_target_error("it is inside the data directory"));
+        let target = real_path(self.target).map_err(unusable_error)?;
+        if target.starts_with(source) {
+            return Err(bad_target_error(
+                self.target,
+                "it is inside the data directory",
+            ));
         }
-        let is_new = match fs::metadata(self.target) {
+        Ok(())
+    }
+}
+
+/// The directory of a backup that is being written. Unless it is finished, dropping this removes the backup, which would
+/// use space that the original may need.
+#[derive(Debug)]
+pub struct BackupDirectory<'a> {
+    disk: &'a dyn Disk,
+    path: &'a Path,
+    /// True if the directory has been created for the backup.
+    is_new: bool,
+    is_finished: bool,
+}
+
+impl<'a> BackupDirectory<'a> {
+    /// Starts a backup in `path`, which must be missing or empty.
+    pub fn create(disk: &'a dyn Disk, path: &'a Path) -> Result<Self> {
+        let unusable_error = |error| bad_target_error(path, error);
+        let is_new = match fs::metadata(path) {
             Ok(metadata) if !metadata.is_dir() => {
-                return Err(bad_target_error("it is not a directory"));
+                return Err(bad_target_error(path, "it is not a directory"));
             }
-            Ok(_) if !list_entries(self.target)?.is_empty() => {
-                return Err(bad_target_error("it is not empty"));
+            Ok(_) if !list_entries(path)?.is_empty() => {
+                return Err(bad_target_error(path, "it is not empty"));
             }
             Ok(_) => false,
             Err(error) if error.kind() == io::ErrorKind::NotFound => true,
             Err(error) => return Err(unusable_error(error)),
         };
-        self.disk
-            .create_directory(self.target)
-            .map_err(unusable_error)?;
-        Ok(is_new)
+        disk.create_directory(path).map_err(unusable_error)?;
+        let directory = Self {
+            disk,
+            path,
+            is_new,
+            is_finished: false,
+        };
+        start_backup(disk, path)?;
+        Ok(directory)
     }
+
+    pub fn path(&self) -> &Path {
+        self.path
+    }
+
+    /// Marks the backup as complete. The files of its hubs must be synced.
+    pub fn finish(mut self) -> Result<()> {
+        self.sync(&self.path.join(HUBS_DIRECTORY))?;
+        self.sync(self.path)?;
+        finish_backup(self.disk, self.path)?;
+        // Make the directory's entry in its parent durable. This comes last, because losing an incomplete backup does no
+        // harm.
+        if let Some(parent) = self.path.parent() {
+            self.sync(parent)?;
+        }
+        self.is_finished = true;
+        Ok(())
+    }
+
+    fn sync(&self, path: &Path) -> Result<()> {
+        self.disk.sync_directory(path).with_path(path)
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        abort_backup(self.disk, self.path)?;
+        if self.is_new {
+            fs::remove_dir(self.path)?;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for BackupDirectory<'_> {
+    fn drop(&mut self) {
+        if !self.is_finished
+            && let Err(error) = self.remove()
+        {
+            tracing::warn!(to = %self.path.display(), %error, "an incomplete backup could not be removed");
+        }
+    }
+}
+
+fn bad_target_error(target: &Path, detail: impl ToString) -> StoreError {
+    definite(StoreErrorCause::BadBackupTarget {
+        location: target.display().to_string(),
+        detail: detail.to_string(),
+    })
 }
 
 /// Canonicalizes a path that may not exist yet.

@@ -1,6 +1,6 @@
 //! The data directory: its lock, format version, hubs and reconnection secret.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -20,7 +20,7 @@ use super::pages::{PAGES_DIRECTORY, PageFiles};
 use super::segments;
 use super::space::BALLAST_FILE;
 use crate::store::error::{Result, definite, unknown_version};
-use crate::store::{StoreError, StoreErrorCause};
+use crate::store::{StoreError, StoreErrorCause, hub_list};
 
 const LOCK_FILE: &str = "lock";
 const FORMAT_FILE: &str = "format";
@@ -40,6 +40,8 @@ pub const JOURNAL_FILES: [&str; 2] = ["journal-0", "journal-1"];
 pub const DAMAGED_DIRECTORY: &str = "damaged";
 /// Marker file that exists while a backup is being written to the directory.
 const BACKUP_MARKER_FILE: &str = "copying";
+/// Lists the hubs that a restore has taken out of service.
+const RESTORING_FILE: &str = "restoring";
 /// The name of the Unix socket in the data directory on which a running gateway accepts requests for backups
 /// and for changes to a hub's rules.
 pub const CONTROL_SOCKET: &str = "control";
@@ -64,7 +66,12 @@ pub struct DataDirectory {
     disk: Arc<dyn Disk>,
     /// The locked files. The operating system releases them when the process exits, even after a crash.
     locks: Vec<File>,
+    /// The hubs that are out of service because a restore has not finished.
+    restoring: Restoring,
 }
+
+/// The hubs that are being restored, each with a text that the restore needs if it runs again.
+pub type Restoring = BTreeMap<HubName, String>;
 
 impl DataDirectory {
     /// Opens and locks a directory for writing, creating it if necessary. Checks its version, deletes
@@ -93,6 +100,7 @@ impl DataDirectory {
             path: path.to_owned(),
             disk,
             locks: lock(path, Some(file))?,
+            restoring: read_restoring(path)?,
         };
         directory.check_format(true)?;
         let hubs = path.join(HUBS_DIRECTORY);
@@ -169,6 +177,7 @@ impl DataDirectory {
             path: path.to_owned(),
             disk,
             locks: lock(path, file)?,
+            restoring: read_restoring(path)?,
         })
     }
 
@@ -280,9 +289,35 @@ impl DataDirectory {
         }
     }
 
-    /// Returns the names of the stored hubs, sorted. Includes hubs of which only a high-water mark is left.
+    /// Fails if a restore has taken the hub out of service.
+    pub fn check_in_service(&self, hub: &HubName) -> Result<()> {
+        if !self.restoring.contains_key(hub) {
+            return Ok(());
+        }
+        let command = "restore".to_owned();
+        Err(definite(StoreErrorCause::Unfinished { command }))
+    }
+
+    /// Returns the hubs that a restore has taken out of service. From then on, this process sees their files as they are.
+    pub fn take_restoring(&mut self) -> Restoring {
+        std::mem::take(&mut self.restoring)
+    }
+
+    /// Replaces the stored list of those hubs, atomically and durably.
+    pub fn write_restoring(&self, hubs: &Restoring) -> Result<()> {
+        let path = self.path.join(RESTORING_FILE);
+        if hubs.is_empty() {
+            remove_if_present(&*self.disk, &path).with_path(&path)?;
+            return self.disk.sync_directory(&self.path).with_path(&self.path);
+        }
+        let bytes = hub_list::encode(hubs).map_err(io::Error::other);
+        write_atomically(&*self.disk, &path, &bytes.with_path(&path)?)
+    }
+
+    /// Returns the names of the stored hubs, sorted. Includes hubs of which only a high-water mark is left, and those
+    /// that are being restored.
     pub fn hubs(&self) -> Result<Vec<HubName>> {
-        let mut hubs = Vec::new();
+        let mut hubs = Vec::from_iter(self.restoring.keys().cloned());
         for (name, path) in self.hub_entries()? {
             if let Some(hub) = parse_hub_entry(&name, &path)
                 && is_hub_directory(&path)?
@@ -341,6 +376,7 @@ impl DataDirectory {
                 DAMAGED_DIRECTORY,
                 BALLAST_FILE,
                 BACKUP_MARKER_FILE,
+                RESTORING_FILE,
                 CONTROL_SOCKET,
             ];
             let final_name = name.strip_suffix(TEMP_SUFFIX).unwrap_or(&name);
@@ -441,8 +477,11 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Returns true if the hub has files or a high-water mark, and is not being removed.
+    /// Returns true if the hub is being restored, or has files or a high-water mark and is not being removed.
     pub fn has_hub(&self, hub: &HubName) -> Result<bool> {
+        if self.restoring.contains_key(hub) {
+            return Ok(true);
+        }
         let path = self.hub_path(hub);
         Ok(self.has_high_water_mark(hub) || path.is_dir() && is_hub_directory(&path)?)
     }
@@ -530,6 +569,18 @@ impl Drop for DataDirectory {
         for file in &self.locks {
             let _ = file.unlock();
         }
+    }
+}
+
+fn read_restoring(directory: &Path) -> Result<Restoring> {
+    const ADVICE: &str = "Delete it, and run `oncewire log restore --replace` for all hubs of the unfinished restore";
+    let path = directory.join(RESTORING_FILE);
+    match fs::read(&path) {
+        Ok(bytes) => {
+            hub_list::decode(&bytes).map_err(|error| damaged(&path, format!("{error}. {ADVICE}")))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Restoring::new()),
+        Err(error) => Err(io_error(&path, &error)),
     }
 }
 

@@ -12,6 +12,7 @@
 //!   lock                          empty; locked by the process that uses the directory
 //!   format                        text: the version of this layout, now `7`, on each of two lines
 //!   copying                       marks a backup in progress, which is unusable until `format` exists
+//!   restoring                     JSON: the hubs that a restore has taken out of service; see `restore.rs`
 //!   control                       the control socket of a running gateway
 //!   self-signed*.pem              the gateway's own certificate; the store only copies it to backups
 //!   reconnection-secret           32 random bytes, readable only by the file's owner
@@ -48,6 +49,7 @@
 //! | another sync fails | the state on disk is unknown, so the log accepts no more writes ([`StoreError::is_fatal`]) |
 
 mod backup;
+mod backup_writer;
 mod boot_id;
 mod directory;
 mod disk;
@@ -63,15 +65,18 @@ mod pages;
 mod pool;
 mod record_batch;
 mod repair;
+mod restore;
 mod segments;
 mod space;
 
 pub use backup::HubBackupOutcome;
+pub use backup_writer::BackupWriter;
 pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION, HUBS_DIRECTORY};
 pub use disk::sync_duration_histogram;
-pub use offline::{HubReport, OfflineStore, ScanItem, SegmentReport, remove_hub};
+pub use offline::{HubReport, OfflineStore, ScanItem, SegmentReport, has_hubs, remove_hub};
 pub use offline_log::OfflineLog;
 pub use repair::RepairedHub;
+pub use restore::DiskRestore;
 pub use space::{RepairSpace, disk_usage};
 
 use std::collections::HashMap;
@@ -312,6 +317,7 @@ impl EmbeddedStore {
         if let Some(log) = slot.log.lock().clone() {
             return Ok(log);
         }
+        self.directory.check_in_service(hub)?;
         let durability = (self.durability)(hub);
         self.check_durability(durability)?;
         let directory = Arc::clone(&self.directory);

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use oncewire_protocol::hub::PAGE_OVERHEAD_BYTES;
 use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset, Record};
 use oncewire_protocol::wire::HubName;
 
 use super::backup::{Backup, HubBackupOutcome};
-use super::directory::{DataDirectory, segment_bases};
+use super::directory::{DataDirectory, HUBS_DIRECTORY, segment_bases};
 use super::disk::SystemDisk;
 use super::journal::{OverlayDisk, StoredJournal};
 use super::log::emptied::EmptiedHub;
@@ -32,10 +33,22 @@ use crate::store::{Checkpoint, StoreError, StoreErrorCause};
 pub fn remove_hub(path: &Path, hub: &HubName) -> Result<()> {
     // `open` alone would create the directory, so that a mistyped path would appear to succeed.
     drop(DataDirectory::open_read_only(path, Arc::new(SystemDisk))?);
-    let directory = DataDirectory::open(path, Arc::new(SystemDisk))?;
+    let mut directory = DataDirectory::open(path, Arc::new(SystemDisk))?;
     directory.warn_about_unknown_files()?;
     directory.select_hubs(Some(hub))?;
-    directory.remove_hub(hub)
+    directory.remove_hub(hub)?;
+    let mut restoring = directory.take_restoring();
+    if restoring.remove(hub).is_some() {
+        directory.write_restoring(&restoring)?;
+    }
+    Ok(())
+}
+
+/// Returns true if `path` is a data directory with hubs. Takes no lock, and returns false if it can't be read.
+pub fn has_hubs(path: &Path) -> bool {
+    let entries = fs::read_dir(path.join(HUBS_DIRECTORY));
+    let mut hubs = entries.into_iter().flatten().flatten();
+    hubs.any(|hub| hub.path().join(META_FILE).exists())
 }
 
 /// A data directory that no gateway is using. It holds the directory's lock, which keeps writers out.
@@ -43,7 +56,7 @@ pub fn remove_hub(path: &Path, hub: &HubName) -> Result<()> {
 pub struct OfflineStore {
     /// Its disk shows the segments as they will be after the journal is replayed.
     pub(super) directory: DataDirectory,
-    cache: WriteCache,
+    pub(super) cache: WriteCache,
 }
 
 /// The result of reading and verifying a hub's files.
@@ -107,6 +120,21 @@ impl HubReport {
         (self.end.0 - self.first().0).saturating_sub(self.records())
     }
 
+    /// Returns an upper estimate of the space that a copy of the hub takes, in bytes.
+    pub fn copy_bytes(&self) -> u64 {
+        /// The most that a file, or the frame of a batch or of a checkpoint entry, adds to its content.
+        const FILE_BYTES: u64 = PAGE_OVERHEAD_BYTES;
+        const FRAME_BYTES: u64 = 64;
+        let mut bytes = self.page_bytes + self.pages * FILE_BYTES;
+        // The checkpoint is replaced after it has been copied.
+        bytes += 2 * (FILE_BYTES + self.checkpoint_bytes + self.checkpoints * FRAME_BYTES);
+        for segment in &self.segments {
+            bytes += FILE_BYTES + segment.record_bytes + segment.batches * FRAME_BYTES;
+            bytes += segment.records * record_batch::LENGTH_BYTES as u64;
+        }
+        bytes
+    }
+
     fn add_problem(&mut self, error: StoreError) {
         self.has_unread_data |= !error.is_damaged() && !error.is_history_lost();
         if !self.problems.contains(&error.cause) {
@@ -164,7 +192,7 @@ impl OfflineStore {
         Self::new(DataDirectory::open_damaged(path, Arc::new(SystemDisk))?)
     }
 
-    fn new(mut directory: DataDirectory) -> Result<Self> {
+    pub(super) fn new(mut directory: DataDirectory) -> Result<Self> {
         directory.warn_about_unknown_files()?;
         let journal = StoredJournal::read(&directory)?;
         let cache = WriteCache {
@@ -203,6 +231,11 @@ impl OfflineStore {
             cache: &self.cache,
         };
         backup.run(|hub| backup.copy_closed_hub(hub), on_hub_done)
+    }
+
+    /// Returns the directory that has a hub's files.
+    pub fn hub_path(&self, hub: &HubName) -> PathBuf {
+        self.directory.hub_path(hub)
     }
 
     /// Returns the total size of the files that [`Self::scan`] reads for a hub, in bytes.
@@ -249,6 +282,7 @@ impl OfflineStore {
         report: &mut HubReport,
         visit: &mut impl FnMut(ScanItem<'_>),
     ) -> Result<()> {
+        self.directory.check_in_service(hub)?;
         let disk = self.directory.disk();
         let path = self.directory.hub_path(hub);
         report.meta_file_bytes = file_bytes(&path.join(META_FILE));

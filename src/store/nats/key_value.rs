@@ -1,10 +1,11 @@
 //! A key-value stream for small values: the reconnection secret, each log's high-water mark, and the entries
-//! of `losses.rs` and `definitions.rs`.
+//! of `losses.rs`, `definitions.rs` and `restore.rs`.
 //!
 //! A high-water mark lets a starting gateway detect a stream that was wiped or restored while no gateway ran.
 //! It holds the log's epoch as u128 and the number (sequence) of a message in its stream as u64, both
 //! little-endian. A restore of all streams together goes undetected, because it also restores the marks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use async_nats::{HeaderMap, header};
 use bytes::{Buf, Bytes};
 use oncewire_protocol::log::LogEpoch;
 use oncewire_protocol::wire::HubName;
+use serde::{Deserialize, Serialize};
 
 use super::client::connection::{Connection, REQUEST_TIMEOUT};
 use super::client::stream::Stream;
@@ -20,12 +22,31 @@ use super::layout::StreamKind;
 use super::records::fetcher::Fetcher;
 use super::settings::{hub_of_token, hub_token, key_stream_of};
 use crate::store::error::Result;
+use crate::store::hub_list;
 
 /// The interval at which a log's high-water mark is updated while the log grows.
 const HIGH_WATER_INTERVAL: Duration = Duration::from_secs(10);
 /// The number of successive leaders that are asked for a missing reconnection secret before it is considered
 /// lost. A leader that lacks the secret is made to step down, so that another replica answers next.
 const SECRET_LEADERS_MAX: usize = 3;
+
+/// The key of the list of hubs that are being restored, in JSON. It is one entry, so that a command can take all its hubs
+/// out of service at once.
+const RESTORING_KEY: &str = "restoring";
+
+/// The hubs that a command has taken out of service, to replace them.
+pub type Restoring = BTreeMap<HubName, Replacement>;
+
+/// How far a hub's replacement has got.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement {
+    /// The subcommand of `oncewire log` that must finish.
+    pub command: String,
+    /// The new epoch, from when pages may be stored under it until the hub's stream has it.
+    pub epoch: Option<u128>,
+    /// The first sequence of the new stream, once the new epoch's pages and checkpoint are complete.
+    pub first_sequence: Option<u64>,
+}
 
 /// A handle to the key-value stream.
 #[derive(Clone)]
@@ -52,14 +73,55 @@ impl KeyValueStore {
         }
     }
 
-    /// Returns true if `hub` has a high-water mark or is marked as lost. Returns false if this stream does not
-    /// exist. Does not retry.
+    /// Returns true if `hub` has a high-water mark, is marked as lost or is being restored. Returns false if this
+    /// stream does not exist. Does not retry.
     pub async fn remembers(&self, hub: &HubName) -> Result<bool> {
         if self.stream.info_from_any_replica().await?.is_none() {
             return Ok(false);
         }
         let mark = self.high_water_mark(&StreamKind::Hub(hub.clone())).await?;
-        Ok(mark.is_some() || self.get(&lost_key(hub)).await?.is_some())
+        Ok(mark.is_some()
+            || self.get(&lost_key(hub)).await?.is_some()
+            || self.restoring().await?.contains_key(hub))
+    }
+
+    /// Returns the hubs that are being restored. Does not retry.
+    pub async fn restoring(&self) -> Result<Restoring> {
+        let (_, hubs) = self.read_restoring().await?;
+        Ok(hubs)
+    }
+
+    /// Changes the list of those hubs. Does not retry, and fails if another process has changed the list meanwhile.
+    pub async fn update_restoring(&self, update: impl FnOnce(&mut Restoring)) -> Result<()> {
+        let (sequence, old_hubs) = self.read_restoring().await?;
+        let mut hubs = old_hubs.clone();
+        update(&mut hubs);
+        if hubs == old_hubs {
+            return Ok(());
+        }
+        let bytes = hub_list::encode(&hubs).map_err(|error| damaged(&self.stream.name, error))?;
+        let mut headers = HeaderMap::new();
+        headers.insert(
+            header::NATS_EXPECTED_LAST_SUBJECT_SEQUENCE,
+            sequence.to_string(),
+        );
+        let subject = self.subject(RESTORING_KEY);
+        self.stream
+            .connection
+            .publish(&subject, Some(headers), bytes.into(), REQUEST_TIMEOUT)
+            .await?;
+        Ok(())
+    }
+
+    /// Returns the list, and the sequence of its message, which is 0 if there is none.
+    async fn read_restoring(&self) -> Result<(u64, Restoring)> {
+        let subject = self.subject(RESTORING_KEY);
+        let Some(message) = self.stream.last_message(&subject).await? else {
+            return Ok((0, Restoring::new()));
+        };
+        let hubs = hub_list::decode(&message.bytes)
+            .map_err(|error| damaged(&self.stream.name, format!("{subject}: {error}")))?;
+        Ok((message.sequence, hubs))
     }
 
     /// Reads the reconnection secret, or creates it if there is none. Does not retry after an error, and
@@ -162,8 +224,19 @@ impl KeyValueStore {
     /// Sets a log's high-water mark to the last sequence that `fetcher` has read. Does not retry.
     pub async fn write_high_water_mark(&self, kind: &StreamKind, fetcher: &Fetcher) -> Result<()> {
         let last_sequence = fetcher.state.lock().last_sequence;
-        let mut mark = fetcher.source.epoch.0.to_le_bytes().to_vec();
-        mark.extend_from_slice(&last_sequence.to_le_bytes());
+        self.put_high_water_mark(kind, fetcher.source.epoch, last_sequence)
+            .await
+    }
+
+    /// Stores that the log of `epoch` has reached `sequence`. Does not retry.
+    pub async fn put_high_water_mark(
+        &self,
+        kind: &StreamKind,
+        epoch: LogEpoch,
+        sequence: u64,
+    ) -> Result<()> {
+        let mut mark = epoch.0.to_le_bytes().to_vec();
+        mark.extend_from_slice(&sequence.to_le_bytes());
         self.put(&high_water_key(kind), mark).await
     }
 

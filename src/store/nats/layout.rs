@@ -193,6 +193,19 @@ impl StreamKind {
         settings.subject(&format!("page.{}", self.log_token()))
     }
 
+    /// Returns the subject prefixes of the checkpoints and of the pages of this stream's log in one epoch.
+    pub fn epoch_subjects(
+        &self,
+        settings: &NatsSettings,
+        LogEpoch(epoch): LogEpoch,
+    ) -> [String; 2] {
+        let subjects = [
+            self.checkpoint_subject(settings),
+            self.page_subject(settings),
+        ];
+        subjects.map(|subject| format!("{subject}.{epoch:032x}"))
+    }
+
     /// Returns the hub's name as a part of a subject, or `_` for the heartbeat log. The two can't collide,
     /// because no hub name starts with `_`.
     fn log_token(&self) -> String {
@@ -226,23 +239,37 @@ impl StreamKind {
         let info = match stream.info().await? {
             Some(info) => info,
             None => {
-                let mut config = self.config(&connection.settings, LogEpoch(rand::random()));
-                if generation > 0 {
-                    config
-                        .metadata
-                        .insert("generation".to_owned(), generation.to_string());
-                }
-                if let Self::Hub(hub) = self {
-                    let subjects = connection.settings.set_subjects();
-                    config
-                        .subjects
-                        .extend(subjects.map(|subject| format!("{subject}.{}", hub_token(hub))));
-                }
-                self.create(&stream, config).await?
+                let epoch = LogEpoch(rand::random());
+                self.create_in(connection, epoch, generation, None).await?
             }
         };
         self.check(&connection.settings, &info)?;
         Ok(info)
+    }
+
+    /// Creates the stream in `epoch` and `generation`, or returns the state of the one that exists. Its first message
+    /// gets `first_sequence`, or else 1.
+    pub async fn create_in(
+        &self,
+        connection: &Arc<Connection>,
+        epoch: LogEpoch,
+        generation: u64,
+        first_sequence: Option<u64>,
+    ) -> Result<StreamInfo> {
+        let mut config = self.config(&connection.settings, epoch);
+        config.first_sequence = first_sequence;
+        if generation > 0 {
+            config
+                .metadata
+                .insert("generation".to_owned(), generation.to_string());
+        }
+        if let Self::Hub(hub) = self {
+            let subjects = connection.settings.set_subjects();
+            config
+                .subjects
+                .extend(subjects.map(|subject| format!("{subject}.{}", hub_token(hub))));
+        }
+        self.create(&self.stream(connection), config).await
     }
 
     /// Creates the stream, with a `max_bytes` if the account requires one.

@@ -73,12 +73,11 @@ impl NatsLog {
         // seen the previous one, at which point the fetcher wakes both the batcher and the hub. In a task of
         // its own, the batcher might be scheduled after the hub. In the fetcher's task, it sends at once.
         tokio::spawn(join(fetcher_task, Arc::clone(&batcher).run()));
-        let checkpoint_subject = format!("{}.{:032x}", kind.checkpoint_subject(settings), epoch.0);
+        let [checkpoint_subject, page_subject] = kind.epoch_subjects(settings, epoch);
         let checkpoint_sets = Arc::new(CheckpointSets::new(
             StreamKind::Checkpoints.stream(connection),
             checkpoint_subject,
         ));
-        let page_subject = format!("{}.{:032x}", kind.page_subject(settings), epoch.0);
         Ok(Arc::new(Self {
             fetcher,
             batcher,

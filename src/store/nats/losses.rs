@@ -33,7 +33,7 @@ use super::layout::{StreamKind, epoch_of, generation_of};
 use super::placement;
 use super::records::fetcher::Fetcher;
 use super::records::source::LogSource;
-use crate::store::error::Result;
+use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The interval at which a gateway synchronizes its known losses with those in NATS.
@@ -157,9 +157,11 @@ impl LossTracker {
         Ok(known_generation.max(stored_generation))
     }
 
-    /// Returns the hubs that have a recorded loss.
+    /// Returns the hubs that have a recorded loss, or are being restored.
     pub async fn hubs(&self) -> Result<BTreeSet<HubName>> {
-        let stored_hubs = self.keys.hubs_under("lost").await?;
+        let mut stored_hubs = self.keys.hubs_under("lost").await?;
+        let restoring = self.connection.with_retries(|| self.keys.restoring());
+        stored_hubs.extend(restoring.await?.into_keys());
         Ok(self
             .known_losses
             .lock()
@@ -250,7 +252,13 @@ impl LossTracker {
     /// * A loss in a retired epoch is ignored, and removed from `known_losses`.
     /// * A loss that only NATS has is added to `known_losses`.
     /// * A loss that only `known_losses` has is written to NATS, except by a command-line tool.
+    ///
+    /// While the hub is being restored, this only returns an `Unfinished` error.
     pub async fn sync_hub(&self, hub: &HubName) -> Result<Option<StoreError>> {
+        if let Some(replacement) = self.keys.restoring().await?.remove(hub) {
+            let command = replacement.command;
+            return Ok(Some(definite(StoreErrorCause::Unfinished { command })));
+        }
         let known_loss = self.known_losses.lock().get(hub).cloned();
         let stored_loss = self.read_loss(hub).await?;
         for (loss, is_stored) in [(stored_loss, true), (known_loss, false)] {

@@ -10,7 +10,7 @@
 //! | `OW_CLUSTER` | `ow.cluster.<epoch>` | the heartbeat log, kept for an hour |
 //! | `OW_CHECKPOINTS` | `ow.cp.<hub>.<epoch>.<term>` | sets of checkpoints (`checkpoints/format.rs`) |
 //! | `OW_PAGES` | `ow.page.<hub>.<epoch>.<bucket>.<id>` | pages (`pages.rs`) |
-//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the reconnection secret and high-water marks (`key_value.rs`), lost hubs (`losses.rs`), and which hubs have definitions (`definitions.rs`) |
+//! | `OW_KEYS` | `ow.keys.reconnection`, `ow.keys.hub.<hub>`, ... | the reconnection secret and high-water marks (`key_value.rs`), lost hubs (`losses.rs`), those being restored (`restore.rs`), and which have definitions (`definitions.rs`) |
 //!
 //! `OW` and `ow` stand for the configured `nats_prefix`. After storing a message of a log, NATS sends a copy
 //! to the subscribers of `ow.live.<epoch>`. A probe goes to `ow.node.<boot>`.
@@ -27,10 +27,12 @@ mod losses;
 mod pages;
 mod placement;
 mod records;
+mod restore;
 mod settings;
 mod validation;
 
 pub use layout::NATS_LAYOUT_VERSION;
+pub use restore::{StagedHub, StoredHub};
 pub use settings::NatsSettings;
 pub use validation::NATS_VERSION_MIN;
 
@@ -351,7 +353,11 @@ impl Store for NatsStore {
             // interrupted.
             connection
                 .with_retries(|| self.losses.retire(&hub, epoch))
-                .await
+                .await?;
+            if !self.is_gateway {
+                self.return_to_service(&[hub]).await?;
+            }
+            Ok(())
         }
         .boxed()
     }

@@ -122,13 +122,18 @@ impl Pages {
 
     /// Returns a page, or `None` if the stream's leader does not have all of it, or there is no stream.
     pub async fn read(&self, id: PageId) -> Result<Option<Bytes>> {
-        let connection = &self.stream.connection;
-        let subject = self.subject_of(id);
-        if let Some(page) = connection.with_retries(|| self.try_read(&subject)).await? {
+        if let Some(page) = self.read_from_leader(id).await? {
             return Ok(Some(page));
         }
         // One server with a damaged disk must not make a page lost, so ask another leader too.
         self.change_leader().await;
+        self.read_from_leader(id).await
+    }
+
+    /// Like `read`, but believes the current leader, and so causes no election.
+    pub async fn read_from_leader(&self, id: PageId) -> Result<Option<Bytes>> {
+        let connection = &self.stream.connection;
+        let subject = self.subject_of(id);
         connection.with_retries(|| self.try_read(&subject)).await
     }
 

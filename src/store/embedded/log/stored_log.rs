@@ -75,6 +75,7 @@ impl StoredLog {
     ) -> Result<Option<Self>> {
         let lost = |evidence: &str| Err(history_lost(directory, hub, evidence));
         let path = &directory.hub_path(hub);
+        directory.check_in_service(hub)?;
         check_has_meta(directory, hub)?;
         let meta = StoredMeta::read(&*disk, path)?;
         warn_of_tail(&path.join(META_FILE), meta.tail_bytes);

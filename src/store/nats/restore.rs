@@ -1,0 +1,410 @@
+//! Replaces hubs by ones that start from a checkpoint and pages, for restores and repairs.
+//!
+//! The subjects of checkpoints and pages contain their epoch. So the new hub is *staged* beside the old one, which stays
+//! whole until the new one has been verified:
+//!
+//! 1. The hubs enter the list `restoring` of the key-value stream, which keeps them out of service.
+//! 2. A hub's entry gets its new epoch, and the pages and the checkpoint are stored under that.
+//! 3. The entry gets the first sequence of the new stream. This decides the replacement.
+//! 4. The old epoch's data and stream are deleted. The new stream starts right after the checkpoint.
+//! 5. The hubs leave the list, all at once.
+//!
+//! After an interruption, [`NatsStore::recover`] undoes step 2, or repeats step 4.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt, TryFutureExt, ready};
+use futures_util::stream::{self, StreamExt};
+use oncewire_protocol::hub::{Hub, SpaceUse};
+use oncewire_protocol::log::{BootId, LogEpoch, Offset, PageId, Time};
+use oncewire_protocol::wire::HubName;
+use parking_lot::Mutex;
+
+use super::NatsStore;
+use super::checkpoints::CheckpointSets;
+use super::client::connection::{Connection, REQUEST_TIMEOUT};
+use super::client::failover;
+use super::definitions::DefinedMark;
+use super::errors::transient;
+use super::key_value::{Replacement, Restoring, defined_key};
+use super::layout::{StreamKind, epoch_of};
+use super::log::NatsLog;
+use super::losses::LossTracker;
+use super::pages::Pages;
+use super::records::record_batch::{BatchHeader, EncodedRecords, offset_of, sequence_of};
+use super::settings::{NatsSettings, Timeouts};
+use super::{placement, validation};
+use crate::store::error::Result;
+use crate::store::{CheckpointChange, CheckpointStream, Log, LogReader, Tail, steps};
+
+impl NatsStore {
+    /// Connects as a command-line tool that replaces hubs. Like a gateway, it creates the missing streams that belong to
+    /// no hub, and notices if the heartbeat log has been rolled back. Otherwise the next gateway would notice that, and
+    /// take the new hubs for lost. New streams get as many replicas as the cluster's others have.
+    ///
+    /// # Errors
+    /// `Unreachable` if NATS does not respond within 15 s. `Misconfigured` if a setting must be changed.
+    pub async fn connect_to_restore(mut settings: NatsSettings) -> Result<Self> {
+        let mut connection = open_connection(settings.clone()).await?;
+        let heartbeats = StreamKind::Heartbeats.stream(&connection);
+        let info = connection.with_retries(|| heartbeats.info());
+        if let Some(info) = connection.unless_denied(info).await?
+            && info.config.num_replicas != usize::from(settings.replicas)
+        {
+            settings.replicas = info.config.num_replicas as u8;
+            connection = open_connection(settings).await?;
+        }
+        let prepare = Box::pin(Self::prepare_to_restore(Arc::clone(&connection)));
+        connection.unless_denied(prepare).await
+    }
+
+    async fn prepare_to_restore(connection: Arc<Connection>) -> Result<Self> {
+        let keys = connection.with_retries(|| StreamKind::Keys.ensure(&connection));
+        let keys = keys.await?;
+        let register = || placement::register(&connection, &keys);
+        connection.with_retries(register).await?;
+        let ensure_checkpoints = || StreamKind::Checkpoints.ensure(&connection);
+        connection.with_retries(ensure_checkpoints).await?;
+        let losses = LossTracker::new(&connection, false);
+        connection.with_retries(|| losses.check_cluster()).await?;
+        let heartbeats = connection.with_retries(|| StreamKind::Heartbeats.ensure(&connection));
+        let heartbeats = heartbeats.await?;
+        Self::new(connection, &heartbeats, losses, false).await
+    }
+
+    /// Checks that the servers would accept a gateway with these settings, as far as they are known.
+    ///
+    /// # Errors
+    /// `Misconfigured` if a server is too old, does not sync, or has too low a `max_payload`.
+    pub async fn check_servers(&self) -> Result<()> {
+        let problems = validation::find_problems(&self.connection).await;
+        let problem = problems.into_iter().find(|problem| !problem.is_transient());
+        problem.map_or(Ok(()), Err)
+    }
+
+    /// Returns the hubs that are out of service because a command is replacing them, each with that command.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond.
+    pub async fn unfinished_commands(&self) -> Result<BTreeMap<HubName, String>> {
+        let mut commands = BTreeMap::new();
+        for (hub, replacement) in self.restoring().await? {
+            commands.insert(hub, replacement.command);
+        }
+        Ok(commands)
+    }
+
+    /// Takes hubs out of service, all at once. `command` is the subcommand of `oncewire log` that replaces them.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond.
+    pub async fn take_out_of_service(&self, hubs: &[HubName], command: &str) -> Result<()> {
+        self.update_restoring(|restoring| {
+            for hub in hubs {
+                let entry = restoring.entry(hub.clone()).or_default();
+                command.clone_into(&mut entry.command);
+            }
+        })
+        .await?;
+        steps::reach();
+        Ok(())
+    }
+
+    /// Puts hubs back in service, all at once.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond.
+    pub async fn return_to_service(&self, hubs: &[HubName]) -> Result<()> {
+        steps::reach();
+        self.update_restoring(|restoring| restoring.retain(|hub, _| !hubs.contains(hub)))
+            .await
+    }
+
+    /// Opens the log that a hub's stream has, even if the hub is out of service. Returns `None` if it has no stream.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond, or the stream is not one that this build can read.
+    pub async fn open_stored(&self, hub: &HubName) -> Result<Option<StoredHub>> {
+        let kind = StreamKind::Hub(hub.clone());
+        let connection = &self.connection;
+        let open = || async {
+            let Some(info) = kind.stream(connection).info().await? else {
+                return Ok(None);
+            };
+            let log = NatsLog::open(connection, &kind, &info, &self.losses).await?;
+            Ok(Some(StoredHub {
+                log,
+                requested_pages: Mutex::default(),
+            }))
+        };
+        connection.with_retries(open).await
+    }
+
+    /// Returns the bytes of pages and checkpoints that fit without using the reserve, under the limits that are known.
+    /// If `has_pages` is set, first creates the stream for them, which may have a limit of its own.
+    ///
+    /// # Errors
+    /// Fails if that stream can't be created.
+    pub async fn room(&self, has_pages: bool) -> Result<u64> {
+        let connection = &self.connection;
+        if has_pages {
+            let ensure = || StreamKind::Pages.ensure(connection);
+            connection.with_retries(ensure).await?;
+        }
+        connection.space.measure_all().await;
+        let report = connection.space.account().report();
+        let shared_room = report.shared.room(SpaceUse::Publish);
+        Ok(shared_room.min(report.pages.room(SpaceUse::Delivery)))
+    }
+
+    /// Begins to replace a hub that is out of service. The new hub's checkpoint will cover the offsets before `end`.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond.
+    pub async fn stage(&self, hub: &HubName, end: Offset) -> Result<StagedHub> {
+        let epoch = LogEpoch(rand::random());
+        self.update_replacement(hub, |entry| entry.epoch = Some(epoch.0))
+            .await?;
+        let connection = &self.connection;
+        let kind = StreamKind::Hub(hub.clone());
+        let [checkpoint_subject, page_subject] = kind.epoch_subjects(&connection.settings, epoch);
+        let checkpoints = StreamKind::Checkpoints.stream(connection);
+        Ok(StagedHub {
+            hub: hub.clone(),
+            first_sequence: sequence_of(end) + 1,
+            checkpoint_sets: Arc::new(CheckpointSets::new(checkpoints, checkpoint_subject)),
+            defined_mark: DefinedMark::new(connection, epoch),
+            pages: Arc::new(Pages::new(connection, page_subject)),
+        })
+    }
+
+    /// Replaces a hub by `staged`, whose pages and checkpoint must be complete. It stays out of service.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond, or refuses the new stream. Call [`Self::recover`] later then.
+    pub async fn commit(&self, staged: StagedHub) -> Result<()> {
+        let first_sequence = Some(staged.first_sequence);
+        self.update_replacement(&staged.hub, |entry| entry.first_sequence = first_sequence)
+            .await?;
+        self.recover(&staged.hub).await.map(drop)
+    }
+
+    /// Completes a hub's replacement if that has been decided, and returns true then. Otherwise deletes whatever has
+    /// been staged.
+    ///
+    /// # Errors
+    /// Fails as [`Self::commit`] does.
+    pub async fn recover(&self, hub: &HubName) -> Result<bool> {
+        let replacement = self.restoring().await?.remove(hub).unwrap_or_default();
+        let Some(epoch) = replacement.epoch.map(LogEpoch) else {
+            return Ok(false);
+        };
+        let Some(first_sequence) = replacement.first_sequence else {
+            self.delete_epoch(hub, epoch).await?;
+            return Ok(false);
+        };
+        self.delete_all_but(hub, epoch).await?;
+        let start = || self.start_stream(hub, epoch, first_sequence);
+        self.connection.with_retries(start).await?;
+        self.update_replacement(hub, |entry| {
+            entry.epoch = None;
+            entry.first_sequence = None;
+        })
+        .await?;
+        Ok(true)
+    }
+
+    /// Deletes all that a hub has in other epochs than `kept`, and any record of its loss.
+    async fn delete_all_but(&self, hub: &HubName, kept: LogEpoch) -> Result<()> {
+        let connection = &self.connection;
+        let stream = StreamKind::Hub(hub.clone()).stream(connection);
+        let info = connection.with_retries(|| stream.info_from_any_replica());
+        let stream_epoch = info.await?.and_then(|info| epoch_of(&info).ok());
+        if stream_epoch == Some(kept) {
+            return Ok(());
+        }
+        for epoch in connection.with_retries(|| self.losses.epochs(hub)).await? {
+            self.delete_epoch(hub, epoch).await?;
+        }
+        // This comes before the stream is deleted, which may be all that names its epoch.
+        let retire = || self.losses.retire(hub, stream_epoch);
+        connection.with_retries(retire).await?;
+        steps::reach();
+        stream.delete().await
+    }
+
+    /// Deletes a hub's checkpoints and pages of one epoch.
+    async fn delete_epoch(&self, hub: &HubName, epoch: LogEpoch) -> Result<()> {
+        let connection = &self.connection;
+        let subjects = StreamKind::Hub(hub.clone()).epoch_subjects(&connection.settings, epoch);
+        let kinds = [StreamKind::Checkpoints, StreamKind::Pages];
+        for (kind, subject) in kinds.into_iter().zip(subjects) {
+            steps::reach();
+            let filter = format!("{subject}.>");
+            kind.stream(connection).purge(Some(&filter), None).await?;
+        }
+        self.keys.delete(&defined_key(epoch)).await
+    }
+
+    /// Creates a hub's stream, with its first record and its high-water mark. Does not retry.
+    async fn start_stream(&self, hub: &HubName, epoch: LogEpoch, sequence: u64) -> Result<()> {
+        let connection = &self.connection;
+        let kind = StreamKind::Hub(hub.clone());
+        let generation = self.losses.generation().await?;
+        steps::reach();
+        let info = kind.create_in(connection, epoch, generation, Some(sequence));
+        let info = info.await?;
+        if epoch_of(&info)? != epoch {
+            return Err(transient("the old stream has not been deleted yet"));
+        }
+        steps::reach();
+        // A stream that has a sequence but no message looks purged.
+        if info.state.messages == 0 {
+            let subject = kind.subject(&connection.settings, epoch);
+            let publish = connection.publish(&subject, None, first_batch(), REQUEST_TIMEOUT);
+            publish.await?;
+        }
+        steps::reach();
+        self.keys.put_high_water_mark(&kind, epoch, sequence).await
+    }
+
+    async fn restoring(&self) -> Result<Restoring> {
+        self.connection.with_retries(|| self.keys.restoring()).await
+    }
+
+    async fn update_restoring(&self, update: impl Fn(&mut Restoring)) -> Result<()> {
+        let attempt = || self.keys.update_restoring(&update);
+        self.connection.with_retries(attempt).await
+    }
+
+    async fn update_replacement(
+        &self,
+        hub: &HubName,
+        update: impl Fn(&mut Replacement),
+    ) -> Result<()> {
+        steps::reach();
+        self.update_restoring(|restoring| update(restoring.entry(hub.clone()).or_default()))
+            .await
+    }
+}
+
+async fn open_connection(settings: NatsSettings) -> Result<Arc<Connection>> {
+    let open = Box::pin(Connection::open(settings, Timeouts::default(), false));
+    let connection = Arc::new(open.await?);
+    let heartbeats = StreamKind::Heartbeats.name(&connection.settings);
+    failover::spawn(&connection, heartbeats);
+    Ok(connection)
+}
+
+/// Returns a record batch that changes nothing in a hub without sessions and gateways.
+fn first_batch() -> Bytes {
+    let record = Hub::booted_record(BootId(rand::random()), Time(0), false);
+    let header = BatchHeader {
+        batcher_id: rand::random(),
+        number: 1,
+        previous_sequence: 0,
+    };
+    header.encode(&[EncodedRecords::new(&[Arc::new(record)]).as_bytes()])
+}
+
+/// A hub's log in NATS, for a reader that copies it while gateways may be serving it.
+pub struct StoredHub {
+    log: Arc<NatsLog>,
+    /// The pages that have been asked for.
+    requested_pages: Mutex<BTreeSet<PageId>>,
+}
+
+impl StoredHub {
+    /// Returns the log's epoch.
+    pub fn epoch(&self) -> LogEpoch {
+        self.log.fetcher.source.epoch
+    }
+}
+
+impl LogReader for StoredHub {
+    fn checkpoints(&self) -> CheckpointStream {
+        self.log.load_checkpoints("")
+    }
+
+    fn records(&self, from: Offset) -> Tail {
+        self.log.scan(from)
+    }
+
+    /// Workers make pages vanish all the time. So only a page that is asked for again is worth an election, in which
+    /// another replica may come up with it.
+    fn page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>>> {
+        let is_repeated = !self.requested_pages.lock().insert(id);
+        if is_repeated {
+            return self.log.read_page(id);
+        }
+        let pages = Arc::clone(&self.log.pages);
+        async move { pages.read_from_leader(id).await }.boxed()
+    }
+
+    fn end_offset(&self) -> BoxFuture<'static, Result<Offset>> {
+        self.log.fetch_end()
+    }
+}
+
+/// The next epoch of a hub, before it has a stream. As a [`LogReader`], it shows what a gateway will find.
+pub struct StagedHub {
+    hub: HubName,
+    first_sequence: u64,
+    checkpoint_sets: Arc<CheckpointSets>,
+    defined_mark: DefinedMark,
+    pages: Arc<Pages>,
+}
+
+impl StagedHub {
+    /// Returns the offset of the new log's first record. The checkpoint must cover exactly the offsets before it.
+    pub fn first_offset(&self) -> Offset {
+        offset_of(self.first_sequence)
+    }
+
+    /// Stores pages.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond, or is full.
+    pub async fn write_pages(&self, pages: Vec<(PageId, Bytes)>) -> Result<()> {
+        steps::reach();
+        self.pages.write(pages).await
+    }
+
+    /// Stores all parts of the checkpoint.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond, or is full.
+    pub async fn write_checkpoint(&self, parts: Vec<CheckpointChange>) -> Result<()> {
+        steps::reach();
+        let defined_end = DefinedMark::value_of(&parts);
+        // Every leader's term is higher.
+        self.checkpoint_sets.write(Offset(0), parts).await?;
+        if let Some(end) = defined_end {
+            self.defined_mark.write(end).await?;
+        }
+        Ok(())
+    }
+}
+
+impl LogReader for StagedHub {
+    fn checkpoints(&self) -> CheckpointStream {
+        let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
+        let load = async move { checkpoint_sets.load_newest().await };
+        load.map_ok(Vec::from_iter).into_stream().boxed()
+    }
+
+    fn records(&self, _: Offset) -> Tail {
+        stream::empty().boxed()
+    }
+
+    fn page(&self, id: PageId) -> BoxFuture<'static, Result<Option<Bytes>>> {
+        let pages = Arc::clone(&self.pages);
+        async move { pages.read(id).await }.boxed()
+    }
+
+    fn end_offset(&self) -> BoxFuture<'static, Result<Offset>> {
+        ready(Ok(self.first_offset())).boxed()
+    }
+}
