@@ -56,13 +56,13 @@ impl PolledBar {
         }
     }
 
-    /// Creates a bar for a backup. Progress is estimated by comparing the disk usage of `destination` with
+    /// Creates a bar for a copy of a directory. Progress is estimated by comparing the disk usage of `destination` with
     /// that of `source`. This process cannot count the copied bytes itself, because if a gateway is running
     /// on `source`, that gateway does the copying.
-    pub fn for_backup(source: &Path, destination: &Path) -> Self {
+    pub fn for_copy(label: &'static str, source: &Path, destination: &Path) -> Self {
         let source = source.to_owned();
         let destination = destination.to_owned();
-        Self::new("backing up", move || {
+        Self::new(label, move || {
             (disk_blocks(&destination), disk_blocks(&source))
         })
     }

@@ -1,4 +1,4 @@
-//! `oncewire log repair` on a volume that another program has filled.
+//! `oncewire log repair` and `restore` on a volume that another program has filled.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -222,5 +222,30 @@ async fn a_repair_that_adopts_the_pages_works_on_a_full_volume() {
     assert_eq!(volume.pages(), pages);
 
     let gateway = volume.start().await;
+    drain(&Api::new([gateway.address]), 0..JOBS).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, to mount a file system"]
+async fn a_restore_checks_its_space_first_and_counts_that_of_the_hub_that_it_replaces() {
+    let source = Volume::with_jobs(true).await;
+    let restore = [
+        "restore",
+        "--replace",
+        "--from",
+        source.data.to_str().unwrap(),
+    ];
+    let small = Volume::with_jobs(false).await;
+    small.fill();
+    let before = small.contents();
+    let (code, text) = small.log(&restore);
+    assert!(code == 1 && text.contains("has room for only"), "{text}");
+    assert_eq!(small.contents(), before);
+
+    // Less than the restore writes.
+    small.free(14 << 20);
+    let (code, text) = small.log(&restore);
+    assert_eq!(code, 0, "{text}");
+    let gateway = small.start().await;
     drain(&Api::new([gateway.address]), 0..JOBS).await;
 }

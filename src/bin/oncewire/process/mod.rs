@@ -35,3 +35,15 @@ pub fn block_on<T, E: From<std::io::Error>>(
         .build()?
         .block_on(future)
 }
+
+/// Like [`block_on`], for a `future` that blocks its thread on files. The tasks that it spawns, such as those of a
+/// connection to NATS, run on a second thread meanwhile.
+pub fn block_on_with_worker<T, E: From<std::io::Error>>(
+    future: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()?
+        .block_on(future)
+}

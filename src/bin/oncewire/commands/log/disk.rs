@@ -42,13 +42,11 @@ pub(super) fn run(
     }
 }
 
-/// Backs up the data directory. If a running gateway has locked it, asks that gateway to write the backup.
+/// Backs up the data directory to an absolute path. If a running gateway has locked it, asks that gateway to write the backup.
 /// Fails, but keeps the copy, if a hub is too damaged to be copied, or if the copy lacks something that a hub needs.
 pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
-    // Make the path absolute, because the gateway may have a different working directory.
-    let destination = std::path::absolute(destination)?;
-    owner::prepare_backup(directory, &destination)?;
-    let progress = PolledBar::for_backup(directory, &destination);
+    owner::prepare_backup(directory, destination)?;
+    let progress = PolledBar::for_copy("backing up", directory, destination);
     let mut skipped_hubs = 0;
     let mut emptied_hubs = 0;
     let mut report_hub = |outcome: HubBackup| {
@@ -70,7 +68,7 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     };
     match OfflineStore::open(directory) {
         Ok(store) => {
-            store.back_up(&destination, |hub, outcome| {
+            store.back_up(destination, |hub, outcome| {
                 report_hub(HubBackup::new(hub, outcome))
             })?;
         }
@@ -78,15 +76,24 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
             cause: StoreErrorCause::Locked(_),
             ..
         }) => {
-            for outcome in request_backup(directory, &destination)? {
+            for outcome in request_backup(directory, destination)? {
                 report_hub(outcome);
             }
         }
         Err(error) => return Err(error.into()),
     }
     drop(progress);
+    conclude_backup(destination, skipped_hubs, emptied_hubs)
+}
+
+/// Verifies a backup, and prints the result. `skipped_hubs` have been left out of it, and `emptied_hubs` lack their messages.
+pub(super) fn conclude_backup(
+    destination: &Path,
+    skipped_hubs: usize,
+    emptied_hubs: usize,
+) -> Result<(), Failure> {
     let damaged_hubs =
-        verify_backup(&destination).context("the backup is kept, but can't be verified")?;
+        verify_backup(destination).context("the backup is kept, but can't be verified")?;
     if skipped_hubs > 0 {
         return Err(anyhow!("damaged hubs left out of the backup: {skipped_hubs}").into());
     }

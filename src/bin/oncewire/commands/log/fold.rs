@@ -7,8 +7,10 @@ use std::time::Duration;
 use anyhow::bail;
 use futures_util::stream::StreamExt;
 use indicatif::HumanCount;
-use oncewire::engine::{find_losses, restore};
-use oncewire::store::{BlockingPool, LogReader};
+use oncewire::engine::{HubUnavailable, find_losses, restore};
+use oncewire::store::{
+    BlockingPool, LogReader, NatsStore, Store as _, StoreError, StoreErrorCause,
+};
 use oncewire_protocol::hub::{CheckpointConfig, Hub, HubConfig, Input};
 use oncewire_protocol::log::{BootId, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
@@ -87,6 +89,23 @@ pub(super) async fn verify_hub(
     Ok((hub.session_count() as u64, losses))
 }
 
+/// Reads all of a hub's records in NATS, folds its log, and reads its backlogs. Returns a summary line.
+pub(super) async fn verify_stream(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
+    let log = store.open(hub).await?;
+    let first = log.bounds().await?.first;
+    let mut records = 0;
+    read_to_end(&log, first, |_, _| records += 1).await?;
+    let (sessions, losses) = verify_hub(hub, &log).await?;
+    if !losses.is_empty() {
+        bail!("{}", losses.join("\n  "));
+    }
+    Ok(format!(
+        "{} records, {} sessions: ok",
+        HumanCount(records),
+        HumanCount(sessions)
+    ))
+}
+
 /// Calls `on_record` for each record from `from` up to the current end of the log, and possibly for some that
 /// are appended meanwhile. Returns the offset after the last one.
 pub(super) async fn read_to_end(
@@ -109,4 +128,37 @@ pub(super) async fn read_to_end(
         }
     }
     Ok(next)
+}
+
+/// Calls `on_record` for each record from `from` on that can still be read, in order.
+///
+/// # Errors
+/// Fails if the store does not respond.
+pub(super) async fn read_intact(
+    log: &dyn LogReader,
+    mut from: Offset,
+    mut on_record: impl FnMut(Offset, Arc<Record>),
+) -> anyhow::Result<()> {
+    loop {
+        let Err(error) = read_to_end(log, from, &mut on_record).await else {
+            return Ok(());
+        };
+        let cause = error.downcast_ref::<StoreError>().map(|error| &error.cause);
+        from = match cause {
+            Some(StoreErrorCause::Trimmed { first }) if *first > from.0 => Offset(*first),
+            Some(StoreErrorCause::Hole { offsets, .. }) => offsets.end,
+            _ if is_damage(&error) => return Ok(()),
+            _ => return Err(error),
+        };
+    }
+}
+
+/// Returns true if an error of this module means that no gateway can start the hub, whatever its version. A
+/// subscription's lost messages don't count: a purge gives them up without emptying the hub.
+pub(super) fn is_damage(error: &anyhow::Error) -> bool {
+    let cause = match error.downcast_ref::<StoreError>() {
+        Some(error) => Some(HubUnavailable::from(error.clone())),
+        None => error.downcast_ref::<HubUnavailable>().cloned(),
+    };
+    cause.is_some_and(|cause| cause.is_permanent() && !cause.is_newer_version())
 }

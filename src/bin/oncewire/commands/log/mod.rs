@@ -1,25 +1,31 @@
-//! `oncewire log`: inspects, verifies, backs up, repairs and removes stored logs, on [`disk`] or in [`nats`]. Also
-//! `oncewire audit`, which folds stored logs and checks their delivery audit.
+//! `oncewire log`: inspects, verifies, backs up, restores, repairs and removes stored logs, on [`disk`] or in [`nats`].
+//! Also `oncewire audit`, which folds stored logs and checks their delivery audit.
 
 mod audit;
 mod disk;
 mod epoch;
+mod export;
 mod fold;
 mod nats;
+mod nats_backup;
 mod record_kinds;
 mod repair;
+mod replace;
+mod restore;
 mod verify;
 
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use oncewire::config::{ClusterConfigError, Config, ConfigError, DefaultArgs, Store};
+use oncewire::config::{ClusterConfigError, Config, ConfigError, DefaultArgs, Durability, Store};
 use oncewire::telemetry::{self, LogFormat};
 use oncewire_protocol::wire::HubName;
 
+use self::epoch::{NEW_EPOCH, SINCE_THE_COPY};
+use self::restore::Restore;
 use crate::args::ClusterArgs;
-use crate::failure::{Failure, usage_failure};
-use crate::process::block_on;
+use crate::failure::{Failure, print, usage_failure};
+use crate::process::{block_on, block_on_with_worker, owner};
 
 /// The subcommands of `log`.
 #[derive(Debug, Subcommand)]
@@ -36,12 +42,19 @@ pub enum LogCommand {
                             If it can't recover a hub's subscriptions, it leaves that hub as it is, and exits with 1."
     )]
     Repair(RepairArgs),
-    /// Back up a data directory, even while a gateway is using it, and verify the copy.
+    /// Back up a data directory or a cluster, even while its gateways run, and verify the copy.
     #[command(
-        after_help = "A gateway that starts from the backup keeps the hubs but ends their sessions.\n\
-                            It refuses to start from an unfinished backup."
+        after_help = "The backup is a data directory. A single gateway can start on it, and `oncewire log restore` \
+                            copies it into either store.\n\
+                            Both keep the hubs but end their sessions, and refuse an unfinished backup."
     )]
     Backup(BackupArgs),
+    /// Copy the hubs of a backup into a data directory or a cluster, whose gateways are stopped, and verify them.
+    #[command(
+        after_help = "Keeps rules, subscriptions, jobs, dead letters, history, message ids and revocations. Sessions end.\n\
+                            If it is interrupted, its hubs are out of service until it has been run again."
+    )]
+    Restore(RestoreArgs),
     /// Delete a hub with all its sessions and messages, even if it is damaged.
     Remove(RemoveArgs),
 }
@@ -87,20 +100,35 @@ struct RepairOptions {
 /// Arguments of `log backup`.
 #[derive(Debug, Args)]
 pub struct BackupArgs {
-    /// Directory of the disk store [default: data_dir from --config]
-    #[arg(long, value_name = "DIR", env = "ONCEWIRE_DATA_DIR")]
-    data_dir: Option<PathBuf>,
-
-    /// Configuration file of the gateway, to read data_dir from
-    #[arg(long, value_name = "FILE", env = "ONCEWIRE_CONFIG")]
-    config: Option<PathBuf>,
-
     #[command(flatten)]
-    defaults: DefaultArgs,
+    location: LocationArgs,
 
     /// Directory for the backup. It must be empty or not exist yet
     #[arg(long = "to", value_name = "DIR")]
     destination: PathBuf,
+
+    /// Allow leaving out the messages that only log_retention_seconds keeps. Only on NATS
+    #[arg(long = "drop-retained")]
+    may_drop_retained: bool,
+}
+
+/// Arguments of `log restore`.
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    hubs: HubsArgs,
+
+    /// A backup, or the data directory of a stopped gateway. It is not changed
+    #[arg(long, value_name = "DIR")]
+    from: PathBuf,
+
+    /// Overwrite hubs that have data. They keep the revocations that can be read there
+    #[arg(long = "replace")]
+    may_replace: bool,
+
+    /// Allow leaving out the messages that only log_retention_seconds keeps. Only on NATS
+    #[arg(long = "drop-retained")]
+    may_drop_retained: bool,
 }
 
 /// Arguments of `log remove`.
@@ -117,8 +145,8 @@ pub struct RemoveArgs {
 /// The flags that select a data directory or a NATS cluster.
 #[derive(Debug, Args)]
 struct LocationArgs {
-    /// Directory of the disk store. No gateway may be using it [default: NATS if it is configured, else
-    /// ONCEWIRE_DATA_DIR, else data_dir from --config]
+    /// Directory of the disk store. Except for a backup, no gateway may be using it [default: NATS if it is
+    /// configured, else ONCEWIRE_DATA_DIR, else data_dir from --config]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
@@ -162,6 +190,33 @@ impl LocationArgs {
             }
             config => Ok(Location::Nats(Box::new(config.map_err(usage_failure)?))),
         }
+    }
+
+    /// Like `resolve`, for a command that deletes data or ends sessions.
+    fn resolve_to_change(&self) -> Result<Location, Failure> {
+        let location = self.resolve()?;
+        // Sets often share a configuration file, so its prefix may not be the one that the user means.
+        if let Location::Nats(config) = &location
+            && !config.gateway_sets.is_empty()
+            && !self.cluster.has_prefix()
+        {
+            return Err(usage_failure(
+                "there are several sets of gateways: name the one to change with --nats-prefix",
+            ));
+        }
+        Ok(location)
+    }
+}
+
+impl Location {
+    /// Fails if `--drop-retained` is given for a store that drops nothing.
+    fn check_drop_retained(&self, is_given: bool) -> Result<(), Failure> {
+        if is_given && matches!(self, Self::Disk(_)) {
+            return Err(usage_failure(
+                "--drop-retained is only for NATS. On disk, the retained messages are kept",
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -229,31 +284,68 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
             Operation::Repair(*options),
         ),
         LogCommand::Remove(args) => (&args.location, Some(&args.hub), Operation::Remove),
-        LogCommand::Backup(args) => {
-            let directory = data_directory(
-                args.data_dir.as_deref(),
-                args.config.as_deref(),
-                &args.defaults,
-            )?;
-            let message = "a backup needs the disk store: use --data-dir or --config";
-            return disk::back_up(
-                &directory.ok_or_else(|| usage_failure(message))?,
-                &args.destination,
-            );
-        }
+        LogCommand::Backup(args) => return back_up(args),
+        LogCommand::Restore(args) => return restore(args),
     };
-    match location.resolve()? {
+    let location = if operation.is_destructive() {
+        location.resolve_to_change()?
+    } else {
+        location.resolve()?
+    };
+    match location {
         Location::Disk(directory) => disk::run(&directory, hub_filter, operation),
-        // Sets often share a configuration file, so its prefix may not be the one that the user means.
-        Location::Nats(config)
-            if operation.is_destructive()
-                && !config.gateway_sets.is_empty()
-                && !location.cluster.has_prefix() =>
-        {
-            Err(usage_failure(
-                "there are several sets of gateways: name the one to change with --nats-prefix",
-            ))
-        }
         Location::Nats(config) => block_on(nats::run(&config, hub_filter, operation)),
     }
+}
+
+fn back_up(args: &BackupArgs) -> Result<(), Failure> {
+    let location = args.location.resolve()?;
+    location.check_drop_retained(args.may_drop_retained)?;
+    // Make the path absolute, because a gateway that writes the backup may have a different working directory.
+    let destination = std::path::absolute(&args.destination)?;
+    match location {
+        Location::Disk(directory) => disk::back_up(&directory, &destination),
+        Location::Nats(config) => {
+            let write = nats_backup::write(&config, &destination, args.may_drop_retained);
+            let skipped_hubs = block_on_with_worker(write)?;
+            disk::conclude_backup(&destination, skipped_hubs, 0)
+        }
+    }
+}
+
+fn restore(args: &RestoreArgs) -> Result<(), Failure> {
+    let location = args.hubs.location.resolve_to_change()?;
+    location.check_drop_retained(args.may_drop_retained)?;
+    if let Location::Disk(directory) = &location {
+        owner::require_owner(directory, Some(&args.from))?;
+    }
+    let restore = Restore::open(&args.from, args.hubs.hub_filter.as_ref(), args.may_replace)?;
+    match location {
+        Location::Disk(directory) => {
+            check_durability(&args.hubs.location, restore.hubs())?;
+            block_on(restore.to_disk(&directory))?;
+        }
+        Location::Nats(config) => {
+            block_on_with_worker(restore.to_nats(&config, args.may_drop_retained))?;
+        }
+    }
+    print(&format!("restored from {}", args.from.display()))?;
+    print(NEW_EPOCH)?;
+    print(SINCE_THE_COPY)
+}
+
+/// Fails if the configuration keeps one of `hubs` in memory, because the gateway would then discard its files.
+fn check_durability(location: &LocationArgs, hubs: &[HubName]) -> Result<(), Failure> {
+    let Some(file) = &location.cluster.config else {
+        return Ok(());
+    };
+    let config = Config::load_for_lookup(Some(file), &location.defaults).map_err(usage_failure)?;
+    for hub in hubs {
+        if config.hub(hub.as_str()).durability == Durability::Memory {
+            return Err(usage_failure(format!(
+                "hub {hub} has durability = \"memory\", so a gateway would discard what is restored"
+            )));
+        }
+    }
+    Ok(())
 }

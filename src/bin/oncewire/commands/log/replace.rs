@@ -1,0 +1,136 @@
+//! Replaces a hub in NATS by an export, in a new epoch. `log restore` and `log repair` both do that.
+
+use anyhow::{Result, bail};
+use indicatif::HumanBytes;
+use oncewire::engine::wall_clock;
+use oncewire::store::{NatsStore, StagedHub, Store as _};
+use oncewire_protocol::hub::FoundRevocations;
+use oncewire_protocol::log::{CheckpointChange, Item, Offset, Page};
+use oncewire_protocol::wire::HubName;
+
+use super::export::{Source, summary};
+use super::fold::{read_intact, verify_hub};
+
+/// The space that NATS needs for a page besides its content, in bytes: the subject, headers and checksums.
+const PAGE_OVERHEAD_BYTES: u64 = 1024;
+
+/// What hubs need of NATS.
+#[derive(Debug, Default)]
+pub(super) struct Needs {
+    checkpoint_bytes: u64,
+    page_bytes: u64,
+}
+
+impl Needs {
+    /// Adds what a hub needs. Reads all its backlogs.
+    ///
+    /// # Errors
+    /// Fails if the hub can't be read, or has a job that is too large for NATS to deliver.
+    pub async fn add(&mut self, store: &NatsStore, source: Source<'_>) -> Result<()> {
+        let mut largest_bytes = 0;
+        let export = source.copy_backlogs("checking", async |pages| {
+            for (id, bytes) in pages {
+                self.page_bytes += bytes.len() as u64 + PAGE_OVERHEAD_BYTES;
+                if let Some(decoded) = Page::decode(id, &bytes) {
+                    largest_bytes = largest_bytes.max(largest_message_bytes(&decoded.page));
+                }
+            }
+            Ok(())
+        });
+        for change in export.await?.into_checkpoint() {
+            if let CheckpointChange::Save { bytes, .. } = change {
+                self.checkpoint_bytes += bytes.len() as u64;
+            }
+        }
+        let missing_bytes = largest_bytes.saturating_sub(store.message_bytes_max(source.hub));
+        if missing_bytes > 0 {
+            bail!(
+                "it has a job of {largest_bytes} bytes, which NATS could not deliver: raise max_payload by \
+                 {missing_bytes} bytes or more"
+            );
+        }
+        Ok(())
+    }
+
+    /// Fails unless NATS has room for all that has been added.
+    pub async fn check_room(&self, store: &NatsStore) -> Result<()> {
+        let bytes = self.checkpoint_bytes + self.page_bytes;
+        let room = store.room(self.page_bytes > 0).await?;
+        if bytes > room {
+            bail!(
+                "this needs {}, but NATS has room for only {}. A hub that is replaced keeps its space until its successor \
+                 is complete. Raise max_file_store, the account's max_file, or the max_bytes of the stream of pages",
+                HumanBytes(bytes),
+                HumanBytes(room)
+            );
+        }
+        Ok(())
+    }
+}
+
+fn largest_message_bytes(page: &Page) -> usize {
+    let mut largest = 0;
+    for item in &page.items {
+        if let Item::Message(message) = item {
+            largest = largest.max(message.payload.content_bytes(&message.metadata));
+        }
+    }
+    largest
+}
+
+/// Replaces a hub that is out of service by `source`, and keeps the old one's revocations. `losses` is the result of
+/// `verify_hub` for the source. Returns a summary.
+///
+/// # Errors
+/// Fails if either store does, or if the copy lacks more than the source.
+pub(super) async fn replace(
+    store: &NatsStore,
+    source: Source<'_>,
+    losses: &[String],
+) -> Result<String> {
+    let revocations = find_revocations(store, source.hub).await?;
+    let end = source.log.end_offset().await?;
+    let staged = store.stage(source.hub, end).await?;
+    let write = async |pages| Ok(staged.write_pages(pages).await?);
+    let mut export = source.copy_backlogs("copying", write).await?;
+    export.add_revocations(&revocations);
+    let text = summary(&export);
+    let checkpoint = export.into_checkpoint_before(staged.first_offset(), wall_clock());
+    finish(store, source.hub, staged, checkpoint, losses).await?;
+    Ok(text)
+}
+
+/// Stores the checkpoint of a staged hub, verifies that hub, and puts it in the place of the old one.
+///
+/// # Errors
+/// Fails if NATS does, or if the staged hub lacks anything else than `losses`.
+pub(super) async fn finish(
+    store: &NatsStore,
+    hub: &HubName,
+    staged: StagedHub,
+    checkpoint: Vec<CheckpointChange>,
+    losses: &[String],
+) -> Result<()> {
+    let parts = checkpoint
+        .into_iter()
+        .map(CheckpointChange::with_string_key);
+    staged.write_checkpoint(parts.collect()).await?;
+    let (_, staged_losses) = verify_hub(hub, &staged).await?;
+    if staged_losses != losses {
+        bail!("NATS does not have all that was written to it");
+    }
+    Ok(store.commit(staged).await?)
+}
+
+/// Returns the revocations in all that can be read of a hub, which may be damaged or missing.
+///
+/// # Errors
+/// Fails if NATS does not respond.
+pub(super) async fn find_revocations(store: &NatsStore, hub: &HubName) -> Result<FoundRevocations> {
+    let mut found = FoundRevocations::default();
+    found.add_parts(&store.saved_parts(hub).await?);
+    if let Some(log) = store.open_stored(hub).await? {
+        read_intact(&log, Offset(0), |_, record| found.add_record(&record)).await?;
+    }
+    Ok(found)
+}

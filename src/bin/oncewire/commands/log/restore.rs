@@ -1,0 +1,339 @@
+//! `oncewire log restore`: copies the hubs of a data directory into another one, or into NATS.
+//!
+//! The hubs go out of service before anything slow is done, so that no gateway opens one empty after a kill. Then the
+//! backup is read and checked. If that fails, they return to service as they were.
+
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use indicatif::HumanBytes;
+use oncewire::config::Config;
+use oncewire::engine::wall_clock;
+use oncewire::gateway::nats_settings;
+use oncewire::store::{
+    DiskRestore, HubReport, LogReader, NatsStore, OfflineLog, OfflineStore, ScanItem, Store as _,
+};
+use oncewire_protocol::hub::{FoundRevocations, StoredParts};
+use oncewire_protocol::log::{CheckpointChange, LogEpoch, Offset};
+use oncewire_protocol::wire::HubName;
+
+use super::export::{Source, summary};
+use super::fold::{fold_hub, is_damage, verify_hub};
+use super::replace::{Needs, replace};
+use crate::failure::print;
+use crate::progress::PolledBar;
+
+/// The name under which NATS remembers this command while it is unfinished.
+const COMMAND: &str = "restore";
+
+/// One run of the command.
+pub(super) struct Restore<'a> {
+    backup: OfflineStore,
+    from: &'a Path,
+    hubs: Vec<HubName>,
+    may_replace: bool,
+}
+
+/// A hub of a data directory whose files can be opened.
+struct HubFiles {
+    name: HubName,
+    log: OfflineLog,
+    epoch: LogEpoch,
+    report: HubReport,
+}
+
+impl<'a> Restore<'a> {
+    /// Opens the data directory `from`, to restore the hub `hub_filter`, or all hubs.
+    pub fn open(from: &'a Path, hub_filter: Option<&HubName>, may_replace: bool) -> Result<Self> {
+        let backup = OfflineStore::open(from)?;
+        let hubs = backup.hubs(hub_filter)?;
+        if hubs.is_empty() {
+            bail!("{} has no hubs", from.display());
+        }
+        Ok(Self {
+            backup,
+            from,
+            hubs,
+            may_replace,
+        })
+    }
+
+    pub fn hubs(&self) -> &[HubName] {
+        &self.hubs
+    }
+
+    /// Restores the hubs into the data directory `path`.
+    pub async fn to_disk(&self, path: &Path) -> Result<()> {
+        let mut target = DiskRestore::open(path)?;
+        let existing = target.store().hubs(None)?;
+        let mut in_service = self.hubs.clone();
+        in_service.retain(|hub| target.note(hub).is_none());
+        let mut occupied = Vec::new();
+        for hub in &in_service {
+            if !self.may_replace
+                && existing.contains(hub)
+                && has_files_with_data(&target, hub).await?
+            {
+                occupied.push(hub.as_str());
+            }
+        }
+        refuse_occupied(&occupied)?;
+        let blank_notes = in_service.iter().map(|hub| (hub.clone(), String::new()));
+        target.take_out_of_service(blank_notes.collect())?;
+        let sources = match self.check_for_disk(&target).await {
+            Ok(sources) => sources,
+            Err(error) => {
+                target.return_to_service(&in_service)?;
+                return Err(error.context("nothing is restored"));
+            }
+        };
+        // The old hubs' revocations must outlast a kill that follows their removal.
+        let mut notes = Vec::new();
+        for hub in &self.hubs {
+            let revocations = find_revocations(&target, hub)?;
+            notes.push((hub.clone(), BASE64_STANDARD.encode(revocations.encode())));
+        }
+        target.take_out_of_service(notes)?;
+        for hub in &self.hubs {
+            target.remove_hub(hub)?;
+        }
+        for source in &sources {
+            let outcome = self.copy_to_disk(source, &target).await;
+            report(&source.name, outcome)?;
+        }
+        Ok(target.return_to_service(&self.hubs)?)
+    }
+
+    async fn check_for_disk(&self, target: &DiskRestore) -> Result<Vec<HubFiles>> {
+        let sources = self.verify_backup().await?;
+        let bytes = sources.iter().map(|hub| hub.report.copy_bytes()).sum();
+        let room = target.room(&self.hubs);
+        if bytes > room {
+            bail!(
+                "this needs {}, but the volume has room for only {} besides its reserve",
+                HumanBytes(bytes),
+                HumanBytes(room)
+            );
+        }
+        Ok(sources)
+    }
+
+    async fn copy_to_disk(&self, source: &HubFiles, target: &DiskRestore) -> Result<String> {
+        let hub = &source.name;
+        let mut export = source.to_source().fold().await?;
+        export.add_revocations(&noted_revocations(target, hub)?);
+        let text = summary(&export);
+        let mut end = source.report.end;
+        let checkpoint = if end > Offset(0) {
+            let from = self.backup.hub_path(hub);
+            let _progress = PolledBar::for_copy("copying", &from, &target.store().hub_path(hub));
+            target.copy_hub(hub, &self.backup)?;
+            export.into_checkpoint()
+        } else {
+            // A checkpoint must cover at least one offset.
+            end = Offset(1);
+            export.into_checkpoint_before(end, wall_clock())
+        };
+        let parts = checkpoint
+            .into_iter()
+            .map(CheckpointChange::with_string_key);
+        target.finish_hub(hub, source.epoch, end, &Vec::from_iter(parts))?;
+        let copy = HubFiles::verify(target.store(), hub).await;
+        copy.context("the copy is damaged")?;
+        Ok(text)
+    }
+
+    /// Restores the hubs into the NATS cluster that `config` names.
+    pub async fn to_nats(&self, config: &Config, may_drop_retained: bool) -> Result<()> {
+        let store = NatsStore::connect_to_restore(nats_settings(config)).await?;
+        require_no_gateways(&store).await?;
+        store.check_servers().await?;
+        let unfinished = store.unfinished_commands().await?;
+        let mut occupied = Vec::new();
+        for hub in &self.hubs {
+            // This also fails if the hub belongs to another set of gateways.
+            let exists = store.exists(hub).await?;
+            let is_resumed = unfinished.get(hub).is_some_and(|other| other == COMMAND);
+            if !self.may_replace
+                && exists
+                && !is_resumed
+                && has_stream_with_data(&store, hub).await?
+            {
+                occupied.push(hub.as_str());
+            }
+        }
+        refuse_occupied(&occupied)?;
+        self.check_hub_count(&store, config).await?;
+        let mut in_service = self.hubs.clone();
+        in_service.retain(|hub| !unfinished.contains_key(hub));
+        store.take_out_of_service(&self.hubs, COMMAND).await?;
+        let sources = match self.check_for_nats(&store, may_drop_retained).await {
+            Ok(sources) => sources,
+            Err(error) => {
+                store.return_to_service(&in_service).await?;
+                return Err(error.context("nothing is restored"));
+            }
+        };
+        for source in &sources {
+            let outcome = replace(&store, source.to_source(), &[]).await;
+            report(&source.name, outcome)?;
+        }
+        Ok(store.return_to_service(&self.hubs).await?)
+    }
+
+    async fn check_hub_count(&self, store: &NatsStore, config: &Config) -> Result<()> {
+        let mut others = store.hubs().await?;
+        others.retain(|hub| !self.hubs.contains(hub));
+        let count = others.len() + self.hubs.len();
+        if count > config.cluster_hubs_max() {
+            bail!("the cluster would have {count} hubs: raise hubs_max");
+        }
+        Ok(())
+    }
+
+    async fn check_for_nats(&self, store: &NatsStore, may_drop: bool) -> Result<Vec<HubFiles>> {
+        // One that has started meanwhile may have opened a hub.
+        require_no_gateways(store).await?;
+        let sources = self.verify_backup().await?;
+        let mut needs = Needs::default();
+        let mut is_allowed = true;
+        for source in &sources {
+            let hub = &source.name;
+            store.recover(hub).await?;
+            is_allowed &= source.to_source().check_retained(may_drop).await?;
+            let outcome = needs.add(store, source.to_source()).await;
+            outcome.with_context(|| format!("hub {hub}"))?;
+        }
+        if !is_allowed {
+            bail!("messages would be left out");
+        }
+        needs.check_room(store).await?;
+        Ok(sources)
+    }
+
+    async fn verify_backup(&self) -> Result<Vec<HubFiles>> {
+        let from = self.from.display();
+        let mut sources = Vec::new();
+        for hub in &self.hubs {
+            let source = HubFiles::verify(&self.backup, hub).await;
+            sources.push(source.with_context(|| {
+                format!("hub {hub} is damaged in {from}, where `oncewire log repair` may help")
+            })?);
+        }
+        Ok(sources)
+    }
+}
+
+impl HubFiles {
+    fn open(store: &OfflineStore, hub: &HubName) -> Result<Self> {
+        let report = store.scan(hub, |_| {});
+        let Some(epoch) = report.epoch.filter(|_| report.can_open) else {
+            let problems = Vec::from_iter(report.problems.iter().map(ToString::to_string));
+            bail!("{}", problems.join("; "));
+        };
+        Ok(Self {
+            name: hub.clone(),
+            log: store.log(hub, &report),
+            epoch,
+            report,
+        })
+    }
+
+    /// Opens a hub, and checks that a gateway could start it, and that its subscriptions lack nothing.
+    async fn verify(store: &OfflineStore, hub: &HubName) -> Result<Self> {
+        let stored = Self::open(store, hub)?;
+        let (_, losses) = verify_hub(hub, &stored.log).await?;
+        if let Some(loss) = losses.first() {
+            bail!(
+                "{}",
+                loss.split_once(". ").map_or(&**loss, |(what, _)| what)
+            );
+        }
+        Ok(stored)
+    }
+
+    fn to_source(&self) -> Source<'_> {
+        Source {
+            hub: &self.name,
+            log: &self.log,
+            epoch: self.epoch,
+        }
+    }
+}
+
+/// Prints that a hub has been restored, or else fails.
+fn report(hub: &HubName, outcome: Result<String>) -> Result<()> {
+    let summary = outcome.with_context(|| {
+        format!("the hubs stay out of service until this command has succeeded. Hub {hub}")
+    })?;
+    // A failure to print must not abort the restore.
+    let _ = print(&format!("hub {hub}: restored, {summary}"));
+    Ok(())
+}
+
+fn refuse_occupied(hubs: &[&str]) -> Result<()> {
+    if hubs.is_empty() {
+        return Ok(());
+    }
+    bail!(
+        "nothing is restored, because these hubs have data: {}. Add --replace to overwrite them, or choose another with --hub",
+        hubs.join(", ")
+    )
+}
+
+async fn require_no_gateways(store: &NatsStore) -> Result<()> {
+    if store.has_gateways().await {
+        bail!("a gateway is connected to this cluster: stop all gateways first");
+    }
+    Ok(())
+}
+
+/// Returns false only if a hub is intact, and so empty that a gateway would remove it in time.
+async fn has_data(log: &dyn LogReader) -> Result<bool> {
+    match fold_hub(log).await {
+        Ok(hub) => Ok(hub.session_count() > 0 || hub.has_lasting_state(wall_clock())),
+        Err(error) if is_damage(&error) => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+async fn has_files_with_data(target: &DiskRestore, hub: &HubName) -> Result<bool> {
+    match HubFiles::open(target.store(), hub) {
+        Ok(stored) => has_data(&stored.log).await,
+        Err(_) => Ok(true),
+    }
+}
+
+async fn has_stream_with_data(store: &NatsStore, hub: &HubName) -> Result<bool> {
+    let outcome = match store.open(hub).await {
+        Ok(log) => has_data(&log).await,
+        Err(error) if error.is_history_lost() => Ok(true),
+        Err(error) => Err(error.into()),
+    };
+    store.close_hub(hub, wall_clock()).await?;
+    outcome
+}
+
+/// Returns the revocations in a hub's note, and in whatever can be read of its files.
+fn find_revocations(target: &DiskRestore, hub: &HubName) -> Result<FoundRevocations> {
+    let mut found = noted_revocations(target, hub)?;
+    let mut parts = StoredParts::new(false, Offset(0));
+    target.store().scan(hub, |item| match item {
+        // A part of an unknown version can't be read.
+        ScanItem::Checkpoint(key, part) => drop(parts.load(key, part.covered_offset, part.bytes)),
+        ScanItem::Record(_, record) => found.add_record(&record),
+        ScanItem::Progress(_) => {}
+    });
+    found.add_parts(&parts);
+    Ok(found)
+}
+
+fn noted_revocations(target: &DiskRestore, hub: &HubName) -> Result<FoundRevocations> {
+    let note = target.note(hub).unwrap_or_default();
+    if note.is_empty() {
+        return Ok(FoundRevocations::default());
+    }
+    Ok(FoundRevocations::decode(&BASE64_STANDARD.decode(note)?)?)
+}
