@@ -33,7 +33,12 @@ async fn a_hub_is_inspected_while_it_runs_and_gets_a_new_epoch_after_its_stream_
     )
     .await;
     a.stop().await;
-    log(&["repair", "--restored"], 1, &["Add --discard"]).await;
+    log(
+        &["repair", "--restored", "--dry-run"],
+        0,
+        &["would be kept"],
+    )
+    .await;
     log(&["verify", "--hub", "chat"], 0, &["1 sessions: ok"]).await;
     log(
         &["repair", "--data-dir", "typed"],

@@ -8,6 +8,7 @@ mod export;
 mod fold;
 mod nats;
 mod nats_backup;
+mod nats_repair;
 mod record_kinds;
 mod repair;
 mod replace;
@@ -92,9 +93,13 @@ struct RepairOptions {
     #[arg(long = "dry-run")]
     is_dry_run: bool,
 
-    /// Empty the hubs, with their subscriptions. Only on NATS, where there is no other repair
+    /// Empty the hubs that can't be kept. They keep their rules, subscriptions and revocations. Only on NATS
     #[arg(long = "discard")]
     may_discard: bool,
+
+    /// Allow leaving out the messages that only log_retention_seconds keeps. Only on NATS
+    #[arg(long = "drop-retained", requires = "is_restored")]
+    may_drop_retained: bool,
 }
 
 /// Arguments of `log backup`.
@@ -292,6 +297,9 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
     } else {
         location.resolve()?
     };
+    if let Operation::Repair(options) = operation {
+        location.check_drop_retained(options.may_drop_retained)?;
+    }
     match location {
         Location::Disk(directory) => disk::run(&directory, hub_filter, operation),
         Location::Nats(config) => block_on(nats::run(&config, hub_filter, operation)),

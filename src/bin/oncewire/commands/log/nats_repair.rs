@@ -1,0 +1,244 @@
+//! `oncewire log repair` for a cluster. NATS replicates records, so it has no damaged ones to work around. A hub either
+//! folds or it doesn't, and in both cases it is replaced, in a new epoch:
+//!
+//! * `--restored` keeps all but the sessions of a hub that folds.
+//! * `--discard` keeps only the rules, the subscriptions and the revocations.
+
+use anyhow::{Result, anyhow, bail};
+use oncewire::config::Config;
+use oncewire::engine::wall_clock;
+use oncewire::gateway::nats_settings;
+use oncewire::store::{NatsStore, Store as _, StoredHub};
+use oncewire_protocol::hub::StoredParts;
+use oncewire_protocol::log::{BootId, CheckpointChange, Offset};
+use oncewire_protocol::wire::HubName;
+
+use super::RepairOptions;
+use super::epoch::{NEW_EPOCH, SINCE_THE_COPY};
+use super::export::Source;
+use super::fold::{is_damage, verify_hub, verify_stream};
+use super::replace::{Needs, find_revocations, finish, replace};
+use crate::failure::{Failure, print};
+
+const DISCARD_ADVICE: &str =
+    "Add --discard to empty the hub. It then keeps only its rules, subscriptions and revocations";
+
+/// One run of the command.
+struct Run {
+    store: NatsStore,
+    options: RepairOptions,
+}
+
+/// Repairs those of `hubs` that need it. Fails after the last if any can't be repaired. `store` is a connection that
+/// creates nothing.
+pub(super) async fn run(
+    config: &Config,
+    mut store: NatsStore,
+    hubs: &[HubName],
+    options: RepairOptions,
+) -> Result<(), Failure> {
+    if !options.is_dry_run && (options.is_restored || options.may_discard) {
+        store = NatsStore::connect_to_restore(nats_settings(config)).await?;
+    }
+    let run = Run { store, options };
+    let had_gateways = run.store.has_gateways().await;
+    let mut failures = 0;
+    let mut chosen = Vec::new();
+    for hub in hubs {
+        match run.needs_repair(hub).await {
+            Ok(true) => chosen.push(hub.clone()),
+            Ok(false) => print(&format!("hub {hub}: not damaged"))?,
+            Err(error) => {
+                failures += 1;
+                print(&format!("hub {hub}: failed: {error:#}"))?;
+            }
+        }
+        run.store.close_hub(hub, wall_clock()).await?;
+    }
+    if !options.is_dry_run {
+        run.take_out_of_service(&chosen, had_gateways).await?;
+    }
+    let mut repairs = 0;
+    for hub in &chosen {
+        let outcome = run.repair(hub).await;
+        failures += usize::from(outcome.is_err());
+        repairs += usize::from(outcome.is_ok());
+        let text = outcome.unwrap_or_else(|error| format!("failed: {error:#}"));
+        // A failure to print must not leave hubs out of service.
+        let _ = print(&format!("hub {hub}: {text}"));
+        if !options.is_dry_run {
+            // After a failure, this leaves either the old hub or the new one.
+            run.store.recover(hub).await?;
+            run.store
+                .return_to_service(std::slice::from_ref(hub))
+                .await?;
+        }
+    }
+    if repairs > 0 {
+        print(NEW_EPOCH)?;
+    }
+    if repairs > 0 && options.is_restored {
+        print(SINCE_THE_COPY)?;
+    }
+    if failures > 0 {
+        return Err(anyhow!("hubs that failed: {failures}").into());
+    }
+    Ok(())
+}
+
+impl Run {
+    /// Returns the name under which NATS remembers this command while it is unfinished.
+    fn command(&self) -> &'static str {
+        if self.options.is_restored {
+            "repair --restored"
+        } else {
+            "repair --discard"
+        }
+    }
+
+    /// Returns true if a hub is to be replaced. Fails if it would have to be, but the flags or a gateway prevent that.
+    async fn needs_repair(&self, hub: &HubName) -> Result<bool> {
+        if let Some(command) = self.store.unfinished_commands().await?.get(hub)
+            && command != self.command()
+        {
+            bail!("`oncewire log {command}` has not finished: run that again");
+        }
+        if !self.options.is_restored {
+            match verify_stream(&self.store, hub).await {
+                Ok(_) => return Ok(false),
+                Err(error) if !is_damage(&error) => return Err(error),
+                Err(error) if !self.options.may_discard => bail!(
+                    "{error}\n  Add --restored to keep what NATS has of the hub, if that fits together. {DISCARD_ADVICE}"
+                ),
+                Err(_) => {}
+            }
+        }
+        if !self.options.is_dry_run {
+            require_out_of_use(&self.store, hub).await?;
+        }
+        Ok(true)
+    }
+
+    async fn take_out_of_service(&self, hubs: &[HubName], had_gateways: bool) -> Result<()> {
+        let unfinished = self.store.unfinished_commands().await?;
+        self.store.take_out_of_service(hubs, self.command()).await?;
+        // A gateway that has started meanwhile may have opened an intact hub.
+        if !had_gateways && self.store.has_gateways().await {
+            let mut in_service = hubs.to_vec();
+            in_service.retain(|hub| !unfinished.contains_key(hub));
+            self.store.return_to_service(&in_service).await?;
+            bail!("a gateway has connected to this cluster: stop all gateways first");
+        }
+        Ok(())
+    }
+
+    /// Replaces a hub, unless this is a dry run. Returns the text of its line.
+    async fn repair(&self, hub: &HubName) -> Result<String> {
+        if !self.options.is_dry_run {
+            self.store.recover(hub).await?;
+        }
+        let log = self.store.open_stored(hub).await?;
+        if !self.options.is_restored {
+            return self.discard(hub, log.as_ref()).await;
+        }
+        let damage = match &log {
+            Some(log) => match verify_hub(hub, log).await {
+                Ok((_, losses)) => return self.keep(Source::in_nats(hub, log), &losses).await,
+                Err(error) if is_damage(&error) => error.to_string(),
+                Err(error) => return Err(error),
+            },
+            None => "its stream is gone".to_owned(),
+        };
+        if !self.options.may_discard {
+            bail!(
+                "{damage}\n  It is unchanged, and only a backup can bring it back. {DISCARD_ADVICE}"
+            );
+        }
+        let text = self.discard(hub, None).await?;
+        Ok(format!("{text}\n  damaged: {damage}"))
+    }
+
+    /// Keeps a hub that folds, and whose subscriptions lack `losses`.
+    async fn keep(&self, source: Source<'_>, losses: &[String]) -> Result<String> {
+        if !source
+            .check_retained(self.options.may_drop_retained)
+            .await?
+        {
+            bail!("it is unchanged");
+        }
+        let mut text = "would be kept".to_owned();
+        if !self.options.is_dry_run {
+            let mut needs = Needs::default();
+            needs.add(&self.store, source).await?;
+            needs.check_room(&self.store).await?;
+            text = format!("kept, {}", replace(&self.store, source, losses).await?);
+        }
+        for loss in losses {
+            text += &format!("\n  damaged: {loss}");
+        }
+        Ok(text)
+    }
+
+    /// Empties a hub. `log` is what is left of its log.
+    async fn discard(&self, hub: &HubName, log: Option<&StoredHub>) -> Result<String> {
+        const KEPT: &str =
+            "It keeps its rules, subscriptions and revocations, but none of its messages";
+        let parts = self.newest_parts(hub, log).await?;
+        let end = parts.covered_end();
+        let boot = BootId(rand::random());
+        let explain = |error| {
+            anyhow!(
+                "{error}. It stays out of service. Restore a backup, or delete it with `oncewire log remove --hub {hub}`"
+            )
+        };
+        if self.options.is_dry_run {
+            let outcome = parts.into_emptied(Offset(end.0 + 1), boot, wall_clock());
+            outcome.map_err(explain)?;
+            return Ok(format!("would be emptied. {KEPT}"));
+        }
+        let staged = self.store.stage(hub, end).await?;
+        let checkpoint = parts.into_emptied(staged.first_offset(), boot, wall_clock());
+        finish(&self.store, hub, staged, checkpoint.map_err(explain)?, &[]).await?;
+        Ok(format!("empty, in a new epoch. {KEPT}"))
+    }
+
+    /// Returns the parts of a checkpoint with the newest definitions of a hub. Those are the saved ones, unless `log`
+    /// still folds, and reaches further.
+    async fn newest_parts(&self, hub: &HubName, log: Option<&StoredHub>) -> Result<StoredParts> {
+        let saved = self.store.saved_parts(hub).await?;
+        let Some(log) = log else {
+            return Ok(saved);
+        };
+        let mut export = match Source::in_nats(hub, log).fold().await {
+            Ok(export) if export.end() > saved.covered_end() => export,
+            Err(error) if !is_damage(&error) => return Err(error),
+            Ok(_) | Err(_) => return Ok(saved),
+        };
+        export.add_revocations(&find_revocations(&self.store, hub).await?);
+        let mut parts = StoredParts::new(true, export.end());
+        for change in export.into_checkpoint() {
+            if let CheckpointChange::Save {
+                key,
+                covered_offset,
+                bytes,
+            } = change
+            {
+                parts.load(&key.to_string(), covered_offset, bytes)?;
+            }
+        }
+        Ok(parts)
+    }
+}
+
+/// Fails if a gateway may be serving the hub.
+pub(super) async fn require_out_of_use(store: &NatsStore, hub: &HubName) -> Result<()> {
+    if !store.has_gateways().await {
+        return Ok(());
+    }
+    match store.open(hub).await {
+        Err(error) if error.is_history_lost() => Ok(()),
+        Ok(_) | Err(_) => bail!(
+            "a gateway is connected to this cluster, and the hub has not lost history: stop all gateways first"
+        ),
+    }
+}
