@@ -1,6 +1,6 @@
 //! Opens the configured store and obtains the secret for reconnection tokens.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use oncewire_protocol::log::BootId;
@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 use super::GatewayError;
 use crate::config::{Config, Store as ConfiguredStore};
-use crate::store::{EmbeddedStore, MemoryStore, NatsSettings, NatsStore, Store};
+use crate::store::{EmbeddedStore, MemoryStore, NatsSettings, NatsStore, Store, has_hubs};
 
 /// A gateway's store, with the secret and the directory that belong to it.
 #[derive(Clone)]
@@ -53,10 +53,11 @@ impl Storage {
                 }
                 (store.clone(), Some(store))
             }
-            ConfiguredStore::Nats => (
-                Arc::new(NatsStore::connect(nats_settings(config), boot).await?),
-                None,
-            ),
+            ConfiguredStore::Nats => {
+                warn_of_unused_hubs(&config.data_dir);
+                let store = NatsStore::connect(nats_settings(config), boot).await?;
+                (Arc::new(store), None)
+            }
         };
         let reconnection_secret = match &config.reconnection_secret {
             Some(secret) => Sha256::digest(secret.expose()).into(),
@@ -74,6 +75,17 @@ impl Storage {
             directory,
             disk_store,
         })
+    }
+}
+
+/// Warns if a gateway on NATS has hubs on its disk, as one does that has been a single gateway.
+fn warn_of_unused_hubs(data_dir: &Path) {
+    if has_hubs(data_dir) {
+        let data_dir = data_dir.display();
+        tracing::warn!(
+            "the data directory has hubs, which a gateway on NATS does not use. To move them to NATS, stop all gateways \
+             and run `oncewire log restore --config FILE --from {data_dir}`. Then move that directory away"
+        );
     }
 }
 
