@@ -17,6 +17,7 @@ pub(crate) mod nodes;
 mod operator;
 mod pages;
 mod rest;
+mod restore;
 mod rules;
 mod startup;
 mod status;
