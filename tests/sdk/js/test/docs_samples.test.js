@@ -573,20 +573,6 @@ test("curl takes a message through a subscription", async (t) => {
   assert.equal(JSON.parse(lines.at(-1)).completed, 1, lines.join("\n"));
 });
 
-test("a backup is created while the gateway runs", async (t) => {
-  const reader = await Reader.start(t);
-  const gateway = await dev(reader);
-  const service = new WebPubSubServiceClient(gateway.connectionString, "chat", {
-    allowInsecureConnection: true,
-  });
-  await service.sendToAll("x", { contentType: "text/plain" });
-  await mkdir(path.join(reader.home, "backups"));
-  const told = await reader
-    .run(page("docs/operations/backups.md").block("sh", "/backups/monday"))
-    .done();
-  assert.match(told.at(-1), /backed up to .*backups\/monday/);
-});
-
 test("clients and servers trust the certificate of dev --tls, and serve accepts a supplied certificate", async (t) => {
   const reader = await withPrograms(t);
   const gateway = await dev(reader, " --tls");
@@ -980,7 +966,7 @@ test("the guide to the outbox shows the command and the code of its example", as
 });
 
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
-  // tests/sdk/go, tests/sdk/java, tests/packages and tests/browser check the same for their pages.
+  // docs_backups.test.js, tests/sdk/go, tests/sdk/java, tests/packages and tests/browser check the same for their pages.
   const elsewhere = [
     page("docs/clients/oncewire-python.md"),
     page("docs/tutorials/job-queue.md"),
@@ -992,6 +978,8 @@ test("every code block is tested; docs/architecture/testing.md has the rules", (
     page("docs/tutorials/chat-room.md"),
     page("docs/clients/oncewire-react.md"),
     page("docs/clients/oncewire-server.md"),
+    page("docs/operations/backups.md"),
+    page("docs/operations/to-cluster.md"),
   ];
   elsewhere.push(page("docs/tutorials/ai-chat.md"));
   elsewhere.push(page("docs/tutorials/order-tracking.md"));
