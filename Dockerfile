@@ -28,9 +28,11 @@ RUN cargo rustc --locked --release --package oncewire --bin oncewire -- -C targe
 FROM scratch
 COPY --from=build /image /
 COPY --from=build --chown=10001:10001 /empty /data
+# For `oncewire log backup`. A volume that is mounted here gets this owner.
+COPY --from=build --chown=10001:10001 /empty /backups
 USER 10001:10001
 EXPOSE 7080 8443
-# Sessions and messages. The gateway writes nowhere else, so the root can be read-only.
+# Sessions and messages. The gateway writes only backups elsewhere, so the root can be read-only.
 VOLUME /data
 # These are only defaults: a configuration file overrides them.
 # With TLS on, plain http is served only if ONCEWIRE_LISTEN asks for it.

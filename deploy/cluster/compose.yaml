@@ -19,13 +19,16 @@ x-nats: &nats
 # A gateway's name in the cluster is its host name.
 x-gateway: &gateway
   build: ../..
-  command: [serve, --config, /oncewire.toml, --demo, --demo-kill]
+  command: [serve, --demo, --demo-kill]
   configs: [oncewire.toml]
+  volumes: ["backups:/backups"]
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   environment:
     ONCEWIRE_ACCESS_KEY: ${ONCEWIRE_ACCESS_KEY:?make one with openssl rand -base64 48}
+    # A variable, so that commands in `docker compose exec` find the file too.
+    ONCEWIRE_CONFIG: /oncewire.toml
   # A gateway exits if the cluster has declared it gone, and must then be restarted.
   restart: unless-stopped
   # The demo page makes a gateway kill itself, which a container's PID 1 can't do.
@@ -58,6 +61,7 @@ configs:
   haproxy.cfg: { file: haproxy.cfg }
 
 volumes:
+  backups:
   nats-1:
   nats-2:
   nats-3:

@@ -41,12 +41,23 @@ storage:
   size: 10Gi
   className: ""
 
+# See docs/operations/containers.md.
+backups:
+  # A PersistentVolumeClaim that you create. Each backup is a directory in it, and nothing deletes old ones.
+  claimName: ""
+  # When to back up, such as "0 3 * * *". Empty means only when you create a Job from the CronJob.
+  schedule: ""
+  # The name of a backup. While it is set, the gateways are stopped, and a Job replaces their data with that backup.
+  restore: ""
+  # More flags for both commands, such as --drop-retained in a cluster.
+  flags: []
+
 # More lines for oncewire.toml. For example:
 #   trusted_proxies = ["10.244.0.0/16"]
 #   client_address_from = "x-forwarded-for"
 config: ""
 
-# More variables and volumes for the gateway's container, written as in a pod. For example:
+# More variables and volumes for the containers of gateways and backups, written as in a pod. For example:
 #   env: [{ name: HTTPS_PROXY, value: "http://proxy:3128" }]
 env: []
 envFrom: []

@@ -82,12 +82,6 @@ spec:
       imagePullSecrets: []
       nodeSelector: {}
       tolerations: []
-      topologySpreadConstraints:
-        - topologyKey: kubernetes.io/hostname
-          maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -95,17 +89,15 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
       containers:
         - name: oncewire
-          image: "registry.example.com/oncewire:0.1.0"
           args: [serve]
-          env:
-            # [::] accepts IPv4 and IPv6, whichever the cluster has.
-            - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
-            - { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
-            - { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
-            # A variable, so that commands in `kubectl exec` find the file too.
-            - { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
           ports:
             - { name: http, containerPort: 7080 }
             - { name: admin, containerPort: 7081 }
@@ -118,6 +110,7 @@ spec:
             httpGet: { path: /api/health, port: admin }
             periodSeconds: 2
             timeoutSeconds: 2
+          image: "registry.example.com/oncewire:0.1.0"
           resources:
             requests:
               cpu: 500m
@@ -126,6 +119,13 @@ spec:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
             capabilities: { drop: [ALL] }
+          env:
+            # [::] accepts IPv4 and IPv6, whichever the cluster has.
+            - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
+            - { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
+            - { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
+            # A variable, so that commands in `kubectl exec` find the file too.
+            - { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
           volumeMounts:
             - { name: config, mountPath: /etc/oncewire, readOnly: true }
             - { name: keys, mountPath: /run/secrets/oncewire, readOnly: true }

@@ -76,17 +76,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       containers:
         - name: oncewire
-          image: "registry.example.com/oncewire:0.1.0"
           args: [serve]
-          env:
-            # [::] accepts IPv4 and IPv6, whichever the cluster has.
-            - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
-            - { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
-            - { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
-            # A variable, so that commands in `kubectl exec` find the file too.
-            - { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
-            # A subdirectory, because the volume's top level belongs to root and can also hold backups.
-            - { name: ONCEWIRE_DEFAULT_DATA_DIR, value: /data/oncewire }
           ports:
             - { name: http, containerPort: 7080 }
             - { name: admin, containerPort: 7081 }
@@ -99,6 +89,7 @@ spec:
             httpGet: { path: /api/health, port: admin }
             periodSeconds: 2
             timeoutSeconds: 2
+          image: "registry.example.com/oncewire:0.1.0"
           resources:
             requests:
               cpu: 500m
@@ -107,6 +98,15 @@ spec:
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
             capabilities: { drop: [ALL] }
+          env:
+            # [::] accepts IPv4 and IPv6, whichever the cluster has.
+            - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
+            - { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
+            - { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
+            # A variable, so that commands in `kubectl exec` find the file too.
+            - { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
+            # A subdirectory, because the volume's top level belongs to root.
+            - { name: ONCEWIRE_DEFAULT_DATA_DIR, value: /data/oncewire }
           volumeMounts:
             - { name: config, mountPath: /etc/oncewire, readOnly: true }
             - { name: keys, mountPath: /run/secrets/oncewire, readOnly: true }

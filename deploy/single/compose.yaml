@@ -13,7 +13,7 @@ services:
       ONCEWIRE_PUBLIC_URL: ${ONCEWIRE_PUBLIC_URL:-}
       ONCEWIRE_ADMIN_KEY: ${ONCEWIRE_ADMIN_KEY:-}
     ports: ["127.0.0.1:7080:7080", "127.0.0.1:7081:7081"]
-    volumes: ["data:/data"]
+    volumes: ["data:/data", "backups:/backups"]
     read_only: true
     cap_drop: [ALL]
     security_opt: ["no-new-privileges:true"]
@@ -22,3 +22,4 @@ services:
 
 volumes:
   data:
+  backups:

@@ -61,3 +61,77 @@ drain_seconds = {{ .Values.drain.seconds }}
 {{ . }}
 {{- end }}
 {{- end }}
+
+{{- /* The rest is shared by the pods of gateways and backups. */}}
+{{- define "oncewire.podSettings" -}}
+automountServiceAccountToken: false
+# Service links would add variables that begin with ONCEWIRE_.
+enableServiceLinks: false
+imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+{{- end }}
+
+{{- define "oncewire.container" -}}
+image: {{ required "set image to where you pushed it, such as registry.example.com/oncewire:0.1.0" .Values.image | quote }}
+{{- with .Values.envFrom }}
+envFrom: {{ toJson . }}
+{{- end }}
+resources:
+  {{- toYaml .Values.resources | nindent 2 }}
+securityContext:
+  readOnlyRootFilesystem: true
+  allowPrivilegeEscalation: false
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{- define "oncewire.volumes" -}}
+- name: config
+  configMap: { name: {{ .Release.Name }} }
+- name: keys
+  secret: { secretName: {{ .Values.secretName }} }
+{{- range $name, $secret := include "oncewire.natsSecrets" . | fromYaml }}
+- name: {{ $name }}
+  secret: { secretName: {{ quote $secret }} }
+{{- end }}
+{{- with .Values.extraVolumes }}
+{{- toYaml . | nindent 0 }}
+{{- end }}
+{{- end }}
+
+{{- define "oncewire.env" -}}
+# [::] accepts IPv4 and IPv6, whichever the cluster has.
+- { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
+- { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
+- { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
+# A variable, so that commands in `kubectl exec` find the file too.
+- { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
+{{- if not .Values.nats.urls }}
+# A subdirectory, because the volume's top level belongs to root.
+- { name: ONCEWIRE_DEFAULT_DATA_DIR, value: /data/oncewire }
+{{- end }}
+{{- with .Values.env }}
+{{- toYaml . | nindent 0 }}
+{{- end }}
+{{- end }}
+
+{{- define "oncewire.mounts" -}}
+- { name: config, mountPath: /etc/oncewire, readOnly: true }
+- { name: keys, mountPath: /run/secrets/oncewire, readOnly: true }
+{{- if not .Values.nats.urls }}
+- { name: data, mountPath: /data }
+{{- end }}
+{{- range $name, $secret := include "oncewire.natsSecrets" . | fromYaml }}
+- { name: {{ $name }}, mountPath: /run/secrets/{{ $name }}, readOnly: true }
+{{- end }}
+{{- with .Values.extraVolumeMounts }}
+{{- toYaml . | nindent 0 }}
+{{- end }}
+{{- end }}

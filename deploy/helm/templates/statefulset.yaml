@@ -1,4 +1,6 @@
 {{- $isCluster := not (empty .Values.nats.urls) }}
+{{- /* A single gateway writes its backups itself, when the Job asks it to. */}}
+{{- $writesBackups := and (not $isCluster) .Values.backups.claimName }}
 {{- if and (not $isCluster) (gt (int .Values.replicas) 1) }}
 {{- fail "gateways with their own disks share no messages: set nats.urls, or replicas to 1" }}
 {{- end }}
@@ -9,7 +11,7 @@ metadata:
   labels: {{ include "oncewire.labels" . }}
 spec:
   serviceName: {{ .Release.Name }}-admin
-  replicas: {{ .Values.replicas }}
+  replicas: {{ if .Values.backups.restore }}0{{ else }}{{ .Values.replicas }}{{ end }}
   # Pods start together. An update still replaces one at a time.
   podManagementPolicy: Parallel
   minReadySeconds: 5
@@ -27,12 +29,7 @@ spec:
     spec:
       # The drain time, plus 40 s.
       terminationGracePeriodSeconds: {{ add 40 (ternary (add .Values.drain.delaySeconds .Values.drain.seconds) 0 $isCluster) }}
-      automountServiceAccountToken: false
-      # Service links would add variables that begin with ONCEWIRE_.
-      enableServiceLinks: false
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
+      {{- include "oncewire.podSettings" . | nindent 6 }}
       {{- if $isCluster }}
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
@@ -41,34 +38,9 @@ spec:
           labelSelector:
             matchLabels: {{ include "oncewire.labels" . }}
       {{- end }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: { type: RuntimeDefault }
       containers:
         - name: oncewire
-          image: {{ required "set image to where you pushed it, such as registry.example.com/oncewire:0.1.0" .Values.image | quote }}
           args: [serve]
-          env:
-            # [::] accepts IPv4 and IPv6, whichever the cluster has.
-            - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
-            - { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
-            - { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
-            # A variable, so that commands in `kubectl exec` find the file too.
-            - { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
-            {{- if not $isCluster }}
-            # A subdirectory, because the volume's top level belongs to root and can also hold backups.
-            - { name: ONCEWIRE_DEFAULT_DATA_DIR, value: /data/oncewire }
-            {{- end }}
-            {{- with .Values.env }}
-            {{- toYaml . | nindent 12 }}
-            {{- end }}
-          {{- with .Values.envFrom }}
-          envFrom: {{ toJson . }}
-          {{- end }}
           ports:
             - { name: http, containerPort: 7080 }
             - { name: admin, containerPort: 7081 }
@@ -81,35 +53,18 @@ spec:
             httpGet: { path: /api/health, port: admin }
             periodSeconds: 2
             timeoutSeconds: 2
-          resources:
-            {{- toYaml .Values.resources | nindent 12 }}
-          securityContext:
-            readOnlyRootFilesystem: true
-            allowPrivilegeEscalation: false
-            capabilities: { drop: [ALL] }
+          {{- include "oncewire.container" . | nindent 10 }}
+          env:
+            {{- include "oncewire.env" . | nindent 12 }}
           volumeMounts:
-            - { name: config, mountPath: /etc/oncewire, readOnly: true }
-            - { name: keys, mountPath: /run/secrets/oncewire, readOnly: true }
-            {{- if not $isCluster }}
-            - { name: data, mountPath: /data }
-            {{- end }}
-            {{- range $name, $secret := include "oncewire.natsSecrets" . | fromYaml }}
-            - { name: {{ $name }}, mountPath: /run/secrets/{{ $name }}, readOnly: true }
-            {{- end }}
-            {{- with .Values.extraVolumeMounts }}
-            {{- toYaml . | nindent 12 }}
+            {{- include "oncewire.mounts" . | nindent 12 }}
+            {{- if $writesBackups }}
+            - { name: backups, mountPath: /backups }
             {{- end }}
       volumes:
-        - name: config
-          configMap: { name: {{ .Release.Name }} }
-        - name: keys
-          secret: { secretName: {{ .Values.secretName }} }
-        {{- range $name, $secret := include "oncewire.natsSecrets" . | fromYaml }}
-        - name: {{ $name }}
-          secret: { secretName: {{ quote $secret }} }
-        {{- end }}
-        {{- with .Values.extraVolumes }}
-        {{- toYaml . | nindent 8 }}
+        {{- include "oncewire.volumes" . | nindent 8 }}
+        {{- if $writesBackups }}
+        - { name: backups, persistentVolumeClaim: { claimName: {{ quote .Values.backups.claimName }} } }
         {{- end }}
   {{- if not $isCluster }}
   volumeClaimTemplates:

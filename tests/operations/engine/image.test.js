@@ -2,11 +2,14 @@
  * The image and the single gateway's compose file on a real engine. Run it with `tests/run --only containers`.
  */
 import assert from "node:assert/strict";
+import { existsSync } from "node:fs";
 import { readFile, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 
+import { page } from "../../sdk/js/support/pages.js";
 import { callRest, serviceOf } from "../../sdk/js/support/service.js";
 import { until } from "../../sdk/js/support/waiting.js";
+import { assertRestores } from "../support/backups.js";
 import { statusOf } from "../support/container.js";
 import { rollingRestart } from "../support/crowd.js";
 import { IMAGE_NAME, Podman } from "../support/podman.js";
@@ -60,6 +63,29 @@ test("the image", async (t) => {
         PUBLISHED,
         [stop, kill, remove].map((end) => ({ restart: () => end().then(up) })),
       );
+    },
+  );
+
+  await t.test(
+    "the guide's commands back up and restore with Compose",
+    needs("docker-compose"),
+    async () => {
+      const compose = await podman.compose("single");
+      async function follow(words) {
+        const block = page("docs/operations/containers.md").block("sh", words);
+        for (const line of block.trim().split("\n")) {
+          const args = line.replace(/ \.$/, ` ${podman.folder}`).split(" ");
+          await compose(...args.slice(2));
+        }
+        await ready(podman, "oncewire-gateway-1");
+      }
+      await compose("up", "--detach", "--no-build");
+      await ready(podman, "oncewire-gateway-1");
+      await assertRestores(PUBLISHED, {
+        backUp: () => follow("log backup"),
+        restore: () => follow("log restore"),
+      });
+      assert.ok(existsSync(`${podman.folder}/monday/hubs/chat`));
     },
   );
 

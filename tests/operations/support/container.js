@@ -30,7 +30,7 @@ const fromCheckout = ([name, ...args]) => [
 export class Container {
   /**
    * `files` maps paths to texts, `volumes` lists folders, `hosts` maps the names of other containers to their addresses.
-   * `enter(command)` gives the command that really runs.
+   * `enter(command)` gives the command that really runs. Containers with the same `root` share their volumes.
    */
   static async create(
     t,
@@ -42,9 +42,10 @@ export class Container {
       volumes = [],
       hosts = {},
       enter = fromCheckout,
+      root,
     },
   ) {
-    const root = await temporaryFolder(t);
+    root ??= await temporaryFolder(t);
     const mounted = new RegExp(
       `(?<![\\w/])(${[...Object.keys(files), ...volumes].join("|") || "(?!)"})\\b`,
       "g",

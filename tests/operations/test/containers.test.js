@@ -4,6 +4,8 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
+import { page } from "../../sdk/js/support/pages.js";
+import { assertRestores } from "../support/backups.js";
 import { composeUp } from "../support/compose.js";
 import {
   GatewayContainer,
@@ -11,30 +13,56 @@ import {
   statusOf,
 } from "../support/container.js";
 import { rollingRestart } from "../support/crowd.js";
+import { IMAGE } from "../support/dockerfile.js";
 import { needs } from "../support/programs.js";
+
+/** Runs the guide's commands in the first of `gateways`. */
+function assertGuideWorks(gateways) {
+  const [first] = gateways;
+  async function follow(command) {
+    const block = page("docs/operations/containers.md").block(
+      "sh",
+      "docker",
+      command,
+    );
+    const [args] = new RegExp(`${command}.*`).exec(block);
+    const { code, stderr } = await first.exec([
+      ...IMAGE.Entrypoint,
+      ...args.split(" "),
+    ]);
+    assert.equal(code, 0, stderr);
+  }
+  return assertRestores(first, {
+    backUp: () => follow("log backup"),
+    async restore() {
+      await Promise.all(gateways.map(({ daemon }) => daemon.stop()));
+      await follow("log restore");
+      await first.start().ready();
+    },
+  });
+}
 
 describe("compose", { concurrency: true }, () => {
   test(
-    "the single gateway keeps its sessions on its volume",
+    "the single gateway keeps its sessions on its volume, and can be backed up",
     needs("docker-compose"),
     async (t) => {
       const { gateway } = await composeUp(t, "single");
       await rollingRestart(t, gateway, [gateway]);
+      await assertGuideWorks([gateway]);
     },
   );
 
   test(
-    "the cluster loses nothing in a rolling restart",
+    "the cluster loses nothing in a rolling restart, and can be backed up",
     needs("docker-compose", "haproxy"),
     async (t) => {
       const all = await composeUp(t, "cluster", {
         ONCEWIRE_DRAIN_SECONDS: "0",
       });
-      await rollingRestart(t, all.balancer, [
-        all["gw-1"],
-        all["gw-2"],
-        all["gw-3"],
-      ]);
+      const gateways = [all["gw-1"], all["gw-2"], all["gw-3"]];
+      await rollingRestart(t, all.balancer, gateways);
+      await assertGuideWorks(gateways);
       await Promise.all(
         Object.values(all).map(({ daemon }) => daemon.stop("SIGKILL")),
       );

@@ -7,8 +7,10 @@ import { readFile, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
+import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
 import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { sleep } from "../../sdk/js/support/waiting.js";
+import { assertRestores } from "../support/backups.js";
 import { GatewayContainer, singleNats } from "../support/container.js";
 import {
   Daemon,
@@ -28,6 +30,8 @@ const REQUIRED = [
   "--set",
   "image=oncewire:test,publicUrl=https://chat.example.com",
 ];
+/** What a pod of the Job `monday` can learn about itself. */
+const FIELDS = { "metadata.labels['job-name']": "monday" };
 const manifest = (name) =>
   readFile(repositoryFile(`deploy/kubernetes/${name}.yaml`), "utf8");
 
@@ -113,14 +117,10 @@ async function apiServer(t) {
   };
 }
 
-/** Runs the pod's command with its files, until both probes pass. */
-async function runPod(t, { StatefulSet, ConfigMap }) {
-  const {
-    containers: [container],
-    volumes,
-  } = StatefulSet.spec.template.spec;
+/** Creates a pod's container with its files. Pods with the same `root` share their volumes. */
+function containerOf(t, { containers: [container], volumes }, ConfigMap, root) {
   const secret = {
-    "access-key": randomUUID(),
+    "access-key": ACCESS_KEY,
     "secondary-key": randomUUID(),
     "admin-key": randomUUID(),
   };
@@ -129,23 +129,33 @@ async function runPod(t, { StatefulSet, ConfigMap }) {
     const { mountPath } = container.volumeMounts.find(
       ({ name }) => name === volume.name,
     );
+    if (volume.persistentVolumeClaim) continue;
     for (const [name, text] of Object.entries(
       volume.secret ? secret : ConfigMap.data,
     ))
       files[`${mountPath}/${name}`] = text;
   }
-  const env = Object.fromEntries(
-    (container.env ?? []).map(({ name, value }) => [name, value]),
+  const env = {};
+  for (const { name, value, valueFrom } of container.env)
+    env[name] = value ?? FIELDS[valueFrom.fieldRef.fieldPath];
+  const args = container.args.map((text) =>
+    text.replace(/\$\((\w+)\)/, (_, name) => env[name]),
   );
   const mounts = container.volumeMounts.map(({ mountPath }) => mountPath);
-  const pod = (
-    await GatewayContainer.create(t, {
-      args: container.args,
-      env,
-      files,
-      volumes: mounts,
-    })
-  ).start();
+  return GatewayContainer.create(t, {
+    args,
+    env,
+    files,
+    volumes: mounts,
+    root,
+  });
+}
+
+/** Starts a gateway's pod, and waits until both probes pass. */
+async function startPod(t, { StatefulSet, ConfigMap }, root) {
+  const { spec } = StatefulSet.spec.template;
+  const [container] = spec.containers;
+  const pod = (await containerOf(t, spec, ConfigMap, root)).start();
   for (const { httpGet } of [
     container.livenessProbe,
     container.readinessProbe,
@@ -154,7 +164,55 @@ async function runPod(t, { StatefulSet, ConfigMap }) {
       `http://127.0.0.1:${container.ports.find(({ name }) => name === httpGet.port).containerPort}${httpGet.path}`,
     );
   }
-  await pod.daemon.stop("SIGKILL");
+  return pod;
+}
+
+async function runPod(t, objects) {
+  await (await startPod(t, objects)).daemon.stop("SIGKILL");
+}
+
+/** Installs the chart with `values`, runs its CronJob, and then its Job that restores. */
+async function assertJobsWork(t, apply, values) {
+  async function install(backups) {
+    const input = JSON.stringify({ ...values, backups });
+    const args = ["template", "chat", CHART, ...REQUIRED, "--values", "-"];
+    // The container replaces this host with its own address.
+    args.push("--set", "publicUrl=http://127.0.0.1:7080");
+    return apply((await run("helm", args, { input })).stdout);
+  }
+  const running = await install({ claimName: "kept", schedule: "0 3 * * *" });
+  const restoring = await install({ claimName: "kept", restore: "monday" });
+  assert.equal(running.CronJob.spec.suspend, false);
+  assert.equal(restoring.StatefulSet.spec.replicas, 0);
+  assert.equal(restoring.CronJob, undefined);
+
+  const root = await temporaryFolder(t);
+  async function runJob({ template: { metadata, spec } }) {
+    const { selector } = running.Service.spec;
+    const labels = Object.entries(selector);
+    assert.ok(labels.some(([name, value]) => metadata.labels[name] !== value));
+    const claims = spec.volumes.flatMap(
+      ({ persistentVolumeClaim }) => persistentVolumeClaim?.claimName ?? [],
+    );
+    assert.deepEqual(claims, values.nats ? ["kept"] : ["kept", "data-chat-0"]);
+    const job = await containerOf(t, spec, running.ConfigMap, root);
+    const { code, stderr } = await job.exec(job.command);
+    assert.equal(code, 0, stderr);
+  }
+  const { containers } = running.StatefulSet.spec.template.spec;
+  const mounts = containers[0].volumeMounts.map(({ mountPath }) => mountPath);
+  assert.equal(mounts.includes("/backups"), !values.nats);
+
+  const pod = await startPod(t, running, root);
+  const gateway = { endpoint: pod.endpoint };
+  await assertRestores(gateway, {
+    backUp: () => runJob(running.CronJob.spec.jobTemplate.spec),
+    async restore() {
+      await pod.daemon.stop();
+      await runJob(restoring.Job.spec);
+      gateway.endpoint = (await startPod(t, running, root)).endpoint;
+    },
+  });
 }
 
 test(
@@ -167,6 +225,7 @@ test(
       ["publicUrl=", /set publicUrl/],
       ["replicas=2", /set nats.urls/],
       ["nats.urls={nats://n1:4222}", /set nats.monitorUrls/],
+      ["backups.restore=monday", /set backups.claimName/],
     ]) {
       await assert.rejects(
         run("helm", ["template", CHART, ...REQUIRED, "--set", value]),
@@ -194,7 +253,7 @@ test(
 );
 
 test(
-  "an API server accepts all objects as restricted, and the pods get ready",
+  "an API server accepts all objects as restricted, the pods get ready, and the Jobs back up and restore",
   needs("helm", "etcd", "kube-apiserver"),
   async (t) => {
     const apply = await apiServer(t);
@@ -234,6 +293,13 @@ test(
       145,
     );
     await runPod(t, cluster);
+
+    await assertJobsWork(t, apply, {});
+    await assertJobsWork(t, apply, {
+      nats: { ...JSON.parse(input).nats, prefix: "jobs" },
+      drain: { delaySeconds: 0, seconds: 0 },
+      config: "nats_replicas = 1",
+    });
   },
 );
 
