@@ -57,6 +57,15 @@ impl Definitions {
         }
     }
 
+    /// Returns true if the rules at the end of a `hole` are neither those of `state` nor the stored ones.
+    pub fn lacks_rules_after(&self, state: &HubState, hole: &Range<Offset>) -> bool {
+        let lost_change = self.configured.range(hole.clone()).next_back();
+        let covering = self.covering(hole.start);
+        let stored_change = covering.and_then(|it| it.rules.configured_offset);
+        (lost_change.is_some() || state.applied().is_none())
+            && lost_change.map(|offset| offset.0) != stored_change
+    }
+
     /// Brings the rules and the subscriptions to the end of a `hole`.
     pub fn pass_hole(
         &self,

@@ -262,6 +262,9 @@ impl Repair {
         self.report.repeats_since.get_or_insert(exact_until);
         self.state.subscriptions.revoke_leases(self.state.time());
         let hole = start..end;
+        if self.definitions.lacks_rules_after(&self.state, &hole) {
+            self.verdicts.distrust_rules();
+        }
         self.definitions
             .pass_hole(&mut self.state, &hole, &mut self.corrections);
         let mut stand_in = Arc::new(self.stand_in(next_record));

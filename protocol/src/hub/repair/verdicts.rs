@@ -26,9 +26,16 @@ pub struct Verdicts {
     doubtful: BTreeSet<Offset>,
     /// The doubtful publishes that can't stand in for their retries, because those would reach more.
     outdated: BTreeSet<Offset>,
+    /// True if it is unknown which messages have had ids.
+    are_rules_guessed: bool,
 }
 
 impl Verdicts {
+    /// Notes that the state's rules may not be those that the following records have met.
+    pub fn distrust_rules(&mut self) {
+        self.are_rules_guessed = true;
+    }
+
     /// Takes the next intact record behind the first hole. Pass all of them before the first call of `check`.
     pub fn preview(&mut self, offset: Offset, record: &Record) {
         self.refusals.add(offset, record);
@@ -90,21 +97,27 @@ impl Verdicts {
         let MessageRecord::Transaction(_) = record else {
             return if passed.is_empty() { Ok(()) } else { REFUSED };
         };
-        // A message with an id may have been left out of a transaction that took effect.
         let mut left_out = PartSet::default();
         for message in entry.identified {
             let original = state.message_ids.offset_of(message.id);
-            let is_known = entry.left_out.contains(message.part) && !self.is_outdated(original);
-            if is_known || passed.contains(&message.part) {
+            if entry.left_out.contains(message.part) && !self.is_outdated(original) {
                 left_out.insert(message.part);
             }
-            if !is_known && passed.contains(&message.part) && entry.record.key.request.is_some() {
+        }
+        for part in passed {
+            if left_out.contains(part) {
+                continue;
+            }
+            // Only a message with an id can have been left out of a transaction that took effect.
+            let has_id = entry.identified.iter().any(|message| message.part == part);
+            if !has_id && !self.are_rules_guessed {
+                return REFUSED;
+            }
+            left_out.insert(part);
+            if entry.record.key.request.is_some() {
                 // A retry with the same request id may have published what is left out here.
                 self.outdated.insert(entry.offset);
             }
-        }
-        if !passed.iter().all(|part| left_out.contains(*part)) {
-            return REFUSED;
         }
         entry.left_out = left_out;
         Ok(())

@@ -298,3 +298,22 @@ fn without_the_hub_part_a_subscription_that_starts_in_the_trimmed_log_keeps_its_
     world.repair(&damage).unwrap();
     assert_eq!(world.drain("q"), [0, 1, 2]);
 }
+
+#[test]
+fn a_transaction_that_lacked_a_retry_is_kept_if_the_rules_of_its_time_are_lost() {
+    let mut world = world_with(over("g"));
+    let hole = world.log_end();
+    world.configure(id_rules(3_600, 1_000));
+    world.execute(send_with_id(1, "1")).unwrap();
+    let mut retry = item("g", "1");
+    retry.message.metadata = Metadata::new([("id", "1")]).unwrap();
+    let transaction = Action::transact(vec![retry, item("g", "2")], Vec::new());
+    world.execute(transaction).unwrap();
+    assert_eq!(world.drain("q"), [1, 2]);
+    world.configure(Rules {
+        message_ids: None,
+        ..Rules::default()
+    });
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.drain("q"), [1, 2]);
+}
