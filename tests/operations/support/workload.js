@@ -26,6 +26,8 @@ const GROUPS_PER_QUEUE = 5;
 const BATCH = 20;
 const PADDING = "x".repeat(10_000);
 
+const numbersOf = (jobs) => jobs.map(({ number }) => number).join();
+
 export class Workload {
   /** By number, and so in the order of their publishes. */
   #jobs = new Map();
@@ -138,9 +140,9 @@ export class Workload {
     }
     const { pending, completed, news, revoked } = this.before;
     const lost = pending.filter((job) => !job.isCompleted && !found.has(job));
-    assert.deepEqual(lost, [], "jobs are lost");
+    assert.equal(lost.length, 0, `jobs are lost: ${numbersOf(lost)}`);
     const repeated = completed.filter((job) => found.has(job));
-    assert.deepEqual(repeated, [], "completed jobs are back");
+    assert.equal(repeated.length, 0, `jobs are back: ${numbersOf(repeated)}`);
 
     const history = await this.#list("groups/news/messages");
     const numbers = history.map(({ data }) => data);
@@ -170,7 +172,7 @@ export class Workload {
     this.#revoked = [...this.before.revoked];
     const waiting = ["delayed", "paused", "failed"];
     const leased = await Promise.all(waiting.map((queue) => this.#pull(queue)));
-    assert.deepEqual(leased.flat(), [], "these jobs must wait");
+    assert.equal(leased.flat().length, 0, "these queues must wait");
   }
 
   /** Completes every job that is not dead. */
