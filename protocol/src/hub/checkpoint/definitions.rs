@@ -91,7 +91,7 @@ impl DefinitionsWriter {
         self.is_in_doubt = false;
         let mut changes = copy_revocations(state, first_unsaved, covered_offset);
         changes.push(save_definitions(state, covered_offset));
-        let listed = state.tokens.pages().numbers();
+        let listed = state.revocation_pages().numbers();
         self.first_listed_page = listed.start;
         for number in self.pages.range(..listed.start) {
             let key = CheckpointKey::RevocationsCopy(*number);
@@ -139,7 +139,7 @@ pub(in crate::hub) fn copy_revocations(
     covered_offset: Offset,
 ) -> Vec<CheckpointChange> {
     let mut changes = Vec::new();
-    for (number, page) in state.tokens.pages().full_from(from) {
+    for (number, page) in state.revocation_pages().full_from(from) {
         changes.push(CheckpointChange::Save {
             key: CheckpointKey::RevocationsCopy(number),
             covered_offset,

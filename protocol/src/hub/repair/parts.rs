@@ -8,7 +8,6 @@ use super::{RepairError, RepairReport};
 use crate::hub::checkpoint::definitions::{copy_revocations, save_definitions};
 use crate::hub::features::pages::StoredPages;
 use crate::hub::features::state::{State as _, StoredState};
-use crate::hub::features::tokens::Revocations;
 use crate::hub::features::{HubRules, HubState};
 use crate::log::{
     BootId, CHUNKS, CheckpointChange, CheckpointError, CheckpointKey, DefinitionsCheckpoint,
@@ -106,14 +105,9 @@ impl StoredParts {
 
     /// Returns all revocations that can be read, without pages.
     pub fn revocations(&self) -> RevocationsCheckpoint {
-        let mut revocations = match &self.hub {
-            Some((_, hub)) => Revocations::read(&hub.revocations, &self.pages),
-            None => Revocations::default(),
-        };
-        if let Some((_, definitions)) = self.definitions() {
-            revocations.merge(&definitions.revocations);
-        }
-        revocations.remembered()
+        let of_hub = self.hub.iter().map(|(_, hub)| &hub.revocations);
+        let of_definitions = self.definitions.iter().map(|(_, part)| &part.revocations);
+        self.pages.read_revocations(of_hub.chain(of_definitions))
     }
 
     /// Returns all parts of the checkpoint of a hub that has only the last saved rules, subscriptions and revocations.
@@ -154,7 +148,7 @@ impl StoredParts {
         let mut state = self
             .restore(Some(Offset(end.0 - 1)), &hub, boot)
             .ok_or(RepairError::Inconsistent)?;
-        state.subscriptions.redefine(&subscriptions, end, end);
+        state.define_subscriptions(&subscriptions, end);
         Ok(save(&state))
     }
 
@@ -191,8 +185,7 @@ impl StoredParts {
     /// Returns the definitions, with those of their revocations that can be read and without pages.
     pub(super) fn definitions(&self) -> Option<(Offset, DefinitionsCheckpoint)> {
         let (covered_offset, mut definitions) = self.definitions.clone()?;
-        definitions.revocations =
-            Revocations::read(&definitions.revocations, &self.pages).remembered();
+        definitions.revocations = self.pages.read_revocations([&definitions.revocations]);
         Some((covered_offset, definitions))
     }
 
@@ -229,7 +222,7 @@ impl StoredParts {
             && !self.pages.has_pages_of(&hub.revocations)
             && self.pages.has_pages_of(&definitions.revocations)
         {
-            hub.revocations = Revocations::read(&hub.revocations, &self.pages).remembered();
+            hub.revocations = self.pages.read_revocations([&hub.revocations]);
         }
         if applied.is_some()
             && let Some(state) = self.restore(applied, &hub, boot)

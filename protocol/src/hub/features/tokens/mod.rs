@@ -21,4 +21,5 @@ pub mod renewal;
 pub mod revocations;
 pub mod session;
 
+pub use pages::RevocationPages;
 pub use revocations::Revocations;
