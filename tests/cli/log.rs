@@ -185,7 +185,7 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     assert_eq!(
         (
             code,
-            stdout.contains("hub chat: 4 records, 1 checkpoints, 1 sessions: ok")
+            stdout.contains("hub chat: 4 records, 3 checkpoints, 1 sessions: ok")
         ),
         (0, true),
         "{stdout}{stderr}"
@@ -314,7 +314,7 @@ fn a_log_can_be_inspected_and_verified_and_a_repair_leaves_it_alone() {
     assert_eq!(
         (
             code,
-            verified.contains("hub chat: 3 records, 1 checkpoints, 1 sessions: ok")
+            verified.contains("hub chat: 3 records, 3 checkpoints, 1 sessions: ok")
         ),
         (0, true),
         "{verified}"

@@ -218,6 +218,8 @@ pub async fn serve(data: &Path, arguments: &[&str]) -> (Child, std::net::SocketA
         .args(arguments)
         .env("ONCEWIRE_PRINT_CONNECTION_STRING", "true")
         .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
+        // A hub starts despite damage to records that a checkpoint covers.
+        .env("ONCEWIRE_TEST_NO_LAST_CHECKPOINT", "1")
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)

@@ -563,16 +563,12 @@ fn keys_round_trip_and_their_strings_sort_numerically() {
         (CheckpointKey::Chunk(7), "chunk/0007"),
         (CheckpointKey::Chunk(1023), "chunk/1023"),
         (CheckpointKey::Definitions, "definitions"),
-        (CheckpointKey::History(12), "history/00000000000000000012"),
-        (CheckpointKey::Hub, "hub"),
-        (
-            CheckpointKey::Revocations(3),
-            "revocations/00000000000000000003",
-        ),
         (
             CheckpointKey::RevocationsCopy(3),
             "definitions/00000000000000000003",
         ),
+        (CheckpointKey::History(12), "history/00000000000000000012"),
+        (CheckpointKey::Hub, "hub"),
         (message(12, 0), "message/00000000000000000012.0"),
         (message(u64::MAX, 11), "message/18446744073709551615.11"),
         (
@@ -581,6 +577,10 @@ fn keys_round_trip_and_their_strings_sort_numerically() {
                 number: 3,
             }),
             "requests/message-id/00000000000000000003",
+        ),
+        (
+            CheckpointKey::Revocations(3),
+            "revocations/00000000000000000003",
         ),
     ];
     assert!(keys.is_sorted_by_key(|(_, text)| *text));
