@@ -19,6 +19,7 @@ mod pages;
 mod rest;
 mod restore;
 mod rules;
+mod saved;
 mod startup;
 mod status;
 mod telemetry;

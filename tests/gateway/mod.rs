@@ -53,6 +53,7 @@ mod rejections;
 mod requests;
 pub mod rest;
 mod rewind;
+mod saved;
 mod shutdown;
 mod soak;
 mod sse;

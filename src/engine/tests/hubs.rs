@@ -308,6 +308,20 @@ async fn an_idle_hub_is_closed_and_reopens_with_its_state() {
 }
 
 #[tokio::test]
+async fn a_hub_that_is_closed_writes_a_checkpoint_only_if_it_has_changed() {
+    let directory = TempDir::new().unwrap();
+    let engine = engine(&directory, 1, config(), CLOSE_IMMEDIATELY).await;
+    for (is_used, checkpoints) in [(true, 1), (false, 1), (false, 1), (true, 2)] {
+        drop(engine.get_or_create_hub(&hub_name()).await.unwrap());
+        if is_used {
+            execute(&engine, send_to_all(), None).await.unwrap();
+        }
+        sweep_until(&engine, || open_files(&directory) == 0).await;
+        assert_eq!(engine.counters().metrics.checkpoints.get(), checkpoints);
+    }
+}
+
+#[tokio::test]
 async fn a_hub_with_a_session_or_a_handle_stays_open() {
     let directory = TempDir::new().unwrap();
     let engine = engine(&directory, 1, config(), REMOVE_IMMEDIATELY).await;

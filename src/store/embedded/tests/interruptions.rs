@@ -1,6 +1,8 @@
 //! Operations that are interrupted at each of their steps. These failures are too rare for the random cases of
 //! `crashes.rs` to find reliably.
 
+use oncewire_protocol::log::{CheckpointKey, DefinitionsCheckpoint, IssueTime};
+
 use super::super::journal::{Entry, FILE_BYTES_MAX, StoredJournal};
 use super::super::pool::ThreadPool;
 use super::faulty_disk::{Faults, FaultyDisk};
@@ -133,6 +135,51 @@ async fn a_power_failure_while_a_hub_is_reset_brings_nothing_back() {
             let context = format!("after {steps} steps, seed {seed}");
             assert_eq!(opened.numbers().await, [], "{context}");
             assert_eq!(opened.log.list_pages().await.unwrap(), [], "{context}");
+        }
+        if is_finished {
+            return;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_power_failure_while_a_hub_is_emptied_loses_none_of_its_definitions() {
+    let mut definitions = DefinitionsCheckpoint::default();
+    definitions.revocations.floor = IssueTime(7);
+    let key = CheckpointKey::Definitions.to_string();
+    let change = CheckpointChange::Save {
+        key: key.clone(),
+        covered_offset: Offset(2),
+        bytes: definitions.encode(),
+    };
+    for steps in 0.. {
+        let mut is_finished = false;
+        for seed in 0..SEEDS / 4 {
+            let disk = FaultyDisk::default();
+            let mut harness = Harness::with_disk(disk.clone());
+            harness.durability = Durability::Os;
+            let opened = harness.open().await.unwrap();
+            let epoch = opened.log.epoch().await.unwrap();
+            opened.append(0..5, 10).await.unwrap();
+            let saved = opened.log.checkpoint(Offset(0), vec![change.clone()]);
+            saved.await.unwrap();
+            disk.cut_power();
+            drop(opened);
+            disk.lose_unsynced(seed);
+            harness.environment.boot_id = Some("a later boot".to_owned());
+            disk.restart(stop_after(steps));
+            is_finished = harness.open().await.is_ok();
+            disk.lose_unsynced(seed);
+            disk.restart(Faults::default());
+            harness.environment.boot_id = Some("a third boot".to_owned());
+            let opened = harness.open().await.unwrap();
+            let context = format!("after {steps} steps, seed {seed}");
+            assert_eq!(opened.numbers().await, [], "{context}");
+            assert_ne!(opened.log.epoch().await.unwrap(), epoch, "{context}");
+            let mut parts = opened.log.load_checkpoints(&key);
+            let (_, kept) = parts.next().await.unwrap().unwrap().remove(0);
+            assert_eq!(kept.bytes, definitions.encode(), "{context}");
+            assert_eq!(opened.append(0..1, 10).await.unwrap(), [Offset(3)]);
         }
         if is_finished {
             return;

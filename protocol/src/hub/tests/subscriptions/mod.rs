@@ -20,6 +20,7 @@ mod races;
 mod repair;
 mod restarts;
 mod rights;
+mod saved;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
