@@ -144,7 +144,7 @@ async fn an_older_copy_of_the_checkpoints_is_a_loss() {
 }
 
 #[tokio::test]
-async fn unsynced_records_lost_in_a_reboot_are_not_reported_as_lost_history() {
+async fn unsynced_records_lost_in_a_reboot_are_reported_and_do_not_close_the_hub() {
     let mut harness = Harness {
         durability: Durability::Os,
         ..Harness::new()
@@ -163,7 +163,7 @@ async fn unsynced_records_lost_in_a_reboot_are_not_reported_as_lost_history() {
             .unwrap()
             .scan(&chat(), |_| {})
             .problems,
-        []
+        [log::emptied::EmptiedHub::loss(&harness.hub_path()).cause]
     );
     assert_eq!(harness.open().await.unwrap().numbers().await, []);
 }
