@@ -25,7 +25,8 @@ struct Volume {
 impl Volume {
     /// Returns a volume whose stopped gateway has `JOBS` jobs in the subscription `jobs`, in pages or only in the log.
     async fn with_jobs(is_paged: bool) -> Self {
-        let disk = SmallDisk::mount_with("size=64m,nr_inodes=200");
+        // It shrinks only later, because a gateway that is short of space would write pages and trim its log.
+        let disk = SmallDisk::mount_with("size=4g,nr_inodes=200");
         let data = disk.0.path().join("data");
         let volume = Self { disk, data };
         let gateway = volume.start().await;
@@ -42,6 +43,10 @@ impl Volume {
             }
         }
         gateway.stop().await;
+        let mut remount = Command::new("mount");
+        remount.args(["-o", "remount,size=64m"]);
+        let status = remount.arg(volume.disk.0.path()).status().unwrap();
+        assert!(status.success());
         volume
     }
 
@@ -217,6 +222,7 @@ async fn a_repair_that_adopts_the_pages_works_on_a_full_volume() {
     volume.lose_log_and_checkpoint();
     volume.fill();
     let pages = volume.pages();
+    assert!(!pages.is_empty());
     let (code, text) = volume.log(&["repair"]);
     assert_eq!(code, 0, "{text}");
     assert_eq!(volume.pages(), pages);
