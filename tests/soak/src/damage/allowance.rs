@@ -24,6 +24,8 @@ pub struct Allowance {
     pub is_unneeded: bool,
     /// The offset after the last lost batch, if there is one.
     lost_end: Option<u64>,
+    /// The messages in lost batches.
+    lost: BTreeSet<u64>,
 }
 
 /// A record batch, and whether any copy of it is left.
@@ -65,7 +67,8 @@ impl Allowance {
             }
         }
 
-        allowance.jobs = lost;
+        allowance.jobs.clone_from(&lost);
+        allowance.lost = lost;
         for page in before.pages(hub) {
             let paged = numbers_in(hub, before.bytes(&page));
             allowance.jobs.retain(|job| !paged.contains(job));
@@ -78,10 +81,12 @@ impl Allowance {
     }
 
     /// Takes back the excuses of a hole if a running hub has since written a checkpoint that covers it.
-    pub fn on_checkpoint(&mut self, checkpoint_end: u64) {
-        if self.has_hole && self.lost_end <= Some(checkpoint_end) {
+    pub fn on_stop(&mut self, hub: &str, stopped: &Snapshot) {
+        if self.has_hole && self.lost_end <= Some(stopped.checkpoint_end(hub)) {
             self.has_hole = false;
-            self.is_unneeded = true;
+            // A checkpoint may also only refer to a session's messages in the log.
+            let copied = numbers_in(hub, stopped.bytes(&meta_file(hub)));
+            self.is_unneeded = self.lost.is_subset(&copied);
             self.behind_hole.clear();
         }
     }

@@ -168,7 +168,7 @@ impl Run {
         self.site.stop().await?;
         let stopped = self.site.snapshot()?;
         for Patient { hub, allowance, .. } in &mut self.hubs {
-            allowance.on_checkpoint(stopped.checkpoint_end(hub.name));
+            allowance.on_stop(hub.name, &stopped);
         }
         Ok(())
     }
