@@ -6,7 +6,8 @@ use rustix::process::Signal;
 use super::nodes::*;
 use crate::support::*;
 
-const CHAT_IS_DAMAGED: &str = r#"{"status":"damaged","damagedHubs":["chat"],"damagedHubCount":1}"#;
+pub const CHAT_IS_DAMAGED: &str =
+    r#"{"status":"damaged","damagedHubs":["chat"],"damagedHubCount":1}"#;
 const LOSS: [&str; 2] = ["history is lost", "oncewire log repair --discard"];
 
 async fn session_in(node: &Node, hub: &str) -> Socket {
@@ -325,7 +326,7 @@ async fn a_stream_leader_whose_files_were_deleted_is_not_mistaken_for_lost_histo
 }
 
 /// Waits until the gateway has read back `count` more of its heartbeats.
-async fn wait_for_heartbeats(node: &Node, count: u64) {
+pub async fn wait_for_heartbeats(node: &Node, count: u64) {
     let beats = async || {
         let metrics = String::from_utf8(
             HttpRequest::new(node.address, "GET", "/metrics")

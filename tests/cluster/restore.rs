@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::process::Command;
 
+use super::lost_history::{CHAT_IS_DAMAGED, wait_for_heartbeats};
 use super::nodes::*;
 use crate::gateway::rest::subscriptions::{Api, data_of, key_of};
 use crate::support::*;
 
 const HISTORY: &str = "[[hubs.chat.history]]\ngroups = 'room'";
-const CHAT_IS_DAMAGED: &str = r#"{"status":"damaged","damagedHubs":["chat"],"damagedHubCount":1}"#;
 const RETENTION: &str = "log_retention_seconds = 3600";
 
 /// The store of one gateway: a data directory or a cluster.
@@ -446,6 +446,46 @@ async fn a_restored_snapshot_of_nats_keeps_all_but_its_sessions_even_if_the_repa
     let nats = place.nats();
     let pages = || nats.request("$JS.API.STREAM.INFO.OW_PAGES", "").unwrap();
     wait_until(async || pages()["state"]["messages"] == 0).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_hub_whose_stream_alone_was_rolled_back_keeps_its_newer_subscriptions() {
+    let mut place = Place::in_nats("");
+    place.start_with(&["old"], "ann").await.kill().await;
+    let stream = place
+        .nats()
+        .data_directory(0)
+        .join("jetstream/$G/streams/OW_H_chat");
+    place.nats().kill(0);
+    let mut copy = Command::new("cp");
+    copy.arg("-R").args([&stream, &place.path("older")]);
+    expect_output(&mut copy, 0, &[]).await;
+    place.nats().restart_all().unwrap();
+    let node = place.start().await;
+    api_of(&node)
+        .create("newer", json!({"groups": ["in"]}))
+        .await;
+    // The definitions are saved in the background.
+    wait_for_heartbeats(&node, 2).await;
+    node.kill().await;
+    place.nats().kill(0);
+    fs::remove_dir_all(&stream).unwrap();
+    fs::rename(place.path("older"), &stream).unwrap();
+    place.nats().restart_all().unwrap();
+
+    place
+        .expect(
+            "log repair --restored",
+            0,
+            &["hub chat: kept, 2 subscriptions"],
+        )
+        .await;
+    let node = place.start().await;
+    let api = api_of(&node);
+    api.publish("in", &["new"]).await;
+    assert_eq!(data_of(&api.take("jobs", 2).await), ["old", "new"]);
+    assert_eq!(api.take_one("newer").await["data"], "new");
 }
 
 #[tokio::test]

@@ -110,6 +110,19 @@ impl Export {
         self.state.tokens.merge(&found.0.remembered());
     }
 
+    /// Takes the rules and the subscriptions from `saved`, if those are newer than the log, as after a rollback. The new
+    /// log must then begin past [`StoredParts::covered_end`].
+    pub fn adopt_newer_definitions(&mut self, saved: &StoredParts) {
+        let end = saved.covered_end();
+        if end <= self.end() {
+            return;
+        }
+        let definitions = saved.newest_definitions();
+        self.state.restore_rules(&definitions.rules);
+        let subscriptions = &mut self.state.subscriptions;
+        subscriptions.redefine(&definitions.subscriptions, end, end);
+    }
+
     /// Returns all parts of a checkpoint for a copy of the hub's log. It covers the records before [`Self::end`], and
     /// has no part if there are none. The next start must begin a new epoch.
     pub fn into_checkpoint(mut self) -> Vec<CheckpointChange> {

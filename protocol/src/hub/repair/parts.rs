@@ -163,7 +163,7 @@ impl StoredParts {
     }
 
     /// Returns the rules and the subscriptions of the definitions, or those of the hub part if that is newer.
-    fn newest_definitions(&self) -> DefinitionsCheckpoint {
+    pub(in crate::hub) fn newest_definitions(&self) -> DefinitionsCheckpoint {
         let (defined_at, mut definitions) = self.definitions.clone().unwrap_or_default();
         if let Some((covered_offset, hub)) = &self.hub
             && *covered_offset >= defined_at

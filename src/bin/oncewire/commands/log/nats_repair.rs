@@ -171,7 +171,9 @@ impl Run {
             let mut needs = Needs::default();
             needs.add(&self.store, source).await?;
             needs.check_room(&self.store).await?;
-            text = format!("kept, {}", replace(&self.store, source, losses).await?);
+            let saved = self.store.saved_parts(source.hub).await?;
+            let summary = replace(&self.store, source, losses, Some(&saved)).await?;
+            text = format!("kept, {summary}");
         }
         for loss in losses {
             text += &format!("\n  damaged: {loss}");

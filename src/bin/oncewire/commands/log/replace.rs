@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use indicatif::HumanBytes;
 use oncewire::engine::wall_clock;
 use oncewire::store::{NatsStore, StagedHub, Store as _};
-use oncewire_protocol::hub::FoundRevocations;
+use oncewire_protocol::hub::{FoundRevocations, StoredParts};
 use oncewire_protocol::log::{CheckpointChange, Item, Offset, Page};
 use oncewire_protocol::wire::HubName;
 
@@ -79,7 +79,8 @@ fn largest_message_bytes(page: &Page) -> usize {
 }
 
 /// Replaces a hub that is out of service by `source`, and keeps the old one's revocations. `losses` is the result of
-/// `verify_hub` for the source. Returns a summary.
+/// `verify_hub` for the source. `saved` are the last saved parts of the source, if they may be newer than its log.
+/// Returns a summary.
 ///
 /// # Errors
 /// Fails if either store does, or if the copy lacks more than the source.
@@ -87,13 +88,20 @@ pub(super) async fn replace(
     store: &NatsStore,
     source: Source<'_>,
     losses: &[String],
+    saved: Option<&StoredParts>,
 ) -> Result<String> {
     let revocations = find_revocations(store, source.hub).await?;
-    let end = source.log.end_offset().await?;
+    let mut end = source.log.end_offset().await?;
+    if let Some(saved) = saved {
+        end = end.max(saved.covered_end());
+    }
     let staged = store.stage(source.hub, end).await?;
     let write = async |pages| Ok(staged.write_pages(pages).await?);
     let mut export = source.copy_backlogs("copying", write).await?;
     export.add_revocations(&revocations);
+    if let Some(saved) = saved {
+        export.adopt_newer_definitions(saved);
+    }
     let text = summary(&export);
     let checkpoint = export.into_checkpoint_before(staged.first_offset(), wall_clock());
     finish(store, source.hub, staged, checkpoint, losses).await?;
@@ -116,7 +124,7 @@ pub(super) async fn finish(
         .map(CheckpointChange::with_string_key);
     staged.write_checkpoint(parts.collect()).await?;
     let (_, staged_losses) = verify_hub(hub, &staged).await?;
-    if staged_losses != losses {
+    if staged_losses.iter().any(|loss| !losses.contains(loss)) {
         bail!("NATS does not have all that was written to it");
     }
     Ok(store.commit(staged).await?)

@@ -177,7 +177,7 @@ impl<'a> Restore<'a> {
             }
         };
         for source in &sources {
-            let outcome = replace(&store, source.to_source(), &[]).await;
+            let outcome = replace(&store, source.to_source(), &[], None).await;
             report(&source.name, outcome)?;
         }
         Ok(store.return_to_service(&self.hubs).await?)
