@@ -530,6 +530,27 @@ async fn a_discarded_hub_keeps_its_subscriptions_and_revocations_unless_they_are
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
+async fn a_hub_that_nats_has_forgotten_is_not_taken_for_one_without_subscriptions() {
+    let mut place = Place::in_nats("");
+    let node = place.start_with(&["lost"], "ann").await;
+    // The gateway looks at the keys every two seconds.
+    wait_for_heartbeats(&node, 5).await;
+    place.nats().wipe(0).unwrap();
+    place.nats().restart_all().unwrap();
+    node.expect_exit(1).await;
+    let node = place.start().await;
+    place
+        .expect(
+            "log repair --discard",
+            1,
+            &["oncewire log remove --hub chat"],
+        )
+        .await;
+    assert_eq!(connect(&node, "ann").await, 503);
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
 async fn a_backup_of_a_cluster_that_has_lost_a_page_keeps_the_rest_and_fails() {
     let mut place = Place::in_nats("");
     let node = place.start().await;

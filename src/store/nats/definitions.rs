@@ -52,13 +52,17 @@ impl DefinedMark {
         None
     }
 
-    /// Sets the entry. The definitions must be stored first.
+    /// Sets the entry, or deletes it if the log has no definitions. The definitions must be stored first.
     pub async fn write(&self, Offset(end): Offset) -> Result<()> {
         if self.stored.swap(u64::MAX, Ordering::Relaxed) != end {
             let keys = KeyValueStore::new(&self.connection);
             let key = defined_key(self.epoch);
-            let put = || keys.put(&key, end.to_le_bytes().to_vec());
-            self.connection.with_retries(put).await?;
+            if end == 0 {
+                keys.delete(&key).await?;
+            } else {
+                let put = || keys.put(&key, end.to_le_bytes().to_vec());
+                self.connection.with_retries(put).await?;
+            }
         }
         self.stored.store(end, Ordering::Relaxed);
         Ok(())
