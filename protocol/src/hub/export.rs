@@ -12,8 +12,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::base::messages::MessageSource;
 use super::features::HubState;
 use super::features::subscriptions::page_out::PageOut;
@@ -107,7 +105,7 @@ impl Export {
 
     /// Adds revocations from elsewhere to the hub's own.
     pub fn add_revocations(&mut self, found: &FoundRevocations) {
-        self.state.tokens.merge(&found.0.remembered());
+        self.state.tokens.merge(&found.to_checkpoint());
     }
 
     /// Takes the rules and the subscriptions from `saved`, if those are newer than the log, as after a rollback. The new
@@ -219,12 +217,12 @@ impl FoundRevocations {
         }
     }
 
-    /// Encodes the revocations, so that they can outlast their hub.
-    pub fn encode(&self) -> Bytes {
-        self.0.remembered().encode()
+    /// Returns all of them, oldest first.
+    pub fn to_checkpoint(&self) -> RevocationsCheckpoint {
+        self.0.remembered()
     }
 
-    /// Decodes the result of [`Self::encode`].
+    /// Decodes the result of [`RevocationsCheckpoint::encode`].
     ///
     /// # Errors
     /// Fails if the bytes are damaged, or of an unknown version.

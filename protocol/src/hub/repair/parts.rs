@@ -29,6 +29,8 @@ pub struct StoredParts {
     /// The offset after the last record that any stored definitions have covered.
     defined_end: Offset,
     pages: StoredPages,
+    /// Revocations that were found outside the checkpoint.
+    other_revocations: RevocationsCheckpoint,
 }
 
 impl StoredParts {
@@ -41,6 +43,7 @@ impl StoredParts {
             definitions: None,
             defined_end: Offset(0),
             pages: StoredPages::default(),
+            other_revocations: RevocationsCheckpoint::default(),
         }
     }
 
@@ -107,7 +110,15 @@ impl StoredParts {
     pub fn revocations(&self) -> RevocationsCheckpoint {
         let of_hub = self.hub.iter().map(|(_, hub)| &hub.revocations);
         let of_definitions = self.definitions.iter().map(|(_, part)| &part.revocations);
-        self.pages.read_revocations(of_hub.chain(of_definitions))
+        let copies = of_hub
+            .chain(of_definitions)
+            .chain([&self.other_revocations]);
+        self.pages.read_revocations(copies)
+    }
+
+    /// Makes [`Self::revocations`] and [`Self::into_emptied`] include these too.
+    pub fn set_other_revocations(&mut self, revocations: RevocationsCheckpoint) {
+        self.other_revocations = revocations;
     }
 
     /// Returns all parts of the checkpoint of a hub that has only the last saved rules, subscriptions and revocations.

@@ -185,7 +185,9 @@ impl Run {
     async fn discard(&self, hub: &HubName, log: Option<&StoredHub>) -> Result<String> {
         const KEPT: &str =
             "It keeps its rules, subscriptions and revocations, but none of its messages";
-        let parts = self.newest_parts(hub, log).await?;
+        let mut parts = self.newest_parts(hub, log).await?;
+        let revocations = find_revocations(&self.store, hub).await?;
+        parts.set_other_revocations(revocations.to_checkpoint());
         let end = parts.covered_end();
         let boot = BootId(rand::random());
         let explain = |error| {
@@ -211,12 +213,11 @@ impl Run {
         let Some(log) = log else {
             return Ok(saved);
         };
-        let mut export = match Source::in_nats(hub, log).fold().await {
+        let export = match Source::in_nats(hub, log).fold().await {
             Ok(export) if export.end() > saved.covered_end() => export,
             Err(error) if !is_damage(&error) => return Err(error),
             Ok(_) | Err(_) => return Ok(saved),
         };
-        export.add_revocations(&find_revocations(&self.store, hub).await?);
         let mut parts = StoredParts::new(true, export.end());
         for change in export.into_checkpoint() {
             if let CheckpointChange::Save {

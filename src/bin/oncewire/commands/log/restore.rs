@@ -92,7 +92,7 @@ impl<'a> Restore<'a> {
         // The old hubs' revocations must outlast a kill that follows their removal.
         let mut notes = Vec::new();
         for hub in &self.hubs {
-            let revocations = find_revocations(&target, hub)?;
+            let revocations = find_revocations(&target, hub)?.to_checkpoint();
             notes.push((hub.clone(), BASE64_STANDARD.encode(revocations.encode())));
         }
         target.take_out_of_service(notes)?;
