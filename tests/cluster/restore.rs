@@ -348,6 +348,7 @@ async fn retained_messages_are_left_out_only_with_a_flag() {
     target
         .expect("log repair --restored", 1, &[COUNT, "--drop-retained"])
         .await;
+    target.expect("log verify", 1, &["has not finished"]).await;
     target
         .expect("log repair --restored --drop-retained", 0, &[COUNT])
         .await;

@@ -16,7 +16,7 @@ use oncewire_protocol::wire::HubName;
 use super::RepairOptions;
 use super::epoch::{NEW_EPOCH, SINCE_THE_COPY};
 use super::export::Source;
-use super::fold::{is_damage, verify_hub, verify_stream};
+use super::fold::{fold_hub, is_damage, verify_hub, verify_stream};
 use super::replace::{Needs, find_revocations, finish, replace};
 use crate::failure::{Failure, print};
 
@@ -63,12 +63,20 @@ pub(super) async fn run(
         let outcome = run.repair(hub).await;
         failures += usize::from(outcome.is_err());
         repairs += usize::from(outcome.is_ok());
-        let text = outcome.unwrap_or_else(|error| format!("failed: {error:#}"));
+        // Nothing else tells a gateway that a restored hub must not go on in its old epoch.
+        let stays_out = outcome.is_err() && options.is_restored && !run.is_damaged(hub).await;
+        let mut text = outcome.unwrap_or_else(|error| format!("failed: {error:#}"));
+        if stays_out && !options.is_dry_run {
+            text += "\n  It stays out of service until this command has succeeded";
+        }
         // A failure to print must not leave hubs out of service.
         let _ = print(&format!("hub {hub}: {text}"));
-        if !options.is_dry_run {
-            // After a failure, this leaves either the old hub or the new one.
-            run.store.recover(hub).await?;
+        if options.is_dry_run {
+            continue;
+        }
+        // After a failure, this leaves either the old hub or the new one.
+        run.store.recover(hub).await?;
+        if !stays_out {
             run.store
                 .return_to_service(std::slice::from_ref(hub))
                 .await?;
@@ -119,6 +127,15 @@ impl Run {
         Ok(true)
     }
 
+    /// Returns true if it is certain that no gateway can start from what NATS has of a hub.
+    async fn is_damaged(&self, hub: &HubName) -> bool {
+        match self.store.open_stored(hub).await {
+            Ok(Some(log)) => fold_hub(&log).await.is_err_and(|error| is_damage(&error)),
+            Ok(None) => true,
+            Err(_) => false,
+        }
+    }
+
     async fn take_out_of_service(&self, hubs: &[HubName], had_gateways: bool) -> Result<()> {
         let unfinished = self.store.unfinished_commands().await?;
         self.store.take_out_of_service(hubs, self.command()).await?;
@@ -164,7 +181,7 @@ impl Run {
             .check_retained(self.options.may_drop_retained)
             .await?
         {
-            bail!("it is unchanged");
+            bail!("messages would be left out");
         }
         let mut text = "would be kept".to_owned();
         if !self.options.is_dry_run {
