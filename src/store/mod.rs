@@ -38,7 +38,8 @@ pub use fault_injection::{FaultPlan, FaultPlanError, FaultyStore};
 pub use interceptor::{Interceptor, intercept};
 pub use memory::MemoryStore;
 pub use nats::{
-    NATS_LAYOUT_VERSION, NATS_VERSION_MIN, NatsSettings, NatsStore, StagedHub, StoredHub,
+    NATS_LAYOUT_VERSION, NATS_VERSION_MIN, NatsSettings, NatsStore, Replacement, StagedHub,
+    StoredHub,
 };
 
 use std::path::PathBuf;

@@ -243,6 +243,11 @@ async fn a_damaged_backup_changes_nothing(target: Place) {
     fs::remove_dir_all(source.path("data/hubs/chat/pages")).unwrap();
     target.start_with(&["newer"], "bob").await.stop().await;
 
+    assert!(
+        target
+            .interrupt(&source.restore_line(" --replace"), 1)
+            .await
+    );
     let said = [
         "nothing is restored",
         "lost messages of subscription jobs: 1",
@@ -377,6 +382,18 @@ async fn a_restore_first_checks_the_space_and_the_max_payload_of_nats() {
     );
     small_store
         .expect(&restore, 1, &["nothing is restored", "has room for only"])
+        .await;
+    // This has room for one copy, so a run that follows a killed one must not write another.
+    let just_enough = place(
+        "jetstream { sync_interval: always, max_file_store: 27MB }\n",
+        "",
+    );
+    let mut step = 1;
+    while just_enough.interrupt(&restore, step).await {
+        step += 2;
+    }
+    just_enough
+        .expect("log verify", 0, &["hub chat", ": ok"])
         .await;
     for target in [small_messages, small_store] {
         target.expect("log verify", 0, &["there are no hubs"]).await;

@@ -31,6 +31,7 @@ mod restore;
 mod settings;
 mod validation;
 
+pub use key_value::Replacement;
 pub use layout::NATS_LAYOUT_VERSION;
 pub use restore::{StagedHub, StoredHub};
 pub use settings::NatsSettings;

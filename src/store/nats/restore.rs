@@ -84,16 +84,12 @@ impl NatsStore {
         problem.map_or(Ok(()), Err)
     }
 
-    /// Returns the hubs that are out of service because a command is replacing them, each with that command.
+    /// Returns the hubs that are out of service because a command is replacing them.
     ///
     /// # Errors
     /// Fails if NATS does not respond.
-    pub async fn unfinished_commands(&self) -> Result<BTreeMap<HubName, String>> {
-        let mut commands = BTreeMap::new();
-        for (hub, replacement) in self.restoring().await? {
-            commands.insert(hub, replacement.command);
-        }
-        Ok(commands)
+    pub async fn replacements(&self) -> Result<BTreeMap<HubName, Replacement>> {
+        self.connection.with_retries(|| self.keys.restoring()).await
     }
 
     /// Takes hubs out of service, all at once. `command` is the subcommand of `oncewire log` that replaces them.
@@ -180,30 +176,31 @@ impl NatsStore {
         })
     }
 
-    /// Replaces a hub by `staged`, whose pages and checkpoint must be complete. It stays out of service.
+    /// Replaces a hub by `staged`, whose pages and checkpoint must be complete. It stays out of service, and its
+    /// [`Replacement`] remembers `origin`.
     ///
     /// # Errors
     /// Fails if NATS does not respond, or refuses the new stream. Call [`Self::recover`] later then.
-    pub async fn commit(&self, staged: StagedHub) -> Result<()> {
-        let first_sequence = Some(staged.first_sequence);
-        self.update_replacement(&staged.hub, |entry| entry.first_sequence = first_sequence)
-            .await?;
-        self.recover(&staged.hub).await.map(drop)
+    pub async fn commit(&self, staged: StagedHub, origin: &str) -> Result<()> {
+        self.update_replacement(&staged.hub, |entry| {
+            entry.first_sequence = Some(staged.first_sequence);
+            entry.origin = Some(origin.to_owned());
+        })
+        .await?;
+        self.recover(&staged.hub).await
     }
 
-    /// Completes a hub's replacement if that has been decided, and returns true then. Otherwise deletes whatever has
-    /// been staged.
+    /// Completes a hub's replacement if that has been decided. Otherwise deletes whatever has been staged.
     ///
     /// # Errors
     /// Fails as [`Self::commit`] does.
-    pub async fn recover(&self, hub: &HubName) -> Result<bool> {
-        let replacement = self.restoring().await?.remove(hub).unwrap_or_default();
+    pub async fn recover(&self, hub: &HubName) -> Result<()> {
+        let replacement = self.replacements().await?.remove(hub).unwrap_or_default();
         let Some(epoch) = replacement.epoch.map(LogEpoch) else {
-            return Ok(false);
+            return Ok(());
         };
         let Some(first_sequence) = replacement.first_sequence else {
-            self.delete_epoch(hub, epoch).await?;
-            return Ok(false);
+            return self.delete_epoch(hub, epoch).await;
         };
         self.delete_all_but(hub, epoch).await?;
         let start = || self.start_stream(hub, epoch, first_sequence);
@@ -212,8 +209,7 @@ impl NatsStore {
             entry.epoch = None;
             entry.first_sequence = None;
         })
-        .await?;
-        Ok(true)
+        .await
     }
 
     /// Deletes all that a hub has in other epochs than `kept`, and any record of its loss.
@@ -268,10 +264,6 @@ impl NatsStore {
         }
         steps::reach();
         self.keys.put_high_water_mark(&kind, epoch, sequence).await
-    }
-
-    async fn restoring(&self) -> Result<Restoring> {
-        self.connection.with_retries(|| self.keys.restoring()).await
     }
 
     async fn update_restoring(&self, update: impl Fn(&mut Restoring)) -> Result<()> {

@@ -8,7 +8,7 @@ use anyhow::{Result, anyhow, bail};
 use oncewire::config::Config;
 use oncewire::engine::wall_clock;
 use oncewire::gateway::nats_settings;
-use oncewire::store::{NatsStore, Store as _, StoredHub};
+use oncewire::store::{NatsStore, Replacement, Store as _, StoredHub};
 use oncewire_protocol::hub::StoredParts;
 use oncewire_protocol::log::{BootId, CheckpointChange, Offset};
 use oncewire_protocol::wire::HubName;
@@ -17,7 +17,7 @@ use super::RepairOptions;
 use super::epoch::{NEW_EPOCH, SINCE_THE_COPY};
 use super::export::Source;
 use super::fold::{fold_hub, is_damage, verify_hub, verify_stream};
-use super::replace::{Needs, find_revocations, finish, replace};
+use super::replace::{Needs, complete, find_revocations, replace};
 use crate::failure::{Failure, print};
 
 const DISCARD_ADVICE: &str =
@@ -106,7 +106,7 @@ impl Run {
 
     /// Returns true if a hub is to be replaced. Fails if it would have to be, but the flags or a gateway prevent that.
     async fn needs_repair(&self, hub: &HubName) -> Result<bool> {
-        if let Some(command) = self.store.unfinished_commands().await?.get(hub)
+        if let Some(Replacement { command, .. }) = self.store.replacements().await?.get(hub)
             && command != self.command()
         {
             bail!("`oncewire log {command}` has not finished: run that again");
@@ -137,7 +137,7 @@ impl Run {
     }
 
     async fn take_out_of_service(&self, hubs: &[HubName], had_gateways: bool) -> Result<()> {
-        let unfinished = self.store.unfinished_commands().await?;
+        let unfinished = self.store.replacements().await?;
         self.store.take_out_of_service(hubs, self.command()).await?;
         // A gateway that has started meanwhile may have opened an intact hub.
         if !had_gateways && self.store.has_gateways().await {
@@ -219,7 +219,8 @@ impl Run {
         }
         let staged = self.store.stage(hub, end).await?;
         let checkpoint = parts.into_emptied(staged.first_offset(), boot, wall_clock());
-        finish(&self.store, hub, staged, checkpoint.map_err(explain)?, &[]).await?;
+        complete(hub, &staged, checkpoint.map_err(explain)?, &[]).await?;
+        self.store.commit(staged, "nothing").await?;
         Ok(format!("empty, in a new epoch. {KEPT}"))
     }
 

@@ -5,14 +5,14 @@ use indicatif::HumanBytes;
 use oncewire::engine::wall_clock;
 use oncewire::store::{NatsStore, StagedHub, Store as _};
 use oncewire_protocol::hub::{FoundRevocations, StoredParts};
-use oncewire_protocol::log::{CheckpointChange, Item, Offset, Page};
+use oncewire_protocol::log::{CheckpointChange, Item, LogEpoch, Offset, Page};
 use oncewire_protocol::wire::HubName;
 
 use super::export::{Source, summary};
 use super::fold::{read_intact, verify_hub};
 
 /// The space that NATS needs for a page besides its content, in bytes: the subject, headers and checksums.
-const PAGE_OVERHEAD_BYTES: u64 = 1024;
+const NATS_PAGE_OVERHEAD_BYTES: u64 = 1024;
 
 /// What hubs need of NATS.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl Needs {
         let mut largest_bytes = 0;
         let export = source.copy_backlogs("checking", async |pages| {
             for (id, bytes) in pages {
-                self.page_bytes += bytes.len() as u64 + PAGE_OVERHEAD_BYTES;
+                self.page_bytes += bytes.len() as u64 + NATS_PAGE_OVERHEAD_BYTES;
                 if let Some(decoded) = Page::decode(id, &bytes) {
                     largest_bytes = largest_bytes.max(largest_message_bytes(&decoded.page));
                 }
@@ -92,6 +92,7 @@ pub(super) async fn replace(
 ) -> Result<String> {
     let revocations = find_revocations(store, source.hub).await?;
     let mut end = source.log.end_offset().await?;
+    let origin = origin_of(source.epoch, end);
     if let Some(saved) = saved {
         end = end.max(saved.covered_end());
     }
@@ -104,18 +105,23 @@ pub(super) async fn replace(
     }
     let text = summary(&export);
     let checkpoint = export.into_checkpoint_before(staged.first_offset(), wall_clock());
-    finish(store, source.hub, staged, checkpoint, losses).await?;
+    complete(source.hub, &staged, checkpoint, losses).await?;
+    store.commit(staged, &origin).await?;
     Ok(text)
 }
 
-/// Stores the checkpoint of a staged hub, verifies that hub, and puts it in the place of the old one.
+/// Returns a text that identifies the content of the log of `epoch` before the offset `end`.
+pub(super) fn origin_of(epoch: LogEpoch, end: Offset) -> String {
+    format!("{:032x}.{}", epoch.0, end.0)
+}
+
+/// Stores the checkpoint of a staged hub, and verifies that hub.
 ///
 /// # Errors
 /// Fails if NATS does, or if the staged hub lacks anything else than `losses`.
-pub(super) async fn finish(
-    store: &NatsStore,
+pub(super) async fn complete(
     hub: &HubName,
-    staged: StagedHub,
+    staged: &StagedHub,
     checkpoint: Vec<CheckpointChange>,
     losses: &[String],
 ) -> Result<()> {
@@ -123,11 +129,11 @@ pub(super) async fn finish(
         .into_iter()
         .map(CheckpointChange::with_string_key);
     staged.write_checkpoint(parts.collect()).await?;
-    let (_, staged_losses) = verify_hub(hub, &staged).await?;
+    let (_, staged_losses) = verify_hub(hub, staged).await?;
     if staged_losses.iter().any(|loss| !losses.contains(loss)) {
         bail!("NATS does not have all that was written to it");
     }
-    Ok(store.commit(staged).await?)
+    Ok(())
 }
 
 /// Returns the revocations in all that can be read of a hub, which may be damaged or missing.

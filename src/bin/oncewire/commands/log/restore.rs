@@ -1,7 +1,7 @@
 //! `oncewire log restore`: copies the hubs of a data directory into another one, or into NATS.
 //!
 //! The hubs go out of service before anything slow is done, so that no gateway opens one empty after a kill. Then the
-//! backup is read and checked. If that fails, they return to service as they were.
+//! backup is read and checked. If that fails, and no run has changed any of them yet, they return to service.
 
 use std::path::Path;
 
@@ -21,12 +21,14 @@ use oncewire_protocol::wire::HubName;
 
 use super::export::{Source, summary};
 use super::fold::{fold_hub, is_damage, verify_hub};
-use super::replace::{Needs, replace};
+use super::replace::{Needs, origin_of, replace};
 use crate::failure::print;
 use crate::progress::PolledBar;
 
 /// The name under which NATS remembers this command while it is unfinished.
 const COMMAND: &str = "restore";
+const NOTHING_RESTORED: &str = "nothing is restored";
+const STILL_OUT_OF_SERVICE: &str = "the hubs stay out of service until this command has succeeded";
 
 /// One run of the command.
 pub(super) struct Restore<'a> {
@@ -84,10 +86,11 @@ impl<'a> Restore<'a> {
         target.take_out_of_service(blank_notes.collect())?;
         let sources = match self.check_for_disk(&target).await {
             Ok(sources) => sources,
-            Err(error) => {
-                target.return_to_service(&in_service)?;
-                return Err(error.context("nothing is restored"));
+            Err(error) if self.hubs.iter().all(|hub| target.note(hub) == Some("")) => {
+                target.return_to_service(&self.hubs)?;
+                return Err(error.context(NOTHING_RESTORED));
             }
+            Err(error) => return Err(error.context(STILL_OUT_OF_SERVICE)),
         };
         // The old hubs' revocations must outlast a kill that follows their removal.
         let mut notes = Vec::new();
@@ -150,12 +153,14 @@ impl<'a> Restore<'a> {
         let store = NatsStore::connect_to_restore(nats_settings(config)).await?;
         require_no_gateways(&store).await?;
         store.check_servers().await?;
-        let unfinished = store.unfinished_commands().await?;
+        let unfinished = store.replacements().await?;
         let mut occupied = Vec::new();
         for hub in &self.hubs {
             // This also fails if the hub belongs to another set of gateways.
             let exists = store.exists(hub).await?;
-            let is_resumed = unfinished.get(hub).is_some_and(|other| other == COMMAND);
+            let is_resumed = unfinished
+                .get(hub)
+                .is_some_and(|earlier| earlier.command == COMMAND);
             if !self.may_replace
                 && exists
                 && !is_resumed
@@ -166,15 +171,18 @@ impl<'a> Restore<'a> {
         }
         refuse_occupied(&occupied)?;
         self.check_hub_count(&store, config).await?;
-        let mut in_service = self.hubs.clone();
-        in_service.retain(|hub| !unfinished.contains_key(hub));
+        let is_untouched = |hub| {
+            let earlier = unfinished.get(hub);
+            earlier.is_none_or(|earlier| earlier.command == COMMAND && earlier.origin.is_none())
+        };
         store.take_out_of_service(&self.hubs, COMMAND).await?;
         let sources = match self.check_for_nats(&store, may_drop_retained).await {
             Ok(sources) => sources,
-            Err(error) => {
-                store.return_to_service(&in_service).await?;
-                return Err(error.context("nothing is restored"));
+            Err(error) if self.hubs.iter().all(is_untouched) => {
+                store.return_to_service(&self.hubs).await?;
+                return Err(error.context(NOTHING_RESTORED));
             }
+            Err(error) => return Err(error.context(STILL_OUT_OF_SERVICE)),
         };
         for source in &sources {
             let outcome = replace(&store, source.to_source(), &[], None).await;
@@ -193,18 +201,29 @@ impl<'a> Restore<'a> {
         Ok(())
     }
 
+    /// Returns the hubs that have yet to be copied, if NATS can take them.
     async fn check_for_nats(&self, store: &NatsStore, may_drop: bool) -> Result<Vec<HubFiles>> {
         // One that has started meanwhile may have opened a hub.
         require_no_gateways(store).await?;
-        let sources = self.verify_backup().await?;
+        let replacements = store.replacements().await?;
+        let mut sources = Vec::new();
         let mut needs = Needs::default();
         let mut is_allowed = true;
-        for source in &sources {
+        for source in self.verify_backup().await? {
             let hub = &source.name;
             store.recover(hub).await?;
+            // NATS may have no room for a second copy of what an interrupted run has finished.
+            let origin = replacements
+                .get(hub)
+                .and_then(|entry| entry.origin.as_ref());
+            if origin == Some(&origin_of(source.epoch, source.report.end)) {
+                report(hub, Ok("by an earlier run".to_owned()))?;
+                continue;
+            }
             is_allowed &= source.to_source().check_retained(may_drop).await?;
             let outcome = needs.add(store, source.to_source()).await;
             outcome.with_context(|| format!("hub {hub}"))?;
+            sources.push(source);
         }
         if !is_allowed {
             bail!("messages would be left out");
@@ -265,9 +284,7 @@ impl HubFiles {
 
 /// Prints that a hub has been restored, or else fails.
 fn report(hub: &HubName, outcome: Result<String>) -> Result<()> {
-    let summary = outcome.with_context(|| {
-        format!("the hubs stay out of service until this command has succeeded. Hub {hub}")
-    })?;
+    let summary = outcome.with_context(|| format!("{STILL_OUT_OF_SERVICE}. Hub {hub}"))?;
     // A failure to print must not abort the restore.
     let _ = print(&format!("hub {hub}: restored, {summary}"));
     Ok(())
@@ -278,7 +295,7 @@ fn refuse_occupied(hubs: &[&str]) -> Result<()> {
         return Ok(());
     }
     bail!(
-        "nothing is restored, because these hubs have data: {}. Add --replace to overwrite them, or choose another with --hub",
+        "{NOTHING_RESTORED}, because these hubs have data: {}. Add --replace to overwrite them, or choose another with --hub",
         hubs.join(", ")
     )
 }
