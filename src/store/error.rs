@@ -155,9 +155,11 @@ pub enum StoreErrorCause {
         detail: String,
     },
     /// A command has begun to replace the hub, which is out of service until that is done.
-    #[error("`oncewire log {command}` has not finished. If it was interrupted, run it again")]
+    #[error(
+        "`oncewire log {command}` has not finished. If it was interrupted, run it again, with the same flags"
+    )]
     Unfinished {
-        /// The subcommand, with the flags that must be repeated.
+        /// The subcommand, with the flag that says what it does.
         command: String,
     },
     /// The data has a format version that this build can't read.

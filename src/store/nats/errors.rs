@@ -4,8 +4,8 @@ use crate::store::error::definite;
 use crate::store::{StoreError, StoreErrorCause};
 
 /// The advice for the operator that ends the text of each `history_lost` error.
-const LOSS_ADVICE: &str = ". Restore a backup. Or run `oncewire log repair --restored --hub HUB`, which keeps what is \
-                           left if that fits together, or `oncewire log repair --discard`, which empties each lost hub. \
+const LOSS_ADVICE: &str = ". Restore a backup. Or run `oncewire log repair --restored --config FILE --hub HUB`, which keeps what is \
+                           left if that fits together, or `oncewire log repair --discard --config FILE`, which empties each lost hub. \
                            The gateways may keep running during a repair";
 
 /// Returns a transient error, for which a retry may succeed. Like all errors here it is definite: it states
