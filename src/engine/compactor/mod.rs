@@ -93,7 +93,7 @@ impl Compactor {
             fatal_errors: engine.fatal_errors.clone(),
             failure_throttle: throttle("the log could not be trimmed"),
         };
-        checkpointer.prepare_for_repair();
+        checkpointer.start_saving_definitions();
         if !log.is_worth_trimming() {
             checkpointer.ignore_old_log();
         }

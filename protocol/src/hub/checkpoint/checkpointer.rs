@@ -128,7 +128,7 @@ pub struct Checkpointer {
     last_offset: Option<Offset>,
     round: Option<Round>,
     write_in_flight: Option<Write>,
-    /// Saves the definitions. `None` until `prepare_for_repair` is called.
+    /// Saves the definitions. `None` until `start_saving_definitions` is called.
     definitions: Option<DefinitionsWriter>,
     /// True from a report of damage until a rescue round starts.
     needs_rescue: bool,
@@ -163,7 +163,7 @@ impl Checkpointer {
 
     /// Makes the checkpointer also save the definitions, whenever they change. The store must apply the changes of one
     /// write atomically.
-    pub fn prepare_for_repair(&mut self) {
+    pub fn start_saving_definitions(&mut self) {
         self.definitions = Some(DefinitionsWriter::new(&self.stored));
     }
 
@@ -263,7 +263,7 @@ impl Checkpointer {
         self.round = None;
         self.stored = Inventory::default();
         if self.definitions.is_some() {
-            self.prepare_for_repair();
+            self.start_saving_definitions();
         }
         // Earlier leaders may still trim everything before the term. Treating it as the offset of the last
         // round makes the first round copy the older messages that sessions need.

@@ -776,7 +776,7 @@ fn the_definitions_are_saved_as_soon_as_they_change() {
     use crate::hub::{CheckpointConfig, CheckpointStep, Checkpointer};
     let mut world = world_with(over("g"));
     let mut checkpointer = Checkpointer::new(CheckpointConfig::default(), None, Default::default());
-    checkpointer.prepare_for_repair();
+    checkpointer.start_saving_definitions();
     let mut saves_definitions = |world: &World| {
         let CheckpointStep::Write(changes) = checkpointer.step(world.now, &world.hub) else {
             return false;
