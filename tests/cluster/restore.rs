@@ -118,6 +118,7 @@ impl Place {
             assert_eq!(connect(&node, user).await, 401, "{user}");
         }
         assert_eq!(connect(&node, "somebody").await, 101);
+        assert!(!node.log().contains("secret"));
         node.stop().await;
     }
 }

@@ -28,7 +28,7 @@ use super::client::connection::{Connection, REQUEST_TIMEOUT};
 use super::client::failover;
 use super::definitions::DefinedMark;
 use super::errors::transient;
-use super::key_value::{Replacement, Restoring, defined_key};
+use super::key_value::{KeyValueStore, Replacement, Restoring, defined_key};
 use super::layout::{StreamKind, epoch_of};
 use super::log::NatsLog;
 use super::losses::LossTracker;
@@ -63,6 +63,11 @@ impl NatsStore {
     async fn prepare_to_restore(connection: Arc<Connection>) -> Result<Self> {
         let keys = connection.with_retries(|| StreamKind::Keys.ensure(&connection));
         let keys = keys.await?;
+        if keys.state.last_seq == 0 {
+            // A gateway would take a stream that has entries, but no secret, for one that has lost it.
+            let store = KeyValueStore::new(&connection);
+            connection.with_retries(|| store.secret()).await?;
+        }
         let register = || placement::register(&connection, &keys);
         connection.with_retries(register).await?;
         let ensure_checkpoints = || StreamKind::Checkpoints.ensure(&connection);
