@@ -288,6 +288,9 @@ async fn a_restore_on_disk_keeps_retained_messages_and_refuses_what_would_have_n
     let node = source.start_with(&[], "ann").await;
     assert_eq!(api_of(&node).send("elsewhere", "retained").await, "202");
     node.stop().await;
+    source
+        .expect("log restore --from .", 1, &["check --from"])
+        .await;
     let in_memory = Place::on_disk("[hubs.chat]\ndurability = 'memory'");
     in_memory
         .expect(&source.restore_line(""), 2, &["would discard"])

@@ -116,8 +116,12 @@ pub(super) fn conclude_backup(
 /// Verifies each hub of a backup, and prints what it lacks. Returns the number of hubs that are damaged.
 fn verify_backup(directory: &Path) -> anyhow::Result<usize> {
     let store = OfflineStore::open(directory)?;
+    let hubs = store.hubs(None)?;
+    if hubs.is_empty() {
+        tracing::warn!("the backup is empty, because the store has no hubs");
+    }
     let mut damaged_hubs = 0;
-    for hub in store.hubs(None)? {
+    for hub in hubs {
         let report = store.scan(&hub, |_| {});
         let verdict = verify(&store, &hub, &report);
         damaged_hubs += usize::from(!verdict.problems.is_empty());

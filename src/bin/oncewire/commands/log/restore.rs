@@ -14,6 +14,7 @@ use oncewire::engine::wall_clock;
 use oncewire::gateway::nats_settings;
 use oncewire::store::{
     DiskRestore, HubReport, LogReader, NatsStore, OfflineLog, OfflineStore, ScanItem, Store as _,
+    StoreError, StoreErrorCause,
 };
 use oncewire_protocol::hub::{FoundRevocations, StoredParts};
 use oncewire_protocol::log::{CheckpointChange, LogEpoch, Offset};
@@ -49,7 +50,17 @@ struct HubFiles {
 impl<'a> Restore<'a> {
     /// Opens the data directory `from`, to restore the hub `hub_filter`, or all hubs.
     pub fn open(from: &'a Path, hub_filter: Option<&HubName>, may_replace: bool) -> Result<Self> {
-        let backup = OfflineStore::open(from)?;
+        let backup = match OfflineStore::open(from) {
+            // Those errors advise on another flag.
+            Err(StoreError {
+                cause: StoreErrorCause::NoDirectory(_) | StoreErrorCause::NotDataDirectory(_),
+                ..
+            }) => bail!(
+                "{} is neither a backup nor a data directory: check --from",
+                from.display()
+            ),
+            outcome => outcome?,
+        };
         let hubs = backup.hubs(hub_filter)?;
         if hubs.is_empty() {
             bail!("{} has no hubs", from.display());
