@@ -109,8 +109,8 @@ impl DataDirectory {
             directory.disk.create_directory(&hubs).with_path(path)?;
         }
         // Remove only the store's own temporary files. The directory may contain others.
-        let temp_files =
-            [FORMAT_FILE, SECRET_FILE, SECRET_DIGEST_FILE].map(|file| temp_path(&path.join(file)));
+        let temp_files = [FORMAT_FILE, SECRET_FILE, SECRET_DIGEST_FILE, RESTORING_FILE]
+            .map(|file| temp_path(&path.join(file)));
         for leftover in temp_files
             .into_iter()
             .chain([path.join(BACKUP_MARKER_FILE)])
