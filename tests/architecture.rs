@@ -366,8 +366,8 @@ fn the_apply_side_and_the_features_see_only_their_context() {
     }
 }
 
-/// Outside `features`, only the checks of requests, the queries and the repair may name a feature. All code reads the
-/// hub's rules.
+/// Outside `features`, only the checks of requests, the queries, the repair and the export may name a feature. All code
+/// reads the hub's rules.
 #[test]
 fn the_hub_reaches_features_through_hooks_and_routes() {
     let list = fs::read_to_string(root().join("protocol/src/hub/features/mod.rs")).unwrap();
@@ -398,8 +398,11 @@ fn the_hub_reaches_features_through_hooks_and_routes() {
         files,
         [
             "protocol/src/hub/commands.rs",
+            "protocol/src/hub/export.rs",
             "protocol/src/hub/inspect/query.rs",
+            "protocol/src/hub/repair/definitions.rs",
             "protocol/src/hub/repair/mod.rs",
+            "protocol/src/hub/repair/verdicts.rs",
             "protocol/src/hub/requests/validation.rs",
         ],
         "use a hook, or add a route in protocol/src/hub/features/routes.rs"

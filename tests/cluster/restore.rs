@@ -273,7 +273,7 @@ async fn an_interrupted_restore_blocks_its_hub_until_it_is_removed(target: Place
     target
         .expect("log backup --to copy", 1, &["hub chat: skipped"])
         .await;
-    node.stop().await;
+    node.kill().await;
 
     target
         .expect("log repair --restored", 1, &["has not finished"])
@@ -536,7 +536,7 @@ async fn a_discarded_hub_keeps_its_subscriptions_and_revocations_unless_they_are
     wait_until(async || api_of(&node).send("in", "queued").await == "202").await;
     assert_eq!(api_of(&node).take_one("jobs").await["data"], "queued");
     assert_eq!(connect(&node, "ann").await, 401);
-    node.stop().await;
+    node.kill().await;
 
     delete(&mut place, "OW_H_chat");
     delete(&mut place, "OW_CHECKPOINTS");

@@ -243,13 +243,14 @@ async fn a_restore_checks_its_space_first_and_counts_that_of_the_hub_that_it_rep
     ];
     let small = Volume::with_jobs(false).await;
     small.fill();
+    small.free(1 << 20);
     let before = small.contents();
     let (code, text) = small.log(&restore);
     assert!(code == 1 && text.contains("has room for only"), "{text}");
     assert_eq!(small.contents(), before);
 
-    // Less than the restore writes.
-    small.free(14 << 20);
+    // Not enough for the new hub and the reserve, unless the old hub goes.
+    small.free(13 << 20);
     let (code, text) = small.log(&restore);
     assert_eq!(code, 0, "{text}");
     let gateway = small.start().await;

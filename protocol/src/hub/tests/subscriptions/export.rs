@@ -13,7 +13,7 @@ impl World {
     /// Starts an export from another hub, which has folded the whole log.
     fn export(&self) -> Export {
         let budget = Arc::new(MemoryBudget::new(usize::MAX));
-        let mut hub = Hub::new(self.settings.clone(), BootId(0), budget);
+        let mut hub = Hub::new(settings(), BootId(0), budget);
         let records = (0..).map(Offset).zip(self.log.iter().cloned());
         hub.handle(self.now, Input::Records(records.collect()));
         while hub.has_pending_records() {
