@@ -354,6 +354,13 @@ impl Comparison<'_> {
                     )
             )
         };
+        // A purge breaks the chain of deliveries that would show a refusal, also if it follows both.
+        let is_purge =
+            |body: &Body| matches!(body, Body::Subscription(SubscriptionRecord::Purged(_)));
+        let is_purged = self.has_record(between.start..self.intact.log_end(), is_purge);
+        if is_purged && !is_queued && self.is_refused(roots[0]) {
+            return true;
+        }
         if roots[0] == roots[1] {
             // A replay ends the earlier key. If it was refused, only a purge keeps the deliveries from showing that.
             let is_hidden = self.is_refused(place) && self.has_record(between, hides_refusal);
