@@ -36,7 +36,7 @@ impl Saver {
     fn new() -> Self {
         let config = CheckpointConfig::default();
         let mut checkpointer = Checkpointer::new(config, None, Inventory::default());
-        checkpointer.prepare_for_repair();
+        checkpointer.start_saving_definitions();
         Self {
             checkpointer,
             parts: Parts::new(),
@@ -99,7 +99,7 @@ impl Saver {
         let resolver = loader.into_resolver(&settings(), BootId(0), &world.budget, world.log_end());
         let restored = resolver.unwrap().finish(CheckpointConfig::default());
         self.checkpointer = restored.unwrap().checkpointer;
-        self.checkpointer.prepare_for_repair();
+        self.checkpointer.start_saving_definitions();
         world.checkpoint = self.parts.clone();
         world.restart_from_stored_checkpoint();
     }
