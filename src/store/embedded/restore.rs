@@ -17,6 +17,7 @@ use super::backup::Backup;
 use super::backup_writer::write_checkpoint;
 use super::directory::{DataDirectory, Restoring};
 use super::disk::SystemDisk;
+use super::errors::IoResultExt;
 use super::offline::OfflineStore;
 use super::space::{SpaceTracker, disk_usage};
 use crate::store::error::Result;
@@ -72,16 +73,24 @@ impl DiskRestore {
         self.store.directory.write_restoring(&self.restoring)
     }
 
-    /// Returns the bytes that new hubs may take once the `replaced` ones are removed, without using the reserve.
-    pub fn room(&self, replaced: &[HubName]) -> u64 {
+    /// Returns the bytes that new hubs may take once the `replaced` ones are removed, without using the reserve or the
+    /// ballast that holds it.
+    ///
+    /// # Errors
+    /// Fails if the volume can't be measured.
+    pub fn room(&self, replaced: &[HubName]) -> Result<u64> {
         let directory = &self.store.directory;
-        let space = SpaceTracker::new(Arc::clone(directory.disk()), directory.path());
-        let mut free = space.account().report().shared;
+        let path = directory.path();
+        let mut freed_bytes = 0;
         for hub in replaced {
-            let hub_bytes = disk_usage(&directory.hub_path(hub));
-            free.bytes = free.bytes.saturating_add(hub_bytes);
+            freed_bytes += disk_usage(&directory.hub_path(hub));
         }
-        free.room(SpaceUse::Publish)
+        let space = SpaceTracker::new(Arc::clone(directory.disk()), path);
+        let mut free = space.account().report().shared;
+        free.bytes = free.bytes.saturating_add(freed_bytes);
+        let volume = directory.disk().volume(path).with_path(path)?;
+        let outside_ballast = volume.available.saturating_add(freed_bytes);
+        Ok(free.room(SpaceUse::Publish).min(outside_ballast))
     }
 
     /// Removes a hub's files, if it has any. It must be out of service.

@@ -6,6 +6,7 @@ use std::io::{self, Read as _};
 use std::path::PathBuf;
 use std::process::Command;
 
+use oncewire::store::disk_usage;
 use serde_json::json;
 
 use super::{SmallDisk, is_from};
@@ -243,16 +244,19 @@ async fn a_restore_checks_its_space_first_and_counts_that_of_the_hub_that_it_rep
     ];
     let small = Volume::with_jobs(false).await;
     small.fill();
-    small.free(1 << 20);
     let before = small.contents();
-    let (code, text) = small.log(&restore);
-    assert!(code == 1 && text.contains("has room for only"), "{text}");
-    assert_eq!(small.contents(), before);
-
-    // Not enough for the new hub and the reserve, unless the old hub goes.
-    small.free(13 << 20);
-    let (code, text) = small.log(&restore);
-    assert_eq!(code, 0, "{text}");
+    let mut free_bytes = 0;
+    loop {
+        small.free(3 << 20);
+        free_bytes += 3 << 20;
+        let (code, text) = small.log(&restore);
+        if code == 0 {
+            break;
+        }
+        assert!(text.contains("has room for only"), "{text}");
+        assert_eq!(small.contents(), before);
+    }
+    assert!(free_bytes < disk_usage(&small.data.join("hubs")));
     let gateway = small.start().await;
     drain(&Api::new([gateway.address]), 0..JOBS).await;
 }

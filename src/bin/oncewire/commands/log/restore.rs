@@ -123,7 +123,7 @@ impl<'a> Restore<'a> {
     async fn check_for_disk(&self, target: &DiskRestore) -> Result<Vec<HubFiles>> {
         let sources = self.verify_backup().await?;
         let bytes = sources.iter().map(|hub| hub.report.copy_bytes()).sum();
-        let room = target.room(&self.hubs);
+        let room = target.room(&self.hubs)?;
         if bytes > room {
             bail!(
                 "this needs {}, but the volume has room for only {} besides its reserve",
