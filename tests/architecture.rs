@@ -131,6 +131,7 @@ const MODULE_ORDERS: &[(&str, &str, &[&str])] = &[
             "checkpoint",
             "inspect",
             "repair",
+            "export",
             "mod",
             "tests",
         ],

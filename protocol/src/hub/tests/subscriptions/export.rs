@@ -108,6 +108,8 @@ fn jobs_keep_their_keys_attempts_and_order_and_later_ones_get_keys_of_the_new_ep
     assert_eq!(world.execute(jobs[0].settle(Outcome::Complete)), STALE);
     world.publish_jobs("e1");
     let mut again = world.pull("q", 100);
+    // Jobs that were held must be read first.
+    again.extend(world.pull("q", 100));
     again.sort_by_key(Job::text);
     assert_eq!(summaries(&again), ["a1/2", "b2/1", "c2/1", "d1/2", "e1/1"]);
     assert_eq!(
