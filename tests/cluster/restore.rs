@@ -555,8 +555,7 @@ async fn a_discarded_hub_keeps_its_subscriptions_and_revocations_unless_they_are
 async fn a_hub_that_nats_has_forgotten_is_not_taken_for_one_without_subscriptions() {
     let mut place = Place::in_nats("");
     let node = place.start_with(&["lost"], "ann").await;
-    // The gateway looks at the keys every two seconds.
-    wait_for_heartbeats(&node, 5).await;
+    wait_for_heartbeats(&node, 1).await;
     place.nats().wipe(0).unwrap();
     place.nats().restart_all().unwrap();
     node.expect_exit(1).await;

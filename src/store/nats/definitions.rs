@@ -82,7 +82,9 @@ impl NatsStore {
                 return Ok(parts);
             }
         }
-        Ok(StoredParts::new(true, Offset(0)))
+        // Every hub saves its definitions when it starts. So NATS has lost them, or an earlier build had them only in
+        // the log.
+        Ok(StoredParts::new(false, Offset(0)))
     }
 
     /// Returns `None` if nothing shows that the log of `epoch` has saved anything.

@@ -5,7 +5,7 @@
 //! It holds the log's epoch as u128 and the number (sequence) of a message in its stream as u64, both
 //! little-endian. A restore of all streams together goes undetected, because it also restores the marks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -186,15 +186,6 @@ impl KeyValueStore {
             .iter()
             .filter_map(|(token, _)| hub_of_token(token))
             .collect())
-    }
-
-    /// Returns the epochs of the logs that have saved definitions.
-    pub async fn defined_epochs(&self) -> Result<BTreeSet<u128>> {
-        let mut epochs = BTreeSet::new();
-        for (token, _) in self.stream.tokens_under(&self.subject("defined")).await? {
-            epochs.extend(u128::from_str_radix(&token, 16));
-        }
-        Ok(epochs)
     }
 
     /// Reads a value from the stream's leader, without retrying.

@@ -11,8 +11,7 @@
 //! | `retired.<epoch>` | nothing | An operator removed the log of this epoch, so its absence is not a loss. |
 //!
 //! A rollback may delete these entries too. Each gateway therefore remembers the lost hubs and the
-//! generation, and writes them again if they vanish. So it does with the entry that says that a lost hub had
-//! definitions (`definitions.rs`), or a repair would take the hub for one that never had any.
+//! generation, and writes them again if they vanish.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,8 +56,6 @@ pub struct LossTracker {
     intact_generation: AtomicU64,
     /// The losses that this process has found or read.
     known_losses: Mutex<BTreeMap<HubName, Loss>>,
-    /// The epochs of the open and the lost hubs that have been seen to have definitions.
-    defined_epochs: Mutex<BTreeSet<u128>>,
     /// The fetcher of each open hub, and the generation of its stream.
     open_fetchers: Mutex<BTreeMap<HubName, (Weak<Fetcher>, u64)>>,
 }
@@ -79,7 +76,6 @@ impl LossTracker {
             generation: AtomicU64::new(0),
             intact_generation: AtomicU64::new(0),
             known_losses: Mutex::default(),
-            defined_epochs: Mutex::default(),
             open_fetchers: Mutex::default(),
         })
     }
@@ -279,7 +275,6 @@ impl LossTracker {
                     .entry(hub.clone())
                     .or_insert_with(|| loss.clone());
             } else if self.is_gateway {
-                self.restore_defined_entry(loss.epoch).await?;
                 let bytes = [&loss.epoch.0.to_le_bytes(), loss.evidence.as_bytes()].concat();
                 self.keys.put(&lost_key(hub), bytes).await?;
             }
@@ -315,32 +310,7 @@ impl LossTracker {
                 fetcher.report_loss(loss);
             }
         }
-        self.note_defined_epochs().await?;
         placement::register(&self.connection, &keys).await
-    }
-
-    async fn note_defined_epochs(&self) -> Result<()> {
-        let mut defined = self.keys.defined_epochs().await?;
-        let mut in_use = BTreeSet::new();
-        for (_, fetcher, _) in self.live_fetchers() {
-            in_use.insert(fetcher.source.epoch.0);
-        }
-        in_use.extend(self.known_losses.lock().values().map(|loss| loss.epoch.0));
-        let mut known = self.defined_epochs.lock();
-        known.append(&mut defined);
-        known.retain(|epoch| in_use.contains(epoch));
-        Ok(())
-    }
-
-    /// Writes the entry that says that the log of `epoch` has saved definitions, if it had one that has vanished.
-    async fn restore_defined_entry(&self, epoch: LogEpoch) -> Result<()> {
-        let key = defined_key(epoch);
-        let had_entry = self.defined_epochs.lock().contains(&epoch.0);
-        if had_entry && self.keys.get(&key).await?.is_none() {
-            // Every set covers this much.
-            self.keys.put(&key, 1u64.to_le_bytes().to_vec()).await?;
-        }
-        Ok(())
     }
 
     /// Compares a stream with its high-water mark. Returns one of:
