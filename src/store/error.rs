@@ -162,6 +162,9 @@ pub enum StoreErrorCause {
         /// The subcommand, with the flag that says what it does.
         command: String,
     },
+    /// Another command has begun to replace a hub that this one was replacing.
+    #[error("another `oncewire log` command has taken over the hub, so this one stops")]
+    TakenOver,
     /// The data has a format version that this build can't read.
     #[error(
         "{location}: format version {stored_version} is unknown; this build reads version {supported_version}. \

@@ -5,6 +5,10 @@ use std::fs;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 
+use oncewire::gateway::nats_settings;
+use oncewire::store::{NatsStore, StoreErrorCause};
+use oncewire_protocol::log::Offset;
+use oncewire_protocol::wire::HubName;
 use oncewire_testkit::nats::Nats;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -402,6 +406,27 @@ async fn a_restore_first_checks_the_space_and_the_max_payload_of_nats() {
     for target in [small_messages, small_store] {
         target.expect("log verify", 0, &["there are no hubs"]).await;
     }
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_restore_that_another_has_overtaken_changes_nothing() {
+    let source = source_with(&["backed up"], "").await;
+    let target = Place::in_nats("");
+    let settings = nats_settings(&target.cluster.as_ref().unwrap().config());
+    let stalled = NatsStore::connect_to_restore(settings).await.unwrap();
+    let hubs = [HubName::new(HUB).unwrap()];
+    stalled.take_out_of_service(&hubs, "restore").await.unwrap();
+    let staged = stalled.stage(&hubs[0], Offset(1)).await.unwrap();
+
+    target.expect(&source.restore_line(""), 0, &[]).await;
+    let node = target.start().await;
+    api_of(&node).publish("in", &["newer"]).await;
+    let refusal = stalled.commit(staged, "origin").await.unwrap_err();
+    assert_eq!(refusal.cause, StoreErrorCause::TakenOver);
+    assert!(stalled.stage(&hubs[0], Offset(1)).await.is_err());
+    node.stop().await;
+    target.expect_hub(&["backed up", "newer"], &["ann"]).await;
 }
 
 #[tokio::test]

@@ -42,6 +42,8 @@ pub type Restoring = BTreeMap<HubName, Replacement>;
 pub struct Replacement {
     /// The subcommand of `oncewire log` that must finish.
     pub command: String,
+    /// The process that has taken the hub last. No other may go on with it.
+    pub run_id: u128,
     /// The new epoch, from when pages may be stored under it until the hub's stream has it.
     pub epoch: Option<u128>,
     /// The first sequence of the new stream, once the new epoch's pages and checkpoint are complete.

@@ -73,6 +73,8 @@ pub struct NatsStore {
     losses: Arc<LossTracker>,
     /// False for a command-line tool, which creates nothing.
     is_gateway: bool,
+    /// Identifies this process in the list of hubs that are being restored.
+    run_id: u128,
     /// The open logs, or `None` once the store is closed.
     logs: Mutex<Option<HashMap<HubName, Arc<NatsLog>>>>,
     /// Held from counting the hubs until a new hub's stream is created, so that concurrent calls of `create`
@@ -216,6 +218,7 @@ impl NatsStore {
             keys: KeyValueStore::new(&connection),
             connection,
             is_gateway,
+            run_id: rand::random(),
             logs: Mutex::new(Some(HashMap::new())),
             create_lock: tokio::sync::Mutex::default(),
             lookup_permits: tokio::sync::Semaphore::new(LOOKUPS_MAX),
@@ -356,7 +359,8 @@ impl Store for NatsStore {
                 .with_retries(|| self.losses.retire(&hub, epoch))
                 .await?;
             if !self.is_gateway {
-                self.return_to_service(&[hub]).await?;
+                let unlist = || self.keys.update_restoring(|hubs| drop(hubs.remove(&hub)));
+                connection.with_retries(unlist).await?;
             }
             Ok(())
         }

@@ -9,7 +9,8 @@
 //! 4. The old epoch's data and stream are deleted. The new stream starts right after the checkpoint.
 //! 5. The hubs leave the list, all at once.
 //!
-//! After an interruption, [`NatsStore::recover`] undoes step 2, or repeats step 4.
+//! After an interruption, [`NatsStore::recover`] undoes step 2, or repeats step 4. A run that only seemed to have ended
+//! finds at its next step that a later one has taken its hubs, and fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,8 +37,10 @@ use super::pages::Pages;
 use super::records::record_batch::{BatchHeader, EncodedRecords, offset_of, sequence_of};
 use super::settings::{NatsSettings, Timeouts};
 use super::{placement, validation};
-use crate::store::error::Result;
-use crate::store::{CheckpointChange, CheckpointStream, Log, LogReader, Tail, steps};
+use crate::store::error::{Result, definite};
+use crate::store::{
+    CheckpointChange, CheckpointStream, Log, LogReader, StoreErrorCause, Tail, steps,
+};
 
 impl NatsStore {
     /// Connects as a command-line tool that replaces hubs. Like a gateway, it creates the missing streams that belong to
@@ -106,6 +109,7 @@ impl NatsStore {
             for hub in hubs {
                 let entry = restoring.entry(hub.clone()).or_default();
                 command.clone_into(&mut entry.command);
+                entry.run_id = self.run_id;
             }
         })
         .await?;
@@ -116,11 +120,17 @@ impl NatsStore {
     /// Puts hubs back in service, all at once.
     ///
     /// # Errors
-    /// Fails if NATS does not respond.
+    /// Fails if NATS does not respond, or another run has taken one of the hubs.
     pub async fn return_to_service(&self, hubs: &[HubName]) -> Result<()> {
         steps::reach();
-        self.update_restoring(|restoring| restoring.retain(|hub, _| !hubs.contains(hub)))
-            .await
+        let replacements = self.replacements().await?;
+        for hub in hubs {
+            self.require_own(replacements.get(hub))?;
+        }
+        self.update_restoring(|restoring| {
+            restoring.retain(|hub, entry| entry.run_id != self.run_id || !hubs.contains(hub));
+        })
+        .await
     }
 
     /// Opens the log that a hub's stream has, even if the hub is out of service. Returns `None` if it has no stream.
@@ -200,7 +210,7 @@ impl NatsStore {
     /// # Errors
     /// Fails as [`Self::commit`] does.
     pub async fn recover(&self, hub: &HubName) -> Result<()> {
-        let replacement = self.replacements().await?.remove(hub).unwrap_or_default();
+        let replacement = self.own_replacement(hub).await?;
         let Some(epoch) = replacement.epoch.map(LogEpoch) else {
             return Ok(());
         };
@@ -230,9 +240,11 @@ impl NatsStore {
             self.delete_epoch(hub, epoch).await?;
         }
         // This comes before the stream is deleted, which may be all that names its epoch.
+        self.own_replacement(hub).await?;
         let retire = || self.losses.retire(hub, stream_epoch);
         connection.with_retries(retire).await?;
         steps::reach();
+        self.own_replacement(hub).await?;
         stream.delete().await
     }
 
@@ -243,6 +255,7 @@ impl NatsStore {
         let kinds = [StreamKind::Checkpoints, StreamKind::Pages];
         for (kind, subject) in kinds.into_iter().zip(subjects) {
             steps::reach();
+            self.own_replacement(hub).await?;
             let filter = format!("{subject}.>");
             kind.stream(connection).purge(Some(&filter), None).await?;
         }
@@ -282,8 +295,26 @@ impl NatsStore {
         update: impl Fn(&mut Replacement),
     ) -> Result<()> {
         steps::reach();
-        self.update_restoring(|restoring| update(restoring.entry(hub.clone()).or_default()))
-            .await
+        self.update_restoring(|restoring| {
+            if let Some(entry) = restoring.get_mut(hub)
+                && entry.run_id == self.run_id
+            {
+                update(entry);
+            }
+        })
+        .await?;
+        self.own_replacement(hub).await.map(drop)
+    }
+
+    /// Returns a hub's entry in the list. Fails if another run has taken the hub.
+    async fn own_replacement(&self, hub: &HubName) -> Result<Replacement> {
+        self.require_own(self.replacements().await?.get(hub))
+            .cloned()
+    }
+
+    fn require_own<'a>(&self, entry: Option<&'a Replacement>) -> Result<&'a Replacement> {
+        let own_entry = entry.filter(|entry| entry.run_id == self.run_id);
+        own_entry.ok_or(definite(StoreErrorCause::TakenOver))
     }
 }
 
