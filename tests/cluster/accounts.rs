@@ -19,7 +19,7 @@ use super::nodes::*;
 use super::operator::Operator;
 use crate::support::*;
 
-fn account(jetstream: &str, max_payload: usize) -> String {
+pub fn account(jetstream: &str, max_payload: usize) -> String {
     format!(
         "accounts {{ APP {{ jetstream {{ {jetstream} }}, limits {{ max_payload: {max_payload} }}, \
          users: [{{ user: app, password: app }}] }} }}\nno_auth_user: app\nauthorization {{ timeout: 180 }}\n"

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::process::Command;
 
+use super::accounts::account;
 use super::lost_history::{CHAT_IS_DAMAGED, wait_for_heartbeats};
 use super::nodes::*;
 use crate::gateway::rest::subscriptions::{Api, data_of, key_of};
@@ -406,6 +407,40 @@ async fn a_restore_first_checks_the_space_and_the_max_payload_of_nats() {
     for target in [small_messages, small_store] {
         target.expect("log verify", 0, &["there are no hubs"]).await;
     }
+}
+
+/// Returns a stopped gateway's place, with a revocation of `ann` in each of `hubs`.
+async fn source_with_hubs(hubs: impl IntoIterator<Item = String>) -> Place {
+    let source = Place::on_disk("");
+    let node = source.start().await;
+    for hub in hubs {
+        let path = format!("/api/hubs/{hub}/users/ann/:revokeTokens");
+        assert_eq!(
+            signed_at(node.address, "POST", &path).send().await.status,
+            204
+        );
+    }
+    node.stop().await;
+    source
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_restore_first_checks_that_the_account_can_set_aside_a_stream_for_each_hub() {
+    let source = source_with_hubs((0..10).map(|number| format!("h{number}"))).await;
+    let limits = account("max_bytes_required: true, max_file: 64MB", 8 << 20);
+    let target = Place::in_cluster(Cluster::on(Nats::start_with(1, &limits).unwrap(), ""));
+    target
+        .expect(
+            &source.restore_line(""),
+            1,
+            &["nothing is restored", "storage is full"],
+        )
+        .await;
+    target.expect("log verify", 0, &["there are no hubs"]).await;
+    target
+        .expect(&source.restore_line(" --hub h0"), 0, &[])
+        .await;
 }
 
 #[tokio::test]

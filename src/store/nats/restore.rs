@@ -27,6 +27,7 @@ use super::NatsStore;
 use super::checkpoints::CheckpointSets;
 use super::client::connection::{Connection, REQUEST_TIMEOUT};
 use super::client::failover;
+use super::client::stream::Stream;
 use super::definitions::DefinedMark;
 use super::errors::transient;
 use super::key_value::{KeyValueStore, Replacement, Restoring, defined_key};
@@ -168,6 +169,31 @@ impl NatsStore {
         let report = connection.space.account().report();
         let shared_room = report.shared.room(SpaceUse::Publish);
         Ok(shared_room.min(report.pages.room(SpaceUse::Delivery)))
+    }
+
+    /// Where NATS sets aside the `max_bytes` of each stream, gives an empty one to each of `hubs` that has none. Its
+    /// successor is then sure of that space. The hubs must be out of service.
+    ///
+    /// # Errors
+    /// Fails, and deletes those streams again, if NATS refuses one.
+    pub async fn reserve_streams(&self, hubs: &[HubName]) -> Result<()> {
+        let connection = &self.connection;
+        if connection.space.stream_budget().is_none() {
+            return Ok(());
+        }
+        let existing = Stream::hubs(connection).await?;
+        let mut created = Vec::new();
+        for hub in hubs.iter().filter(|hub| !existing.contains(hub)) {
+            let kind = StreamKind::Hub(hub.clone());
+            created.push(kind.stream(connection));
+            if let Err(error) = connection.with_retries(|| kind.ensure(connection)).await {
+                for stream in created {
+                    stream.delete().await?;
+                }
+                return Err(error);
+            }
+        }
+        Ok(())
     }
 
     /// Begins to replace a hub that is out of service. The new hub's checkpoint will cover the offsets before `end`.

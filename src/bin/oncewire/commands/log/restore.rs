@@ -240,6 +240,7 @@ impl<'a> Restore<'a> {
             bail!("messages would be left out");
         }
         needs.check_room(store).await?;
+        store.reserve_streams(&self.hubs).await?;
         Ok(sources)
     }
 
