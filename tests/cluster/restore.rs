@@ -445,6 +445,41 @@ async fn a_restore_first_checks_that_the_account_can_set_aside_a_stream_for_each
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
+async fn each_set_of_gateways_is_restored_and_backed_up_by_itself() {
+    let source = source_with_hubs(["chat", "game1"].map(str::to_owned)).await;
+    let target = Place::in_nats(
+        "[[gateway_sets]]\nnats_prefix = 'ow'\nhubs = ['*']\n[[gateway_sets]]\nnats_prefix = 'games'\nhubs = ['game*']",
+    );
+    let said = [
+        "hub chat: restored",
+        "hub game1: left out",
+        "--nats-prefix games",
+    ];
+    target
+        .expect(&source.restore_line(" --nats-prefix ow"), 0, &said)
+        .await;
+    let said = ["hub game1: restored", "hub chat: left out"];
+    target
+        .expect(&source.restore_line(" --nats-prefix games"), 0, &said)
+        .await;
+    target
+        .expect(
+            "log backup --to copy",
+            2,
+            &["name the one to back up with --nats-prefix"],
+        )
+        .await;
+    target
+        .expect(
+            "log backup --to copy --nats-prefix games",
+            0,
+            &["hub game1"],
+        )
+        .await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
 async fn a_restore_that_another_has_overtaken_changes_nothing() {
     let source = source_with(&["backed up"], "").await;
     let target = Place::in_nats("");

@@ -197,17 +197,17 @@ impl LocationArgs {
         }
     }
 
-    /// Like `resolve`, for a command that deletes data or ends sessions.
-    fn resolve_to_change(&self) -> Result<Location, Failure> {
+    /// Like `resolve`, for a command that does harm if it takes the wrong set of gateways, or only one of several.
+    fn resolve_named_set(&self, verb: &str) -> Result<Location, Failure> {
         let location = self.resolve()?;
         // Sets often share a configuration file, so its prefix may not be the one that the user means.
         if let Location::Nats(config) = &location
             && !config.gateway_sets.is_empty()
             && !self.cluster.has_prefix()
         {
-            return Err(usage_failure(
-                "there are several sets of gateways: name the one to change with --nats-prefix",
-            ));
+            return Err(usage_failure(format!(
+                "there are several sets of gateways: name the one to {verb} with --nats-prefix"
+            )));
         }
         Ok(location)
     }
@@ -293,7 +293,7 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
         LogCommand::Restore(args) => return restore(args),
     };
     let location = if operation.is_destructive() {
-        location.resolve_to_change()?
+        location.resolve_named_set("change")?
     } else {
         location.resolve()?
     };
@@ -307,7 +307,7 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
 }
 
 fn back_up(args: &BackupArgs) -> Result<(), Failure> {
-    let location = args.location.resolve()?;
+    let location = args.location.resolve_named_set("back up")?;
     location.check_drop_retained(args.may_drop_retained)?;
     // Make the path absolute, because a gateway that writes the backup may have a different working directory.
     let destination = std::path::absolute(&args.destination)?;
@@ -322,12 +322,12 @@ fn back_up(args: &BackupArgs) -> Result<(), Failure> {
 }
 
 fn restore(args: &RestoreArgs) -> Result<(), Failure> {
-    let location = args.hubs.location.resolve_to_change()?;
+    let location = args.hubs.location.resolve_named_set("change")?;
     location.check_drop_retained(args.may_drop_retained)?;
     if let Location::Disk(directory) = &location {
         owner::require_owner(directory, Some(&args.from))?;
     }
-    let restore = Restore::open(&args.from, args.hubs.hub_filter.as_ref(), args.may_replace)?;
+    let mut restore = Restore::open(&args.from, args.hubs.hub_filter.as_ref(), args.may_replace)?;
     match location {
         Location::Disk(directory) => {
             check_durability(&args.hubs.location, restore.hubs())?;

@@ -159,15 +159,15 @@ impl<'a> Restore<'a> {
         Ok(text)
     }
 
-    /// Restores the hubs into the NATS cluster that `config` names.
-    pub async fn to_nats(&self, config: &Config, may_drop_retained: bool) -> Result<()> {
+    /// Restores the hubs into the NATS cluster that `config` names, except those of other sets of gateways.
+    pub async fn to_nats(&mut self, config: &Config, may_drop_retained: bool) -> Result<()> {
         let store = NatsStore::connect_to_restore(nats_settings(config)).await?;
         require_no_gateways(&store).await?;
         store.check_servers().await?;
+        self.leave_out_other_sets(&store).await?;
         let unfinished = store.replacements().await?;
         let mut occupied = Vec::new();
         for hub in &self.hubs {
-            // This also fails if the hub belongs to another set of gateways.
             let exists = store.exists(hub).await?;
             let is_resumed = unfinished
                 .get(hub)
@@ -200,6 +200,25 @@ impl<'a> Restore<'a> {
             report(&source.name, outcome)?;
         }
         Ok(store.return_to_service(&self.hubs).await?)
+    }
+
+    async fn leave_out_other_sets(&mut self, store: &NatsStore) -> Result<()> {
+        for hub in std::mem::take(&mut self.hubs) {
+            let Err(error) = store.exists(&hub).await else {
+                self.hubs.push(hub);
+                continue;
+            };
+            let Some(set) = error.other_set() else {
+                return Err(error.into());
+            };
+            let _ = print(&format!(
+                "hub {hub}: left out: {error}. Restore it with --nats-prefix {set}"
+            ));
+        }
+        if self.hubs.is_empty() {
+            bail!("{NOTHING_RESTORED}, because no hub belongs to this set");
+        }
+        Ok(())
     }
 
     async fn check_hub_count(&self, store: &NatsStore, config: &Config) -> Result<()> {
