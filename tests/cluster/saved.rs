@@ -73,7 +73,9 @@ async fn subscriptions_and_revocations_outlast_their_leader_and_their_log() {
     }
     let mut remove = cluster.command(&["log", "remove", "--hub", HUB]);
     expect_output(&mut remove, 0, &["removed"]).await;
-    assert_eq!(kept(&cluster).await, Ok((0, 0)));
+    let a = cluster.node("a").await;
+    drop(a.reliable("ann").await);
+    wait_until(async || kept(&cluster).await == Ok((0, 0))).await;
 }
 
 #[tokio::test]

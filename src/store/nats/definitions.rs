@@ -1,8 +1,8 @@
 //! Finds the last saved rules, subscriptions and revocations of a hub, without its log.
 //!
 //! They are in the hub's checkpoint sets. So that their loss does not look like a hub that never had any, the key-value
-//! stream has an entry `defined.<epoch>` for each log that has some: a u64, little-endian, with an offset up to which
-//! the newest set covers the log at least.
+//! stream has an entry `defined.<epoch>` for each log: a u64, little-endian, with an offset up to which the newest set
+//! covers the log at least. It is 0 if the hub has none.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,17 +52,13 @@ impl DefinedMark {
         None
     }
 
-    /// Sets the entry, or deletes it if the log has no definitions. The definitions must be stored first.
+    /// Sets the entry. The definitions must be stored first.
     pub async fn write(&self, Offset(end): Offset) -> Result<()> {
         if self.stored.swap(u64::MAX, Ordering::Relaxed) != end {
             let keys = KeyValueStore::new(&self.connection);
             let key = defined_key(self.epoch);
-            if end == 0 {
-                keys.delete(&key).await?;
-            } else {
-                let put = || keys.put(&key, end.to_le_bytes().to_vec());
-                self.connection.with_retries(put).await?;
-            }
+            let put = || keys.put(&key, end.to_le_bytes().to_vec());
+            self.connection.with_retries(put).await?;
         }
         self.stored.store(end, Ordering::Relaxed);
         Ok(())
@@ -93,7 +89,7 @@ impl NatsStore {
         // Read the entry first, so that the sets are at least as recent.
         let key = defined_key(epoch);
         let entry = connection.with_retries(|| self.keys.get(&key)).await?;
-        let defined_end = entry.map_or(0, |mut bytes| bytes.try_get_u64_le().unwrap_or(1));
+        let defined_end = entry.map(|mut bytes| bytes.try_get_u64_le().unwrap_or(1));
         let stream = StreamKind::Checkpoints.stream(connection);
         let location = format!("NATS stream {}", stream.name);
         let subject = StreamKind::Hub(hub.clone()).checkpoint_subject(&connection.settings);
@@ -105,11 +101,11 @@ impl NatsStore {
             }
             set => set?,
         };
-        if set.is_empty() && defined_end == 0 {
+        if set.is_empty() && defined_end.is_none() {
             return Ok(None);
         }
         let mut parts = StoredParts::new(true, Offset(0));
-        parts.expect_definitions(Offset(defined_end));
+        parts.expect_definitions(Offset(defined_end.unwrap_or(0)));
         for (key, part) in set {
             let outcome = parts.load(&key, part.covered_offset, part.bytes);
             if let Err(CheckpointError::UnknownVersion(version)) = outcome {

@@ -285,7 +285,7 @@ pub fn lost_key(hub: &HubName) -> String {
     format!("lost.{}", hub_token(hub))
 }
 
-/// Returns the key of the entry that says that a log has saved definitions.
+/// Returns the key of the entry that says whether a log has saved definitions.
 pub fn defined_key(LogEpoch(epoch): LogEpoch) -> String {
     format!("defined.{epoch:032x}")
 }
