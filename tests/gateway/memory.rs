@@ -13,8 +13,12 @@ const CONCURRENCY: u64 = 20;
 
 /// Starts a gateway with a small memory budget, and outbox limits that exceed it.
 async fn start_gateway() -> (GatewayProcess, NamedTempFile) {
+    start_gateway_with("").await
+}
+
+async fn start_gateway_with(more_settings: &str) -> (GatewayProcess, NamedTempFile) {
     let settings = format!(
-        "message_memory_bytes_max = {}\noutbox_messages_max = 1000000\noutbox_bytes_max = 1073741824\n",
+        "message_memory_bytes_max = {}\noutbox_messages_max = 1000000\noutbox_bytes_max = 1073741824\n{more_settings}",
         MEMORY_MIB * MIB
     );
     GatewayProcess::with_settings(&settings).await
@@ -157,7 +161,8 @@ async fn partial_messages_of_many_sockets_do_not_fill_the_memory() {
 
 #[tokio::test]
 async fn partial_request_bodies_are_bounded_and_complete_ones_are_answered() {
-    let (gateway, _file) = start_gateway().await;
+    // The first request stays open for the whole test.
+    let (gateway, _file) = start_gateway_with("request_timeout_seconds = 300").await;
     let path = format!("/api/hubs/{HUB}/groups/nobody/:send");
     let bearer = format!(
         "Bearer {}",
