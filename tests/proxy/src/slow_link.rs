@@ -1,4 +1,4 @@
-//! A proxy that makes a server's bytes arrive late or slowly. Unlike a [`crate::Proxy`], it goes by time.
+//! A proxy that makes bytes arrive late or slowly. Unlike a [`crate::Proxy`], it goes by time.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep_until};
 
 /// The size of one read.
 const CHUNK_BYTES_MAX: usize = 16 * 1024;
-/// The number of reads that may be on their way to one client. The server's socket then fills up.
+/// The number of reads that may be on their way in one direction. The sender's socket then fills up.
 const CHUNKS_MAX: usize = 4_096;
 
-/// The speed of each connection from the server to a client. The default is not slowed down.
+/// The speed of one direction of each connection. The default is not slowed down.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LinkSpeed {
     /// The time that each byte is on its way.
@@ -29,6 +29,7 @@ pub struct LinkSpeed {
 pub struct SlowLink {
     address: SocketAddr,
     speed: watch::Sender<LinkSpeed>,
+    upload_speed: watch::Sender<LinkSpeed>,
     accept_task: JoinHandle<()>,
 }
 
@@ -41,15 +42,22 @@ impl SlowLink {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let (speed, speeds) = watch::channel(LinkSpeed::default());
+        let (upload_speed, upload_speeds) = watch::channel(LinkSpeed::default());
         let accept_task = tokio::spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
-                connections.spawn(serve(client, upstream, speeds.clone()));
+                connections.spawn(serve(
+                    client,
+                    upstream,
+                    speeds.clone(),
+                    upload_speeds.clone(),
+                ));
             }
         });
         Ok(Self {
             address,
             speed,
+            upload_speed,
             accept_task,
         })
     }
@@ -59,9 +67,14 @@ impl SlowLink {
         self.address
     }
 
-    /// Sets the speed of all connections, also for the bytes that are on their way.
+    /// Sets the speed from the server to all clients, also for the bytes that are on their way.
     pub fn set_speed(&self, speed: LinkSpeed) {
         self.speed.send_replace(speed);
+    }
+
+    /// Like [`SlowLink::set_speed`], for the other direction. A client's writes still complete at once.
+    pub fn set_upload_speed(&self, speed: LinkSpeed) {
+        self.upload_speed.send_replace(speed);
     }
 }
 
@@ -71,32 +84,40 @@ impl Drop for SlowLink {
     }
 }
 
-/// Bytes from the server, with the time at which they were read.
+/// Bytes, with the time at which they were read.
 type Chunk = (Instant, Vec<u8>);
 
 async fn serve(
     client: TcpStream,
     upstream: SocketAddr,
     speed: watch::Receiver<LinkSpeed>,
+    upload_speed: watch::Receiver<LinkSpeed>,
 ) -> io::Result<()> {
     let server = TcpStream::connect(upstream).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let (mut from_client, to_client) = client.into_split();
-    let (from_server, mut to_server) = server.into_split();
-    let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
-    let downward =
-        async { tokio::try_join!(read(from_server, sender), write(to_client, chunks, speed)) };
+    let (from_client, to_client) = client.into_split();
+    let (from_server, to_server) = server.into_split();
     tokio::select! {
-        result = tokio::io::copy(&mut from_client, &mut to_server) => result.map(drop),
-        result = downward => result.map(drop),
+        result = forward(from_client, to_server, upload_speed) => result,
+        result = forward(from_server, to_client, speed) => result,
     }
 }
 
-async fn read(mut server: OwnedReadHalf, chunks: mpsc::Sender<Chunk>) -> io::Result<()> {
+async fn forward(
+    source: OwnedReadHalf,
+    target: OwnedWriteHalf,
+    speed: watch::Receiver<LinkSpeed>,
+) -> io::Result<()> {
+    let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
+    tokio::try_join!(read(source, sender), write(target, chunks, speed))?;
+    Ok(())
+}
+
+async fn read(mut source: OwnedReadHalf, chunks: mpsc::Sender<Chunk>) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES_MAX];
     loop {
-        let count = server.read(&mut buffer).await?;
+        let count = source.read(&mut buffer).await?;
         let chunk = (Instant::now(), buffer[..count].to_vec());
         if count == 0 || chunks.send(chunk).await.is_err() {
             return Ok(());
@@ -105,7 +126,7 @@ async fn read(mut server: OwnedReadHalf, chunks: mpsc::Sender<Chunk>) -> io::Res
 }
 
 async fn write(
-    mut client: OwnedWriteHalf,
+    mut target: OwnedWriteHalf,
     mut chunks: mpsc::Receiver<Chunk>,
     speed: watch::Receiver<LinkSpeed>,
 ) -> io::Result<()> {
@@ -119,7 +140,7 @@ async fn write(
         if due_at > Instant::now() {
             sleep_until(due_at).await;
         }
-        client.write_all(&bytes).await?;
+        target.write_all(&bytes).await?;
     }
     Ok(())
 }
