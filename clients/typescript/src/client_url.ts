@@ -2,9 +2,7 @@
  * What a client URL says about its session. The token is only read here; the
  * gateway checks it.
  */
-import { AccessDeniedError } from "./errors.js";
-import { fromBase64, fromUtf8, isResponse } from "./host.js";
-import type { UrlResult } from "./options.js";
+import { fromBase64, fromUtf8 } from "./host.js";
 import { parameterOf, withParameters } from "./query.js";
 
 /** Shorter lives would have the client do little else than renew. */
@@ -42,20 +40,6 @@ export interface ClientUrl {
  */
 export function isPage(): boolean {
   return "document" in globalThis;
-}
-
-/**
- * Returns the text of a result of `getUrl`. Throws an `AccessDeniedError` if
- * that has refused, and another error if the next call may succeed.
- */
-export async function urlTextOf(result: UrlResult): Promise<string> {
-  if (result === null) throw new AccessDeniedError();
-  if (!isResponse(result)) return result;
-  if (result.status === 403) throw new AccessDeniedError();
-  const body = (await result.text()).trim();
-  if (!result.ok) throw new Error(`getUrl got the status ${result.status}`);
-  // Some frameworks send a route's result as JSON.
-  return /^(".*"|null)$/.test(body) ? urlTextOf(JSON.parse(body)) : body;
 }
 
 /** Throws a `TypeError` if `text` is not a client URL. */

@@ -123,8 +123,8 @@ export class HandshakeError extends Error {
 }
 
 /**
- * `getUrl` has returned `null` or the status 403. The client has stopped, and
- * has ended its session.
+ * `getUrl` has returned `null` or the status 403; if that came with HTML, for
+ * 60 s. The client has stopped, and has ended its session.
  */
 export class AccessDeniedError extends Error {
   override readonly name = "AccessDeniedError";

@@ -21,7 +21,11 @@ export interface ClientOptions {
    * session, for each renewal of the token, and when resuming keeps failing.
    *
    * `null` or the status 403 stops the client with an `AccessDeniedError`. After
-   * an exception or another error status, it is called again.
+   * an exception, another error status or an HTML page, it is called again. A
+   * 403 with HTML may be a firewall's, and stops the client only after 60 s.
+   *
+   * In a page, return `fetch(route, { cache: "no-store" })`. A stored response
+   * may be that of a user who has signed out.
    */
   getUrl(): UrlResult | Promise<UrlResult>;
   /**

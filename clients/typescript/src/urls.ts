@@ -3,17 +3,13 @@
  * `getUrl`.
  */
 import { backoff, deferred, within } from "./async.js";
-import {
-  type ClientUrl,
-  isPage,
-  parseClientUrl,
-  urlTextOf,
-} from "./client_url.js";
+import { type ClientUrl, isPage, parseClientUrl } from "./client_url.js";
 import { type Target, URL_IS_LATE } from "./connection.js";
 import { withParameters } from "./query.js";
 import type { Renewal } from "./renewal.js";
 import { resumeUrlOf, type Session, type StoredSession } from "./session.js";
 import type { Settings } from "./settings.js";
+import { TokenRoute } from "./token_route.js";
 
 /**
  * How long `start` or a renewal waits for `getUrl` before it asks again, as a
@@ -46,6 +42,7 @@ export interface UrlsOwner {
 
 export class Urls {
   readonly #settings: Settings;
+  readonly #route: TokenRoute;
   readonly #session: Session;
   readonly #renewal: Renewal;
   readonly #owner: UrlsOwner;
@@ -77,6 +74,7 @@ export class Urls {
     owner: UrlsOwner,
   ) {
     this.#settings = settings;
+    this.#route = new TokenRoute(settings);
     this.#session = session;
     this.#renewal = renewal;
     this.#owner = owner;
@@ -202,7 +200,11 @@ export class Urls {
 
   async #fetch(): Promise<ClientUrl> {
     const call = ++this.#calls.count;
-    const text = await urlTextOf(await this.#settings.getUrl());
+    const text = await this.#route.call().catch((error) => {
+      // The attempts at a renewal can be a minute apart.
+      if (this.#route.isInDoubt) void this.#renewal.check();
+      throw error;
+    });
     let url;
     try {
       url = parseClientUrl(text);

@@ -1,0 +1,178 @@
+/** Answers of the route that gives out tokens, or of something in its place. */
+import assert from "node:assert/strict";
+import { after, describe, test } from "node:test";
+
+import { memoryStore } from "oncewire-client";
+import { Hub } from "oncewire-client/server";
+
+import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
+import { stopClock } from "./support/clock.js";
+import {
+  clientOf,
+  CONFIG,
+  connect,
+  IS_FULL_SIZE,
+  until,
+  within,
+} from "./support/scene.js";
+
+const DENIED = { name: "AccessDeniedError" };
+const PAGE = "<!DOCTYPE html><title>Just a moment</title>";
+
+const gateway = await Gateway.start({ after }, { toml: CONFIG });
+const hub = new Hub("chat", gateway.connectionString);
+const sign = (claims) =>
+  hub.clientUrl({ roles: ["webpubsub.sendToGroup"], ...claims });
+
+function respond(status, body = PAGE, type = "text/html; charset=utf-8") {
+  return new Response(body, { status, headers: { "content-type": type } });
+}
+
+/** Makes a client whose route gives the first of `client.answers`, or else a URL with these claims. */
+function clientWith(t, answers, { claims, ...options } = {}) {
+  const client = clientOf(t, undefined, {
+    getUrl: () => client.answers.shift()?.() ?? sign(claims),
+    ...options,
+  });
+  client.answers = answers;
+  return client;
+}
+
+/** A join to which the token gives no right makes the client ask its route. */
+const provoke = (client) => client.join("forbidden").catch(() => {});
+
+describe("the route", { concurrency: true }, () => {
+  const PAGES = {
+    "a firewall's 403": () => respond(403),
+    "a 403 in XHTML": () => respond(403, PAGE, "application/xhtml+xml"),
+    "a 403 whose page has no type": () => respond(403, `\n${PAGE}`, ""),
+    "a 403 whose page has no tags": () => respond(403, "No", "TEXT/HTML"),
+    "a captive portal's 200": () => respond(200),
+    "a 200 whose page has no tags": () => respond(200, "Please sign in"),
+    "a sign-in page's 401": () => respond(401),
+    "the text of a page": () => PAGE,
+  };
+  for (const [name, page] of Object.entries(PAGES)) {
+    test(`is asked again after ${name}`, async (t) => {
+      const store = memoryStore();
+      const claims = { user: name };
+      for (const isStored of [false, true]) {
+        const starting = clientWith(t, [page, page], { claims, store });
+        const { resumed } = await within("the start", starting.start());
+        assert.deepEqual(
+          [resumed, starting.events.error.length],
+          [isStored, 2],
+        );
+        await starting.suspend();
+      }
+
+      const client = clientWith(t, [], { claims });
+      await within("the start", client.start());
+      client.answers = [page, page];
+      await hub.revokeTokens(name);
+      await until("the errors", () => client.events.error.length === 2);
+      await within("the ack", client.publish("g", { text: "" }));
+      assert.match(client.events.error[0].message, /^getUrl .* HTML/);
+      assert.deepEqual(client.events.sessionLost, []);
+    });
+  }
+
+  test("may label a client URL as HTML, as Express does", async (t) => {
+    const getUrl = async () => respond(200, await sign());
+    const client = await connect(t, undefined, { getUrl });
+    assert.deepEqual(client.events.error, []);
+  });
+
+  const DENIALS = {
+    JSON: () => Response.json({ detail: "<none>" }, { status: 403 }),
+    XML: () => respond(403, "<Error/>", "application/xml"),
+    "no body": () => new Response(null, { status: 403 }),
+    async "a body that was read"() {
+      const response = new Response("no", { status: 403 });
+      await response.text();
+      return response;
+    },
+  };
+  for (const [name, denial] of Object.entries(DENIALS)) {
+    test(`denies at once by a 403 with ${name}`, async (t) => {
+      const client = clientWith(t, [denial]);
+      await assert.rejects(within("the start", client.start()), DENIED);
+    });
+  }
+});
+
+/** Returns an answer of 403 with HTML for each of `gaps`, which comes that many seconds after the one before. */
+function forbiddenPages(advance, gaps) {
+  return gaps.map((seconds) => () => {
+    advance(seconds);
+    return respond(403);
+  });
+}
+
+const FOR_59_SECONDS = [0, 10, 10, 10, 10, 10, 9];
+
+test("a 403 with HTML ends a start after 60 s", async (t) => {
+  const pages = forbiddenPages(stopClock(t), [...FOR_59_SECONDS, 1]);
+  const client = clientWith(t, pages);
+  await assert.rejects(within("the start", client.start()), DENIED);
+  assert.deepEqual(client.answers, []);
+});
+
+test("a 403 with HTML stops a client whose token is due after 60 s", async (t) => {
+  const advance = stopClock(t);
+  const client = clientWith(t, []);
+  await within("the start", client.start());
+  client.answers = forbiddenPages(advance, [5, 10, 10, 10, 10, 10, 10]);
+  advance(3_000);
+  provoke(client);
+  await until("the stop", () => client.status === "closed");
+  assert.deepEqual(
+    [client.events.error.at(-1).name, client.answers],
+    [DENIED.name, []],
+  );
+});
+
+for (const [name, interrupt] of Object.entries({
+  "a client URL": () => sign(),
+  "another page": () => respond(503),
+  "a network error": () => Promise.reject(new Error("offline")),
+})) {
+  test(`the 60 s of a 403 with HTML begin again after ${name}`, async (t) => {
+    const advance = stopClock(t);
+    const client = clientWith(t, []);
+    await within("the start", client.start());
+    const pages = () => forbiddenPages(advance, [5, 10, 10, 10, 10, 10]);
+    function interruptAndAskAgain() {
+      advance(5);
+      provoke(client);
+      return interrupt();
+    }
+    client.answers = [...pages(), interruptAndAskAgain, ...pages()];
+    provoke(client);
+    await until(
+      "the last page",
+      () => client.answers.length === 0 || client.status === "closed",
+    );
+    await within("the ack", client.publish("g", { text: "" }));
+  });
+}
+
+test("a 403 with HTML before a machine sleeps, and one after it, are no denial", async (t) => {
+  const client = clientWith(t, forbiddenPages(stopClock(t), [0, 3_600, 1]));
+  await within("the start", client.start());
+  assert.equal(client.events.error.length, 3);
+});
+
+if (IS_FULL_SIZE) {
+  test("a 403 with HTML is final after 60 s by the real clock", async (t) => {
+    const client = clientWith(t, []);
+    await within("the start", client.start());
+    client.answers = Array(100).fill(() => respond(403));
+    const began = performance.now();
+    provoke(client);
+    await until("the stop", () => client.status === "closed");
+    const lastedMs = performance.now() - began;
+    t.diagnostic(`stopped after ${Math.round(lastedMs)} ms`);
+    assert.ok(lastedMs >= 60_000);
+  });
+}
