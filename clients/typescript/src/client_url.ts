@@ -8,6 +8,12 @@ import { parameterOf, withParameters } from "./query.js";
 /** Shorter lives would have the client do little else than renew. */
 const LIFE_MS_MIN = 1_000;
 
+/**
+ * The part of its life after which a token is due. It is random, so that
+ * clients that have connected together don't keep renewing together.
+ */
+const DUE = { least: 2 / 3, spread: 1 / 6 };
+
 /** A parsed result of `getUrl`. */
 export interface ClientUrl {
   readonly url: string;
@@ -24,6 +30,8 @@ export interface ClientUrl {
   readonly isExpired: boolean;
   /** How long the token is valid from its issue. `Infinity` if unknown. */
   readonly lifeMs: number;
+  /** The time from `readAt` until the token is due for a renewal. */
+  readonly dueMs: number;
   /** When it was read, by `performance.now` and by `Date.now`. */
   readonly readAt: { monotonic: number; wall: number };
   /** Equal for tokens that are known to give the same rights. */
@@ -70,6 +78,7 @@ export function parseClientUrl(text: string): ClientUrl {
   const rights =
     userId === undefined && isPage() ? [textsOf(claims.role), groups] : [];
   const isExpired = Number(claims.exp) * 1000 < Date.now();
+  const lifeMs = lifeOf(claims);
   return {
     url,
     endpoint,
@@ -77,7 +86,8 @@ export function parseClientUrl(text: string): ClientUrl {
     userId,
     groups,
     isExpired,
-    lifeMs: lifeOf(claims),
+    lifeMs,
+    dueMs: lifeMs * (DUE.least + DUE.spread * Math.random()),
     readAt: { monotonic: performance.now(), wall: Date.now() },
     rights: rightsOf(claims) ?? token,
     subject: JSON.stringify([hub.toLowerCase(), userId]),

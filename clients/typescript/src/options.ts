@@ -18,7 +18,8 @@ export interface ClientOptions {
   /**
    * Returns a client URL with a valid access token, or a response whose body is
    * that URL, as text or as a JSON string. It is called by `start`, for a new
-   * session, for each renewal of the token, and when resuming keeps failing.
+   * session, for each renewal of the token, and every 20 to 40 s while
+   * resuming keeps failing.
    *
    * `null` or the status 403 stops the client with an `AccessDeniedError`. After
    * an exception, another error status or an HTML page, it is called again. A

@@ -18,6 +18,12 @@ const TIMER_MS_MAX = 5_000;
 /** The delays between the attempts at a renewal that is due. */
 const RETRY_MS = { first: 400, max: 60_000 };
 
+/**
+ * After an outage, all clients return at once. Each puts off what has become
+ * due meanwhile by a random time up to this.
+ */
+const OUTAGE_SPREAD_MS = 20_000;
+
 /** A page gets these when it is shown again, and when it is thawed. */
 const PAGE_EVENTS = ["visibilitychange", "resume"];
 
@@ -54,6 +60,10 @@ export class Renewal {
   #groups: string[] | undefined;
   /** True if a resume got no `renewed`, as from Azure's service. */
   #isIgnored = false;
+  /** True if the latest resume has followed a failed one. */
+  #followsOutage = false;
+  /** True if the page has woken without a socket, and has yet to check. */
+  #hasWoken = false;
   /** The offers that the gateway has refused in a row. */
   #refusals = 0;
   /** The attempts in a row that have failed, or left a renewal due. */
@@ -99,10 +109,16 @@ export class Renewal {
     this.#schedule();
   }
 
-  /** Takes a result of `getUrl` that is for the session's hub and user. */
+  /**
+   * Takes a result of `getUrl` that is for the session's hub and user, if the
+   * session needs its token. Each new one costs a call of the `connect` handler.
+   */
   offer(url: ClientUrl): void {
-    const isNew = url.token && url.token !== this.#accepted?.token;
-    if (isNew || !this.#isUsable) this.#offered = url;
+    if (!this.#isUsable) {
+      this.#offered = url;
+    } else if (url.token && url.token !== this.#accepted?.token) {
+      this.#offered = this.#wants(url) ? url : undefined;
+    }
   }
 
   /**
@@ -111,6 +127,7 @@ export class Renewal {
    * attempt makes do with the session's own.
    */
   nameToken(failures: number): string | undefined {
+    this.#followsOutage = failures > 0;
     const keepsToken = this.#isUsable && failures % 2 === 1;
     const offered = keepsToken ? undefined : this.#offered;
     this.#named = offered ?? this.#accepted;
@@ -186,8 +203,18 @@ export class Renewal {
   }
 
   readonly #onWake = (): void => {
-    if (!globalThis.document?.hidden) void this.check();
+    if (globalThis.document?.hidden) return;
+    if (this.#socket === "ready") void this.check();
+    else this.#hasWoken = true;
   };
+
+  /** Whether `url` should replace a token that is still usable. */
+  #wants(url: ClientUrl): boolean {
+    // After a failure, `renewed` tells the application that all is well again.
+    if (this.#untilDue() <= 0 || this.#failures > 0) return true;
+    // A resume that asks for the address is not looking for other rights.
+    return this.#isAttempting && url.rights !== this.rights;
+  }
 
   #accept(url: ClientUrl, groups?: string[], isIgnored = false): void {
     if (url !== this.#accepted) {
@@ -201,8 +228,17 @@ export class Renewal {
     this.#groups = groups;
     this.#isIgnored = isIgnored;
     this.#refusals = 0;
+    if (this.#followsOutage) this.#putOff();
+    this.#followsOutage = false;
     this.#swapped?.resolve(true);
     this.#schedule();
+  }
+
+  /** Leaves at least half of the token's remaining life for its renewal. */
+  #putOff(): void {
+    const remainingMs = this.#accepted!.lifeMs - this.#age();
+    const delay = Math.min(OUTAGE_SPREAD_MS, remainingMs / 2) * Math.random();
+    this.#retryAt = Math.max(this.#retryAt, performance.now() + delay);
   }
 
   #onNamedRefused(reason: string): void {
@@ -226,30 +262,32 @@ export class Renewal {
       return;
     }
     const now = performance.now();
-    const untilRenewal = Math.max(this.#untilDue(), this.#retryAt - now);
+    const untilWanted = this.#hasWoken ? 0 : this.#untilDue();
+    const untilRenewal = Math.max(untilWanted, this.#retryAt - now);
     const untilCheck = this.#check ? this.#checkAt - now : Infinity;
     const delay = Math.min(untilRenewal, untilCheck, TIMER_MS_MAX);
     if (delay > 0) this.#timer = setTimeout(() => this.#schedule(), delay);
     else void this.#makeAttempt();
   }
 
-  /**
-   * The milliseconds until the token has had two thirds of its life. Only
-   * differences of each clock count, so it does not matter if that is wrong.
-   */
   #untilDue(): number {
-    const { lifeMs, readAt } = this.#accepted!;
-    const age = Math.max(
-      performance.now() - readAt.monotonic,
-      Date.now() - readAt.wall,
-    );
-    return (lifeMs * 2) / 3 - age;
+    return this.#accepted!.dueMs - this.#age();
+  }
+
+  /**
+   * The milliseconds since the token was read. Only differences of each clock
+   * count, so it does not matter if that is wrong.
+   */
+  #age(): number {
+    const { monotonic, wall } = this.#accepted!.readAt;
+    return Math.max(performance.now() - monotonic, Date.now() - wall);
   }
 
   async #makeAttempt(): Promise<void> {
     if (this.#check) this.#checkAt = performance.now() + CHECK_INTERVAL_MS;
     const outcome = this.#check ?? deferred<boolean>();
     this.#check = undefined;
+    this.#hasWoken = false;
     this.#attempt = {
       nextId: this.#owner.nextRequestId(),
       succeeded: outcome.promise,
@@ -274,17 +312,7 @@ export class Renewal {
   async #renew(): Promise<boolean> {
     await this.#owner.askForUrl();
     if (this.#socket !== "ready") return false;
-    const offered = this.#offered;
-    if (!offered) return true;
-    // After a failure, `renewed` tells the application that all is well again.
-    const isNeeded =
-      offered.rights !== this.rights ||
-      this.#untilDue() <= 0 ||
-      this.#failures > 0;
-    if (!isNeeded) {
-      this.#offered = undefined;
-      return true;
-    }
+    if (!this.#offered) return true;
     this.#swapped = deferred();
     this.#owner.swap();
     return this.#swapped.promise;

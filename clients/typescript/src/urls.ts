@@ -18,10 +18,11 @@ import { TokenRoute } from "./token_route.js";
 const URL_TIMEOUTS = 6;
 
 /**
- * One in this many failed attempts to resume asks `getUrl` for the address, in
- * case the gateway has moved.
+ * How long resumes fail before one asks `getUrl` for the address, in case the
+ * gateway has moved. Most outages are shorter, and the spread keeps a longer one
+ * from sending all clients to the application at once.
  */
-const RESUMES_PER_URL = 5;
+const ADDRESS_MS = { least: 20_000, spread: 20_000 };
 
 export interface UrlsOwner {
   /** True once the client's first session has had a socket. */
@@ -57,8 +58,10 @@ export class Urls {
   #isPrefetched = false;
   /** Counts the attempts, so that one which was given up can tell. */
   #attempts = 0;
-  /** True if the current attempt has called `getUrl`. */
+  /** True if `getUrl` was called for the current attempt's address. */
   #isFresh = false;
+  /** When a resume next asks for the address, by `performance.now`. */
+  #addressAt: number | undefined;
   /**
    * The current attempt's URL, the rewind that it has added to that, and the
    * number of attempts since the session was lost.
@@ -129,9 +132,11 @@ export class Urls {
   target(failures: number): Target {
     const { current, codec } = this.#session;
     this.#attempts++;
-    this.#isFresh = !current || (failures + 1) % RESUMES_PER_URL === 0;
+    if (!current || failures === 0) this.#addressAt = undefined;
+    const needsAddress = !current || this.#isAddressDue();
+    this.#isFresh = needsAddress || this.#isPrefetched;
     const url = current
-      ? this.#resumeUrl(current, failures)
+      ? this.#resumeUrl(current, failures, needsAddress)
       : this.#openingUrl(failures);
     this.#isPrefetched = false;
     return { url, codec, isResume: current !== undefined };
@@ -145,6 +150,17 @@ export class Urls {
     const { url, rewind } = this.#opening;
     this.#opening = { attempts: 0 };
     return { url: url!, rewind };
+  }
+
+  /** Begins the wait with its first call, and again when that is over. */
+  #isAddressDue(): boolean {
+    const now = performance.now();
+    const { least, spread } = ADDRESS_MS;
+    const next = now + least + spread * Math.random();
+    this.#addressAt ??= next;
+    if (now < this.#addressAt) return false;
+    this.#addressAt = next;
+    return true;
   }
 
   async #openingUrl(failures: number): Promise<string> {
@@ -175,11 +191,15 @@ export class Urls {
     return withParameters(asking, { oncewire_rewind: opening.rewind });
   }
 
-  async #resumeUrl(session: StoredSession, failures: number): Promise<string> {
+  async #resumeUrl(
+    session: StoredSession,
+    failures: number,
+    needsAddress: boolean,
+  ): Promise<string> {
     const attempt = this.#attempts;
     if (this.#renewal.needsUrl) {
       await this.#fetch();
-    } else if (this.#isFresh) {
+    } else if (needsAddress) {
       // This resume needs no new token, so the session must not expire while
       // the application's server hangs.
       await within(this.#settings.responseTimeoutMs, this.#fetch());

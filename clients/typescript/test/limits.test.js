@@ -14,6 +14,7 @@ import {
 import { OutcomeUnknownError as ServerCopy } from "oncewire-client/server";
 import { WebSocketServer } from "ws";
 
+import { stopClock } from "./support/clock.js";
 import { clientOf, collect, next, numbers, until } from "./support/scene.js";
 
 /** A client of a server that greets, answers pings, and otherwise says only what the test tells it to. */
@@ -379,6 +380,7 @@ test("a getUrl that hangs is an error, with and without a stored session", async
 
 test("a resume goes on without a getUrl that hangs", async (t) => {
   const { getUrl, peer } = await setUp(t);
+  const advance = stopClock(t);
   let failures;
   function hangsOnResume() {
     if (!client.connectionId) return getUrl();
@@ -391,6 +393,7 @@ test("a resume goes on without a getUrl that hangs", async (t) => {
   });
   await client.start();
   peer.refuses = () => failures === undefined;
+  client.on("disconnected", () => advance(10));
   peer.socket.terminate();
   await until("the resume", () => failures && client.status === "connected");
   assert.equal(client.events.disconnected.length, failures);
