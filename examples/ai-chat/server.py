@@ -3,7 +3,7 @@ import secrets
 from contextlib import asynccontextmanager
 from typing import Annotated, Literal
 
-from fastapi import Body, Depends, FastAPI, HTTPException, Request
+from fastapi import Body, Depends, FastAPI, HTTPException, Request, Response
 from oncewire_client import AsyncHub, Message, Refused
 from pydantic import BaseModel, Field
 from starlette.middleware.sessions import SessionMiddleware
@@ -62,7 +62,8 @@ def who(request: Request):
 
 
 @app.get("/api/url")
-def url(user: User):
+def url(user: User, response: Response):
+    response.headers["Cache-Control"] = "no-store"
     roles = [f"webpubsub.joinLeaveGroup.{group}" for group in (ROOM, f"{ROOM}!presence")]
     return hub.client_url(user=user, roles=roles)
 

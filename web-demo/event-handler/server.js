@@ -103,6 +103,7 @@ app.get("/negotiate", async (request, response) => {
   const { url } = await gateway.getClientAccessToken({ userId: `${name}` });
   const clientUrl = new URL(url);
   clientUrl.searchParams.set("room", `${room}`);
+  response.set("Cache-Control", "no-store");
   response.json({ url: clientUrl });
 });
 

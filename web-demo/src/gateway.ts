@@ -131,6 +131,7 @@ async function post(path: string, body: object): Promise<Response> {
   for (let attempts = 1; ; attempts++) {
     const response = await fetch(routeUrl(path), {
       method: "POST",
+      cache: "no-store",
       headers,
       body: JSON.stringify(body),
     });

@@ -13,8 +13,10 @@ import { CourierList, Pin, Screen, SignIn } from "./markup.jsx";
 
 async function load(url) {
   const signal = AbortSignal.timeout(10_000);
-  return (await fetch(url, { signal })).json();
+  return (await fetch(url, { signal, cache: "no-store" })).json();
 }
+
+const getUrl = () => fetch("/api/url", { cache: "no-store" });
 
 function act(action, what) {
   const body = JSON.stringify({ action, what });
@@ -30,7 +32,7 @@ export default function Page() {
   const { data, mutate } = useSWR("/api/shop", load);
   if (!data?.me) return data && <SignIn onName={signIn} />;
   return (
-    <OncewireProvider user={data.me.name} getUrl={() => fetch("/api/url")}>
+    <OncewireProvider user={data.me.name} getUrl={getUrl}>
       <Shop {...data} reload={mutate} />
       {data.me.role === "courier" && <Tracker name={data.me.name} />}
     </OncewireProvider>
@@ -39,9 +41,8 @@ export default function Page() {
 
 function Shop({ me, reload, ...rows }) {
   const group = me.role === "customer" ? `customer.${me.name}` : "staff";
-  const { isLoading, messages, gaps, error } = useMessages(group, {
-    rewind: 0,
-  });
+  const changes = useMessages(group, { rewind: 0 });
+  const { isLoading, messages, gaps, error } = changes;
   // After the join, after each change, and when changes may have been missed.
   useEffect(() => void reload(), [reload, isLoading, messages, gaps, error]);
   return <Screen {...{ ...rows, me, act, signIn, Courier, Staff }} />;

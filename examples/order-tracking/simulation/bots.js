@@ -21,7 +21,9 @@ class Bot {
 
   /** Resolves once the bot is dismissed. */
   async work() {
-    const client = new OncewireClient({ getUrl: () => this.#fetch("url") });
+    const client = new OncewireClient({
+      getUrl: () => this.#fetch("url", { cache: "no-store" }),
+    });
     client.group("staff");
     client.start().catch((error) => this.#report(error));
     const onPosition = (json) => {

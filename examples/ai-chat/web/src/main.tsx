@@ -8,7 +8,7 @@ const ROOM = "lobby";
 
 async function api(path: string, body?: object) {
   const post = { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) };
-  const response = await fetch(`/api/${path}`, body && post);
+  const response = await fetch(`/api/${path}`, body ? post : { cache: "no-store" });
   if (!response.ok) throw new Error(`The server answered ${response.status}.`);
   return response.json();
 }
@@ -29,7 +29,7 @@ function Chat({ user }: { user: string }) {
 const user: string | null = await api("user");
 createRoot(document.getElementById("root")!).render(
   <StrictMode>
-    <OncewireProvider user={user} getUrl={() => api("url")}>
+    <OncewireProvider user={user} getUrl={() => fetch("/api/url", { cache: "no-store" })}>
       {user ? <Chat user={user} /> : <SignIn onName={(name) => api("user", { name }).then(() => location.reload())} />}
     </OncewireProvider>
   </StrictMode>,

@@ -5,9 +5,10 @@ const join = (group) => `webpubsub.joinLeaveGroup.${group}`;
 export async function GET(request) {
   const issuedAt = new Date(); // Before the rights are read.
   const user = userOf(request);
-  if (!user) return new Response(null, { status: 403 });
+  const headers = { "Cache-Control": "no-store" };
+  if (!user) return new Response(null, { status: 403, headers });
   const token = { user: user.name, roles: rolesOf(user), issuedAt };
-  return new Response(await hub.clientUrl(token));
+  return new Response(await hub.clientUrl(token), { headers });
 }
 
 function rolesOf({ name, role }) {
