@@ -861,6 +861,7 @@ export class OncewireClient {
       onSwapFailed: (end) => this.#renewal.onSwapFailed(end),
       onError: (error) => this.#onUrlError(error),
       ageRequests: () => this.#requests.age(),
+      isRepeating: () => this.#requests.isRepeating,
     };
     return new Connection(owner, this.#settings.responseTimeoutMs);
   }

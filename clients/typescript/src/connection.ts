@@ -21,33 +21,26 @@ import {
   CLOSE_TO_RESUME,
   type Socket,
 } from "./socket.js";
+import {
+  type Patience,
+  TICKS_PER_TIMEOUT,
+  Watchdog,
+  type WatchedRequests,
+} from "./watchdog.js";
 
 export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
 
 export const URL_IS_LATE = "getUrl did not answer in time";
 const NOT_ACCEPTED = "the gateway did not accept the connection in time";
 
-// Time is counted in timer ticks, so that a blocked event loop or a suspended
-// machine does not make a good socket look dead.
-const TICKS_PER_TIMEOUT = 5;
-/**
- * A socket that has been silent for this long gets a ping, even if no response
- * is due.
- */
-const IDLE_TICKS = 3 * TICKS_PER_TIMEOUT;
-/**
- * A gateway that answers pings but not requests may be cut off from its
- * cluster.
- */
-const ACK_TICKS = 6 * TICKS_PER_TIMEOUT;
 /**
  * The time for a new session, which may wait for the application's server and
  * for a `connect` handler.
  */
 const CONNECT_TICKS = 6 * TICKS_PER_TIMEOUT;
 /**
- * The time for the first attempt to resume. Later attempts get longer, up to
- * `CONNECT_TICKS`.
+ * The time for the handshake of the first attempt to resume. Later attempts get
+ * longer, up to `CONNECT_TICKS`.
  */
 const RESUME_TICKS = 2 * TICKS_PER_TIMEOUT;
 
@@ -69,7 +62,7 @@ export interface SocketEnd {
   tombstone?: Tombstone;
 }
 
-export interface ConnectionOwner {
+export interface ConnectionOwner extends WatchedRequests {
   /** `failures` counts the attempts since the last socket that worked. */
   target(failures: number): Target;
   /**
@@ -85,11 +78,6 @@ export interface ConnectionOwner {
   onSwapFailed(end: SocketEnd): void;
   /** There is no URL for an attempt. */
   onError(error: Error): void;
-  /**
-   * Adds a tick to the age of the requests on this socket. Returns the oldest
-   * age, and that of an ack which should be prompt.
-   */
-  ageRequests(): { any: number; prompt: number };
 }
 
 /** One socket, from the decision to dial until its end. */
@@ -101,13 +89,7 @@ interface Attempt extends Pick<Target, "codec" | "isResume"> {
   farewell?: string;
   tombstone?: Tombstone;
   ticks: number;
-  silentTicks: number;
-  /** The silent ticks at which a ping was sent, until a byte arrives. */
-  pingedAt?: number;
-  /** True if a message has arrived since the last tick. */
-  isReceiving: boolean;
-  receivedBytes: number;
-  bufferedBytes: number;
+  readonly watchdog: Watchdog;
 }
 
 export class Connection {
@@ -121,6 +103,9 @@ export class Connection {
    * session is on another socket.
    */
   #abandoned: Socket | undefined;
+  /** True while a swap waits for a pong. */
+  #isSwapDue = false;
+  readonly #patience: Patience = { ticks: 0 };
   #failures = 0;
   #ticker: ReturnType<typeof setInterval> | undefined;
   #redialTimer: ReturnType<typeof setTimeout> | undefined;
@@ -182,10 +167,12 @@ export class Connection {
 
   /**
    * Resumes the session on a second socket. The working one is used until the
-   * gateway has accepted that.
+   * gateway has accepted that. A swap would make a large message start again,
+   * so it waits if one may be under way.
    */
   swap(): void {
-    void this.#dial(true);
+    if (this.#attempt?.watchdog.isWaiting) this.#isSwapDue = true;
+    else void this.#dial(true);
   }
 
   /** Drops the sockets, so that the next attempt has a new target. */
@@ -223,7 +210,7 @@ export class Connection {
 
   readonly #onOnline = (): void => {
     if (!this.#attempt) void this.#dial();
-    else if (this.#attempt.isConfirmed) this.#ping(this.#attempt);
+    else if (this.#attempt.isConfirmed) this.#attempt.watchdog.suspect();
   };
 
   async #dial(isSwap = false): Promise<void> {
@@ -234,11 +221,10 @@ export class Connection {
       codec,
       isResume,
       isConfirmed: false,
-      isReceiving: false,
       ticks: 0,
-      silentTicks: 0,
-      receivedBytes: 0,
-      bufferedBytes: 0,
+      watchdog: new Watchdog(this.#owner, this.#patience, () =>
+        this.#sendOn(attempt, { type: "ping" }),
+      ),
     };
     if (isSwap) this.#successor = attempt;
     else this.#attempt = attempt;
@@ -255,7 +241,7 @@ export class Connection {
             attempt.socket?.close(CLOSE_NORMAL);
           }
           // A resumed session gets no greeting, so a pong has to confirm it.
-          if (isCurrent() && isResume) this.#sendOn(attempt, { type: "ping" });
+          if (isCurrent() && isResume) attempt.watchdog.ping();
         },
         onMessage: (encoded) =>
           isCurrent() && this.#onMessage(attempt, encoded),
@@ -279,7 +265,6 @@ export class Connection {
     let frame: Downstream;
     try {
       frame = attempt.codec.decode(encoded);
-      attempt.isReceiving ||= frame.type === "message";
     } catch {
       return this.#drop(attempt, "the gateway sent a malformed frame");
     }
@@ -296,6 +281,12 @@ export class Connection {
       if (attempt.isResume) this.#owner.onResumed();
     }
     if (this.#isRunning) this.#owner.onFrame(frame, encoded.length);
+    if (!this.#isRunning || attempt !== this.#attempt) return;
+    attempt.watchdog.onFrame(frame);
+    if (this.#isSwapDue && frame.type === "pong") {
+      this.#isSwapDue = false;
+      void this.#dial(true);
+    }
   }
 
   #tick(): void {
@@ -306,8 +297,11 @@ export class Connection {
     const attempt = this.#attempt;
     if (!attempt) return;
     attempt.ticks++;
-    if (attempt.isConfirmed && attempt.socket) {
-      return this.#checkAlive(attempt, attempt.socket);
+    // The pong that confirms a resume may wait behind a redelivered message.
+    if (attempt.isConfirmed || (attempt.isResume && attempt.isOpen)) {
+      const reason = attempt.watchdog.tick(attempt.socket!);
+      if (!reason) return;
+      return this.#drop(attempt, attempt.isConfirmed ? reason : NOT_ACCEPTED);
     }
     const limit = attempt.isResume
       ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT
@@ -315,48 +309,6 @@ export class Connection {
     if (attempt.ticks <= Math.min(limit, CONNECT_TICKS)) return;
     this.#drop(attempt, attempt.socket ? NOT_ACCEPTED : URL_IS_LATE);
     if (!attempt.socket) this.#owner.onError(new Error(URL_IS_LATE));
-  }
-
-  #checkAlive(
-    attempt: Attempt,
-    { receivedBytes, bufferedBytes }: Socket,
-  ): void {
-    // A write proves nothing, since the operating system accepts it even for a
-    // dead connection. A shrinking buffer does.
-    const isUploading = bufferedBytes < attempt.bufferedBytes;
-    const hasMoved = isUploading || receivedBytes > attempt.receivedBytes;
-    // Acks queue behind messages, so they are not late while those keep
-    // arriving.
-    const age =
-      isUploading || attempt.isReceiving
-        ? { any: 0, prompt: 0 }
-        : this.#owner.ageRequests();
-    attempt.receivedBytes = receivedBytes;
-    attempt.bufferedBytes = bufferedBytes;
-    attempt.isReceiving = false;
-    attempt.silentTicks = hasMoved ? 0 : attempt.silentTicks + 1;
-    if (hasMoved) attempt.pingedAt = undefined;
-
-    if (
-      attempt.pingedAt !== undefined &&
-      attempt.silentTicks - attempt.pingedAt >= TICKS_PER_TIMEOUT
-    ) {
-      this.#drop(attempt, "the gateway did not answer a ping");
-    } else if (age.prompt > ACK_TICKS) {
-      this.#drop(attempt, "the gateway did not acknowledge a request");
-    } else if (
-      attempt.silentTicks >= IDLE_TICKS ||
-      (age.any >= TICKS_PER_TIMEOUT &&
-        attempt.silentTicks >= TICKS_PER_TIMEOUT - 1)
-    ) {
-      this.#ping(attempt);
-    }
-  }
-
-  #ping(attempt: Attempt): void {
-    if (attempt.pingedAt !== undefined) return;
-    attempt.pingedAt = attempt.silentTicks;
-    this.send({ type: "ping" });
   }
 
   #drop(attempt: Attempt, reason: string): void {
@@ -388,6 +340,7 @@ export class Connection {
     this.#successor = undefined;
     if (attempt === successor) return this.#owner.onSwapFailed(end);
     this.#attempt = successor;
+    this.#isSwapDue = false;
     if (successor) {
       this.#failures = 0;
       return this.#owner.onEnd({ ...end, hasSuccessor: true });

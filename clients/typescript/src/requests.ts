@@ -174,6 +174,11 @@ export class Requests {
     return this.#outstanding;
   }
 
+  /** True while a request that was sent again has no answer. */
+  get isRepeating(): boolean {
+    return this.#outstanding.some((one) => isInFlight(one) && one.copies > 1);
+  }
+
   get nextId(): number {
     return this.#nextId;
   }
@@ -497,7 +502,7 @@ export class Requests {
   }
 
   /**
-   * See `ConnectionOwner.ageRequests`. An event waits for its handler, and so
+   * See `WatchedRequests.ageRequests`. An event waits for its handler, and so
    * do the requests behind it.
    */
   age(): { any: number; prompt: number } {

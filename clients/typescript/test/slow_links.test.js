@@ -1,0 +1,187 @@
+/**
+ * Large messages on slow links. Except at full size, the links and the client's timeouts are 20 times as fast as the
+ * titles say. `tests/browser` has the same for Chromium.
+ */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { Hub } from "oncewire-client/server";
+
+import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
+import { Link } from "../../../tests/sdk/js/support/link.js";
+import {
+  collect,
+  CONFIG,
+  connect,
+  IS_FULL_SIZE,
+  numbers,
+  PROTOCOLS,
+  until,
+  within,
+} from "./support/scene.js";
+
+const SPEED = IS_FULL_SIZE ? 1 : 20;
+const responseTimeoutMs = 5_000 / SPEED;
+const bytesPerSecond = 20_000 * SPEED;
+const ROLES = ["webpubsub.joinLeaveGroup", "webpubsub.sendToGroup"];
+const LARGE = "x".repeat(1024 * 1024 - 200);
+
+/** The sockets that the client itself has given up after they had opened. */
+const dropsOf = (client) =>
+  client.events.disconnected.filter(({ reason }) =>
+    /did not (answer|acknowledge)/.test(reason),
+  ).length;
+
+/** Runs `transfer`, which may cost one socket for each doubling of the time after which a dead one is dropped. */
+async function assertFewDrops(t, client, transfer) {
+  const [before, startedAt] = [dropsOf(client), performance.now()];
+  await within("the transfer", transfer());
+  const elapsedMs = Math.round(performance.now() - startedAt);
+  const drops = dropsOf(client) - before;
+  t.diagnostic(`${drops} drops in ${elapsedMs} ms`);
+  assert.ok(
+    drops <= Math.log2(elapsedMs / responseTimeoutMs),
+    `${drops} drops`,
+  );
+  assert.deepEqual(client.events.sessionLost, []);
+}
+
+/** Stalls the link until the client drops its socket. It pings once in each timeout, so the pings measure its wait. */
+async function assertNoticesDeadLink(client, link) {
+  await until("the answers to all pings", () => client.unansweredPings === 0);
+  const [drops, pings] = [dropsOf(client), client.frames("ping").length];
+  link.set({ isStalled: true });
+  const published = client.publish("other", { text: "word" });
+  await until("the drop", () => dropsOf(client) > drops);
+  // One more may be that of the next socket.
+  assert.ok(client.frames("ping").length - pings <= 2);
+  return async () => {
+    link.mend();
+    await within("the ack", published);
+  };
+}
+
+test("slow links", { concurrency: true }, async (t) => {
+  const gateway = await Gateway.start(t, { toml: CONFIG });
+  const peer = await connect(t, gateway);
+  const hub = new Hub("chat", gateway.connectionString);
+  const cases = [];
+
+  /** Adds a case whose client is in `group`, behind a link of its own. */
+  function slowly(title, { claims, ...options }, body) {
+    const group = `slow-${cases.length}`;
+    const running = t.test(title, async (t) => {
+      const link = await Link.start(t, gateway.address);
+      const getUrl = () =>
+        hub.clientUrl({ roles: ROLES, endpoint: link.endpoint, ...claims });
+      const client = await connect(t, link, {
+        getUrl,
+        responseTimeoutMs,
+        ...options,
+      });
+      client.unansweredPings = 0;
+      client.on("disconnected", () => (client.unansweredPings = 0));
+      client.on("frame", ({ frame }) => {
+        if (frame.type === "ping") client.unansweredPings++;
+        if (frame.type === "pong") client.unansweredPings--;
+      });
+      await client.join(group);
+      link.set({ bytesPerSecond });
+      await body(t, { client, link, group, messages: collect(client) });
+    });
+    cases.push(running);
+  }
+
+  for (const protocol of PROTOCOLS) {
+    slowly(
+      `1 MiB goes up at 20 kB/s in ${protocol}, and a dead link is then noticed as before`,
+      { protocol },
+      async (t, { client, link, group, messages }) => {
+        link.down.bytesPerSecond = Infinity;
+        await assertFewDrops(t, client, () =>
+          client.publish(group, { text: LARGE }),
+        );
+        await client.publish(group, { text: "last" });
+        await until(
+          "the last message",
+          () => messages.at(-1)?.data.text === "last",
+        );
+        assert.deepEqual(
+          messages.map(({ data }) => data.text.length),
+          [LARGE.length, 4],
+        );
+        const mend = await assertNoticesDeadLink(client, link);
+        await mend();
+      },
+    );
+  }
+
+  slowly(
+    "1 MiB comes down at 20 kB/s while an ack waits behind it",
+    {},
+    async (t, { client, group, messages }) => {
+      await peer.publish(group, { text: LARGE });
+      await assertFewDrops(t, client, () =>
+        client.publish("other", { text: "word" }),
+      );
+      await until("the message", () => messages.length === 1);
+      assert.ok(
+        !client.events.disconnected.some(({ reason }) =>
+          /acknowledge/.test(reason),
+        ),
+      );
+    },
+  );
+
+  slowly(
+    "acks are not late while 100 messages of 10 kB go up at 20 kB/s",
+    {},
+    async (t, { client }) => {
+      const text = "x".repeat(10_000);
+      await assertFewDrops(t, client, () =>
+        Promise.all(numbers(100).map(() => client.publish("other", { text }))),
+      );
+      assert.ok(
+        !client.events.disconnected.some(({ reason }) =>
+          /acknowledge/.test(reason),
+        ),
+      );
+    },
+  );
+
+  let tokens = 0;
+  // Tokens from the future are soon due for renewal, but don't expire on a busy machine.
+  const claims = {
+    minutes: 2 / 3 / SPEED,
+    get issuedAt() {
+      return new Date(Date.now() + 3_600_000 + 1_000 * tokens++);
+    },
+  };
+  slowly(
+    "1 MiB comes down at 20 kB/s although tokens live for 40 s",
+    { claims },
+    async (t, { client, group, messages }) => {
+      await peer.publish(group, { text: LARGE });
+      await until("the message", () => messages.length === 1);
+      await within(
+        "the next renewal",
+        new Promise((resolve) => client.on("renewed", resolve)),
+      );
+    },
+  );
+
+  slowly(
+    "an outage does not delay the notice of the next one",
+    {},
+    async (t, { client, link }) => {
+      for (const _ of numbers(3)) {
+        const mend = await assertNoticesDeadLink(client, link);
+        const attempts = link.accepted;
+        await until("a failed attempt", () => link.accepted > attempts + 1);
+        await mend();
+      }
+    },
+  );
+
+  await Promise.all(cases);
+});
