@@ -8,6 +8,7 @@ import type { ClientUrl } from "./client_url.js";
 import type { SocketEnd } from "./connection.js";
 import type { Downstream } from "./frames.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./socket.js";
+import { isDoubtful } from "./token_route.js";
 
 /** The least time between two checks for new rights. */
 const CHECK_INTERVAL_MS = 5_000;
@@ -294,6 +295,8 @@ export class Renewal {
     };
     this.#isAttempting = true;
     const hasSucceeded = await this.#renew().catch((error) => {
+      // The retries of a renewal that is due can be a minute apart.
+      if (isDoubtful(error)) void this.check();
       this.#owner.onError(error);
       return false;
     });

@@ -25,6 +25,11 @@ class HtmlError extends Error {
   }
 }
 
+/** Whether only more calls can tell if this failure is a denial. */
+export function isDoubtful(error: unknown): boolean {
+  return error instanceof HtmlError && error.status === 403;
+}
+
 export class TokenRoute {
   readonly #options: Pick<ClientOptions, "getUrl">;
   /**
@@ -37,11 +42,6 @@ export class TokenRoute {
     this.#options = options;
   }
 
-  /** True if only more calls can tell whether access is denied. */
-  get isInDoubt(): boolean {
-    return this.#doubt !== undefined;
-  }
-
   /**
    * Returns the text of the result. Throws an `AccessDeniedError` if access is
    * denied, and another error if the next call may succeed.
@@ -52,7 +52,7 @@ export class TokenRoute {
       this.#doubt = undefined;
       return text;
     } catch (error) {
-      if (error instanceof HtmlError && error.status === 403) this.#addDoubt();
+      if (isDoubtful(error)) this.#addDoubt();
       else this.#doubt = undefined;
       throw error;
     }

@@ -220,11 +220,7 @@ export class Urls {
 
   async #fetch(): Promise<ClientUrl> {
     const call = ++this.#calls.count;
-    const text = await this.#route.call().catch((error) => {
-      // The attempts at a renewal can be a minute apart.
-      if (this.#route.isInDoubt) void this.#renewal.check();
-      throw error;
-    });
+    const text = await this.#route.call();
     let url;
     try {
       url = parseClientUrl(text);

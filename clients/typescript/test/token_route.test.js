@@ -158,9 +158,11 @@ for (const [name, interrupt] of Object.entries({
 }
 
 test("a 403 with HTML before a machine sleeps, and one after it, are no denial", async (t) => {
-  const client = clientWith(t, forbiddenPages(stopClock(t), [0, 3_600, 1]));
+  const pages = forbiddenPages(stopClock(t), [0, 3_600, 1]);
+  const client = clientWith(t, [...pages, sign, sign]);
   await within("the start", client.start());
-  assert.equal(client.events.error.length, 3);
+  await within("the ack", client.publish("g", { text: "" }));
+  assert.deepEqual([client.events.error.length, client.answers], [3, [sign]]);
 });
 
 if (IS_FULL_SIZE) {
