@@ -1,32 +1,15 @@
 /**
  * Keeps the session's access token current. A renewal is a resume that names a
- * new token, so this decides when to ask `getUrl`, which token a resume names,
- * and when a working socket is swapped for that.
+ * new token, so this decides which token a resume names, and whether a working
+ * socket is swapped for that. `RenewalSchedule` says when to ask for one.
  */
-import { backoff, type Deferred, deferred } from "./async.js";
+import { type Deferred, deferred } from "./async.js";
 import type { ClientUrl } from "./client_url.js";
 import type { SocketEnd } from "./connection.js";
 import type { Downstream } from "./frames.js";
+import { RenewalSchedule } from "./renewal_schedule.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./socket.js";
 import { isDoubtful } from "./token_route.js";
-
-/** The least time between two checks for new rights. */
-const CHECK_INTERVAL_MS = 5_000;
-
-/** Timers stand still while a machine sleeps, so none is set for longer. */
-const TIMER_MS_MAX = 5_000;
-
-/** The delays between the attempts at a renewal that is due. */
-const RETRY_MS = { first: 400, max: 60_000 };
-
-/**
- * After an outage, all clients return at once. Each puts off what has become
- * due meanwhile by a random time up to this.
- */
-const OUTAGE_SPREAD_MS = 20_000;
-
-/** A page gets these when it is shown again, and when it is thawed. */
-const PAGE_EVENTS = ["visibilitychange", "resume"];
 
 export interface RenewalOwner {
   /** Calls `getUrl`, and passes its result to `offer`. */
@@ -47,6 +30,7 @@ export interface RenewalOwner {
 
 export class Renewal {
   readonly #owner: RenewalOwner;
+  readonly #schedule: RenewalSchedule;
   /** `resuming` lasts from a socket's first frame until its `renewed`. */
   #socket: "none" | "resuming" | "ready" = "none";
   /** The URL whose token the session has. A restored session's is unknown. */
@@ -63,25 +47,18 @@ export class Renewal {
   #isIgnored = false;
   /** True if the latest resume has followed a failed one. */
   #followsOutage = false;
-  /** True if the page has woken without a socket, and has yet to check. */
-  #hasWoken = false;
   /** The offers that the gateway has refused in a row. */
   #refusals = 0;
-  /** The attempts in a row that have failed, or left a renewal due. */
-  #failures = 0;
-  /** These two times are those of `performance.now`. */
-  #retryAt = 0;
-  #checkAt = 0;
-  /** A check that has yet to begin. */
-  #check: Deferred<boolean> | undefined;
-  /** The latest attempt, which began after the requests below `nextId`. */
-  #attempt: { nextId: number; succeeded: Promise<boolean> } | undefined;
-  #isAttempting = false;
   #swapped: Deferred<boolean> | undefined;
-  #timer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(owner: RenewalOwner) {
     this.#owner = owner;
+    this.#schedule = new RenewalSchedule({
+      isReady: () => this.#socket === "ready",
+      canRenew: () => this.rights !== undefined,
+      nextRequestId: () => owner.nextRequestId(),
+      attempt: () => this.#attempt(),
+    });
   }
 
   /** See `ClientUrl.rights`. Absent if they can't change in this session. */
@@ -95,19 +72,12 @@ export class Renewal {
   }
 
   start(): void {
-    globalThis.addEventListener?.("online", this.#onWake);
-    for (const event of PAGE_EVENTS) {
-      globalThis.document?.addEventListener?.(event, this.#onWake);
-    }
+    this.#schedule.start();
   }
 
   stop(): void {
-    globalThis.removeEventListener?.("online", this.#onWake);
-    for (const event of PAGE_EVENTS) {
-      globalThis.document?.removeEventListener?.(event, this.#onWake);
-    }
     this.#socket = "none";
-    this.#schedule();
+    this.#schedule.stop();
   }
 
   /**
@@ -140,12 +110,7 @@ export class Renewal {
    * the request `id` will do. Resolves to false if it has failed.
    */
   check(id = Infinity): Promise<boolean> {
-    const attempt = this.#attempt;
-    if (attempt && id < attempt.nextId) return attempt.succeeded;
-    this.#check ??= deferred();
-    const { promise } = this.#check;
-    this.#schedule();
-    return promise;
+    return this.#schedule.check(id);
   }
 
   /** True if the session was not in the group when this socket got it. */
@@ -203,25 +168,14 @@ export class Renewal {
     this.#named = undefined;
   }
 
-  readonly #onWake = (): void => {
-    if (globalThis.document?.hidden) return;
-    if (this.#socket === "ready") void this.check();
-    else this.#hasWoken = true;
-  };
-
   /** Whether `url` should replace a token that is still usable. */
   #wants(url: ClientUrl): boolean {
-    // After a failure, `renewed` tells the application that all is well again.
-    if (this.#untilDue() <= 0 || this.#failures > 0) return true;
+    if (this.#schedule.wantsToken) return true;
     // A resume that asks for the address is not looking for other rights.
-    return this.#isAttempting && url.rights !== this.rights;
+    return this.#schedule.isAttempting && url.rights !== this.rights;
   }
 
   #accept(url: ClientUrl, groups?: string[], isIgnored = false): void {
-    if (url !== this.#accepted) {
-      this.#failures = 0;
-      this.#retryAt = 0;
-    }
     if (url === this.#offered) this.#offered = undefined;
     this.#socket = "ready";
     this.#accepted = url;
@@ -229,17 +183,9 @@ export class Renewal {
     this.#groups = groups;
     this.#isIgnored = isIgnored;
     this.#refusals = 0;
-    if (this.#followsOutage) this.#putOff();
-    this.#followsOutage = false;
     this.#swapped?.resolve(true);
-    this.#schedule();
-  }
-
-  /** Leaves at least half of the token's remaining life for its renewal. */
-  #putOff(): void {
-    const remainingMs = this.#accepted!.lifeMs - this.#age();
-    const delay = Math.min(OUTAGE_SPREAD_MS, remainingMs / 2) * Math.random();
-    this.#retryAt = Math.max(this.#retryAt, performance.now() + delay);
+    this.#schedule.onReady(url, this.#followsOutage);
+    this.#followsOutage = false;
   }
 
   #onNamedRefused(reason: string): void {
@@ -253,63 +199,15 @@ export class Renewal {
     if (this.#refusals > 1) this.#owner.onRefused(reason);
   }
 
-  /** Begins an attempt if it is time for one, and otherwise sets the timer. */
-  #schedule(): void {
-    clearTimeout(this.#timer);
-    if (this.#socket !== "ready" || this.#isAttempting) return;
-    if (this.rights === undefined) {
-      this.#check?.resolve(true);
-      this.#check = undefined;
-      return;
-    }
-    const now = performance.now();
-    const untilWanted = this.#hasWoken ? 0 : this.#untilDue();
-    const untilRenewal = Math.max(untilWanted, this.#retryAt - now);
-    const untilCheck = this.#check ? this.#checkAt - now : Infinity;
-    const delay = Math.min(untilRenewal, untilCheck, TIMER_MS_MAX);
-    if (delay > 0) this.#timer = setTimeout(() => this.#schedule(), delay);
-    else void this.#makeAttempt();
-  }
-
-  #untilDue(): number {
-    return this.#accepted!.dueMs - this.#age();
-  }
-
-  /**
-   * The milliseconds since the token was read. Only differences of each clock
-   * count, so it does not matter if that is wrong.
-   */
-  #age(): number {
-    const { monotonic, wall } = this.#accepted!.readAt;
-    return Math.max(performance.now() - monotonic, Date.now() - wall);
-  }
-
-  async #makeAttempt(): Promise<void> {
-    if (this.#check) this.#checkAt = performance.now() + CHECK_INTERVAL_MS;
-    const outcome = this.#check ?? deferred<boolean>();
-    this.#check = undefined;
-    this.#hasWoken = false;
-    this.#attempt = {
-      nextId: this.#owner.nextRequestId(),
-      succeeded: outcome.promise,
-    };
-    this.#isAttempting = true;
-    const hasSucceeded = await this.#renew().catch((error) => {
+  async #attempt(): Promise<boolean> {
+    try {
+      return await this.#renew();
+    } catch (error) {
       // The retries of a renewal that is due can be a minute apart.
       if (isDoubtful(error)) void this.check();
-      this.#owner.onError(error);
+      this.#owner.onError(error as Error);
       return false;
-    });
-    this.#isAttempting = false;
-
-    // A token that was cached is due again at once.
-    const isDue = this.#untilDue() <= 0;
-    if (isDue || !hasSucceeded) {
-      this.#retryAt = performance.now() + backoff(this.#failures++, RETRY_MS);
     }
-    if (!isDue && !hasSucceeded) this.#check ??= deferred();
-    outcome.resolve(hasSucceeded);
-    this.#schedule();
   }
 
   async #renew(): Promise<boolean> {
