@@ -293,6 +293,8 @@ class Operations:
         """Calls any REST operation except `:pull`, and returns its JSON or None. `path`
         is below the hub, and percent-encoded.
         """
+        if not (method.isascii() and method.isalpha()):
+            raise ValueError(f"{method!r} is not an HTTP method")
         response = await self._rest.send(method.upper(), path.removeprefix("/"), body)
         return from_json(response.content) if response.content else None
 

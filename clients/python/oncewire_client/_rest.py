@@ -29,7 +29,12 @@ MILLISECOND = timedelta(milliseconds=1)
 # A URL with another name would be signed, and a browser hides why it fails.
 HUB_NAME = re.compile(r"[A-Za-z][\w`,.\[\]]{0,127}", re.ASCII)
 # These failures come before the request's first byte.
-NOT_SENT = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
+NOT_SENT = (
+    httpx.ConnectError,
+    httpx.ConnectTimeout,
+    httpx.PoolTimeout,
+    httpx.ProxyError,
+)
 # The gateway gives these statuses without knowing what became of an earlier attempt.
 INCONCLUSIVE_STATUSES = (401, 403, 412, 421)
 

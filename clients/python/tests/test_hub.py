@@ -6,9 +6,11 @@ import json
 import math
 import pickle
 import sys
+import threading
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from oncewire_client import (
@@ -113,6 +115,25 @@ def test_an_error_tells_whether_the_request_may_have_run(
     proxy.close()
     with pytest.raises(Unavailable):
         connect(proxy.connection_string, retry_seconds=0.3).publish("room.1", "never")
+
+
+def test_a_request_that_http_cannot_carry_fails_at_once(connect, proxy):
+    with pytest.raises(ValueError, match="method"):
+        connect(proxy.connection_string, retry_seconds=0).request("NO METHOD", ":send")
+    assert not proxy.requests
+
+
+def test_a_refused_tunnel_leaves_no_doubt(connect, monkeypatch):
+    # This handler answers each request with 501.
+    with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{server.server_port}")
+        key = "k" * 32
+        hub = connect(
+            f"Endpoint=https://gateway.invalid;AccessKey={key}", retry_seconds=0
+        )
+        with pytest.raises(Unavailable, match="501"):
+            hub.publish("room.1", "never")
 
 
 def test_a_retry_that_the_gateway_may_have_forgotten_is_not_executed(hub):
