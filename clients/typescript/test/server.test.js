@@ -10,6 +10,7 @@ import {
   UnavailableError,
 } from "oncewire-client/server";
 
+import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
 import { freePort } from "../../../tests/sdk/js/support/ports.js";
 import { dataIn, setUp, toArray } from "./support/hub.js";
 import { clientOf, collect, connect, numbers, until } from "./support/scene.js";
@@ -200,6 +201,59 @@ test("an error tells whether the request may have run", async (t) => {
     behindProxy().publish(ROOM, { text: "" }),
     OutcomeUnknownError,
   );
+});
+
+test("the option cache is left out only where the runtime refuses it", async (t) => {
+  const { gateway } = await setUp(t);
+  const hub = new Hub("chat", gateway.connectionString, { retrySeconds: 0 });
+  const fetch = t.mock.method(globalThis, "fetch");
+  const modes = () => fetch.mock.calls.map((call) => call.arguments[1].cache);
+  await hub.publish(ROOM, { json: 1 });
+
+  // Like workerd with a compatibility date before 2024-11-11. tests/runtimes has the real one.
+  const { Request } = globalThis;
+  t.after(() => (globalThis.Request = Request));
+  globalThis.Request = class extends Request {
+    constructor(url, options) {
+      if (options.cache) throw new Error("'cache' is not implemented");
+      super(url, options);
+    }
+  };
+  await hub.publish(ROOM, { json: 2 });
+  assert.deepEqual(modes(), ["no-store", undefined]);
+  assert.deepEqual(await dataIn(hub, ROOM), [1, 2]);
+});
+
+test("a request that the runtime will never send fails at once, with the runtime's error", async (t) => {
+  const fetch = t.mock.method(globalThis, "fetch");
+  // The Fetch standard blocks this port, and these methods.
+  const hub = new Hub("chat", "Endpoint=http://127.0.0.1:6000;AccessKey=a");
+  for (const method of ["TRACE", "NOT A METHOD"])
+    await assert.rejects(hub.request(method, ":send"), TypeError);
+  assert.equal(fetch.mock.callCount(), 0);
+  await assert.rejects(hub.publish(ROOM, { text: "" }), TypeError);
+  assert.equal(fetch.mock.callCount(), 1);
+});
+
+test("a certificate that is not trusted leaves no doubt", async (t) => {
+  const gateway = await Gateway.start(t, { secured: true });
+  const hub = new Hub("chat", gateway.connectionString, { retrySeconds: 0 });
+  await assert.rejects(hub.publish(ROOM, { text: "" }), {
+    name: "UnavailableError",
+    message: /certificate/,
+  });
+});
+
+test("in Bun, which repeats a DELETE by itself, a refused connection leaves that in doubt", async (t) => {
+  // tests/runtimes has the real one.
+  t.mock.method(globalThis, "fetch", async () => {
+    throw Object.assign(new TypeError("refused"), { code: "ECONNREFUSED" });
+  });
+  const hub = new Hub("chat", "Endpoint=http://gateway;AccessKey=a", {
+    retrySeconds: 0,
+  });
+  await assert.rejects(hub.request("DELETE", "a"), OutcomeUnknownError);
+  await assert.rejects(hub.request("POST", "a"), UnavailableError);
 });
 
 test("by default, a call is retried for 10 seconds", async (t) => {

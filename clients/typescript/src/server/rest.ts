@@ -32,6 +32,12 @@ const NOT_SENT_CODES = [
   "UND_ERR_CONNECT_TIMEOUT",
 ];
 
+/** The codes for a certificate that fails the TLS handshake. */
+const CERTIFICATE_CODE = /CERT|^UNABLE_TO_VERIFY_LEAF_SIGNATURE$/;
+
+/** What Node.js and Deno say about a port that the Fetch standard blocks. */
+const BLOCKED_PORT = /^bad port$|Requests to port \d+ are blocked$/;
+
 type HeaderValues = Record<string, string>;
 
 export interface Call {
@@ -167,9 +173,8 @@ export class Rest {
     const token = await this.access.sign({ aud: url }, TOKEN_SECONDS);
     signal?.throwIfAborted();
     const abort = new AbortController();
-    const request: RequestInit = {
+    const request = optionsFor(url, {
       method,
-      body,
       headers: {
         authorization: `Bearer ${token}`,
         "content-type": "application/json",
@@ -178,9 +183,7 @@ export class Rest {
       },
       // A redirect could turn a POST into a GET that succeeds.
       redirect: "manual",
-      cache: "no-store",
-      signal: abort.signal,
-    };
+    });
     const onAbort = () => abort.abort();
     const timer = setTimeout(
       () => abort.abort(new Error("no response in time")),
@@ -188,13 +191,18 @@ export class Rest {
     );
     signal?.addEventListener("abort", onAbort);
     try {
-      const response = await fetch(url, request);
+      const response = await fetch(url, {
+        ...request,
+        body,
+        signal: abort.signal,
+      });
       return outcomeOf(response, await response.text());
     } catch (error: any) {
       signal?.throwIfAborted();
       // This is how the `fetch` of Next.js says that a page is not static.
       if (error?.digest) throw error;
-      return setbackOf(error);
+      if (isForbiddenByRuntime(error)) throw error;
+      return setbackOf(error, method);
     } finally {
       clearTimeout(timer);
       signal?.removeEventListener("abort", onAbort);
@@ -229,6 +237,25 @@ function connectionStringOfHost(): string {
   return process.env.ONCEWIRE_CONNECT ?? "";
 }
 
+/**
+ * Returns the options for `fetch`, with `cache` if the runtime accepts that.
+ * Throws if it refuses the others. `fetch` would throw the same, but there it
+ * can't be told from a failure after sending.
+ */
+function optionsFor(url: string, options: RequestInit): RequestInit {
+  const uncached: RequestInit = { ...options, cache: "no-store" };
+  // A polyfill may provide only `fetch`.
+  if (typeof Request === "undefined") return uncached;
+  try {
+    void new Request(url, uncached);
+    return uncached;
+  } catch {
+    // workerd refuses `cache` with a compatibility date before 2024-11-11.
+    void new Request(url, options);
+    return options;
+  }
+}
+
 function attemptMsOf(remainingMs: number): number {
   return Math.min(Math.max(remainingMs / 2, ATTEMPT_MS_MIN), ATTEMPT_MS_MAX);
 }
@@ -250,12 +277,28 @@ function outcomeOf(
   };
 }
 
-function setbackOf(error: any): Setback {
+/** Whether `fetch` has sent nothing, and no attempt ever will. */
+function isForbiddenByRuntime(error: any): boolean {
+  // Deno lacks the permission.
+  if (error?.name === "NotCapable") return true;
+  return BLOCKED_PORT.test(error?.cause?.message ?? error?.message);
+}
+
+function setbackOf(error: any, method: string): Setback {
   const { code, syscall, message } = error?.cause ?? error ?? {};
+  const hasNotConnected =
+    syscall === "connect" ||
+    NOT_SENT_CODES.includes(code) ||
+    CERTIFICATE_CODE.test(code);
+  // If a reused connection breaks, a runtime may send the request again, and
+  // report only that it could not connect. Bun, whose errors have the code
+  // themselves, does so for these methods. Deno does for all, and gives no code.
+  const mayBeRepeat =
+    error?.code !== undefined && ["PUT", "DELETE"].includes(method);
   return {
     problem: message || code,
     cause: error,
-    mayHaveRun: syscall !== "connect" && !NOT_SENT_CODES.includes(code),
+    mayHaveRun: !hasNotConnected || mayBeRepeat,
   };
 }
 
