@@ -135,7 +135,8 @@ export class Cursor {
     this.overlap = undefined;
   }
 
-  onSessionLost(): void {
+  /** What the reader has had so far may come again. */
+  expectRepeats(): void {
     this.overlap = this.progress && {
       progress: this.progress,
       repeats: this.progress.checksums.map(() => null),

@@ -30,9 +30,10 @@ export interface Group<Json = any> extends AsyncIterable<GroupMessage<Json>> {
   readonly ready: Promise<Omit<JoinResult, "rewoundAfter">>;
   /**
    * How often messages may have been missed: history could not supply all of
-   * the rewind, or all since a lost session. It grows once the handle is in the
-   * group again, right before the client's event `rejoined`. So what you load
-   * then lacks nothing that the handle won't get.
+   * the rewind, or all since the session was lost or out of the group. It grows
+   * once the handle is in the group again, before the next message, and before
+   * `ready` or the client's event `rejoined`. So what you load then lacks nothing
+   * that the handle won't get.
    */
   readonly gaps: number;
   /**

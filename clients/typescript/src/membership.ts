@@ -333,6 +333,9 @@ export class Membership {
     if (!error) {
       if (!wasForHandles) this.#resetMessages();
       this.#metadata = undefined;
+      for (const reader of this.#readers) {
+        if (reader.isHandle) reader.onOutside();
+      }
     }
     const isIdle = !this.hasHandles && this.#joins.size === 0;
     if (isIdle && (!error || wasForHandles)) this.#isForHandles = false;
@@ -378,7 +381,7 @@ export class Membership {
     }
     if (error.code === "Forbidden" && this.#isGivenByToken(request)) {
       reader.follow(this.#messages);
-      reader.listener.onJoined?.({});
+      reader.onReady({});
       return;
     }
     this.#end(reader, error);
@@ -444,6 +447,7 @@ export class Membership {
     );
     this.#isInToken = false;
     for (const reader of ended) this.#end(reader, error);
+    for (const reader of this.#readers) reader.onOutside();
     this.#isForHandles &&= this.hasHandles || this.#joins.size > 0;
     if (this.#joins.size === 0) this.#metadata = undefined;
     this.#store();
@@ -494,16 +498,19 @@ export class Membership {
     this.#isInToken =
       session.tokenGroups.has(this.name) && !this.#has("presence");
     if (this.#isInToken) this.#openMessages();
-    const hasLostToken = wasInToken && !this.#isInToken;
 
     for (const reader of this.#readers) {
+      // `leave` ends the token's part for `messages()` only.
+      const hasFollowed =
+        wasInToken || (reader.isHandle && reader.state === "following");
+      const hasLostToken = hasFollowed && !this.#isInToken;
       // A handle that asks for no rewind gets that of the token's group.
       if (this.#isInToken && !reader.asksForRewind) reader.follow();
       if (reader.state === "joined") {
         this.#rejoin(reader);
       } else if (reader.state === "following") {
         if (hasLostToken && reader.isHandle) this.#rejoin(reader);
-        else this.#followOn(reader, session, wasInToken);
+        else this.#followOn(reader, session, hasFollowed);
       }
     }
     this.#isForHandles = this.hasHandles;

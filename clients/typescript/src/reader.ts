@@ -26,6 +26,7 @@ export type ReaderKind = "messages" | "handle" | "presence";
  * ```
  *
  * - `waiting`: its join has no ack, so it gets no message that history keeps.
+ *   It gets the others, because after a resume they can precede that ack.
  * - `following`: the token or the server has put the session into the group.
  * - `joined`: its own join has succeeded. It joins again in each new session.
  * - `closed`: it gets nothing more. Every state can end here.
@@ -97,7 +98,9 @@ export class Reader {
   #skipped = NO_MESSAGE;
   /** The number of messages that its rewinds have yet to bring. */
   #awaited = 0;
-  /** A gap between the last session and this one, and whether it was reported. */
+  /** True if it has been given a message since the session entered the group. */
+  #hasRead = false;
+  /** A gap before the session entered the group, and whether it was reported. */
   #gap: "noted" | "reported" | undefined;
 
   constructor(kind: ReaderKind, listener: Listener, rewind?: string) {
@@ -130,7 +133,7 @@ export class Reader {
   read(frame: MessageFrame, bytes: number, rewind: Rewind | undefined): void {
     const { sequenceId, revision } = frame;
     if (this.#state === "closed") return;
-    if (revision === undefined) return this.listener.onMessage(frame, bytes);
+    if (revision === undefined) return this.#give(frame, bytes);
 
     if (this.#state === "waiting") return;
     if (sequenceId <= this.#skipped.sequenceId) return;
@@ -139,16 +142,31 @@ export class Reader {
 
     // A count or a time that is asked for again in a new session may no longer
     // reach back to the first join.
-    if (!this.cursor.progress && revision > this.#joinedAt) {
-      this.noteGap();
-      this.reportGap();
-    }
+    if (!this.cursor.progress && revision > this.#joinedAt) this.noteGap();
     const news = this.cursor.accept(frame, revision);
     if (rewind) {
       this.#awaited--;
       if (this.#awaited === 0) this.cursor.advanceTo(rewind.revision);
     }
-    if (news) this.listener.onMessage(news, bytes);
+    if (news) this.#give(news, bytes);
+  }
+
+  /**
+   * The session has left the group. A reader whose join is under way may be back
+   * in it later, and has then missed what came after its last message.
+   */
+  onOutside(): void {
+    if (this.#hasRead) this.interrupt();
+  }
+
+  /**
+   * Notes a gap that no rewind will fill. The group's `rewind_on_join` may
+   * repeat messages after it.
+   */
+  interrupt(): void {
+    this.#gap = "noted";
+    this.#hasRead = false;
+    this.cursor.expectRepeats();
   }
 
   /** Several signs of a gap before this session count as one. */
@@ -187,15 +205,20 @@ export class Reader {
       if (isFirst) this.#joinedAt = revision;
       if (previous === "waiting") this.#skipBefore(join, revision);
       if (rewound > 0) {
-        // The application has asked for these messages, even if it has had
-        // them.
-        this.cursor.overlap = undefined;
+        // A `join` has asked for these messages, even if they are repeats.
+        if (!this.isHandle) this.cursor.overlap = undefined;
         this.#awaited += rewound;
       } else if (isFirst && !join.isRestored && !this.cursor.progress) {
         this.cursor.advanceTo(revision);
       }
     }
-    if (isFirst) this.listener.onJoined?.(join.response);
+    this.onReady(join.response);
+  }
+
+  /** The reader's own join has ended, and it is in the group. */
+  onReady(response: Response): void {
+    this.reportGap();
+    this.listener.onJoined?.(response);
   }
 
   /** Takes the ack of the join that continues this reader in a new session. */
@@ -216,8 +239,10 @@ export class Reader {
   /** `epoch` is that of the lost session's log. */
   onSessionLost(epoch: string | undefined): void {
     this.cursor.epoch ??= epoch;
-    this.cursor.onSessionLost();
+    this.cursor.expectRepeats();
     if (this.#gap === "reported") this.#gap = undefined;
+    if (this.#hasRead && !this.cursor.progress) this.noteGap();
+    this.#hasRead = false;
     this.#skipped = NO_MESSAGE;
     this.#awaited = 0;
   }
@@ -270,6 +295,12 @@ export class Reader {
     this.cursor.epoch = stored.epoch;
     this.cursor.overlap = stored.overlap;
     this.cursor.progress = progress;
+  }
+
+  #give(frame: MessageFrame, bytes: number): void {
+    this.reportGap();
+    this.#hasRead = true;
+    this.listener.onMessage(frame, bytes);
   }
 
   /**

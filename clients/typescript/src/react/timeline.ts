@@ -2,7 +2,12 @@
  * A group's entries as an external store. All readers of a group that ask for
  * the same rewind share one.
  */
-import { ClosedError, type Group, type OncewireClient } from "../index.js";
+import {
+  ClosedError,
+  type Group,
+  type JoinResult,
+  type OncewireClient,
+} from "../index.js";
 import { Entries, ENTRIES_MAX, type Entry } from "./entries.js";
 import { type FetchHistory, readPage } from "./history.js";
 
@@ -129,7 +134,10 @@ class Timeline {
   readonly #stopListening: () => void;
   #timer?: ReturnType<typeof setTimeout>;
   #isLoading = true;
-  /** The handle's gaps at its last join. */
+  /** The numbers of messages that have arrived, and that the rewind brings. */
+  #count = 0;
+  #rewound = Infinity;
+  /** The handle's gaps that the entries know of. */
   #gaps = 0;
   #failure?: Error;
   /** Absent if the group has no history. */
@@ -147,9 +155,7 @@ class Timeline {
       if (rejoined.group !== group) return;
       // The rest of the rewind may now come in fewer messages, or not at all.
       if (this.#joinPosition !== undefined) this.#isLoading = false;
-      const { gaps } = this.#group;
-      if (!rejoined.complete && gaps > this.#gaps) this.#entries.addGap();
-      this.#gaps = gaps;
+      this.#noteGaps();
       this.#notifySoon();
     });
     void this.#read();
@@ -177,17 +183,17 @@ class Timeline {
   }
 
   async #read(): Promise<void> {
+    // Messages and gaps can precede `ready`. Its failure also ends the iteration.
+    this.#group.ready.then(
+      (joined) => this.#onJoined(joined),
+      () => {},
+    );
     try {
-      const { position, rewound = 0 } = await this.#group.ready;
-      this.#joinPosition = position;
-      this.#gaps = this.#group.gaps;
-      this.#isLoading = rewound > 0;
-      this.#notifySoon();
-      let count = 0;
       for await (const message of this.#group) {
+        this.#noteGaps();
         if (this.#entries.add(message)) this.#nextPage = undefined;
-        count++;
-        if (count >= rewound) this.#isLoading = false;
+        this.#count++;
+        if (this.#count >= this.#rewound) this.#isLoading = false;
         this.#notifySoon();
       }
       this.#failure = new ClosedError("the client has stopped");
@@ -196,6 +202,22 @@ class Timeline {
     }
     this.#isLoading = false;
     this.#notify();
+  }
+
+  #onJoined({ position, rewound = 0, complete }: JoinResult): void {
+    this.#joinPosition = position;
+    this.#rewound = rewound;
+    // After any other gap than that of a short rewind, the rewind may not come.
+    const isInterrupted = this.#group.gaps > (complete === false ? 1 : 0);
+    if (isInterrupted || this.#count >= rewound) this.#isLoading = false;
+    this.#noteGaps();
+    this.#notifySoon();
+  }
+
+  #noteGaps(): void {
+    const { gaps } = this.#group;
+    if (gaps > this.#gaps) this.#entries.addGap();
+    this.#gaps = gaps;
   }
 
   /**
