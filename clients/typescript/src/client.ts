@@ -871,9 +871,9 @@ export class OncewireClient {
       askForUrl: () => this.#urls.ask(),
       swap: () => this.#connection.swap(),
       nextRequestId: () => this.#requests.nextId,
-      onRenewed: (url, groups, named) => {
+      onRenewed: (url, groups, named, interrupted) => {
         this.#session.claim(url);
-        const lost = this.#groups.onRenewed(groups, named);
+        const lost = this.#groups.onRenewed(groups, named, interrupted);
         this.#events.emit("renewed", { groups, lost });
       },
       onRefused: (reason) => this.#onRefused(new HandshakeError(401, reason)),

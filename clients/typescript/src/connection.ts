@@ -31,7 +31,7 @@ import {
 export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
 
 export const URL_IS_LATE = "getUrl did not answer in time";
-const NOT_ACCEPTED = "the gateway did not accept the connection in time";
+export const NOT_ACCEPTED = "the gateway did not accept the connection in time";
 
 /**
  * The time for a new session, which may wait for the application's server and

@@ -208,11 +208,18 @@ export class Groups {
   }
 
   /**
-   * The session is in `groups`, and its new token has added `named`. Returns the
-   * groups that the application has lost.
+   * See `RenewalOwner.onRenewed`. Returns the groups that the application has
+   * lost.
    */
-  onRenewed(groups: string[], named: string[]): string[] {
+  onRenewed(
+    groups: string[],
+    named: string[],
+    interrupted: string[],
+  ): string[] {
     const present = new Set(groups);
+    for (const name of interrupted) {
+      this.#memberships.get(name)?.onInterrupted();
+    }
     for (const name of named) {
       if (present.has(name)) this.#membership(name).onNamed();
     }

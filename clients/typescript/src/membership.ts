@@ -432,6 +432,21 @@ export class Membership {
   }
 
   /**
+   * The session is in the group, but a token may have taken it out for a while,
+   * and with it the messages that were waiting.
+   */
+  onInterrupted(): void {
+    if (!this.isContinued) return;
+    this.#rejoined ??= { group: this.name, complete: false };
+    this.#rejoined.complete = false;
+    for (const reader of this.#readers) {
+      if (reader.state !== "waiting" || this.awaitsAck) reader.interrupt();
+    }
+    this.#store();
+    this.#reportRejoin();
+  }
+
+  /**
    * The session is not in the group. Ends its readers, except for those whose
    * joins have yet to be answered. Returns true if the application had any.
    */

@@ -305,7 +305,9 @@ export interface ClientEvents {
   sessionLost: SessionLost;
   /**
    * The new session continues one of the lost session's groups. After a
-   * restart, it is repeated if messages of that session were unprocessed.
+   * restart, it is repeated if messages of that session were unprocessed. It also
+   * comes if a renewal may have taken a group away, and another has given it
+   * back.
    */
   rejoined: Rejoined;
   /**

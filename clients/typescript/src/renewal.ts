@@ -5,10 +5,11 @@
  */
 import { type Deferred, deferred } from "./async.js";
 import type { ClientUrl } from "./client_url.js";
-import type { SocketEnd } from "./connection.js";
+import { NOT_ACCEPTED, type SocketEnd } from "./connection.js";
 import type { Downstream } from "./frames.js";
 import { RenewalSchedule } from "./renewal_schedule.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./socket.js";
+import { StrayTokens } from "./stray_tokens.js";
 import { isDoubtful } from "./token_route.js";
 
 export interface RenewalOwner {
@@ -20,9 +21,15 @@ export interface RenewalOwner {
   nextRequestId(): number;
   /**
    * The session has the token of `url`, and is in `groups`. `named` are the
-   * groups that this token names and the previous one did not.
+   * groups that this token names and the previous one did not. It may have been
+   * out of the `interrupted` ones since the last `renewed`.
    */
-  onRenewed(url: ClientUrl, groups: string[], named: string[]): void;
+  onRenewed(
+    url: ClientUrl,
+    groups: string[],
+    named: string[],
+    interrupted: string[],
+  ): void;
   /** The gateway keeps refusing the tokens that `getUrl` returns. */
   onRefused(reason: string): void;
   onError(error: Error): void;
@@ -41,6 +48,7 @@ export class Renewal {
   #offered: ClientUrl | undefined;
   /** The URL whose token the latest resume has named. */
   #named: ClientUrl | undefined;
+  #strays = new StrayTokens();
   /** The groups of the latest `renewed`. */
   #groups: string[] | undefined;
   /** True if a resume got no `renewed`, as from Azure's service. */
@@ -102,6 +110,7 @@ export class Renewal {
     const keepsToken = this.#isUsable && failures % 2 === 1;
     const offered = keepsToken ? undefined : this.#offered;
     this.#named = offered ?? this.#accepted;
+    if (this.#named) this.#strays.onNamed(this.#named);
     return this.#named?.token;
   }
 
@@ -121,6 +130,7 @@ export class Renewal {
   /** `url` has opened a new session. */
   onSession(url: ClientUrl): void {
     this.#offered = undefined;
+    this.#strays = new StrayTokens();
     this.#accept(url, undefined);
   }
 
@@ -137,8 +147,14 @@ export class Renewal {
       const { groups = [] } = frame;
       const before = this.#accepted?.groups ?? [];
       const named = url.groups.filter((group) => !before.includes(group));
+      const interrupted = this.#strays.onRenewed(
+        this.#accepted,
+        url,
+        groups,
+        !this.#isUsable,
+      );
       this.#accept(url, groups);
-      this.#owner.onRenewed(url, groups, named);
+      this.#owner.onRenewed(url, groups, named, interrupted);
     }
   }
 
@@ -146,6 +162,8 @@ export class Renewal {
   onEnd(end: SocketEnd): void {
     const wasReady = this.#socket === "ready";
     this.#socket = "none";
+    if (wasReady) this.#strays.onSocketEnd();
+    else this.#onUnanswered(end);
     if (!end.hasSuccessor) this.#swapped?.resolve(false);
     if (end.code !== CLOSE_TOKEN_REFUSED) return;
     if (wasReady) this.#isUsable = false;
@@ -153,7 +171,9 @@ export class Renewal {
   }
 
   /** The second socket has ended, and the first still has the session. */
-  onSwapFailed({ code, reason }: SocketEnd): void {
+  onSwapFailed(end: SocketEnd): void {
+    const { code, reason } = end;
+    this.#onUnanswered(end);
     this.#swapped?.resolve(false);
     if (code === CLOSE_TOKEN_REFUSED) {
       this.#onNamedRefused(reason);
@@ -186,6 +206,13 @@ export class Renewal {
     this.#swapped?.resolve(true);
     this.#schedule.onReady(url, this.#followsOutage);
     this.#followsOutage = false;
+  }
+
+  /** A resume has ended without `renewed`. */
+  #onUnanswered({ code, reason }: SocketEnd): void {
+    if (!this.#named) return;
+    if (code === CLOSE_TOKEN_REFUSED) this.#strays.onRefused(this.#named);
+    if (reason === NOT_ACCEPTED) this.#strays.onGivenUp(this.#named);
   }
 
   #onNamedRefused(reason: string): void {

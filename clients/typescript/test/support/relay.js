@@ -12,6 +12,8 @@ export class Relay {
   down = passes;
   /** While set, each handshake gets this HTTP status, or with `"reset"` no answer. */
   refusal;
+  /** While set, it gets the request of each handshake, which is never answered. */
+  hold;
   /** The number of handshakes that it has refused. */
   refused = 0;
   #links = new Set();
@@ -35,7 +37,12 @@ export class Relay {
 
   /** Passes all handshakes and messages again. */
   mend() {
-    Object.assign(this, { up: passes, down: passes, refusal: undefined });
+    Object.assign(this, {
+      up: passes,
+      down: passes,
+      refusal: undefined,
+      hold: undefined,
+    });
   }
 
   /** Drops the sockets. With `code`, the clients get a close frame first. */
@@ -49,6 +56,7 @@ export class Relay {
 
   #connect(request, socket, gateway) {
     socket.on("error", () => {});
+    if (this.hold) return this.hold(request);
     if (this.refusal) {
       this.refused++;
       return refuse(socket, this.refusal);

@@ -1,0 +1,381 @@
+/** The ways to miss a message that a handle must count, and the ordinary events that it must not. */
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { after, describe, test } from "node:test";
+import { fileURLToPath } from "node:url";
+
+import { build } from "esbuild";
+import { Hub } from "oncewire-client/server";
+import WebSocket from "ws";
+
+import {
+  accept,
+  Application,
+} from "../../../tests/sdk/js/support/application.js";
+import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
+import { Relay } from "./support/relay.js";
+import { collect, CONFIG, connect, until, within } from "./support/scene.js";
+
+const SEND = "webpubsub.sendToGroup";
+const JOIN = "webpubsub.joinLeaveGroup";
+
+const application = await Application.start("handled");
+const toml = CONFIG + application.toml("handled");
+const gateway = await Gateway.start({ after }, { toml });
+after(() => application.stop());
+
+const isRenewed = ({ event }) => event === "renewed";
+
+let users = 0;
+
+/** A client of a new user behind a relay. A test can change `claims`. */
+async function signIn(t, claims, { hubName = "chat", ...options } = {}) {
+  const hub = new Hub(hubName, gateway.connectionString, { retrySeconds: 240 });
+  const relay = await Relay.start(t, [gateway]);
+  const user = `user-${++users}`;
+  const getUrl = () =>
+    hub.clientUrl({ user, endpoint: relay.endpoint, ...claims });
+  const client = await connect(t, undefined, { getUrl, ...options });
+  const renewals = () => client.frames("system").filter(isRenewed).length;
+
+  /** Runs `cause`, and waits for the client's next `renewed`. */
+  async function renewAfter(cause) {
+    const before = renewals();
+    await cause();
+    await until("the renewal", () => renewals() > before);
+  }
+
+  /** Runs `cause`, and cuts the link in place of the next `renewed`, until the relay is mended. */
+  async function loseRenewedAfter(cause) {
+    relay.down = (frame) => {
+      if (relay.refusal) return undefined;
+      if (!isRenewed(frame)) return frame;
+      relay.refusal = "reset";
+      relay.cut();
+    };
+    await cause();
+    await until("the lost renewal", () => relay.refusal);
+  }
+
+  /** Ends the session while the link is down. */
+  async function loseSession(meanwhile) {
+    const { connectionId } = client;
+    relay.refusal = "reset";
+    relay.cut();
+    await hub.request("DELETE", `connections/${connectionId}`);
+    await meanwhile?.();
+    relay.refusal = undefined;
+    await until(
+      "the new session",
+      () => client.events.connected.at(-1).connectionId !== connectionId,
+    );
+  }
+
+  const revoke = () => hub.revokeTokens(user);
+  const send = (group, json) => hub.publish(group, { json });
+  const scene = { client, claims, hub, relay, revoke, send };
+  return { ...scene, renewAfter, loseRenewedAfter, loseSession };
+}
+
+/** Reads a handle. `got(last)` waits for a value, and returns all values. */
+function read(handle) {
+  const messages = collect({ messages: () => handle });
+  const values = () => messages.map(({ data }) => data.json);
+  handle.got = async (last) => {
+    await until(`the message ${last}`, () => values().includes(last));
+    return values();
+  };
+  return handle;
+}
+
+async function open(client, group, options) {
+  const handle = read(client.group(group, options));
+  await within("the join", handle.ready);
+  return handle;
+}
+
+/** The external store behind `useMessages`, `useStream` and the AI hooks. */
+async function watchTimeline(t, client, group, rewind) {
+  const entry = new URL("../src/react/timeline.ts", import.meta.url);
+  const core = { path: import.meta.resolve("oncewire-client"), external: true };
+  const setup = (plugin) =>
+    plugin.onResolve({ filter: /^\.\.\/index\.js$/ }, () => core);
+  const { outputFiles } = await build({
+    entryPoints: [fileURLToPath(entry)],
+    bundle: true,
+    format: "esm",
+    write: false,
+    plugins: [{ name: "core", setup }],
+  });
+  const code = encodeURIComponent(outputFiles[0].text);
+  const { Source } = await import(`data:text/javascript,${code}`);
+  const source = new Source(client, group, rewind);
+  t.after(source.subscribe(() => {}));
+  return source.snapshot;
+}
+
+/** Checks that the list has 1 and 3, and knows of the gap between them. */
+async function assertListHasGap(snapshot) {
+  await until("the list", () => snapshot().messages.length === 2);
+  const { messages, gaps, gapAfter } = snapshot();
+  const isBeforeGap = messages.map(({ key }) => key <= gapAfter);
+  assert.deepEqual(
+    [messages.map(({ data }) => data.json), isBeforeGap, gaps],
+    [[1, 3], [true, false], 1],
+  );
+}
+
+describe("a lost renewed", { concurrency: true }, () => {
+  /** Message 2 waits for the session when it is taken out of the group. */
+  async function takeAndGiveBack(scene, group, take, giveBack) {
+    const { relay, revoke, send } = scene;
+    await scene.loseRenewedAfter(async () => {
+      const { down } = relay;
+      relay.down = (frame) => frame.type !== "message" && down(frame);
+      await send(group, 2);
+      take();
+      await revoke();
+    });
+    giveBack();
+    await revoke();
+    await scene.renewAfter(() => relay.mend());
+    await send(group, 3);
+  }
+
+  for (const [how, group, claims] of [
+    ["a token names", "named", { groups: ["named"] }],
+    ["has history", "kept.named", { groups: ["kept.named"] }],
+    ["a role has allowed", "allowed", { roles: [JOIN] }],
+  ]) {
+    test(`is a gap if it has taken away a group that ${how}`, async (t) => {
+      const scene = await signIn(t, claims);
+      const handle = await open(scene.client, group);
+      const snapshot = await watchTimeline(t, scene.client, group, 0);
+      await until("the hook's join", () => !snapshot().isLoading);
+      await scene.send(group, 1);
+      await handle.got(1);
+      await takeAndGiveBack(
+        scene,
+        group,
+        () => Object.assign(claims, { roles: [], groups: [] }),
+        () => (claims.groups = [group]),
+      );
+      assert.deepEqual([await handle.got(3), handle.gaps], [[1, 3], 1]);
+      assert.deepEqual(scene.client.events.rejoined, [
+        { group, complete: false },
+      ]);
+      await assertListHasGap(snapshot);
+
+      await scene.renewAfter(() => scene.relay.cut());
+      assert.equal(handle.gaps, 1);
+    });
+  }
+
+  test("is a gap if a connect handler has taken the group away", async (t) => {
+    const grant = (rights) =>
+      application.answer("handled", "connect", accept(rights));
+    const all = { roles: [JOIN], groups: ["given"] };
+    grant(all);
+    const scene = await signIn(t, { roles: [SEND] }, { hubName: "handled" });
+    const handle = await open(scene.client, "given");
+    await takeAndGiveBack(
+      scene,
+      "given",
+      () => grant({ roles: [SEND] }),
+      () => grant(all),
+    );
+    assert.deepEqual([await handle.got(3), handle.gaps], [[3], 1]);
+  });
+
+  test("does not let rewind_on_join repeat messages", async (t) => {
+    const group = "lobby.named";
+    const scene = await signIn(t, { groups: [group] });
+    const handle = await open(scene.client, group);
+    const all = read(scene.client.messages());
+    await scene.send(group, 1);
+    await handle.got(1);
+    await takeAndGiveBack(
+      scene,
+      group,
+      () => (scene.claims.groups = []),
+      () => (scene.claims.groups = [group]),
+    );
+    assert.deepEqual(await handle.got(3), [1, 2, 3]);
+    assert.deepEqual(await all.got(3), [1, 2, 3]);
+  });
+
+  test("is a gap in a rewind whose ack was lost, and the list stops loading", async (t) => {
+    const group = "kept.unanswered";
+    const scene = await signIn(t, { roles: [JOIN] });
+    await scene.send(group, 1);
+    let isRewound = false;
+    scene.relay.down = ({ type }) => void (isRewound ||= type === "message");
+    const snapshot = await watchTimeline(t, scene.client, group, 5);
+    await until("the rewind", () => isRewound);
+    scene.claims.roles = [];
+    await scene.loseRenewedAfter(scene.revoke);
+    Object.assign(scene.claims, { roles: [JOIN], groups: [group] });
+    await scene.revoke();
+    scene.relay.mend();
+    await until("the end of the loading", () => !snapshot().isLoading);
+    assert.deepEqual([snapshot().messages, snapshot().gaps], [[], 1]);
+  });
+
+  test("is a gap if its handshake arrives after a later one", async (t) => {
+    const claims = { roles: [SEND], minutes: 2 / 60 };
+    const scene = await signIn(t, claims, { responseTimeoutMs: 500 });
+    const { client, relay, send } = scene;
+    const held = [];
+    relay.hold = (request) => held.push(request);
+    relay.cut();
+    await until("the handshake", () => held.length > 0);
+    relay.mend();
+    Object.assign(claims, { groups: ["late"], minutes: 60 });
+    await until("the group", () =>
+      client.frames("system").some(({ groups }) => groups?.includes("late")),
+    );
+    const handle = await open(client, "late");
+
+    relay.refusal = "reset";
+    const { url, headers } = held[0];
+    const late = new WebSocket(
+      `ws://${gateway.address}${url}`,
+      headers["sec-websocket-protocol"],
+      { headers: { host: headers.host } },
+    );
+    t.after(() => late.terminate());
+    const [first] = await within("the late renewal", once(late, "message"));
+    assert.deepEqual(JSON.parse(first).groups, []);
+    await send("late", 1);
+    await scene.renewAfter(() => relay.mend());
+    await send("late", 2);
+    assert.deepEqual(await handle.got(2), [2]);
+    assert.ok(handle.gaps > 0);
+  });
+
+  for (const [what, claims] of [
+    ["roles", { roles: [JOIN] }],
+    ["groups", { groups: ["routine"] }],
+  ]) {
+    test(`is no gap if the tokens have the same ${what}`, async (t) => {
+      const scene = await signIn(t, { ...claims, minutes: 2 / 60 });
+      const { client, relay, revoke, renewAfter, loseRenewedAfter } = scene;
+      const handle = await open(client, "routine");
+      await loseRenewedAfter(() => (scene.claims.minutes = 60));
+      await until("more attempts", () => relay.refused > 1);
+      await renewAfter(() => relay.mend());
+      await renewAfter(revoke);
+      await loseRenewedAfter(() => relay.cut());
+      await renewAfter(() => relay.mend());
+      await loseRenewedAfter(revoke);
+      await renewAfter(() => relay.mend());
+      assert.deepEqual([handle.gaps, client.events.rejoined], [0, []]);
+    });
+  }
+});
+
+describe("a handle whose join has no ack", { concurrency: true }, () => {
+  const withoutJoins = (frame) => frame.type !== "joinGroup" && frame;
+
+  for (const isInToken of [false, true]) {
+    const why = isInToken ? "the token" : "another handle";
+    test(`counts a lost session, if ${why} has brought it messages`, async (t) => {
+      const group = `early.${isInToken}`;
+      const groups = isInToken ? [group] : [];
+      const scene = await signIn(t, { roles: [JOIN], groups });
+      const { client, relay, send } = scene;
+      if (!isInToken) await open(client, group);
+      relay.up = withoutJoins;
+      const handle = read(client.group(group));
+      const snapshot = await watchTimeline(t, client, group, 0);
+      await send(group, 1);
+      await handle.got(1);
+      const unread = client.group(group);
+      await scene.loseSession(async () => {
+        await send(group, 2);
+        relay.up = (frame) => frame;
+      });
+      await within("the joins", Promise.all([handle.ready, unread.ready]));
+      await send(group, 3);
+      assert.deepEqual([await handle.got(3), handle.gaps], [[1, 3], 1]);
+      assert.equal(unread.gaps, 0);
+      await assertListHasGap(snapshot);
+    });
+  }
+
+  test("counts the leave of an earlier handle, whose messages it has had", async (t) => {
+    const { client, hub, relay, send } = await signIn(t, { roles: [JOIN] });
+    const first = await open(client, "left");
+    const held = [];
+    relay.up = (frame) => {
+      if (!frame.type.endsWith("Group")) return frame;
+      held.push(frame);
+    };
+    first.close();
+    await until("the leave", () => held.length === 1);
+    const second = read(client.group("left"));
+    await send("left", 1);
+    await second.got(1);
+
+    relay.up = withoutJoins;
+    relay.cut();
+    await until("the empty group", async () => {
+      const { value } = await hub.request("GET", "groups/left/connections");
+      return value.length === 0;
+    });
+    await send("left", 2);
+    relay.mend();
+    relay.cut();
+    await within("the join", second.ready);
+    await send("left", 3);
+    assert.deepEqual([await second.got(3), second.gaps], [[1, 3], 1]);
+  });
+
+  test("counts a renewal that has taken the group away for a while", async (t) => {
+    const group = "lobby.away";
+    const claims = { roles: [JOIN], groups: [group] };
+    const scene = await signIn(t, claims, { maxOutstanding: 1 });
+    const { client, relay, send } = scene;
+    // The handle's join waits for the place of this one.
+    relay.up = withoutJoins;
+    client.group("other");
+    const handle = read(client.group(group));
+    await scene.loseSession();
+    await send(group, 1);
+    await handle.got(1);
+    Object.assign(claims, { roles: [], groups: [] });
+    await scene.renewAfter(scene.revoke);
+    await send(group, 2);
+    claims.roles = [JOIN];
+    await scene.renewAfter(scene.revoke);
+    relay.mend();
+    relay.cut();
+    await within("the join", handle.ready);
+    assert.deepEqual([await handle.got(2), handle.gaps], [[1, 2], 1]);
+  });
+
+  test("becomes ready, if a later session's token no longer names its group", async (t) => {
+    const scene = await signIn(t, { roles: [JOIN], groups: ["unnamed"] });
+    scene.relay.up = withoutJoins;
+    const handle = scene.client.group("unnamed");
+    await scene.loseSession();
+    scene.claims.groups = [];
+    await scene.loseSession(() => scene.relay.mend());
+    await within("the join", handle.ready);
+  });
+});
+
+test("a handle of a token's group counts a lost session after leave", async (t) => {
+  const { client, claims, loseSession } = await signIn(t, { groups: ["own"] });
+  const handle = client.group("own");
+  await within("the join", handle.ready);
+  await client.leave("own");
+  await loseSession();
+  await until("the gap", () => handle.gaps === 1);
+
+  await client.leave("own");
+  claims.groups = [];
+  await loseSession();
+  const end = handle[Symbol.asyncIterator]().next();
+  await assert.rejects(within("the end", end), { code: "Forbidden" });
+});
