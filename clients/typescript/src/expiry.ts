@@ -1,21 +1,16 @@
 /** The time to live of a publish that is still in the client's queue. */
+import { msSince, now } from "./clock.js";
 
-/**
- * Counts down on two clocks, and believes the one that has advanced more: the
- * monotonic one stands still while the machine sleeps, and the wall clock can
- * be set back.
- */
 export class Expiry {
   readonly #ttlSeconds: number;
-  readonly #end: { monotonic: number; wall: number };
+  readonly #start = now();
+  readonly #lengthMs: number;
   #timer: ReturnType<typeof setTimeout> | undefined;
 
   /** `endsAt` is that of an earlier client's countdown. */
   constructor(ttlSeconds: number, endsAt = Infinity) {
-    const now = Date.now();
-    const leftMs = Math.min(ttlSeconds * 1_000, endsAt - now);
     this.#ttlSeconds = ttlSeconds;
-    this.#end = { monotonic: performance.now() + leftMs, wall: now + leftMs };
+    this.#lengthMs = Math.min(ttlSeconds * 1_000, endsAt - this.#start.wall);
   }
 
   /** By `Date.now`, which is the only clock that outlasts a restart. */
@@ -33,8 +28,7 @@ export class Expiry {
   }
 
   get #leftMs(): number {
-    const { monotonic, wall } = this.#end;
-    return Math.min(monotonic - performance.now(), wall - Date.now());
+    return this.#lengthMs - msSince(this.#start);
   }
 
   /** Calls `onEnd` when the time has run out, or later if the machine sleeps. */
