@@ -781,7 +781,7 @@ export class OncewireClient {
     this.#isAttached = false;
     this.#router.detach();
     this.#requests.detach(end.code);
-    this.#subscriptions.detach();
+    this.#subscriptions.detach(!end.isDropped);
     this.#renewal.onEnd(end);
     this.#reporter.onEnd(end);
     if (this.#stopped) return;

@@ -58,6 +58,8 @@ export interface SocketEnd {
   status?: number;
   /** True if the second socket of a swap takes this one's place. */
   hasSuccessor?: boolean;
+  /** True if the client has given the socket up, as after a silence. */
+  isDropped?: boolean;
   /** From the gateway's `ended` message, if there was one. */
   tombstone?: Tombstone;
 }
@@ -316,7 +318,7 @@ export class Connection {
       this.#closeAbandoned();
       this.#abandoned = attempt.socket;
     }
-    this.#end(attempt, { code: CLOSE_ABNORMAL, reason });
+    this.#end(attempt, { code: CLOSE_ABNORMAL, reason, isDropped: true });
   }
 
   #closeAbandoned(): void {

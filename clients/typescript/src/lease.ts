@@ -1,6 +1,7 @@
 /** A job, and the lease that keeps it from going to other workers. */
 import { checkOptions } from "./arguments.js";
 import { deferred, ignore, within } from "./async.js";
+import { type Moment, msSince } from "./clock.js";
 import { ClosedError, OutcomeUnknownError, RefusedError } from "./errors.js";
 import type { MessageFrame, Response, Settlement, Upstream } from "./frames.js";
 import { abortWith, fromUtf8, toUtf8 } from "./host.js";
@@ -12,6 +13,12 @@ import type { Requests } from "./requests.js";
  * does not lose it.
  */
 const RENEWALS_PER_LEASE = 3;
+
+/**
+ * After this many slow renewals in a row, a job begins with less than half of
+ * its lease. On a slow link, it would otherwise be kept and never begin.
+ */
+const SLOW_RENEWALS_MAX = 2;
 
 const REASON_BYTES_MAX = 1_024;
 
@@ -28,11 +35,15 @@ export const STOP_MS = 2_000;
 /** A job that is abandoned as the process exits waits this long. */
 const EXIT_SECONDS = 1;
 
-/** How often leases and workers check that the event loop runs. */
-const PULSE_MS = 250;
+/**
+ * A lease looks at the clocks at least this often, because timers stand still
+ * while the machine sleeps. That also shows if the event loop is blocked.
+ */
+const TICK_MS = 250;
 
-/** After a block, it may take this long to read what has arrived during it. */
-const CATCH_UP_MS = 1_000;
+const UNRENEWED = "the lease may have run out before it could be renewed";
+
+const OVERDUE = "the job has run for longer than renewForSeconds";
 
 const BLOCKED = "the event loop was blocked";
 
@@ -83,8 +94,8 @@ export interface Job<Json = any> extends Envelope<Json> {
    */
   readonly position?: string;
   /**
-   * Aborted when the lease is known to have ended, or the grace time of a worker
-   * that stops is over.
+   * Aborted when the lease has ended, or may have run out while the gateway was
+   * silent, and when the grace time of a worker that stops is over.
    */
   readonly signal: AbortSignal;
   complete(): Promise<void>;
@@ -126,9 +137,17 @@ export class Lease {
   readonly #ended = deferred();
   #finished = deferred();
   #timer: ReturnType<typeof setTimeout> | undefined;
-  #pulse: Pulse | undefined;
-  /** The last renewal. */
+  /** A moment that precedes the grant, or the last renewal that has succeeded. */
+  #countedFrom: Moment;
+  /** The renewal that is under way. */
   #renewal: Promise<void> | undefined;
+  /** How many renewals in a row have taken half of the lease or more. */
+  #slowRenewals = 0;
+  /** See `onOutage`. It lasts until a renewal is prompt. */
+  #mayBeExtended = false;
+  #tickedAt = Infinity;
+  /** The longest time between two ticks since the last prompt renewal. */
+  #blockedMs = 0;
   #graceSeconds = 0;
   #renewForMs = Infinity;
   #renewUntil = 0;
@@ -141,10 +160,12 @@ export class Lease {
   constructor(
     envelope: Envelope,
     delivery: Delivery,
+    grantedAfter: Moment,
     requests: Requests,
     owner: LeaseOwner,
   ) {
     this.#delivery = delivery;
+    this.#countedFrom = grantedAfter;
     this.#requests = requests;
     this.#owner = owner;
     const settle = async (
@@ -185,6 +206,15 @@ export class Lease {
     return !this.#settling && !this.#hasEnded;
   }
 
+  /**
+   * True if the job must not begin before a renewal, because another worker may
+   * have it, or may get it soon.
+   */
+  get isInDoubt(): boolean {
+    const share = this.#slowRenewals < SLOW_RENEWALS_MAX ? 1 / 2 : 1;
+    return this.isOpen && this.#msUntil(share) <= 0;
+  }
+
   /** True if it was settled, other than as complete, before any cancellation. */
   get isGivenBack(): boolean {
     return this.#isGivenBack;
@@ -217,33 +247,32 @@ export class Lease {
     return { ...this.names, outcome, delaySeconds, reason: reasonText(reason) };
   }
 
-  /**
-   * Starts renewing. A delivery that is not fresh may have waited in the outbox
-   * or in the socket for longer than its lease.
-   */
-  keep(isFresh: boolean, renewForSeconds: number): void {
+  /** Starts renewing. */
+  keep(renewForSeconds: number): void {
     this.#renewForMs = renewForSeconds * 1_000;
     this.#renewUntil = performance.now() + this.#renewForMs;
-    if (this.#hasEnded) return;
-    this.#pulse = new Pulse();
-    if (isFresh) this.#schedule();
-    else this.#renewal = this.#renew();
+    // `renewForSeconds` does not limit a renewal that is due on arrival.
+    if (this.#msUntil(1 / RENEWALS_PER_LEASE) <= 0) void this.renew();
+    this.#tick();
   }
 
   /**
-   * Resolves when the job may be given out, if it is still open. A lease that
-   * may have run out is renewed first, because another worker may have the job.
+   * Starts a renewal, unless one is under way. Resolves when that is answered,
+   * or the job is no longer open.
    */
-  async check(): Promise<void> {
-    if (this.isEndangeredBy(this.#pulse?.longestGapMs ?? 0)) {
-      this.#renewal = this.#renew();
-    }
-    await Promise.race([this.#renewal, this.finished]);
+  renew(): Promise<void> {
+    this.#renewal ??= this.#sendRenewal().then(() => {
+      this.#renewal = undefined;
+    });
+    return Promise.race([this.#renewal, this.finished]);
   }
 
-  /** A shorter block of the event loop leaves time for the next renewal. */
-  isEndangeredBy(blockedMs: number): boolean {
-    return blockedMs >= (this.#delivery.waitSeconds * 1_000) / 2;
+  /**
+   * Notes that the gateway may be down. Its leases are then extended, so a
+   * running job goes on until a renewal is refused.
+   */
+  onOutage(): void {
+    this.#mayBeExtended = true;
   }
 
   /** Gives the job out. The time for which it has waited does not count. */
@@ -352,7 +381,7 @@ export class Lease {
     this.#stopRenewing();
     this.#timer = setTimeout(
       () => this.end(),
-      Math.min(this.#delivery.waitSeconds * 1_000, 2 ** 31 - 1),
+      Math.min(this.#lengthMs, 2 ** 31 - 1),
     );
   }
 
@@ -365,9 +394,9 @@ export class Lease {
   }
 
   #stopRenewing(): void {
+    this.#measureBlock();
     this.#hasEnded = true;
     clearTimeout(this.#timer);
-    this.#pulse?.stop();
     this.#finished.resolve();
     this.#ended.resolve();
   }
@@ -380,10 +409,11 @@ export class Lease {
     if (!isStale(error)) return;
     if (this.#isStreamAborted) return addCause(error, ABANDONED);
     const { waitSeconds } = this.#delivery;
-    const blockedMs = this.#pulse?.longestGapMs ?? 0;
-    if (!this.isEndangeredBy(blockedMs)) return;
+    this.#measureBlock();
+    // A shorter block leaves time for the next renewal.
+    if (this.#blockedMs < this.#lengthMs / 2) return;
     if (error.message.includes(BLOCKED)) return;
-    const seconds = blockedMs / 1_000;
+    const seconds = this.#blockedMs / 1_000;
     addCause(
       error,
       `${BLOCKED} for ${seconds.toFixed(1)} s, so the lease of ${waitSeconds} s could not be renewed; move that work to a worker thread, or raise ackWaitSeconds`,
@@ -391,43 +421,64 @@ export class Lease {
     this.report(error);
   }
 
-  #schedule(): void {
-    if (this.#hasEnded) return;
-    clearTimeout(this.#timer);
-    this.#timer = setTimeout(
-      () => {
-        if (performance.now() < this.#renewUntil) {
-          this.#renewal = this.#renew();
-        } else if (!this.holder) {
-          // It waits behind a job that hangs, which is not its fault.
-          void this.giveBack();
-        } else {
-          this.end(
-            new RefusedError(
-              "Stale",
-              "the job has run for longer than renewForSeconds",
-            ),
-          );
-        }
-      },
-      (this.#delivery.waitSeconds * 1_000) / RENEWALS_PER_LEASE,
-    );
+  get #lengthMs(): number {
+    return this.#delivery.waitSeconds * 1_000;
   }
 
-  async #renew(): Promise<void> {
+  /** The time until this share of the lease may be gone. */
+  #msUntil(share: number): number {
+    return share * this.#lengthMs - msSince(this.#countedFrom);
+  }
+
+  #measureBlock(): void {
+    if (this.#hasEnded) return;
+    const now = performance.now();
+    this.#blockedMs = Math.max(this.#blockedMs, now - this.#tickedAt);
+    this.#tickedAt = now;
+  }
+
+  #tick(): void {
+    if (this.#hasEnded) return;
+    this.#measureBlock();
+    const renewalMs = this.#msUntil(1 / RENEWALS_PER_LEASE);
+    const endMs = this.#msUntil(1);
+    const delays = [TICK_MS, renewalMs, endMs].filter((ms) => ms > 0);
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.#tick(), Math.min(...delays));
+    if (endMs <= 0) this.#onTimeUp();
+    if (renewalMs <= 0 && !this.#renewal) this.#onRenewalDue();
+  }
+
+  /** Renewals go on, because the lease may have lasted, and the job still runs. */
+  #onTimeUp(): void {
+    if (!this.holder || !this.isOpen || this.#mayBeExtended) return;
+    if (this.job.signal.aborted) return;
+    const error = new RefusedError("Stale", UNRENEWED);
+    this.#explain(error);
+    this.cancel(error);
+  }
+
+  #onRenewalDue(): void {
+    if (performance.now() < this.#renewUntil) {
+      void this.renew();
+    } else if (!this.holder) {
+      // It waits behind a job that hangs, which is not its fault.
+      void this.giveBack();
+    } else {
+      this.end(new RefusedError("Stale", OVERDUE));
+    }
+  }
+
+  async #sendRenewal(): Promise<void> {
     while (!this.#hasEnded) {
       try {
         const frame: Upstream = { type: "settle", ...this.settlement("renew") };
-        const sentAt = performance.now();
-        const { duplicate } = await this.#requests.submit(frame, {
+        const request = this.#requests.submit(frame, {
           isUrgent: true,
           scope: "process",
-        }).result.promise;
-        // A duplicate was executed before the socket dropped, which may be long
-        // ago.
-        if (duplicate) continue;
-        this.#pulse?.forgetBefore(sentAt);
-        return this.#schedule();
+        });
+        await request.result.promise;
+        return this.#onRenewed(request.sentAt!);
       } catch (error) {
         // A lease outlives its session. A renewal that follows the job's own
         // settlement is refused, which means nothing.
@@ -436,6 +487,17 @@ export class Lease {
         return;
       }
     }
+  }
+
+  #onRenewed(sentAt: Moment): void {
+    this.#countedFrom = sentAt;
+    if (this.#msUntil(1 / 2) <= 0) {
+      this.#slowRenewals++;
+      return;
+    }
+    this.#slowRenewals = 0;
+    this.#mayBeExtended = false;
+    this.#blockedMs = 0;
   }
 }
 
@@ -464,50 +526,6 @@ export function abandonAtExit(leases: Iterable<Lease>): Promise<unknown> {
 export function checkGrace(seconds: number): void {
   if (typeof seconds !== "number" || !(seconds >= 0)) {
     throw new TypeError("graceSeconds must be a number, 0 or more");
-  }
-}
-
-/** Measures for how long the event loop does not run. */
-export class Pulse {
-  #timer: ReturnType<typeof setInterval> | undefined;
-  #lastAt = performance.now();
-  #longest = { ms: 0, endedAt: 0 };
-  #recent = { ms: 0, endedAt: 0 };
-
-  constructor() {
-    this.#timer = setInterval(() => this.#beat(), PULSE_MS);
-  }
-
-  get longestGapMs(): number {
-    this.#beat();
-    return this.#longest.ms;
-  }
-
-  /** For how long a frame that is read now may have waited in its socket. */
-  get recentGapMs(): number {
-    this.#beat();
-    return this.#recent.ms;
-  }
-
-  forgetBefore(time: number): void {
-    if (this.#longest.endedAt <= time) this.#longest.ms = 0;
-  }
-
-  stop(): void {
-    this.#beat();
-    clearInterval(this.#timer);
-    this.#timer = undefined;
-  }
-
-  #beat(): void {
-    if (this.#timer === undefined) return;
-    const now = performance.now();
-    const ms = now - this.#lastAt;
-    if (ms > this.#longest.ms) this.#longest = { ms, endedAt: now };
-    if (ms > this.#recent.ms || now - this.#recent.endedAt > CATCH_UP_MS) {
-      this.#recent = { ms, endedAt: now };
-    }
-    this.#lastAt = now;
   }
 }
 

@@ -41,10 +41,11 @@ class Loop implements Stoppable {
   }
 
   async *jobs(signal: AbortSignal): AsyncGenerator<Job, void> {
+    const begin = (lease: Lease) => lease.begin("loop", GRACE_SECONDS);
     let last: Lease | undefined;
     try {
       for (;;) {
-        const lease = await this.#worker.next("loop", GRACE_SECONDS, signal);
+        const lease = await this.#worker.next(begin, signal);
         last = lease;
         if (!lease) return;
         this.#running.add(lease);

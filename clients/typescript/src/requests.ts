@@ -4,6 +4,7 @@
  * the gateway executes it once.
  */
 import { backoff, type Deferred, deferred, ignore } from "./async.js";
+import { type Moment, now } from "./clock.js";
 import {
   OutcomeUnknownError,
   RefusedError,
@@ -109,6 +110,8 @@ export interface Request extends SubmitOptions {
   phase: "waiting" | "storing" | "ready" | "sent" | "refused" | "held";
   /** The copies that were written to a socket and may have taken effect. */
   copies: number;
+  /** When the first of them was written, unless an earlier client did that. */
+  sentAt?: Moment;
   /** True for a plain publish once a later one has taken effect. */
   isOvertaken?: boolean;
   /** The ticks since it was sent on this socket. */
@@ -809,6 +812,7 @@ export class Requests {
     request.phase = "sent";
     request.age = 0;
     const isRepeat = request.copies > 0;
+    if (!isRepeat) request.sentAt = now();
     request.copies++;
     this.#owner.send(request.frame, isRepeat);
   }

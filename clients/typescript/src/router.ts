@@ -2,6 +2,7 @@
  * Passes the gateway's messages and responses to the parts of the client that
  * they concern.
  */
+import { LONG_AGO, type Moment } from "./clock.js";
 import type { Downstream, MessageFrame, Response } from "./frames.js";
 import type { Groups } from "./groups.js";
 import type { GroupMessage, Inbox } from "./inbox.js";
@@ -9,6 +10,22 @@ import type { Request, Requests } from "./requests.js";
 import type { Streams } from "./streams.js";
 import type { Subscriptions } from "./subscriptions.js";
 import type { Translator } from "./translator.js";
+
+/** The requests that succeed only once their records have been read back. */
+const LOGGED = [
+  "subscribe",
+  "settle",
+  "transaction",
+  "sendToGroup",
+  "streamEnd",
+];
+
+/** A message as it was read from the socket. */
+interface Arrival {
+  frame: MessageFrame;
+  bytes: number;
+  loggedAfter: Moment;
+}
 
 export interface Parts {
   readonly translator: Translator;
@@ -25,7 +42,14 @@ export class Router {
    * The messages from the first one that waits for a join's ack. They are
    * unacknowledged, so the gateway's outbox limits them.
    */
-  #waiting: { frame: MessageFrame; bytes: number }[] = [];
+  #waiting: Arrival[] = [];
+  /**
+   * A moment that precedes the record of each further message on this socket:
+   * when the last `LOGGED` request that has succeeded was sent. The gateway
+   * sends a response behind the messages of all earlier records. A pong proves
+   * nothing, because a gateway that lags behind the log answers pings.
+   */
+  #loggedAfter = LONG_AGO;
 
   constructor(parts: Parts) {
     this.#parts = parts;
@@ -36,7 +60,9 @@ export class Router {
     const { inbox, requests, streams, subscriptions } = this.#parts;
     switch (frame.type) {
       case "message":
-        if (!inbox.isRedelivery(frame)) this.#waiting.push({ frame, bytes });
+        if (!inbox.isRedelivery(frame)) {
+          this.#waiting.push({ frame, bytes, loggedAfter: this.#loggedAfter });
+        }
         return this.#routeWaiting();
       case "ack":
         requests.onAck(frame.ackId, frame);
@@ -59,6 +85,9 @@ export class Router {
     const { groups, inbox, streams } = this.#parts;
     const { frame } = request;
     if (!response.error) {
+      if (!response.duplicate && LOGGED.includes(frame.type)) {
+        this.#loggedAfter = request.sentAt ?? LONG_AGO;
+      }
       groups.onPosition(response.position);
       if (frame.type === "transaction" && frame.sequenceId !== undefined) {
         inbox.onCommitted(frame.sequenceId);
@@ -73,6 +102,7 @@ export class Router {
   /** Drops the messages that wait. A resumed session sends them again. */
   detach(): void {
     this.#waiting = [];
+    this.#loggedAfter = LONG_AGO;
   }
 
   toGroupMessage(frame: MessageFrame): GroupMessage {
@@ -89,16 +119,17 @@ export class Router {
     const { groups, inbox } = this.#parts;
     while (this.#waiting[0]) {
       if (groups.awaitsAck(this.#waiting[0].frame)) return;
-      const { frame, bytes } = this.#waiting.shift()!;
-      if (!inbox.isRedelivery(frame)) this.#onMessage(frame, bytes);
+      const arrival = this.#waiting.shift()!;
+      if (!inbox.isRedelivery(arrival.frame)) this.#onMessage(arrival);
     }
   }
 
-  #onMessage(frame: MessageFrame, bytes: number): void {
+  #onMessage({ frame, bytes, loggedAfter }: Arrival): void {
     const { groups, inbox, subscriptions, translator } = this.#parts;
     if (frame.delivery) {
       inbox.onRouted(frame, bytes);
-      subscriptions.onDelivery(translator.toEnvelope(frame), frame.delivery);
+      const envelope = translator.toEnvelope(frame);
+      subscriptions.onDelivery(envelope, frame.delivery, loggedAfter);
     } else {
       const storeCursor = groups.route(frame, bytes);
       inbox.onRouted(frame, bytes, storeCursor);

@@ -2,11 +2,12 @@
 import { isExiting } from "#signals";
 
 import { deferred, ignore, Queue } from "./async.js";
+import type { Moment } from "./clock.js";
 import { AccessDeniedError, ClosedError, RefusedError } from "./errors.js";
 import type { ErrorDetail, Response, Upstream } from "./frames.js";
 import type { Envelope } from "./inbox.js";
 import type { Journal, Stored } from "./journal.js";
-import { type Delivery, type Job, Lease, Pulse } from "./lease.js";
+import { type Delivery, type Job, Lease } from "./lease.js";
 import type { Requests } from "./requests.js";
 
 const KEY_PREFIX = "lease/";
@@ -77,11 +78,7 @@ export class Worker {
   readonly #ready = deferred();
   readonly #stopped = deferred();
   readonly #leases = new Queue<Lease>();
-  readonly #pulse = new Pulse();
-  /**
-   * True once this socket's `subscribe` is acknowledged. Deliveries before that
-   * are from an earlier socket.
-   */
+  /** True once this socket's `subscribe` is acknowledged. */
   #isSubscribed = false;
   #wasAccepted = false;
   #ending: Promise<unknown> | undefined;
@@ -132,29 +129,30 @@ export class Worker {
   }
 
   take(lease: Lease): void {
-    const isLate = lease.isEndangeredBy(this.#pulse.recentGapMs);
-    lease.keep(this.#isSubscribed && !isLate, this.#renewForSeconds);
+    lease.keep(this.#renewForSeconds);
     this.#leases.push(lease);
   }
 
   /**
-   * Waits for a job, and gives it to `holder`. Returns `undefined` once the
-   * worker is closed or `signal` is aborted, and throws if the gateway has ended
-   * the worker.
+   * Waits for a job, calls `begin`, and waits for that. Returns `undefined` once
+   * the worker is closed or `signal` is aborted, and throws if the gateway has
+   * ended the worker.
    */
   async next(
-    holder: Lease["holder"],
-    graceSeconds: number,
+    begin: (lease: Lease) => unknown,
     signal?: AbortSignal,
   ): Promise<Lease | undefined> {
     const isOver = () => this.#closing || this.#ending || signal?.aborted;
     while (!isOver()) {
       const lease = await this.#leases.take(signal);
       if (!lease) break;
-      await lease.check();
+      while (lease.isInDoubt) await lease.renew();
       if (lease.isOpen) await this.#owner.onBegin(lease);
+      // The store may be slow, and another handler may block the event loop. So
+      // nothing is awaited between this check and `begin`.
+      while (lease.isInDoubt) await lease.renew();
       if (!lease.isOpen || isOver()) continue;
-      lease.begin(holder, graceSeconds);
+      await begin(lease);
       return lease;
     }
     if (this.#failure) throw this.#failure;
@@ -177,7 +175,6 @@ export class Worker {
   end(error?: Error): void {
     if (this.#ending) return;
     if (error instanceof AccessDeniedError) this.#failure = error;
-    this.#pulse.stop();
     this.#ending = this.#owner.onEnd();
     if (error) this.#ready.reject(error);
     else this.#ready.resolve();
@@ -306,13 +303,23 @@ export class Subscriptions {
    * come back with the session, but as a new attempt, and in the end becomes a
    * dead letter.
    */
-  onDelivery(envelope: Envelope, delivery: Delivery): void {
-    const lease: Lease = new Lease(envelope, delivery, this.#requests, {
-      onError: this.#onError,
-      onEnd: () => {
-        if (this.#leases.delete(lease)) this.#forget(delivery.id);
+  onDelivery(
+    envelope: Envelope,
+    delivery: Delivery,
+    grantedAfter: Moment,
+  ): void {
+    const lease: Lease = new Lease(
+      envelope,
+      delivery,
+      grantedAfter,
+      this.#requests,
+      {
+        onError: this.#onError,
+        onEnd: () => {
+          if (this.#leases.delete(lease)) this.#forget(delivery.id);
+        },
       },
-    });
+    );
     this.#store(lease, false);
     this.#leases.add(lease);
     this.#leaseOf.set(lease.job, lease);
@@ -341,9 +348,12 @@ export class Subscriptions {
     for (const worker of this.#workers.values()) worker.subscribe();
   }
 
-  detach(): void {
+  /** `mayBeOutage` is true if the other side has closed or refused the socket. */
+  detach(mayBeOutage: boolean): void {
     this.#isAttached = false;
     for (const worker of this.#workers.values()) worker.detach();
+    if (!mayBeOutage) return;
+    for (const lease of this.#leases) lease.onOutage();
   }
 
   get isWorking(): boolean {

@@ -126,11 +126,14 @@ class Runner implements Stoppable {
   }
 
   async #runLane(): Promise<void> {
-    for (;;) {
-      const lease = await this.#worker.next("handler", this.#graceSeconds);
-      if (!lease) return;
+    const begin = async (lease: Lease) => {
+      lease.begin("handler", this.#graceSeconds);
       this.#running.add(lease);
       await this.#runJob(lease);
+    };
+    for (;;) {
+      const lease = await this.#worker.next(begin);
+      if (!lease) return;
       await lease.settled();
       this.#running.delete(lease);
     }

@@ -421,6 +421,29 @@ test("workers", { concurrency: 4 }, async (t) => {
       assert.equal((await job).data.json, 3);
     },
   );
+
+  await t.test(
+    "a job does not begin after the handler beside it has blocked for longer than the lease",
+    async (t) => {
+      const settings = { ackWaitSeconds: 2, deliveriesMax: 1 };
+      const name = await queueOf([1, 2], settings);
+      const client = await connect(t, gateway);
+      const stop = new AbortController();
+      const begun = [];
+      const handler = ({ data }) => {
+        begun.push(data.json);
+        if (data.json === 1) blockUntilDead(gateway, name, 2);
+        if (data.json === 3) stop.abort();
+      };
+      const options = { concurrency: 2, signal: stop.signal };
+      const working = client.work(name, handler, options);
+      await until("the deaths", async () => (await status(name)).dead === 2);
+      await rest("PATCH", name, { ackWaitSeconds: 3_600 });
+      await publishAll(producer, name, [3]);
+      await within("the worker's end", working);
+      assert.ok(!begun.includes(2));
+    },
+  );
 });
 
 /**

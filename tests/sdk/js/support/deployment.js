@@ -8,6 +8,7 @@ import os from "node:os";
 import path from "node:path";
 
 import { Gateway } from "./gateway.js";
+import { Link } from "./link.js";
 import { repositoryFile, startCommand } from "./processes.js";
 import { CUTS, ProxyProcess } from "./proxy.js";
 import { until } from "./waiting.js";
@@ -23,28 +24,38 @@ export const IS_FULL_SIZE = Boolean(process.env.ONCEWIRE_FULL_SIZE);
 export const DEPLOYMENTS = { "on one gateway": 1, "across three gateways": 3 };
 
 export class Deployment {
-  /** Starts `count` gateways with the same `toml` and `args`. All ends after test `t`. */
-  static async start(t, count, { toml = "", args = [] } = {}) {
+  /**
+   * Starts `count` gateways with the same `toml` and `args`. All ends after test `t`. With `hasNatsLinks`, each reaches
+   * NATS through its own `Link` in `natsLinks`.
+   */
+  static async start(
+    t,
+    count,
+    { toml = "", args = [], hasNatsLinks = false } = {},
+  ) {
     // Hooks run in the order of their registration, but NATS must outlive the gateways.
     const cleanups = [];
     t.after(async () => {
       const failures = [];
       for (const cleanup of cleanups.reverse())
-        await cleanup().catch((error) => failures.push(error));
+        await Promise.resolve(cleanup()).catch((error) => failures.push(error));
       if (failures.length > 0) throw failures[0];
     });
     const scope = { after: (cleanup) => cleanups.push(cleanup) };
     const deployment = Object.assign(new Deployment(), {
       scope,
       gateways: [],
+      natsLinks: [],
       down: new Set(),
       routeCount: 0,
     });
-    const cluster = count > 1 && (await startNats(scope));
+    const nats = count > 1 && (await startNats(scope));
     for (let number = 1; number <= count; number++) {
-      const options = cluster
+      const link = nats && hasNatsLinks && (await Link.start(scope, nats));
+      if (link) deployment.natsLinks.push(link);
+      const options = nats
         ? {
-            toml: `node_name = "gw-${number}"\n${cluster}\n${toml}`,
+            toml: `node_name = "gw-${number}"\n${natsSettings(link ? link.address : nats)}\n${toml}`,
             args: ["--store", "nats", ...args],
           }
         : { toml, args, disk: true };
@@ -125,7 +136,7 @@ class Route {
   }
 }
 
-/** Starts one NATS server, and returns the settings with which gateways use it. */
+/** Starts one NATS server, and returns its address. */
 async function startNats(t) {
   const folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-nats-"));
   const config = path.join(folder, "nats.conf");
@@ -144,5 +155,9 @@ async function startNats(t) {
   });
   await until("the start of NATS", () => log.includes("Server is ready"));
   const [, address] = /client connections on (\S+)/.exec(log);
+  return address;
+}
+
+function natsSettings(address) {
   return `nats_urls = ["nats://${address}"]\nnats_replicas = 1\nallow_unchecked_sync = true\ndrain_seconds = 0`;
 }
