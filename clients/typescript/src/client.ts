@@ -473,7 +473,7 @@ export class OncewireClient {
       },
       id,
       state,
-      job?.signal,
+      lease,
     );
     lease?.streamBy(opening);
     return opening;

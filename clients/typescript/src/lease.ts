@@ -3,10 +3,10 @@ import { checkOptions } from "./arguments.js";
 import { deferred, ignore, within } from "./async.js";
 import { type Moment, msSince } from "./clock.js";
 import { ClosedError, OutcomeUnknownError, RefusedError } from "./errors.js";
-import type { MessageFrame, Response, Settlement, Upstream } from "./frames.js";
+import type { MessageFrame, Response, Settlement } from "./frames.js";
 import { abortWith, fromUtf8, toUtf8 } from "./host.js";
 import type { Envelope } from "./inbox.js";
-import type { Requests } from "./requests.js";
+import type { Request, Requests } from "./requests.js";
 
 /**
  * A lease is renewed this often within its duration, so that one late renewal
@@ -156,6 +156,7 @@ export class Lease {
   #hasReported = false;
   #isGivenBack = false;
   #isStreamAborted = false;
+  #hasReason = false;
 
   constructor(
     envelope: Envelope,
@@ -312,6 +313,17 @@ export class Lease {
     return this.#settling;
   }
 
+  /**
+   * Tells the gateway why the attempt fails, if that will end without a
+   * settlement to say so: with its stream, or by running out. A renewal carries
+   * the reason, which only operators see. Later reasons are consequences.
+   */
+  leaveReason(reason: unknown): void {
+    if (!this.isOpen || this.#hasReason) return;
+    this.#hasReason = true;
+    this.#submitRenewal(reason);
+  }
+
   /** Follows the opening of a stream, whose end settles this lease. */
   streamBy(opening: Promise<{ closed: Promise<void> }>): void {
     opening.then(
@@ -336,8 +348,10 @@ export class Lease {
    */
   async giveBack(delaySeconds = 0): Promise<void> {
     if (this.#settling) return this.#settling.then(ignore, ignore);
-    const settle = this.holder ? this.job.abandon : this.job.release;
-    await settle({ delaySeconds }).catch(ignore);
+    const settling = this.holder
+      ? this.job.abandon({ delaySeconds, reason: stoppedError() })
+      : this.job.release({ delaySeconds });
+    await settling.catch(ignore);
   }
 
   /**
@@ -465,18 +479,22 @@ export class Lease {
       // It waits behind a job that hangs, which is not its fault.
       void this.giveBack();
     } else {
+      this.leaveReason(OVERDUE);
       this.end(new RefusedError("Stale", OVERDUE));
     }
+  }
+
+  #submitRenewal(reason?: unknown): Request {
+    return this.#requests.submit(
+      { type: "settle", ...this.settlement("renew", { reason }) },
+      { isUrgent: true, scope: "process" },
+    );
   }
 
   async #sendRenewal(): Promise<void> {
     while (!this.#hasEnded) {
       try {
-        const frame: Upstream = { type: "settle", ...this.settlement("renew") };
-        const request = this.#requests.submit(frame, {
-          isUrgent: true,
-          scope: "process",
-        });
+        const request = this.#submitRenewal();
         await request.result.promise;
         return this.#onRenewed(request.sentAt!);
       } catch (error) {

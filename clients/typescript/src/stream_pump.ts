@@ -62,6 +62,7 @@ export async function pump(
     // stopped.
     if (abort.signal.aborted) throw error;
     abortWith(abort, error);
+    lease?.leaveReason(error);
     await writer.abort({ message: ABORT_MESSAGE }).catch(ignore);
     throw error;
   } finally {

@@ -8,6 +8,7 @@ import { ClosedError, RefusedError } from "./errors.js";
 import type { Content, Response, StreamFrame, Upstream } from "./frames.js";
 import { reasonOf } from "./host.js";
 import type { Journal, Stored } from "./journal.js";
+import type { Lease } from "./lease.js";
 import { type Payload, toContent } from "./payload.js";
 import {
   failureOf,
@@ -114,15 +115,16 @@ export class Streams {
   }
 
   /**
-   * With `jobSignal`, it waits while the session has too many streams, because a
+   * With a `lease`, it waits while the session has too many streams, because a
    * refusal would cost the job an attempt.
    */
   async open(
     frame: Upstream & { type: "sendToGroup" },
     id: string,
     state: unknown,
-    jobSignal: AbortSignal | undefined,
+    lease: Lease | undefined,
   ): Promise<StreamWriter> {
+    const jobSignal = lease?.job.signal;
     while (jobSignal && this.#open.size >= OPEN_STREAMS_MAX) {
       await unlessAborted(this.#nextClose.promise, jobSignal);
       if (jobSignal.aborted) throw reasonOf(jobSignal);
@@ -136,7 +138,7 @@ export class Streams {
       onAdmit: () => this.#journal.set(KEY_PREFIX + id, stream),
     });
     this.#starting.add(id);
-    const writer = this.#writer(id, stream);
+    const writer = this.#writer(id, stream, lease);
     const opened = deferred();
     this.#opening.set(id, { start: frame, opened });
     await result.promise;
@@ -222,7 +224,7 @@ export class Streams {
     this.#nextClose = deferred();
   }
 
-  #writer(id: string, stream: StoredStream): StreamWriter {
+  #writer(id: string, stream: StoredStream, lease?: Lease): StreamWriter {
     const closed = deferred();
     this.#open.set(id, closed);
     const isWritable = () => !stream.isEnding && this.#open.get(id) === closed;
@@ -244,8 +246,9 @@ export class Streams {
       };
       return submit(frame, { ...stream, nextPart: nextPart + 1, half }, state);
     };
-    const end = async (error?: AbortDetails) => {
+    const end = async (error?: AbortDetails, reason?: unknown) => {
       if (isWritable()) {
+        if (reason) lease?.leaveReason(reason);
         if (stream.half) submitPart({ dataType: "text", data: stream.half });
         submit(
           { type: "streamEnd", streamId: id, error },
@@ -271,7 +274,7 @@ export class Streams {
       } catch (error) {
         // The caller need not be waiting, and the stream must not look complete
         // without this part.
-        end({ message: "a part was invalid" }).catch(ignore);
+        end({ message: "a part was invalid" }, error).catch(ignore);
         throw error;
       }
       await stored;
@@ -289,7 +292,7 @@ export class Streams {
       },
       end: () => end(),
       abort: async (details = {}) =>
-        end(errorOf(details)).catch(ignoreUserError),
+        end(errorOf(details), reasonIn(details)).catch(ignoreUserError),
     };
   }
 }
@@ -301,6 +304,12 @@ function errorOf(details: AbortDetails): AbortDetails {
   }
   const { message, userErrorCode }: AbortDetails = details;
   return { message, userErrorCode };
+}
+
+/** What operators see if the abort fails a job. */
+function reasonIn(details: AbortDetails): unknown {
+  if (details instanceof Error) return details;
+  return details.message ?? details.userErrorCode;
 }
 
 function ignoreUserError(error: RefusedError): void {

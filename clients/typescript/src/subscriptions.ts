@@ -18,6 +18,8 @@ const KEY_PREFIX = "lease/";
  */
 const LOOP_EXIT_SECONDS = 30;
 
+const RESTARTED = "the worker was restarted during the job";
+
 interface StoredLease {
   subscription: string;
   hasBegun?: boolean;
@@ -260,8 +262,9 @@ export class Subscriptions {
         continue;
       }
       const outcome = hasBegun ? "abandon" : "release";
+      const reason = hasBegun ? RESTARTED : undefined;
       const { result } = this.#requests.submit(
-        { type: "settle", subscription, delivery, outcome },
+        { type: "settle", subscription, delivery, outcome, reason },
         { isUrgent: true, scope: "process" },
       );
       void result.promise.catch(ignore).then(() => this.#forget(delivery));
