@@ -27,6 +27,8 @@ x-gateway: &gateway
   security_opt: ["no-new-privileges:true"]
   environment:
     ONCEWIRE_ACCESS_KEY: ${ONCEWIRE_ACCESS_KEY:?make one with openssl rand -base64 48}
+    # Optional: the URL of your proxy. Back ends can still call the balancer, or its port on the host.
+    ONCEWIRE_PUBLIC_URL: ${ONCEWIRE_PUBLIC_URL:+${ONCEWIRE_PUBLIC_URL},http://balancer:7080,http://127.0.0.1:7080,http://localhost:7080}
     # A variable, so that commands in `docker compose exec` find the file too.
     ONCEWIRE_CONFIG: /oncewire.toml
   # A gateway exits if the cluster has declared it gone, and must then be restarted.

@@ -2,7 +2,8 @@
 image: ""
 imagePullSecrets: []
 
-# Required. The URL that your clients use, such as https://chat.example.com.
+# Required. The URL that your clients use, such as https://chat.example.com. More may follow, joined by commas.
+# The chart adds the names of its Service, for back ends in the cluster.
 publicUrl: ""
 
 # A Secret that you create, with the entries access-key, secondary-key and admin-key.

@@ -17,7 +17,6 @@ metadata:
   labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
 data:
   oncewire.toml: |
-    public_urls = ["https://chat.example.com"]
     access_key = "{file:/run/secrets/oncewire/access-key}"
     secondary_access_key = "{file:/run/secrets/oncewire/secondary-key}"
     admin_key = "{file:/run/secrets/oncewire/admin-key}"
@@ -70,7 +69,7 @@ spec:
       labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
       annotations:
         # Some keys need a restart, so a new configuration replaces the pods.
-        checksum/config: "bdf1779569b3ca6c14605afa083d85aaaa9661bbdb28ebc3218090dee1f4e049"
+        checksum/config: "546104bf9c5f052961bc01f43885dca1626cc1b284f3be1c6f206470e5f3a89a"
         prometheus.io/port: "7081"
         prometheus.io/scrape: "true"
     spec:
@@ -124,6 +123,10 @@ spec:
             - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
             - { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
             - { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
+            - { name: GATEWAY_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            # The setting public_urls. The first is the URL that clients use, and the others let back ends call the Service.
+            - name: ONCEWIRE_PUBLIC_URL
+              value: "https://chat.example.com,http://oncewire:7080,http://oncewire.$(GATEWAY_NAMESPACE):7080,http://oncewire.$(GATEWAY_NAMESPACE).svc:7080,http://oncewire.$(GATEWAY_NAMESPACE).svc.cluster.local:7080,https://oncewire:7080,https://oncewire.$(GATEWAY_NAMESPACE):7080,https://oncewire.$(GATEWAY_NAMESPACE).svc:7080,https://oncewire.$(GATEWAY_NAMESPACE).svc.cluster.local:7080"
             # A variable, so that commands in `kubectl exec` find the file too.
             - { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
           volumeMounts:

@@ -7,7 +7,6 @@ metadata:
   labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
 data:
   oncewire.toml: |
-    public_urls = ["https://chat.example.com"]
     access_key = "{file:/run/secrets/oncewire/access-key}"
     secondary_access_key = "{file:/run/secrets/oncewire/secondary-key}"
     admin_key = "{file:/run/secrets/oncewire/admin-key}"
@@ -55,7 +54,7 @@ spec:
       labels: { app.kubernetes.io/name: oncewire, app.kubernetes.io/instance: "oncewire" }
       annotations:
         # Some keys need a restart, so a new configuration replaces the pods.
-        checksum/config: "516a99c856e7fdc6fbe65e9a4968bdfe6fcdd68b71bde6f93163a5c956e0de02"
+        checksum/config: "ec3675e14e8e175d74ff0554c9e932421f4794707f0f10c587215f8aedf2dd0c"
         prometheus.io/port: "7081"
         prometheus.io/scrape: "true"
     spec:
@@ -103,6 +102,10 @@ spec:
             - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
             - { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
             - { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
+            - { name: GATEWAY_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+            # The setting public_urls. The first is the URL that clients use, and the others let back ends call the Service.
+            - name: ONCEWIRE_PUBLIC_URL
+              value: "https://chat.example.com,http://oncewire:7080,http://oncewire.$(GATEWAY_NAMESPACE):7080,http://oncewire.$(GATEWAY_NAMESPACE).svc:7080,http://oncewire.$(GATEWAY_NAMESPACE).svc.cluster.local:7080,https://oncewire:7080,https://oncewire.$(GATEWAY_NAMESPACE):7080,https://oncewire.$(GATEWAY_NAMESPACE).svc:7080,https://oncewire.$(GATEWAY_NAMESPACE).svc.cluster.local:7080"
             # A variable, so that commands in `kubectl exec` find the file too.
             - { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
             # A subdirectory, because the volume's top level belongs to root.

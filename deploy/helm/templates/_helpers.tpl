@@ -15,8 +15,24 @@ nats-certificate: {{ quote . }}
 {{- end }}
 {{- end }}
 
+{{- /* The clients' URL, and then the Service's names. Both schemes, because `config` or `env` may put TLS on its port. */}}
+{{- define "oncewire.publicUrls" -}}
+{{- required "set publicUrl to the URL that your clients use, such as https://chat.example.com" .Values.publicUrl }}
+{{- $qualified := printf "%s.$(GATEWAY_NAMESPACE)" .Release.Name }}
+{{- $hosts := list .Release.Name $qualified (printf "%s.svc" $qualified) (printf "%s.svc.cluster.local" $qualified) }}
+{{- /* A URL whose host ends with a number is invalid. */}}
+{{- if regexMatch "^([0-9]+|0x[0-9a-f]*)$" .Release.Namespace }}
+{{- $hosts = without $hosts $qualified }}
+{{- end }}
+{{- range $scheme := list "http" "https" }}
+{{- range $hosts }},{{ $scheme }}://{{ . }}:7080{{ end }}
+{{- end }}
+{{- end }}
+
 {{- define "oncewire.config" -}}
-public_urls = [{{ required "set publicUrl to the URL that your clients use, such as https://chat.example.com" .Values.publicUrl | quote }}]
+{{- if regexMatch "(?m)^\\s*public_urls\\s*=" .Values.config }}
+{{- fail "set publicUrl in place of public_urls in config. It takes several URLs, joined by commas" }}
+{{- end -}}
 access_key = "{file:/run/secrets/oncewire/access-key}"
 secondary_access_key = "{file:/run/secrets/oncewire/secondary-key}"
 admin_key = "{file:/run/secrets/oncewire/admin-key}"
@@ -111,6 +127,10 @@ securityContext:
 - { name: ONCEWIRE_DEFAULT_LISTEN, value: "[::]:7080" }
 - { name: ONCEWIRE_DEFAULT_TLS_LISTEN, value: "[::]:8443" }
 - { name: ONCEWIRE_DEFAULT_ADMIN_LISTEN, value: "[::]:7081" }
+- { name: GATEWAY_NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
+# The setting public_urls. The first is the URL that clients use, and the others let back ends call the Service.
+- name: ONCEWIRE_PUBLIC_URL
+  value: {{ include "oncewire.publicUrls" . | quote }}
 # A variable, so that commands in `kubectl exec` find the file too.
 - { name: ONCEWIRE_CONFIG, value: /etc/oncewire/oncewire.toml }
 {{- if not .Values.nats.urls }}

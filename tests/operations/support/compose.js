@@ -8,8 +8,8 @@ import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { Container, GatewayContainer, NATS_SERVER } from "./container.js";
 import { ownAddress, run } from "./programs.js";
 
-/** Starts `deploy/<sample>/compose.yaml`, and returns its containers by name. `gatewayEnv` is added for the gateways. */
-export async function composeUp(t, sample, gatewayEnv = {}) {
+/** Returns `deploy/<sample>/compose.yaml` as Compose reads it with the variables `env`. */
+export async function composeConfig(sample, env = {}) {
   const args = [
     "-f",
     repositoryFile(`deploy/${sample}/compose.yaml`),
@@ -17,13 +17,15 @@ export async function composeUp(t, sample, gatewayEnv = {}) {
     "--format",
     "json",
   ];
-  const { services, configs } = JSON.parse(
-    (
-      await run("docker-compose", args, {
-        env: { ONCEWIRE_ACCESS_KEY: ACCESS_KEY },
-      })
-    ).stdout,
-  );
+  const { stdout } = await run("docker-compose", args, {
+    env: { ONCEWIRE_ACCESS_KEY: ACCESS_KEY, ...env },
+  });
+  return JSON.parse(stdout);
+}
+
+/** Starts `deploy/<sample>/compose.yaml`, and returns its containers by name. `gatewayEnv` is added for the gateways. */
+export async function composeUp(t, sample, gatewayEnv = {}) {
+  const { services, configs } = await composeConfig(sample);
   const names = Object.keys(services);
   const hosts = Object.fromEntries(names.map((name) => [name, ownAddress()]));
   const started = {};

@@ -6,7 +6,7 @@ import { describe, test } from "node:test";
 
 import { page } from "../../sdk/js/support/pages.js";
 import { assertRestores } from "../support/backups.js";
-import { composeUp } from "../support/compose.js";
+import { composeConfig, composeUp } from "../support/compose.js";
 import {
   GatewayContainer,
   singleNats,
@@ -14,6 +14,7 @@ import {
 } from "../support/container.js";
 import { rollingRestart } from "../support/crowd.js";
 import { IMAGE } from "../support/dockerfile.js";
+import { assertNamesWork } from "../support/names.js";
 import { needs } from "../support/programs.js";
 
 /** Runs the guide's commands in the first of `gateways`. */
@@ -69,6 +70,29 @@ describe("compose", { concurrency: true }, () => {
     },
   );
 });
+
+for (const [sample, service, entrance] of [
+  ["single", "gateway", "gateway"],
+  ["cluster", "gw-1", "balancer"],
+]) {
+  test(
+    `with a public URL, back ends can still call the ${sample} sample by its service or its published port`,
+    needs("docker-compose"),
+    async (t) => {
+      const publicUrl = "https://chat.example.com";
+      const { services } = await composeConfig(sample, {
+        ONCEWIRE_PUBLIC_URL: publicUrl,
+      });
+      const { ONCEWIRE_PUBLIC_URL } = services[service].environment;
+      const gateway = await GatewayContainer.configured(t, "", {
+        env: { ONCEWIRE_PUBLIC_URL },
+      });
+      await gateway.start().ready();
+      const hosts = [entrance, "127.0.0.1", "localhost"];
+      await assertNamesWork(t, gateway, { hosts, publicUrl });
+    },
+  );
+}
 
 test("a gateway that waits for NATS is alive and not ready", async (t) => {
   const { nats, toml } = await singleNats(t);

@@ -12,6 +12,7 @@ import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { sleep } from "../../sdk/js/support/waiting.js";
 import { assertRestores } from "../support/backups.js";
 import { GatewayContainer, singleNats } from "../support/container.js";
+import { assertNamesWork } from "../support/names.js";
 import {
   Daemon,
   defer,
@@ -30,12 +31,10 @@ const REQUIRED = [
   "--set",
   "image=oncewire:test,publicUrl=https://chat.example.com",
 ];
-/** What a pod of the Job `monday` can learn about itself. */
-const FIELDS = { "metadata.labels['job-name']": "monday" };
 const manifest = (name) =>
   readFile(repositoryFile(`deploy/kubernetes/${name}.yaml`), "utf8");
 
-/** Starts an API server. The function that it returns creates objects in a new namespace, and returns them by kind. */
+/** Starts an API server. The function that it returns creates objects in a new namespace, which it may be given, and returns them by kind. */
 async function apiServer(t) {
   const [folder, address, token] = [
     await temporaryFolder(t),
@@ -99,11 +98,10 @@ async function apiServer(t) {
     );
     return object;
   };
-  return async (yaml) => {
-    const name = randomUUID();
+  return async (yaml, name = randomUUID()) => {
     await create(
       "api/v1/namespaces",
-      `metadata: { name: ${name}, labels: { pod-security.kubernetes.io/warn: restricted } }`,
+      `metadata: { name: "${name}", labels: { pod-security.kubernetes.io/warn: restricted } }`,
     );
     const objects = {};
     for (const text of yaml.split(/^---$/m).slice(1)) {
@@ -135,12 +133,19 @@ function containerOf(t, { containers: [container], volumes }, ConfigMap, root) {
     ))
       files[`${mountPath}/${name}`] = text;
   }
+  // What a pod can learn about itself, if it belongs to the Job `monday`.
+  const fields = {
+    "metadata.labels['job-name']": "monday",
+    "metadata.namespace": ConfigMap.metadata.namespace,
+  };
   const env = {};
+  const expand = (text) =>
+    text.replace(/\$\((\w+)\)/g, (whole, name) => env[name] ?? whole);
   for (const { name, value, valueFrom } of container.env)
-    env[name] = value ?? FIELDS[valueFrom.fieldRef.fieldPath];
-  const args = container.args.map((text) =>
-    text.replace(/\$\((\w+)\)/, (_, name) => env[name]),
-  );
+    env[name] = valueFrom
+      ? fields[valueFrom.fieldRef.fieldPath]
+      : expand(value);
+  const args = container.args.map(expand);
   const mounts = container.volumeMounts.map(({ mountPath }) => mountPath);
   return GatewayContainer.create(t, {
     args,
@@ -167,8 +172,22 @@ async function startPod(t, { StatefulSet, ConfigMap }, root) {
   return pod;
 }
 
-async function runPod(t, objects) {
-  await (await startPod(t, objects)).daemon.stop("SIGKILL");
+/** Runs a gateway's pod, and calls it by each name of the Service `service`. */
+async function runPod(t, objects, service, scheme) {
+  const pod = await startPod(t, objects);
+  const qualified = `${service}.${objects.ConfigMap.metadata.namespace}`;
+  const hosts = [
+    service,
+    qualified,
+    `${qualified}.svc`,
+    `${qualified}.svc.cluster.local`,
+  ];
+  await assertNamesWork(t, pod, {
+    hosts: hosts.filter((host) => URL.canParse(`http://${host}`)),
+    publicUrl: "https://chat.example.com",
+    scheme,
+  });
+  await pod.daemon.stop("SIGKILL");
 }
 
 /** Installs the chart with `values`, runs its CronJob, and then its Job that restores. */
@@ -223,6 +242,7 @@ test(
     for (const [value, advice] of [
       ["image=", /set image/],
       ["publicUrl=", /set publicUrl/],
+      ["config=public_urls = []", /set publicUrl/],
       ["replicas=2", /set nats.urls/],
       ["nats.urls={nats://n1:4222}", /set nats.monitorUrls/],
       ["backups.restore=monday", /set backups.claimName/],
@@ -253,12 +273,12 @@ test(
 );
 
 test(
-  "an API server accepts all objects as restricted, the pods get ready, and the Jobs back up and restore",
+  "an API server accepts all objects as restricted, the pods answer to their Service's names, and the Jobs back up and restore",
   needs("helm", "etcd", "kube-apiserver"),
   async (t) => {
     const apply = await apiServer(t);
     const single = await manifest("single");
-    await runPod(t, await apply(single));
+    await runPod(t, await apply(single), "oncewire");
     await assert.rejects(
       apply(single.replace("livenessProbe", "lifeProbe")),
       /unknown field/,
@@ -292,7 +312,19 @@ test(
       cluster.StatefulSet.spec.template.spec.terminationGracePeriodSeconds,
       145,
     );
-    await runPod(t, cluster);
+    await runPod(t, cluster, "release-name");
+
+    // A host in a URL can't end with a number, so this Service lacks one name.
+    const secured = await run(
+      "helm",
+      ["template", "chat", CHART, ...REQUIRED, "--namespace=42", "--values=-"],
+      {
+        input: JSON.stringify({
+          config: 'tls_self_signed = true\ntls_listen = "[::]:7080"',
+        }),
+      },
+    );
+    await runPod(t, await apply(secured.stdout, "42"), "chat", "https");
 
     await assertJobsWork(t, apply, {});
     await assertJobsWork(t, apply, {

@@ -527,7 +527,7 @@ test(
       );
       const toml = stdout
         .split("oncewire.toml: |\n")[1]
-        .replace(/^ *(public_urls|\w+_key) = .*/gm, "");
+        .replace(/^ *\w+_key = .*/gm, "");
       const gateway = await GatewayContainer.configured(t, toml, {
         hostname: `${set}-0`,
       });
