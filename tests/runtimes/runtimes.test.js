@@ -59,12 +59,13 @@ const deno = (...permissions) => ({
 
 const BUN = { name: "Bun", command: ["bun", "script.js"], files: SCRIPT };
 
-/** The two dates are the last without the option `cache` of `fetch`, and the first with it. */
+/** The dates are the last without the option `cache` of `fetch`, the first with it, and a recent one. */
 const RUNTIMES = [
   BUN,
   deno("--allow-net"),
   workerd("2024-11-10"),
   workerd("2024-11-11"),
+  workerd("2026-12-17"),
 ];
 
 const connectionStringOf = ({ endpoint }) =>
