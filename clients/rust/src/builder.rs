@@ -130,7 +130,10 @@ impl Builder {
     ///
     /// * The socket stays silent for one timeout after the ping.
     /// * A request is waiting for its ack, and no ack of any request has arrived for six timeouts. This does
-    ///   not apply while the client is waiting for the hub's event handler.
+    ///   not apply while the client is waiting for the hub's event handler. If messages were still arriving,
+    ///   the client waits twice as long on the next socket.
+    ///
+    /// Neither happens while a large message advances, in either direction. So a slow link needs no longer timeout.
     pub fn response_timeout(mut self, timeout: Duration) -> Self {
         self.settings.response_timeout = timeout;
         self

@@ -10,20 +10,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, SinkExt as _, StreamExt as _};
-use oncewire_common::client::{Frame, Recovery};
+use oncewire_common::client::{Frame, Input, Recovery, SocketId};
 use oncewire_common::wire::{FrameKind, SequenceId};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
-use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::protocol::frame::Frame as Fragment;
+use tokio_tungstenite::tungstenite::protocol::frame::coding::{CloseCode, Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, WebSocketConfig};
-use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder, Message, Utf8Bytes};
+use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder, Message};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 use tokio_util::either::Either;
 use url::Url;
@@ -38,6 +40,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const RECEIVED_BYTES_MAX: usize = 400 << 20;
 /// The maximum number of characters kept from an error response. A proxy may send a whole page.
 const ERROR_BODY_CHARS_MAX: usize = 300;
+/// The size of the fragments of a large message, and the amount of data after which a WebSocket ping is sent. At
+/// 2 kB/s, the pongs still come within the default response timeout.
+const FRAGMENT_BYTES_MAX: usize = 8 * 1024;
+/// The payload of those pings. It tells their pongs from those that a proxy may send unasked.
+const PROGRESS_PING: Bytes = Bytes::from_static(b"progress");
+/// A message that has been arriving for this long counts as a long transfer.
+const LONG_TRANSFER: Duration = Duration::from_millis(100);
 
 /// The application's callback that returns the client URL. It is called before each attempt to connect.
 pub(crate) type UrlSource = Box<
@@ -152,7 +161,8 @@ impl Dialer {
         let tcp = WatchedTcp {
             stream,
             has_traffic: false,
-            is_write_blocked: false,
+            has_progress: false,
+            reading_since: None,
         };
         let transport = match url.scheme() {
             "wss" => Either::Right(self.start_tls(host, tcp).await.map_err(ConnectError::Tls)?),
@@ -236,23 +246,17 @@ pub(crate) enum SocketEvent {
 /// A socket, or an attempt to open one. Dropping it sends no close frame, so the gateway keeps the session.
 pub(crate) enum Socket {
     Connecting(BoxFuture<'static, Result<Stream, ConnectError>>),
-    /// An open socket. `send_queue` holds the frames that are not written yet. It needs no limit of its own:
-    /// the client limits its outstanding requests, and drops a socket whose peer neither sends nor accepts
-    /// bytes.
     Open {
         stream: Box<Stream>,
-        send_queue: VecDeque<Message>,
+        send_queue: SendQueue,
     },
 }
 
 impl Socket {
     /// Queues a frame, which [`Socket::poll`] writes. Does nothing while connecting.
-    pub fn send(&mut self, Frame { kind, data }: Frame) {
+    pub fn send(&mut self, frame: Frame) {
         if let Self::Open { send_queue, .. } = self {
-            send_queue.extend(match kind {
-                FrameKind::Text => Utf8Bytes::try_from(data).ok().map(Message::Text),
-                FrameKind::Binary => Some(Message::Binary(data)),
-            });
+            send_queue.push(frame);
         }
     }
 
@@ -264,7 +268,7 @@ impl Socket {
                 Ok(stream) => {
                     *self = Self::Open {
                         stream: Box::new(stream),
-                        send_queue: VecDeque::new(),
+                        send_queue: SendQueue::default(),
                     };
                     SocketEvent::Opened
                 }
@@ -273,12 +277,18 @@ impl Socket {
             Self::Open { stream, send_queue } => loop {
                 // Ignore write errors. Reading will fail too, but may first return the gateway's close frame
                 // with its reason.
-                let _ = poll_write_queue(stream, send_queue, context);
-                match ready!(stream.poll_next_unpin(context)) {
+                let _ = send_queue.poll_write(stream, context);
+                let message = ready!(stream.poll_next_unpin(context));
+                let tcp = tcp_of(stream);
+                tcp.reading_since = None;
+                match message {
                     Some(Ok(Message::Text(text))) => return frame(FrameKind::Text, text.into()),
                     Some(Ok(Message::Binary(data))) => return frame(FrameKind::Binary, data),
                     Some(Ok(Message::Close(frame))) => {
                         return Poll::Ready(SocketEvent::Closed(frame));
+                    }
+                    Some(Ok(Message::Pong(payload))) => {
+                        tcp.has_progress |= payload == PROGRESS_PING
                     }
                     Some(Ok(_)) => {}
                     Some(Err(_)) | None => return Poll::Ready(SocketEvent::Closed(None)),
@@ -287,16 +297,18 @@ impl Socket {
         }
     }
 
-    /// Returns true if the peer has sent or accepted bytes since the last call.
-    pub fn take_traffic(&mut self) -> bool {
+    /// Returns the input that reports the peer's activity since the last call, if there was any. `socket` is
+    /// this socket's id.
+    pub fn take_traffic(&mut self, socket: SocketId) -> Option<Input> {
         let Self::Open { stream, .. } = self else {
-            return false;
+            return None;
         };
-        let tcp = match stream.get_mut() {
-            Either::Left(tcp) => tcp,
-            Either::Right(tls) => tls.get_mut().0,
-        };
-        std::mem::take(&mut tcp.has_traffic)
+        let tcp = tcp_of(stream);
+        let has_traffic = std::mem::take(&mut tcp.has_traffic);
+        if std::mem::take(&mut tcp.has_progress) {
+            return Some(Input::Progress { socket });
+        }
+        has_traffic.then_some(Input::Traffic { socket })
     }
 
     /// Closes with code 1000, which ends the session, and waits up to `CLOSE_TIMEOUT` for the reply. If the
@@ -305,10 +317,12 @@ impl Socket {
         let Self::Open { send_queue, .. } = &mut self else {
             return;
         };
-        send_queue.push_back(Message::Close(Some(CloseFrame {
-            code: CloseCode::Normal,
-            reason: "".into(),
-        })));
+        send_queue
+            .messages
+            .push_back(Message::Close(Some(CloseFrame {
+                code: CloseCode::Normal,
+                reason: "".into(),
+            })));
         let close_reply = async {
             while let SocketEvent::Frame(_) =
                 std::future::poll_fn(|context| self.poll(context)).await
@@ -319,29 +333,75 @@ impl Socket {
     }
 }
 
-fn poll_write_queue(
-    stream: &mut Stream,
-    send_queue: &mut VecDeque<Message>,
-    context: &mut Context<'_>,
-) -> Poll<tungstenite::Result<()>> {
-    loop {
-        ready!(stream.poll_ready_unpin(context))?;
-        match send_queue.pop_front() {
-            Some(message) => stream.start_send_unpin(message)?,
-            None => return stream.poll_flush_unpin(context),
+/// The frames that are not written yet. It needs no limit of its own: the client limits its outstanding requests,
+/// and drops a socket whose peer is silent.
+///
+/// A finished write proves nothing, because the kernel and proxies can buffer megabytes. So the queue splits large
+/// messages into fragments, and puts WebSocket pings between them. Each pong shows that more has arrived. Thus a
+/// slow link is never silent for long, and a dead one is noticed as fast as without an upload.
+#[derive(Default)]
+pub(crate) struct SendQueue {
+    messages: VecDeque<Message>,
+    /// The bytes queued since the last ping, or since the queue was empty.
+    bytes_since_ping: usize,
+}
+
+impl SendQueue {
+    fn push(&mut self, Frame { kind, mut data }: Frame) {
+        if self.messages.is_empty() {
+            self.bytes_since_ping = 0;
+        }
+        let mut opcode = match kind {
+            FrameKind::Text => Data::Text,
+            FrameKind::Binary => Data::Binary,
+        };
+        loop {
+            if self.bytes_since_ping >= FRAGMENT_BYTES_MAX {
+                self.messages.push_back(Message::Ping(PROGRESS_PING));
+                self.bytes_since_ping = 0;
+            }
+            let part = data.split_to(data.len().min(FRAGMENT_BYTES_MAX));
+            self.bytes_since_ping += part.len();
+            let fragment = Fragment::message(part, OpCode::Data(opcode), data.is_empty());
+            self.messages.push_back(Message::Frame(fragment));
+            if data.is_empty() {
+                return;
+            }
+            opcode = Data::Continue;
+        }
+    }
+
+    fn poll_write(
+        &mut self,
+        stream: &mut Stream,
+        context: &mut Context<'_>,
+    ) -> Poll<tungstenite::Result<()>> {
+        loop {
+            ready!(stream.poll_ready_unpin(context))?;
+            match self.messages.pop_front() {
+                Some(message) => stream.start_send_unpin(message)?,
+                None => return stream.poll_flush_unpin(context),
+            }
         }
     }
 }
 
-/// A TCP stream that records whether its peer is active. Each read counts as activity. A write counts only if
-/// the previous one was blocked by a full send buffer, because the peer must then have accepted bytes in
-/// between. Other writes prove nothing: the kernel accepts them on a dead connection too.
+fn tcp_of(stream: &mut Stream) -> &mut WatchedTcp {
+    match stream.get_mut() {
+        Either::Left(tcp) => tcp,
+        Either::Right(tls) => tls.get_mut().0,
+    }
+}
+
+/// A TCP stream that records whether its peer is active, also in the middle of a message.
 pub(crate) struct WatchedTcp {
     stream: TcpStream,
-    /// True if the peer has been active since the last call of `Socket::take_traffic`.
+    /// True if bytes have arrived since the last call of `Socket::take_traffic`.
     has_traffic: bool,
-    /// True if the latest write found the send buffer full.
-    is_write_blocked: bool,
+    /// True if a long transfer, in either direction, has advanced since that call.
+    has_progress: bool,
+    /// The time of the first read since the last complete message.
+    reading_since: Option<Instant>,
 }
 
 impl AsyncRead for WatchedTcp {
@@ -351,7 +411,12 @@ impl AsyncRead for WatchedTcp {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_read(context, buffer);
-        self.has_traffic |= result.is_ready();
+        if result.is_ready() {
+            let now = Instant::now();
+            let reading_since = *self.reading_since.get_or_insert(now);
+            self.has_traffic = true;
+            self.has_progress |= now - reading_since >= LONG_TRANSFER;
+        }
         result
     }
 }
@@ -362,12 +427,7 @@ impl AsyncWrite for WatchedTcp {
         context: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let result = Pin::new(&mut self.stream).poll_write(context, data);
-        self.has_traffic |= self.is_write_blocked && result.is_ready();
-        // tokio also returns `Pending` to make a task yield that has used up its cooperative budget. Such a
-        // write does not count as blocked.
-        self.is_write_blocked = result.is_pending() && tokio::task::coop::has_budget_remaining();
-        result
+        Pin::new(&mut self.stream).poll_write(context, data)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

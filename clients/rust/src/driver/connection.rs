@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use oncewire_common::client::{Frame, SocketId};
+use oncewire_common::client::{Frame, Input, SocketId};
 use oncewire_common::wire::ReconnectionToken;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 
@@ -149,10 +149,9 @@ impl Connection {
         }
     }
 
-    /// Returns the socket's id if its peer has sent or accepted bytes since the last call.
-    pub fn take_traffic(&mut self) -> Option<SocketId> {
-        let id = self.id?;
-        self.socket.as_mut()?.take_traffic().then_some(id)
+    /// Returns the input that reports the peer's activity since the last call, if there was any.
+    pub fn take_traffic(&mut self) -> Option<Input> {
+        self.socket.as_mut()?.take_traffic(self.id?)
     }
 
     /// Closes the socket with code 1000, which makes the gateway end the session. Does nothing if no socket

@@ -207,8 +207,8 @@ impl Driver {
                 return Poll::Ready(());
             }
         }
-        if let Some(socket) = self.connection.take_traffic() {
-            self.session.handle(Input::Traffic { socket });
+        if let Some(traffic) = self.connection.take_traffic() {
+            self.session.handle(traffic);
         }
         for _ in 0..INPUTS_PER_TURN_MAX {
             let Poll::Ready(command) = self.commands.poll_recv(context) else {

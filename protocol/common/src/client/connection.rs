@@ -28,6 +28,10 @@ use crate::wire::{
     decode_downstream,
 };
 
+/// The limit on the doublings of the probe's ack timeout. Six make 30 s into 32 minutes, in which a link of 20 kB/s
+/// carries a full outbox.
+const ACK_TIMEOUT_DOUBLINGS_MAX: u32 = 6;
+
 #[derive(Debug)]
 pub(super) enum State {
     /// Not started, or stopped.
@@ -145,6 +149,15 @@ impl Client {
         }
     }
 
+    pub(super) fn on_progress(&mut self, now: ClientTime, socket: SocketId) {
+        self.on_traffic(now, socket);
+        if let State::Open(open) = &mut self.state
+            && open.socket == socket
+        {
+            open.probe.on_progress(now);
+        }
+    }
+
     pub(super) fn start(&mut self, now: ClientTime) {
         if matches!(self.state, State::Idle) {
             self.connect(now);
@@ -251,8 +264,13 @@ impl Client {
             State::Open(open) if open.socket == socket => {
                 open.last_received_at = now;
                 open.has_received = true;
-                if matches!(received, ServerMessage::Control(Downstream::Ack { .. })) {
-                    open.probe.on_ack(now);
+                match &received {
+                    ServerMessage::Control(Downstream::Ack { .. }) => {
+                        open.probe.on_progress(now);
+                        self.ack_timeout_doublings = 0;
+                    }
+                    ServerMessage::Message { .. } => open.probe.on_message(now),
+                    ServerMessage::Control(_) | ServerMessage::Unknown => {}
                 }
             }
             _ => return,
@@ -510,6 +528,15 @@ impl Client {
                     .next_probe(open)
                     .filter(|(time, _)| now >= *time)
                     .map(|(_, action)| action);
+                // The ack may be behind the messages. A resume repeats those that are not processed, so with the
+                // same timeout it might never arrive.
+                if probe == Some(ProbeAction::Reconnect)
+                    && let Some(settings) = self.settings.probe
+                    && open.probe.is_receiving(settings, now)
+                    && self.ack_timeout_doublings < ACK_TIMEOUT_DOUBLINGS_MAX
+                {
+                    self.ack_timeout_doublings += 1;
+                }
                 if has_expired(self.idle_deadline(open))
                     || has_expired(open.connected_deadline)
                     || probe == Some(ProbeAction::Reconnect)
@@ -547,7 +574,9 @@ impl Client {
 
     /// Returns the probe's next action and the time at which it is due, or `None` if probing is disabled.
     fn next_probe(&self, open: &OpenSocket) -> Option<(ClientTime, ProbeAction)> {
-        let settings = self.settings.probe?;
+        let mut settings = self.settings.probe?;
+        let factor = 1 << self.ack_timeout_doublings;
+        settings.ack_timeout_ms = settings.ack_timeout_ms.saturating_mul(factor);
         let awaits_ack_since = if open.awaits_confirmation {
             None
         } else {

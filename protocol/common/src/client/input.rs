@@ -89,10 +89,15 @@ pub enum Input {
         /// The message.
         received: ServerMessage,
     },
-    /// Bytes have arrived, or the peer has accepted bytes of a write that was blocked. This keeps a socket
-    /// that is slowly carrying a large message from being taken for dead.
+    /// Bytes have arrived, so the socket is not dead, even if they complete no frame.
     Traffic {
         /// The socket that carried the bytes.
+        socket: SocketId,
+    },
+    /// Like [`Input::Traffic`], and a further part of a long transfer has reached its end of the link, in either
+    /// direction. Requests and acks wait behind that transfer, so the probe's ack timeout starts again.
+    Progress {
+        /// The socket that carries the transfer.
         socket: SocketId,
     },
     /// The socket was closed or lost.

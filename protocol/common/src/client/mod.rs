@@ -80,6 +80,8 @@ pub struct Client {
     /// The time after which the client stops trying to resume the session. Set when a socket is lost, and
     /// cleared when a frame arrives on a new one.
     recovery_deadline: Option<ClientTime>,
+    /// How often the probe's ack timeout has been doubled since the last ack.
+    ack_timeout_doublings: u32,
     next_ack_id: AckId,
     requests: RequestQueue,
     /// Groups to join again in a new session.
@@ -98,6 +100,7 @@ impl Client {
             terms: None,
             ending: Ending::default(),
             recovery_deadline: None,
+            ack_timeout_doublings: 0,
             next_ack_id: 1,
             requests: RequestQueue::default(),
             groups: BTreeSet::new(),
@@ -140,6 +143,7 @@ impl Client {
             Input::Frame { socket, frame } => self.on_frame(now, socket, &frame),
             Input::Received { socket, received } => self.on_received(now, socket, received),
             Input::Traffic { socket } => self.on_traffic(now, socket),
+            Input::Progress { socket } => self.on_progress(now, socket),
             Input::Closed { socket, code } => self.on_closed(now, socket, code),
             Input::Timeout => {
                 self.fire_connection_timers(now);

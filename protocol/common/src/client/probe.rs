@@ -16,8 +16,10 @@ pub(super) enum ProbeAction {
 #[derive(Debug)]
 pub(super) struct Probe {
     last_traffic_at: ClientTime,
-    /// The time of the latest ack of a request, initially the time the socket opened.
-    last_ack_at: ClientTime,
+    /// The time of the latest ack of a request or progress of a long transfer, initially the time the socket
+    /// opened.
+    last_progress_at: ClientTime,
+    last_message_at: Option<ClientTime>,
     /// The start of the current wait for a response, or `None` if no response is expected. Any traffic ends
     /// or restarts the wait.
     awaits_response_since: Option<ClientTime>,
@@ -29,7 +31,8 @@ impl Probe {
     pub(super) fn new(now: ClientTime) -> Self {
         Self {
             last_traffic_at: now,
-            last_ack_at: now,
+            last_progress_at: now,
+            last_message_at: None,
             awaits_response_since: None,
             pinged_at: None,
         }
@@ -39,7 +42,7 @@ impl Probe {
         self.awaits_response_since.get_or_insert(now);
     }
 
-    /// Notes that the peer has sent or accepted bytes. If requests are pending, a response is still expected,
+    /// Notes that the peer has sent bytes. If requests are pending, a response is still expected,
     /// and the wait for it restarts.
     pub(super) fn on_traffic(&mut self, now: ClientTime, has_pending_requests: bool) {
         self.last_traffic_at = now;
@@ -47,8 +50,19 @@ impl Probe {
         self.awaits_response_since = has_pending_requests.then_some(now);
     }
 
-    pub(super) fn on_ack(&mut self, now: ClientTime) {
-        self.last_ack_at = now;
+    /// Restarts the ack timeout.
+    pub(super) fn on_progress(&mut self, now: ClientTime) {
+        self.last_progress_at = now;
+    }
+
+    pub(super) fn on_message(&mut self, now: ClientTime) {
+        self.last_message_at = Some(now);
+    }
+
+    /// Returns true if a message has arrived within the last `response_timeout_ms`.
+    pub(super) fn is_receiving(&self, settings: ProbeSettings, now: ClientTime) -> bool {
+        self.last_message_at
+            .is_some_and(|time| now < time.plus_ms(settings.response_timeout_ms))
     }
 
     pub(super) fn on_ping(&mut self, now: ClientTime) {
@@ -60,9 +74,8 @@ impl Probe {
     /// * `Ping`, after `silence_ms` without traffic, or after only `response_timeout_ms` while a response is
     ///   expected.
     /// * `Reconnect`, if there is no traffic for `response_timeout_ms` after a ping.
-    /// * `Reconnect`, if a request has waited for `ack_timeout_ms` and no request was acknowledged in that
-    ///   time. `awaits_ack_since` is the time at which the waiting request was sent. `None` disables this
-    ///   case.
+    /// * `Reconnect`, if a request has waited for `ack_timeout_ms` and there was no progress in that time.
+    ///   `awaits_ack_since` is the time at which the waiting request was sent. `None` disables this case.
     pub(super) fn next_action(
         &self,
         settings: ProbeSettings,
@@ -89,7 +102,9 @@ impl Probe {
         let Some(since) = awaits_ack_since else {
             return after_silence;
         };
-        let stuck_at = since.max(self.last_ack_at).plus_ms(settings.ack_timeout_ms);
+        let stuck_at = since
+            .max(self.last_progress_at)
+            .plus_ms(settings.ack_timeout_ms);
         after_silence.min((stuck_at, ProbeAction::Reconnect))
     }
 }

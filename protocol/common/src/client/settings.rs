@@ -94,6 +94,9 @@ pub struct ProbeSettings {
     /// acknowledged in that time. This applies even if pings are answered, because the gateway may be cut off
     /// from its log. It does not apply while the first request that awaits an ack is an event, because the
     /// application's event handler may take long.
+    ///
+    /// It starts again with each [`Input::Progress`](super::Input::Progress). If it ends while messages keep
+    /// arriving, the ack may be behind them, so it is twice as long on the next socket, until an ack arrives.
     pub ack_timeout_ms: u64,
 }
 

@@ -84,6 +84,46 @@ fn a_gateway_that_answers_pings_but_no_publish_is_left_after_the_ack_timeout() {
 }
 
 #[test]
+fn the_ack_timeout_starts_when_a_long_transfer_ends() {
+    let mut harness = probing();
+    harness.request(publish("a", 1));
+    harness.expect(&[&sent_publish("a", 1)]);
+    for _ in 0..100 {
+        harness.wait_ms(1_000);
+        harness.input(Input::Progress {
+            socket: harness.socket,
+        });
+    }
+    answer_pings(&mut harness, 5);
+    expect_after(&mut harness, 5_000, &REDIAL);
+}
+
+/// Delivers a message each second until the client replaces its socket, and returns the number of seconds.
+fn seconds_until_redial(harness: &mut Harness) -> u64 {
+    let socket = harness.socket;
+    let mut seconds = 0;
+    while harness.socket == socket {
+        harness.receive(&message(1, "backlog"));
+        harness.wait_ms(1_000);
+        seconds += 1;
+    }
+    harness.open();
+    seconds
+}
+
+#[test]
+fn the_ack_timeout_doubles_while_the_ack_may_be_behind_messages() {
+    let mut harness = probing();
+    harness.request(publish("a", 1));
+    harness.request(publish("b", 2));
+    for seconds in [30, 60, 120, 240, 480, 960, 1_920, 1_920] {
+        assert_eq!(seconds_until_redial(&mut harness), seconds);
+    }
+    harness.receive(&success(1));
+    assert_eq!(seconds_until_redial(&mut harness), 30);
+}
+
+#[test]
 fn a_slow_event_handler_causes_no_reconnect() {
     let mut harness = probing();
     let event = EventName::new("slow").unwrap();
