@@ -1,10 +1,14 @@
 //! Links that are slow, and gateways that are out of reach for a while.
 
-use std::time::Duration;
+use std::future::ready;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use oncewire_client::{Acknowledge, Builder, Client, Event, Protocol};
-use oncewire_proxy::{LinkSpeed, SlowLink};
+use oncewire_proxy::{Action, LinkSpeed, Proxy, SlowLink};
 
+use super::support::Events;
 use crate::support::{Gateway, HUB, Token, scaled_count, with_timeout};
 
 /// Returns a text whose request is nearly as large as a gateway allows. Its characters straddle the fragments.
@@ -97,4 +101,54 @@ async fn a_resume_is_confirmed_behind_a_large_message_on_a_slow_link() {
     with_timeout(client.publish("other", "word")).await.unwrap();
     let message = with_timeout(client.next_message()).await.unwrap();
     assert!(message.text() == Some(&*text));
+}
+
+async fn proxy_to(gateway: &Gateway) -> Proxy {
+    let proxy = Proxy::start(([127, 0, 0, 1], 0).into(), gateway.address());
+    proxy.await.unwrap()
+}
+
+#[tokio::test]
+async fn a_short_outage_does_not_ask_for_a_url() {
+    let gateway = Gateway::start().await;
+    let proxy = proxy_to(&gateway).await;
+    let url = Token::user("ann").client_url(proxy.address(), HUB);
+    let calls = Arc::new(AtomicU64::new(0));
+    let counter = Arc::clone(&calls);
+    let builder = Client::builder_with(move || {
+        counter.fetch_add(1, Ordering::Relaxed);
+        ready(std::io::Result::Ok(url.clone()))
+    });
+    let (_client, mut events) = Events::connect(builder).await;
+    calls.store(0, Ordering::Relaxed);
+
+    let started_at = Instant::now();
+    proxy.refuse(3);
+    proxy.inject_all(Action::CutRst);
+    events
+        .wait_for(|event| matches!(event, Event::Resumed))
+        .await;
+    // On a busy machine, the outage may be a long one.
+    let calls_max = started_at.elapsed().as_secs() / 20;
+    assert!(calls.load(Ordering::Relaxed) <= calls_max);
+}
+
+#[tokio::test]
+async fn a_long_outage_asks_for_a_url_and_resumes_there() {
+    let gateway = Gateway::start().await;
+    let proxy = proxy_to(&gateway).await;
+    let (address, addresses) = tokio::sync::watch::channel(proxy.address());
+    let builder = Client::builder_with(move || {
+        let url = Token::user("ann").client_url(*addresses.borrow(), HUB);
+        ready(std::io::Result::Ok(url))
+    });
+    let builder = builder.keep_url_for(Duration::from_millis(300));
+    let (_client, mut events) = Events::connect(builder).await;
+
+    address.send_replace(gateway.address());
+    proxy.refuse(u64::MAX);
+    proxy.inject_all(Action::CutRst);
+    events
+        .wait_for(|event| matches!(event, Event::Resumed))
+        .await;
 }

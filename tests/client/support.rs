@@ -58,6 +58,7 @@ pub fn builder(urls: Vec<String>, protocol: Protocol) -> Builder {
     let attempts = AtomicUsize::new(0);
     let next_url = move || urls[attempts.fetch_add(1, Ordering::Relaxed) % urls.len()].clone();
     Client::builder_with(move || ready(std::io::Result::Ok(next_url())))
+        .keep_url_for(Duration::ZERO)
         .protocol(protocol)
         .response_timeout(Duration::from_secs(15))
 }
@@ -173,7 +174,7 @@ impl Hub {
         )
     }
 
-    /// Returns a builder for a client under test that asks `token` for its token before each attempt.
+    /// Returns a builder for a client under test that asks `token` for the token of each new session.
     pub fn builder_with(&self, token: impl Fn() -> Token + Send + Sync + 'static) -> Builder {
         let address = self.proxies[0].address();
         Client::builder_with(move || ready(std::io::Result::Ok(token().client_url(address, HUB))))

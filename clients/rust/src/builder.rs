@@ -31,8 +31,9 @@ impl Client {
         })
     }
 
-    /// Like [`Client::builder`], but calls `get_url` before each attempt to connect. If `get_url` fails and
-    /// the attempt is a resume, the previous URL is used.
+    /// Like [`Client::builder`], but calls `get_url` before each attempt to open a new session. A resume uses
+    /// the previous URL, and calls `get_url` only after [`Builder::keep_url_for`]. If that call fails, the
+    /// previous URL is used.
     pub fn builder_with<F, E>(get_url: impl Fn() -> F + Send + Sync + 'static) -> Builder
     where
         F: Future<Output = Result<String, E>> + Send + 'static,
@@ -148,6 +149,16 @@ impl Builder {
     /// waiting. It then stops with [`Error::SessionLost`], and its store keeps the session for the next process.
     pub fn reconnect_timeout(mut self, timeout: Duration) -> Self {
         self.settings.reconnect_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets how long the client tries to resume at the same URL before it asks [`Client::builder_with`]'s
+    /// callback again, in case the gateway has moved. The default is 20 s. Each wait is up to twice as long, at
+    /// random, so that the clients of a failed gateway don't all ask at once.
+    ///
+    /// With zero, each attempt asks. That suits a callback which takes several gateways in turn.
+    pub fn keep_url_for(mut self, duration: Duration) -> Self {
+        self.settings.keep_url_for = duration;
         self
     }
 

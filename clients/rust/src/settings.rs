@@ -61,6 +61,7 @@ pub(crate) struct Settings {
     pub message_id_key: String,
     pub response_timeout: Duration,
     pub reconnect_timeout: Option<Duration>,
+    pub keep_url_for: Duration,
     pub retries_max: u32,
     pub stop_on_session_loss: bool,
 }
@@ -75,6 +76,7 @@ impl Default for Settings {
             message_id_key: MESSAGE_ID_KEY.to_owned(),
             response_timeout: Duration::from_secs(5),
             reconnect_timeout: None,
+            keep_url_for: Duration::from_secs(20),
             retries_max: u32::MAX,
             stop_on_session_loss: false,
         }

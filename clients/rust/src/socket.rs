@@ -48,7 +48,7 @@ const PROGRESS_PING: Bytes = Bytes::from_static(b"progress");
 /// A message that has been arriving for this long counts as a long transfer.
 const LONG_TRANSFER: Duration = Duration::from_millis(100);
 
-/// The application's callback that returns the client URL. It is called before each attempt to connect.
+/// The application's callback that returns the client URL.
 pub(crate) type UrlSource = Box<
     dyn Fn() -> BoxFuture<'static, Result<String, Box<dyn std::error::Error + Send + Sync>>>
         + Send
@@ -71,7 +71,7 @@ pub(crate) struct Resume {
 /// Opens sockets.
 pub(crate) struct Dialer {
     get_url: UrlSource,
-    /// The latest valid URL from `get_url`. A resume uses it if `get_url` fails.
+    /// The latest valid URL from `get_url`. A resume uses it unless a new one is due and `get_url` gives one.
     last_url: Mutex<Option<Url>>,
     /// The application's TLS configuration, or else the system's, which is loaded on first use.
     tls: OnceCell<Arc<ClientConfig>>,
@@ -93,19 +93,31 @@ impl Dialer {
     }
 
     /// Returns a socket that, when polled, waits for `delay` and then connects. It resumes the session in
-    /// `resume`, or opens a new session if that is `None`.
-    pub fn dial(self: &Arc<Self>, delay: Duration, resume: Option<Resume>) -> Socket {
+    /// `resume`, or opens a new session if that is `None`. `should_keep_url` is true if the previous URL will do.
+    pub fn dial(
+        self: &Arc<Self>,
+        delay: Duration,
+        resume: Option<Resume>,
+        should_keep_url: bool,
+    ) -> Socket {
         let dialer = Arc::clone(self);
         let connect = async move {
             tokio::time::sleep(delay).await;
-            dialer.handshake(dialer.url(resume).await?).await
+            let url = dialer.client_url(resume.is_some(), should_keep_url).await?;
+            dialer.handshake(Self::with_parameters(url, resume)).await
         };
         Socket::Connecting(connect.boxed())
     }
 
-    /// Gets the client URL and adds this client's query parameters. For a resume, replaces the access token
-    /// with the parameters of the resume.
-    async fn url(&self, resume: Option<Resume>) -> Result<Url, ConnectError> {
+    /// Returns the previous client URL, or asks the application for one.
+    async fn client_url(
+        &self,
+        is_resume: bool,
+        should_keep_url: bool,
+    ) -> Result<Url, ConnectError> {
+        if should_keep_url && let Some(url) = self.last_url.lock().clone() {
+            return Ok(url);
+        }
         let url = (self.get_url)()
             .await
             .and_then(|text| match Url::parse(&text)? {
@@ -113,11 +125,16 @@ impl Dialer {
                 _ => Err("the scheme must be ws or wss".into()),
             });
         let mut last_url = self.last_url.lock();
-        let mut url = match url {
-            Ok(url) => last_url.insert(url).clone(),
-            Err(error) if resume.is_some() => last_url.clone().ok_or(ConnectError::Url(error))?,
-            Err(error) => return Err(ConnectError::Url(error)),
-        };
+        match url {
+            Ok(url) => Ok(last_url.insert(url).clone()),
+            Err(error) if is_resume => last_url.clone().ok_or(ConnectError::Url(error)),
+            Err(error) => Err(ConnectError::Url(error)),
+        }
+    }
+
+    /// Adds this client's query parameters. For a resume, replaces the access token with the parameters of the
+    /// resume.
+    fn with_parameters(mut url: Url, resume: Option<Resume>) -> Url {
         // Ask the gateway not to let later publishes overtake one that it has refused with `TooManyRequests`.
         url.query_pairs_mut()
             .append_pair("oncewire_order", "strict");
@@ -147,7 +164,7 @@ impl Dialer {
                 .append_pair("oncewire_tombstone", "on")
                 .append_pair("oncewire_limits", "on");
         }
-        Ok(url)
+        url
     }
 
     /// Opens a TCP connection, starts TLS if the scheme is `wss`, and performs the WebSocket handshake.

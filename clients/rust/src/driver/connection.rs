@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use oncewire_common::client::{Frame, Input, SocketId};
 use oncewire_common::wire::ReconnectionToken;
+use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 
 use crate::event::Direction;
@@ -30,6 +31,11 @@ pub(super) struct Connection {
     is_established: bool,
     /// The number of attempts since a socket was last established.
     attempts: u32,
+    /// See `Builder::keep_url_for`.
+    keep_url_for: Duration,
+    /// Since when the attempts to resume have used the same URL, and the random factor, from 1 to 2, by which this
+    /// wait is longer than `keep_url_for`.
+    url_wait: Option<(Instant, f64)>,
     /// Why the last socket or attempt ended, as human-readable text.
     pub reason: String,
     /// True if `reason` says why the gateway has ended the session. The client still tries to resume, and is
@@ -42,13 +48,19 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub fn new(dialer: Arc<Dialer>, on_frame: Option<FrameCallback>) -> Self {
+    pub fn new(
+        dialer: Arc<Dialer>,
+        keep_url_for: Duration,
+        on_frame: Option<FrameCallback>,
+    ) -> Self {
         Self {
             dialer,
             id: None,
             socket: None,
             is_established: false,
             attempts: 0,
+            keep_url_for,
+            url_wait: None,
             reason: String::new(),
             is_reason_final: false,
             disconnect_message: None,
@@ -75,12 +87,26 @@ impl Connection {
             .mul_f64(rand::random());
         self.attempts = self.attempts.saturating_add(1);
         self.id = Some(id);
-        self.socket = Some(self.dialer.dial(delay, resume));
+        let should_keep_url = resume.is_some() && !self.take_url_turn();
+        self.socket = Some(self.dialer.dial(delay, resume, should_keep_url));
+    }
+
+    /// Returns true if this attempt to resume may ask for a new URL. The wait then starts again.
+    fn take_url_turn(&mut self) -> bool {
+        let (since, factor) = *self
+            .url_wait
+            .get_or_insert_with(|| (Instant::now(), rand::random_range(1.0..2.0)));
+        let is_due = since.elapsed().div_f64(factor) >= self.keep_url_for;
+        if is_due {
+            self.url_wait = None;
+        }
+        is_due
     }
 
     pub fn on_established(&mut self) {
         self.is_established = true;
         self.attempts = 0;
+        self.url_wait = None;
         self.is_reason_final = false;
     }
 

@@ -149,7 +149,7 @@ impl Driver {
         Self {
             terms: setup.terms,
             commands: setup.commands,
-            connection: Connection::new(setup.dialer, setup.on_frame),
+            connection: Connection::new(setup.dialer, settings.keep_url_for, setup.on_frame),
             inbox: Inbox::new(
                 setup.messages,
                 setup.reading,
