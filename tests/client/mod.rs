@@ -33,6 +33,7 @@ macro_rules! scenarios {
 mod crashes;
 mod features;
 mod guide;
+mod leases;
 mod links;
 mod programs;
 mod scripted;

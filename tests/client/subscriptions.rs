@@ -27,7 +27,7 @@ scenarios!(
 );
 
 /// Creates the subscription `jobs` on the group `in`. By default, no lease runs out.
-async fn create(hub: &Hub, settings: Value) {
+pub async fn create(hub: &Hub, settings: Value) {
     let mut all = json!({"groups": ["in"], "ackWaitSeconds": 600, "deliveriesMax": 100, "outstandingMax": 10});
     all["backoffSeconds"] = json!([0]);
     all.as_object_mut()
@@ -38,7 +38,7 @@ async fn create(hub: &Hub, settings: Value) {
 }
 
 /// Waits until the subscription `jobs` meets a condition, and returns it.
-async fn status_once(hub: &Hub, condition: impl Fn(&Value) -> bool) -> Value {
+pub async fn status_once(hub: &Hub, condition: impl Fn(&Value) -> bool) -> Value {
     with_timeout(async {
         loop {
             let status = hub.rest("GET", "subscriptions/jobs", "").await;
@@ -52,7 +52,7 @@ async fn status_once(hub: &Hub, condition: impl Fn(&Value) -> bool) -> Value {
 }
 
 /// Returns the only message of `jobs` that is in `state`.
-async fn only_message(hub: &Hub, state: &str) -> Value {
+pub async fn only_message(hub: &Hub, state: &str) -> Value {
     let path = format!("subscriptions/jobs/messages?state={state}");
     let page = hub.rest("GET", &path, "").await;
     assert_eq!(page["value"].as_array().unwrap().len(), 1, "{page}");

@@ -11,6 +11,7 @@ use oncewire_common::wire::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use crate::error::Error;
+use crate::lease::LeaseState;
 use crate::roster::Roster;
 use crate::watermark::Watermark;
 
@@ -173,10 +174,10 @@ impl Drop for UnreadBytes {
 
 /// A job: a subscription's message that is leased to this client, as the driver passes it to the
 /// application's side of the client.
+#[derive(Debug)]
 pub(crate) struct Lease {
     pub received: Received,
     pub delivery: Delivery,
-    /// Becomes true when this client has settled the job. The driver drops the channel's sender when the
-    /// lease ends, whether it was settled or lost.
-    pub is_settled: watch::Receiver<bool>,
+    /// The driver drops the channel's sender when the lease ends, whether it was settled or lost.
+    pub state: watch::Receiver<LeaseState>,
 }

@@ -59,6 +59,7 @@ mod driver;
 mod error;
 mod event;
 mod handle;
+mod lease;
 mod message;
 mod presence;
 mod roster;

@@ -11,6 +11,7 @@ use tokio::sync::{mpsc, watch};
 use crate::command::{AckIdSource, Command, Lease};
 use crate::error::Error;
 use crate::handle::{Handle, UNASSIGNED};
+use crate::lease::LeaseState;
 use crate::message::Message;
 
 /// One worker of a durable subscription, from [`Client::subscribe`](crate::Client::subscribe).
@@ -20,6 +21,8 @@ use crate::message::Message;
 #[derive(Debug)]
 pub struct Subscription {
     leases: mpsc::UnboundedReceiver<Result<Lease, Error>>,
+    /// The next job, while `next` waits for the renewal of its lease.
+    first: Option<Lease>,
     handle: Arc<Handle>,
     /// The error with which the gateway has ended or refused this worker.
     failure: Option<Error>,
@@ -42,6 +45,7 @@ impl Subscription {
         let (jobs, leases) = mpsc::unbounded_channel();
         let subscription = Self {
             leases,
+            first: None,
             handle: Arc::clone(handle),
             failure: None,
         };
@@ -59,6 +63,9 @@ impl Subscription {
 
     /// Waits for the next job, and skips those that are already cancelled. Cancel safe.
     ///
+    /// If more than half of a job's lease may be gone, as after a stall of the link or an idle time, this first
+    /// waits for a renewal. So it never returns a job whose lease may have run out.
+    ///
     /// # Errors
     /// Fails if the client has stopped. Fails with [`Error::Refused`] if the gateway has ended this worker:
     /// the name is `NotFound` if the subscription was deleted, and `Stale` if the producer epoch was fenced.
@@ -69,13 +76,21 @@ impl Subscription {
             return Err(error.clone());
         }
         loop {
-            let lease = match self.leases.recv().await {
-                Some(Ok(lease)) => lease,
-                Some(Err(error)) => return Err(self.failure.insert(error).clone()),
-                None => return Err(self.handle.stop_error()),
+            let first = match &mut self.first {
+                Some(lease) => lease,
+                None => match self.leases.recv().await {
+                    Some(Ok(lease)) => self.first.insert(lease),
+                    Some(Err(error)) => return Err(self.failure.insert(error).clone()),
+                    None => return Err(self.handle.stop_error()),
+                },
             };
-            let job = Job::new(lease, &self.handle);
-            if !job.is_cancelled() {
+            // The driver renews a lease after a third of it, so this waits only for a renewal that is due.
+            let is_held = first.state.wait_for(LeaseState::allows_work).await.is_ok();
+            let job = self.first.take().map(|lease| Job::new(lease, &self.handle));
+            if let Some(job) = job
+                && is_held
+                && !job.is_cancelled()
+            {
                 return Ok(job);
             }
         }
@@ -87,7 +102,8 @@ impl Drop for Subscription {
         self.leases.close();
         // Unsubscribe first, or the released jobs could be assigned to this worker again.
         self.handle.send(Command::RemoveDropped);
-        while let Ok(Ok(lease)) = self.leases.try_recv() {
+        let queued = std::iter::from_fn(|| self.leases.try_recv().ok()?.ok());
+        for lease in self.first.take().into_iter().chain(queued) {
             self.handle
                 .send(Command::ReturnJob(lease.delivery.id, Outcome::Release));
         }
@@ -106,9 +122,8 @@ impl Drop for Subscription {
 pub struct Job {
     message: Message,
     delivery: Delivery,
-    /// Becomes true when this client has settled the job. The driver closes the channel when the lease ends,
-    /// so a channel that is closed while the value is false means that the job is cancelled.
-    is_settled: watch::Receiver<bool>,
+    /// The driver closes the channel when the lease ends. Unless the state is `Settled` then, the job is cancelled.
+    state: watch::Receiver<LeaseState>,
     reason: Option<String>,
 }
 
@@ -117,7 +132,7 @@ impl Job {
         Lease {
             received,
             delivery,
-            is_settled,
+            state,
         }: Lease,
         handle: &Arc<Handle>,
     ) -> Self {
@@ -127,7 +142,7 @@ impl Job {
                 handle: Arc::clone(handle),
             },
             delivery,
-            is_settled,
+            state,
             reason: None,
         }
     }
@@ -169,16 +184,16 @@ impl Job {
     /// Returns true if the lease was lost, or the client stopped, before the job was settled. Another worker
     /// may then have the message.
     pub fn is_cancelled(&self) -> bool {
-        self.is_settled.has_changed().is_err() && !*self.is_settled.borrow()
+        self.state.has_changed().is_err() && *self.state.borrow() != LeaseState::Settled
     }
 
     /// Completes when [`Job::is_cancelled`] becomes true. Never completes for a job that was settled. Race it
     /// against the work, as in `tokio::select!`.
     pub async fn cancelled(&self) {
         if self
-            .is_settled
+            .state
             .clone()
-            .wait_for(|is_settled| *is_settled)
+            .wait_for(|state| *state == LeaseState::Settled)
             .await
             .is_ok()
         {

@@ -399,7 +399,10 @@ impl Driver {
     pub(super) fn finish_request(&mut self, ack_id: AckId, result: Result<Ack, Error>) {
         let session = &mut self.session;
         let Some(Outstanding {
-            request, origin, ..
+            request,
+            origin,
+            submitted_at,
+            ..
         }) = session.outstanding.shift_remove(&ack_id)
         else {
             return;
@@ -407,6 +410,9 @@ impl Driver {
         session.is_dirty |= !matches!(origin, Origin::Subscribe | Origin::Renew);
         if let Upstream::LeaveGroup { group, .. } = &request {
             self.watchers.on_left(group);
+        }
+        if result.as_ref().is_ok_and(|ack| !ack.is_duplicate) {
+            self.workers.on_executed(&request, submitted_at);
         }
         match origin {
             Origin::Rejoin => self.groups.on_rejoined(session, request, result),

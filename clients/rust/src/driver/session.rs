@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::command::{Ack, Capacity, Reply};
 use crate::error::Error;
 use crate::event::Event;
+use crate::lease::Moment;
 use crate::settings::Settings;
 use crate::watermark::Watermark;
 
@@ -50,6 +51,8 @@ pub(super) enum Origin {
 pub(super) struct Outstanding {
     pub request: Upstream,
     pub origin: Origin,
+    /// A moment before the request was first sent, or `None` if it is from an earlier process.
+    pub submitted_at: Option<Moment>,
     /// The position and the rewind outcome in the request's latest ack.
     pub position: Option<Box<PositionFields>>,
 }
@@ -102,6 +105,7 @@ impl Session {
                 let restored = Outstanding {
                     request: request.clone(),
                     origin,
+                    submitted_at: None,
                     position: None,
                 };
                 outstanding.insert(ack_id, restored);
@@ -173,6 +177,7 @@ impl Session {
             Outstanding {
                 request,
                 origin,
+                submitted_at: Some(Moment::now()),
                 position: None,
             },
         );

@@ -1,6 +1,11 @@
 //! The client's workers of durable subscriptions, and the leases of their jobs.
+//!
+//! A job may have been on its way for any length of time, so its lease is not counted from its arrival. The gateway
+//! sends acks and jobs in the order of the log. A job that follows an ack on the same socket was thus granted after
+//! that request was submitted. A pong proves nothing, because a gateway that lags behind its log answers pings.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use oncewire_common::client::ClientTime;
 use oncewire_common::wire::{AckId, Delivery, ErrorName, Outcome, SequenceId, Settle, Upstream};
@@ -9,10 +14,11 @@ use tokio::sync::{mpsc, watch};
 use super::session::{Origin, Session};
 use crate::command::{Ack, Lease, Received, Reply};
 use crate::error::Error;
+use crate::lease::{LeaseState, Moment};
 
 /// A lease is renewed this many times within its duration. So when a renewal is due, most of the lease is
 /// left, which allows for a slow response and a resume.
-const RENEWALS_PER_LEASE: u64 = 3;
+const RENEWALS_PER_LEASE: u32 = 3;
 
 struct Worker {
     /// The number of leases that the worker asks to have at a time.
@@ -25,18 +31,16 @@ struct Worker {
     /// The ack id of the `subscribe` request for the current socket. The outcomes of earlier ones are
     /// ignored, because the gateway unsubscribes a worker when its socket is lost.
     ack_id: Option<AckId>,
-    /// True once the request `ack_id` has succeeded. A job that arrives before then was assigned earlier and
-    /// has waited in the gateway's outbox, so its lease may have run out.
+    /// True once the request `ack_id` has succeeded.
     is_subscribed: bool,
 }
 
 /// The driver's state for one job, that is, for a message that is leased to this client.
 struct HeldLease {
     delivery: Delivery,
-    /// Set to true when this client has settled the job. Dropping the sender before that cancels the job.
-    is_settled: watch::Sender<bool>,
-    /// The job, until it is passed to the application. It is held back until its lease is known not to have
-    /// run out.
+    /// Dropping the sender cancels the job, unless the state is `Settled`.
+    state: watch::Sender<LeaseState>,
+    /// The job, if it has arrived while its subscription had no worker, until it is passed to one.
     withheld: Option<Lease>,
     timer: Timer,
 }
@@ -47,7 +51,7 @@ enum Timer {
     /// The lease is to be renewed at this time.
     RenewAt(ClientTime),
     /// A renewal that was submitted at this time has no outcome yet.
-    RenewingSince(ClientTime),
+    RenewingSince(Moment),
     /// The job arrived while the client had no worker for its subscription, as happens after a restart.
     /// Unless the application subscribes first, the job is forgotten at this time, when its lease has run
     /// out.
@@ -60,6 +64,8 @@ pub(super) struct Workers {
     workers: BTreeMap<String, Worker>,
     /// The leases by delivery id. The credits limit their number.
     leases: BTreeMap<String, HeldLease>,
+    /// A moment that precedes the grant of each job that is still to arrive on the current socket, if one is known.
+    granted_after: Option<Moment>,
     /// No timer is due before this time.
     next_deadline: Option<ClientTime>,
     /// The sequence id of the session's last job. It is in the store before the application gets that job.
@@ -156,7 +162,20 @@ impl Workers {
         self.workers.insert(name, worker);
     }
 
+    /// Notes that a request has succeeded, and was no duplicate.
+    pub fn on_executed(&mut self, request: &Upstream, submitted_at: Option<Moment>) {
+        // The acks of these always come through the log.
+        if matches!(
+            request,
+            Upstream::Subscribe { .. } | Upstream::Settle { .. } | Upstream::Transaction { .. }
+        ) {
+            self.granted_after = self.granted_after.max(submitted_at);
+        }
+    }
+
     pub fn on_disconnected(&mut self) {
+        // A resume may bring jobs that the client has ignored for lack of room, while it read later acks.
+        self.granted_after = None;
         for worker in self.workers.values_mut() {
             worker.ack_id = None;
             worker.is_subscribed = false;
@@ -230,36 +249,41 @@ impl Workers {
         }
     }
 
-    /// Starts to track a new job's lease. The job goes to the application if its worker is subscribed on the
-    /// current socket, and is withheld otherwise. A job that an earlier process has received is dropped.
+    /// Starts to track a new job's lease, and passes the job to its worker, if there is one. A job that an earlier
+    /// process has received is dropped.
     pub fn on_delivery(&mut self, session: &mut Session, received: Received, delivery: Delivery) {
         let sequence_id = received.watermark.sequence_id;
         if sequence_id <= self.last_job {
             return;
         }
         self.last_job = sequence_id;
-        let (is_settled, receiver) = watch::channel(false);
+        let (state, receiver) = watch::channel(LeaseState::Unconfirmed);
         let job = Lease {
             received,
             delivery: delivery.clone(),
-            is_settled: receiver,
+            state: receiver,
         };
-        let timer = Timer::UnclaimedUntil(session.now().plus_ms(lease_ms(&delivery)));
+        let timer = Timer::UnclaimedUntil(
+            session
+                .now()
+                .plus_ms(lease_duration(&delivery).as_millis() as u64),
+        );
         let mut lease = HeldLease {
             delivery,
-            is_settled,
+            state,
             withheld: Some(job),
             timer,
         };
-        match self.workers.get(&lease.delivery.subscription) {
-            Some(worker) if worker.is_subscribed => {
-                lease.timer = renew_after(session.now(), &lease.delivery);
-                hand_over(session, worker, &mut lease);
+        if let Some(worker) = self.workers.get(&lease.delivery.subscription) {
+            lease.timer = Timer::RenewAt(session.now());
+            if let Some(since) = self.granted_after {
+                let duration = lease_duration(&lease.delivery);
+                lease
+                    .state
+                    .send_replace(LeaseState::granted(since, duration));
+                lease.timer = renew_after(session, since, duration);
             }
-            // The lease may have run out while the job waited in the gateway's outbox. Renew it before the
-            // application gets the job.
-            Some(_) => renew(session, &mut lease),
-            None => {}
+            hand_over(session, worker, &mut lease);
         }
         self.schedule(lease.timer);
         session.is_dirty = true;
@@ -293,7 +317,11 @@ impl Workers {
         };
         match result {
             Ok(_) => {
-                let timer = renew_after(since, &lease.delivery);
+                let duration = lease_duration(&lease.delivery);
+                lease
+                    .state
+                    .send_replace(LeaseState::renewed(since, duration));
+                let timer = renew_after(session, since, duration);
                 lease.timer = timer;
                 match self.workers.get(&lease.delivery.subscription) {
                     Some(worker) => hand_over(session, worker, lease),
@@ -333,7 +361,7 @@ impl Workers {
             match result {
                 Ok(_) => {
                     if let Some(lease) = self.leases.remove(id) {
-                        lease.is_settled.send_replace(true);
+                        lease.state.send_replace(LeaseState::Settled);
                     }
                 }
                 // The error does not say which lease is lost. Perhaps none is: the gateway also answers
@@ -390,7 +418,7 @@ impl Workers {
         }
         self.leases.retain(|_, lease| match lease.timer {
             // The application dropped its `Subscription` before the job reached it.
-            Timer::RenewAt(_) if lease.is_settled.is_closed() => {
+            Timer::RenewAt(_) if lease.state.is_closed() => {
                 session.submit(
                     settle_request(&lease.delivery, Outcome::Release),
                     Origin::Cleanup,
@@ -451,7 +479,7 @@ fn submit_subscribe(session: &mut Session, name: &str, worker: &mut Worker) {
     worker.is_subscribed = false;
 }
 
-/// Passes the lease's withheld job, if any, to the application once the current state is in the store.
+/// Passes the lease's withheld job, if any, to its `Subscription` once the current state is in the store.
 fn hand_over(session: &mut Session, worker: &Worker, lease: &mut HeldLease) {
     if let Some(job) = lease.withheld.take() {
         let jobs = worker.jobs.clone();
@@ -460,21 +488,21 @@ fn hand_over(session: &mut Session, worker: &Worker, lease: &mut HeldLease) {
 }
 
 fn renew(session: &mut Session, lease: &mut HeldLease) {
-    lease.timer = Timer::RenewingSince(session.now());
+    lease.timer = Timer::RenewingSince(Moment::now());
     session.submit(
         settle_request(&lease.delivery, Outcome::Renew),
         Origin::Renew,
     );
 }
 
-/// Returns the timer for renewing a lease that began, or was last renewed, at `start`.
-fn renew_after(start: ClientTime, delivery: &Delivery) -> Timer {
-    Timer::RenewAt(start.plus_ms(lease_ms(delivery) / RENEWALS_PER_LEASE))
+/// Returns the timer for renewing a lease of `duration` that counts from `since`.
+fn renew_after(session: &Session, since: Moment, duration: Duration) -> Timer {
+    let wait = (duration / RENEWALS_PER_LEASE).saturating_sub(since.elapsed());
+    Timer::RenewAt(session.now().plus_ms(wait.as_millis() as u64))
 }
 
-/// Returns the duration of the delivery's lease, in milliseconds.
-fn lease_ms(delivery: &Delivery) -> u64 {
-    u64::from(delivery.wait_seconds.max(1)) * 1000
+fn lease_duration(delivery: &Delivery) -> Duration {
+    Duration::from_secs(delivery.wait_seconds.max(1).into())
 }
 
 fn settle_request(delivery: &Delivery, outcome: Outcome) -> Upstream {

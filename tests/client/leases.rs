@@ -1,0 +1,155 @@
+//! A worker gets no job whose lease may have run out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use oncewire_client::{Builder, Client, Direction as FrameDirection, Subscription};
+use oncewire_proxy::Direction;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use super::subscriptions::{create, status_once};
+use super::support::{Hub, Setup, numbers, run};
+use crate::support::{Gateway, HUB, PausableStore, Token, signed_at, with_timeout};
+
+/// The frames that a client has sent and received.
+type Frames = watch::Receiver<Vec<Value>>;
+
+/// Connects a client, and makes it a worker of `jobs` with a credit of one.
+async fn start_worker(builder: Builder) -> (Subscription, Frames) {
+    let (sender, frames) = watch::channel(Vec::new());
+    let record = move |_: FrameDirection, frame: &[u8]| {
+        sender.send_modify(|frames| frames.push(serde_json::from_slice(frame).unwrap()));
+    };
+    let client = with_timeout(builder.on_frame(record).connect())
+        .await
+        .unwrap();
+    let jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
+    (jobs, frames)
+}
+
+fn count(frames: &[Value], key: &str, value: &str) -> usize {
+    frames.iter().filter(|frame| frame[key] == value).count()
+}
+
+/// Starts a worker that keeps its socket through any stall.
+async fn start_patient_worker(hub: &Hub) -> (Subscription, Frames) {
+    start_worker(hub.builder().response_timeout(Duration::from_secs(600))).await
+}
+
+/// Lets another worker complete the only job, once its lease has run out.
+async fn complete_elsewhere(hub: &Hub) {
+    let other = hub.bystander(&[]).await;
+    let mut jobs = with_timeout(other.subscribe("jobs", 1)).await.unwrap();
+    loop {
+        let job = with_timeout(jobs.next()).await.unwrap();
+        if with_timeout(job.complete()).await.is_ok() {
+            break;
+        }
+    }
+    with_timeout(other.close()).await.unwrap();
+}
+
+/// Ends the stall, and checks that the worker's first job is a later one.
+async fn expect_only_a_later_job(hub: &Hub, jobs: &mut Subscription) {
+    hub.publish("in", ["paid"]).await;
+    for direction in Direction::BOTH {
+        hub.resume(direction);
+    }
+    let job = with_timeout(jobs.next()).await.unwrap();
+    assert_eq!(job.message().text(), Some("paid"));
+}
+
+#[test]
+fn a_job_that_another_worker_completed_during_a_stall_is_not_handed_over() {
+    run(Setup::Json, async |hub| {
+        create(hub, json!({"ackWaitSeconds": 1, "ordered": true})).await;
+        let (mut jobs, _) = start_patient_worker(hub).await;
+        hub.stall(Direction::ServerToClient);
+        hub.publish("in", ["placed"]).await;
+        status_once(hub, |status| status["leased"] != 0).await;
+        complete_elsewhere(hub).await;
+        expect_only_a_later_job(hub, &mut jobs).await;
+    });
+}
+
+#[test]
+fn a_job_whose_lease_ran_out_while_it_waited_in_the_client_is_not_handed_over() {
+    run(Setup::Json, async |hub| {
+        create(hub, json!({"ackWaitSeconds": 1})).await;
+        let (mut jobs, mut frames) = start_patient_worker(hub).await;
+        hub.publish("in", ["placed"]).await;
+        let arrival = frames.wait_for(|frames| count(frames, "data", "placed") > 0);
+        with_timeout(arrival).await.unwrap();
+        for direction in Direction::BOTH {
+            hub.stall(direction);
+        }
+        complete_elsewhere(hub).await;
+        assert!(jobs.next().now_or_never().is_none());
+        expect_only_a_later_job(hub, &mut jobs).await;
+    });
+}
+
+#[tokio::test]
+async fn a_job_from_a_lagging_gateway_is_renewed_first_although_pings_were_answered() {
+    let store = PausableStore::default();
+    let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
+    let target = "/api/hubs/chat/subscriptions/jobs?api-version=2024-12-01";
+    let settings = json!({"groups": ["in"], "ackWaitSeconds": 1, "deliveriesMax": 100});
+    let request = signed_at(gateway.address(), "PUT", target)
+        .header("content-type", "application/json")
+        .body(settings.to_string());
+    assert!(request.send_until_served().await.status < 300);
+    let token = Token::user("ann").role("oncewire.subscribe");
+    let builder = || Client::builder(token.client_url(gateway.address(), HUB));
+    let publisher = with_timeout(builder().connect()).await.unwrap();
+    let pinging = builder().response_timeout(Duration::from_millis(300));
+    let (mut jobs, mut frames) = start_worker(pinging).await;
+    with_timeout(publisher.publish("in", "job")).await.unwrap();
+
+    // The next lease is granted in a second, and its record then waits for the store.
+    loop {
+        let job = with_timeout(jobs.next()).await.unwrap();
+        if with_timeout(job.release(None)).await.is_ok() {
+            break;
+        }
+    }
+    store.pause();
+    let pongs = count(&frames.borrow(), "type", "pong");
+    let answers = frames.wait_for(|frames| count(frames, "type", "pong") >= pongs + 3);
+    with_timeout(answers).await.unwrap();
+    store.resume();
+
+    let job = with_timeout(jobs.next()).await.unwrap();
+    let frames = frames.borrow();
+    let delivery = job.lease().delivery;
+    let renewal = frames
+        .iter()
+        .find(|frame| frame["outcome"] == "renew" && frame["delivery"] == delivery);
+    let ack_id = &renewal.expect("the lease was not renewed")["ackId"];
+    assert!(
+        frames
+            .iter()
+            .any(|frame| frame["ackId"] == *ack_id && frame["success"] == true)
+    );
+}
+
+#[test]
+fn a_busy_worker_does_not_renew_its_jobs_first() {
+    const JOBS: u64 = 30;
+    run(Setup::Json, async |hub| {
+        create(hub, json!({"ackWaitSeconds": 4})).await;
+        let (mut jobs, frames) = start_patient_worker(hub).await;
+        // The `subscribe` becomes too old to count from.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        hub.publish("in", numbers(0..JOBS)).await;
+        let mut completed = 0;
+        while completed < JOBS {
+            let job = with_timeout(jobs.next()).await.unwrap();
+            completed += u64::from(with_timeout(job.complete()).await.is_ok());
+        }
+        let renewals = count(&frames.borrow(), "outcome", "renew") as u64;
+        assert!(renewals < JOBS / 2, "{renewals}");
+    });
+}
