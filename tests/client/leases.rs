@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use oncewire_client::{Builder, Client, Direction as FrameDirection, Subscription};
+use oncewire_client::wire::GroupName;
+use oncewire_client::{Builder, Client, Direction as FrameDirection, StreamOptions, Subscription};
 use oncewire_proxy::Direction;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::subscriptions::{create, status_once};
+use super::subscriptions::{create, only_message, status_once};
 use super::support::{Hub, Setup, numbers, run};
 use crate::support::{Gateway, HUB, PausableStore, Token, signed_at, with_timeout};
 
@@ -151,5 +152,31 @@ fn a_busy_worker_does_not_renew_its_jobs_first() {
         }
         let renewals = count(&frames.borrow(), "outcome", "renew") as u64;
         assert!(renewals < JOBS / 2, "{renewals}");
+    });
+}
+
+#[test]
+fn a_job_whose_stream_is_aborted_leaves_a_dead_letter_with_the_reason() {
+    run(Setup::Json, async |hub| {
+        create(hub, json!({"deliveriesMax": 1})).await;
+        let client = hub.bystander(&[]).await;
+        let mut jobs = with_timeout(client.subscribe("jobs", 1)).await.unwrap();
+        hub.publish("in", ["question"]).await;
+        let job = with_timeout(jobs.next()).await.unwrap();
+        let options = StreamOptions {
+            lease: Some(job.lease()),
+            ..StreamOptions::new(GroupName::new("answers").unwrap())
+        };
+        let stream = with_timeout(client.open_stream_with(options))
+            .await
+            .unwrap();
+        with_timeout(stream.abort("the model is down"))
+            .await
+            .unwrap();
+        status_once(hub, |status| status["dead"] == 1).await;
+        assert_eq!(
+            only_message(hub, "dead").await["reason"],
+            "the model is down"
+        );
     });
 }

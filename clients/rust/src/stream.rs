@@ -109,7 +109,7 @@ impl StreamWriter {
     }
 
     /// Like [`StreamWriter::end`], but members get the error `UserError` with `message`, which is cut to
-    /// 1,024 bytes.
+    /// 1,024 bytes. If the stream has a lease, its job is abandoned with `message` as the reason.
     ///
     /// # Errors
     /// Fails if the stream has ended for another reason.

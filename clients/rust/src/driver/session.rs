@@ -43,7 +43,7 @@ pub(super) enum Origin {
     Renew,
     /// The client's own request to leave, unsubscribe, abandon or release, after the application has dropped
     /// the object that stood for the membership, the subscription or the lease. Also a request to abandon a job
-    /// of an earlier process. Its outcome is ignored.
+    /// of an earlier process, or to record why a job's stream is aborted. Its outcome is ignored.
     Cleanup,
 }
 

@@ -4,15 +4,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, OnceLock};
 
 use oncewire_common::wire::{
-    AckError, ErrorName, Payload, StreamAction, StreamError, StreamId, StreamOptions, Upstream,
+    AckError, ErrorName, Outcome, Payload, Settle, StreamAction, StreamError, StreamId,
+    StreamLease, StreamOptions, Upstream,
 };
 
-use super::session::Session;
+use super::session::{Origin, Session};
 use crate::command::{Capacity, Reply, StreamCommand};
 use crate::error::Error;
 
 struct Stream {
     id: StreamId,
+    /// The lease of the job that the stream answers, if any.
+    lease: Option<StreamLease>,
     /// The stream's options, and the reply to the call that opens it. `None` once the gateway has confirmed
     /// the start.
     start: Option<(Box<StreamOptions>, Reply<()>)>,
@@ -69,6 +72,26 @@ impl Stream {
         }
     }
 
+    /// Gives the stream's job, if any, the reason for an abort. The abort abandons the job without one, but the
+    /// gateway keeps that of a renewal.
+    fn record_reason(&self, session: &mut Session, reason: &str) {
+        let Some(lease) = self.lease.clone() else {
+            return;
+        };
+        let settle = Settle {
+            subscription: lease.subscription,
+            delivery: lease.delivery,
+            outcome: Outcome::Renew,
+            delay_seconds: None,
+            reason: Some(reason.to_owned()),
+        };
+        let request = Upstream::Settle {
+            settle,
+            ack_id: None,
+        };
+        session.submit(request, Origin::Cleanup);
+    }
+
     /// Records `error` for the `StreamWriter`, and fails the calls that wait for the stream's start or end.
     fn fail(self, session: &mut Session, error: Error) {
         let _ = self.failure.set(error.clone());
@@ -104,6 +127,7 @@ impl Streams {
                 let parts = VecDeque::new();
                 let stream = Stream {
                     id: id.clone(),
+                    lease: options.lease.clone(),
                     start,
                     parts,
                     first_number: 1,
@@ -122,6 +146,9 @@ impl Streams {
                 stream.send(session, StreamAction::KeepAlive)
             }
             (StreamCommand::End(error, reply), Some(stream)) if stream.end.is_none() => {
+                if let Some(error) = &error {
+                    stream.record_reason(session, &error.message);
+                }
                 stream.end = Some((error, reply));
                 stream.send_end_if_due(session);
             }
