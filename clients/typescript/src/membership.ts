@@ -543,8 +543,10 @@ export class Membership {
 
   #rejoin(reader: Reader): void {
     this.#rejoined ??= { group: this.name, complete: true };
-    const continuation = reader.continuation();
-    if (!continuation?.isExact) this.#noteGap(reader);
+    // Each group of a token has a cursor if one of them has history.
+    const continuation =
+      this.#hasHistory === false ? undefined : reader.continuation();
+    if (!continuation?.isExact || !this.#hasHistory) this.#noteGap(reader);
     // Without a rewind, the group's `rewind_on_join` could repeat messages.
     const nothing = this.#hasHistory ? "0" : undefined;
     this.#submitRejoin(reader, continuation?.rewind ?? nothing);

@@ -25,6 +25,7 @@ const gateway = await Gateway.start({ after }, { toml });
 after(() => application.stop());
 
 const isRenewed = ({ event }) => event === "renewed";
+const withoutJoins = (frame) => frame.type !== "joinGroup" && frame;
 
 let users = 0;
 
@@ -275,8 +276,6 @@ describe("a lost renewed", { concurrency: true }, () => {
 });
 
 describe("a handle whose join has no ack", { concurrency: true }, () => {
-  const withoutJoins = (frame) => frame.type !== "joinGroup" && frame;
-
   for (const isInToken of [false, true]) {
     const why = isInToken ? "the token" : "another handle";
     test(`counts a lost session, if ${why} has brought it messages`, async (t) => {
@@ -378,4 +377,18 @@ test("a handle of a token's group counts a lost session after leave", async (t) 
   await loseSession();
   const end = handle[Symbol.asyncIterator]().next();
   await assert.rejects(within("the end", end), { code: "Forbidden" });
+});
+
+test("a handle without history counts a lost session before its next message, if its token has a group with history", async (t) => {
+  const groups = ["mixed", "kept.mixed"];
+  const scene = await signIn(t, { roles: [JOIN], groups });
+  scene.relay.up = withoutJoins;
+  const handle = read(scene.client.group("mixed"));
+  await scene.loseSession(() => (scene.relay.up = (frame) => frame));
+  await within("the join", handle.ready);
+
+  scene.relay.up = withoutJoins;
+  await scene.loseSession(() => scene.send("mixed", 1));
+  await scene.send("mixed", 2);
+  assert.deepEqual([await handle.got(2), handle.gaps], [[2], 1]);
 });
