@@ -1,0 +1,62 @@
+/**
+ * Clients under random faults of their links, their token routes, their rights and their sessions. `ONCEWIRE_SEED`
+ * selects other worlds, and `ONCEWIRE_FULL_SIZE=1` more of them. A seed repeats the steps, but not their timing.
+ */
+import { after, describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { Hub } from "oncewire-client/server";
+
+import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
+import { KINDS } from "./random/steps.js";
+import { World } from "./random/world.js";
+import { CONFIG, IS_FULL_SIZE, numbers } from "./support/scene.js";
+
+const SEED = process.env.ONCEWIRE_SEED ?? 1;
+const WORLDS = IS_FULL_SIZE ? 320 : 32;
+/** A world mostly waits. */
+const WORLDS_AT_ONCE = 32;
+const ROUNDS = 4;
+const STEPS_PER_ROUND = 10;
+const PAUSES_MS = [0, 0, 10, 50, 200, 1_200];
+
+const gateway = await Gateway.start({ after }, { toml: CONFIG });
+const hub = new Hub("chat", gateway.connectionString, { retrySeconds: 240 });
+
+async function disturb(world, steps) {
+  const { dice, groups } = world;
+  for (const _ of numbers(STEPS_PER_ROUND)) {
+    await dice.pick(steps)(world);
+    await world.send(groups);
+    await sleep(dice.pick(PAUSES_MS));
+  }
+}
+
+async function run(t, world, steps) {
+  await world.start(t);
+  for (const _ of numbers(ROUNDS)) {
+    await disturb(world, steps);
+    await world.settle();
+  }
+  await disturb(world, steps);
+  await world.close();
+}
+
+describe(`seed ${SEED}`, { concurrency: WORLDS_AT_ONCE }, () => {
+  const kinds = Object.entries(KINDS);
+  for (const number of numbers(WORLDS)) {
+    const [kind, steps] = kinds[number % kinds.length];
+    test(`world ${number}, with ${kind}`, async (t) => {
+      const seed = `${SEED} ${number}`;
+      const world = new World(hub, gateway.address, `w${number}`, seed);
+      try {
+        await run(t, world, steps);
+      } catch (error) {
+        const size = IS_FULL_SIZE ? "ONCEWIRE_FULL_SIZE=1 " : "";
+        const repeat = `${size}ONCEWIRE_SEED=${SEED} node --test --test-name-pattern="world ${number}," test/random.test.js`;
+        const lines = [error.message, repeat, ...world.trace];
+        throw new Error(lines.join("\n"), { cause: error });
+      }
+    });
+  }
+});

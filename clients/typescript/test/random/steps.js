@@ -1,0 +1,172 @@
+/** What can happen to a world. A step takes its choices from the world's dice, however the client has behaved. */
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { until } from "../support/scene.js";
+import { ROUTE_FAILURES } from "./token_route.js";
+import { ACCESS } from "./world.js";
+
+function openHandle(world) {
+  const { dice, groups } = world;
+  const group = dice.pick(groups);
+  const rewind = dice.pick([undefined, undefined, 0, 3, 30]);
+  world.open(group, group.startsWith("plain.") ? {} : { rewind });
+}
+
+function closeHandle(world) {
+  const record = world.dice.pick(world.openHandles);
+  if (!record) return;
+  world.note(`${record.name} closes`);
+  record.handle.close();
+}
+
+/** Closes all handles of a group, and opens another once the leave is under way. */
+async function reopenGroup(world) {
+  const group = world.dice.pick(world.groups);
+  world.note(`the handles of ${group} close`);
+  for (const record of world.openHandles) {
+    if (record.group === group) record.handle.close();
+  }
+  await sleep(2);
+  world.open(group, {});
+}
+
+function joinOrLeave(world) {
+  // Each join of the last group would repeat its `rewind_on_join`.
+  const group = world.dice.pick(world.groups.slice(0, -1));
+  world.call(world.dice.pick(["join", "leave"]), group);
+}
+
+function publish(world) {
+  const { dice, groups } = world;
+  for (let count = dice.pick([1, 4]); count > 0; count--) {
+    world.publish(dice.pick(groups), dice.pick([0, 0, 0, 8_000]));
+  }
+}
+
+function sendLarge(world) {
+  return world.send([world.dice.pick(world.groups)], 30_000);
+}
+
+function sendJob(world) {
+  return world.send([world.queue]);
+}
+
+function cut(world) {
+  world.note("the link is cut");
+  world.link.cut();
+}
+
+function worsenLink(world) {
+  const { dice, link } = world;
+  const conditions = dice.pick([
+    { isStalled: true },
+    { isStalled: true },
+    { delayMs: 40 },
+    { delayMs: 400 },
+    { bytesPerSecond: 2_000 },
+    { bytesPerSecond: 20_000 },
+  ]);
+  const directions = dice.pick([["up"], ["down"], ["up", "down"]]);
+  world.note(`the link has ${JSON.stringify(conditions)}: ${directions}`);
+  for (const name of directions) Object.assign(link[name], conditions);
+}
+
+function goOffline(world) {
+  world.note("the link refuses connections");
+  world.link.isRefusing = true;
+  cut(world);
+}
+
+function mendLink(world) {
+  if (world.dice.pick([true, false])) cut(world);
+  world.note("the link is mended");
+  world.link.mend();
+}
+
+function failRoute(world) {
+  const { dice, route } = world;
+  const failure = dice.pick(ROUTE_FAILURES);
+  const calls = dice.pick([1, 2, Infinity]);
+  world.note(`the route ${failure}, for ${calls} calls`);
+  route.fail(failure, calls);
+}
+
+async function loseSession(world) {
+  const { connectionId } = world.client;
+  if (!connectionId) return;
+  world.note("the server ends the session");
+  world.endedSessions.add(connectionId);
+  await world.hub.request("DELETE", `connections/${connectionId}`);
+}
+
+async function revoke(world) {
+  world.note("the tokens are revoked");
+  world.hasChangedRights = true;
+  await world.hub.revokeTokens(world.user);
+}
+
+function setAccess(world, group, access) {
+  world.note(`the access to ${group} is now ${access}`);
+  world.hasChangedRights = true;
+  world.rights[group] = access;
+}
+
+async function changeRights(world) {
+  const { dice, groups } = world;
+  setAccess(world, dice.pick(groups), dice.pick([...ACCESS, "none"]));
+  if (dice.pick([true, true, false])) await revoke(world);
+}
+
+/** Takes a group away and gives it back, while the gateway's answers don't get through. Chance alone seldom does that. */
+async function flickerRights(world) {
+  const { dice, groups, link, route } = world;
+  const group = dice.pick(groups);
+  const access = dice.pick(ACCESS);
+  route.beforeAnswer = () => {
+    world.note("the link stalls: down");
+    link.down.isStalled = true;
+  };
+  setAccess(world, group, "none");
+  await revoke(world);
+  // The client may be in no state to ask for a token.
+  let polls = 0;
+  await until("the new token", () => !route.beforeAnswer || ++polls > 20);
+  await world.send([group]);
+  await world.send([group]);
+  setAccess(world, group, access);
+  await revoke(world);
+  cut(world);
+}
+
+const USES = [
+  openHandle,
+  openHandle,
+  closeHandle,
+  reopenGroup,
+  joinOrLeave,
+  publish,
+  publish,
+  sendLarge,
+  sendJob,
+];
+const FAULTS = [
+  cut,
+  worsenLink,
+  worsenLink,
+  worsenLink,
+  goOffline,
+  mendLink,
+  mendLink,
+  failRoute,
+  failRoute,
+];
+const LOSSES = [loseSession, loseSession, loseSession];
+const CHANGES = [revoke, changeRights, changeRights, flickerRights];
+
+/** The steps of each kind of world. In the first, nothing excuses a gap. */
+export const KINDS = {
+  "bad links": [...USES, ...FAULTS],
+  "lost sessions": [...USES, ...FAULTS, ...LOSSES],
+  "changing rights": [...USES, ...FAULTS, ...CHANGES],
+  everything: [...USES, ...FAULTS, ...LOSSES, ...CHANGES],
+};
