@@ -294,6 +294,7 @@ export class Groups {
       position,
       tokenGroups: new Set(groups),
       filledGroups: new Set(fillsGap ? historyGroups : []),
+      hasRewind: rewind !== undefined,
       rewindsAll,
     };
     for (const name of groups) this.#membership(name);

@@ -78,6 +78,8 @@ export interface NewSession {
   tokenGroups: Set<string>;
   /** The token's groups for which the URL's rewind brings the whole gap. */
   filledGroups: Set<string>;
+  /** True if the URL has asked for earlier messages of the token's groups. */
+  hasRewind: boolean;
   /** True if the URL has asked for all that history keeps of the epoch. */
   rewindsAll: boolean;
 }
@@ -590,8 +592,16 @@ export class Membership {
     }
     cursor.epoch = session.epoch;
     if (cursor.progress) return;
-    if (this.#isInToken && position !== undefined) cursor.advanceTo(0);
     if (!this.#isInToken && !reader.isHandle) this.#resetMessages();
+    if (!this.#isInToken || position === undefined) return;
+    if (session.hasRewind && !wasInToken && !reader.isHandle) {
+      // That rewind is for other groups. `messages()` may have had its messages
+      // before it left this one.
+      cursor.advanceTo(revisionOf(position));
+      cursor.expectRepeats();
+    } else {
+      cursor.advanceTo(0);
+    }
   }
 
   #noteGap(reader: Reader): void {

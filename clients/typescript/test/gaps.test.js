@@ -392,3 +392,16 @@ test("a handle without history counts a lost session before its next message, if
   await scene.send("mixed", 2);
   assert.deepEqual([await handle.got(2), handle.gaps], [[2], 1]);
 });
+
+test("messages() does not get a group's old messages again by the rewind of the token's other groups", async (t) => {
+  const [quiet, left] = ["kept.quiet", "kept.left"];
+  const scene = await signIn(t, { roles: [JOIN], groups: [quiet, left] });
+  const all = read(scene.client.messages());
+  await scene.send(left, 1);
+  await scene.send(left, 2);
+  await all.got(2);
+  await scene.client.leave(left);
+  await scene.loseSession();
+  await scene.send(left, 3);
+  assert.deepEqual(await all.got(3), [1, 2, 3]);
+});
