@@ -21,6 +21,7 @@ from ._transport import Transport
 
 RESPONSE_SECONDS_MAX = 30.0
 CONNECT_SECONDS_MAX = 5.0
+SLOW_BYTES_PER_SECOND = 10_000
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 1.0
 TOKEN_SECONDS = 60
@@ -167,8 +168,12 @@ class Rest:
             "content-type": "application/json",
             **headers,
         }
+        # An upload leaves the socket's buffer long before it arrives, so the wait for
+        # the response includes it.
+        upload_seconds = len(content or b"") / SLOW_BYTES_PER_SECOND
         timeout = httpx.Timeout(
-            response_seconds, connect=min(response_seconds, CONNECT_SECONDS_MAX)
+            response_seconds + upload_seconds,
+            connect=min(response_seconds, CONNECT_SECONDS_MAX),
         )
         return await self.transport.request(
             method, url, content=content, headers=headers, timeout=timeout

@@ -7,6 +7,7 @@ import math
 import pickle
 import sys
 import threading
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
@@ -27,6 +28,7 @@ from oncewire_client import (
     Unauthorized,
     Unavailable,
 )
+from oncewire_client._rest import Rest
 from support import data_in
 from websockets.sync.client import connect as open_socket
 
@@ -314,3 +316,18 @@ def test_both_forms_have_the_same_methods(blocking, awaited):
         }
 
     assert methods(blocking) == methods(awaited)
+
+
+def test_a_large_request_gets_the_time_that_a_slow_link_needs(
+    connect, proxy, admin, monkeypatch
+):
+    def delay(request_line):
+        time.sleep(1)
+        return False
+
+    monkeypatch.setitem(Rest.send.__kwdefaults__, "response_seconds", 0.5)
+    proxy.blocks = delay
+    text = "x" * 1_000_000
+    connect(proxy.connection_string, retry_seconds=0).publish("room.1", text)
+    monkeypatch.undo()
+    assert data_in(admin, "room.1") == [text]

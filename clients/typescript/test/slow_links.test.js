@@ -185,3 +185,41 @@ test("slow links", { concurrency: true }, async (t) => {
 
   await Promise.all(cases);
 });
+
+test(
+  "a Hub's large request and response outlast the time for an attempt",
+  { concurrency: true },
+  async (t) => {
+    const gateway = await Gateway.start(t, { toml: CONFIG });
+    // An attempt has 5 s, and the text needs 7 s.
+    const text = "x".repeat(140_000);
+    const direct = new Hub("chat", gateway.connectionString, {
+      retrySeconds: 240,
+    });
+    const read = async (hub, group) => {
+      const { value } = await hub.history(group);
+      return value.map(({ data }) => data.length);
+    };
+    async function slowHub(t) {
+      const link = await Link.start(t, gateway.address);
+      link.set({ bytesPerSecond: 20_000 });
+      return new Hub(
+        "chat",
+        gateway.connectionString.replace(gateway.address, link.address),
+      );
+    }
+
+    await Promise.all([
+      t.test("up", async (t) => {
+        await (await slowHub(t)).publish("kept.up", { text });
+        assert.deepEqual(await read(direct, "kept.up"), [text.length]);
+      }),
+      t.test("down", async (t) => {
+        await direct.publish("kept.down", { text });
+        assert.deepEqual(await read(await slowHub(t), "kept.down"), [
+          text.length,
+        ]);
+      }),
+    ]);
+  },
+);

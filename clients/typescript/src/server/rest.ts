@@ -1,7 +1,7 @@
 /** Signs, sends and retries the requests to one hub. */
 import { backoff, deferred, within } from "../async.js";
 import { OutcomeUnknownError, type RefusedError } from "../errors.js";
-import { randomId } from "../host.js";
+import { byteLength, randomId } from "../host.js";
 import { isText } from "../validation.js";
 import { Access } from "./access.js";
 import { NOT_A_GATEWAY, refusalOf, UnavailableError } from "./errors.js";
@@ -17,6 +17,12 @@ const HUB_NAME = /^[A-Za-z][\w`,.[\]]{0,127}$/;
  */
 const ATTEMPT_MS_MIN = 5_000;
 const ATTEMPT_MS_MAX = 30_000;
+
+/**
+ * `fetch` does not reveal how far an upload has come, so an attempt also gets
+ * the time that its body needs at this speed.
+ */
+const SLOW_BYTES_PER_MS = 10;
 
 /**
  * The gateway gives these statuses without knowing what became of an earlier
@@ -185,10 +191,14 @@ export class Rest {
       redirect: "manual",
     });
     const onAbort = () => abort.abort();
-    const timer = setTimeout(
-      () => abort.abort(new Error("no response in time")),
-      attemptMsOf(deadline - performance.now()),
-    );
+    const attemptMs = attemptMsOf(deadline - performance.now());
+    const onLate = () => abort.abort(new Error("no response in time"));
+    const uploadMs = byteLength(body ?? "") / SLOW_BYTES_PER_MS;
+    let timer = setTimeout(onLate, attemptMs + uploadMs);
+    const onProgress = () => {
+      clearTimeout(timer);
+      timer = setTimeout(onLate, attemptMs);
+    };
     signal?.addEventListener("abort", onAbort);
     try {
       const response = await fetch(url, {
@@ -196,7 +206,7 @@ export class Rest {
         body,
         signal: abort.signal,
       });
-      return outcomeOf(response, await response.text());
+      return outcomeOf(response, await textOf(response, onProgress));
     } catch (error: any) {
       signal?.throwIfAborted();
       // This is how the `fetch` of Next.js says that a page is not static.
@@ -258,6 +268,23 @@ function optionsFor(url: string, options: RequestInit): RequestInit {
 
 function attemptMsOf(remainingMs: number): number {
   return Math.min(Math.max(remainingMs / 2, ATTEMPT_MS_MIN), ATTEMPT_MS_MAX);
+}
+
+/** Like `response.text()`, but reports each chunk, if the runtime has streams. */
+async function textOf(
+  response: Response,
+  onChunk: () => void,
+): Promise<string> {
+  const reader = response.body?.getReader?.();
+  if (!reader) return response.text();
+  const decoder = new TextDecoder();
+  let text = "";
+  for (;;) {
+    const { done, value } = await reader.read();
+    if (done) return text + decoder.decode();
+    text += decoder.decode(value, { stream: true });
+    onChunk();
+  }
 }
 
 function outcomeOf(
