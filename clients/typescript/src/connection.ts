@@ -13,6 +13,7 @@ import {
   type Tombstone,
   type Upstream,
 } from "./frames.js";
+import { Probe } from "./probe.js";
 import { protobufCodec } from "./protobuf.js";
 import {
   CLOSE_ABNORMAL,
@@ -32,6 +33,7 @@ export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
 
 export const URL_IS_LATE = "getUrl did not answer in time";
 export const NOT_ACCEPTED = "the gateway did not accept the connection in time";
+const UNREACHABLE = "the gateway can't be reached";
 
 /**
  * The time for a new session, which may wait for the application's server and
@@ -97,6 +99,7 @@ interface Attempt extends Pick<Target, "codec" | "isResume"> {
 export class Connection {
   readonly #owner: ConnectionOwner;
   readonly #timeoutMs: number;
+  readonly #probe: Probe;
   #attempt: Attempt | undefined;
   /** The second socket of a swap, until its first frame or the first's end. */
   #successor: Attempt | undefined;
@@ -117,6 +120,7 @@ export class Connection {
   constructor(owner: ConnectionOwner, responseTimeoutMs: number) {
     this.#owner = owner;
     this.#timeoutMs = responseTimeoutMs;
+    this.#probe = new Probe(responseTimeoutMs);
   }
 
   /** True if the gateway may have moved the session to the second socket. */
@@ -131,6 +135,7 @@ export class Connection {
       this.#timeoutMs / TICKS_PER_TIMEOUT,
     );
     globalThis.addEventListener?.("online", this.#onOnline);
+    this.#probe.start();
     void this.#dial();
   }
 
@@ -143,6 +148,7 @@ export class Connection {
     clearInterval(this.#ticker);
     clearTimeout(this.#redialTimer);
     globalThis.removeEventListener?.("online", this.#onOnline);
+    this.#probe.stop();
     this.#closeAbandoned();
     this.#cancelSwap();
     const attempt = this.#attempt;
@@ -236,9 +242,15 @@ export class Connection {
     try {
       const address = await url;
       if (!isCurrent()) return;
+      if (!isSwap && this.#probe.isNeeded) {
+        const isAnswered = await this.#probe.ask(address);
+        if (!isCurrent()) return;
+        if (!isAnswered) return this.#drop(attempt, UNREACHABLE);
+      }
       attempt.socket = openSocket(address, codec.subprotocol, {
         onOpen: () => {
           attempt.isOpen = true;
+          this.#probe.onSocketOpened();
           if (!this.#isRunning && !isResume) {
             attempt.socket?.close(CLOSE_NORMAL);
           }
@@ -335,6 +347,7 @@ export class Connection {
   #end(attempt: Attempt, end: SocketEnd): void {
     end.reason = attempt.farewell || end.reason;
     end.tombstone = attempt.tombstone;
+    if (attempt.socket && !attempt.isOpen) this.#probe.onSocketFailed();
     if (end.code === CLOSE_SESSION_ENDED && attempt === this.#attempt) {
       this.#cancelSwap();
     }

@@ -75,10 +75,26 @@ async function startClient({ url, options }) {
     /** Of the messages' texts. */
     lengths: [],
     lostSessions: 0,
+    /** The sockets and the HTTP requests that the client has begun. */
+    sockets: 0,
+    probes: [],
+    /** The sockets and attempts that have ended. */
+    ends: 0,
     /** The open sockets that the client has given up, and the pings without an answer on the last one. */
     drops: 0,
     unansweredAtDrop: 0,
     unansweredPings: 0,
+  };
+  globalThis.WebSocket = class extends WebSocket {
+    constructor(...parameters) {
+      super(...parameters);
+      seen.sockets++;
+    }
+  };
+  const { fetch } = globalThis;
+  globalThis.fetch = (url, options) => {
+    seen.probes.push(url);
+    return fetch(url, options);
   };
   client.on("sessionLost", () => seen.lostSessions++);
   client.on("frame", ({ frame }) => {
@@ -91,6 +107,7 @@ async function startClient({ url, options }) {
       seen.unansweredAtDrop = seen.unansweredPings;
     }
     seen.unansweredPings = 0;
+    seen.ends++;
   });
   await client.start();
   void (async () => {
