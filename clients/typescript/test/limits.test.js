@@ -320,6 +320,19 @@ test("a gateway that answers pings but no publish is left, unless it waits for a
   await until("the redial", hasLeft);
 });
 
+test("a resume whose first frame takes longer than any handshake may is confirmed in the end", async (t) => {
+  const { client, peer } = await setUp(t, { responseTimeoutMs: 100 });
+  // As behind a large message, of which a browser reveals no part.
+  peer.refuses = () => {
+    const { socket } = peer;
+    socket.pause();
+    setTimeout(() => socket.resume(), 1_000);
+    return false;
+  };
+  peer.socket.terminate();
+  await until("the resume", () => client.events.connected.length > 1);
+});
+
 test("backlog is reported at half an outbox, and a lost session's messages are dropped only at a whole one", async (t) => {
   const { client, peer } = await setUp(t);
   const loseSession = async (sessions) => {
