@@ -22,6 +22,9 @@ export const FLAGS = [
 const BROKEN_CONNECTION =
   /^(WebSocket connection to '.*' failed|Failed to load resource: net::ERR_)/;
 
+/** A gateway that is stopping, or its proxy, answers the client's probe like this. */
+const FAILED_PROBE = /^Failed to load resource: .* status of 50[23]/;
+
 /** Playwright's `routeWebSocket` passes a frame on without checking that the real socket is still open. */
 const LATE_FRAME = /^WebSocket is already in CLOSING or CLOSED state/;
 
@@ -101,6 +104,8 @@ export class Browser {
       if (!["error", "warning"].includes(message.type())) return;
       const text = message.text();
       if (this.breaksConnections && BROKEN_CONNECTION.test(text)) return;
+      const isProbe = message.location().url.includes("/client/hubs/");
+      if (this.breaksConnections && isProbe && FAILED_PROBE.test(text)) return;
       if (this.routesSockets && LATE_FRAME.test(text)) return;
       if (
         this.refusals.some((status) =>
