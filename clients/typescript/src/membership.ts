@@ -591,15 +591,17 @@ export class Membership {
       }
     }
     cursor.epoch = session.epoch;
-    if (cursor.progress) return;
-    if (!this.#isInToken && !reader.isHandle) this.#resetMessages();
+    const { progress } = cursor;
+    if (!this.#isInToken && !reader.isHandle && !progress) {
+      this.#resetMessages();
+    }
     if (!this.#isInToken || position === undefined) return;
     if (session.hasRewind && !wasInToken && !reader.isHandle) {
-      // That rewind is for other groups. `messages()` may have had its messages
-      // before it left this one.
-      cursor.advanceTo(revisionOf(position));
+      // That rewind is for other groups. In this one, it may bring what
+      // `messages()` has had, or what precedes that.
+      cursor.advanceTo(progress?.revision ?? revisionOf(position));
       cursor.expectRepeats();
-    } else {
+    } else if (!progress) {
       cursor.advanceTo(0);
     }
   }

@@ -405,3 +405,25 @@ test("messages() does not get a group's old messages again by the rewind of the 
   await scene.send(left, 3);
   assert.deepEqual(await all.got(3), [1, 2, 3]);
 });
+
+test("messages() does not get older messages of a group that the server had added, once the token names it", async (t) => {
+  const group = "kept.added";
+  const scene = await signIn(t, { groups: ["kept.silent"] });
+  const { client, claims, hub, send } = scene;
+  const all = read(client.messages());
+  await send(group, 1);
+  const path = `groups/${group}/connections/${client.connectionId}`;
+  await hub.request("PUT", path);
+  await send(group, 2);
+  await all.got(2);
+  claims.groups.push(group);
+  // The handshake after a lost one asks for all that is kept.
+  scene.relay.down = (frame) => {
+    if (frame.event !== "connected") return frame;
+    scene.relay.mend();
+    scene.relay.cut();
+  };
+  await scene.loseSession(() => send(group, 3));
+  await send(group, 4);
+  assert.deepEqual(await all.got(4), [2, 3, 4]);
+});
