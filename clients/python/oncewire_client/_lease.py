@@ -6,6 +6,7 @@ import math
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from ._errors import STALE_CODE, LeaseLost, Refused
@@ -15,9 +16,29 @@ from ._rest import RESPONSE_SECONDS_MAX, Rest, segment
 # The gateway refuses a longer reason.
 REASON_BYTES_MAX = 1024
 RENEWALS_PER_LEASE = 3
+# After this many slow renewals in a row, a job begins with less than half of its lease.
+# On a slow link, it would otherwise be kept and never begin.
+SLOW_RENEWALS_MAX = 2
 
 SETTLED_TWICE = "a job is settled once, and its stream settles it too: publish a result before the iterator ends"
 ABANDONED = "the job was abandoned when its stream failed: to keep the attempt, release it inside the iterator"
+
+
+@dataclass(frozen=True)
+class Moment:
+    """A time on two clocks: the monotonic one stands still while the machine sleeps, and
+    the wall clock can be set back.
+    """
+
+    monotonic: float
+    wall: float
+
+    @classmethod
+    def now(cls) -> "Moment":
+        return cls(time.monotonic(), time.time())
+
+    def seconds_ago(self) -> float:
+        return max(time.monotonic() - self.monotonic, time.time() - self.wall)
 
 
 class State(enum.Enum):
@@ -40,7 +61,7 @@ class State(enum.Enum):
 class Lease:
     """Tracks one lease, and makes the bodies of its requests."""
 
-    def __init__(self, delivery: Mapping[str, Any]) -> None:
+    def __init__(self, delivery: Mapping[str, Any], granted_after: Moment) -> None:
         self.fields = {
             "subscription": delivery["subscription"],
             "delivery": delivery["id"],
@@ -59,7 +80,14 @@ class Lease:
         self._lock = threading.Lock()
         self._is_streaming = False
         self._checked_at = time.monotonic()
-        self._renew_at = self._checked_at + self.interval
+        # A moment that precedes the grant, or the last renewal that has succeeded.
+        self._counted_from = granted_after
+        # No renewal is due before this time, whatever is left of the lease.
+        self._renew_at = -math.inf
+        # How many renewals in a row have taken half of the lease or more.
+        self._slow_renewals = 0
+        # True from a sign of an outage, which extends leases, until a prompt renewal.
+        self._may_be_extended = False
         self._longest_pause = 0.0
 
     @property
@@ -70,6 +98,19 @@ class Lease:
     def is_taken(self) -> bool:
         """True if the handler no longer has the job: its lease is lost or revoked."""
         return self.state is State.LOST or self.is_revoked()
+
+    @property
+    def may_begin(self) -> bool:
+        """False if another worker may have the job, or may get it soon."""
+        share = 1 / 2 if self._slow_renewals < SLOW_RENEWALS_MAX else 1
+        return self.state is State.HELD and not self._has_spent(share)
+
+    @property
+    def has_timed_out(self) -> bool:
+        """True if the lease may have run out while the gateway was silent."""
+        if self.state is not State.HELD or self._may_be_extended:
+            return False
+        return self._has_spent(1)
 
     def is_revoked(self) -> bool:
         return self.revocation is not None
@@ -83,14 +124,20 @@ class Lease:
         self._checked_at = now
         if self.has_ended or now < self._renew_at:
             return False
+        if not self._has_spent(1 / RENEWALS_PER_LEASE):
+            return False
         self._renew_at = math.inf
         return True
 
-    async def renew(self, rest: Rest) -> None:
+    async def renew(self, rest: Rest, is_running: bool) -> None:
         """Retries for as long as the lease may last: it outlasts an outage of the
         gateway.
         """
-        started = time.monotonic()
+        # A running job's renewal that gets no response must be repeated in time. Any
+        # other job can wait for a slow one.
+        response_seconds = max(self.interval, 1) if is_running else self.seconds
+        started = Moment.now()
+        renew_at = started.monotonic + self.interval
         try:
             await rest.send(
                 "POST",
@@ -99,17 +146,23 @@ class Lease:
                 may_repeat=True,
                 retry_seconds=math.inf,
                 give_up=lambda: self.has_ended,
-                # A renewal that gets no response must be repeated in time.
-                response_seconds=min(max(self.interval, 1), RESPONSE_SECONDS_MAX),
+                response_seconds=min(response_seconds, RESPONSE_SECONDS_MAX),
+                on_outage=self._on_outage,
             )
         except Refused as error:
+            # Some proxies respond with 404 while the gateway behind them restarts.
+            if error.code is None:
+                self._on_outage()
             # A settlement or a stream may itself have ended the lease. Only its
             # response can tell.
             with self._lock:
                 if error.code and self.state is State.HELD and not self._is_streaming:
                     self._lose()
+        else:
+            self._on_renewed(started)
+            renew_at = -math.inf
         finally:
-            self._renew_at = started + self.interval
+            self._renew_at = renew_at
 
     def settlement(
         self,
@@ -189,6 +242,20 @@ class Lease:
                 " blocked, the process was frozen, or an extension held the GIL."
             )
         return LeaseLost(409, {"code": STALE_CODE, "message": message})
+
+    def _has_spent(self, share: float) -> bool:
+        return self._counted_from.seconds_ago() >= share * self.seconds
+
+    def _on_outage(self) -> None:
+        self._may_be_extended = True
+
+    def _on_renewed(self, sent_at: Moment) -> None:
+        self._counted_from = sent_at
+        if self._has_spent(1 / 2):
+            self._slow_renewals += 1
+        else:
+            self._slow_renewals = 0
+            self._may_be_extended = False
 
     @contextlib.contextmanager
     def _ending(self) -> Iterator[None]:

@@ -89,6 +89,7 @@ class Rest:
         retry_seconds: float | None = None,
         give_up: Callable[[], bool] = lambda: False,
         response_seconds: float = RESPONSE_SECONDS_MAX,
+        on_outage: Callable[[], None] = lambda: None,
     ) -> httpx.Response:
         """Retries until the request succeeds or is refused, `retry_seconds` have
         passed, or `give_up` returns True. `Refused` means that no attempt ran.
@@ -96,6 +97,7 @@ class Rest:
         It takes effect at most once, unless `may_repeat` says that a second time does
         no harm. `path` is below the hub. `identity` comes from `request_identity`, and
         another process may have sent it before. A `body` is JSON unless it is bytes.
+        `on_outage` is called if a connection is closed or refused, or gets a 5xx.
         """
         url = httpx.URL(f"{self.endpoint}/api/hubs/{self.hub}/{path}")
         if query:
@@ -124,6 +126,8 @@ class Rest:
             except httpx.RequestError as error:
                 problem = f"{type(error).__name__}: {error}"
                 may_have_run = not isinstance(error, NOT_SENT)
+                if not isinstance(error, httpx.TimeoutException):
+                    on_outage()
             else:
                 if response.is_success:
                     return response
@@ -136,6 +140,8 @@ class Rest:
                     raise refused
                 problem = str(refused) if refused.code else f"status {refused.status}"
                 may_have_run = refused.status != 429
+                if refused.status >= 500:
+                    on_outage()
                 pause = max(pause, _retry_after(response))
 
             if may_have_run and not may_repeat:

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from ._errors import LeaseLost, OncewireError, Refused, Unavailable
-from ._lease import Lease, State
+from ._lease import Lease, Moment, State
 from ._message import from_json
 from ._process import exit_child, process
 from ._rest import Rest, segment
@@ -59,6 +59,7 @@ BLOCKED_SECONDS_MAX = 1.0
 
 STOPPED = "The worker has stopped."
 OVERDUE = "The job has run for longer than renew_for_seconds."
+TIMED_OUT = "The lease may have run out before it could be renewed."
 
 log = logging.getLogger("oncewire_client")
 
@@ -99,11 +100,15 @@ class Phase(enum.Enum):
 class Attempt:
     """One delivery, from its pull to its settlement."""
 
-    def __init__(self, message: dict[str, Any], renew_for_seconds: float) -> None:
+    def __init__(
+        self, message: dict[str, Any], pulled_at: Moment, renew_for_seconds: float
+    ) -> None:
         self.message = message
-        self.lease = Lease(message["delivery"])
+        self.lease = Lease(message["delivery"], pulled_at)
         self.renew_until = time.monotonic() + renew_for_seconds
         self.phase = Phase.WAITING
+        # True if it was launched too late, and waits for a renewal to be launched again.
+        self.is_late = False
         # Cancels the handler, if that is possible. It is called once, from any thread.
         self.cancel: Callable[[], object] | None = None
         self._lock = threading.Lock()
@@ -235,6 +240,9 @@ class Worker(abc.ABC):
         """Returns False if the handler must not be called."""
         if self._is_stopping():
             return False
+        if not attempt.lease.may_begin:
+            attempt.is_late = True
+            return False
         return attempt.advance(Phase.WAITING, Phase.RUNNING)
 
     def _finish(self, attempt: Attempt, error: BaseException | None) -> None:
@@ -315,9 +323,12 @@ class Worker(abc.ABC):
     def _check(self, attempt: Attempt) -> None:
         lease = attempt.lease
         is_blocked = self._blocked_seconds > lease.interval
-        is_unwanted = is_blocked or self._is_stopping()
+        is_unwanted = is_blocked or self._is_stopping() or lease.has_ended
         if is_unwanted and attempt.advance(Phase.WAITING, Phase.OVER):
             self._settlements.submit(lambda: self._release(attempt))
+        if attempt.is_late and attempt.phase is Phase.WAITING and lease.may_begin:
+            attempt.is_late = False
+            self._launch(attempt)
         is_running = attempt.phase is Phase.RUNNING
         # A loop may be blocked for ever, and its jobs must then go to other workers.
         is_due = not (is_blocked and is_running) and lease.take_due_renewal()
@@ -325,7 +336,9 @@ class Worker(abc.ABC):
             log.warning("%s has run for longer than renew_for_seconds", attempt)
             lease.revoke(OVERDUE)
         elif is_due:
-            self._renewals.submit(lambda: self._renew(lease))
+            self._renewals.submit(lambda: self._renew(lease, is_running))
+        if is_running and lease.has_timed_out:
+            lease.revoke(TIMED_OUT)
         if is_running and self._is_past_grace():
             lease.revoke(STOPPED)
         if attempt.cancel and lease.is_taken:
@@ -344,7 +357,10 @@ class Worker(abc.ABC):
                     self._has_room.wait()
                     continue
                 limit = self._options.renew_for_seconds
-                attempts = [Attempt(message, limit) for message in self._pull(room)]
+                pulled_at = Moment.now()
+                attempts = [
+                    Attempt(each, pulled_at, limit) for each in self._pull(room)
+                ]
                 self._attempts.update(attempts)
                 for attempt in attempts:
                     self._launch(attempt)
@@ -386,10 +402,10 @@ class Worker(abc.ABC):
                 "The worker of %s waits for the gateway: %s", subscription, error
             )
 
-    def _renew(self, lease: Lease) -> None:
+    def _renew(self, lease: Lease, is_running: bool) -> None:
         # It gives up only if the lease has ended meanwhile.
         with contextlib.suppress(Unavailable):
-            run_blocking(lease.renew(self._rest))
+            run_blocking(lease.renew(self._rest, is_running))
 
     def _release(self, attempt: Attempt) -> None:
         lease = attempt.lease
@@ -427,7 +443,7 @@ class Worker(abc.ABC):
             pass
         except Exception:
             log.exception("%s could not be settled", attempt)
-        if lease.state is State.LOST:
+        if lease.state is State.LOST or lease.revocation == TIMED_OUT:
             log.warning("%s has lost its lease: %s", attempt, lease.loss())
         self._remove(attempt)
 
