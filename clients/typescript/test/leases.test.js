@@ -141,22 +141,17 @@ test("leases", { concurrency: true }, async (t) => {
       ackWaitSeconds: 1,
     });
     // It pings a gateway that has been silent for three times as long.
-    const client = await connect(t, lagging, { responseTimeoutMs: 500 });
+    const client = await connect(t, lagging, { responseTimeoutMs: 400 });
     const subscription = client.subscribe(name);
     await subscription.ready;
     const job = next(jobsOf(subscription));
 
-    cluster.natsLinks[1].down.isStalled = true;
-    await publishAll(producer, name, ["stale"]);
-    await publishAfterDeaths(leader, producer, name, 1);
+    // This is longer than the lease. After a stall, the gateway could be declared gone.
+    cluster.natsLinks[1].down.delayMs = 1_500;
     const pongs = client.frames("pong").length;
-    // On an overloaded machine, the socket can end first.
-    await until(
-      "a pong",
-      () =>
-        client.frames("pong").length > pongs ||
-        client.events.disconnected.length > 0,
-    );
+    await publishAll(producer, name, ["stale"]);
+    await until("a pong", () => client.frames("pong").length > pongs);
+    await publishAfterDeaths(leader, producer, name, 1);
     cluster.natsLinks[1].mend();
     assert.equal((await job).data.json, "next");
     await client.close({ graceSeconds: 0 });
