@@ -9,12 +9,14 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ._errors import STALE_CODE, LeaseLost, Refused
+from ._errors import STALE_CODE, LeaseLost, OncewireError, Refused
 from ._message import Message, encode_message
 from ._rest import RESPONSE_SECONDS_MAX, Rest, segment
 
 # The gateway refuses a longer reason.
 REASON_BYTES_MAX = 1024
+# How long a worker tries to leave a reason.
+REASON_SECONDS_MAX = 5.0
 RENEWALS_PER_LEASE = 3
 # After this many slow renewals in a row, a job begins with less than half of its lease.
 # On a slow link, it would otherwise be kept and never begin.
@@ -39,6 +41,10 @@ class Moment:
 
     def seconds_ago(self) -> float:
         return max(time.monotonic() - self.monotonic, time.time() - self.wall)
+
+
+def reason_of(error: BaseException | None) -> str:
+    return str(error) or type(error).__name__
 
 
 class State(enum.Enum):
@@ -163,6 +169,21 @@ class Lease:
             renew_at = -math.inf
         finally:
             self._renew_at = renew_at
+
+    async def leave_reason(self, rest: Rest, reason: str) -> None:
+        """Tells the gateway why the attempt fails, if that may end without a settlement
+        to say so: with its stream, or by running out. A renewal carries the reason,
+        which only operators see.
+        """
+        with contextlib.suppress(OncewireError):
+            await rest.send(
+                "POST",
+                self.path,
+                self.settlement("renew", reason),
+                may_repeat=True,
+                retry_seconds=REASON_SECONDS_MAX,
+                response_seconds=REASON_SECONDS_MAX,
+            )
 
     def settlement(
         self,

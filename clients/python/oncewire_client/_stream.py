@@ -14,7 +14,7 @@ from typing import Any
 from ._buffer import Buffer
 from ._errors import LeaseLost, OncewireError, StreamEnded
 from ._feeder import Source, check_source, feed_in_this_thread, feeding
-from ._lease import Lease, State
+from ._lease import Lease, State, reason_of
 from ._rest import Rest, segment
 from ._threads import in_thread, run_blocking
 from ._transport import BlockingTransport
@@ -113,6 +113,8 @@ class StreamWriter:
             if is_own and self._is_stop(error):
                 return False
             if buffer.is_open and not (is_own and isinstance(error, StreamEnded)):
+                if self._lease and not self._lease.is_taken:
+                    await self._lease.leave_reason(self._rest, reason_of(error))
                 await self._abort()
             raise
 

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn
 
 from ._errors import LeaseLost, OncewireError, Refused, Unavailable
-from ._lease import Lease, Moment, State
+from ._lease import Lease, Moment, State, reason_of
 from ._message import from_json
 from ._process import exit_child, process
 from ._rest import Rest, segment
@@ -109,6 +109,8 @@ class Attempt:
         self.phase = Phase.WAITING
         # True if it was launched too late, and waits for a renewal to be launched again.
         self.is_late = False
+        # The error with which its handler has stopped the worker.
+        self.failure: BaseException | None = None
         # Cancels the handler, if that is possible. It is called once, from any thread.
         self.cancel: Callable[[], object] | None = None
         self._lock = threading.Lock()
@@ -257,6 +259,7 @@ class Worker(abc.ABC):
     def _fail(self, attempt: Attempt, failure: BaseException) -> None:
         """Stops the worker because of a handler, such as one that calls `sys.exit`."""
         self.stop(failure)
+        attempt.failure = failure
         attempt.lease.revoke(STOPPED)
 
     def _is_stopping(self) -> bool:
@@ -335,6 +338,8 @@ class Worker(abc.ABC):
         if is_due and is_running and time.monotonic() >= attempt.renew_until:
             log.warning("%s has run for longer than renew_for_seconds", attempt)
             lease.revoke(OVERDUE)
+            # The handler may never stop.
+            self._renewals.submit(lambda: self._leave_reason(lease, OVERDUE))
         elif is_due:
             self._renewals.submit(lambda: self._renew(lease, is_running))
         if is_running and lease.has_timed_out:
@@ -407,6 +412,9 @@ class Worker(abc.ABC):
         with contextlib.suppress(Unavailable):
             run_blocking(lease.renew(self._rest, is_running))
 
+    def _leave_reason(self, lease: Lease, reason: str) -> None:
+        run_blocking(lease.leave_reason(self._rest, reason))
+
     def _release(self, attempt: Attempt) -> None:
         lease = attempt.lease
         with self._concluding(attempt):
@@ -421,7 +429,9 @@ class Worker(abc.ABC):
             if error is None and revocation is None:
                 self._send_if_held(lease, ":transaction", lease.completion())
                 return
-            reason = revocation or str(error) or type(error).__name__
+            reason = revocation or reason_of(error)
+            if attempt.failure is not None:
+                reason += f" The cause is {attempt.failure!r}."
             delay = STOPPED_DELAY_SECONDS if revocation == STOPPED else None
             body = lease.settlement("abandon", reason, delay)
             self._send_if_held(lease, lease.path, body)

@@ -206,11 +206,39 @@ def test_an_iterators_exception_abandons_the_job_once(admin, proxy, start):
     worker.printed("broken 2: returned")
     assert attempts_in(admin, "answers") == [(HALF, "UserError"), (WHOLE, "complete")]
     assert "ValueError: the model failed" in worker.lines
-    assert not [
-        request
-        for request in proxy.requests
-        if ":settle" in request or ":transaction" in request
-    ]
+    # The one settlement is the renewal that carries the reason.
+    assert sum(":settle" in request for request in proxy.requests) == 1
+    assert not [request for request in proxy.requests if ":transaction" in request]
+
+
+def reason_of_dead_letter(admin):
+    count_reaches(admin, "dead", 1)
+    [message] = admin.subscription_messages("jobs", "dead")
+    return message.get("reason")
+
+
+def test_a_job_whose_stream_fails_leaves_its_reason_to_operators_alone(admin, start):
+    admin.update_subscription("jobs", deliveries_max=1)
+    admin.publish("jobs", "broken")
+    start()
+    assert reason_of_dead_letter(admin) == "the model failed"
+    assert "the model failed" not in str(list(admin.history_after("answers")))
+
+
+def test_a_job_whose_handler_exits_leaves_a_reason(admin, start):
+    admin.update_subscription("jobs", deliveries_max=1)
+    admin.publish("jobs", "exit")
+    start()
+    assert "SystemExit(3)" in reason_of_dead_letter(admin)
+
+
+def test_a_job_that_hangs_leaves_a_reason(admin, start):
+    admin.update_subscription(
+        "jobs", ack_wait_seconds=SHORT_LEASE_SECONDS, deliveries_max=1
+    )
+    admin.publish("jobs", "linger")
+    start(renew_for_seconds=0)
+    assert "renew_for_seconds" in reason_of_dead_letter(admin)
 
 
 def test_closing_a_hub_stops_its_worker(admin, gateway):
