@@ -18,8 +18,6 @@ const KEY_PREFIX = "lease/";
  */
 const LOOP_EXIT_SECONDS = 30;
 
-const RESTARTED = "the worker was restarted during the job";
-
 interface StoredLease {
   subscription: string;
   hasBegun?: boolean;
@@ -262,9 +260,8 @@ export class Subscriptions {
         continue;
       }
       const outcome = hasBegun ? "abandon" : "release";
-      const reason = hasBegun ? RESTARTED : undefined;
       const { result } = this.#requests.submit(
-        { type: "settle", subscription, delivery, outcome, reason },
+        { type: "settle", subscription, delivery, outcome },
         { isUrgent: true, scope: "process" },
       );
       void result.promise.catch(ignore).then(() => this.#forget(delivery));

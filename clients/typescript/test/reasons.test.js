@@ -10,11 +10,8 @@ import {
   next,
   PROTOCOLS,
   publishAll,
-  run,
   subscriptionsOf,
-  temporaryDirectory,
   until,
-  urlOf,
 } from "./support/scene.js";
 
 const jobsOf = (subscription) => subscription[Symbol.asyncIterator]();
@@ -118,20 +115,6 @@ test("a dead letter has a reason", { concurrency: 4 }, async (t) => {
     await next(jobsOf(client.subscribe(name)));
     await client.close({ graceSeconds: 0 });
     assert.match(await reasonIn(name), /the worker has stopped/);
-  });
-
-  add("if its worker crashed, and has restarted", async (t) => {
-    const name = await queueOfOne();
-    const settings = {
-      url: await urlOf(gateway),
-      directory: await temporaryDirectory(t),
-      group: name,
-      crash: "job 1",
-    };
-    await run(t, "worker", settings).crashed();
-    const restarted = run(t, "worker", settings);
-    assert.match(await reasonIn(name), /restarted/);
-    await restarted.kill();
   });
 
   await Promise.all(tests);
