@@ -2,6 +2,7 @@
  * What a client URL says about its session. The token is only read here; the
  * gateway checks it.
  */
+import { type Moment, now } from "./clock.js";
 import { fromBase64, fromUtf8 } from "./host.js";
 import { parameterOf, withParameters } from "./query.js";
 
@@ -32,8 +33,7 @@ export interface ClientUrl {
   readonly lifeMs: number;
   /** The time from `readAt` until the token is due for a renewal. */
   readonly dueMs: number;
-  /** When it was read, by `performance.now` and by `Date.now`. */
-  readonly readAt: { monotonic: number; wall: number };
+  readonly readAt: Moment;
   /** Equal for tokens that are known to give the same rights. */
   readonly rights?: string;
   /** Equal for the URLs of one hub and user. */
@@ -88,7 +88,7 @@ export function parseClientUrl(text: string): ClientUrl {
     isExpired,
     lifeMs,
     dueMs: lifeMs * (DUE.least + DUE.spread * Math.random()),
-    readAt: { monotonic: performance.now(), wall: Date.now() },
+    readAt: now(),
     rights: rightsOf(claims) ?? token,
     subject: JSON.stringify([hub.toLowerCase(), userId]),
     owner: JSON.stringify([hub.toLowerCase(), userId, ...rights]),

@@ -4,6 +4,7 @@
  */
 import { backoff, type Deferred, deferred } from "./async.js";
 import type { ClientUrl } from "./client_url.js";
+import { msSince } from "./clock.js";
 
 /** The least time between two checks for new rights. */
 const CHECK_INTERVAL_MS = 5_000;
@@ -112,7 +113,8 @@ export class RenewalSchedule {
 
   /** Leaves at least half of the token's remaining life for its renewal. */
   #putOff(): void {
-    const remainingMs = this.#url!.lifeMs - this.#age();
+    const { lifeMs, readAt } = this.#url!;
+    const remainingMs = lifeMs - msSince(readAt);
     const delay = Math.min(OUTAGE_SPREAD_MS, remainingMs / 2) * Math.random();
     this.#retryAt = Math.max(this.#retryAt, performance.now() + delay);
   }
@@ -136,16 +138,8 @@ export class RenewalSchedule {
   }
 
   #untilDue(): number {
-    return this.#url!.dueMs - this.#age();
-  }
-
-  /**
-   * The milliseconds since the token was read. Only differences of each clock
-   * count, so it does not matter if that is wrong.
-   */
-  #age(): number {
-    const { monotonic, wall } = this.#url!.readAt;
-    return Math.max(performance.now() - monotonic, Date.now() - wall);
+    const { dueMs, readAt } = this.#url!;
+    return dueMs - msSince(readAt);
   }
 
   async #makeAttempt(): Promise<void> {
