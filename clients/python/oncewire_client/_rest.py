@@ -21,6 +21,7 @@ from ._transport import Transport
 
 RESPONSE_SECONDS_MAX = 30.0
 CONNECT_SECONDS_MAX = 5.0
+# The speed of the slowest link that the gateway allows for.
 SLOW_BYTES_PER_SECOND = 10_000
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 1.0

@@ -14,6 +14,9 @@ import type { Request, Requests } from "./requests.js";
  */
 const RENEWALS_PER_LEASE = 3;
 
+/** A job begins only while less than this share of its lease may be gone. */
+const BEGIN_SHARE = 1 / 2;
+
 /**
  * After this many slow renewals in a row, a job begins with less than half of
  * its lease. On a slow link, it would otherwise be kept and never begin.
@@ -212,7 +215,7 @@ export class Lease {
    * have it, or may get it soon.
    */
   get isInDoubt(): boolean {
-    const share = this.#slowRenewals < SLOW_RENEWALS_MAX ? 1 / 2 : 1;
+    const share = this.#slowRenewals < SLOW_RENEWALS_MAX ? BEGIN_SHARE : 1;
     return this.isOpen && this.#msUntil(share) <= 0;
   }
 
@@ -509,7 +512,7 @@ export class Lease {
 
   #onRenewed(sentAt: Moment): void {
     this.#countedFrom = sentAt;
-    if (this.#msUntil(1 / 2) <= 0) {
+    if (this.#msUntil(BEGIN_SHARE) <= 0) {
       this.#slowRenewals++;
       return;
     }

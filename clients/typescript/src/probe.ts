@@ -12,11 +12,16 @@ const FAILURES_BEFORE_PROBES = 3;
 
 /**
  * Something may block only the probes, so a socket is tried all the same after
- * a pause, in multiples of `responseTimeoutMs`. The first `steady` pauses cover
- * a session's default retention. Later ones double, because Firefox forgets its
- * failures only after more than a minute without one.
+ * a pause. These are its lengths, in multiples of `responseTimeoutMs`.
  */
-const PAUSE = { first: 2, steady: 5, max: 16 };
+const PAUSE = { first: 2, max: 16 };
+
+/**
+ * This many pauses have the first length, and cover a session's default
+ * retention. Later ones double, because Firefox forgets its failures only after
+ * more than a minute without one.
+ */
+const SHORT_PAUSES = 5;
 
 const VIOLATION = "securitypolicyviolation";
 
@@ -25,15 +30,15 @@ export class Probe {
   /** False outside browsers, and once the page's policy has blocked a probe. */
   #isUseful =
     typeof fetch === "function" && (isPage() || "importScripts" in globalThis);
-  /** That of the latest probe. */
+  /** The URL of the latest probe. */
   #url = "";
   /** The sockets in a row that have not opened. */
   #failures = 0;
-  /** By `performance.now`. */
+  /** When the last of them failed, by `performance.now`. */
   #failedAt = 0;
   /**
-   * True once a probe has been answered since the last open socket. If there is
-   * another probe, that answer may have been a proxy's.
+   * True once a probe has been answered since the last open socket. If the next
+   * socket fails all the same, that answer may have come from a proxy.
    */
   #wasAnswered = false;
 
@@ -53,8 +58,8 @@ export class Probe {
   get isNeeded(): boolean {
     const pauses = this.#failures - FAILURES_BEFORE_PROBES;
     if (!this.#isUseful || pauses < 0) return false;
-    const doublings = Math.max(pauses + 1 - PAUSE.steady, 0);
-    // Firefox adds up the failures of all tabs, so none is risked in vain.
+    const doublings = Math.max(pauses + 1 - SHORT_PAUSES, 0);
+    // Firefox adds up the failures of all tabs, so an offline page rarely tries.
     const isOffline = globalThis.navigator?.onLine === false;
     const timeouts = isOffline
       ? PAUSE.max
@@ -64,7 +69,8 @@ export class Probe {
 
   /** Resolves to true if the gateway of `socketUrl` answers in time. */
   async ask(socketUrl: string): Promise<boolean> {
-    // A proxy may forward no other path. The query has the tokens.
+    // It asks for the socket's path, since a proxy may forward no other. The
+    // query is left out, because it has the tokens.
     this.#url = socketUrl.split("?")[0]!.replace(/^ws/, "http");
     // At first, any answer will do, since Azure's service sends no CORS header.
     // Only with that header can a page tell the gateway from a proxy's 502.

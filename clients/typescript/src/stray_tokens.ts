@@ -45,8 +45,8 @@ export class StrayTokens {
   }
 
   /**
-   * A socket has had the session until now. A late handshake would have taken
-   * it away.
+   * A ready socket has ended. Forgets the handshakes whose time is over: had one
+   * of them arrived, it would have replaced that socket earlier.
    */
   onSocketEnd(): void {
     for (const [token, { lateUntil }] of this.#strays) {

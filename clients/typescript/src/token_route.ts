@@ -25,7 +25,7 @@ class HtmlError extends Error {
   }
 }
 
-/** Whether only more calls can tell if this failure is a denial. */
+/** True for a 403 with HTML, which is a denial only if it lasts. */
 export function isDoubtful(error: unknown): boolean {
   return error instanceof HtmlError && error.status === 403;
 }
@@ -58,7 +58,7 @@ export class TokenRoute {
     }
   }
 
-  /** Throws an `AccessDeniedError` if no doubt is left. */
+  /** Throws an `AccessDeniedError` once the 403s have lasted `DENIAL_MS`. */
   #addDoubt(): void {
     const now = performance.now();
     const { ms, at } = this.#doubt ?? { ms: 0, at: now };

@@ -152,7 +152,10 @@ export class Urls {
     return { url: url!, rewind };
   }
 
-  /** Begins the wait with its first call, and again when that is over. */
+  /**
+   * True once in each `ADDRESS_MS`. The first call starts that wait, and a
+   * result of true starts the next.
+   */
   #isAddressDue(): boolean {
     const now = performance.now();
     const { least, spread } = ADDRESS_MS;

@@ -24,6 +24,7 @@ const IDLE_TICKS = 3 * TICKS_PER_TIMEOUT;
  * cluster.
  */
 const ACK_TICKS = 6 * TICKS_PER_TIMEOUT;
+/** By default 43 minutes, in which a link of 20 kB/s carries 50 MB. */
 const PATIENCE_TICKS_MAX = 512 * TICKS_PER_TIMEOUT;
 
 export interface WatchedRequests {
@@ -93,17 +94,7 @@ export class Watchdog {
     this.#hasFrame = true;
     this.#hasMessage ||= type === "message";
     if (type === "pong" && this.isWaiting) this.#unansweredPings--;
-
-    if (this.#patience.ticks === 0 || this.isWaiting) return;
-    if (this.#requests.isRepeating()) return;
-    if (this.#isChecking) {
-      this.#patience.ticks = 0;
-      return;
-    }
-    // A pong passes the messages that the gateway has not begun to write. So it
-    // takes a second one, in time, to show that nothing large is left.
-    this.ping();
-    this.#isChecking = true;
+    this.#endPatienceIfCaughtUp();
   }
 
   /** Returns the reason to drop the socket, if there is one. */
@@ -142,6 +133,19 @@ export class Watchdog {
     const needsPing = isLate || this.isWaiting || since.frame >= IDLE_TICKS;
     if (needsPing && since.ping >= TICKS_PER_TIMEOUT) this.ping();
     return undefined;
+  }
+
+  #endPatienceIfCaughtUp(): void {
+    if (this.#patience.ticks === 0 || this.isWaiting) return;
+    if (this.#requests.isRepeating()) return;
+    if (this.#isChecking) {
+      this.#patience.ticks = 0;
+      return;
+    }
+    // A pong passes the messages that the gateway has not begun to write. So it
+    // takes a second one, in time, to show that nothing large is left.
+    this.ping();
+    this.#isChecking = true;
   }
 
   #isSilentTooLong(): boolean {

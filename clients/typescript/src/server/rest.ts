@@ -317,11 +317,11 @@ function setbackOf(error: any, method: string): Setback {
     syscall === "connect" ||
     NOT_SENT_CODES.includes(code) ||
     CERTIFICATE_CODE.test(code);
-  // If a reused connection breaks, a runtime may send the request again, and
-  // report only that it could not connect. Bun, whose errors have the code
-  // themselves, does so for these methods. Deno does for all, and gives no code.
-  const mayBeRepeat =
-    error?.code !== undefined && ["PUT", "DELETE"].includes(method);
+  // If a reused connection breaks, Bun sends a PUT or a DELETE again, and reports
+  // only that it could not connect. Deno does so for all methods, but its errors
+  // have no code, so they never count as not connected.
+  const isFromBun = error?.code !== undefined;
+  const mayBeRepeat = isFromBun && ["PUT", "DELETE"].includes(method);
   return {
     problem: message || code,
     cause: error,
