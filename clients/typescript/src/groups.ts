@@ -186,10 +186,10 @@ export class Groups {
   }
 
   /**
-   * `receivedId` is the sequence id of the last message that has preceded the
-   * response.
+   * `precedingId` is the sequence id of the last message that is known to precede
+   * the request's effect.
    */
-  onOutcome(request: Request, response: Response, receivedId: number): void {
+  onOutcome(request: Request, response: Response, precedingId: number): void {
     const { frame } = request;
     if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
     const membership = this.#memberships.get(frame.group);
@@ -197,7 +197,7 @@ export class Groups {
     if (frame.type === "leaveGroup") {
       membership.onLeaveOutcome(request, response);
     } else {
-      membership.onJoinOutcome(request, response, receivedId);
+      membership.onJoinOutcome(request, response, precedingId);
       this.#leaveUnreadSoon();
     }
   }

@@ -302,19 +302,19 @@ export class Membership {
   // The gateway's responses
 
   /**
-   * `receivedId` is the sequence id of the last message that has preceded the
-   * response.
+   * `precedingId` is the sequence id of the last message that is known to precede
+   * the request's effect.
    */
   onJoinOutcome(
     request: Request,
     response: Response,
-    receivedId: number,
+    precedingId: number,
   ): void {
     const join = this.#joins.get(request);
     this.#joins.delete(request);
     if (!response.error) {
       this.#metadata = optionsOf(request).metadata ?? this.#metadata;
-      if (join) this.#onAccepted(request, join, response, receivedId);
+      if (join) this.#onAccepted(request, join, response, precedingId);
     } else if (join && join.reader.state !== "closed") {
       const error = failureOf(response.error, response.position);
       if (request.isRejoin) this.#onRejoinRefused(request, join.reader, error);
@@ -348,15 +348,13 @@ export class Membership {
     request: Request,
     { reader, isRestored }: Join,
     response: Response,
-    receivedId: number,
+    precedingId: number,
   ): void {
-    const { position, rewound, rewoundAfter, duplicate, complete } = response;
+    const { position, rewound, rewoundAfter, complete } = response;
     this.#isForHandles ||= reader.isHandle;
     this.#hasHistory = position !== undefined;
 
-    // An ack precedes its rewind, unless it is the answer to a repeated
-    // request.
-    const after = rewoundAfter ?? (duplicate ? 0 : receivedId);
+    const after = rewoundAfter ?? precedingId;
     const { rewind } = optionsOf(request);
     const join = { rewind, response, after, isRestored };
     const before = reader.cursor.progress;

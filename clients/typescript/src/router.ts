@@ -3,6 +3,7 @@
  * they concern.
  */
 import { LONG_AGO, type Moment } from "./clock.js";
+import { revisionOf } from "./cursor.js";
 import type { Downstream, MessageFrame, Response } from "./frames.js";
 import type { Groups } from "./groups.js";
 import type { GroupMessage, Inbox } from "./inbox.js";
@@ -95,7 +96,11 @@ export class Router {
     }
     const lastWaiting = this.#waiting.at(-1)?.frame;
     const receivedId = lastWaiting?.sequenceId ?? inbox.receivedId;
-    groups.onOutcome(request, response, receivedId);
+    // An ack precedes its rewind, unless it answers a repeated request.
+    const after = response.duplicate
+      ? this.#findRewind(request, response)
+      : receivedId;
+    groups.onOutcome(request, response, after);
     streams.onOutcome(request, response);
   }
 
@@ -113,6 +118,29 @@ export class Router {
       stream: frame.stream,
       position: groups.positionOf(frame),
     };
+  }
+
+  /**
+   * Returns the sequence id before the `rewind_on_join` of a repeated join,
+   * whose ack does not say that. The rewind waits here, maybe behind messages
+   * from before a leave. It ends an ascending run that is long enough.
+   * Returns 0 if there is none.
+   */
+  #findRewind({ frame: join }: Request, ack: Response): number {
+    const { rewound, position } = ack;
+    if (join.type !== "joinGroup" || !rewound || !position) return 0;
+    let after = 0;
+    let run: MessageFrame[] = [];
+    for (const { frame } of this.#waiting) {
+      const { group, revision, delivery } = frame;
+      if (group !== join.group || revision === undefined || delivery) continue;
+      if (revision > revisionOf(position)) break;
+      if (revision < (run.at(-1)?.revision ?? 0)) run = [];
+      run.push(frame);
+      const first = run.at(-rewound);
+      if (first) after = first.sequenceId - 1;
+    }
+    return after;
   }
 
   #routeWaiting(): void {

@@ -427,3 +427,21 @@ test("messages() does not get older messages of a group that the server had adde
   await send(group, 4);
   assert.deepEqual(await all.got(4), [2, 3, 4]);
 });
+
+test("a handle whose ack was lost gets rewind_on_join without what an earlier handle had yet to get", async (t) => {
+  const group = "lobby.reopened";
+  const { client, relay, send } = await signIn(t, { roles: [JOIN] });
+  await send(group, 1);
+  const first = await open(client, group);
+  await first.got(1);
+  const lost = [];
+  relay.down = (frame) => void lost.push(frame);
+  await send(group, 2);
+  first.close();
+  const second = read(client.group(group));
+  await until("the join", () => lost.some(({ rewound }) => rewound));
+  relay.cut();
+  relay.mend();
+  await send(group, 3);
+  assert.deepEqual([await second.got(3), second.gaps], [[1, 2, 3], 0]);
+});
