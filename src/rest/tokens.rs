@@ -1,6 +1,7 @@
 //! Generates client access tokens for applications that do not sign their own, and revokes a user's tokens.
 
 use axum::Json;
+use axum::http::header::CACHE_CONTROL;
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::log::IssueTime;
 use serde_json::json;
@@ -77,7 +78,8 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
         }
         SignError::BadEndpoint | SignError::Failed => RestError::unavailable(),
     })?;
-    Ok(Json(json!({ "token": token })).into_response())
+    let body = Json(json!({ "token": token }));
+    Ok(([(CACHE_CONTROL, "no-store")], body).into_response())
 }
 
 /// Returns the action of `:revokeTokens`.

@@ -14,6 +14,7 @@ async fn a_token_opens_a_session_with_its_user_roles_and_groups() {
     let query = "userId=a%20nn&role=webpubsub.sendToGroup.g&role=webpubsub.joinLeaveGroup&group=g&group=h&minutesToExpire=5&clientType=default";
     let answer = generate(&gateway, query).await;
     assert_eq!(answer.status, 200);
+    assert_eq!(answer.header("cache-control"), "no-store");
     let token = answer.json()["token"].as_str().unwrap().to_owned();
     let connector = gateway
         .connector()
