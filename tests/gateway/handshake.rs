@@ -674,3 +674,15 @@ async fn health_is_open_to_everybody() {
         );
     }
 }
+
+#[tokio::test]
+async fn any_page_may_probe_the_client_endpoint_without_a_token() {
+    let gateway = Gateway::start().await;
+    for target in ["/client/hubs/chat", "/client/?hub=chat", "/client/"] {
+        let request = HttpRequest::new(gateway.address(), "HEAD", target);
+        let answer = request.send().await;
+        assert_eq!(answer.status, 204, "{target}");
+        assert_eq!(answer.header("access-control-allow-origin"), "*");
+        assert_eq!(answer.header("cache-control"), "no-store");
+    }
+}

@@ -20,9 +20,12 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Path, Request, State};
-use axum::http::header::{CONNECTION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_PROTOCOL, UPGRADE};
+use axum::http::header::{
+    ACCESS_CONTROL_ALLOW_ORIGIN, CACHE_CONTROL, CONNECTION, SEC_WEBSOCKET_ACCEPT,
+    SEC_WEBSOCKET_PROTOCOL, UPGRADE,
+};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use axum::routing::any;
@@ -99,6 +102,9 @@ fn describe(request: &Request, path_hub: Option<&str>) -> RequestInfo {
 /// Responds to an upgrade request. `path_hub` is the hub name from the path. It is empty if the path lacks
 /// the name, and `None` on the routes that take the name from the query string.
 async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) -> Response {
+    if request.method() == Method::HEAD && !request.headers().contains_key(UPGRADE) {
+        return respond_to_probe(&shared);
+    }
     let request_info = describe(&request, path_hub);
     let (mut head, _) = request.into_parts();
     let mut handshake = Handshake::new(&shared, &mut head, request_info);
@@ -120,6 +126,21 @@ async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) 
             refusal.into_response()
         }
     }
+}
+
+/// Tells a page whether it is worth opening a socket. Firefox delays each WebSocket after a failed one, but not an
+/// HTTP request. Any origin may read the response, which lets the page tell it from a proxy's error.
+fn respond_to_probe(shared: &Shared) -> Response {
+    let status = if shared.sockets.is_closing() {
+        StatusCode::SERVICE_UNAVAILABLE
+    } else {
+        StatusCode::NO_CONTENT
+    };
+    let headers = [
+        (ACCESS_CONTROL_ALLOW_ORIGIN, "*"),
+        (CACHE_CONTROL, "no-store"),
+    ];
+    (status, headers).into_response()
 }
 
 /// The result of an accepted upgrade.
