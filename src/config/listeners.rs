@@ -1,5 +1,6 @@
 //! Derives the addresses of a gateway's listeners from its configuration.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
@@ -91,20 +92,26 @@ impl Config {
         }
     }
 
-    /// Returns the host that clients use, without a port: that of the first of `public_urls`, or else the IP
-    /// address of the HTTP listener, or else that of the HTTPS listener. A wildcard address is replaced by
-    /// the loopback address.
-    pub fn public_host(&self) -> String {
-        if let Some(host) = self.public_urls.first().and_then(Url::host_str) {
-            return host.to_owned();
+    /// Returns the hosts that clients use, without ports or duplicates: those of `public_urls`, or else the IP
+    /// addresses of the HTTP and HTTPS listeners. A wildcard address is replaced by the loopback address. With
+    /// the key of `oncewire dev`, `localhost` is the last.
+    pub fn public_hosts(&self) -> Vec<String> {
+        let named = self.public_urls.iter().filter_map(Url::host_str);
+        let mut hosts: Vec<String> = named.map(str::to_owned).collect();
+        if hosts.is_empty() {
+            let addresses = [self.http_address(), self.https_address()];
+            for address in addresses.into_iter().flatten() {
+                hosts.push(match reachable_ip(address.ip()) {
+                    IpAddr::V4(ip) => ip.to_string(),
+                    IpAddr::V6(ip) => format!("[{ip}]"),
+                });
+            }
         }
-        let address = self
-            .http_address()
-            .or(self.https_address())
-            .unwrap_or(self.tls_listen);
-        match reachable_ip(address.ip()) {
-            IpAddr::V4(ip) => ip.to_string(),
-            IpAddr::V6(ip) => format!("[{ip}]"),
+        if self.is_key_public {
+            hosts.push("localhost".to_owned());
         }
+        let mut seen = BTreeSet::new();
+        hosts.retain(|host| seen.insert(host.clone()));
+        hosts
     }
 }

@@ -488,7 +488,7 @@ fn the_endpoint_is_one_that_clients_can_reach() {
 }
 
 #[test]
-fn the_public_host_has_no_port() {
+fn the_public_hosts_have_no_ports_or_duplicates() {
     for (text, host) in [
         ("", "127.0.0.1"),
         ("listen = \"0.0.0.0:9000\"", "127.0.0.1"),
@@ -499,15 +499,16 @@ fn the_public_host_has_no_port() {
             "192.0.2.8",
         ),
         (
-            "public_urls = [\"https://Chat.example.com:8443/wps\", \"https://b.example\"]",
-            "chat.example.com",
+            "public_urls = [\"https://Chat.example.com:8443/wps\", \"https://b.example\", \"http://chat.example.com\"]",
+            "chat.example.com,b.example",
         ),
         (
             "public_urls = [\"http://[2001:db8::1]:80\"]",
             "[2001:db8::1]",
         ),
     ] {
-        assert_eq!(read(text).unwrap().public_host(), host, "{text}");
+        let hosts = read(text).unwrap().public_hosts();
+        assert_eq!(hosts.join(","), host, "{text}");
     }
 }
 

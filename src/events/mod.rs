@@ -60,8 +60,8 @@ use routes::Routes;
 /// An error in setting up the configured event handlers. Error messages never contain secrets.
 #[derive(Debug, thiserror::Error)]
 pub enum WebhookConfigError {
-    /// The gateway's public host is not a valid header value, so it can't be sent to handlers.
-    #[error("public_urls: the host is not a valid header value")]
+    /// One of the gateway's public hosts is not a valid header value, so it can't be sent to handlers.
+    #[error("public_urls: a host is not a valid header value")]
     BadOrigin,
     /// A configuration section has an invalid hub name.
     #[error("hubs.{hub:?} is not a valid hub name")]
@@ -123,7 +123,8 @@ impl Webhooks {
         access_keys: AccessKeys,
         counters: Arc<Counters>,
     ) -> Result<Self, WebhookConfigError> {
-        let origin = HeaderValue::try_from(config.public_host())
+        // Azure's libraries for .NET split the header at commas, and don't trim spaces.
+        let origin = HeaderValue::try_from(config.public_hosts().join(","))
             .map_err(|_| WebhookConfigError::BadOrigin)?;
         let memory = EventMemory::new(config.message_memory_bytes_max);
         let jars = CookieJars::default();

@@ -23,7 +23,7 @@ use crate::auth::AccessKeys;
 use crate::config::SystemEvent;
 use crate::telemetry::Counters;
 
-/// The header that identifies the gateway by its public host. It is sent with every event, and with the
+/// The header that identifies the gateway by its public hosts. It is sent with every event, and with the
 /// validation request that asks a handler for permission to send events.
 pub(super) const REQUEST_ORIGIN: HeaderName = HeaderName::from_static("webhook-request-origin");
 /// The header that carries the version of the Azure Web PubSub (AWPS) event format. Azure's middleware for
@@ -80,7 +80,7 @@ pub(super) struct Event<'a> {
 
 /// The gateway's identity and resources, shared by all handlers.
 pub(super) struct SenderContext {
-    /// The gateway's public host.
+    /// The gateway's public hosts, joined by commas.
     pub origin: HeaderValue,
     /// The keys that sign the `ce-signature` header, by which a handler authenticates the gateway.
     pub access_keys: AccessKeys,

@@ -40,12 +40,11 @@ const ALLOWED_ORIGIN: HeaderName = HeaderName::from_static("webhook-allowed-orig
 /// cause.
 #[derive(Debug, thiserror::Error)]
 enum ValidationError {
-    /// The response does not list this gateway in `WebHook-Allowed-Origin`. The values are the gateway's host
-    /// and the response's status.
+    /// The response does not list this gateway in `WebHook-Allowed-Origin`. The value is the response's status.
     #[error(
-        "AbuseProtectionResponseMissingAllowedOrigin: the response ({1}) has no WebHook-Allowed-Origin that names {0}"
+        "AbuseProtectionResponseMissingAllowedOrigin: the response ({0}) has no WebHook-Allowed-Origin that names this gateway"
     )]
-    MissingAllowedOrigin(String, StatusCode),
+    MissingAllowedOrigin(StatusCode),
     /// The response status is not 2xx.
     #[error("AbuseProtectionResponseInvalidStatusCode: {0}")]
     InvalidStatusCode(StatusCode),
@@ -60,7 +59,7 @@ pub(super) struct ValidationRequest {
     pub uri: Uri,
     /// The delay before each retry of the request.
     pub retry_delays: Vec<Duration>,
-    /// Provides this gateway's origin (its public host name), and the memory budget for the response.
+    /// Provides this gateway's origin (its public hosts), and the memory budget for the response.
     pub context: Arc<SenderContext>,
     /// The account that pays for the response.
     pub account: Account,
@@ -78,6 +77,10 @@ impl ValidationRequest {
                 let (request, hub, handler, throttle) = &*shared;
                 let started_at = Instant::now();
                 let outcome = request.validate().await.map(|status| status.as_u16());
+                // Azure Functions refuses an unknown origin with a bare 400, so each failure names it.
+                let origin = request.origin();
+                let outcome =
+                    outcome.map_err(|error| format!("{error} (WebHook-Request-Origin: {origin})"));
                 let elapsed_ms = started_at.elapsed().as_millis() as u64;
                 match &outcome {
                     Ok(status) => {
@@ -105,14 +108,15 @@ impl ValidationRequest {
         if !response.status.is_success() {
             return Err(ValidationError::InvalidStatusCode(response.status));
         }
-        let origin = self.context.origin.to_str().unwrap_or_default();
-        if !is_origin_allowed(&response.headers, origin) {
-            return Err(ValidationError::MissingAllowedOrigin(
-                origin.to_owned(),
-                response.status,
-            ));
+        if !is_origin_allowed(&response.headers, self.origin()) {
+            return Err(ValidationError::MissingAllowedOrigin(response.status));
         }
         Ok(response.status)
+    }
+
+    /// Returns the value of `WebHook-Request-Origin`.
+    fn origin(&self) -> &str {
+        self.context.origin.to_str().unwrap_or_default()
     }
 
     async fn send(&self, method: Method) -> Result<HttpResponse, ExchangeError> {
@@ -136,14 +140,14 @@ impl ValidationRequest {
     }
 }
 
-/// Returns true if `WebHook-Allowed-Origin` lists `*`, or this gateway's `host` with or without a port.
+/// Returns true if `WebHook-Allowed-Origin` lists `*`, or one of the comma-separated `hosts` with or without a port.
 /// Values are split at commas, because proxies may join header lines and an origin never contains a comma.
-fn is_origin_allowed(headers: &HeaderMap, host: &str) -> bool {
+fn is_origin_allowed(headers: &HeaderMap, hosts: &str) -> bool {
     let lines = headers
         .get_all(ALLOWED_ORIGIN)
         .iter()
         .filter_map(|line| line.to_str().ok());
-    let is_host = |origin: &str| {
+    let is_host = |origin: &str, host: &str| {
         let Some((name, port)) = origin.split_at_checked(host.len()) else {
             return false;
         };
@@ -153,7 +157,7 @@ fn is_origin_allowed(headers: &HeaderMap, host: &str) -> bool {
     lines
         .flat_map(|line| line.split(','))
         .map(str::trim)
-        .any(|origin| origin == "*" || is_host(origin))
+        .any(|origin| origin == "*" || hosts.split(',').any(|host| is_host(origin, host)))
 }
 
 fn is_port(text: &str) -> bool {
@@ -408,6 +412,7 @@ mod tests {
             &["a.net,*"],
         ] {
             assert!(allowed(lines, "gateway.example.net"), "{lines:?}");
+            assert!(allowed(lines, "b.net,gateway.example.net,c"), "{lines:?}");
         }
         for lines in [
             &[][..],
@@ -421,6 +426,7 @@ mod tests {
             &["https://gateway.example.net"],
         ] {
             assert!(!allowed(lines, "gateway.example.net"), "{lines:?}");
+            assert!(!allowed(lines, "b.net,gateway.example.net,c"), "{lines:?}");
         }
         assert!(allowed(&["[::1]:8080"], "[::1]") && allowed(&["[::1]"], "[::1]"));
     }

@@ -147,7 +147,8 @@ config_tables! {
         /// The `http` or `https` base URLs at which clients reach this gateway. A URL may have a path prefix,
         /// which then applies to routing, token audiences and the printed connection string. A token must be
         /// for one of these URLs, and the gateway creates tokens for the first. If the list is empty, a token
-        /// must be for the host in the request's `Host` header.
+        /// must be for the host in the request's `Host` header. Event handlers get all their hosts in
+        /// `WebHook-Request-Origin`.
         ///
         /// Danger: behind a proxy that rewrites the `Host` header, every token is refused unless this is set.
         #[serde(deserialize_with = "address::deserialize_public_urls")]
