@@ -7,6 +7,7 @@
 //! * `memberships` and `permissions`: the session's groups, and the groups and subscriptions that it may use.
 //! * `events`: the session's state for the application's event handlers.
 //! * `rates` and `reconnect_loop`: limits on the rates of requests and of resumes.
+//! * `slow_link`: the time that timeouts allow for data in transit.
 //! * `memory`: the process-wide memory budget, and eviction.
 
 mod ack_floor;
@@ -19,6 +20,7 @@ mod permissions;
 mod rates;
 mod reconnect_loop;
 mod requests;
+mod slow_link;
 #[cfg(test)]
 pub(crate) mod testing;
 
@@ -46,3 +48,4 @@ pub use requests::{
     FoldCost, Load, LoadShare, Rejection, Request, RequestQueue, ResolvedRequest, Slot,
     WaitingInvocations, ack_for_applied, reused_ack_id_error, rewind_refusal, spare_entries,
 };
+pub use slow_link::slow_transfer_ms;

@@ -502,7 +502,9 @@ config_tables! {
         /// session.
         bytes_per_second: u64 = 0, range: 0..=GIB, reloadable: true;
 
-        /// Interval between WebSocket pings, in seconds.
+        /// Interval between WebSocket pings, in seconds. A socket is dropped after three intervals without a sign
+        /// of life. If the ping is behind so much data that a link of 10 kB/s needs longer, the gateway waits that
+        /// long, up to 7 minutes.
         ///
         /// Cost: one small write per socket and interval.
         ///

@@ -291,7 +291,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// - A text or binary message is decoded into `batch`.
     /// - A ping makes the writer send a pong.
     /// - A pong is noted in `batch.pong` if it answers a ping that the hub sent to learn which acks the
-    ///   client has received. Pongs for the writer's keep-alive pings are not noted.
+    ///   client has received. A pong for one of the writer's keep-alive pings goes to the link.
     /// - A close frame sets `batch.end`.
     ///
     /// `buffer_bytes` is the size of the frame reader's buffer.
@@ -301,6 +301,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             Message::Binary(data) => (FrameKind::Binary, data),
             Message::Ping(content) => return self.link.queue_pong(&content),
             Message::Pong(content) => {
+                self.link.transit().on_pong(&content);
                 if let Some(ping) = self.socket.attachment().receive_pong(&content) {
                     batch.pong = Some(ping);
                 }

@@ -149,7 +149,7 @@ impl<S: AsyncWrite + Unpin + Send + 'static> Writer<S> {
                         continue;
                     }
                     timer.as_mut().reset(Instant::now() + pong_wait);
-                    match driver.tick() {
+                    match driver.tick(ping_interval.as_millis() as u64) {
                         Some(close_mode) => state.end(close_mode),
                         None => self.wake_by_ref(),
                     }

@@ -3,9 +3,10 @@
 use crate::wire::{Close, Opcode, frame_header_bytes, write_frame_header};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// Appends a ping with an empty payload.
-pub fn write_ping(out: &mut BytesMut) {
-    write_frame_header(Opcode::Ping, 0, out);
+/// Appends a ping.
+pub fn write_ping(payload: &[u8], out: &mut BytesMut) {
+    write_frame_header(Opcode::Ping, payload.len(), out);
+    out.extend_from_slice(payload);
 }
 
 /// The maximum total size of queued pong frames, in bytes.
@@ -59,7 +60,7 @@ mod tests {
     #[test]
     fn control_frames_match_rfc_6455() {
         let mut out = BytesMut::new();
-        write_ping(&mut out);
+        write_ping(&[], &mut out);
         let mut pongs = PongQueue::default();
         pongs.push(b"ab");
         pongs.write(&mut out);

@@ -8,6 +8,7 @@ use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 
 use super::frames::PongQueue;
+use super::transit::Transit;
 use crate::session::Abort;
 
 /// A close frame received from the client, with its code if it had one.
@@ -53,6 +54,7 @@ struct State {
     /// Set while `mailbox` has pongs for the writer, and once the reader has finished. The writer wakes for
     /// every message and the mailbox is usually empty, so it checks this flag before taking the lock.
     has_mail: AtomicBool,
+    transit: Transit,
     mailbox: Mutex<Mailbox>,
 }
 
@@ -82,6 +84,11 @@ impl Link {
             ..State::default()
         };
         Self(Arc::new(state))
+    }
+
+    /// Returns the count of the bytes that are on their way to the client.
+    pub fn transit(&self) -> &Transit {
+        &self.0.transit
     }
 
     // Methods for the memory budget. When memory is short, the budget makes readers drop partly received

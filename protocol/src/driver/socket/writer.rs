@@ -23,7 +23,7 @@ use super::frames;
 use super::link::{GatewayCloseCause, Link, PeerClose};
 use crate::hub::Attachment;
 use crate::log::{CurrentTime, Time};
-use crate::session::{AttachId, SentItem, SharedOutbox, TransmitStatus};
+use crate::session::{AttachId, SentItem, SharedOutbox, TransmitStatus, slow_transfer_ms};
 use crate::wire::UnwrittenBytes;
 
 /// A non-blocking byte sink. A method that cannot make progress returns `Pending` and wakes the task later.
@@ -57,8 +57,16 @@ const PARTIAL_SLICES_MAX: usize = 16;
 const SCRATCH_BYTES_MAX: usize = 16 * WRITE_BYTES_MAX;
 /// The maximum number of writes before yielding to other tasks.
 const WRITES_PER_TURN_MAX: usize = 16;
-/// The number of consecutive ping intervals without a sign of life after which a client counts as lost.
-const SILENT_INTERVALS_MAX: u8 = 3;
+/// The number of consecutive ping intervals without a sign of life after which a client counts as lost, unless
+/// a slow link would need longer for the bytes that precede the ping.
+const SILENT_INTERVALS_MAX: u16 = 3;
+/// The most bytes that a ping is assumed to wait behind. A slow link needs 7 minutes for them.
+const TRANSIT_BYTES_MAX: usize = 4 << 20;
+/// The same while writes are blocked. They go on, which is a sign of life, before the client has read this much.
+const BLOCKED_TRANSIT_BYTES_MAX: usize = 512 << 10;
+/// A write of this many bytes is followed by a ping. Its pong tells that they are no longer in transit, so a link
+/// that dies afterwards gets no extra time.
+const LARGE_WRITE_BYTES: usize = 256 << 10;
 
 /// A buffer for assembling frames. It is empty between writes, so writers that run on the same thread can
 /// share it.
@@ -107,8 +115,8 @@ pub struct SocketWriter {
     is_ping_due: bool,
     /// True from a ping until its answer is due.
     is_awaiting_pong: bool,
-    /// The number of consecutive ping intervals without a sign of life from the client.
-    silent_intervals: u8,
+    /// The number of ping intervals for which the client may still be silent.
+    silent_intervals_left: u16,
     /// True until the first `poll` has registered the waker with the link.
     needs_registration: bool,
     /// The time until which the outbox withholds new messages, if it does. After a resume, it may wait for
@@ -150,7 +158,7 @@ impl SocketWriter {
             is_unflushed: false,
             is_ping_due: false,
             is_awaiting_pong: false,
-            silent_intervals: 0,
+            silent_intervals_left: SILENT_INTERVALS_MAX,
             needs_registration: true,
             timeout: None,
         }
@@ -171,22 +179,37 @@ impl SocketWriter {
         self.timeout
     }
 
-    /// Handles the end of a ping interval: schedules a ping, and returns `CloseMode::Abort` if the client has
-    /// shown no sign of life for `SILENT_INTERVALS_MAX` intervals in a row.
+    /// Handles the end of a ping interval of `interval_ms`: schedules a ping, and returns `CloseMode::Abort` if the
+    /// client has shown no sign of life for too many intervals in a row.
     ///
     /// While backpressure pauses reading, the client can't be heard, so it counts as alive. The exception is
     /// when writes are blocked too, which shows that the client is not reading.
-    pub fn tick(&mut self) -> Option<CloseMode> {
+    pub fn tick(&mut self, interval_ms: u64) -> Option<CloseMode> {
         let is_silence_expected = self.link.is_reading_paused() && !self.is_blocked;
         let is_alive = self.link.take_activity() || is_silence_expected;
         self.is_ping_due = true;
         self.is_awaiting_pong = true;
+        let allowed = self.silent_intervals_allowed(interval_ms);
         if is_alive {
-            self.silent_intervals = 0;
+            self.silent_intervals_left = allowed;
             return None;
         }
-        self.silent_intervals += 1;
-        (self.silent_intervals >= SILENT_INTERVALS_MAX).then_some(CloseMode::Abort)
+        // What was written after the first unanswered ping does not delay its pong, so the wait can only shrink.
+        self.silent_intervals_left = self.silent_intervals_left.min(allowed).saturating_sub(1);
+        (self.silent_intervals_left == 0).then_some(CloseMode::Abort)
+    }
+
+    /// Returns the number of intervals after which a client must have shown a sign of life, if it is pinged now.
+    fn silent_intervals_allowed(&self, interval_ms: u64) -> u16 {
+        let bytes_max = if self.is_blocked {
+            BLOCKED_TRANSIT_BYTES_MAX
+        } else {
+            TRANSIT_BYTES_MAX
+        };
+        let bytes = self.link.transit().unconfirmed_bytes().min(bytes_max);
+        let intervals = slow_transfer_ms(bytes).div_ceil(interval_ms.max(1));
+        let intervals = u16::try_from(intervals).unwrap_or(u16::MAX);
+        intervals.max(SILENT_INTERVALS_MAX)
     }
 
     /// Returns true between a `tick` and `on_pong_due`.
@@ -333,7 +356,7 @@ impl SocketWriter {
             ..
         } = scratch;
         if std::mem::take(&mut self.is_ping_due) {
-            frames::write_ping(out);
+            self.link.transit().write_ping(out);
         }
         self.link.write_pongs(out);
         let control_bytes = out.len();
@@ -362,9 +385,14 @@ impl SocketWriter {
             Poll::Ready(_) => return WriteStep::Ended(CloseMode::Abort),
         };
         if written == out.len() && status == TransmitStatus::LastFrames {
+            self.count_output(written);
+            if self.is_ping_due {
+                return step;
+            }
             return self.flush_before_idle(io, context);
         }
         let (partial, unwritten) = split_unwritten(written, control_bytes, sent);
+        self.count_output(partial.end);
         if !partial.is_empty() {
             let started = &sent[..sent.len() - unwritten.len()];
             self.save_partial(&out[partial], started.last());
@@ -373,6 +401,12 @@ impl SocketWriter {
             self.outbox.lock().rewind(self.attach_id, unwritten);
         }
         step
+    }
+
+    /// Counts bytes that have been written, or that are saved in `partial`.
+    fn count_output(&mut self, bytes: usize) {
+        self.link.transit().on_written(bytes);
+        self.is_ping_due = bytes >= LARGE_WRITE_BYTES;
     }
 
     /// Flushes the connection before the task goes idle.
@@ -418,9 +452,7 @@ impl SocketWriter {
     pub fn end(self, close_mode: CloseMode) -> Option<CloseHandshake> {
         let cause = match &close_mode {
             CloseMode::Close(frame) => Some(GatewayCloseCause::Closed(frame.clone())),
-            CloseMode::Abort if self.silent_intervals >= SILENT_INTERVALS_MAX => {
-                Some(GatewayCloseCause::Silent)
-            }
+            CloseMode::Abort if self.silent_intervals_left == 0 => Some(GatewayCloseCause::Silent),
             CloseMode::Abort if !self.outbox.lock().is_current(self.attach_id) => {
                 Some(GatewayCloseCause::Detached)
             }

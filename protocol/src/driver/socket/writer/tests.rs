@@ -15,6 +15,8 @@ use crate::wire::{
     Close, Downstream, Message, Metadata, Payload, PayloadKind, Sender, Subprotocol,
 };
 
+const PING_INTERVAL_MS: u64 = 20_000;
+
 /// A fake connection that accepts at most `bytes_per_write` bytes per write, and sometimes none.
 #[derive(Default)]
 struct Pipe {
@@ -100,7 +102,7 @@ impl Fixture {
     fn new(bytes_per_write: usize) -> Self {
         let limits = OutboxLimits {
             messages_max: 100,
-            bytes_max: 1 << 20,
+            bytes_max: 8 << 20,
         };
         let request_limits = RequestLimits {
             requests_max: 10,
@@ -180,7 +182,27 @@ impl Fixture {
 
     /// Simulates the end of a ping interval.
     fn tick(&mut self) -> Option<CloseMode> {
-        self.writer.tick().or_else(|| self.run())
+        self.writer.tick(PING_INTERVAL_MS).or_else(|| self.run())
+    }
+
+    /// Returns the number of further ping intervals after which the client is disconnected. Calls `each` before
+    /// each of them.
+    fn intervals_until_abort(&mut self, each: impl Fn(&mut Self)) -> usize {
+        for intervals in 1..100 {
+            each(self);
+            if self.tick().is_some() {
+                return intervals;
+            }
+        }
+        panic!("the client is never disconnected");
+    }
+
+    /// Writes `bytes` as messages of 50 kB, which the client has not acknowledged.
+    fn stream(&mut self, bytes: usize) {
+        for _ in 0..bytes / 50_000 {
+            self.deliver(&"x".repeat(50_000));
+            assert_eq!(self.run(), None);
+        }
     }
 
     /// Finishes the reader, closes the socket with `close_mode`, and returns the bytes written.
@@ -205,7 +227,9 @@ impl Fixture {
             if let Some(close_mode) = self.run_once() {
                 return Some(close_mode);
             }
-            let is_written = !self.writer.partial.has_remaining() && self.pipe.buffered.is_empty();
+            let is_written = !self.writer.partial.has_remaining()
+                && !self.writer.is_ping_due
+                && self.pipe.buffered.is_empty();
             if is_written && self.is_drained() || self.writer.is_blocked {
                 return None;
             }
@@ -507,6 +531,56 @@ fn a_silent_client_is_pinged_and_then_disconnected() {
         } else {
             assert_eq!(close_mode, Some(CloseMode::Abort));
         }
+    }
+}
+
+#[test]
+fn a_ping_behind_buffered_bytes_gets_the_time_that_a_slow_link_needs() {
+    for (bytes, intervals) in [(550_000, 3), (1_050_000, 6), (4_900_000, 21)] {
+        let mut fixture = Fixture::new(usize::MAX);
+        fixture.stream(bytes);
+        assert_eq!(fixture.tick(), None);
+        assert_eq!(fixture.intervals_until_abort(|_| {}), intervals, "{bytes}");
+    }
+}
+
+#[test]
+fn bytes_after_the_unanswered_ping_give_no_extra_time() {
+    let mut fixture = Fixture::new(usize::MAX);
+    assert_eq!(fixture.tick(), None);
+    let intervals = fixture.intervals_until_abort(|fixture| fixture.stream(1_000_000));
+    assert_eq!(intervals, 3);
+}
+
+#[test]
+fn a_client_whose_writes_stay_blocked_gets_no_extra_time() {
+    let mut fixture = Fixture::new(usize::MAX);
+    fixture.stream(2_000_000);
+    assert_eq!(fixture.tick(), None);
+    fixture.pipe.capacity = 0;
+    fixture.stream(50_000);
+    assert_eq!(fixture.intervals_until_abort(|_| {}), 3);
+}
+
+#[test]
+fn a_large_message_is_followed_by_a_ping_whose_pong_ends_the_extra_time() {
+    for (bytes_per_write, is_answered, intervals) in [
+        (usize::MAX, true, 3),
+        (usize::MAX, false, 6),
+        (100_000, true, 3),
+        (100_000, false, 6),
+    ] {
+        let mut fixture = Fixture::new(bytes_per_write);
+        fixture.deliver(&"x".repeat(1 << 20));
+        assert_eq!(fixture.run(), None);
+        let written = fixture.take_written();
+        let (header, payload) = written[written.len() - 6..].split_at(2);
+        assert_eq!(header, b"\x89\x04");
+        if is_answered {
+            fixture.link.transit().on_pong(payload);
+        }
+        assert_eq!(fixture.tick(), None);
+        assert_eq!(fixture.intervals_until_abort(|_| {}), intervals);
     }
 }
 
