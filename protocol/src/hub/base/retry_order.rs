@@ -20,14 +20,15 @@ use std::collections::VecDeque;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::log::{Audience, Body, MessageRecord, Time};
-use crate::session::AttachId;
+use crate::session::{AttachId, slow_transfer_ms};
 use crate::wire::{AckError, AckId, ErrorName};
 
 /// The time to wait for the retry that is next in order, in milliseconds. Other publishes are refused
 /// meanwhile. The Python client pauses up to 3.2 s between retries.
 pub const RETRY_WAIT_MS: u64 = 4_000;
 /// Replaces [`RETRY_WAIT_MS`] for a client that has asked for strict order. Such a client has promised to
-/// retry, so the timeout only keeps it from being blocked for good if it gives up on a publish.
+/// retry, so the timeout only keeps it from being blocked for good if it gives up on a publish. The time that
+/// a slow link needs for the expected publishes is added, because the retry may have to wait behind them.
 pub const STRICT_RETRY_WAIT_MS: u64 = 60_000;
 /// The maximum number of publishes whose order is remembered. Further publishes are refused too, but their
 /// original order is not enforced.
@@ -76,6 +77,8 @@ pub struct Attempt {
     content_hash: u64,
     /// The number of the batch that contained the publish.
     batch_number: u64,
+    /// The size of its payloads.
+    bytes: usize,
 }
 
 impl Attempt {
@@ -88,8 +91,10 @@ impl Attempt {
         let Body::Message(record) = body else {
             return None;
         };
+        let mut bytes = 0;
         let content_hash = match record {
             MessageRecord::Published(published) => {
+                bytes += published.payload.bytes.len();
                 let group = published.groups.first()?;
                 hash(0, group.as_str(), &published.payload.bytes)
             }
@@ -97,6 +102,7 @@ impl Attempt {
                 let mut content_hash = transaction.sequence_id.unwrap_or_default();
                 for item in &transaction.items {
                     let message = &item.message;
+                    bytes += message.payload.bytes.len();
                     if let Audience::Group(group) = &message.selection.audience {
                         content_hash = hash(content_hash, group.as_str(), &message.payload.bytes);
                     }
@@ -111,6 +117,7 @@ impl Attempt {
             ack_id,
             content_hash,
             batch_number,
+            bytes,
         })
     }
 
@@ -182,7 +189,10 @@ impl RetryOrder {
     /// Returns true if this publish may be appended: no retry is expected, or it is the retry that is next in
     /// order, which is then no longer expected. A refused publish keeps its place in the order, or is added
     /// at the end if it is new and fewer than `RETRIES_MAX` retries are expected.
-    pub fn admit(&mut self, attempt: Attempt) -> bool {
+    pub fn admit(&mut self, now: Time, attempt: Attempt) -> bool {
+        if self.strict_socket.is_some() {
+            self.expire_strict(now, &attempt);
+        }
         let Some(first) = self.expected_retries.front() else {
             return true;
         };
@@ -208,6 +218,23 @@ impl RetryOrder {
         false
     }
 
+    /// Forgets a strict order if its timeout has passed. The time that `attempt` may have needed to arrive does
+    /// not count, unless it is a retry, for which the deadline allows already.
+    fn expire_strict(&mut self, now: Time, attempt: &Attempt) {
+        let mut expected = self.expected_retries.iter();
+        let is_retry = expected.any(|earlier| attempt.is_retry_of(earlier));
+        if !is_retry && self.expected_retries.len() < RETRIES_MAX {
+            self.deadline = self.deadline.plus_ms(slow_transfer_ms(attempt.bytes));
+        }
+        if self.is_overdue(now) {
+            self.expected_retries.clear();
+        }
+    }
+
+    fn is_overdue(&self, now: Time) -> bool {
+        self.paused_at.unwrap_or(now) >= self.deadline
+    }
+
     /// Records that the session's batch has been answered. Restarts the timeout if `is_retry_in_flight` is
     /// set.
     pub fn on_batch_resolved(&mut self, now: Time) {
@@ -224,11 +251,15 @@ impl RetryOrder {
 
     /// Returns true if the order can be forgotten: all retries have been admitted, the timeout has passed, or
     /// a client with strict order has moved on to a new socket. `socket` is the socket that the session's
-    /// next request came from.
+    /// next request came from. The timeout of a strict order is left to `admit`, which knows the request's size.
     pub fn is_finished(&self, now: Time, socket: AttachId) -> bool {
-        self.expected_retries.is_empty()
-            || self.strict_socket.is_some_and(|strict| strict != socket)
-            || self.paused_at.unwrap_or(now) >= self.deadline
+        if self.expected_retries.is_empty() {
+            return true;
+        }
+        match self.strict_socket {
+            Some(strict) => strict != socket,
+            None => self.is_overdue(now),
+        }
     }
 
     /// Pauses the timeout, because the session has lost its socket.
@@ -251,7 +282,8 @@ impl RetryOrder {
     /// Restarts the timeout at its full length. A paused timeout stays paused.
     fn extend_deadline(&mut self, now: Time) {
         let wait_ms = if self.strict_socket.is_some() {
-            STRICT_RETRY_WAIT_MS
+            let sizes = self.expected_retries.iter().map(|attempt| attempt.bytes);
+            STRICT_RETRY_WAIT_MS + slow_transfer_ms(sizes.sum())
         } else {
             RETRY_WAIT_MS
         };

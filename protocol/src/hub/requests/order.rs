@@ -21,7 +21,7 @@ pub fn check(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result<(), 
     if batch.session.local.retry_order.is_some()
         && let Some(attempt) = attempt(batch.session, ack, body)
         && let Some(order) = &mut batch.session.local.retry_order
-        && !order.admit(attempt)
+        && !order.admit(batch.now, attempt)
     {
         return Err(Refusal::OutOfOrder(order.refusal()));
     }

@@ -243,6 +243,35 @@ fn with_strict_order_nothing_overtakes_a_refused_publish() {
 }
 
 #[test]
+fn with_strict_order_a_publish_that_is_slow_to_arrive_does_not_overtake() {
+    let (mut world, ann) = with_backlog_max(1);
+    ann.attachment.require_strict_order();
+    acks(&mut world, &ann, [publish(1, "in", "a")]);
+    let large = "x".repeat(700_000);
+    // The client sends the same three publishes twice, at 20 kB/s.
+    for _ in 0..2 {
+        assert_eq!(
+            acks(&mut world, &ann, [publish(2, "in", "b")]),
+            ["ack 2 TooManyRequests"]
+        );
+        for ack_id in [3, 4] {
+            world.wait_ms(35_000);
+            assert_eq!(
+                acks(&mut world, &ann, [publish(ack_id, "other", &large)]),
+                [format!("ack {ack_id} TooManyRequests")]
+            );
+        }
+    }
+
+    // It gives up on the first. Retries of the others don't prolong the wait.
+    world.wait_ms(STRICT_RETRY_WAIT_MS + 70_000 - 1);
+    let retry = || [publish(3, "other", &large)];
+    assert_eq!(acks(&mut world, &ann, retry()), ["ack 3 TooManyRequests"]);
+    world.wait_ms(1);
+    assert_eq!(acks(&mut world, &ann, retry()), ["ack 3"]);
+}
+
+#[test]
 fn strict_order_does_not_wait_for_a_publish_that_is_forbidden_or_from_an_earlier_socket() {
     let (mut world, ann) = with_backlog_max(1);
     ann.attachment.require_strict_order();
