@@ -307,6 +307,7 @@ config_tables! {
         client_address_from: ClientAddressFrom = ClientAddressFrom::Connection;
 
         /// Time limit for an HTTP request or a WebSocket upgrade, in seconds. One that takes longer gets 503.
+        /// While its body arrives at 10 kB/s or more, a request does not use up this time.
         /// An HTTP connection is also closed if its client reads none of a response for this long.
         ///
         /// Danger: the official clients give up on an upgrade after 30 seconds.

@@ -1,18 +1,16 @@
 //! Middleware that limits the number and the duration of concurrent HTTP requests.
 
-use std::future::ready;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::error_handling::HandleErrorLayer;
+use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::{BoxError, Router};
 use tokio::sync::Semaphore;
-use tower::ServiceBuilder;
 
+use super::deadline;
 use crate::telemetry::{Counters, LabelValue as _, LogThrottle, RequestAbort};
 
 /// Adds a concurrency limit and a timeout to `router`. A request that exceeds either gets 503. `label`
@@ -25,10 +23,12 @@ pub fn with_limits(
     timeout: Duration,
     label: RequestAbort,
     counters: &Arc<Counters>,
-    lag_description: impl Fn() -> Option<String> + Clone + Send + Sync + 'static,
+    lag_description: impl Fn() -> Option<String> + Send + Sync + 'static,
 ) -> Router {
     let limiter = Limiter {
         permits: Semaphore::new(requests_max),
+        timeout,
+        lag_description: Box::new(lag_description),
         label,
         counters: Arc::clone(counters),
         overload_throttle: LogThrottle::new(
@@ -37,21 +37,15 @@ pub fn with_limits(
         ),
         timeout_throttle: LogThrottle::new("HTTP requests are timing out", label.as_str()),
     };
-    let limiter = Arc::new(limiter);
-    let concurrency_limit = from_fn_with_state(Arc::clone(&limiter), limit_concurrency);
-    // Routes can't fail, so every error is the timeout's.
-    let on_timeout = move |_: BoxError| ready(limiter.reject_timed_out(lag_description()));
-    let layers = ServiceBuilder::new()
-        .layer(concurrency_limit)
-        .layer(HandleErrorLayer::new(on_timeout))
-        .timeout(timeout);
-    router.layer(layers)
+    router.layer(from_fn_with_state(Arc::new(limiter), apply_limits))
 }
 
 /// The limits and the state of one group of routes.
 struct Limiter {
     /// One for each request that may be in progress.
     permits: Semaphore,
+    timeout: Duration,
+    lag_description: Box<dyn Fn() -> Option<String> + Send + Sync>,
     /// Identifies the group of routes in metrics and logs.
     label: RequestAbort,
     counters: Arc<Counters>,
@@ -61,15 +55,16 @@ struct Limiter {
     timeout_throttle: LogThrottle,
 }
 
-async fn limit_concurrency(
+async fn apply_limits(
     State(limiter): State<Arc<Limiter>>,
     request: Request,
     next: Next,
-) -> Result<Response, StatusCode> {
+) -> Response {
     let Ok(_permit) = limiter.permits.try_acquire() else {
-        return Err(limiter.reject_overloaded());
+        return limiter.reject_overloaded().into_response();
     };
-    Ok(next.run(request).await)
+    let response = deadline::run(limiter.timeout, request, |request| next.run(request)).await;
+    response.unwrap_or_else(|| limiter.reject_timed_out())
 }
 
 impl Limiter {
@@ -83,7 +78,8 @@ impl Limiter {
         StatusCode::SERVICE_UNAVAILABLE
     }
 
-    fn reject_timed_out(&self, lag_description: Option<String>) -> Response {
+    fn reject_timed_out(&self) -> Response {
+        let lag_description = (self.lag_description)();
         self.counters
             .http_requests_aborted
             .inc(RequestAbort::TimedOut);

@@ -1,5 +1,6 @@
 //! Builds the router of the public listeners: the client endpoint, the other HTTP routes, and CORS.
 
+mod deadline;
 mod fallback;
 mod limits;
 
