@@ -12,6 +12,9 @@ use super::frames;
 
 /// A ping that follows fewer unconfirmed bytes has no payload.
 const CONFIRM_BYTES_MIN: usize = 16 * 1024;
+/// A ping is due each time that the output passes a multiple of this. Its pong tells that those bytes are no longer
+/// in transit, so a link that dies afterwards gets no extra time.
+const PING_EVERY_BYTES: u32 = 256 * 1024;
 
 /// Two positions in a socket's output, in bytes. They wrap around.
 #[derive(Debug, Default)]
@@ -31,11 +34,12 @@ impl Transit {
         }
     }
 
-    /// Counts bytes that precede any later ping.
-    pub(super) fn on_written(&self, bytes: usize) {
-        let written = self.written.load(Ordering::Relaxed);
-        let written = written.wrapping_add(bytes as u32);
-        self.written.store(written, Ordering::Relaxed);
+    /// Counts bytes that precede any later ping. Returns true if a ping should follow them.
+    pub(super) fn on_written(&self, bytes: usize) -> bool {
+        let before = self.written.load(Ordering::Relaxed);
+        let after = before.wrapping_add(bytes as u32);
+        self.written.store(after, Ordering::Relaxed);
+        before / PING_EVERY_BYTES != after / PING_EVERY_BYTES
     }
 
     /// Returns the number of written bytes that no pong has confirmed.

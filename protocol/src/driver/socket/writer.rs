@@ -64,9 +64,6 @@ const SILENT_INTERVALS_MAX: u16 = 3;
 const TRANSIT_BYTES_MAX: usize = 4 << 20;
 /// The same while writes are blocked. They go on, which is a sign of life, before the client has read this much.
 const BLOCKED_TRANSIT_BYTES_MAX: usize = 512 << 10;
-/// A write of this many bytes is followed by a ping. Its pong tells that they are no longer in transit, so a link
-/// that dies afterwards gets no extra time.
-const LARGE_WRITE_BYTES: usize = 256 << 10;
 
 /// A buffer for assembling frames. It is empty between writes, so writers that run on the same thread can
 /// share it.
@@ -405,8 +402,7 @@ impl SocketWriter {
 
     /// Counts bytes that have been written, or that are saved in `partial`.
     fn count_output(&mut self, bytes: usize) {
-        self.link.transit().on_written(bytes);
-        self.is_ping_due = bytes >= LARGE_WRITE_BYTES;
+        self.is_ping_due = self.link.transit().on_written(bytes);
     }
 
     /// Flushes the connection before the task goes idle.

@@ -585,6 +585,24 @@ fn a_large_message_is_followed_by_a_ping_whose_pong_ends_the_extra_time() {
 }
 
 #[test]
+fn small_messages_that_have_arrived_give_no_extra_time() {
+    let mut fixture = Fixture::new(usize::MAX);
+    let mut pings = 0;
+    for _ in 0..40 {
+        fixture.stream(50_000);
+        for frame in frames_of(&fixture.take_written()) {
+            if let [0x89, _, payload @ ..] = &frame[..] {
+                fixture.link.transit().on_pong(payload);
+                pings += 1;
+            }
+        }
+    }
+    assert_eq!(fixture.tick(), None);
+    assert_eq!(fixture.intervals_until_abort(|_| {}), 3);
+    assert_eq!(pings, 7);
+}
+
+#[test]
 fn received_bytes_or_paused_reading_prevent_the_silence_timeout() {
     let mut fixture = Fixture::new(usize::MAX);
     for interval in 0..20 {
