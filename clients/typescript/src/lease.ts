@@ -46,6 +46,9 @@ const TICK_MS = 250;
 
 const UNRENEWED = "the lease may have run out before it could be renewed";
 
+const MISSED =
+  "lost its lease before it began; on a slow link, raise ackWaitSeconds or take fewer jobs at once";
+
 const OVERDUE = "the job has run for longer than renewForSeconds";
 
 const BLOCKED = "the event loop was blocked";
@@ -504,10 +507,20 @@ export class Lease {
         // A lease outlives its session. A renewal that follows the job's own
         // settlement is refused, which means nothing.
         if (error instanceof OutcomeUnknownError) continue;
-        if (!this.#settling) this.end(error);
+        if (!this.#settling) this.#onRenewalRefused(error);
         return;
       }
     }
+  }
+
+  #onRenewalRefused(error: unknown): void {
+    // No handler sees such a job, which may become a dead letter this way.
+    const isMissed = this.isOpen && !this.holder && isStale(error);
+    this.end(error);
+    if (!isMissed) return;
+    const { key, subscription } = this.job;
+    const message = `job ${key} of ${subscription} ${MISSED}`;
+    this.report(new RefusedError("Stale", message));
   }
 
   #onRenewed(sentAt: Moment): void {

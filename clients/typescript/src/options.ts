@@ -323,8 +323,9 @@ export interface ClientEvents {
   backlog: Backlog;
   /**
    * The store, `getUrl`, a renewal, a listener or a job's handler has failed, or
-   * a blocked event loop has cost a lease. The client carries on, except after an
-   * `AccessDeniedError`. Without a listener, it goes to the console.
+   * a blocked event loop or a slow link has cost a lease. The client carries on,
+   * except after an `AccessDeniedError`. Without a listener, it goes to the
+   * console.
    */
   error: Error;
   /** For debugging and visualisation. Tokens are left out. */

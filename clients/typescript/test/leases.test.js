@@ -104,6 +104,23 @@ test("leases", { concurrency: true }, async (t) => {
     assert.equal((await job).data.json, "next");
   });
 
+  add("a job that arrives after its lease is reported", async (t) => {
+    const name = await create(SHORT_LIVED);
+    const { link, client } = await behindLink(t);
+    const subscription = client.subscribe(name);
+    await subscription.ready;
+    const job = next(jobsOf(subscription));
+    link.down.isStalled = true;
+    await publishAll(producer, name, ["late"]);
+    await publishAfterDeaths(gateway, producer, name, 1);
+    link.mend();
+    assert.equal((await job).data.json, "next");
+    const [error, ...others] = client.events.error;
+    assert.equal(error?.code, "Stale");
+    assert.match(error.message, /before it began.*ackWaitSeconds/);
+    assert.deepEqual(others, []);
+  });
+
   add("a job that has waited for a slow store does not begin", async (t) => {
     const name = await create(SHORT_LIVED);
     const store = memoryStore();
