@@ -14,6 +14,12 @@ import type { Request, Requests } from "./requests.js";
  */
 const RENEWALS_PER_LEASE = 3;
 
+/**
+ * A renewal does not wait for the ack of the one before, which may be behind
+ * other jobs on a slow link. This many keep a lease for four times its length.
+ */
+const UNANSWERED_RENEWALS_MAX = 9;
+
 /** A job begins only while less than this share of its lease may be gone. */
 const BEGIN_SHARE = 1 / 2;
 
@@ -145,8 +151,9 @@ export class Lease {
   #timer: ReturnType<typeof setTimeout> | undefined;
   /** A moment that precedes the grant, or the last renewal that has succeeded. */
   #countedFrom: Moment;
-  /** The renewal that is under way. */
-  #renewal: Promise<void> | undefined;
+  #unansweredRenewals = 0;
+  #latestRenewal: Request | undefined;
+  #nextAnswer = deferred();
   /** How many renewals in a row have taken half of the lease or more. */
   #slowRenewals = 0;
   /** See `onOutage`. It lasts until a renewal is prompt. */
@@ -264,14 +271,12 @@ export class Lease {
   }
 
   /**
-   * Starts a renewal, unless one is under way. Resolves when that is answered,
+   * Starts a renewal, unless one is under way. Resolves when one is answered,
    * or the job is no longer open.
    */
   renew(): Promise<void> {
-    this.#renewal ??= this.#sendRenewal().then(() => {
-      this.#renewal = undefined;
-    });
-    return Promise.race([this.#renewal, this.finished]);
+    if (this.#unansweredRenewals === 0) void this.#addRenewal();
+    return Promise.race([this.#nextAnswer.promise, this.finished]);
   }
 
   /**
@@ -466,7 +471,14 @@ export class Lease {
     clearTimeout(this.#timer);
     this.#timer = setTimeout(() => this.#tick(), Math.min(...delays));
     if (endMs <= 0) this.#onTimeUp();
-    if (renewalMs <= 0 && !this.#renewal) this.#onRenewalDue();
+    if (renewalMs <= 0 && this.#mayAddRenewal()) this.#onRenewalDue();
+  }
+
+  #mayAddRenewal(): boolean {
+    if (this.#unansweredRenewals === 0) return true;
+    if (this.#unansweredRenewals >= UNANSWERED_RENEWALS_MAX) return false;
+    const sentAt = this.#latestRenewal?.sentAt?.monotonic ?? Infinity;
+    return performance.now() - sentAt >= this.#lengthMs / RENEWALS_PER_LEASE;
   }
 
   /** Renewals go on, because the lease may have lasted, and the job still runs. */
@@ -480,7 +492,7 @@ export class Lease {
 
   #onRenewalDue(): void {
     if (performance.now() < this.#renewUntil) {
-      void this.renew();
+      void this.#addRenewal();
     } else if (!this.holder) {
       // It waits behind a job that hangs, which is not its fault.
       void this.giveBack();
@@ -497,10 +509,19 @@ export class Lease {
     );
   }
 
+  async #addRenewal(): Promise<void> {
+    this.#unansweredRenewals++;
+    await this.#sendRenewal();
+    this.#unansweredRenewals--;
+    this.#nextAnswer.resolve();
+    this.#nextAnswer = deferred();
+  }
+
   async #sendRenewal(): Promise<void> {
     while (!this.#hasEnded) {
       try {
         const request = this.#submitRenewal();
+        this.#latestRenewal = request;
         await request.result.promise;
         return this.#onRenewed(request.sentAt!);
       } catch (error) {

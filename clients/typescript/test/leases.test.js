@@ -148,6 +148,20 @@ test("leases", { concurrency: true }, async (t) => {
     link.mend();
   });
 
+  add("renewals go on while their acks wait behind a download", async (t) => {
+    const name = await create({ ackWaitSeconds: 6, deliveriesMax: 100 });
+    const { link, client } = await behindLink(t);
+    await publishAll(producer, name, [1]);
+    await next(jobsOf(client.subscribe(name)));
+    link.down.isStalled = true;
+    const before = renewalsOf(client).length;
+    const isDropped = () => client.events.disconnected.length > 0;
+    const hasRenewed = () => renewalsOf(client).length >= before + 2;
+    await until("two renewals", () => hasRenewed() || isDropped());
+    assert.equal(isDropped(), false);
+    link.mend();
+  });
+
   add("a lagging gateway's pong does not let a job begin", async (t) => {
     const options = { toml: CONFIG, hasNatsLinks: true };
     const cluster = await Deployment.start(t, 2, options);
