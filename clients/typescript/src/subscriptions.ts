@@ -78,6 +78,8 @@ export class Worker {
   readonly #ready = deferred();
   readonly #stopped = deferred();
   readonly #leases = new Queue<Lease>();
+  /** Each ends a wait for a renewal. There is at most one for each job. */
+  readonly #wakers = new Set<() => void>();
   /** True once this socket's `subscribe` is acknowledged. */
   #isSubscribed = false;
   #wasAccepted = false;
@@ -146,11 +148,11 @@ export class Worker {
     while (!isOver()) {
       const lease = await this.#leases.take(signal);
       if (!lease) break;
-      while (lease.isInDoubt) await lease.renew();
-      if (lease.isOpen) await this.#owner.onBegin(lease);
+      while (lease.isInDoubt && !isOver()) await this.#renew(lease);
+      if (lease.isOpen && !isOver()) await this.#owner.onBegin(lease);
       // The store may be slow, and another handler may block the event loop. So
       // nothing is awaited between this check and `begin`.
-      while (lease.isInDoubt) await lease.renew();
+      while (lease.isInDoubt && !isOver()) await this.#renew(lease);
       if (!lease.isOpen || isOver()) continue;
       await begin(lease);
       return lease;
@@ -181,7 +183,16 @@ export class Worker {
     this.#stop();
   }
 
+  /** Waits for a renewal, which a stalled link holds up, or for the stop. */
+  async #renew(lease: Lease): Promise<void> {
+    const { promise, resolve } = deferred();
+    this.#wakers.add(resolve);
+    await Promise.race([lease.renew(), promise]);
+    this.#wakers.delete(resolve);
+  }
+
   #stop(): void {
+    for (const wake of this.#wakers) wake();
     this.#leases.end();
     this.#stopped.resolve();
   }

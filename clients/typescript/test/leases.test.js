@@ -212,6 +212,28 @@ test("leases", { concurrency: true }, async (t) => {
     },
   );
 
+  await t.test(
+    "a worker stops although a job waits for a renewal that gets no ack",
+    async (t) => {
+      const name = await create();
+      const link = await Link.start(t, gateway.address);
+      const options = { claims, responseTimeoutMs: LONG_LEASE_MS };
+      const client = await connect(t, link, options);
+      const stop = new AbortController();
+      const working = client.work(name, assert.fail, { signal: stop.signal });
+      await until("the worker", () => client.frames("ack").length > 0);
+      mockSleep(t)(LONG_LEASE_MS / 2);
+      link.up.isStalled = true;
+      await publishAll(producer, name, [1]);
+      await until("the renewal", () => renewalsOf(client).length > 0);
+      stop.abort();
+      await within("the worker's end", working).finally(() => {
+        link.mend();
+        return client.close();
+      });
+    },
+  );
+
   for (const [shares, renewals] of [
     [[0], 1],
     [[0.6, 0], 2],
