@@ -90,6 +90,8 @@ class Lease:
         self._counted_from = granted_after
         # No renewal is due before this time, whatever is left of the lease.
         self._renew_at = -math.inf
+        self._unanswered_renewals = 0
+        self._is_renewable = True
         # How many renewals in a row have taken half of the lease or more.
         self._slow_renewals = 0
         # True from a sign of an outage, which extends leases, until a prompt renewal.
@@ -122,28 +124,33 @@ class Lease:
         return self.revocation is not None
 
     def take_due_renewal(self) -> bool:
-        """Returns True if a renewal is due. No further one is due until `renew` has
-        returned. The worker asks many times per second.
+        """Returns True if a renewal is due. The caller must then call `renew` or
+        `let_run_out`. The worker asks many times per second.
+
+        A renewal does not wait for the one before, whose connection may be slow or dead.
         """
         now = time.monotonic()
         self._longest_pause = max(self._longest_pause, now - self._checked_at)
         self._checked_at = now
-        if self.has_ended or now < self._renew_at:
+        if self.has_ended or not self._is_renewable:
             return False
-        if not self._has_spent(1 / RENEWALS_PER_LEASE):
-            return False
-        self._renew_at = math.inf
+        with self._lock:
+            if now < self._renew_at or self._unanswered_renewals >= RENEWALS_PER_LEASE:
+                return False
+            if not self._has_spent(1 / RENEWALS_PER_LEASE):
+                return False
+            self._renew_at = now + self.interval
+            self._unanswered_renewals += 1
         return True
 
-    async def renew(self, rest: Rest, is_running: bool) -> None:
+    def let_run_out(self) -> None:
+        self._is_renewable = False
+
+    async def renew(self, rest: Rest) -> None:
         """Retries for as long as the lease may last: it outlasts an outage of the
         gateway.
         """
-        # A running job's renewal that gets no response must be repeated in time. Any
-        # other job can wait for a slow one.
-        response_seconds = max(self.interval, 1) if is_running else self.seconds
         started = Moment.now()
-        renew_at = started.monotonic + self.interval
         try:
             await rest.send(
                 "POST",
@@ -152,7 +159,7 @@ class Lease:
                 may_repeat=True,
                 retry_seconds=math.inf,
                 give_up=lambda: self.has_ended,
-                response_seconds=min(response_seconds, RESPONSE_SECONDS_MAX),
+                response_seconds=min(self.seconds, RESPONSE_SECONDS_MAX),
                 on_outage=self._on_outage,
             )
         except Refused as error:
@@ -165,10 +172,11 @@ class Lease:
                 if error.code and self.state is State.HELD and not self._is_streaming:
                     self._lose()
         else:
-            self._on_renewed(started)
-            renew_at = -math.inf
+            with self._lock:
+                self._on_renewed(started)
         finally:
-            self._renew_at = renew_at
+            with self._lock:
+                self._unanswered_renewals -= 1
 
     async def leave_reason(self, rest: Rest, reason: str) -> None:
         """Tells the gateway why the attempt fails, if that may end without a settlement
@@ -271,6 +279,11 @@ class Lease:
         self._may_be_extended = True
 
     def _on_renewed(self, sent_at: Moment) -> None:
+        if self._unanswered_renewals == 1:
+            self._renew_at = -math.inf
+        # A later renewal may have been faster.
+        if sent_at.monotonic < self._counted_from.monotonic:
+            return
         self._counted_from = sent_at
         if self._has_spent(1 / 2):
             self._slow_renewals += 1

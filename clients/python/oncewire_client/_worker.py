@@ -338,10 +338,11 @@ class Worker(abc.ABC):
         if is_due and is_running and time.monotonic() >= attempt.renew_until:
             log.warning("%s has run for longer than renew_for_seconds", attempt)
             lease.revoke(OVERDUE)
+            lease.let_run_out()
             # The handler may never stop.
             self._renewals.submit(lambda: self._leave_reason(lease, OVERDUE))
         elif is_due:
-            self._renewals.submit(lambda: self._renew(lease, is_running))
+            self._renewals.submit(lambda: self._renew(lease))
         if is_running and lease.has_timed_out:
             lease.revoke(TIMED_OUT)
         if is_running and self._is_past_grace():
@@ -407,10 +408,10 @@ class Worker(abc.ABC):
                 "The worker of %s waits for the gateway: %s", subscription, error
             )
 
-    def _renew(self, lease: Lease, is_running: bool) -> None:
+    def _renew(self, lease: Lease) -> None:
         # It gives up only if the lease has ended meanwhile.
         with contextlib.suppress(Unavailable):
-            run_blocking(lease.renew(self._rest, is_running))
+            run_blocking(lease.renew(self._rest))
 
     def _leave_reason(self, lease: Lease, reason: str) -> None:
         run_blocking(lease.leave_reason(self._rest, reason))

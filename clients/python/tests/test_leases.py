@@ -190,6 +190,21 @@ def test_a_running_job_is_cancelled_while_the_gateway_is_silent(
     assert "may have run out" in message["reason"]
 
 
+@pytest.mark.parametrize("form", ["blocking"])
+def test_a_renewal_is_awaited_although_the_next_one_is_due(admin, form, proxy):
+    """Each response takes more than a third of the lease, as on a congested link."""
+    admin.update_subscription("jobs", ack_wait_seconds=9)
+    admin.publish("jobs", 1)
+    worker = Worker(form, proxy)
+    worker.is_held = True
+    with worker:
+        until(lambda: worker.begun)
+        proxy.loses = lambda request_line: time.sleep(3.2)
+        until(lambda: worker.cancelled or renewals_through(proxy) >= 4)
+        proxy.loses = lambda request_line: False
+        assert worker.cancelled == []
+
+
 def test_a_running_job_outlasts_an_outage_that_is_longer_than_its_lease(
     admin, advance, form, proxy
 ):
