@@ -862,6 +862,7 @@ export class OncewireClient {
       onError: (error) => this.#onUrlError(error),
       ageRequests: () => this.#requests.age(),
       isRepeating: () => this.#requests.isRepeating,
+      largestBytes: () => this.#requests.largestBytes,
     };
     return new Connection(owner, this.#settings.responseTimeoutMs);
   }

@@ -182,6 +182,12 @@ export class Requests {
     return this.#outstanding.some((one) => isInFlight(one) && one.copies > 1);
   }
 
+  /** See `WatchedRequests.largestBytes`. */
+  get largestBytes(): number {
+    const sent = this.#outstanding.filter(isInFlight);
+    return sent.reduce((most, { bytes }) => Math.max(most, bytes), 0);
+  }
+
   get nextId(): number {
     return this.#nextId;
   }

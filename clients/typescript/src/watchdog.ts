@@ -25,6 +25,12 @@ const IDLE_TICKS = 3 * TICKS_PER_TIMEOUT;
  */
 const ACK_TICKS = 6 * TICKS_PER_TIMEOUT;
 /** By default 43 minutes, in which a link of 20 kB/s carries 50 MB. */
+/**
+ * A drop makes an upload start again, which a job's lease may not outlast. So a
+ * large request gets a slow link's time at once, up to half of a session's
+ * default retention.
+ */
+const UPLOAD = { bytesPerTick: 10_000, ticksMax: 6 * TICKS_PER_TIMEOUT };
 const PATIENCE_TICKS_MAX = 512 * TICKS_PER_TIMEOUT;
 
 export interface WatchedRequests {
@@ -35,6 +41,8 @@ export interface WatchedRequests {
   ageRequests(): { any: number; prompt: number };
   /** True while a request that an earlier socket carried too has no answer. */
   isRepeating(): boolean;
+  /** The size of the largest request that has no answer on this socket. */
+  largestBytes(): number;
 }
 
 /** The silence that a socket is allowed, if more than usual. Sockets share it. */
@@ -151,6 +159,8 @@ export class Watchdog {
   #isSilentTooLong(): boolean {
     if (!this.isWaiting || this.#waitTicks < TICKS_PER_TIMEOUT) return false;
     const usual = SUSPECT_TICKS + TICKS_PER_TIMEOUT;
-    return this.#since.byte >= Math.max(usual, this.#patience.ticks);
+    const uploadTicks = this.#requests.largestBytes() / UPLOAD.bytesPerTick;
+    const upload = Math.min(uploadTicks, UPLOAD.ticksMax);
+    return this.#since.byte >= Math.max(usual, upload, this.#patience.ticks);
   }
 }

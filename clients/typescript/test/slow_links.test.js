@@ -149,6 +149,26 @@ test("slow links", { concurrency: true }, async (t) => {
     },
   );
 
+  slowly(
+    "a large upload keeps its socket for longer, so that a job's result can arrive within its lease",
+    {},
+    async (t, { client, link }) => {
+      await until("the answers to all pings", () => !client.unansweredPings);
+      link.set({ isStalled: true });
+      let unansweredPings = 0;
+      client.on("frame", () => {
+        unansweredPings = Math.max(unansweredPings, client.unansweredPings);
+      });
+      const drops = dropsOf(client);
+      const published = client.publish("other", { text: "x".repeat(400_000) });
+      await until("the drop", () => dropsOf(client) > drops);
+      link.mend();
+      // It pings once in each timeout.
+      assert.ok([5, 6].includes(unansweredPings), `${unansweredPings} pings`);
+      await within("the ack", published);
+    },
+  );
+
   let tokens = 0;
   // Tokens from the future are soon due for renewal, but don't expire on a busy machine.
   const claims = {
