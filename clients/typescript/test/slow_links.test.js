@@ -39,16 +39,22 @@ async function assertFewDrops(t, client, transfer) {
   const elapsedMs = Math.round(performance.now() - startedAt);
   const drops = dropsOf(client) - before;
   t.diagnostic(`${drops} drops in ${elapsedMs} ms`);
-  assert.ok(
-    drops <= Math.log2(elapsedMs / responseTimeoutMs),
-    `${drops} drops`,
-  );
+  // Each drop doubles the wait for the next, so a slow machine adds no drop without adding its time.
+  const doublings = Math.log2(1 + elapsedMs / responseTimeoutMs);
+  assert.ok(drops <= doublings, `${drops} drops`);
   assert.deepEqual(client.events.sessionLost, []);
+}
+
+/** A busy machine can cost a socket at any time, and a stall would then keep the next one from opening. */
+function untilCaughtUp(client) {
+  const isCaughtUp = () =>
+    client.status === "connected" && client.unansweredPings === 0;
+  return until("the answers to all pings", isCaughtUp);
 }
 
 /** Stalls the link until the client drops its socket. It pings once in each timeout, so the pings measure its wait. */
 async function assertNoticesDeadLink(client, link) {
-  await until("the answers to all pings", () => client.unansweredPings === 0);
+  await untilCaughtUp(client);
   const [drops, pings] = [dropsOf(client), client.frames("ping").length];
   link.set({ isStalled: true });
   const published = client.publish("other", { text: "word" });
@@ -153,7 +159,7 @@ test("slow links", { concurrency: true }, async (t) => {
     "a large upload keeps its socket for longer, so that a job's result can arrive within its lease",
     {},
     async (t, { client, link }) => {
-      await until("the answers to all pings", () => !client.unansweredPings);
+      await untilCaughtUp(client);
       link.set({ isStalled: true });
       let unansweredPings = 0;
       client.on("frame", () => {
