@@ -2,6 +2,7 @@
 import { checkOptions } from "./arguments.js";
 import { deferred, ignore, within } from "./async.js";
 import { type Moment, msSince } from "./clock.js";
+import { LATE_SHARE } from "./credit.js";
 import { ClosedError, OutcomeUnknownError, RefusedError } from "./errors.js";
 import type { MessageFrame, Response, Settlement } from "./frames.js";
 import { abortWith, fromUtf8, toUtf8 } from "./host.js";
@@ -53,7 +54,7 @@ const TICK_MS = 250;
 const UNRENEWED = "the lease may have run out before it could be renewed";
 
 const MISSED =
-  "lost its lease before it began; on a slow link, raise ackWaitSeconds or take fewer jobs at once";
+  "lost its lease before it began; if that keeps happening on a slow link, raise ackWaitSeconds";
 
 const OVERDUE = "the job has run for longer than renewForSeconds";
 
@@ -133,6 +134,9 @@ export type Delivery = NonNullable<MessageFrame["delivery"]>;
 interface LeaseOwner {
   onError(error: unknown): void;
   onEnd(): void;
+  /** Called repeatedly once a renewal has had no answer for `lateMs`. */
+  onLate(lateMs: number): void;
+  onRenewed(): void;
 }
 
 export class Lease {
@@ -141,6 +145,8 @@ export class Lease {
   holder: "loop" | "handler" | undefined;
   /** True while a handler runs, after which `work` settles the job if need be. */
   isInHandler = false;
+  /** The time from `#unhinderedSince` to the last renewal's ack, in leases. */
+  unhinderedShare = 0;
   readonly #delivery: Delivery;
   readonly #requests: Requests;
   readonly #owner: LeaseOwner;
@@ -151,7 +157,14 @@ export class Lease {
   #timer: ReturnType<typeof setTimeout> | undefined;
   /** A moment that precedes the grant, or the last renewal that has succeeded. */
   #countedFrom: Moment;
+  /**
+   * When the job arrived, or a late renewal was answered. Until then, it may
+   * only have waited for the link.
+   */
+  #unhinderedSince = performance.now();
   #unansweredRenewals = 0;
+  /** When their number was last 0. */
+  #renewingSince = 0;
   #latestRenewal: Request | undefined;
   #nextAnswer = deferred();
   /** How many renewals in a row have taken half of the lease or more. */
@@ -227,6 +240,11 @@ export class Lease {
   get isInDoubt(): boolean {
     const share = this.#slowRenewals < SLOW_RENEWALS_MAX ? BEGIN_SHARE : 1;
     return this.isOpen && this.#msUntil(share) <= 0;
+  }
+
+  /** The share of the lease that may be gone. */
+  get spentShare(): number {
+    return msSince(this.#countedFrom) / this.#lengthMs;
   }
 
   /** True if it was settled, other than as complete, before any cancellation. */
@@ -450,6 +468,10 @@ export class Lease {
     return this.#delivery.waitSeconds * 1_000;
   }
 
+  get #lateMs(): number {
+    return LATE_SHARE * this.#lengthMs;
+  }
+
   /** The time until this share of the lease may be gone. */
   #msUntil(share: number): number {
     return share * this.#lengthMs - msSince(this.#countedFrom);
@@ -472,6 +494,12 @@ export class Lease {
     this.#timer = setTimeout(() => this.#tick(), Math.min(...delays));
     if (endMs <= 0) this.#onTimeUp();
     if (renewalMs <= 0 && this.#mayAddRenewal()) this.#onRenewalDue();
+    if (this.#isRenewalLate()) this.#owner.onLate(this.#lateMs);
+  }
+
+  #isRenewalLate(): boolean {
+    if (this.#unansweredRenewals === 0) return false;
+    return performance.now() - this.#renewingSince >= this.#lateMs;
   }
 
   #mayAddRenewal(): boolean {
@@ -510,6 +538,7 @@ export class Lease {
   }
 
   async #addRenewal(): Promise<void> {
+    if (this.#unansweredRenewals === 0) this.#renewingSince = performance.now();
     this.#unansweredRenewals++;
     await this.#sendRenewal();
     this.#unansweredRenewals--;
@@ -544,8 +573,16 @@ export class Lease {
     this.report(new RefusedError("Stale", message));
   }
 
+  #measureUnhindered(): void {
+    const now = performance.now();
+    if (this.#isRenewalLate()) this.#unhinderedSince = now;
+    this.unhinderedShare = (now - this.#unhinderedSince) / this.#lengthMs;
+  }
+
   #onRenewed(sentAt: Moment): void {
     this.#countedFrom = sentAt;
+    this.#measureUnhindered();
+    this.#owner.onRenewed();
     if (this.#msUntil(BEGIN_SHARE) <= 0) {
       this.#slowRenewals++;
       return;

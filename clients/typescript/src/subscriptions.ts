@@ -3,6 +3,7 @@ import { isExiting } from "#signals";
 
 import { deferred, ignore, Queue } from "./async.js";
 import type { Moment } from "./clock.js";
+import { Credit } from "./credit.js";
 import { AccessDeniedError, ClosedError, RefusedError } from "./errors.js";
 import type { ErrorDetail, Response, Upstream } from "./frames.js";
 import type { Envelope } from "./inbox.js";
@@ -61,6 +62,8 @@ export interface Subscription<Json = any> extends AsyncIterable<Job<Json>> {
 
 interface WorkerOwner {
   isAttached(): boolean;
+  /** Counts the jobs that have been unhindered for this many leases or more. */
+  countJobsFrom(share: number): number;
   /** The gateway has refused a `subscribe` that it accepted before. */
   onRevoked(error: RefusedError): void;
   /** Resolves when the store knows that the job has begun. */
@@ -80,6 +83,11 @@ export class Worker {
   readonly #leases = new Queue<Lease>();
   /** Each ends a wait for a renewal. There is at most one for each job. */
   readonly #wakers = new Set<() => void>();
+  readonly #credit: Credit;
+  /** The last request for credit on this socket. That of a pause asks for none. */
+  #asked: { credit: number | undefined; isAnswered: boolean } | undefined;
+  /** When this socket opened, or its last pause ended. Earlier waits don't count. */
+  #clearAt = Infinity;
   /** True once this socket's `subscribe` is acknowledged. */
   #isSubscribed = false;
   #wasAccepted = false;
@@ -94,6 +102,7 @@ export class Worker {
     owner: WorkerOwner,
   ) {
     this.#frame = frame;
+    this.#credit = new Credit(frame.credit ?? 1);
     this.#renewForSeconds = renewForSeconds;
     this.#requests = requests;
     this.#owner = owner;
@@ -108,31 +117,56 @@ export class Worker {
     return this.#stopped.promise;
   }
 
-  subscribe(): void {
-    this.#isSubscribed = false;
-    // An application may start its worker again whenever that ends.
-    if (this.#closing || isExiting()) return;
-    const onAccepted = () => {
-      this.#isSubscribed = true;
-      this.#wasAccepted = true;
-      this.#ready.resolve();
-    };
-    this.#request({ ...this.#frame }, onAccepted).catch((error) => {
-      if (!(error instanceof RefusedError)) return;
-      // The same request succeeded before, so the subscription, the role or the
-      // producer epoch is gone, and the leases with it.
-      if (this.#wasAccepted) this.#owner.onRevoked(error);
-      this.#fail(error);
-    });
+  attach(): void {
+    this.#clearAt = performance.now();
+    this.updateCredit();
   }
 
   detach(): void {
     this.#isSubscribed = false;
+    this.#asked = undefined;
+    this.#clearAt = Infinity;
   }
 
   take(lease: Lease): void {
+    this.#credit.onJob(lease.spentShare);
     lease.keep(this.#renewForSeconds);
     this.#leases.push(lease);
+    this.updateCredit();
+  }
+
+  onLateRenewal(lateMs: number): void {
+    if (performance.now() - this.#clearAt < lateMs) return;
+    this.#credit.pause();
+    this.updateCredit();
+  }
+
+  /**
+   * Tells the gateway the credit, if that has changed. Only a pause does not
+   * wait for the previous request.
+   */
+  updateCredit(): void {
+    // An application may start its worker again whenever that ends.
+    if (this.#closing || this.#ending || isExiting()) return;
+    if (!this.#owner.isAttached()) return;
+    const credit = this.#credit.value(this.#owner.countJobsFrom);
+    const isPause = credit === undefined;
+    const last = this.#asked;
+    if (last && last.credit === credit) return;
+    if (last && !last.isAnswered && !isPause) return;
+
+    const asked = { credit, isAnswered: false };
+    this.#asked = asked;
+    const answer = isPause ? this.#leave() : this.#subscribe(credit);
+    void answer.then(() => {
+      if (this.#asked !== asked) return;
+      asked.isAnswered = true;
+      if (isPause) {
+        this.#credit.resume();
+        this.#clearAt = performance.now();
+      }
+      this.updateCredit();
+    });
   }
 
   /**
@@ -203,15 +237,33 @@ export class Worker {
     this.end(error);
   }
 
+  /** It never rejects. */
+  #subscribe(credit: number): Promise<unknown> {
+    const onAccepted = () => {
+      this.#isSubscribed = true;
+      this.#wasAccepted = true;
+      this.#ready.resolve();
+    };
+    const response = this.#request({ ...this.#frame, credit }, onAccepted);
+    return response.catch((error) => {
+      if (!(error instanceof RefusedError)) return;
+      // Such a request succeeded before, so the subscription, the role or the
+      // producer epoch is gone, and the leases with it.
+      if (this.#wasAccepted) this.#owner.onRevoked(error);
+      this.#fail(error);
+    });
+  }
+
   async #unsubscribe(): Promise<void> {
-    if (this.#owner.isAttached() && !this.#ending) {
-      const { subscription } = this.#frame;
-      // A worker also ends with its socket, so no failure of this request
-      // matters.
-      await this.#request({ type: "unsubscribe", subscription }).catch(ignore);
-    }
+    if (this.#owner.isAttached() && !this.#ending) await this.#leave();
     this.end();
     await this.#ending;
+  }
+
+  /** A worker also ends with its socket, so no failure of this request matters. */
+  #leave(): Promise<unknown> {
+    const { subscription } = this.#frame;
+    return this.#request({ type: "unsubscribe", subscription }).catch(ignore);
   }
 
   #request(frame: Upstream, onSuccess?: () => void): Promise<Response> {
@@ -294,6 +346,7 @@ export class Subscriptions {
     this.#requests.check(frame);
     const worker = new Worker(frame, renewForSeconds, this.#requests, {
       isAttached: () => this.#isAttached,
+      countJobsFrom: (share) => this.#countJobsFrom(name, share),
       onRevoked: (error) => this.#cancelJobs(name, error),
       onBegin: (lease) => {
         this.#store(lease, true);
@@ -304,7 +357,7 @@ export class Subscriptions {
 
     this.#workers.set(name, worker);
     for (const lease of this.#unclaimed.splice(0)) this.#route(lease);
-    if (this.#isAttached) worker.subscribe();
+    if (this.#isAttached) worker.attach();
     return worker;
   }
 
@@ -319,6 +372,7 @@ export class Subscriptions {
     delivery: Delivery,
     grantedAfter: Moment,
   ): void {
+    const worker = () => this.#workers.get(delivery.subscription);
     const lease: Lease = new Lease(
       envelope,
       delivery,
@@ -328,7 +382,10 @@ export class Subscriptions {
         onError: this.#onError,
         onEnd: () => {
           if (this.#leases.delete(lease)) this.#forget(delivery.id);
+          worker()?.updateCredit();
         },
+        onLate: (lateMs) => worker()?.onLateRenewal(lateMs),
+        onRenewed: () => worker()?.updateCredit(),
       },
     );
     this.#store(lease, false);
@@ -356,7 +413,7 @@ export class Subscriptions {
   /** Subscribes again, because a worker lasts only as long as its socket. */
   attach(): void {
     this.#isAttached = true;
-    for (const worker of this.#workers.values()) worker.subscribe();
+    for (const worker of this.#workers.values()) worker.attach();
   }
 
   /** `mayBeOutage` is true if the other side has closed or refused the socket. */
@@ -431,6 +488,14 @@ export class Subscriptions {
     for (const lease of [...this.#leases]) {
       if (lease.job.subscription === name) lease.end(error);
     }
+  }
+
+  #countJobsFrom(name: string, share: number): number {
+    let count = 0;
+    for (const { job, unhinderedShare } of this.#leases) {
+      if (job.subscription === name && unhinderedShare >= share) count++;
+    }
+    return count;
   }
 
   #closeWorkers(): Promise<unknown> {

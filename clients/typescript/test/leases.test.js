@@ -162,6 +162,51 @@ test("leases", { concurrency: true }, async (t) => {
     link.mend();
   });
 
+  add(
+    "a worker completes jobs that together take longer to arrive than a lease",
+    async (t) => {
+      const name = await create({
+        ackWaitSeconds: IS_FULL_SIZE ? 30 : 2,
+        deliveriesMax: IS_FULL_SIZE ? 2 : 100,
+      });
+      const text = "x".repeat(IS_FULL_SIZE ? 200_000 : 10_000);
+      await publishAll(producer, name, Array(8).fill(text));
+      const { link, client } = await behindLink(t);
+      link.set({ bytesPerSecond: 20_000 });
+      const handler = (job) => client.stream("answers", ["a"], { job });
+      void client.work(name, handler, { concurrency: 8, signal: t.signal });
+      await until("all", async () => (await status(name)).completed === 8);
+    },
+  );
+
+  add(
+    "a worker takes no jobs while a renewal is late, and then regains its credit",
+    async (t) => {
+      const name = await create({ ackWaitSeconds: 2, deliveriesMax: 100 });
+      const { link, client } = await behindLink(t);
+      const jobs = jobsOf(client.subscribe(name, { credit: 3 }));
+      await publishAll(producer, name, ["first"]);
+      const held = new Set();
+      async function take() {
+        const job = await next(jobs);
+        held.add(job);
+        job.signal.onabort = () => {
+          held.delete(job);
+          job.release({ delaySeconds: 0 }).catch(() => {});
+        };
+      }
+      await take();
+      link.down.isStalled = true;
+      await publishAll(producer, name, numbers(3));
+      await until("the pause", () => client.frames("unsubscribe").length > 0);
+
+      // The application settles nothing until it has a whole batch.
+      link.mend();
+      while (held.size < 3) await take();
+      await Promise.allSettled([...held].map((job) => job.complete()));
+    },
+  );
+
   add("a lagging gateway's pong does not let a job begin", async (t) => {
     const options = { toml: CONFIG, hasNatsLinks: true };
     const cluster = await Deployment.start(t, 2, options);
