@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use oncewire_client::wire::GroupName;
 use oncewire_client::{Builder, Client, Direction as FrameDirection, StreamOptions, Subscription};
-use oncewire_proxy::Direction;
+use oncewire_proxy::{Direction, LinkSpeed, SlowLink};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -92,16 +92,82 @@ fn a_job_whose_lease_ran_out_while_it_waited_in_the_client_is_not_handed_over() 
     });
 }
 
-#[tokio::test]
-async fn a_job_from_a_lagging_gateway_is_renewed_first_although_pings_were_answered() {
-    let store = PausableStore::default();
-    let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
+/// Creates the subscription `jobs` on the group `in`, with leases of `seconds`.
+async fn create_at(gateway: &Gateway, seconds: u32) {
     let target = "/api/hubs/chat/subscriptions/jobs?api-version=2024-12-01";
-    let settings = json!({"groups": ["in"], "ackWaitSeconds": 1, "deliveriesMax": 100});
+    let settings = json!({
+        "groups": ["in"],
+        "ackWaitSeconds": seconds,
+        "deliveriesMax": 100,
+        "backoffSeconds": [0],
+    });
     let request = signed_at(gateway.address(), "PUT", target)
         .header("content-type", "application/json")
         .body(settings.to_string());
     assert!(request.send_until_served().await.status < 300);
+}
+
+#[tokio::test]
+async fn a_worker_completes_jobs_that_together_take_longer_to_arrive_than_a_lease() {
+    const JOBS: u32 = 8;
+    let gateway = Gateway::start().await;
+    create_at(&gateway, 2).await;
+    let token = Token::user("ann").role("oncewire.subscribe");
+    let connect = async |address| {
+        let builder = Client::builder(token.client_url(address, HUB));
+        with_timeout(builder.connect()).await.unwrap()
+    };
+    let publisher = connect(gateway.address()).await;
+    for _ in 0..JOBS {
+        let publish = publisher.publish("in", "x".repeat(10_000));
+        with_timeout(publish).await.unwrap();
+    }
+    let link = SlowLink::start(gateway.address()).await.unwrap();
+    link.set_speed(LinkSpeed {
+        delay: Duration::ZERO,
+        bytes_per_second: Some(20_000),
+    });
+    let client = connect(link.address()).await;
+    let mut jobs = with_timeout(client.subscribe("jobs", JOBS)).await.unwrap();
+
+    let mut completed = 0;
+    while completed < JOBS {
+        let job = with_timeout(jobs.next()).await.unwrap();
+        with_timeout(client.publish("out", "result")).await.unwrap();
+        completed += u32::from(with_timeout(job.complete()).await.is_ok());
+    }
+}
+
+#[test]
+fn a_worker_takes_no_jobs_while_a_renewal_is_late_and_then_regains_its_credit() {
+    const CREDIT: u32 = 3;
+    run(Setup::Json, async |hub| {
+        create(hub, json!({"ackWaitSeconds": 2})).await;
+        let builder = hub.builder().response_timeout(Duration::from_secs(600));
+        let client = with_timeout(builder.connect()).await.unwrap();
+        let mut jobs = with_timeout(client.subscribe("jobs", CREDIT))
+            .await
+            .unwrap();
+        hub.publish("in", ["first"]).await;
+        let mut held = vec![with_timeout(jobs.next()).await.unwrap()];
+        hub.stall(Direction::ServerToClient);
+        hub.publish("in", numbers(0..CREDIT.into())).await;
+        status_once(hub, |status| status["workers"] == 0).await;
+
+        // The application settles nothing until it has a whole batch.
+        hub.resume(Direction::ServerToClient);
+        while held.len() < CREDIT as usize {
+            held.push(with_timeout(jobs.next()).await.unwrap());
+            held.retain(|job| !job.is_cancelled());
+        }
+    });
+}
+
+#[tokio::test]
+async fn a_job_from_a_lagging_gateway_is_renewed_first_although_pings_were_answered() {
+    let store = PausableStore::default();
+    let gateway = Gateway::with_store(Arc::new(store.clone()), |_| {}).await;
+    create_at(&gateway, 1).await;
     let token = Token::user("ann").role("oncewire.subscribe");
     let builder = || Client::builder(token.client_url(gateway.address(), HUB));
     let publisher = with_timeout(builder().connect()).await.unwrap();

@@ -12,6 +12,7 @@
 
 mod commands;
 mod connection;
+mod credit;
 mod groups;
 mod inbox;
 mod invocations;

@@ -444,6 +444,7 @@ impl Driver {
                 }
             }
         }
+        self.workers.update_credits(session);
     }
 
     /// Handles the gateway's response to an invocation or to a request of a stream, or its notice to a worker.

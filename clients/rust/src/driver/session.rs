@@ -37,7 +37,7 @@ pub(super) enum Origin {
     },
     /// A join that restores a group membership after a lost session.
     Rejoin,
-    /// A worker's `subscribe` request, which is sent again on each new socket.
+    /// A worker's `subscribe`, or the `unsubscribe` of its pause. One is sent again on each new socket.
     Subscribe,
     /// The renewal of a job's lease.
     Renew,

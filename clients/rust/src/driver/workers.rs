@@ -11,6 +11,7 @@ use oncewire_common::client::ClientTime;
 use oncewire_common::wire::{AckId, Delivery, ErrorName, Outcome, SequenceId, Settle, Upstream};
 use tokio::sync::{mpsc, watch};
 
+use super::credit::{Credit, LATE_SHARE};
 use super::session::{Origin, Session};
 use crate::command::{Ack, Lease, Received, Reply};
 use crate::error::Error;
@@ -21,14 +22,15 @@ use crate::lease::{LeaseState, Moment};
 const RENEWALS_PER_LEASE: u32 = 3;
 
 struct Worker {
-    /// The number of leases that the worker asks to have at a time.
-    credit: u32,
+    credit: Credit,
+    /// The credit of the request `ack_id`, or `None` if that is the `unsubscribe` of a pause.
+    asked: Option<u32>,
     /// The name by which operators recognize the worker.
     name: Option<String>,
     jobs: mpsc::UnboundedSender<Result<Lease, Error>>,
     /// The reply to `Client::subscribe`. Taken when the gateway first accepts or refuses a `subscribe`.
     reply: Option<Reply<()>>,
-    /// The ack id of the `subscribe` request for the current socket. The outcomes of earlier ones are
+    /// The ack id of the worker's last request on the current socket. The outcomes of earlier ones are
     /// ignored, because the gateway unsubscribes a worker when its socket is lost.
     ack_id: Option<AckId>,
     /// True once the request `ack_id` has succeeded.
@@ -43,6 +45,10 @@ struct HeldLease {
     /// The job, if it has arrived while its subscription had no worker, until it is passed to one.
     withheld: Option<Lease>,
     timer: Timer,
+    /// When the job arrived, or a late renewal was answered. Until then, it may only have waited for the link.
+    unhindered_since: Moment,
+    /// The time from then to the last renewal's ack, in leases.
+    unhindered_share: f64,
 }
 
 /// The next step for a lease, and its time.
@@ -50,8 +56,8 @@ struct HeldLease {
 enum Timer {
     /// The lease is to be renewed at this time.
     RenewAt(ClientTime),
-    /// A renewal that was submitted at this time has no outcome yet.
-    RenewingSince(Moment),
+    /// A renewal that was submitted at `since` has no outcome yet. At `late_at`, the worker pauses.
+    Renewing { since: Moment, late_at: ClientTime },
     /// The job arrived while the client had no worker for its subscription, as happens after a restart.
     /// Unless the application subscribes first, the job is forgotten at this time, when its lease has run
     /// out.
@@ -148,8 +154,10 @@ impl Workers {
                 renew(session, lease);
             }
         }
+        self.next_deadline = self.earliest_deadline();
         let mut worker = Worker {
-            credit,
+            credit: Credit::new(credit),
+            asked: None,
             name: worker_name,
             jobs,
             reply: Some(reply),
@@ -157,7 +165,7 @@ impl Workers {
             is_subscribed: false,
         };
         if session.protocol.can_send() {
-            submit_subscribe(session, &name, &mut worker);
+            submit_credit(session, &name, &mut worker, Some(credit));
         }
         self.workers.insert(name, worker);
     }
@@ -191,22 +199,44 @@ impl Workers {
     /// take it for a duplicate.
     pub fn resubscribe(&mut self, session: &mut Session) {
         for (name, worker) in &mut self.workers {
-            submit_subscribe(session, name, worker);
+            let credit = worker.credit.value(unhindered_shares(&self.leases, name));
+            submit_credit(session, name, worker, credit);
+        }
+        // The time without a socket says nothing about this one.
+        for lease in self.leases.values_mut() {
+            if let Timer::Renewing { since, .. } = lease.timer {
+                lease.timer = renewing(session, since, &lease.delivery);
+            }
         }
     }
 
-    /// Handles the outcome of a worker's `subscribe` request. A refusal removes the worker.
+    /// Tells the gateway of each credit that has changed. Only a pause does not wait for the previous request.
+    pub fn update_credits(&mut self, session: &mut Session) {
+        for (name, worker) in &mut self.workers {
+            let credit = worker.credit.value(unhindered_shares(&self.leases, name));
+            let may_ask = worker.is_subscribed || (credit.is_none() && worker.ack_id.is_some());
+            if may_ask && credit != worker.asked {
+                submit_credit(session, name, worker, credit);
+            }
+        }
+    }
+
+    /// Handles the outcome of a request from `submit_credit`. A refusal removes the worker.
     pub fn on_subscribed(
         &mut self,
         session: &mut Session,
         request: &Upstream,
         result: Result<Ack, Error>,
     ) {
-        let Upstream::Subscribe {
+        let (Upstream::Subscribe {
             subscription: name,
             ack_id,
             ..
-        } = request
+        }
+        | Upstream::Unsubscribe {
+            subscription: name,
+            ack_id,
+        }) = request
         else {
             return;
         };
@@ -217,6 +247,11 @@ impl Workers {
         else {
             return;
         };
+        if worker.asked.is_none() {
+            // Any outcome ends a pause. If there is a reason to refuse this worker, the next `subscribe` finds it.
+            worker.is_subscribed = true;
+            return worker.credit.resume();
+        }
         let result = match result {
             Ok(_) => Ok(()),
             Err(error @ Error::Refused { .. }) => Err(error),
@@ -273,11 +308,15 @@ impl Workers {
             state,
             withheld: Some(job),
             timer,
+            unhindered_since: Moment::now(),
+            unhindered_share: 0.0,
         };
-        if let Some(worker) = self.workers.get(&lease.delivery.subscription) {
+        if let Some(worker) = self.workers.get_mut(&lease.delivery.subscription) {
+            let duration = lease_duration(&lease.delivery);
+            let spent = self.granted_after.map(|since| share_since(since, duration));
+            worker.credit.on_job(spent);
             lease.timer = Timer::RenewAt(session.now());
             if let Some(since) = self.granted_after {
-                let duration = lease_duration(&lease.delivery);
                 lease
                     .state
                     .send_replace(LeaseState::granted(since, duration));
@@ -288,6 +327,7 @@ impl Workers {
         self.schedule(lease.timer);
         session.is_dirty = true;
         self.leases.insert(lease.delivery.id.clone(), lease);
+        self.update_credits(session);
     }
 
     /// Handles the outcome of a renewal:
@@ -312,7 +352,7 @@ impl Workers {
         let Some(lease) = self.leases.get_mut(id) else {
             return;
         };
-        let Timer::RenewingSince(since) = lease.timer else {
+        let Timer::Renewing { since, .. } = lease.timer else {
             return;
         };
         match result {
@@ -321,6 +361,10 @@ impl Workers {
                 lease
                     .state
                     .send_replace(LeaseState::renewed(since, duration));
+                if share_since(since, duration) >= LATE_SHARE {
+                    lease.unhindered_since = Moment::now();
+                }
+                lease.unhindered_share = share_since(lease.unhindered_since, duration);
                 let timer = renew_after(session, since, duration);
                 lease.timer = timer;
                 match self.workers.get(&lease.delivery.subscription) {
@@ -372,6 +416,8 @@ impl Workers {
                         && matches!(lease.timer, Timer::RenewAt(_))
                     {
                         renew(session, lease);
+                        let timer = lease.timer;
+                        self.schedule(timer);
                     }
                 }
                 Err(_) => {}
@@ -410,6 +456,7 @@ impl Workers {
     ///
     /// * releases each job that was sent to a `Subscription` which the application had already dropped;
     /// * renews the leases that are due;
+    /// * pauses each worker that has a late renewal;
     /// * forgets each job that no worker has claimed before its lease ran out.
     pub fn fire_timers(&mut self, session: &mut Session) {
         let now = session.now();
@@ -429,14 +476,25 @@ impl Workers {
                 renew(session, lease);
                 true
             }
+            Timer::Renewing { since, late_at } if late_at <= now => {
+                if let Some(worker) = self.workers.get_mut(&lease.delivery.subscription)
+                    && worker.ack_id.is_some()
+                {
+                    worker.credit.pause();
+                }
+                lease.timer = renewing(session, since, &lease.delivery);
+                true
+            }
             Timer::UnclaimedUntil(time) => now < time,
-            Timer::RenewAt(_) | Timer::RenewingSince(_) => true,
+            Timer::RenewAt(_) | Timer::Renewing { .. } => true,
         });
-        self.next_deadline = self
-            .leases
-            .values()
-            .filter_map(|lease| lease.timer.deadline())
-            .min();
+        self.next_deadline = self.earliest_deadline();
+        self.update_credits(session);
+    }
+
+    fn earliest_deadline(&self) -> Option<ClientTime> {
+        let deadlines = self.leases.values().map(|lease| lease.timer.deadline());
+        deadlines.min()
     }
 
     /// Cancels the jobs of the subscription `name`, whose leases can no longer be renewed or settled.
@@ -455,26 +513,54 @@ impl Workers {
 
     /// Moves `next_deadline` to the timer's deadline, if that is earlier.
     fn schedule(&mut self, timer: Timer) {
-        self.next_deadline = self.next_deadline.into_iter().chain(timer.deadline()).min();
+        self.next_deadline = self
+            .next_deadline
+            .into_iter()
+            .chain([timer.deadline()])
+            .min();
     }
 }
 
 impl Timer {
-    fn deadline(self) -> Option<ClientTime> {
+    fn deadline(self) -> ClientTime {
         match self {
-            Self::RenewAt(time) | Self::UnclaimedUntil(time) => Some(time),
-            Self::RenewingSince(_) => None,
+            Self::RenewAt(time) | Self::UnclaimedUntil(time) => time,
+            Self::Renewing { late_at, .. } => late_at,
         }
     }
 }
 
-fn submit_subscribe(session: &mut Session, name: &str, worker: &mut Worker) {
-    let request = Upstream::Subscribe {
-        subscription: name.to_owned(),
-        credit: worker.credit,
-        worker: worker.name.clone(),
-        ack_id: None,
+fn unhindered_shares(
+    leases: &BTreeMap<String, HeldLease>,
+    subscription: &str,
+) -> impl Iterator<Item = f64> {
+    leases
+        .values()
+        .filter(move |lease| lease.delivery.subscription == subscription)
+        .map(|lease| lease.unhindered_share)
+}
+
+/// Returns the time since `moment`, in leases of `duration`.
+fn share_since(moment: Moment, duration: Duration) -> f64 {
+    moment.elapsed().div_duration_f64(duration)
+}
+
+/// Subscribes with `credit`, or unsubscribes if that is `None`.
+fn submit_credit(session: &mut Session, name: &str, worker: &mut Worker, credit: Option<u32>) {
+    let subscription = name.to_owned();
+    let request = match credit {
+        None => Upstream::Unsubscribe {
+            subscription,
+            ack_id: None,
+        },
+        Some(credit) => Upstream::Subscribe {
+            subscription,
+            credit,
+            worker: worker.name.clone(),
+            ack_id: None,
+        },
     };
+    worker.asked = credit;
     worker.ack_id = Some(session.submit(request, Origin::Subscribe));
     worker.is_subscribed = false;
 }
@@ -488,11 +574,18 @@ fn hand_over(session: &mut Session, worker: &Worker, lease: &mut HeldLease) {
 }
 
 fn renew(session: &mut Session, lease: &mut HeldLease) {
-    lease.timer = Timer::RenewingSince(Moment::now());
+    lease.timer = renewing(session, Moment::now(), &lease.delivery);
     session.submit(
         settle_request(&lease.delivery, Outcome::Renew),
         Origin::Renew,
     );
+}
+
+/// Returns the timer for a renewal that was submitted at `since`. Its time until it is late starts now.
+fn renewing(session: &Session, since: Moment, delivery: &Delivery) -> Timer {
+    let wait = lease_duration(delivery).mul_f64(LATE_SHARE);
+    let late_at = session.now().plus_ms(wait.as_millis() as u64);
+    Timer::Renewing { since, late_at }
 }
 
 /// Returns the timer for renewing a lease of `duration` that counts from `since`.
