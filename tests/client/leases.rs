@@ -163,6 +163,22 @@ fn a_worker_takes_no_jobs_while_a_renewal_is_late_and_then_regains_its_credit() 
     });
 }
 
+#[test]
+fn renewals_go_on_while_their_acks_wait() {
+    run(Setup::Json, async |hub| {
+        create(hub, json!({"ackWaitSeconds": 2})).await;
+        let (mut jobs, mut frames) = start_patient_worker(hub).await;
+        hub.publish("in", ["job"]).await;
+        let _job = with_timeout(jobs.next()).await.unwrap();
+        hub.stall(Direction::ServerToClient);
+        // One more ack may be on its way already.
+        let renewals = count(&frames.borrow(), "outcome", "renew") + 3;
+        let sent = frames.wait_for(|frames| count(frames, "outcome", "renew") >= renewals);
+        with_timeout(sent).await.unwrap();
+        hub.resume(Direction::ServerToClient);
+    });
+}
+
 #[tokio::test]
 async fn a_job_from_a_lagging_gateway_is_renewed_first_although_pings_were_answered() {
     let store = PausableStore::default();

@@ -417,7 +417,9 @@ impl Driver {
         match origin {
             Origin::Rejoin => self.groups.on_rejoined(session, request, result),
             Origin::Subscribe => self.workers.on_subscribed(session, &request, result),
-            Origin::Renew => self.workers.on_renewed(session, &request, result),
+            Origin::Renew => self
+                .workers
+                .on_renewed(session, &request, submitted_at, result),
             Origin::Cleanup => {}
             Origin::Application { reply, input, .. } => {
                 if let Upstream::JoinGroup {

@@ -21,6 +21,10 @@ use crate::lease::{LeaseState, Moment};
 /// left, which allows for a slow response and a resume.
 const RENEWALS_PER_LEASE: u32 = 3;
 
+/// A renewal does not wait for the ack of the one before, which may be behind other jobs on a slow link. This many
+/// keep a lease for four times its length.
+const UNANSWERED_RENEWALS_MAX: u32 = 9;
+
 struct Worker {
     credit: Credit,
     /// The credit of the request `ack_id`, or `None` if that is the `unsubscribe` of a pause.
@@ -45,6 +49,9 @@ struct HeldLease {
     /// The job, if it has arrived while its subscription had no worker, until it is passed to one.
     withheld: Option<Lease>,
     timer: Timer,
+    unanswered_renewals: u32,
+    /// While a renewal is unanswered, the time at which the worker pauses.
+    late_at: Option<ClientTime>,
     /// When the job arrived, or a late renewal was answered. Until then, it may only have waited for the link.
     unhindered_since: Moment,
     /// The time from then to the last renewal's ack, in leases.
@@ -56,8 +63,6 @@ struct HeldLease {
 enum Timer {
     /// The lease is to be renewed at this time.
     RenewAt(ClientTime),
-    /// A renewal that was submitted at `since` has no outcome yet. At `late_at`, the worker pauses.
-    Renewing { since: Moment, late_at: ClientTime },
     /// The job arrived while the client had no worker for its subscription, as happens after a restart.
     /// Unless the application subscribes first, the job is forgotten at this time, when its lease has run
     /// out.
@@ -204,9 +209,7 @@ impl Workers {
         }
         // The time without a socket says nothing about this one.
         for lease in self.leases.values_mut() {
-            if let Timer::Renewing { since, .. } = lease.timer {
-                lease.timer = renewing(session, since, &lease.delivery);
-            }
+            lease.restart_late_timer(session);
         }
     }
 
@@ -308,6 +311,8 @@ impl Workers {
             state,
             withheld: Some(job),
             timer,
+            unanswered_renewals: 0,
+            late_at: None,
             unhindered_since: Moment::now(),
             unhindered_share: 0.0,
         };
@@ -324,7 +329,7 @@ impl Workers {
             }
             hand_over(session, worker, &mut lease);
         }
-        self.schedule(lease.timer);
+        self.schedule(lease.deadline());
         session.is_dirty = true;
         self.leases.insert(lease.delivery.id.clone(), lease);
         self.update_credits(session);
@@ -340,6 +345,7 @@ impl Workers {
         &mut self,
         session: &mut Session,
         request: &Upstream,
+        submitted_at: Option<Moment>,
         result: Result<Ack, Error>,
     ) {
         let Upstream::Settle {
@@ -352,9 +358,11 @@ impl Workers {
         let Some(lease) = self.leases.get_mut(id) else {
             return;
         };
-        let Timer::Renewing { since, .. } = lease.timer else {
+        let Some(since) = submitted_at else {
             return;
         };
+        lease.unanswered_renewals = lease.unanswered_renewals.saturating_sub(1);
+        lease.restart_late_timer(session);
         match result {
             Ok(_) => {
                 let duration = lease_duration(&lease.delivery);
@@ -365,8 +373,10 @@ impl Workers {
                     lease.unhindered_since = Moment::now();
                 }
                 lease.unhindered_share = share_since(lease.unhindered_since, duration);
-                let timer = renew_after(session, since, duration);
-                lease.timer = timer;
+                if lease.unanswered_renewals == 0 {
+                    lease.timer = renew_after(session, since, duration);
+                }
+                let deadline = lease.deadline();
                 match self.workers.get(&lease.delivery.subscription) {
                     Some(worker) => hand_over(session, worker, lease),
                     None if lease.withheld.is_some() => {
@@ -374,7 +384,7 @@ impl Workers {
                     }
                     None => {}
                 }
-                self.schedule(timer);
+                self.schedule(deadline);
             }
             Err(Error::Refused { name, .. }) if name != ErrorName::InternalServerError => {
                 self.leases.remove(id);
@@ -382,7 +392,7 @@ impl Workers {
             // A lease outlives its session, so try again, in the next session if this one is lost.
             Err(_) => {
                 lease.timer = Timer::RenewAt(session.now());
-                self.schedule(Timer::RenewAt(session.now()));
+                self.schedule(session.now());
             }
         }
     }
@@ -414,10 +424,11 @@ impl Workers {
                 Err(error) if error.name() == Some(ErrorName::Stale) => {
                     if let Some(lease) = self.leases.get_mut(id)
                         && matches!(lease.timer, Timer::RenewAt(_))
+                        && lease.unanswered_renewals == 0
                     {
                         renew(session, lease);
-                        let timer = lease.timer;
-                        self.schedule(timer);
+                        let deadline = lease.deadline();
+                        self.schedule(deadline);
                     }
                 }
                 Err(_) => {}
@@ -476,25 +487,26 @@ impl Workers {
                 renew(session, lease);
                 true
             }
-            Timer::Renewing { since, late_at } if late_at <= now => {
-                if let Some(worker) = self.workers.get_mut(&lease.delivery.subscription)
-                    && worker.ack_id.is_some()
-                {
-                    worker.credit.pause();
-                }
-                lease.timer = renewing(session, since, &lease.delivery);
-                true
-            }
             Timer::UnclaimedUntil(time) => now < time,
-            Timer::RenewAt(_) | Timer::Renewing { .. } => true,
+            Timer::RenewAt(_) => true,
         });
+        for lease in self.leases.values_mut() {
+            if lease.late_at.is_none_or(|time| now < time) {
+                continue;
+            }
+            lease.restart_late_timer(session);
+            if let Some(worker) = self.workers.get_mut(&lease.delivery.subscription)
+                && worker.ack_id.is_some()
+            {
+                worker.credit.pause();
+            }
+        }
         self.next_deadline = self.earliest_deadline();
         self.update_credits(session);
     }
 
     fn earliest_deadline(&self) -> Option<ClientTime> {
-        let deadlines = self.leases.values().map(|lease| lease.timer.deadline());
-        deadlines.min()
+        self.leases.values().map(HeldLease::deadline).min()
     }
 
     /// Cancels the jobs of the subscription `name`, whose leases can no longer be renewed or settled.
@@ -511,22 +523,22 @@ impl Workers {
         }
     }
 
-    /// Moves `next_deadline` to the timer's deadline, if that is earlier.
-    fn schedule(&mut self, timer: Timer) {
-        self.next_deadline = self
-            .next_deadline
-            .into_iter()
-            .chain([timer.deadline()])
-            .min();
+    /// Moves `next_deadline` to `deadline`, if that is earlier.
+    fn schedule(&mut self, deadline: ClientTime) {
+        self.next_deadline = self.next_deadline.into_iter().chain([deadline]).min();
     }
 }
 
-impl Timer {
-    fn deadline(self) -> ClientTime {
-        match self {
-            Self::RenewAt(time) | Self::UnclaimedUntil(time) => time,
-            Self::Renewing { late_at, .. } => late_at,
-        }
+impl HeldLease {
+    fn deadline(&self) -> ClientTime {
+        let (Timer::RenewAt(time) | Timer::UnclaimedUntil(time)) = self.timer;
+        self.late_at.map_or(time, |late_at| late_at.min(time))
+    }
+
+    fn restart_late_timer(&mut self, session: &Session) {
+        let wait = lease_duration(&self.delivery).mul_f64(LATE_SHARE);
+        let late_at = session.now().plus_ms(wait.as_millis() as u64);
+        self.late_at = (self.unanswered_renewals > 0).then_some(late_at);
     }
 }
 
@@ -573,19 +585,25 @@ fn hand_over(session: &mut Session, worker: &Worker, lease: &mut HeldLease) {
     }
 }
 
+/// Submits a renewal, unless enough are unanswered, and sets the time of the next one.
 fn renew(session: &mut Session, lease: &mut HeldLease) {
-    lease.timer = renewing(session, Moment::now(), &lease.delivery);
+    lease.timer = renew_after(session, Moment::now(), lease_duration(&lease.delivery));
+    let unanswered_max = if session.protocol.can_send() {
+        UNANSWERED_RENEWALS_MAX
+    } else {
+        1
+    };
+    if lease.unanswered_renewals >= unanswered_max {
+        return;
+    }
+    lease.unanswered_renewals += 1;
+    if lease.late_at.is_none() {
+        lease.restart_late_timer(session);
+    }
     session.submit(
         settle_request(&lease.delivery, Outcome::Renew),
         Origin::Renew,
     );
-}
-
-/// Returns the timer for a renewal that was submitted at `since`. Its time until it is late starts now.
-fn renewing(session: &Session, since: Moment, delivery: &Delivery) -> Timer {
-    let wait = lease_duration(delivery).mul_f64(LATE_SHARE);
-    let late_at = session.now().plus_ms(wait.as_millis() as u64);
-    Timer::Renewing { since, late_at }
 }
 
 /// Returns the timer for renewing a lease of `duration` that counts from `since`.
