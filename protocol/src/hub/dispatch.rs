@@ -139,7 +139,7 @@ impl Dispatcher<'_> {
                 } => ctx.role.remove_concurrent_boot(boot),
                 // What a replayed record caused is long past.
                 Change::Caused(principal, caused) if ctx.role.is_live() => {
-                    ctx.debts.charge_caused(ctx.now, principal, caused)
+                    ctx.debts.rates.charge_caused(ctx.now, principal, caused)
                 }
                 Change::BootsChanged { gone_boot: None }
                 | Change::Rewound { .. }

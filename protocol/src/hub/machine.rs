@@ -236,7 +236,7 @@ impl Hub {
                 expiry.set_isolated(ctx, is_isolated);
                 features.set_isolated(ctx, is_isolated);
             }
-            Input::SetWritersBehind(are_behind) => ctx.debts.are_writers_behind = are_behind,
+            Input::SetWritersBehind(are_behind) => ctx.debts.turns.are_writers_behind = are_behind,
             Input::Timeout => dispatcher.fire_timers(),
             Input::Pong(..)
             | Input::SilenceChanged(_)
@@ -431,7 +431,9 @@ impl Hub {
         {
             let unpaid = session.local.fold_cost.on_measured(cost);
             if unpaid > 0 {
-                self.debts.charge_work(now, session.principal(), unpaid);
+                self.debts
+                    .turns
+                    .charge_work(now, session.principal(), unpaid);
             }
         }
     }

@@ -60,13 +60,14 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     let principal = Session::principal_of(&identity);
     if !groups.is_empty()
         && !has_waited
-        && let Some(delay_ms) = ctx.debts.opening_delay_ms(ctx.now, principal)
+        && let Some(delay_ms) = ctx.debts.rates.opening_delay_ms(ctx.now, principal)
     {
         return ctx.refuse_open(open_id, OpenError::Delayed { delay_ms });
     }
     let check_cost = Cell::new(0);
     let plan = routes::plan_opening(ctx, rewind, &groups, &check_cost);
     ctx.debts
+        .rates
         .charge_opening(ctx.now, principal, check_cost.get());
     let rewind = match plan {
         Ok(plan) => plan,

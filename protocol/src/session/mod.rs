@@ -44,8 +44,8 @@ pub use permissions::{GroupPattern, PermissionError, Permissions, permission_ent
 pub use rates::{Backlog, Bucket, RATE_WAIT_MS_MAX, Rate, RateLimits, Throttle, UserRates};
 pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
-    APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, BatchBuilder, Fingerprints,
-    FoldCost, Load, LoadShare, Rejection, Request, RequestQueue, ResolvedRequest, Slot,
-    WaitingInvocations, ack_for_applied, reused_ack_id_error, rewind_refusal, spare_entries,
+    APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, BatchBuilder, BatchShares,
+    Fingerprints, FoldCost, Load, LoadShare, Rejection, Request, RequestQueue, ResolvedRequest,
+    Slot, WaitingInvocations, ack_for_applied, reused_ack_id_error, rewind_refusal, spare_entries,
 };
 pub use slow_link::slow_transfer_ms;

@@ -19,7 +19,7 @@ use super::sessions::eviction::Eviction;
 use super::sessions::{end, rate_limit};
 use super::state::batch::Batch;
 use super::state::context::LiveContext;
-use super::state::debts::{Grant, Waits};
+use super::state::debts::{Grant, Turn, Waits};
 use super::state::session::{Phase, Session};
 use crate::log::{EventId, FailureCertainty};
 use crate::session::{AppendOutcome, Arrival, CloseRequest, Principal, Rejection, Request};
@@ -74,12 +74,18 @@ pub fn receive(
 ///
 /// Does nothing while the socket is unconfirmed: its `Attached` record has not been applied yet. Otherwise
 /// first starts the waiting invocations, which are not part of any batch.
+#[inline]
 pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
+    append_batch(ctx, key, None);
+}
+
+/// Like `append_next_batch`. `turn` is set if the session's wait has just ended.
+fn append_batch(ctx: &mut LiveContext, key: SessionKey, turn: Option<&mut Turn>) {
     if ctx.is_unconfirmed(key) {
         return;
     }
     routes::start_unordered(ctx, key);
-    let Some(grant) = prepare_batch(ctx, key) else {
+    let Some(grant) = prepare_batch(ctx, key, turn) else {
         return;
     };
     let Some(mut batch) = Batch::begin(ctx, key, grant) else {
@@ -110,7 +116,7 @@ pub fn append_next_batch(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Returns a grant if the session may begin a batch now. Otherwise does what is due instead, if anything.
-fn prepare_batch(ctx: &mut LiveContext, key: SessionKey) -> Option<Grant> {
+fn prepare_batch(ctx: &mut LiveContext, key: SessionKey, turn: Option<&mut Turn>) -> Option<Grant> {
     let session = ctx.sessions.get_mut(key)?;
     if session.requests.has_batch() || matches!(session.phase, Phase::Ending(_)) {
         return None;
@@ -120,7 +126,7 @@ fn prepare_batch(ctx: &mut LiveContext, key: SessionKey) -> Option<Grant> {
         return None;
     }
     let Some(first) = session.requests.queued().next().map(Waits::of) else {
-        on_queue_empty(ctx, key);
+        on_queue_empty(ctx, key, turn);
         return None;
     };
     if session.requests.is_paused {
@@ -128,7 +134,7 @@ fn prepare_batch(ctx: &mut LiveContext, key: SessionKey) -> Option<Grant> {
     }
     let grant = ctx
         .debts
-        .admit(ctx.now, ctx.timers, key, session.principal(), first);
+        .admit(ctx.now, ctx.timers, key, session.principal(), first, turn);
     session.requests.is_paused = grant.is_none();
     ctx.stats.paused += u64::from(grant.is_none());
     grant
@@ -148,11 +154,11 @@ fn release_if_moved(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Serves the requests that a rate limit has delayed. If there are none, ends a finishing session.
-fn on_queue_empty(ctx: &mut LiveContext, key: SessionKey) {
+fn on_queue_empty(ctx: &mut LiveContext, key: SessionKey, turn: Option<&mut Turn>) {
     let session = &ctx.sessions[key];
     if session.throttled_count() > 0 {
         if rate_limit::serve_throttled(ctx, key) {
-            append_next_batch(ctx, key);
+            append_batch(ctx, key, turn);
         }
     } else if let Phase::Finishing(reason) = session.phase {
         end::end_session(ctx, key, reason, None);
@@ -195,28 +201,28 @@ fn call_handler(ctx: &mut LiveContext, key: SessionKey, batch: u64, request: Ups
 /// Continues the sessions whose turn has come.
 #[inline]
 pub fn serve_turns(ctx: &mut LiveContext) {
-    while let Some(key) = ctx.debts.pop_waiting(ctx.now, ctx.timers) {
-        end_pause(ctx, key);
+    while let Some(turn) = ctx.debts.turns.pop_waiting(ctx.now, ctx.timers) {
+        take_turn(ctx, turn);
     }
 }
 
 /// Continues the sessions that have waited for a principal's rates, as far as those allow.
 pub fn serve_over_rate(ctx: &mut LiveContext, principal: Principal) {
-    let mut count = ctx.debts.on_timer(ctx.now, ctx.timers, principal);
+    let mut count = ctx.debts.rates.on_timer(ctx.now, ctx.timers, principal);
     while count > 0
-        && let Some(key) = ctx.debts.pop_over_rate(principal)
+        && let Some(turn) = ctx.debts.rates.pop_over_rate(ctx.now, principal)
     {
-        count -= usize::from(ctx.sessions.get(key).is_some());
-        end_pause(ctx, key);
+        count -= usize::from(ctx.sessions.get(turn.key).is_some());
+        take_turn(ctx, turn);
     }
 }
 
-fn end_pause(ctx: &mut LiveContext, key: SessionKey) {
-    if let Some(session) = ctx.sessions.get_mut(key) {
+fn take_turn(ctx: &mut LiveContext, mut turn: Turn) {
+    if let Some(session) = ctx.sessions.get_mut(turn.key) {
         session.requests.is_paused = false;
-        append_next_batch(ctx, key);
+        append_batch(ctx, turn.key, Some(&mut turn));
     }
-    ctx.debts.end_turn(ctx.now);
+    ctx.debts.turns.end_turn(ctx.now, turn);
 }
 
 /// Resolves the request whose record has been read back, according to the fold's verdict:

@@ -232,7 +232,7 @@ impl<'a> Batch<'a> {
     pub fn finish(self) -> BatchWork {
         let principal = self.session.principal();
         let mut check_cost = self.check_cost.get();
-        let mut load = [None, None];
+        let mut shares = None;
         if self.slots.has_records() {
             // What took long to check takes long to apply.
             let cost = self.slots.cost() + check_cost;
@@ -240,17 +240,18 @@ impl<'a> Batch<'a> {
             if self.grant.covers != Waits::Never && self.budget.is_exceeded_by_hub() {
                 check_cost += cost;
             }
-            load = self
-                .debts
-                .charge_batch(self.now, principal, self.grant, cost);
+            let debts = &mut *self.debts;
+            shares = Some(debts.charge_batch(self.now, principal, self.grant, cost));
         }
         if check_cost >= MESSAGE_COST {
-            self.debts.charge_checks(self.now, principal, check_cost);
+            self.debts
+                .turns
+                .charge_checks(self.now, principal, check_cost);
         }
 
         let requests = &mut self.session.requests;
         let records = requests.finish_batch(self.slots);
-        requests.hold_for_batch(self.groups.reservation, load);
+        requests.hold_for_batch(self.groups.reservation, shares);
         BatchWork {
             number: requests.batch_number(),
             records,

@@ -495,6 +495,7 @@ impl LiveContext<'_> {
         {
             let caused = Caused::cost(record.encoded_bytes());
             self.debts
+                .rates
                 .charge_caused(self.now, self.sessions[key].principal(), caused);
         }
     }

@@ -142,7 +142,7 @@ impl BatchBuilder {
             slots: self.slots,
             arrival: self.arrival,
             reservation: None,
-            load: [None, None],
+            shares: None,
         });
         (Some(batch), self.records)
     }

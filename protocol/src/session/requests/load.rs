@@ -38,6 +38,15 @@ impl Drop for LoadShare {
     }
 }
 
+/// The shares that a batch holds while it is being appended.
+#[derive(Debug)]
+pub struct BatchShares {
+    /// Its part of the hub's load.
+    pub _load: LoadShare,
+    /// Set if its session has waited for a rate. Until this is dropped, the principal's next session goes on waiting.
+    pub _rate: Option<LoadShare>,
+}
+
 /// What it costs to apply a session's records. A batch pays in advance, and its records are measured afterwards.
 #[derive(Debug, Default)]
 pub struct FoldCost {

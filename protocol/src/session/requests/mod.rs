@@ -30,7 +30,7 @@ mod tests;
 pub use ack_window::{AckIdStatus, AckWindow};
 pub use builder::BatchBuilder;
 pub use fingerprints::{Fingerprints, spare_entries};
-pub use load::{FoldCost, Load, LoadShare};
+pub use load::{BatchShares, FoldCost, Load, LoadShare};
 pub use rejection::Rejection;
 
 use std::collections::VecDeque;
@@ -142,8 +142,8 @@ struct Batch {
     arrival: Arrival,
     /// The memory reserved for the batch's joins.
     reservation: Option<Charge>,
-    /// The batch's cost, while it is being appended for the first time.
-    load: [Option<LoadShare>; 2],
+    /// Set while the batch is being appended for the first time.
+    shares: Option<BatchShares>,
 }
 
 /// A session's queued requests and its batch in flight. Without either, it holds no buffer.
@@ -270,12 +270,12 @@ impl RequestQueue {
         records
     }
 
-    /// Keeps `reservation` until the whole batch in flight is resolved, and `load` until then or until its append fails.
+    /// Keeps `reservation` until the whole batch in flight is resolved, and `shares` until then or until its append fails.
     #[inline]
-    pub fn hold_for_batch(&mut self, reservation: Option<Charge>, load: [Option<LoadShare>; 2]) {
+    pub fn hold_for_batch(&mut self, reservation: Option<Charge>, shares: Option<BatchShares>) {
         if let Some(batch) = &mut self.batch {
             batch.reservation = reservation;
-            batch.load = load;
+            batch.shares = shares;
         }
     }
 
@@ -350,7 +350,7 @@ impl RequestQueue {
         self.may_be_full = true;
         // A batch may stay in doubt until a full log has space again, and must not hold back those that make some.
         if let Some(batch) = &mut self.batch {
-            batch.load = [None, None];
+            batch.shares = None;
         }
         if certainty == FailureCertainty::Indefinite {
             self.is_in_doubt = true;

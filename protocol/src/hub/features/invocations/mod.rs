@@ -157,13 +157,14 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
     };
     if let InvocationStatus::Answered(Some(body)) = &status {
         let principal = session.principal();
-        let ready_at = ctx.debts.caused_ready_at(principal);
+        let ready_at = ctx.debts.rates.caused_ready_at(principal);
         if ready_at > ctx.now {
             ctx.timers
                 .set(ready_at, Timer::Feature(FeatureTimer::Replays(key)));
             return Some(request);
         }
         ctx.debts
+            .rates
             .charge_caused(ctx.now, principal, Caused::cost(body.content_bytes()));
     }
     if !matches!(status, InvocationStatus::New) {

@@ -323,13 +323,14 @@ impl RecordBuilder<'_, '_> {
         let caused = Caused::cost(message.json.len() + cost);
         self.ctx
             .debts
+            .rates
             .charge_caused(self.ctx.now, entry.principal(), caused);
         cost
     }
 
     /// Defers a notification, and returns true, if its principal has caused too many bytes.
     fn defer_if_above_rate(&mut self, number: u64, entry: &Entry) -> bool {
-        let ready_at = self.ctx.debts.caused_ready_at(entry.principal());
+        let ready_at = self.ctx.debts.rates.caused_ready_at(entry.principal());
         if ready_at <= self.ctx.now {
             return false;
         }

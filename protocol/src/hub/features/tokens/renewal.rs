@@ -51,7 +51,12 @@ pub fn prepare(
         return Err(OpenError::TooManyGroups);
     }
     let principal = session.principal();
-    if ctx.debts.opening_delay_ms(ctx.now, principal).is_some() {
+    if ctx
+        .debts
+        .rates
+        .opening_delay_ms(ctx.now, principal)
+        .is_some()
+    {
         return Err(OpenError::Unavailable);
     }
 
@@ -79,9 +84,10 @@ pub fn prepare(
         is_required: refusal.is_some(),
     });
     ctx.debts
+        .rates
         .charge_opening(ctx.now, principal, check_cost.get());
     let caused = Caused::cost(renewal.encoded_bytes());
-    ctx.debts.charge_caused(ctx.now, principal, caused);
+    ctx.debts.rates.charge_caused(ctx.now, principal, caused);
     Ok((renewal, options))
 }
 

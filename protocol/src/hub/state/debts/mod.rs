@@ -2,10 +2,10 @@
 //!
 //! Each principal is charged for what its requests cause. It then waits in one of two ways:
 //!
-//! * **For its turn.** The hub's load is the cost of its batches in flight and of its recent checks. While that is at
+//! * **For its turn** (`turns`). The hub's load is the cost of its batches in flight and of its recent checks. While that is at
 //!   [`LOAD_MAX`], new batches wait. The principals then take turns with small batches, the one with the least debt
 //!   first, as in deficit round robin. While the sockets' writers are behind, only those without debt get one.
-//! * **For a rate**, also in an idle hub. What a principal causes beyond its own records has one. Above it, the
+//! * **For a rate** (`rates`), also in an idle hub. What a principal causes beyond its own records has one. Above it, the
 //!   principal's joins, leaves and new sessions wait.
 //!
 //! Acks and settlements wait for neither, unless they are queued behind a request that does. Debts are local: they change
@@ -13,14 +13,20 @@
 //!
 //! The unit of cost is the time that one byte takes on its way through the log, about 5 ns.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod debtors;
+mod rates;
+mod turns;
 
 use super::table::DELIVERY_STEPS;
 use crate::hub::base::ids::SessionKey;
-use crate::hub::base::timer::{Timer, Timers};
+use crate::hub::base::timer::Timers;
 use crate::log::Time;
-use crate::session::{Bucket, Load, LoadShare, Principal, Rate};
+use crate::session::{BatchShares, LoadShare, Principal, Rate};
 use crate::wire::Upstream;
+use rates::Rates;
+use turns::{Place, Turns};
+
+pub use rates::{CAUSED_COST, Caused, NOTIFICATIONS};
 
 /// The load at which batches wait: some tens of milliseconds of work.
 pub const LOAD_MAX: usize = 8 << 20;
@@ -45,44 +51,6 @@ pub const WORK: Rate = Rate {
     per_second: 64 << 20,
     burst: LOAD_MAX as u64,
 };
-/// The rate for `Caused::cost`.
-pub const CAUSED_COST: Rate = Rate {
-    per_second: 2 << 20,
-    burst: 8 << 20,
-};
-/// The rate for `Caused::notifications`. A burst and nearly a minute at this rate fit into a watcher's default outbox.
-pub const NOTIFICATIONS: Rate = Rate {
-    per_second: 150,
-    burst: 20_000,
-};
-/// A notification counts once more for every this many bytes.
-const NOTIFICATION_BYTES: usize = 256;
-/// Older work is forgiven, so that a principal does not go last for having used an idle hub. In milliseconds.
-const WORK_DEBT_MS_MAX: u64 = 1_000;
-
-/// What a principal has caused outside its own batches.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Caused {
-    /// The bytes and deliveries of further records, and the bytes of responses that are sent again.
-    pub cost: usize,
-    /// The messages about it that go to other clients or to event handlers.
-    pub notifications: usize,
-}
-
-impl Caused {
-    /// Returns a cost without notifications.
-    pub fn cost(cost: usize) -> Self {
-        Self {
-            cost,
-            notifications: 0,
-        }
-    }
-
-    /// Adds a notification of this size.
-    pub fn add_notification(&mut self, bytes: usize) {
-        self.notifications += 1 + bytes / NOTIFICATION_BYTES;
-    }
-}
 
 /// What a request waits for. A grant for one variant also covers the earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,93 +90,32 @@ pub struct Grant {
     pub covers: Waits,
     /// The batch ends once it has this cost. It always takes its first request.
     pub cost_max: usize,
-    /// See `Waiter::rate_share`.
+    /// See `Turn::rate_share`.
     rate_share: Option<LoadShare>,
 }
 
-/// A session on its way through the queues.
+/// The end of a session's wait. `pop_waiting` and `pop_over_rate` return it, `admit` borrows it, and `end_turn`
+/// consumes it.
 #[derive(Debug)]
-struct Waiter {
-    key: SessionKey,
-    /// Its part of `Debtor::released`, if it has waited for a rate.
+#[must_use]
+pub struct Turn {
+    pub key: SessionKey,
+    /// The principal's place in the queue of turns. `None` if the session has so far waited only for a rate.
+    place: Option<Place>,
+    /// Set if the session has waited for a rate. Until this is dropped, the principal's next session goes on waiting.
     rate_share: Option<LoadShare>,
-}
-
-#[derive(Debug, Default)]
-struct Debtor {
-    work: Bucket,
-    caused_cost: Bucket,
-    notifications: Bucket,
-    /// The checks of new sessions, which have no batch to wait with.
-    opening: Bucket,
-    /// The sessions that wait for the principal's turn, oldest first.
-    waiting: VecDeque<Waiter>,
-    /// The sessions that wait for a rate, oldest first.
-    over_rate: VecDeque<SessionKey>,
-    /// Counts the sessions that have left `over_rate`, until their batches are resolved. Only then is it known what they
-    /// have caused.
-    released: Load,
-}
-
-impl Debtor {
-    /// Returns the time from which the principal is within its rates.
-    fn ready_at(&self) -> Time {
-        let notifications = self.notifications.ready_at(0, NOTIFICATIONS);
-        notifications.max(self.caused_cost.ready_at(0, CAUSED_COST))
-    }
-
-    fn is_within_rates(&self, now: Time) -> bool {
-        self.over_rate.is_empty() && self.released.get() == 0 && self.ready_at() <= now
-    }
-
-    fn is_settled(&self, now: Time) -> bool {
-        let buckets = [
-            self.work,
-            self.caused_cost,
-            self.notifications,
-            self.opening,
-        ];
-        let is_paid = buckets.iter().all(|bucket| bucket.full_at() <= now);
-        is_paid && self.waiting.is_empty() && self.is_within_rates(now)
-    }
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Turn {
-    /// The time at which the principal's work is paid off, or else at which it began to wait.
-    paid_at: Time,
-    /// Among equal times, the first to come is the first to be served.
-    number: u64,
-    principal: Principal,
 }
 
 /// The debts of a hub's principals, and the sessions that wait. Each session waits in at most one queue.
 #[derive(Debug, Default)]
 pub struct Debts {
-    debtors: BTreeMap<Principal, Debtor>,
-    /// The length of `debtors` at which those that owe nothing are removed.
-    sweep_len: usize,
-    /// The cost of the batches in flight.
-    in_flight: Load,
-    /// The cost of the batches in flight that have only acks and settlements. It is no part of the load, or a flood of
-    /// those would leave no room for any turn.
-    unqueued: Load,
-    /// The cost of checks, which is load until it is paid off.
-    checks: Bucket,
-    /// The principals that wait for their turn, the next one first.
-    turns: BTreeSet<Turn>,
-    turn_count: u64,
-    /// The turn from `pop_waiting` until `end_turn`.
-    current_turn: Option<Turn>,
-    /// The session that `pop_waiting` or `pop_over_rate` has just returned.
-    woken: Option<Waiter>,
-    /// While this is true, a principal gets its turn only once its work is paid off.
-    pub are_writers_behind: bool,
+    pub turns: Turns,
+    pub rates: Rates,
 }
 
 impl Debts {
-    /// Lets a session begin a batch whose first request waits for `first`. Returns `None` if the session must wait until
-    /// `pop_waiting` or `pop_over_rate` returns it.
+    /// Lets a session begin a batch whose first request waits for `first`. Returns `None` if the session must wait for a
+    /// [`Turn`]. `turn` is the one that has just ended its wait, if any.
     #[inline]
     pub fn admit(
         &mut self,
@@ -217,163 +124,41 @@ impl Debts {
         key: SessionKey,
         principal: Principal,
         first: Waits,
+        turn: Option<&mut Turn>,
     ) -> Option<Grant> {
-        let woken = self.woken.take_if(|woken| woken.key == key);
-        let has_turn = woken.is_some() && self.current_turn.is_some();
+        let has_place = turn.as_ref().is_some_and(|turn| turn.place.is_some());
         let mut grant = Grant {
             covers: Waits::ForTurnAndRate,
             cost_max: QUANTUM,
-            rate_share: woken.and_then(|woken| woken.rate_share),
+            rate_share: turn.and_then(|turn| turn.rate_share.take()),
         };
 
-        if grant.rate_share.is_none()
-            && let Some(debtor) = self.debtors.get_mut(&principal)
-            && !debtor.is_within_rates(now)
-        {
+        if grant.rate_share.is_none() && self.rates.is_exceeded_by(now, principal) {
             if first == Waits::ForTurnAndRate {
-                if debtor.over_rate.is_empty() {
-                    timers.set(debtor.ready_at().max(now), Timer::Debt(principal));
-                }
-                debtor.over_rate.push_back(key);
+                self.rates.push_over_rate(now, timers, key, principal);
                 return None;
             }
             grant.covers = Waits::ForTurn;
         }
 
-        if has_turn {
+        if has_place {
             return Some(grant);
         }
-        let load = self.load(now);
-        if self.turns.is_empty() && load < LOAD_MAX && !self.are_writers_behind {
+        if let Some(room) = self.turns.room_without_waiting(now) {
             if grant.rate_share.is_none() {
-                grant.cost_max = QUANTUM.max((LOAD_MAX - load) / 2);
+                grant.cost_max = QUANTUM.max(room / 2);
             }
             return Some(grant);
         }
         if first == Waits::Never {
             // These batches shrink to one request, so that they can't fill the log ahead of everybody else.
-            let room = LOAD_MAX.saturating_sub(self.unqueued.get());
             grant.covers = Waits::Never;
-            grant.cost_max = room.clamp(1, QUANTUM);
+            grant.cost_max = self.turns.room_for_unqueued().clamp(1, QUANTUM);
             return Some(grant);
         }
-        let rate_share = grant.rate_share;
-        let waiting = &mut self.debtor(now, principal).waiting;
-        waiting.push_back(Waiter { key, rate_share });
-        if waiting.len() == 1 {
-            self.queue_turn(now, principal);
-        }
+        self.turns
+            .push_waiting(now, key, principal, grant.rate_share);
         None
-    }
-
-    /// Returns the session whose turn has come, if the load allows another batch. Call `end_turn` once the session has
-    /// had the chance to begin one.
-    #[inline]
-    pub fn pop_waiting(&mut self, now: Time, timers: &mut Timers) -> Option<SessionKey> {
-        let turn = *self.turns.first()?;
-        let room = LOAD_MAX.saturating_sub(self.in_flight.get()) as u64;
-        if room == 0 {
-            return None;
-        }
-        if self.load(now) >= LOAD_MAX {
-            let room_for_checks = Rate {
-                burst: room,
-                ..WORK
-            };
-            let paid_at = self.checks.ready_at(0, room_for_checks);
-            timers.set(paid_at.max(now.plus_ms(1)), Timer::Turn);
-            return None;
-        }
-        if self.are_writers_behind && turn.paid_at > now {
-            timers.set(turn.paid_at, Timer::Turn);
-            return None;
-        }
-        let waiter = self.debtor(now, turn.principal).waiting.front_mut()?;
-        let key = waiter.key;
-        let rate_share = waiter.rate_share.take();
-        self.woken = Some(Waiter { key, rate_share });
-        self.current_turn = Some(turn);
-        Some(key)
-    }
-
-    /// Follows each session that `pop_waiting` or `pop_over_rate` has returned. If it had a turn, and more of its
-    /// principal's sessions wait, queues the next turn, ranked by the new debt.
-    pub fn end_turn(&mut self, now: Time) {
-        self.woken = None;
-        let Some(turn) = self.current_turn.take() else {
-            return;
-        };
-        self.turns.remove(&turn);
-        let waiting = &mut self.debtor(now, turn.principal).waiting;
-        waiting.pop_front();
-        if !waiting.is_empty() {
-            self.queue_turn(now, turn.principal);
-        }
-    }
-
-    fn queue_turn(&mut self, now: Time, principal: Principal) {
-        let paid_at = self.debtor(now, principal).work.full_at().max(now);
-        self.turn_count += 1;
-        self.turns.insert(Turn {
-            paid_at,
-            number: self.turn_count,
-            principal,
-        });
-    }
-
-    /// Handles the principal's timer. Returns how many of its sessions may leave `over_rate` now: none until the last ones
-    /// are resolved and paid for, and then one, and another for each second of allowance that it has left.
-    pub fn on_timer(&mut self, now: Time, timers: &mut Timers, principal: Principal) -> usize {
-        let debtor = self.debtor(now, principal);
-        if debtor.over_rate.is_empty() {
-            return 0;
-        }
-        let ready_at = debtor.ready_at();
-        if ready_at > now {
-            timers.set(ready_at, Timer::Debt(principal));
-            return 0;
-        }
-        let interval_ms = 1_000 / NOTIFICATIONS.per_second;
-        timers.set(now.plus_ms(interval_ms), Timer::Debt(principal));
-        if debtor.released.get() > 0 {
-            return 0;
-        }
-        let burst_seconds = NOTIFICATIONS.burst / NOTIFICATIONS.per_second;
-        let spare_seconds = (now.0 - ready_at.0) / 1_000;
-        1 + spare_seconds.min(burst_seconds) as usize
-    }
-
-    /// Returns the principal's session that has waited longest for a rate. Call `end_turn` as for `pop_waiting`.
-    pub fn pop_over_rate(&mut self, principal: Principal) -> Option<SessionKey> {
-        let debtor = self.debtors.get_mut(&principal)?;
-        let key = debtor.over_rate.pop_front()?;
-        let rate_share = Some(debtor.released.add(1));
-        self.woken = Some(Waiter { key, rate_share });
-        Some(key)
-    }
-
-    /// Returns the time for which a new session of the principal must wait, in milliseconds, if it must.
-    pub fn opening_delay_ms(&self, now: Time, principal: Principal) -> Option<u64> {
-        let debtor = self.debtors.get(&principal)?;
-        let ready_at = debtor.ready_at().max(debtor.opening.ready_at(0, WORK));
-        (ready_at > now).then(|| ready_at.0 - now.0)
-    }
-
-    /// Charges the checks of a new session.
-    pub fn charge_opening(&mut self, now: Time, principal: Principal, cost: usize) {
-        if cost > 0 {
-            self.debtor(now, principal)
-                .opening
-                .take(now, cost as u64, WORK);
-        }
-    }
-
-    /// Returns the time from which the principal may cause further cost. It may be in the past.
-    pub fn caused_ready_at(&self, principal: Principal) -> Time {
-        let debtor = self.debtors.get(&principal);
-        debtor.map_or(Time(0), |debtor| {
-            debtor.caused_cost.ready_at(0, CAUSED_COST)
-        })
     }
 
     /// Charges a batch that is being appended. Its `cost` is load until the returned shares are dropped.
@@ -384,63 +169,17 @@ impl Debts {
         principal: Principal,
         grant: Grant,
         cost: usize,
-    ) -> [Option<LoadShare>; 2] {
-        let share = if grant.covers == Waits::Never {
-            self.unqueued.add(cost)
-        } else {
-            self.in_flight.add(cost)
-        };
-        // Under a small load, the order matters to nobody. This keeps the usual request cheap.
-        if self.in_flight.get() >= QUANTUM || !self.turns.is_empty() {
-            self.charge_work(now, principal, cost);
+    ) -> BatchShares {
+        let load = self.turns.charge_batch(now, principal, grant.covers, cost);
+        BatchShares {
+            _load: load,
+            _rate: grant.rate_share,
         }
-        [Some(share), grant.rate_share]
     }
 
-    /// Charges work outside any batch, such as checks. It is load until it is paid off.
-    pub fn charge_checks(&mut self, now: Time, principal: Principal, cost: usize) {
-        // A single request must not keep the hub waiting for long.
-        self.checks.take(now, cost.min(LOAD_MAX / 2) as u64, WORK);
-        self.charge_work(now, principal, cost);
-    }
-
-    /// Charges work that only moves the principal's next turn back.
-    pub fn charge_work(&mut self, now: Time, principal: Principal, cost: usize) {
-        let work = &mut self.debtor(now, principal).work;
-        work.take(now, cost as u64, WORK);
-        work.forgive_after(now.plus_ms(WORK_DEBT_MS_MAX));
-    }
-
-    /// Charges what the principal has caused to its rates.
-    pub fn charge_caused(&mut self, now: Time, principal: Principal, caused: Caused) {
-        if caused == Caused::default() {
-            return;
-        }
-        let debtor = self.debtor(now, principal);
-        debtor
-            .caused_cost
-            .take(now, caused.cost as u64, CAUSED_COST);
-        debtor
-            .notifications
-            .take(now, caused.notifications as u64, NOTIFICATIONS);
-    }
-
-    #[inline]
-    fn load(&self, now: Time) -> usize {
-        self.in_flight.get() + self.checks.deficit(now, WORK) as usize
-    }
-
-    fn debtor(&mut self, now: Time, principal: Principal) -> &mut Debtor {
-        if self.debtors.len() >= self.sweep_len {
-            self.debtors.retain(|_, debtor| !debtor.is_settled(now));
-            self.sweep_len = 2 * self.debtors.len() + 2;
-        }
-        self.debtors.entry(principal).or_default()
-    }
-
-    /// Returns the number of principals that are remembered.
+    /// Returns the length of the longer table of debtors.
     #[cfg(test)]
     pub fn len(&self) -> usize {
-        self.debtors.len()
+        self.turns.debtor_count().max(self.rates.debtor_count())
     }
 }
