@@ -37,7 +37,7 @@ pub fn fill(batch: &mut Batch) {
             break;
         }
         let permissions = &batch.session.permissions;
-        *batch.check_cost.get_mut() +=
+        *batch.cost.checks.get_mut() +=
             permissions.match_cost(message, batch.features.streams.applied);
 
         let slot = match validate(batch, message, arrival.time) {

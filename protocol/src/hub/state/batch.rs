@@ -1,11 +1,10 @@
 //! The batch that is being validated, and its view of the hub.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::context::LiveContext;
-use super::debts::{Debts, Grant, MESSAGE_COST, WRITTEN_BYTES_PER_COST, Waits, delivery_cost};
+use super::debts::{BatchCost, Debts, FanOut, Grant, MESSAGE_COST, Waits};
 use super::joins::PendingGroups;
 use super::session::Session;
 use super::table::Group;
@@ -40,15 +39,12 @@ pub struct Batch<'a> {
     /// The session's groups, with the joins and leaves so far.
     pub groups: PendingGroups,
     pub features: BatchFeatures<'a>,
-    /// The cost of the checks so far. A check that takes long adds to it.
-    pub check_cost: Cell<usize>,
+    pub cost: BatchCost,
     /// The user event, if the batch consists of one.
     pub event: Option<Upstream>,
     /// Set once a refusal must close the socket. The later requests then get neither a record nor a response.
     pub close: Option<Close>,
     grant: Grant,
-    /// The least that a record pays for being applied.
-    price: usize,
 }
 
 /// The work that a validated batch requires.
@@ -96,13 +92,12 @@ impl<'a> Batch<'a> {
         let id = &session.identity.connection_id;
         let features = BatchFeatures::new(id, ctx.state, ctx.shared, ctx.proposer, ctx.config);
         Some(Self {
-            slots: session.requests.begin_batch(grant.cost_max),
+            slots: session.requests.begin_batch(),
             groups: PendingGroups::new(&session.groups),
             features,
-            check_cost: Cell::new(0),
+            cost: BatchCost::begin(&mut session.local.fold_cost),
             event: None,
             close: None,
-            price: session.local.fold_cost.take_price(),
             grant,
             now: ctx.now,
             config: ctx.config,
@@ -120,7 +115,7 @@ impl<'a> Batch<'a> {
     /// Returns true if the batch must end before `request`, because the session has not waited for it.
     #[inline]
     pub fn must_wait(&self, request: &Upstream) -> bool {
-        let cost = self.slots.cost() + self.check_cost.get();
+        let cost = self.cost.total(self.slots.record_bytes());
         !self.slots.is_empty()
             && (cost >= self.grant.cost_max || Waits::of(request) > self.grant.covers)
     }
@@ -186,7 +181,9 @@ impl<'a> Batch<'a> {
         } else {
             self.session.features.token.stamp()
         };
-        self.pay_for(&body);
+        let fan_out = self.fan_out_of(&body);
+        self.cost
+            .add_record(&fan_out, &mut self.session.local.fold_cost);
         let record = Arc::new(Record {
             key,
             time,
@@ -201,42 +198,38 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Adds a record's cost to the batch: its messages, an advance for applying it, and the bytes that the members get.
+    /// Returns what a record will send to the members that its groups have now.
     #[inline]
-    fn pay_for(&mut self, body: &Body) {
-        let mut messages = 0;
-        let mut deliveries = 0;
+    fn fan_out_of(&self, body: &Body) -> FanOut {
+        let mut fan_out = FanOut::default();
+        let Some(source) = MessageSource::published_by(body) else {
+            return fan_out;
+        };
         let mut largest_group = 0;
-        if let Some(source) = MessageSource::published_by(body) {
-            for (_, group) in source.group_parts() {
-                let members = self.members.get(group).map_or(0, |members| members.len());
-                messages += 1;
-                deliveries += members;
-                largest_group = largest_group.max(members);
-            }
+        for (_, group) in source.group_parts() {
+            let members = self.members.get(group).map_or(0, |members| members.len());
+            fan_out.messages += 1;
+            fan_out.deliveries += members;
+            largest_group = largest_group.max(members);
         }
         if largest_group > 0
             && let Some((_, bytes)) = body.published()
         {
-            self.slots
-                .add_cost(bytes * largest_group / WRITTEN_BYTES_PER_COST);
+            fan_out.written_bytes = bytes * largest_group;
         }
-        let advance = self.price.max(delivery_cost(deliveries));
-        self.session.local.fold_cost.add_advance(advance);
-        self.slots
-            .add_cost(messages.max(1) * MESSAGE_COST + advance);
+        fan_out
     }
 
     /// Makes this the session's batch in flight, and charges its cost to the session's principal.
     #[inline]
     pub fn finish(self) -> BatchWork {
         let principal = self.session.principal();
-        let mut check_cost = self.check_cost.get();
+        let mut check_cost = self.cost.checks.get();
         let mut shares = None;
         if self.slots.has_records() {
-            // What took long to check takes long to apply.
-            let cost = self.slots.cost() + check_cost;
-            // Eviction needs time, which a flood would not leave it.
+            let cost = self.cost.total(self.slots.record_bytes());
+            // A flood could fill memory faster than eviction frees it. So while the hub exceeds its budget, a batch stays
+            // load after it is resolved, as checks do, which spaces the batches out.
             if self.grant.covers != Waits::Never && self.budget.is_exceeded_by_hub() {
                 check_cost += cost;
             }

@@ -8,9 +8,8 @@ use crate::log::{Body, MessageRecord, Record};
 use crate::session::AttachId;
 use crate::wire::AckId;
 
-/// A batch that is being filled. It ends:
+/// A batch that is being filled. The hub ends it when it costs too much. Otherwise it ends:
 ///
-/// * when its cost has reached the limit that the hub has set;
 /// * before a request from another socket than its first request, because after a resume the client may repeat a
 ///   request that is in this batch;
 /// * after a join with a rewind, because the next rewind is limited by the space that this one leaves in the outbox;
@@ -26,9 +25,8 @@ pub struct BatchBuilder {
     ack_ids: BTreeSet<AckId>,
     /// The arrival of the first request.
     arrival: Arrival,
-    /// The bytes of the requests from the first record on, plus what the hub has added.
-    cost: usize,
-    cost_max: usize,
+    /// The bytes of the requests from the first record on.
+    record_bytes: usize,
     /// The size of the requests on the wire, in bytes.
     bytes: usize,
     may_be_full: bool,
@@ -40,18 +38,13 @@ pub struct BatchBuilder {
 
 impl BatchBuilder {
     /// Creates an empty batch that will start with `first`. `may_be_full` is true if the log may be full.
-    pub(super) fn new(
-        first: Option<&(Arrival, Request)>,
-        may_be_full: bool,
-        cost_max: usize,
-    ) -> Self {
+    pub(super) fn new(first: Option<&(Arrival, Request)>, may_be_full: bool) -> Self {
         Self {
             slots: VecDeque::new(),
             records: Vec::new(),
             ack_ids: BTreeSet::new(),
             arrival: first.map(|(arrival, _)| *arrival).unwrap_or_default(),
-            cost: 0,
-            cost_max,
+            record_bytes: 0,
             bytes: 0,
             may_be_full,
             is_from_worker: may_be_full
@@ -80,14 +73,9 @@ impl BatchBuilder {
         self.ack_ids.contains(&ack_id)
     }
 
-    /// Returns the cost so far.
-    pub fn cost(&self) -> usize {
-        self.cost
-    }
-
-    /// Adds a cost other than that of a request's bytes.
-    pub fn add_cost(&mut self, cost: usize) {
-        self.cost += cost;
+    /// Returns the bytes of the requests from the first record on.
+    pub fn record_bytes(&self) -> usize {
+        self.record_bytes
     }
 
     /// Adds the slot of a request that has a size of `bytes` on the wire.
@@ -99,7 +87,7 @@ impl BatchBuilder {
         }
         // A request without a record of its own may be a stream's part that an earlier record has.
         if self.has_records() {
-            self.cost += bytes;
+            self.record_bytes += bytes;
         }
         self.bytes += bytes;
         self.slots.push_back((slot, bytes));
@@ -111,7 +99,7 @@ impl BatchBuilder {
         if self.is_empty() {
             return true;
         }
-        if self.is_closed || self.cost >= self.cost_max || arrival.socket != self.socket() {
+        if self.is_closed || arrival.socket != self.socket() {
             return false;
         }
         if !self.may_be_full {

@@ -234,13 +234,13 @@ impl RequestQueue {
         self.queue.iter().map(|(_, request)| &request.message)
     }
 
-    /// Begins the next batch, which ends once it costs `cost_max`. No batch may be in flight. Fill it from [`RequestQueue::pop_for`], and pass it to
+    /// Begins the next batch. No batch may be in flight. Fill it from [`RequestQueue::pop_for`], and pass it to
     /// [`RequestQueue::finish_batch`].
-    pub fn begin_batch(&mut self, cost_max: usize) -> BatchBuilder {
+    pub fn begin_batch(&mut self) -> BatchBuilder {
         debug_assert!(!self.has_batch());
         self.batch_number += 1;
         self.is_in_doubt = false;
-        BatchBuilder::new(self.queue.front(), self.may_be_full, cost_max)
+        BatchBuilder::new(self.queue.front(), self.may_be_full)
     }
 
     /// Removes and returns the first queued request, unless `batch` must end before it.

@@ -200,7 +200,7 @@ fn next_batch(
     requests: &mut RequestQueue,
     mut validate: impl FnMut(&Upstream, &BatchBuilder) -> Slot,
 ) -> Vec<Arc<Record>> {
-    let mut batch = requests.begin_batch(100);
+    let mut batch = requests.begin_batch();
     while let Some((_, request)) = requests.pop_for(&mut batch) {
         let slot = validate(&request.message, &batch);
         batch.push(slot, request.bytes);

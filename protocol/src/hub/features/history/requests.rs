@@ -24,6 +24,6 @@ pub fn plan_rewind(
         std::slice::from_ref(group),
         |_| is_rewound,
         || batch.session.outbox.lock().free_capacity(),
-        &batch.check_cost,
+        &batch.cost.checks,
     )
 }

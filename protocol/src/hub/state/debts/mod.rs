@@ -13,6 +13,7 @@
 //!
 //! The unit of cost is the time that one byte takes on its way through the log, about 5 ns.
 
+mod batch_cost;
 mod debtors;
 mod rates;
 mod turns;
@@ -26,6 +27,7 @@ use crate::wire::Upstream;
 use rates::Rates;
 use turns::{Place, Turns};
 
+pub use batch_cost::{BatchCost, FanOut};
 pub use rates::{CAUSED_COST, Caused, NOTIFICATIONS};
 
 /// The load at which batches wait: some tens of milliseconds of work.
