@@ -306,46 +306,20 @@ impl Hub {
     fn fold(&mut self, now: Time) {
         let was_live = self.role.is_live();
         let mut has_applied = false;
-        let mut steps = self.scheduler.steps_max;
-        while steps > 0 {
-            if let Some(mut bulk) = self.scheduler.bulk.take() {
-                let (mut ctx, features) = self.apply_context(&bulk.validated);
-                let steps_before = steps;
-                let is_done = bulk.progress.advance(&mut ctx, features, &mut steps);
-                bulk.steps += steps_before - steps;
-                features.apply_session_changes(&mut ctx);
-                if !is_done {
-                    self.dispatcher(now).react_to_changes();
-                    self.scheduler.bulk = Some(bulk);
+        self.sessions.begin_steps(self.scheduler.steps_max);
+        loop {
+            let steps_left = self.sessions.steps_left();
+            if steps_left == 0 {
+                break;
+            }
+            if let Some(bulk) = self.scheduler.bulk.take() {
+                if !self.continue_bulk(now, bulk) {
                     break;
                 }
-                apply::finish_record(&mut ctx, features);
-                self.charge_fold(now, &bulk.validated, bulk.steps);
-                self.dispatcher(now).after_apply(&bulk.validated);
             } else if self.state.needs_pruning() {
-                steps = steps.saturating_sub(self.state.prune());
-            } else {
-                let next = self
-                    .scheduler
-                    .next_record(&self.state, &self.sessions, &mut steps);
-                let Some((offset, record, recipients)) = next else {
-                    break;
-                };
-                let next = self.scheduler.peek();
-                let is_burst_continued = next.is_some_and(|next| is_same_burst(&record, next));
-                if is_burst_continued {
-                    self.open_burst(&record);
-                }
-                let mut record_steps = RECORD_STEPS;
-                if !self.state.is_validated(offset) {
-                    record_steps += self.fold_record(now, offset, record, recipients);
-                }
-                if let Some(burst) = &self.effects.burst
-                    && (!is_burst_continued || burst.messages.is_full())
-                {
-                    self.effects.deliver_burst(&self.sessions);
-                }
-                steps = steps.saturating_sub(record_steps);
+                self.sessions.add_steps(self.state.prune());
+            } else if !self.fold_next_record(now, steps_left) {
+                break;
             }
             has_applied |= self.scheduler.bulk.is_none();
         }
@@ -356,6 +330,54 @@ impl Hub {
             let applied = self.applied_offset();
             self.dispatcher(now).after_batch(was_live, applied);
         }
+    }
+
+    /// Applies more of a bulk record. Returns false if the batch's steps have run out before its end.
+    fn continue_bulk(&mut self, now: Time, mut bulk: Box<BulkApply>) -> bool {
+        let steps_before = self.sessions.steps();
+        let (mut ctx, features) = self.apply_context(&bulk.validated);
+        let is_done = bulk.progress.advance(&mut ctx, features);
+        features.apply_session_changes(&mut ctx);
+        if is_done {
+            apply::finish_record(&mut ctx, features);
+        }
+        bulk.steps += self.sessions.steps() - steps_before;
+        if is_done {
+            self.charge_fold(now, &bulk.validated, bulk.steps);
+            self.dispatcher(now).after_apply(&bulk.validated);
+        } else {
+            self.dispatcher(now).react_to_changes();
+            self.scheduler.bulk = Some(bulk);
+        }
+        is_done
+    }
+
+    /// Applies or starts the next record. Returns false if there is none, or if the search for its recipients needs more
+    /// than `steps_left`.
+    fn fold_next_record(&mut self, now: Time, steps_left: usize) -> bool {
+        let mut steps_after_search = steps_left;
+        let next = self
+            .scheduler
+            .next_record(&self.state, &self.sessions, &mut steps_after_search);
+        let Some((offset, record, recipients)) = next else {
+            return false;
+        };
+        self.sessions
+            .add_steps(steps_left - steps_after_search + RECORD_STEPS);
+        let next = self.scheduler.peek();
+        let is_burst_continued = next.is_some_and(|next| is_same_burst(&record, next));
+        if is_burst_continued {
+            self.open_burst(&record);
+        }
+        if !self.state.is_validated(offset) {
+            self.fold_record(now, offset, record, recipients);
+        }
+        if let Some(burst) = &self.effects.burst
+            && (!is_burst_continued || burst.messages.is_full())
+        {
+            self.effects.deliver_burst(&self.sessions);
+        }
+        true
     }
 
     /// Starts a burst with `record`, unless one is open. Does nothing while members must be treated one by one:
@@ -372,14 +394,15 @@ impl Hub {
     /// Validates and applies one record, and lets the live side react. A bulk record, which changes many
     /// sessions or delivers many messages, is only validated and started here, and `fold` applies it in
     /// batches. If the record selects sessions, as the application's sends do, `recipients` are the selected
-    /// sessions. Returns the work done, in steps.
+    /// sessions.
     fn fold_record(
         &mut self,
         now: Time,
         offset: Offset,
         record: Arc<Record>,
         recipients: Vec<SessionKey>,
-    ) -> usize {
+    ) {
+        let steps_before = self.sessions.steps();
         let previous_offset = self.state.applied();
         let validated = apply::begin_record(
             &mut self.state,
@@ -388,6 +411,7 @@ impl Hub {
             record,
             recipients,
         );
+        self.sessions.add_steps(self.state.take_steps());
         self.proposer.advance_time(self.state.time());
         let takes_effect = validated.takes_effect();
         self.dispatcher(now).before_apply(&validated);
@@ -397,9 +421,9 @@ impl Hub {
                 validated,
                 previous_offset,
                 progress,
-                steps: 0,
+                steps: self.sessions.steps() - steps_before,
             }));
-            return self.state.take_steps();
+            return;
         }
         if takes_effect {
             let _trace = match &self.observer {
@@ -415,10 +439,9 @@ impl Hub {
             apply::apply_record(&mut ctx, features);
         }
 
-        let steps = self.sessions.take_steps() + self.state.take_steps();
+        let steps = self.sessions.steps() - steps_before;
         self.charge_fold(now, &validated, steps);
         self.dispatcher(now).after_apply(&validated);
-        steps
     }
 
     /// Charges the `steps` that it took to apply a record to the record's session, as far as it has not paid for them.

@@ -11,12 +11,9 @@ use crate::hub::base::class::BulkChange;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::features::Features;
 use crate::hub::state::context::{ApplyContext, EndCause};
-use crate::hub::state::table::INDEXING_STEPS;
+use crate::hub::state::table::VISIT_STEPS;
 use crate::session::Memberships;
 use crate::wire::GroupName;
-
-/// The cost of looking up one of a session's groups, in steps.
-const LOOKUP_STEPS: usize = 5;
 
 /// A bulk record's change, and the sessions and groups to which it has yet to be applied.
 #[derive(Debug, Default)]
@@ -58,14 +55,9 @@ impl BulkChange<'_> {
 }
 
 impl BulkProgress {
-    /// Continues applying the record, and subtracts the work done from the budget `steps`. Returns true if
-    /// the record is now fully applied, and false if the budget ran out first.
-    pub fn advance(
-        &mut self,
-        ctx: &mut ApplyContext,
-        features: &mut Features,
-        steps: &mut usize,
-    ) -> bool {
+    /// Continues applying the record. Returns true if it is now fully applied, and false if the batch's steps ran
+    /// out first.
+    pub fn advance(&mut self, ctx: &mut ApplyContext, features: &mut Features) -> bool {
         loop {
             let Some((key, groups)) = &mut self.current else {
                 let Some(&key) = ctx.recipients.get(self.next_recipient) else {
@@ -76,13 +68,13 @@ impl BulkProgress {
                     continue;
                 };
                 let groups = self.groups_to_change(&session.groups);
+                let lookups = groups.len() + session.groups.len().min(self.groups.len());
+                ctx.sessions.add_steps(VISIT_STEPS * lookups);
                 features.apply_join(ctx, key);
-                *steps = steps
-                    .saturating_sub(1 + LOOKUP_STEPS * groups.len() + ctx.sessions.take_steps());
                 self.current = Some((key, groups.into_iter()));
                 continue;
             };
-            while *steps > 0
+            while ctx.sessions.has_steps_left()
                 && let Some(group) = groups.next()
                 && let Some(mut session) = ctx.sessions.get(*key)
             {
@@ -91,17 +83,15 @@ impl BulkProgress {
                 } else {
                     session.leave(&group)
                 }
-                *steps = steps.saturating_sub(ctx.sessions.take_steps());
             }
             if groups.len() > 0 {
                 return false;
             }
             if let Some((message, notify)) = self.close.clone() {
                 ctx.end_session(*key, EndCause::Closed { message, notify });
-                *steps = steps.saturating_sub(INDEXING_STEPS);
             }
             self.current = None;
-            if *steps == 0 && self.next_recipient < ctx.recipients.len() {
+            if !ctx.sessions.has_steps_left() && self.next_recipient < ctx.recipients.len() {
                 return false;
             }
         }

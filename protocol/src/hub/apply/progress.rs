@@ -50,18 +50,12 @@ impl Progress {
         }
     }
 
-    /// Continues applying the record until `steps`, the work left in this batch, runs out. Returns true when
-    /// it is complete.
-    pub fn advance(
-        &mut self,
-        ctx: &mut ApplyContext,
-        features: &mut Features,
-        steps: &mut usize,
-    ) -> bool {
+    /// Continues applying the record until the batch has no steps left. Returns true when it is complete.
+    pub fn advance(&mut self, ctx: &mut ApplyContext, features: &mut Features) -> bool {
         match self {
-            Self::Selection(progress) => progress.advance(ctx, features, steps),
-            Self::Messages(next_part) => routes::deliver_messages(ctx, next_part, steps),
-            Self::Revocation(next) => routes::apply_revocation(ctx, next, steps),
+            Self::Selection(progress) => progress.advance(ctx, features),
+            Self::Messages(next_part) => routes::deliver_messages(ctx, next_part),
+            Self::Revocation(next) => routes::apply_revocation(ctx, next),
         }
     }
 }

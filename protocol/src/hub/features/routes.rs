@@ -34,9 +34,9 @@ pub fn rejection_by(session: &Session, body: &Body) -> Option<Rejection> {
     tokens::renewal::forbids_join(session, body).then_some(Rejection::RoleLost)
 }
 
-/// Applies a revocation to its sessions from index `next` on, as far as `steps` allow. Returns true once it is complete.
-pub fn apply_revocation(ctx: &mut ApplyContext, next: &mut usize, steps: &mut usize) -> bool {
-    tokens::revocations::advance(ctx, next, steps)
+/// Applies a revocation to its sessions from index `next` on, as far as the batch's steps allow. Returns true once it is complete.
+pub fn apply_revocation(ctx: &mut ApplyContext, next: &mut usize) -> bool {
+    tokens::revocations::advance(ctx, next)
 }
 
 /// Called right before a session joins a group at its client's request.
@@ -129,15 +129,15 @@ impl Features {
     }
 }
 
-/// Delivers the messages of a bulk record from index `next_part` on, until `steps`, the work left in this batch, runs
-/// out. Updates both values. Returns true once no message is left.
-pub fn deliver_messages(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
+/// Delivers the messages of a bulk record from index `next_part` on, until the batch has no steps left, and
+/// updates `next_part`. Returns true once no message is left.
+pub fn deliver_messages(ctx: &mut ApplyContext, next_part: &mut u32) -> bool {
     if let Body::Message(MessageRecord::Transaction(_)) = ctx.record.body {
-        transactions::advance(ctx, next_part, steps)
+        transactions::advance(ctx, next_part)
     } else if let Body::NotificationsSent(_) = ctx.record.body {
-        presence::delivery::advance(ctx, next_part, steps)
+        presence::delivery::advance(ctx, next_part)
     } else {
-        streams::advance(ctx, next_part, steps)
+        streams::advance(ctx, next_part)
     }
 }
 

@@ -87,16 +87,16 @@ fn into_item(message: TransactionMessage) -> TransactionItem {
     }
 }
 
-/// Delivers a transaction's messages from index `next_part` on, and updates `next_part` and `steps`, the work
-/// left in this batch. Returns false if `steps` runs out first, and must then be called again. Once all
+/// Delivers a transaction's messages from index `next_part` on, and updates `next_part`. Returns false if the
+/// batch's steps run out first, and must then be called again. Once all
 /// messages are delivered, acknowledges the transaction's input, if it names any, and returns true.
-pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
+pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32) -> bool {
     let Body::Message(MessageRecord::Transaction(transaction)) = &ctx.record.body else {
         return true;
     };
     let source = MessageSource::Transaction(transaction);
     while let Some(item) = transaction.items.get(*next_part as usize) {
-        if *steps == 0 {
+        if !ctx.sessions.has_steps_left() {
             return false;
         }
         let audience = &item.message.selection.audience;
@@ -108,7 +108,6 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
             ctx.deliver(source, *next_part, &recipients);
         }
         *next_part += 1;
-        *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());
     }
     if let Some(id) = transaction.sequence_id {
         ctx.update_session(|session| session.outbox.lock().acknowledge_input(id));

@@ -13,7 +13,7 @@ use super::debts::{Caused, Debts};
 use super::handoffs::PendingHandoffs;
 use super::role::Role;
 use super::session::Session;
-use super::table::{SessionMut, SessionTable, UncoveredSessions};
+use super::table::{INDEXING_STEPS, SessionMut, SessionTable, UncoveredSessions};
 use super::user_limit::UserLimit;
 use crate::hub::base::config::HubConfig;
 use crate::hub::base::ids::{AppendId, OpenId, SessionKey};
@@ -210,6 +210,8 @@ impl<'a> ApplyContext<'a> {
     /// Queues a change for the live side, which reacts once the record has been applied. For a bulk record,
     /// it reacts after each batch.
     pub fn report(&mut self, change: Change) {
+        // The reaction takes about as long as a change of an index.
+        self.sessions.add_steps(INDEXING_STEPS);
         self.effects.changes.push(change);
     }
 

@@ -3,6 +3,9 @@
 //! The chunks of a checkpoint are saved at different offsets. During the replay after a restore, some
 //! sessions therefore already include the record that is being applied: their checkpoint covers it. The
 //! fold sees the table only through [`UncoveredSessions`], which hides those sessions.
+//!
+//! The table also counts the fold's work, in steps. Each way in which [`UncoveredSessions`] reaches a session or a
+//! group's members counts itself, and so does each walk over an outbox. A feature reports only work on its own data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -32,6 +35,8 @@ use crate::wire::{ConnectionId, GroupName, Metadata, UserId};
 pub const INDEXING_STEPS: usize = 50;
 /// The cost of delivering a message to one session, in the scheduler's steps.
 pub const DELIVERY_STEPS: usize = 5;
+/// The cost of looking at one session or one waiting message, which usually misses the CPU cache, in steps.
+pub const VISIT_STEPS: usize = 5;
 /// The number of outboxes that are prefetched into the CPU cache at a time.
 pub const PREFETCH_OUTBOXES: usize = 32;
 
@@ -76,8 +81,9 @@ pub struct SessionTable {
     counters: Arc<SessionCounters>,
     /// The offsets that the restored chunks cover, or `None` once the fold has passed them.
     coverage: Option<Coverage>,
-    /// The steps used since the last `take_steps`. See `INDEXING_STEPS` for the unit.
+    /// The steps since `begin_steps`, apart from the visits in `counters`. See `INDEXING_STEPS` for the unit.
     steps_used: usize,
+    steps_max: usize,
     /// The changes of members since the last `take_membership_changes`. The memberships that a session starts
     /// with, or still has when it ends, are not reported here.
     membership_changes: Vec<MembershipChange>,
@@ -105,6 +111,7 @@ impl SessionTable {
             counters: Arc::default(),
             coverage: None,
             steps_used: 0,
+            steps_max: 0,
             membership_changes: Vec::new(),
             limits: (config.outbox, config.requests),
             budget: Arc::clone(budget),
@@ -246,9 +253,30 @@ impl SessionTable {
         self.counters.totals()
     }
 
-    /// Returns the steps of work, such as indexing and deliveries, that were counted since the last call.
-    pub fn take_steps(&mut self) -> usize {
-        std::mem::take(&mut self.steps_used)
+    /// Begins a batch of the fold, which may take `steps_max` steps.
+    #[inline]
+    pub fn begin_steps(&mut self, steps_max: usize) {
+        self.steps_used = 0;
+        self.steps_max = steps_max;
+        self.counters.reset_visits();
+    }
+
+    /// Returns the steps since `begin_steps`. They decide when the fold pauses and who is charged, never its result.
+    #[inline]
+    pub fn steps(&self) -> usize {
+        self.steps_used + VISIT_STEPS * self.counters.visits()
+    }
+
+    /// Returns the steps that the batch may still take.
+    #[inline]
+    pub fn steps_left(&self) -> usize {
+        self.steps_max.saturating_sub(self.steps())
+    }
+
+    /// Counts work that the table does not see.
+    #[inline]
+    pub fn add_steps(&mut self, steps: usize) {
+        self.steps_used += steps;
     }
 
     /// Sets the offsets that the restored chunks cover.
@@ -431,12 +459,14 @@ impl UncoveredSessions<'_> {
 
     /// Returns the keys of all uncovered sessions, in a deterministic order.
     pub fn keys(&self) -> Vec<SessionKey> {
+        self.table.counters.add_visits(self.table.len());
         self.table
             .keys_where(|session| self.contains_chunk(session.chunk))
     }
 
     /// Returns the session with this key, or `None` if it is covered or has been removed.
     pub fn get(&mut self, key: SessionKey) -> Option<SessionMut<'_>> {
+        self.table.steps_used += VISIT_STEPS;
         self.contains_chunk(self.table.get(key)?.chunk)
             .then_some(SessionMut {
                 table: self.table,
@@ -446,6 +476,7 @@ impl UncoveredSessions<'_> {
 
     /// Like `get`, for reading.
     pub fn peek(&self, key: SessionKey) -> Option<&Session> {
+        self.table.counters.add_visits(1);
         self.table
             .get(key)
             .filter(|session| self.contains_chunk(session.chunk))
@@ -454,7 +485,9 @@ impl UncoveredSessions<'_> {
     /// Returns the groups that have members, sorted by name. Members whose restored chunk already includes
     /// the record count too.
     pub fn group_names(&self) -> impl Iterator<Item = &GroupName> {
-        self.table.indexes.by_group.keys()
+        let groups = &self.table.indexes.by_group;
+        self.table.counters.add_visits(groups.len());
+        groups.keys()
     }
 
     pub fn has_membership_changes(&self) -> bool {
@@ -518,17 +551,19 @@ impl UncoveredSessions<'_> {
 
     /// Returns the keys of the sessions in an audience, including covered ones.
     pub fn keys_in(&self, audience: &Audience) -> Vec<SessionKey> {
-        self.table.keys_in(audience)
+        let keys = self.table.keys_in(audience);
+        self.table.counters.add_visits(1 + keys.len());
+        keys
     }
 
     /// Returns the outboxes of the uncovered sessions among `keys`, in order to deliver one message to each.
-    /// Adds that message to each session's `owed` count for the delivery audit, and adds the cost of the
-    /// deliveries to the steps that `take_steps` returns.
+    /// Adds that message to each session's `owed` count for the delivery audit.
     pub fn outboxes(
         &mut self,
         keys: &[SessionKey],
     ) -> impl Iterator<Item = (SessionKey, &SharedOutbox)> {
-        self.table.steps_used += DELIVERY_STEPS * keys.len();
+        // `get` counts a visit, which is as much as a delivery.
+        const { assert!(VISIT_STEPS == DELIVERY_STEPS) };
         for key in keys {
             if let Some(mut session) = self.get(*key) {
                 session.owed = session.owed.wrapping_add(1);
@@ -541,7 +576,7 @@ impl UncoveredSessions<'_> {
     }
 
     /// Returns the outboxes of a group's uncovered members, in order to deliver one message to each, or
-    /// `None` if the group has no members. Counts the message and its cost as `outboxes` does.
+    /// `None` if the group has no members. Counts the message as `outboxes` does.
     ///
     /// `excluded` is a session that must not get the message, such as a publisher that has set `noEcho`. The
     /// message is not counted as owed to it, but its outbox is still returned, so the caller must skip it.
@@ -557,6 +592,7 @@ impl UncoveredSessions<'_> {
             steps_used,
             ..
         } = &mut *self.table;
+        *steps_used += VISIT_STEPS;
         let group = indexes.by_group.get_mut(name)?;
         group.published += 1;
         *steps_used += DELIVERY_STEPS * group.len();
@@ -592,14 +628,14 @@ impl UncoveredSessions<'_> {
         )
     }
 
-    /// Adds `steps` to the count that `take_steps` returns, for work that the table does not count itself.
+    /// Counts work on a feature's own data, which the table does not see.
     pub fn add_steps(&mut self, steps: usize) {
         self.table.steps_used += steps;
     }
 
-    /// Returns the steps of work, such as indexing and deliveries, that were counted since the last call.
-    pub fn take_steps(&mut self) -> usize {
-        self.table.take_steps()
+    /// Returns false once a bulk record must pause, so that the hub can serve other inputs (R15).
+    pub fn has_steps_left(&self) -> bool {
+        self.table.steps_left() > 0
     }
 }
 

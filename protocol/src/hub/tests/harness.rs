@@ -332,6 +332,13 @@ impl World {
         self.handle(Input::Records(batch));
     }
 
+    /// Stores and applies the oldest pending append, which must fit into one batch of the fold. Returns the steps counted.
+    pub fn steps_of_next_append(&mut self) -> usize {
+        self.store();
+        self.apply();
+        self.hub.sessions.steps()
+    }
+
     /// Stores and applies appends until none is pending.
     pub fn commit_appends(&mut self) {
         while !self.appends.is_empty() {

@@ -292,12 +292,13 @@ impl Outbox {
     /// Iterates over the unacknowledged messages, oldest first. Skips those that had expired when they were
     /// due to be sent.
     pub fn unacknowledged(&self) -> impl Iterator<Item = (SequenceId, &Arc<SharedMessage>)> {
+        self.count_walk();
         self.entries.messages()
     }
 
     /// Returns the oldest unacknowledged message and its id.
     pub fn first_unacknowledged(&self) -> Option<(SequenceId, &Arc<SharedMessage>)> {
-        self.unacknowledged().next()
+        self.entries.messages().next()
     }
 
     /// Assigns the next sequence id to a message and queues it, unless the outbox is freed. Limits are not
@@ -377,6 +378,7 @@ impl Outbox {
     /// Returns the memory that is attributed to this outbox: its own, plus a fraction of each shared message.
     /// It visits every message, so call it only when the memory budget is exceeded.
     pub fn usage(&self) -> Usage {
+        self.count_walk();
         let mut usage = Usage::exclusive(self.charge.bytes());
         let discount_max = if self.socket.is_attached {
             SHARED_DISCOUNT_MAX
@@ -399,8 +401,9 @@ impl Outbox {
         self.entries.len()
     }
 
-    /// Treats the queued messages that `is_skipped` selects as expired.
-    pub fn skip(&mut self, is_skipped: impl Fn(&SharedMessage) -> bool) {
+    /// Treats the queued messages that `is_skipped` selects as expired. It is called once for each, oldest first.
+    pub fn skip(&mut self, is_skipped: impl FnMut(&SharedMessage) -> bool) {
+        self.count_walk();
         let content_bytes = self.entries.skip(is_skipped);
         self.on_removed(0, content_bytes);
         self.update_charge();

@@ -63,6 +63,8 @@ pub struct SessionCounters {
     delivered: Sums,
     /// All other changes so far. The sum is usually negative, so it wraps around.
     adjusted: Sums,
+    /// See [`SessionCounters::add_visits`].
+    visits: AtomicUsize,
     clients: Mutex<BTreeMap<(ClientState, Subprotocol), usize>>,
     /// The number of outboxes at each fill level. Level 0 is left out, so most deliveries don't lock this.
     fill_levels: Mutex<BTreeMap<u16, usize>>,
@@ -91,6 +93,23 @@ impl SessionCounters {
         }
     }
 
+    /// Counts the messages or sessions that a walk visits. The hub charges them to the record that it is applying.
+    pub fn add_visits(&self, count: usize) {
+        self.visits.fetch_add(count, Relaxed);
+    }
+
+    /// Returns the visits since the last `reset_visits`.
+    #[inline]
+    pub fn visits(&self) -> usize {
+        self.visits.load(Relaxed)
+    }
+
+    /// Starts to count the visits from 0.
+    #[inline]
+    pub fn reset_visits(&self) {
+        self.visits.store(0, Relaxed);
+    }
+
     fn move_fill_level(&self, from: u16, to: u16) {
         if from == to {
             return;
@@ -109,6 +128,13 @@ impl Outbox {
     /// Counts the session in `counters` from now on, or nowhere if that is `None`.
     pub fn count_in(&mut self, counters: Option<Arc<SessionCounters>>) {
         self.change_state(|outbox| outbox.counters = counters);
+    }
+
+    /// Counts a walk over all entries. Each method that makes or begins one calls this.
+    pub(super) fn count_walk(&self) {
+        if let Some(counters) = &self.counters {
+            counters.add_visits(self.entries.len());
+        }
     }
 
     /// Sets whether another gateway holds the session.

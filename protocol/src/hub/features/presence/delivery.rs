@@ -5,15 +5,15 @@ use crate::hub::base::messages::MessageSource;
 use crate::hub::state::context::ApplyContext;
 use crate::log::Body;
 
-/// Delivers the record's messages from index `next_part` on, until `steps`, the work left in this batch, runs
-/// out. Updates both values. Returns true once no message is left.
-pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
+/// Delivers the record's messages from index `next_part` on, until the batch has no steps left, and updates
+/// `next_part`. Returns true once no message is left.
+pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32) -> bool {
     let Body::NotificationsSent(sent) = &ctx.record.body else {
         return true;
     };
     let source = MessageSource::Presence(&sent.messages);
     while let Some(message) = sent.messages.get(*next_part as usize) {
-        if *steps == 0 {
+        if !ctx.sessions.has_steps_left() {
             return false;
         }
         // A message is meant for a group that is suspended, or for one that is not, as `is_suspended` says.
@@ -34,7 +34,6 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
             ctx.deliver(source, *next_part, &watchers);
         }
         *next_part += 1;
-        *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());
     }
     true
 }

@@ -59,14 +59,13 @@ const IDLE_SWEEP_MS: u64 = 500;
 /// Applies a `Streamed` record that has at most one part, and so needs no batches.
 pub fn apply(ctx: &mut ApplyContext) {
     let mut next_part = 0;
-    let mut steps = usize::MAX;
-    advance(ctx, &mut next_part, &mut steps);
+    while !advance(ctx, &mut next_part) {}
 }
 
-/// Delivers the messages of a `Streamed` record from index `next_part` on, until `steps`, the work left in
-/// this batch, runs out. Updates both values. Once all messages are delivered, updates the publisher's
-/// session and returns true.
-pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -> bool {
+/// Delivers the messages of a `Streamed` record from index `next_part` on, and updates `next_part`. Delivers at least
+/// one, and stops when the batch has no steps left. Once all messages are delivered, updates the publisher's session and
+/// returns true.
+pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32) -> bool {
     let Body::Message(MessageRecord::Streamed(streamed)) = &ctx.record.body else {
         return true;
     };
@@ -76,8 +75,9 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
     } else {
         None
     };
+    let first_part = *next_part;
     while (*next_part as usize) < streamed.message_count() {
-        if *steps == 0 {
+        if *next_part > first_part && !ctx.sessions.has_steps_left() {
             return false;
         }
         ctx.fan_out(
@@ -87,7 +87,6 @@ pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32, steps: &mut usize) -
             excluded,
         );
         *next_part += 1;
-        *steps = steps.saturating_sub(1 + ctx.sessions.take_steps());
     }
     let time = ctx.time;
     let record_time = ctx.record.time;

@@ -146,7 +146,7 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
         return Vec::new();
     };
     let permissions = session.permissions.with_roles(&renewal.roles);
-    let mut steps = skipping_steps(&session);
+    let mut steps = 0;
     let mut lost = BTreeSet::new();
     let mut by_grant = Vec::new();
     for group in groups_in_use(&session) {
@@ -183,18 +183,6 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
     }
     ctx.sessions.add_steps(steps);
     joined
-}
-
-/// Returns the cost of checking the messages that wait for a session, in steps of the fold.
-fn skipping_steps(session: &Session) -> usize {
-    let mut checks = 0;
-    for (_, message) in session.outbox.lock().unacknowledged() {
-        checks += 1;
-        if let Some(filter) = message.filter() {
-            checks += filter.groups().len() + filter.cost();
-        }
-    }
-    DELIVERY_STEPS * checks
 }
 
 /// Returns the groups that a session is in, and those from which messages wait for it, since it may have left some.

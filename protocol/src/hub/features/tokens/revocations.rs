@@ -12,7 +12,6 @@ use crate::hub::features::HubState;
 use crate::hub::features::pages::StoredPages;
 use crate::hub::features::state::{Entry, State, StoredState};
 use crate::hub::state::context::{ApplyContext, Change, EndCause};
-use crate::hub::state::table::INDEXING_STEPS;
 use crate::log::{
     Body, CommandRecord, HubCheckpoint, IssueTime, REVOCATIONS_PER_PAGE, Revocation,
     RevocationsCheckpoint, SessionRecord, SessionToken, TokenStamp, UserHash,
@@ -210,9 +209,9 @@ impl State for Revocations {
     }
 }
 
-/// Applies a `TokensRevoked` record to its user's sessions from index `next` on, until `steps`, the work left in this
-/// batch, runs out. Updates both values. Returns true once no session is left.
-pub fn advance(ctx: &mut ApplyContext, next: &mut usize, steps: &mut usize) -> bool {
+/// Applies a `TokensRevoked` record to its user's sessions from index `next` on, until the batch has no steps
+/// left, and updates `next`. Returns true once no session is left.
+pub fn advance(ctx: &mut ApplyContext, next: &mut usize) -> bool {
     let Body::Command(CommandRecord::TokensRevoked {
         revocation,
         notify_disconnected: notify,
@@ -222,7 +221,7 @@ pub fn advance(ctx: &mut ApplyContext, next: &mut usize, steps: &mut usize) -> b
         return true;
     };
     while let Some(&key) = ctx.recipients.get(*next) {
-        if *steps == 0 {
+        if !ctx.sessions.has_steps_left() {
             return false;
         }
         *next += 1;
@@ -235,7 +234,6 @@ pub fn advance(ctx: &mut ApplyContext, next: &mut usize, steps: &mut usize) -> b
                 ctx.end_session(key, EndCause::TokenRevoked { refusal, notify });
             }
         }
-        *steps = steps.saturating_sub(INDEXING_STEPS + ctx.sessions.take_steps());
     }
     true
 }
