@@ -9,7 +9,7 @@ use super::apply::trace::Observer;
 use super::base::class::classify;
 use super::base::config::HubConfig;
 use super::base::ids::SessionKey;
-use super::base::proposals::Proposals;
+use super::base::proposals::{Proposals, Purpose};
 use super::base::stats::Stats;
 use super::base::timer::Timers;
 use super::base::verdict::ValidatedRecord;
@@ -22,7 +22,7 @@ use super::sessions::end;
 use super::sessions::eviction::Eviction;
 use super::sessions::expiry::Expiry;
 use super::state::burst::{OpenBurst, is_same_burst};
-use super::state::context::{ApplyContext, Effects, LiveContext};
+use super::state::context::{ApplyContext, Change, Effects, LiveContext};
 use super::state::debts::{Debts, MESSAGE_COST, STEP_COST};
 use super::state::handoffs::PendingHandoffs;
 use super::state::role::Role;
@@ -33,7 +33,7 @@ use crate::log::{
     Body, BootId, ClusterRecord, LogEpoch, NodeName, NodeStarted, Offset, Proposer, RECORD_VERSION,
     Record, Time,
 };
-use crate::session::{Charge, CloseRequest, MemoryBudget, RateLimits, UserRates};
+use crate::session::{Charge, CloseRequest, MemoryBudget, Principal, RateLimits, UserRates};
 use crate::wire::Close;
 
 /// The state machine of a hub. Applies records to its sessions and proposes new records.
@@ -444,21 +444,46 @@ impl Hub {
         self.dispatcher(now).after_apply(&validated);
     }
 
-    /// Charges the `steps` that it took to apply a record to the record's session, as far as it has not paid for them.
+    /// Charges the `steps` that it took to apply a record to the principal of its session. In a cluster, only the gateway
+    /// that has appended the record does, because only that one can make the principal wait.
     #[inline]
     fn charge_fold(&mut self, now: Time, validated: &ValidatedRecord, steps: usize) {
         let cost = steps * STEP_COST;
-        if cost >= MESSAGE_COST
-            && validated.resolves_append_of(&self.proposer)
-            && let Some(session) = validated.session.and_then(|key| self.sessions.get_mut(key))
-        {
+        if cost < MESSAGE_COST || !validated.resolves_append_of(&self.proposer) {
+            return;
+        }
+        if let Some(proposal) = self.proposals.get(&validated.record.key.append.counter) {
+            // The application has no debts. Its costly commands take turns before they reach the hub.
+            if !matches!(proposal.purpose, Purpose::Command { .. })
+                && let Some(principal) = self.principal_named_by(validated)
+            {
+                self.debts.turns.charge_work(now, principal, cost);
+                self.debts.rates.charge_opening(now, principal, cost);
+            }
+        } else if let Some(session) = validated.session.and_then(|key| self.sessions.get_mut(key)) {
+            // The record's batch has paid an advance.
             let unpaid = session.local.fold_cost.on_measured(cost);
             if unpaid > 0 {
-                self.debts
-                    .turns
-                    .charge_work(now, session.principal(), unpaid);
+                let principal = session.principal();
+                self.debts.turns.charge_work(now, principal, unpaid);
             }
         }
+    }
+
+    /// Returns the principal of the session that a record names, also if the record has just opened or ended it.
+    fn principal_named_by(&self, validated: &ValidatedRecord) -> Option<Principal> {
+        let id = validated.record.body.connection_id()?;
+        if let Some(key) = self.sessions.key_of(id) {
+            return Some(self.sessions[key].principal());
+        }
+        for change in &self.effects.changes {
+            if let Change::Ended(ended) = change
+                && Some(ended.key) == validated.session
+            {
+                return Some(ended.session.principal());
+            }
+        }
+        None
     }
 
     /// Borrows the parts of the hub that the apply side may use.

@@ -3,7 +3,10 @@
 use super::harness::*;
 use super::presence::presence_rules;
 use super::presence_events::event_rules;
+use super::streams;
 use super::workers::{settle, subscribe, worker_session};
+use crate::hub::state::debts::STEP_COST;
+use crate::hub::state::table::{DELIVERY_STEPS, INDEXING_STEPS};
 use crate::hub::{
     Action, AppendId, HubConfig, Input, LOAD_MAX, MESSAGE_COST, NOTIFICATIONS, NewSession,
     OpenError, OpenId, OpenRequest, QUANTUM, SocketEnd,
@@ -296,6 +299,38 @@ fn an_end_is_charged_for_a_limited_number_of_leaves() {
     let delay_ms = (1_000 * 1_000_u64).div_ceil(NOTIFICATIONS.per_second);
     let outcome = world.try_open(session_in("third", "ann", &groups));
     assert_eq!(outcome.err(), Some(OpenError::Delayed { delay_ms }));
+}
+
+#[test]
+fn sessions_that_start_and_end_in_many_groups_pay_for_both() {
+    const GROUPS: usize = 2_000;
+    let config = HubConfig {
+        groups_per_session_max: GROUPS,
+        ..settings()
+    };
+    let mut world = World::with_config(config, usize::MAX);
+    let groups = Vec::from_iter((0..GROUPS).map(|n| format!("g{n}")));
+    let allowed = LOAD_MAX / (2 * GROUPS * INDEXING_STEPS * STEP_COST);
+    for n in 0..=allowed {
+        let client = world.open_with(session_in(&format!("m{n}"), "mallory", &groups));
+        world.close_normally(&client);
+    }
+    let outcome = world.try_open(session_in("next", "mallory", &groups));
+    assert!(matches!(outcome, Err(OpenError::Delayed { .. })));
+    world.open_with(session_in("bob", "bob", &groups));
+}
+
+#[test]
+fn the_deliveries_of_a_single_part_of_a_stream_are_counted() {
+    const MEMBERS: usize = 100;
+    let mut world = World::new();
+    for n in 0..MEMBERS {
+        world.open_in(&format!("m{n}"), &["g"]);
+    }
+    let alice = world.open("alice");
+    world.round_trip(&alice, streams::start("s"));
+    world.send(&alice, [streams::part("s", 1, "a")]);
+    assert!(world.steps_of_next_append() >= MEMBERS * DELIVERY_STEPS);
 }
 
 /// The number of large batches that make the hub busy.

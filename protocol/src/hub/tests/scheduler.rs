@@ -302,9 +302,12 @@ fn sessions_in_many_groups_are_removed_in_batches() {
     );
     let names: Vec<String> = (0..GROUPS).map(|n| format!("g{n}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let clients: Vec<Client> = (0..12)
-        .map(|n| world.open_in(&format!("c{n}"), &names))
-        .collect();
+    let mut clients = Vec::new();
+    for n in 0..12 {
+        clients.push(world.open_in(&format!("c{n}"), &names));
+        // Their user pays for the memberships.
+        world.wait_ms(50);
+    }
     clients
         .iter()
         .for_each(|client| world.close(client, SocketEnd::ClosedNormally));

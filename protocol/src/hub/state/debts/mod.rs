@@ -6,7 +6,9 @@
 //!   [`LOAD_MAX`], new batches wait. The principals then take turns with small batches, the one with the least debt
 //!   first, as in deficit round robin. While the sockets' writers are behind, only those without debt get one.
 //! * **For a rate** (`rates`), also in an idle hub. What a principal causes beyond its own records has one. Above it, the
-//!   principal's joins, leaves and new sessions wait.
+//!   principal's joins, leaves, renewals and new sessions wait.
+//!
+//! The fold counts the steps of each record (see `table`), and `Hub::charge_fold` charges them.
 //!
 //! Acks and settlements wait for neither, unless they are queued behind a request that does. Debts are local: they change
 //! neither the fold (R5) nor a session's order (R7).

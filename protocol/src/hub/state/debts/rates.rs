@@ -50,7 +50,7 @@ impl Caused {
 struct RateDebtor {
     caused_cost: Bucket,
     notifications: Bucket,
-    /// The checks of new sessions, which have no batch to wait with.
+    /// The work that has no batch to wait with: checking and applying the starts, renewals and ends of sessions.
     opening: Bucket,
     /// The sessions that wait for a rate, oldest first.
     over_rate: VecDeque<SessionKey>,
@@ -147,7 +147,7 @@ impl Rates {
         (ready_at > now).then(|| ready_at.0 - now.0)
     }
 
-    /// Charges the checks of a new session.
+    /// Charges work that has no batch to wait with. The principal's next new session or renewal waits instead.
     pub fn charge_opening(&mut self, now: Time, principal: Principal, cost: usize) {
         if cost > 0 {
             let debtor = self.debtors.get_or_insert(now, principal);

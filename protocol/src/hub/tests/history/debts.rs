@@ -82,7 +82,8 @@ fn new_sessions_that_rewind_are_delayed_while_their_user_is_above_the_rate() {
         groups: vec![group("g")],
         ..new_session_with_user(id, Subprotocol::JsonReliable, user)
     };
-    for n in 0..=REWINDS_MAX {
+    // Applying such a rewind costs about as much as checking it.
+    for n in 0..=REWINDS_MAX / 2 {
         world.open_with(session(&format!("n{n}"), "mallory"));
     }
     let Err(OpenError::Delayed { delay_ms }) = world.try_open(session("late", "mallory")) else {
