@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use crate::frame::{self, Opcode};
 
+type OnRead = dyn Fn(&[u8]) + Send;
+
 /// The behaviour of some sockets.
 pub struct Crowd {
     pub sockets: usize,
@@ -22,6 +24,8 @@ pub struct Crowd {
     pub lifetime: Option<Duration>,
     /// The text on whose arrival a socket is dropped and replaced.
     pub last_text: Option<&'static str>,
+    /// Gets the bytes of each read.
+    pub on_read: Box<OnRead>,
     /// True if a WebSocket that the server closes is replaced. Other sockets always are.
     pub returns: bool,
     pub goal: Goal,
@@ -68,6 +72,7 @@ impl Crowd {
             ack_interval: Duration::ZERO,
             lifetime: None,
             last_text: None,
+            on_read: Box::new(|_| {}),
             returns: true,
             goal: Goal {
                 count: 0,

@@ -8,6 +8,7 @@ use clap::builder::PossibleValue;
 use super::crowd::Evidence::{Closes, Metric, SlowCalls, Text};
 use super::crowd::{Crowd, Evidence, Part};
 use super::handler::{CALLS_MAX, LARGE_EVENT, SLOW_EVENT};
+use super::renewals;
 use super::requests::{
     self, ATTACKER, GROUP, LOBBY_MEMBERS, WATCHERS, attacker, guest, member, upgrade,
 };
@@ -115,6 +116,19 @@ pub const KINDS: &[Kind] = &[
                 .requesting(3_000, 3_000, requests::rewind)
                 .until(20, "rewinds", Text(r#""parts":50000"#));
             vec![writer, reader]
+        },
+    ),
+    Kind::new(
+        "renewals",
+        "One user resumes 100 sessions with 29,000 waiting messages each, with two tokens of equal rights in turn",
+        |endpoint| renewals::crowds(endpoint, ["no right", "no right either"]),
+    ),
+    Kind::new(
+        "changed-rights",
+        "The same, but each token lacks a role of the other",
+        |endpoint| {
+            let roles = ["webpubsub.joinLeaveGroup.a", "webpubsub.joinLeaveGroup.b"];
+            renewals::crowds(endpoint, roles)
         },
     ),
     Kind::new(

@@ -6,6 +6,7 @@
 pub mod crowd;
 pub mod handler;
 pub mod kind;
+mod renewals;
 mod requests;
 mod session;
 pub mod swarm;

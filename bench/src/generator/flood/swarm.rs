@@ -284,6 +284,7 @@ impl Driver {
             bytes: &self.buffer[..old_bytes + new_bytes],
             old_bytes,
         };
+        (self.crowd.on_read)(&input.bytes[old_bytes..]);
         peer.tail = input.tail();
         let refusals = input.count(r#""success":false"#);
         self.stats.refusals += refusals;
