@@ -244,7 +244,8 @@
 //! other groups, the number of sessions or hubs, or the amount of retained data. Work that must visit many
 //! items runs in short batches, and other requests are served between the batches.
 //!
-//! A request is charged to its principal for what it causes. In a busy hub, the principal with the most debt goes last.
+//! A request is charged to its principal for what it causes. The fold's walks over sessions, members and outboxes count
+//! their own steps for that. In a busy hub, the principal with the most debt goes last.
 //! Debt is local, and only delays.
 //!
 //! ## R16: A revoked token allows nothing

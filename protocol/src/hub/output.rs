@@ -176,9 +176,9 @@ pub enum OpenError {
         /// failing on that message.
         first_message_bytes: usize,
     },
-    /// The new session's principal is above a rate for what it causes. The driver must wait and then
-    /// submit the request again. It must let only one socket of a principal do so at a time, because the delay
-    /// does not account for the other sockets that wait.
+    /// The principal of a new or renewing session is above a rate for what it causes. The driver must wait and then
+    /// submit the request again. A renewal may be delayed again. A new session is not, so the driver must let only one
+    /// of a principal wait at a time.
     #[error("the session's groups can be joined in {delay_ms} ms")]
     Delayed {
         /// The delay in milliseconds.

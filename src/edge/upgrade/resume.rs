@@ -13,7 +13,7 @@ use oncewire_protocol::driver::socket::frames;
 use oncewire_protocol::hub::{NewToken, OpenError, TombstoneLookup};
 use oncewire_protocol::log::LogEpoch;
 use oncewire_protocol::wire::{Close, Downstream, ReconnectionToken, encode_downstream};
-use tokio::time::timeout_at;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::request::{ResumeParams, SubprotocolSelection};
 use super::resume_failure::Failure;
@@ -22,6 +22,9 @@ use crate::auth::ReconnectionError;
 use crate::edge::refusal::Refusal;
 use crate::engine::HubHandle;
 use crate::telemetry::{RecoveryRefusal, RecoveryResult};
+
+/// The longest that a renewal waits for its user's debt to be paid off. Beyond that it gets 503.
+const RENEWAL_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Resumes a session and counts the result.
 pub(super) async fn resume(
@@ -87,7 +90,7 @@ async fn decide(
 }
 
 /// Checks the access token of a resume, and attaches its socket. A client in a reconnect loop, which keeps resuming without
-/// acknowledging any message, is made to wait first.
+/// acknowledging any message, is made to wait first. So is a renewal whose user is in debt.
 async fn attach(
     handshake: &mut Handshake,
     head: &request::Parts,
@@ -96,7 +99,9 @@ async fn attach(
     selection: &SubprotocolSelection,
 ) -> Result<Box<AttachedClient>, Failure> {
     let new_token = renewal::check(handshake, head, hub, params).await?;
-    for has_waited in [false, true] {
+    let gives_up_at = Instant::now() + RENEWAL_WAIT_MAX;
+    let mut has_waited = false;
+    loop {
         let attempt = try_resume(
             handshake,
             hub,
@@ -107,10 +112,15 @@ async fn attach(
         );
         let delay = match handshake.with_deadline(attempt).await? {
             Attempt::Attached(client) => return Ok(client),
-            Attempt::TooEarly(delay) => tokio::time::sleep(delay),
+            Attempt::TooEarly(delay) if !has_waited => {
+                has_waited = true;
+                delay
+            }
+            Attempt::Delayed(delay) if Instant::now() + delay <= gives_up_at => delay,
+            Attempt::TooEarly(_) | Attempt::Delayed(_) => break,
         };
         let shutdown_token = handshake.shared.shutdown_token.clone();
-        let delay = shutdown_token.run_until_cancelled(delay);
+        let delay = shutdown_token.run_until_cancelled(sleep(delay));
         if handshake.without_limits(delay).await.is_none() {
             break;
         }
@@ -151,6 +161,8 @@ enum Attempt {
     Attached(Box<AttachedClient>),
     /// The client is in a reconnect loop and must wait this long first.
     TooEarly(Duration),
+    /// The resume renews its session, and its user is in debt for this long.
+    Delayed(Duration),
 }
 
 /// Returns the session's hub, once it has verified the reconnection token.
@@ -254,13 +266,13 @@ async fn try_resume(
                 .report_delayed_resume(hub, id, delay_ms, first_message_bytes);
             Ok(Attempt::TooEarly(Duration::from_millis(delay_ms)))
         }
+        Err(OpenError::Delayed { delay_ms }) => {
+            Ok(Attempt::Delayed(Duration::from_millis(delay_ms)))
+        }
         // Only the first occurs here, because a hub's limits never apply to a resume.
-        Err(
-            OpenError::Unavailable
-            | OpenError::AtCapacity
-            | OpenError::UserAtCapacity
-            | OpenError::Delayed { .. },
-        ) => Err(Refusal::Unavailable.into()),
+        Err(OpenError::Unavailable | OpenError::AtCapacity | OpenError::UserAtCapacity) => {
+            Err(Refusal::Unavailable.into())
+        }
         Err(OpenError::Token(refusal)) => Err(Failure::Token(refusal.to_close())),
         // These concern the groups that a new token names.
         Err(OpenError::TooManyGroups | OpenError::NoPresenceRule | OpenError::Rewind(_)) => {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::IntoResponse;
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -110,6 +111,29 @@ on_every_store!(
     a_renewal_after_a_revocation_keeps_only_what_is_allowed_across_crashes,
     revoke_and_renew
 );
+
+#[tokio::test]
+async fn a_users_costly_renewals_wait_for_each_other_instead_of_getting_503() {
+    let deployment = Deployment::start(Store::Disk, "").await;
+    let old = issued_at(1).groups(&["lost"]);
+    let mut sessions = Vec::new();
+    for _ in 0..3 {
+        sessions.push(deployment.open(&old).await);
+    }
+    let mut bob = deployment.open(&Token::user("bob")).await;
+    for _ in 0..4_100 {
+        bob.send(json!({"type": "sendToGroup", "group": "lost", "data": 0}))
+            .await;
+    }
+    bob.expect(publish("lost", 1, "last"), "ok").await;
+
+    let new = issued_at(2);
+    let identities = Vec::from_iter(sessions.iter().map(Client::identity));
+    let renewals = identities.iter().map(|id| deployment.try_renew(id, &new));
+    for result in join_all(renewals).await {
+        assert_eq!(result.unwrap().read().await["event"], "renewed");
+    }
+}
 
 #[tokio::test]
 async fn a_token_that_is_refused_in_a_resume_takes_over_nothing_and_ends_nothing() {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::ids::{CommandId, OpenId, SessionKey};
 use crate::log::{AckKey, Offset, Record};
-use crate::session::{Charge, SessionCharge};
+use crate::session::{Charge, LoadShare, SessionCharge};
 use crate::wire::{ConnectionId, ReconnectionToken};
 
 /// The unresolved proposals, by their record's counter: the number that the hub gives to each record that
@@ -22,6 +22,8 @@ pub struct Proposal {
     /// True once an attempt to append the record has failed with an unknown outcome. That attempt may have
     /// stored the record, so the record stays unresolved even if a retry definitely fails.
     pub is_in_doubt: bool,
+    /// The record's part of the work in flight, if that is limited.
+    pub _share: Option<LoadShare>,
 }
 
 /// The reason for a proposal, which determines what happens when it is resolved.

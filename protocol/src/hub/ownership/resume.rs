@@ -42,6 +42,7 @@ use crate::wire::{ConnectionId, Subprotocol};
 /// Handles a request to resume a session. The first case that applies decides:
 ///
 /// * If the resume is invalid, or can't be decided now, it is refused.
+/// * If the socket brings a new token while its principal is in debt, the answer is `Delayed`.
 /// * If the socket brings a new token, or this boot does not hold the session or know it yet, the socket waits
 ///   until its `Attached` record has been applied.
 /// * If the client keeps resuming without acknowledging a message, the answer is `TooEarly`. The driver must

@@ -30,7 +30,7 @@ use crate::log::{
     ProducerEpoch, Proposer, Record, Release, RewindError, Time, TokenStamp,
 };
 use crate::session::{
-    Account, DELIVERY_BYTES, MemoryBudget, Outbox, Principal, RateLimits, SharedMessage,
+    Account, DELIVERY_BYTES, LoadShare, MemoryBudget, Outbox, Principal, RateLimits, SharedMessage,
     SharedOutbox, UserRates,
 };
 use crate::wire::{GroupName, RewindOutcome, SequenceId};
@@ -421,6 +421,8 @@ pub struct RecordOptions {
     pub sequence_ack: Option<SequenceId>,
     /// True if only the leader may write the record. It is then ignored if this boot resigns first.
     pub is_from_leader: bool,
+    /// Not stored, but held until the record is resolved.
+    pub share: Option<LoadShare>,
 }
 
 impl LiveContext<'_> {
@@ -447,6 +449,7 @@ impl LiveContext<'_> {
             token,
             sequence_ack,
             is_from_leader,
+            share,
         } = options;
         let term = (is_from_leader && self.state.is_shared()).then(|| self.role.term());
         let (key, time) = self.proposer.next_key(self.now, None);
@@ -475,6 +478,7 @@ impl LiveContext<'_> {
                 record,
                 purpose,
                 is_in_doubt: false,
+                _share: share,
             },
         );
     }

@@ -210,6 +210,17 @@ impl Permissions {
         self.join_leave.roles_allow(group)
     }
 
+    /// Returns true if these permissions have each role of `old` that lets a session receive messages: those for joining
+    /// and for subscriptions. Patterns are compared by their text, so the result may be false although nothing is lost.
+    pub fn keeps_receiving_roles_of(&self, old: &Self) -> bool {
+        let keeps_subscriptions = match (&self.subscriptions, &old.subscriptions) {
+            (_, None) => true,
+            (None, Some(_)) => false,
+            (Some(access), Some(old_access)) => access.includes(old_access),
+        };
+        keeps_subscriptions && self.join_leave.has_roles_of(&old.join_leave)
+    }
+
     /// Returns true if the application has granted the permission to join `group`.
     pub fn has_join_grant(&self, group: &GroupName) -> bool {
         self.join_leave.groups().changes.get(group) == Some(&true)
@@ -342,6 +353,16 @@ impl Rules {
 
     fn groups(&self) -> &GroupRules {
         self.group_rules.as_deref().unwrap_or(&NO_GROUP_RULES)
+    }
+
+    fn has_roles_of(&self, other: &Self) -> bool {
+        if self.allows_all || other.allows_all {
+            return self.allows_all;
+        }
+        let own = self.groups();
+        let others = other.groups();
+        let has_pattern = |pattern| own.patterns.contains(pattern);
+        own.named.is_superset(&others.named) && others.patterns.iter().all(has_pattern)
     }
 
     /// Returns the worst-case cost of matching a name of this length against the patterns.

@@ -20,7 +20,7 @@ pub(super) fn any_matches(patterns: &[GroupPattern], name: &str) -> bool {
 ///
 /// `?` matches one character other than a dot, `*` any number of such characters, and `**` any number of
 /// characters including dots. A backslash escapes `*`, `?` or another backslash.
-#[derive(Debug)]
+#[derive(Debug, PartialEq)]
 pub struct GroupPattern {
     tokens: Box<[Token]>,
     /// The number of tokens that match exactly one character.

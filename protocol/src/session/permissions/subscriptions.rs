@@ -50,6 +50,15 @@ impl SubscriptionAccess {
         }
     }
 
+    /// Returns true if this allows every subscription that `other` does.
+    pub fn includes(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::All, _) => true,
+            (Self::Named(_), Self::All) => false,
+            (Self::Named(names), Self::Named(others)) => names.is_superset(others),
+        }
+    }
+
     /// Returns the approximate memory of the value in its box, in bytes.
     pub fn memory_bytes(&self) -> usize {
         let name_bytes =

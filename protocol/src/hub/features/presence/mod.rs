@@ -241,11 +241,15 @@ impl Presence {
         }
         // The other records that change members are the application's, or those of gateways. An outage makes all of
         // a user's sessions go away and come back, which it can't help.
+        let body = &ctx.record.body;
+        let is_by_client = match body {
+            Body::Session(record) => !matches!(record, SessionRecord::Away { .. }),
+            _ => body.renewal().is_some(),
+        };
         if let Some(principal) = principal
-            && let Body::Session(record) = &ctx.record.body
-            && !matches!(record, SessionRecord::Away { .. })
+            && is_by_client
         {
-            if matches!(record, SessionRecord::Ended { .. }) {
+            if matches!(body, Body::Session(SessionRecord::Ended { .. })) {
                 caused.notifications = caused.notifications.min(END_NOTIFICATIONS_MAX);
             }
             ctx.report(Change::Caused(principal, caused));

@@ -13,19 +13,19 @@ use crate::hub::features::streams;
 use crate::hub::input::NewToken;
 use crate::hub::output::OpenError;
 use crate::hub::state::context::{ApplyContext, LiveContext, RecordOptions};
-use crate::hub::state::debts::Caused;
+use crate::hub::state::debts::{Caused, STEP_COST};
 use crate::hub::state::session::Session;
-use crate::hub::state::table::DELIVERY_STEPS;
+use crate::hub::state::table::VISIT_STEPS;
 use crate::log::{Body, Permission, Renewal, SessionRecord, TokenStamp};
 use crate::session::{Permissions, SharedMessage, group_name_bytes, is_within_group_limits};
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
 use crate::wire::{Downstream, GroupName, Sender, SubscriptionName};
 
-/// The units of `Permissions::join_cost` in one step of the fold.
-const MATCH_COST_PER_STEP: usize = 4;
+/// The cost of checking one group, apart from matching it against patterns: see `debts`.
+const GROUP_CHECK_COST: usize = 64;
 
-/// Checks a session's new token, and charges its principal for the renewal. Returns the renewal, and the other fields of
-/// its record.
+/// Checks a session's new token, and charges its principal for that. Returns the renewal, and the other fields of its
+/// record. Fails with `Delayed` while the principal is in debt.
 pub fn prepare(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -37,44 +37,56 @@ pub fn prepare(
     revocations
         .check_token(user_id, &new.token)
         .map_err(OpenError::Token)?;
-    let groups = Vec::from_iter(BTreeSet::from_iter(new.groups.iter().cloned()));
-    if !ctx.state.rules.are_presence_suffixes_valid(&groups) {
-        return Err(OpenError::NoPresenceRule);
-    }
-    let permissions = session.permissions.with_roles(&new.roles);
-    if !are_groups_within_limits(
-        session,
-        &groups,
-        &permissions,
-        ctx.config.groups_per_session_max,
-    ) {
-        return Err(OpenError::TooManyGroups);
-    }
     let principal = session.principal();
-    if ctx
-        .debts
-        .rates
-        .opening_delay_ms(ctx.now, principal)
-        .is_some()
-    {
-        return Err(OpenError::Unavailable);
+    if let Some(delay_ms) = ctx.debts.rates.renewal_delay_ms(ctx.now, principal) {
+        return Err(OpenError::Delayed { delay_ms });
     }
 
-    let mut new_groups = groups.clone();
-    new_groups.retain(|group| !session.features.token.names(group));
-    let check_cost = Cell::new(0);
-    let free = session.outbox.lock().free_capacity();
-    let rewind = RewindCheck::new(ctx).plan(None, &new_groups, |_| true, || free, &check_cost);
-    let refusal = session
-        .features
-        .token
-        .refusal(ctx.now, ctx.shared.clock_offset);
-    let options = RecordOptions {
+    let permissions = session.permissions.with_roles(&new.roles);
+    let check_cost = Cell::new(GROUP_CHECK_COST * new.groups.len());
+    let renewal = build(ctx, session, new, &permissions, &check_cost);
+    let rates = &mut ctx.debts.rates;
+    rates.charge_opening(ctx.now, principal, check_cost.get());
+    let renewal = renewal?;
+    rates.charge_caused(ctx.now, principal, Caused::cost(renewal.encoded_bytes()));
+
+    let mut options = RecordOptions {
         producer: new.producer,
         token: TokenStamp::new(user_id, &new.token),
         ..RecordOptions::default()
     };
-    let renewal = Box::new(Renewal {
+    if may_lose_rights(session, &renewal.groups, &permissions) {
+        let len = session.groups.len() + session.outbox.lock().message_count();
+        options.share = Some(rates.add_walk(ctx.now, principal, len));
+    }
+    Ok((renewal, options))
+}
+
+/// Builds the renewal with a token that results in `permissions`, if its groups are allowed. Adds to `check_cost` either way.
+fn build(
+    ctx: &LiveContext,
+    session: &Session,
+    new: &NewToken,
+    permissions: &Permissions,
+    check_cost: &Cell<usize>,
+) -> Result<Box<Renewal>, OpenError> {
+    let groups = Vec::from_iter(BTreeSet::from_iter(new.groups.iter().cloned()));
+    if !ctx.state.rules.are_presence_suffixes_valid(&groups) {
+        return Err(OpenError::NoPresenceRule);
+    }
+    let groups_max = ctx.config.groups_per_session_max;
+    if !are_groups_within_limits(session, &groups, permissions, groups_max, check_cost) {
+        return Err(OpenError::TooManyGroups);
+    }
+    let mut new_groups = groups.clone();
+    new_groups.retain(|group| !session.features.token.names(group));
+    let free = session.outbox.lock().free_capacity();
+    let rewind = RewindCheck::new(ctx).plan(None, &new_groups, |_| true, || free, check_cost);
+    let refusal = session
+        .features
+        .token
+        .refusal(ctx.now, ctx.shared.clock_offset);
+    Ok(Box::new(Renewal {
         token: new.token,
         roles: new.roles.as_slice().into(),
         groups,
@@ -82,13 +94,7 @@ pub fn prepare(
         rewind: rewind.map_err(OpenError::Rewind)?,
         state: new.state.clone(),
         is_required: refusal.is_some(),
-    });
-    ctx.debts
-        .rates
-        .charge_opening(ctx.now, principal, check_cost.get());
-    let caused = Caused::cost(renewal.encoded_bytes());
-    ctx.debts.rates.charge_caused(ctx.now, principal, caused);
-    Ok((renewal, options))
+    }))
 }
 
 /// Returns true if a token may name `groups`. Like the application, it may fill a session to twice the limits of a
@@ -98,12 +104,14 @@ fn are_groups_within_limits(
     groups: &[GroupName],
     permissions: &Permissions,
     groups_max: usize,
+    check_cost: &Cell<usize>,
 ) -> bool {
     if groups.iter().all(|group| session.groups.contains(group)) {
         return is_within_group_limits(groups.iter(), groups_max);
     }
     let mut all = BTreeSet::from_iter(groups);
     for group in session.groups.iter() {
+        check_cost.set(check_cost.get() + withdrawal_cost(session, group, permissions));
         if permissions.has_join_grant(group) || !is_withdrawn(session, group, groups, permissions) {
             all.insert(group);
         }
@@ -128,6 +136,23 @@ fn is_withdrawn(
     token.names(group) || token.is_by_grant(group) || session.permissions.has_join_role(group)
 }
 
+/// Returns the worst-case cost of `is_withdrawn`.
+fn withdrawal_cost(session: &Session, group: &GroupName, permissions: &Permissions) -> usize {
+    GROUP_CHECK_COST + session.permissions.join_cost(group) + permissions.join_cost(group)
+}
+
+/// Returns false if a token that names the sorted groups `named` and results in `permissions` certainly takes no group and
+/// no job from the session. This looks at neither the session's other groups nor its outbox.
+fn may_lose_rights(session: &Session, named: &[GroupName], permissions: &Permissions) -> bool {
+    let token = &session.features.token;
+    let is_named = |group| named.binary_search(group).is_ok();
+    let is_still_granted =
+        |group: &GroupName| session.groups.contains(group) && permissions.has_join_grant(group);
+    !permissions.keeps_receiving_roles_of(&session.permissions)
+        || !token.named_groups().all(is_named)
+        || !token.groups_by_grant().iter().all(is_still_granted)
+}
+
 /// Notes a client's join that only a grant allows, so that a renewal does not take it for one by the application.
 #[inline]
 pub fn note_join(session: &mut Session, group: &GroupName) {
@@ -146,32 +171,22 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
         return Vec::new();
     };
     let permissions = session.permissions.with_roles(&renewal.roles);
-    let mut steps = 0;
-    let mut lost = BTreeSet::new();
-    let mut by_grant = Vec::new();
-    for group in groups_in_use(&session) {
-        let cost = session.permissions.join_cost(&group) + permissions.join_cost(&group);
-        steps += DELIVERY_STEPS + cost / MATCH_COST_PER_STEP;
-        if !is_withdrawn(&session, &group, &renewal.groups, &permissions) {
-            continue;
+    let mut losses = Losses::new(&renewal.groups, &permissions);
+    if may_lose_rights(&session, &renewal.groups, &permissions) {
+        for group in session.groups.iter() {
+            losses.check(&session, group);
         }
-        if permissions.has_join_grant(&group) {
-            by_grant.push(group);
-        } else {
-            lost.insert(group);
+        for group in &losses.lost {
+            session.leave(group);
+        }
+        losses.skip_messages(&session);
+    } else {
+        for group in session.features.token.groups_by_grant() {
+            losses.check(&session, group);
         }
     }
-    for group in &lost {
-        session.leave(group);
-    }
-    session.outbox.lock().skip(|message| {
-        if let Some(filter) = message.filter()
-            && needs_lost_group(filter, &session, &lost)
-        {
-            return true;
-        }
-        is_forbidden(message, &lost, &permissions)
-    });
+    let by_grant = Vec::from_iter(losses.by_grant);
+    let steps = losses.steps;
 
     let mut joined = renewal.groups.clone();
     joined.retain(|group| !session.features.token.names(group));
@@ -185,25 +200,93 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
     joined
 }
 
-/// Returns the groups that a session is in, and those from which messages wait for it, since it may have left some.
-fn groups_in_use(session: &Session) -> BTreeSet<GroupName> {
-    let mut groups = BTreeSet::from_iter(session.groups.iter().cloned());
-    for (_, message) in session.outbox.lock().unacknowledged() {
-        if let Sender::Group { group, .. } = &message.message().sender {
-            groups.insert(group.clone());
-        }
-        if let Some(filter) = message.filter() {
-            groups.extend(filter.groups().filter_map(|name| GroupName::new(name).ok()));
+/// Sorts the groups that a session is in, or has messages from, by what its renewal does to them.
+struct Losses<'a> {
+    /// The groups that the new token names, sorted.
+    named: &'a [GroupName],
+    /// The permissions after the renewal.
+    permissions: &'a Permissions,
+    checked: BTreeSet<GroupName>,
+    lost: BTreeSet<GroupName>,
+    /// The groups that only a grant keeps.
+    by_grant: BTreeSet<GroupName>,
+    /// The cost of checking groups and evaluating filters, in steps of the fold.
+    steps: usize,
+}
+
+impl<'a> Losses<'a> {
+    fn new(named: &'a [GroupName], permissions: &'a Permissions) -> Self {
+        Self {
+            named,
+            permissions,
+            checked: BTreeSet::new(),
+            lost: BTreeSet::new(),
+            by_grant: BTreeSet::new(),
+            steps: 0,
         }
     }
-    groups
+
+    /// Decides what happens to `group`, unless that is known.
+    fn check(&mut self, session: &Session, group: &GroupName) {
+        if self.checked.contains(group) {
+            return;
+        }
+        self.checked.insert(group.clone());
+        self.steps += withdrawal_cost(session, group, self.permissions) / STEP_COST;
+        if !is_withdrawn(session, group, self.named, self.permissions) {
+            return;
+        }
+        if self.permissions.has_join_grant(group) {
+            self.by_grant.insert(group.clone());
+        } else {
+            self.lost.insert(group.clone());
+        }
+    }
+
+    /// Checks the groups that `filter` names.
+    fn check_filter(&mut self, session: &Session, filter: &Filter) {
+        for name in filter.groups() {
+            self.steps += VISIT_STEPS;
+            if !self.checked.contains(name)
+                && let Ok(group) = GroupName::new(name)
+            {
+                self.check(session, &group);
+            }
+        }
+    }
+
+    /// Skips the waiting messages that the session may no longer get, also from groups that it has left before. Call it
+    /// once the session has left the groups that it loses.
+    fn skip_messages(&mut self, session: &Session) {
+        let mut outbox = session.outbox.lock();
+        let mut has_filters = false;
+        outbox.skip(|message| {
+            if let Sender::Group { group, .. } = &message.message().sender {
+                self.check(session, group);
+            }
+            if let Some(filter) = message.filter() {
+                has_filters = true;
+                self.check_filter(session, filter);
+            }
+            is_forbidden(message, &self.lost, self.permissions)
+        });
+        if !has_filters || self.lost.is_empty() {
+            return;
+        }
+        // A filter can compute a group's name, so it is evaluated only once all lost groups are known.
+        outbox.skip(|message| {
+            let Some(filter) = message.filter() else {
+                return false;
+            };
+            self.steps += 2 * VISIT_STEPS * (1 + filter.groups().len() + filter.cost());
+            needs_lost_group(filter, session, &self.lost)
+        });
+    }
 }
 
 /// Returns true if `filter` would select the session only if it were still in the groups that it has `lost`.
 fn needs_lost_group(filter: &Filter, session: &Session, lost: &BTreeSet<GroupName>) -> bool {
-    !lost.is_empty()
-        && !filter.selects(&session)
-        && filter.selects(&WithLostGroups { session, lost })
+    !filter.selects(&session) && filter.selects(&WithLostGroups { session, lost })
 }
 
 /// A session as a filter has seen it before its renewal.

@@ -96,10 +96,9 @@ impl TokenState {
 
     pub fn to_checkpoint(&self) -> TokenCheckpoint {
         let details = self.details();
-        let groups = self.first_group.iter().chain(&details.other_groups);
         TokenCheckpoint {
             token: self.token,
-            groups: groups.cloned().collect(),
+            groups: self.named_groups().cloned().collect(),
             is_revoked: details.is_revoked,
             is_renewed: details.is_renewed,
             by_grant: details.by_grant.clone(),
@@ -143,6 +142,16 @@ impl TokenState {
     #[inline]
     pub fn is_renewed(&self) -> bool {
         self.details().is_renewed
+    }
+
+    /// Returns the groups that the token names, in sort order.
+    pub(super) fn named_groups(&self) -> impl Iterator<Item = &GroupName> {
+        self.first_group.iter().chain(&self.details().other_groups)
+    }
+
+    /// Returns the groups for which `is_by_grant` is true.
+    pub(super) fn groups_by_grant(&self) -> &[GroupName] {
+        &self.details().by_grant
     }
 
     /// Returns true if the token names `group`.

@@ -7,7 +7,7 @@ use super::{Turn, WORK};
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::{Timer, Timers};
 use crate::log::Time;
-use crate::session::{Bucket, Load, Principal, Rate};
+use crate::session::{Bucket, Load, LoadShare, Principal, Rate};
 
 /// The rate for `Caused::cost`.
 pub const CAUSED_COST: Rate = Rate {
@@ -21,6 +21,12 @@ pub const NOTIFICATIONS: Rate = Rate {
 };
 /// A notification counts once more for every this many bytes.
 const NOTIFICATION_BYTES: usize = 256;
+
+/// A principal's renewals wait while those in flight will walk over this many messages and groups. A walk is charged only
+/// once it is done, so all of a user's sessions could otherwise begin one at the same time.
+const WALKS_IN_FLIGHT_MAX: usize = 4_096;
+/// The time after which a renewal that waits for those tries again, in milliseconds.
+const WALK_RETRY_MS: u64 = 25;
 
 /// What a principal has caused outside its own batches.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -57,6 +63,8 @@ struct RateDebtor {
     /// Counts the sessions that have left `over_rate`, until their batches are resolved. Only then is it known what they
     /// have caused.
     released: Load,
+    /// The messages and groups that its renewals in flight will walk over.
+    walks: Load,
 }
 
 impl RateDebtor {
@@ -75,7 +83,7 @@ impl Debtor for RateDebtor {
     fn is_settled(&self, now: Time) -> bool {
         let buckets = [self.caused_cost, self.notifications, self.opening];
         let is_paid = buckets.iter().all(|bucket| bucket.full_at() <= now);
-        is_paid && self.is_within_rates(now)
+        is_paid && self.walks.get() == 0 && self.is_within_rates(now)
     }
 }
 
@@ -145,6 +153,18 @@ impl Rates {
         let debtor = self.debtors.get(principal)?;
         let ready_at = debtor.ready_at().max(debtor.opening.ready_at(0, WORK));
         (ready_at > now).then(|| ready_at.0 - now.0)
+    }
+
+    /// Like `opening_delay_ms`, for a renewal.
+    pub fn renewal_delay_ms(&self, now: Time, principal: Principal) -> Option<u64> {
+        let is_walking = self.debtors.get(principal)?.walks.get() >= WALKS_IN_FLIGHT_MAX;
+        let delay_ms = self.opening_delay_ms(now, principal);
+        delay_ms.or(is_walking.then_some(WALK_RETRY_MS))
+    }
+
+    /// Notes that a renewal will walk over `len` messages and groups. Keep the share until its record is resolved.
+    pub fn add_walk(&mut self, now: Time, principal: Principal, len: usize) -> LoadShare {
+        self.debtors.get_or_insert(now, principal).walks.add(len)
     }
 
     /// Charges work that has no batch to wait with. The principal's next new session or renewal waits instead.

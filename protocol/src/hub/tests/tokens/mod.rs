@@ -1,5 +1,6 @@
 //! Revocation, renewal and expiry of access tokens (R16). This file has the helpers.
 
+mod costs;
 mod expiry;
 mod renewals;
 mod revocations;
