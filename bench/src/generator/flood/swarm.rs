@@ -314,7 +314,9 @@ impl Driver {
             }
             self.upgrading -= 1;
             peer.is_upgrading = false;
-            peer.ends_at = self.crowd.lifetime.map(|time| Instant::now() + time);
+            // The same read may have brought the last text.
+            let end_of_life = self.crowd.lifetime.map(|time| Instant::now() + time);
+            peer.ends_at = peer.ends_at.or(end_of_life);
         }
         Ok(true)
     }
