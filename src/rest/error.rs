@@ -10,7 +10,8 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use oncewire_protocol::filter::{FilterError, FilterErrorKind};
 use oncewire_protocol::hub::{
-    AppendError, BacklogLimit, PRODUCERS_MAX, PageError, SUBSCRIPTIONS_MAX, WORKERS_MAX,
+    AppendError, BacklogLimit, PRODUCERS_MAX, PURGED_GROUPS_MAX, PageError, SUBSCRIPTIONS_MAX,
+    WORKERS_MAX,
 };
 use oncewire_protocol::log::{Position, RewindError, SubscriptionError};
 use oncewire_protocol::wire::limits::STREAM_PARTS_MAX;
@@ -462,6 +463,12 @@ impl From<SubscriptionError> for RestError {
                  settled or published.",
             ),
             SubscriptionError::NotFound => Self::not_found(NO_SUBSCRIPTION_CODE, "Subscription"),
+            SubscriptionError::TooManyPurges => Self::too_many_requests(
+                "Subscription",
+                format!(
+                    "The subscription has yet to pass the purged messages of {PURGED_GROUPS_MAX} groups."
+                ),
+            ),
             SubscriptionError::TooManyWorkers => Self::too_many_requests(
                 "Subscription",
                 format!(

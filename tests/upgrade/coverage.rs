@@ -13,9 +13,9 @@ use oncewire::gateway::nats_settings;
 use oncewire::store::{LogReader, NatsStore, OfflineStore, Store};
 use oncewire_protocol::log::{
     AckRecord, Body, CheckpointKey, ChunkCheckpoint, ClusterRecord, CommandRecord,
-    DefinitionsCheckpoint, HistoryRecord, HubCheckpoint, MessageCheckpoint, MessageRecord, Offset,
-    Record, RequestKind, RequestPage, SessionRecord, SubscriptionRecord, WebhookRecord,
-    decode_history_page, decode_requests, decode_revocations,
+    DefinitionsCheckpoint, HeldPage, HistoryRecord, HubCheckpoint, MessageCheckpoint,
+    MessageRecord, Offset, Record, RequestKind, RequestPage, SessionRecord, SubscriptionRecord,
+    WebhookRecord, decode_history_page, decode_requests, decode_revocations,
 };
 use oncewire_protocol::wire::HubName;
 
@@ -29,6 +29,8 @@ const ABSENT_KINDS: &[&str] = &[
     "Heartbeat",
     // The files were written while the hub part had all revocations.
     "revocations",
+    // The files were written while the hub part had all held messages.
+    "held",
 ];
 /// The kinds that only a cluster writes.
 const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Released", "Resigned"];
@@ -107,6 +109,7 @@ kinds!(PART_KINDS, part_kind, CheckpointKey, {
     "revocations" => CheckpointKey::Revocations(_) | CheckpointKey::RevocationsCopy(_),
     "chunk" => CheckpointKey::Chunk(_),
     "history" => CheckpointKey::History(_),
+    "held" => CheckpointKey::Held(_),
     "message" => CheckpointKey::Message(_),
     "plain requests" => CheckpointKey::Requests(RequestPage { kind: RequestKind::Plain, .. }),
     "repeatable requests" => CheckpointKey::Requests(RequestPage { kind: RequestKind::Repeatable, .. }),
@@ -164,6 +167,7 @@ impl Contents {
                 CheckpointKey::Revocations(_) | CheckpointKey::RevocationsCopy(_) => {
                     self.add_fields(decode_revocations(bytes).unwrap())
                 }
+                CheckpointKey::Held(_) => self.add_fields(HeldPage::decode(&bytes).unwrap()),
                 CheckpointKey::Message(_) => {
                     self.add_fields(MessageCheckpoint::decode(bytes).unwrap())
                 }

@@ -40,6 +40,9 @@ pub struct HubConfig {
     /// The size at which `backlogs` is full, in bytes. It replaces the pool's own capacity, because the size of
     /// a store can change. The pool is also full once it has half of [`StoreSpace::usable_bytes`].
     pub backlogs_bytes_max: u64,
+    /// The number of a subscription's held messages at which its cursor stops. By default, the limit on all its open
+    /// messages comes first. Tests lower it.
+    pub held_messages_max: usize,
     /// The free space of this hub's store.
     pub space: Arc<StoreSpace>,
     /// If true, a session ends when the event handler fails to handle an event that its client sent. A raw
@@ -90,6 +93,7 @@ impl Default for HubConfig {
             is_log_in_memory: false,
             backlogs: Pool::new(usize::MAX),
             backlogs_bytes_max: u64::MAX,
+            held_messages_max: 100_000,
             space: Arc::default(),
             closes_on_event_failure: false,
             response_bytes_max: 1 << 20,

@@ -43,7 +43,8 @@
 //! * *Requests.* A page of requests only grows, so a later round may have stored a longer version. The stored
 //!   hub part says which of the page's requests existed at H, and a restore ignores the others. A page is
 //!   deleted only when the stored hub part does not use it.
-//! * *History and revocations.* A stored page never changes, and is deleted only when the stored hub part does not list it.
+//! * *History, revocations and held messages.* A stored page never changes, and is deleted only when the stored hub
+//!   part does not list it.
 //! * *Rewinds.* A rewind can put a message into an outbox long after its record was trimmed. After a crash,
 //!   the store may then have a chunk that refers to the message, but no copy of the message yet. Such a
 //!   rewind happened after H, or the completed round would have made the copy. So the message was in the

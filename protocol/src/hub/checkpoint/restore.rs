@@ -88,6 +88,7 @@ impl CheckpointLoader {
             }
             key @ (CheckpointKey::Requests(_)
             | CheckpointKey::History(_)
+            | CheckpointKey::Held(_)
             | CheckpointKey::Revocations(_)) => {
                 self.pages.load(key, bytes)?;
                 self.stored.pages.insert(key, None);

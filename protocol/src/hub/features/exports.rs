@@ -25,12 +25,13 @@ pub use super::streams::ends::REMEMBERED_STREAMS_BYTES_MAX;
 pub use super::streams::session::ENDED_STREAMS_MAX;
 pub use super::subscriptions::EXTENT_BYTES;
 pub use super::subscriptions::backpressure::{BacklogFull, BacklogLimit};
+pub use super::subscriptions::crowding::GROUP_WAIT_MS;
 pub use super::subscriptions::leader::{EXPIRY_GRACE_SECONDS_MAX, READS_MAX};
 pub use super::subscriptions::listing::{
     Backlogs, LIST_BYTES_MAX, ListError, ListedMessage, Listing, MessageList,
 };
-pub use super::subscriptions::order::HELD_MAX;
 pub use super::subscriptions::pulls::PULL_MESSAGES_MAX;
+pub use super::subscriptions::purged_groups::PURGED_GROUPS_MAX;
 pub use super::subscriptions::queue::OPEN_MESSAGES_MAX;
 pub use super::subscriptions::read::{BacklogRead, Source};
 pub use super::subscriptions::settings::{

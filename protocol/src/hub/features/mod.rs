@@ -79,7 +79,7 @@ impl Shared {
             stream_ends: EndQueue::default(),
             close_reasons: BTreeMap::new(),
             clock_offset: ClockOffset::default(),
-            backpressure: Backpressure::new(config, budget.application()),
+            backpressure: Backpressure::new(config, budget),
         }
     }
 

@@ -1,5 +1,6 @@
-//! The hub-wide state that is too large for a checkpoint's hub part: remembered requests, message ids, history and
-//! revocations. It is stored in pages, which the hub part lists. A round writes only those that have changed.
+//! The hub-wide state that is too large for a checkpoint's hub part: remembered requests, message ids, history,
+//! revocations and held messages. It is stored in pages, which the hub part lists. A round writes only those that have
+//! changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,10 +10,10 @@ use bytes::Bytes;
 use super::HubState;
 use super::history::pages::Page;
 use crate::log::{
-    CheckpointError, CheckpointKey, HistoryItem, HistoryMessage, HubCheckpoint, MessageRef, Offset,
-    REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage, RequestRange, Revocation,
-    RevocationsCheckpoint, Time, decode_history_page, decode_requests, decode_revocations,
-    encode_requests, encode_revocations,
+    CheckpointError, CheckpointKey, HeldPage, HistoryItem, HistoryMessage, HubCheckpoint,
+    MessageRef, Offset, REQUESTS_PER_PAGE, RememberedRequest, RequestKind, RequestPage,
+    RequestRange, Revocation, RevocationsCheckpoint, SubscriptionsCheckpoint, Time,
+    decode_history_page, decode_requests, decode_revocations, encode_requests, encode_revocations,
 };
 use crate::wire::{GroupName, Sender};
 
@@ -22,6 +23,7 @@ pub enum StatePage {
     Requests(RequestPage, Arc<Vec<RememberedRequest>>),
     History(Arc<Page>),
     Revocations(u64, Arc<[Revocation]>),
+    Held(u64, HeldPage),
 }
 
 impl StatePage {
@@ -30,6 +32,7 @@ impl StatePage {
             Self::Requests(page, _) => CheckpointKey::Requests(*page),
             Self::History(page) => CheckpointKey::History(page.id),
             Self::Revocations(number, _) => CheckpointKey::Revocations(*number),
+            Self::Held(id, _) => CheckpointKey::Held(*id),
         }
     }
 
@@ -38,7 +41,7 @@ impl StatePage {
     pub fn version(&self) -> usize {
         match self {
             Self::Requests(_, requests) => requests.len(),
-            Self::History(_) | Self::Revocations(..) => 0,
+            Self::History(_) | Self::Revocations(..) | Self::Held(..) => 0,
         }
     }
 
@@ -47,6 +50,7 @@ impl StatePage {
             Self::Requests(_, requests) => encode_requests(requests),
             Self::History(page) => page.encode(),
             Self::Revocations(_, page) => encode_revocations(page),
+            Self::Held(_, page) => page.encode(),
         }
     }
 }
@@ -68,6 +72,11 @@ impl HubState {
         pages.extend(self.history.pages().into_iter().map(StatePage::History));
         for (number, page) in self.tokens.pages().full_from(0) {
             pages.push(StatePage::Revocations(number, Arc::clone(page)));
+        }
+        for subscription in self.subscriptions.iter() {
+            for (id, page) in subscription.held_pages() {
+                pages.push(StatePage::Held(id, page));
+            }
         }
         pages
     }
@@ -91,6 +100,7 @@ pub struct StoredPages {
     pub(super) requests: BTreeMap<RequestPage, Arc<Vec<RememberedRequest>>>,
     pub(super) history: StoredHistoryPages,
     revocations: BTreeMap<u64, Vec<Revocation>>,
+    pub(super) held: BTreeMap<u64, HeldPage>,
 }
 
 impl StoredPages {
@@ -101,6 +111,8 @@ impl StoredPages {
             self.requests.insert(page, Arc::new(requests));
         } else if let CheckpointKey::History(id) = key {
             self.history.insert(id, decode_history_page(bytes)?);
+        } else if let CheckpointKey::Held(id) = key {
+            self.held.insert(id, HeldPage::decode(&bytes)?);
         } else if let CheckpointKey::Revocations(number) | CheckpointKey::RevocationsCopy(number) =
             key
         {
@@ -129,6 +141,13 @@ impl StoredPages {
             .all(|number| self.revocations.contains_key(&number))
     }
 
+    /// Returns true if all pages of held messages that `hub` lists have been loaded.
+    pub fn has_held_pages_of(&self, hub: &HubCheckpoint) -> bool {
+        held_pages_of(hub)
+            .iter()
+            .all(|id| self.held.contains_key(id))
+    }
+
     /// Drops the pages that `hub` does not list. Returns the key and [version](StatePage::version) of each other one.
     pub fn keep_listed(&mut self, hub: &HubCheckpoint) -> Vec<(CheckpointKey, usize)> {
         let ids: BTreeSet<u64> = hub.history.pages.iter().map(|(id, _)| *id).collect();
@@ -144,8 +163,13 @@ impl StoredPages {
         let numbers = hub.revocations.page_numbers();
         self.revocations
             .retain(|number, _| numbers.contains(number));
+        let held = held_pages_of(hub);
+        self.held.retain(|id, _| held.contains(id));
 
         let mut versions = Vec::new();
+        for id in self.held.keys() {
+            versions.push((CheckpointKey::Held(*id), 0));
+        }
         for (page, requests) in &self.requests {
             versions.push((CheckpointKey::Requests(*page), requests.len()));
         }
@@ -270,6 +294,13 @@ impl StoredPages {
             .retain(|group, _| newest.contains_key(group));
         lost
     }
+}
+
+fn held_pages_of(hub: &HubCheckpoint) -> BTreeSet<u64> {
+    let subscriptions = hub.subscriptions.iter();
+    subscriptions
+        .flat_map(SubscriptionsCheckpoint::held_pages)
+        .collect()
 }
 
 fn message_of(item: Option<&HistoryItem>) -> Option<(&GroupName, &HistoryMessage)> {

@@ -198,12 +198,13 @@ impl Hub {
 
     /// Returns the subscriptions that need an operator.
     pub fn degraded_subscriptions(&self) -> Vec<DegradedSubscription> {
+        let held_max = self.config.held_messages_max;
         let mut degraded = Vec::new();
         for subscription in self.state.subscriptions.iter() {
-            if subscription.is_degraded(&self.budget) {
+            if subscription.is_degraded(&self.budget, held_max) {
                 degraded.push(DegradedSubscription {
                     name: subscription.name().clone(),
-                    blocking_group: subscription.blocking_group(&self.budget).cloned(),
+                    blocking_group: subscription.blocking_group(&self.budget, held_max).cloned(),
                 });
             }
         }
@@ -239,7 +240,13 @@ impl Hub {
     }
 
     fn status_of(&self, subscription: &Subscription) -> SubscriptionStatus {
-        SubscriptionStatus::new(subscription, &self.state, self.epoch, &self.budget)
+        SubscriptionStatus::new(
+            subscription,
+            &self.state,
+            self.epoch,
+            &self.budget,
+            self.config.held_messages_max,
+        )
     }
 
     /// Returns the number of open streams in the whole hub.

@@ -118,7 +118,8 @@ impl Repair {
     ///
     /// # Errors
     /// Fails if the parts contradict each other.
-    pub fn new(parts: StoredParts, boot: BootId, now: Time) -> Result<Self, RepairError> {
+    pub fn new(mut parts: StoredParts, boot: BootId, now: Time) -> Result<Self, RepairError> {
+        parts.require_held_pages();
         let mut report = RepairReport::default();
         let definitions = Definitions::new(parts.definitions());
         let undefined_offsets = parts.undefined_offsets();

@@ -78,6 +78,7 @@ impl StoredParts {
             }
             key @ (CheckpointKey::Requests(_)
             | CheckpointKey::History(_)
+            | CheckpointKey::Held(_)
             | CheckpointKey::Revocations(_)
             | CheckpointKey::RevocationsCopy(_)) => self.pages.load(key, bytes)?,
             CheckpointKey::Chunk(_) | CheckpointKey::Message(_) => {}
@@ -96,6 +97,14 @@ impl StoredParts {
         if !self.is_whole {
             self.hub = None;
         }
+    }
+
+    /// Takes the hub part as lost if it lacks a page of held messages. Its cursors have passed those messages, so they
+    /// would never be delivered.
+    pub(super) fn require_held_pages(&mut self) {
+        let pages = &self.pages;
+        let incomplete = self.hub.take_if(|(_, hub)| !pages.has_held_pages_of(hub));
+        self.is_whole &= incomplete.is_none();
     }
 
     /// Returns the offset after the last record that the hub part or the definitions cover, or 0 if neither is loaded.

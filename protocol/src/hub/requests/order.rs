@@ -90,7 +90,8 @@ fn attempt(session: &Session, ack: Option<AckKey>, body: &Body) -> Option<Attemp
     Some(attempt)
 }
 
-fn is_strict(session: &Session) -> bool {
+/// Returns true if the client has asked for strict order, and so retries a refused publish without limit.
+pub fn is_strict(session: &Session) -> bool {
     session.outbox.lock().is_order_strict
 }
 

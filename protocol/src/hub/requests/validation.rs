@@ -11,6 +11,7 @@
 //! the applied records, not the earlier ones of the batch.
 
 use super::order;
+use crate::hub::features::subscriptions::backpressure::{BacklogLimit, deadlock_error};
 use crate::hub::features::{
     fingerprints, history, retry_guard, streams, subscriptions, transactions,
 };
@@ -281,6 +282,13 @@ fn check_backlogs(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result
     let Err((subscription, limit)) = backlogs.admit(body, known, ack.is_some()) else {
         return Ok(());
     };
+    let publisher = &batch.session.identity.connection_id;
+    if limit == BacklogLimit::Group
+        && order::is_strict(batch.session)
+        && backlogs.may_be_deadlock(subscription, publisher, batch.now)
+    {
+        return Err(Refusal::Invalid(deadlock_error(subscription.name())));
+    }
     let error = limit.to_ack_error(subscription.name());
     order::on_backlog_full(batch, ack, body, &error);
     Err(Refusal::BacklogFull(error))

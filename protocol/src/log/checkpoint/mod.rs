@@ -9,6 +9,7 @@
 //! chunk/0000 .. chunk/1023   the sessions whose connection ids hash to this chunk, and the tombstones of ended ones
 //! requests/<kind>/<page>     a page of remembered application requests or message ids
 //! history/<id>               a page of the messages that groups keep as history
+//! held/<id>                  a page of the messages that an ordered subscription holds, without their content
 //! message/<offset>.<part>    a copy of a message that a session needs and that may be trimmed from the log;
 //!                            both numbers are decimal, the offset with 20 digits
 //! ```
@@ -58,7 +59,7 @@ pub use requests::{
 pub use retained_log::{LogSpan, OffsetRange, RetainedLogCheckpoint};
 pub use starts::Start;
 pub use subscriptions::{
-    BacklogCheckpoint, DeathCause, EarlierRetention, Lease, OpenMessage, OrderCheckpoint,
+    BacklogCheckpoint, DeathCause, EarlierRetention, HeldPage, Lease, OpenMessage, OrderCheckpoint,
     ReasonRef, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint, Worker,
 };
 pub use tokens::{
@@ -226,6 +227,8 @@ pub enum CheckpointKey {
     Revocations(u64),
     /// The same page, for the definitions.
     RevocationsCopy(u64),
+    /// The [`HeldPage`] with this id.
+    Held(u64),
 }
 
 impl CheckpointKey {
@@ -278,6 +281,9 @@ impl CheckpointKey {
         if let Some(id) = key.strip_prefix("history/") {
             return parse_number(id, 20).map(Self::History);
         }
+        if let Some(id) = key.strip_prefix("held/") {
+            return parse_number(id, 20).map(Self::Held);
+        }
         if let Some(page) = key.strip_prefix("revocations/") {
             return parse_number(page, 20).map(Self::Revocations);
         }
@@ -303,6 +309,7 @@ impl std::fmt::Display for CheckpointKey {
                 write!(f, "requests/{}/{number:020}", kind.name())
             }
             Self::History(id) => write!(f, "history/{id:020}"),
+            Self::Held(id) => write!(f, "held/{id:020}"),
             Self::Revocations(page) => write!(f, "revocations/{page:020}"),
             Self::RevocationsCopy(page) => write!(f, "definitions/{page:020}"),
             Self::Message(MessageRef { offset, part }) => {

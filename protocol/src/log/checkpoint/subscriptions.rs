@@ -4,11 +4,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU16;
 
+use bytes::Bytes;
 use minicbor::{Decode, Encode};
 
+use super::{CheckpointError, decode_part, encode_part};
 use crate::cbor;
 use crate::log::{
-    BootId, DeliveryId, Extent, MessageRef, Offset, ProducerEpoch, SubscriptionSettings, Time,
+    AgedMessage, BootId, DeliveryId, Extent, MessageRef, Offset, ProducerEpoch,
+    SubscriptionSettings, Time,
 };
 use crate::wire::{ConnectionId, GroupName, SubscriptionName, WorkerName};
 
@@ -66,9 +69,12 @@ pub struct SubscriptionCheckpoint {
     /// The order within each group. Empty unless the subscription is `ordered`.
     #[n(11)]
     pub order: OrderCheckpoint,
+    /// The groups whose purged messages the cursor has yet to pass, each with the offset of its last purge.
+    #[cbor(n(12), skip_if = "BTreeMap::is_empty")]
+    pub purged_groups: BTreeMap<GroupName, Offset>,
 }
 
-/// The busy groups of an `ordered` subscription.
+/// The busy groups of an `ordered` subscription. `lines` and `held` leave out the messages that are in `pages`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct OrderCheckpoint {
     /// The places of each group's leased, delayed and held messages, in order.
@@ -77,6 +83,56 @@ pub struct OrderCheckpoint {
     /// The messages that the cursor has passed, and that no worker has had yet, by their places.
     #[n(1)]
     pub held: BTreeMap<MessageRef, OpenMessage>,
+    /// The ids of the [`HeldPage`]s with the earlier held messages.
+    #[cbor(n(2), skip_if = "Vec::is_empty")]
+    pub pages: Vec<u64>,
+}
+
+/// Consecutive held messages of a subscription, as a checkpoint part of their own.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct HeldPage {
+    /// The messages of each group, in the order of their places.
+    #[n(0)]
+    pub groups: BTreeMap<GroupName, Vec<AgedMessage>>,
+}
+
+impl HeldPage {
+    /// Encodes the page.
+    pub fn encode(&self) -> Bytes {
+        encode_part(self)
+    }
+
+    /// Decodes a page.
+    ///
+    /// # Errors
+    /// Fails if the bytes are empty, of an unknown version or damaged.
+    pub fn decode(bytes: &[u8]) -> Result<Self, CheckpointError> {
+        decode_part(bytes)
+    }
+}
+
+impl SubscriptionsCheckpoint {
+    /// Iterates over the ids of all pages of held messages.
+    pub fn held_pages(&self) -> impl Iterator<Item = u64> {
+        let all = self.all.iter();
+        all.flat_map(|subscription| subscription.order.pages.iter().copied())
+    }
+}
+
+impl From<AgedMessage> for OpenMessage {
+    /// Returns a message that the cursor has just passed.
+    fn from(waiting: AgedMessage) -> Self {
+        Self {
+            serial: waiting.serial,
+            published_at: waiting.published_at,
+            time: waiting.published_at,
+            bytes: waiting.bytes,
+            attempts: 0,
+            has_expired: false,
+            cause: None,
+            reason: None,
+        }
+    }
 }
 
 /// Keeps a lower `retention_seconds` from applying to the messages that were there before it.

@@ -5,7 +5,7 @@ use minicbor::{Decode, Encode};
 use super::QueuedMessage;
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
 use crate::log::{Extent, ExtentId, MessageRef, Offset, Time};
-use crate::wire::SubscriptionName;
+use crate::wire::{GroupName, SubscriptionName};
 
 /// The approximate encoded size of an extent, in bytes.
 pub const ENCODED_EXTENT_BYTES: usize = 16 * ENCODED_NUMBERS_BYTES;
@@ -99,6 +99,9 @@ pub enum PurgeTarget {
     /// The messages that can't be read.
     #[n(1)]
     Lost(#[n(0)] Vec<Loss>),
+    /// The waiting messages of this group: the held ones at once, and the others as the cursor passes them.
+    #[n(2)]
+    Group(#[n(0)] GroupName),
 }
 
 /// An extent that lacks items, and the parts of it that can be read. These replace it, so the missing items stay
@@ -161,10 +164,13 @@ pub(super) fn extents_size(count: usize) -> Size {
 
 impl Purged {
     pub(super) fn size(&self) -> Size {
-        let count = match &self.target {
-            PurgeTarget::State(_) => 0,
-            PurgeTarget::Lost(losses) => losses.iter().map(|loss| 1 + loss.intact.len()).sum(),
+        let size = match &self.target {
+            PurgeTarget::State(_) => extents_size(0),
+            PurgeTarget::Lost(losses) => {
+                extents_size(losses.iter().map(|loss| 1 + loss.intact.len()).sum())
+            }
+            PurgeTarget::Group(group) => Size::of(group.as_str()),
         };
-        extents_size(count).add_text(self.subscription.as_str())
+        size.add_text(self.subscription.as_str())
     }
 }

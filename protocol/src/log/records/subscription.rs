@@ -275,9 +275,14 @@ pub struct Assigned {
     #[n(6)]
     pub next_waiting: Option<(MessageRef, Time)>,
     /// The waiting messages that get no lease yet, because their groups are busy, in the order of their places. Each
-    /// is held once all waiting messages before it are leased or held.
+    /// is held once all waiting messages before it are leased or held. Those whose group has been purged are listed
+    /// here too, and are dropped.
     #[n(7)]
     pub held: Vec<HeldMessage>,
+    /// The number of held messages at which the cursor stops. `None` stands for 10,000, the limit of the builds that
+    /// did not write this field.
+    #[n(8)]
+    pub held_max: Option<u32>,
 }
 
 /// What an `ordered` subscription remembers of a waiting message that its cursor passes.
@@ -316,7 +321,7 @@ pub struct Advanced {
 }
 
 /// What a subscription remembers of a waiting message that dies, or is held.
-#[derive(Debug, Clone, Copy, PartialEq, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct AgedMessage {
     /// The place at which the message was published.
     #[n(0)]
@@ -401,6 +406,9 @@ pub enum SubscriptionError {
     /// The hub has reached its limit of subscriptions.
     #[error("The hub has reached its limit of subscriptions.")]
     TooManySubscriptions,
+    /// The subscription has reached its limit of purged groups whose messages the cursor has yet to pass.
+    #[error("The subscription has reached its limit of unfinished purges of groups.")]
+    TooManyPurges,
     /// The subscription already exists with other group patterns, which can't be changed.
     #[error("The subscription exists, and its groups can't be changed.")]
     GroupsChanged,
@@ -501,6 +509,11 @@ impl WorkerChange {
 }
 
 impl Assigned {
+    /// Returns the number of held messages at which the cursor stops.
+    pub fn held_limit(&self) -> usize {
+        self.held_max.unwrap_or(10_000) as usize
+    }
+
     /// Returns the id of the lease that this record grants on `message`. `offset` is this record's offset.
     pub fn delivery_id(&self, message: &QueuedMessage, offset: Offset) -> DeliveryId {
         DeliveryId {

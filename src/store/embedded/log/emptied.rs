@@ -103,6 +103,7 @@ fn is_needed(key: CheckpointKey) -> bool {
         CheckpointKey::Chunk(_)
         | CheckpointKey::Requests(_)
         | CheckpointKey::Message(_)
+        | CheckpointKey::Held(_)
         | CheckpointKey::History(_) => false,
     }
 }

@@ -5,6 +5,7 @@
 //! | `backlog_max` | waiting, leased and delayed messages | publishes whose sender can be told |
 //! | `backlog_bytes_max` | the size of all messages, dead letters included | all publishes |
 //! | `HubConfig::backlogs_bytes_max` | the same, for all hubs together | those to the larger backlogs of the largest hubs |
+//! | a group's share | see [`crowding`](super::crowding) | publishes to that group of an `ordered` subscription |
 //! | `HubConfig::space` | the pages that the messages in the logs will need | all publishes |
 //!
 //! A subscription that starts in the past is refused unless the pages of its import fit.
@@ -17,6 +18,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::crowding::Crowding;
+use super::order::Total;
 use super::queue::Subscription;
 use super::read::queued_bytes;
 use super::state::{Subscriptions, first_offset};
@@ -25,10 +28,10 @@ use crate::hub::base::messages::MessageSource;
 use crate::hub::base::space::{OwedPages, SpaceUse, page_bytes};
 use crate::hub::features::HubState;
 use crate::log::{
-    Body, MessageRecord, Offset, PartSet, Proposer, ReserveClass, SubscriptionRecord,
+    Body, MessageRecord, Offset, PartSet, Proposer, ReserveClass, SubscriptionRecord, Time,
 };
-use crate::session::{Account, Charge};
-use crate::wire::{AckError, ErrorName, Outcome, SubscriptionName};
+use crate::session::{Charge, MemoryBudget};
+use crate::wire::{AckError, ConnectionId, ErrorName, GroupName, Outcome, SubscriptionName};
 
 /// Stands for the subscriptions whose creation is in flight, which have no id yet.
 const NEW_SUBSCRIPTIONS: Offset = Offset(u64::MAX);
@@ -51,6 +54,8 @@ pub enum BacklogLimit {
     Bytes,
     /// The size of all backlogs in the store, `HubConfig::backlogs_bytes_max`, or the store's room for pages.
     Store,
+    /// The share of the message's group in a crowded, `ordered` subscription.
+    Group,
 }
 
 impl BacklogLimit {
@@ -60,6 +65,7 @@ impl BacklogLimit {
             Self::Messages => "its backlogMax",
             Self::Bytes => "its backlogBytesMax",
             Self::Store => "its share of the store",
+            Self::Group => "its limit of held messages for this group",
         };
         format!(
             "The subscription '{subscription}' has reached {limit}. Send the message again later."
@@ -70,6 +76,15 @@ impl BacklogLimit {
     pub(in crate::hub) fn to_ack_error(self, subscription: &SubscriptionName) -> AckError {
         AckError::new(ErrorName::TooManyRequests, self.explain(subscription))
     }
+}
+
+/// Returns the error for a publish that must not be retried: see [`Admission::may_be_deadlock`].
+pub(in crate::hub) fn deadlock_error(subscription: &SubscriptionName) -> AckError {
+    let message = format!(
+        "The subscription '{subscription}' has reached its limit of held messages for this group, and waits for the \
+         group's running job. A handler can publish to its own group in the transaction that completes its job."
+    );
+    AckError::new(ErrorName::BadRequest, message)
 }
 
 /// A hub's state for checking the limits.
@@ -86,6 +101,7 @@ pub struct Backpressure {
     admitted: Vec<Admitted>,
     /// The sum of `in_flight` and `admitted` for each subscription.
     totals: BTreeMap<Offset, Total>,
+    crowding: Crowding,
 }
 
 /// A message for one subscription.
@@ -96,29 +112,26 @@ struct Admitted {
     bytes: u64,
 }
 
-#[derive(Debug, Clone, Copy, Default)]
-struct Total {
-    count: u64,
-    bytes: u64,
-}
-
 /// Checks the records of one append against the subscriptions' backlog limits.
 pub struct Admission<'a, 'b> {
     backpressure: &'b mut Backpressure,
     subscriptions: &'a Subscriptions,
     /// The size from which a backlog refuses publishes, if the hub may take no more of the store.
     store_share_bytes: Option<u64>,
+    /// The group of the last message that was refused.
+    refused_group: Option<GroupName>,
 }
 
 impl Backpressure {
-    /// Creates the state of a hub whose backlogs are charged to `account`.
-    pub fn new(config: &HubConfig, account: Account) -> Self {
+    /// Creates the state of a hub whose backlogs are charged to the application.
+    pub fn new(config: &HubConfig, budget: &MemoryBudget) -> Self {
         Self {
-            charge: config.backlogs.charge(account, 0),
+            charge: config.backlogs.charge(budget.application(), 0),
             owed: OwedPages::new(&config.space),
             in_flight: VecDeque::new(),
             admitted: Vec::new(),
             totals: BTreeMap::new(),
+            crowding: Crowding::new(config.held_messages_max, budget),
         }
     }
 
@@ -133,6 +146,7 @@ impl Backpressure {
             .subscriptions()
             .map_or(0, Subscriptions::backlog_bytes);
         self.charge.set(bytes as usize);
+        self.crowding.remove_deleted(&state.subscriptions);
         self.forget_resolved(proposer);
         let in_flight_bytes = self.totals.values().map(|total| total.bytes).sum();
         let in_flight = page_bytes(in_flight_bytes, self.totals.len());
@@ -152,6 +166,7 @@ impl Backpressure {
         self.forget_resolved(proposer);
         Some(Admission {
             store_share_bytes: self.store_share_bytes(subscriptions, config),
+            refused_group: None,
             backpressure: self,
             subscriptions,
         })
@@ -243,6 +258,11 @@ impl Backpressure {
             .try_add(purpose, page_bytes(bytes, subscriptions.len()))
     }
 
+    fn in_flight_to(&self, subscription: &Subscription) -> Total {
+        let total = self.totals.get(&subscription.created());
+        total.copied().unwrap_or_default()
+    }
+
     fn forget_resolved(&mut self, proposer: &Proposer) {
         while let Some((_, admitted)) = self
             .in_flight
@@ -282,20 +302,26 @@ impl<'a> Admission<'a, '_> {
         };
         let earlier_count = self.backpressure.admitted.len();
         let mut last_subscription = None;
+        let mut arrivals = Vec::new();
         for (part, group) in source.queued_parts() {
             if known.contains(part) {
                 continue;
             }
             for subscription in self.subscriptions.matching(group) {
-                if let Some(limit) = self.reached_limit(subscription, has_ack_id)
+                if let Some(limit) = self.reached_limit(subscription, group, has_ack_id)
                     && !completes(body, subscription)
                 {
                     self.backpressure.admitted.truncate(earlier_count);
+                    self.refused_group = Some(group.clone());
                     return Err((subscription, limit));
+                }
+                let bytes = queued_bytes(source, part).into();
+                if self.backpressure.crowding.is_crowded(subscription) {
+                    arrivals.push((subscription, group, bytes));
                 }
                 self.backpressure.admitted.push(Admitted {
                     subscription: subscription.created(),
-                    bytes: queued_bytes(source, part).into(),
+                    bytes,
                 });
                 last_subscription = Some(subscription);
             }
@@ -306,17 +332,38 @@ impl<'a> Admission<'a, '_> {
             self.backpressure.admitted.truncate(earlier_count);
             return Err((subscription, BacklogLimit::Store));
         }
+        for (subscription, group, bytes) in arrivals {
+            let in_flight = self.backpressure.in_flight_to(subscription);
+            let crowding = &mut self.backpressure.crowding;
+            crowding.add_arrival(subscription, group, bytes, in_flight.count);
+        }
         self.backpressure.add_to_totals(earlier_count);
         Ok(())
     }
 
-    fn reached_limit(&self, subscription: &Subscription, has_ack_id: bool) -> Option<BacklogLimit> {
+    /// Returns true if the session `publisher` may wait for ever if it retries the record that `subscription` has just
+    /// refused with [`BacklogLimit::Group`].
+    pub fn may_be_deadlock(
+        &mut self,
+        subscription: &Subscription,
+        publisher: &ConnectionId,
+        now: Time,
+    ) -> bool {
+        let Some(group) = &self.refused_group else {
+            return false;
+        };
+        let crowding = &mut self.backpressure.crowding;
+        crowding.may_be_deadlock(subscription, group, publisher, now)
+    }
+
+    fn reached_limit(
+        &mut self,
+        subscription: &Subscription,
+        group: &GroupName,
+        has_ack_id: bool,
+    ) -> Option<BacklogLimit> {
         let settings = subscription.settings();
-        let totals = &self.backpressure.totals;
-        let in_flight = totals
-            .get(&subscription.created())
-            .copied()
-            .unwrap_or_default();
+        let in_flight = self.backpressure.in_flight_to(subscription);
         let bytes = subscription.backlog.bytes() + in_flight.bytes;
         if bytes >= settings.backlog_bytes_max {
             return Some(BacklogLimit::Bytes);
@@ -328,7 +375,9 @@ impl<'a> Admission<'a, '_> {
         if has_ack_id && settings.backlog_max.is_some_and(|max| count >= max) {
             return Some(BacklogLimit::Messages);
         }
-        None
+        let crowding = &mut self.backpressure.crowding;
+        let is_refused = crowding.refuses(subscription, group, in_flight);
+        is_refused.then_some(BacklogLimit::Group)
     }
 }
 

@@ -13,7 +13,7 @@
 //! * [`state`]: all subscriptions, and the validation of their records. `index` finds them by group.
 //! * [`queue`]: one subscription. Its `backlog` knows where the messages are, and `parked` holds the delayed
 //!   and the dead ones. `workers` chooses among its workers, and [`settings`] has its limits. [`order`] holds the
-//!   messages of busy groups.
+//!   messages of busy groups, and `held_pages` stores them. [`purged_groups`] has the unfinished purges of groups.
 //!
 //! The live side:
 //!
@@ -24,6 +24,7 @@
 //! * [`pulls`]: answers the application's pulls.
 //! * [`requests`]: validates a worker's requests. [`sockets`] removes a session's workers when its socket ends.
 //! * [`backpressure`]: refuses publishes while a backlog is full. `base::space` keeps room in the store for pages.
+//!   [`crowding`] refuses only the groups that fill an ordered subscription.
 //! * [`status`] and [`listing`]: answer queries.
 //!
 //! [`rebuild`] is for a repair, while no gateway runs.
@@ -31,8 +32,10 @@
 mod backlog;
 pub mod backpressure;
 mod buffer;
+pub mod crowding;
 mod forecast;
 mod held;
+mod held_pages;
 mod index;
 pub mod leader;
 pub mod listing;
@@ -43,6 +46,7 @@ pub mod paging;
 mod parked;
 mod plan;
 pub mod pulls;
+pub mod purged_groups;
 pub mod queue;
 pub mod read;
 pub mod rebuild;

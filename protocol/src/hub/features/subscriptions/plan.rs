@@ -7,7 +7,6 @@ use super::buffer::{Buffer, has_spare_memory};
 use super::forecast::Capacity;
 use super::held::HeldCopies;
 use super::offer::{Offer, Room};
-use super::order::HELD_MAX;
 use super::queue::Subscription;
 use super::settings::OUTSTANDING_MAX;
 use crate::hub::base::config::HubConfig;
@@ -93,6 +92,10 @@ impl Planner<'_> {
         if plan.record.is_none() && may_lease {
             plan.record = self.assign(&mut plan);
         }
+        let has_purges = !self.subscription.purged_groups.is_empty();
+        if plan.record.is_none() && has_purges {
+            plan.record = self.drop_purged();
+        }
         if plan.record.is_none()
             && let Some(deadline) = self.next_deadline()
         {
@@ -102,7 +105,7 @@ impl Planner<'_> {
             .waiting_retention_end()
             .is_some_and(|end| end <= self.ctx.now);
         let has_room = self.lease_room() > 0 || has_spare_memory(self.ctx.budget);
-        plan.needs_refill = is_overdue || (may_lease && has_room);
+        plan.needs_refill = is_overdue || has_purges || (may_lease && has_room);
         plan
     }
 
@@ -204,7 +207,9 @@ impl Planner<'_> {
     fn aged_waiting(&self, count_max: usize) -> Vec<AgedMessage> {
         let mut aged = Vec::new();
         for message in self.buffer.waiting().take(count_max.min(self.open_room())) {
-            if !self.is_past_retention(message.origin, message.published_at) {
+            // A purged message must not become a dead letter, which could be replayed.
+            let is_aged = self.is_past_retention(message.origin, message.published_at);
+            if !is_aged || self.subscription.is_purged(message) {
                 break;
             }
             aged.push(AgedMessage::from(message));
@@ -292,6 +297,35 @@ impl Planner<'_> {
         }
         let leased_count = self.offer_held(&mut offer, plan);
         let passed_count = self.offer_waiting(&mut offer, plan, leased_count);
+        self.record_of(offer, spares_worker, passed_count)
+    }
+
+    /// Returns the record that drops the first waiting messages, if those are purged. That needs no worker.
+    fn drop_purged(&self) -> Option<SubscriptionRecord> {
+        let room = Room {
+            // An offer without room for a lease is closed.
+            leases: 1,
+            expected_credit: 0,
+            bytes: record_bytes_max(self.ctx.config),
+        };
+        let mut offer = Offer::new(self.subscription, room, false);
+        for message in self.buffer.waiting() {
+            if !self.subscription.is_purged(message) || !offer.hold(message) {
+                break;
+            }
+        }
+        let passed_count = offer.held.len();
+        self.record_of(offer, false, passed_count)
+    }
+
+    /// Returns the record for an offer that has `passed_count` of the waiting messages, unless it is empty.
+    fn record_of(
+        &self,
+        mut offer: Offer,
+        spares_worker: bool,
+        passed_count: usize,
+    ) -> Option<SubscriptionRecord> {
+        let subscription = self.subscription;
         if offer.is_empty() {
             return None;
         }
@@ -299,6 +333,7 @@ impl Planner<'_> {
             message.lacks_position |= message.key.epoch_prefix != self.ctx.epoch.prefix();
         }
         let state = self.ctx.state;
+        let held_max = u32::try_from(self.ctx.config.held_messages_max).unwrap_or(u32::MAX);
         Some(SubscriptionRecord::Assigned(Box::new(Assigned {
             subscription: subscription.name().clone(),
             previous: subscription.previous(),
@@ -308,6 +343,7 @@ impl Planner<'_> {
             spares_worker,
             next_waiting: self.waiting_after(passed_count),
             held: offer.held,
+            held_max: subscription.settings().ordered.then_some(held_max),
         })))
     }
 
@@ -365,13 +401,18 @@ impl Planner<'_> {
     fn offer_waiting(&self, offer: &mut Offer, plan: &mut Plan, leased_count: usize) -> usize {
         let order = &self.subscription.order;
         let is_ordered = self.subscription.settings().ordered;
-        let held_room = (HELD_MAX + leased_count).saturating_sub(order.held().len());
+        let held_max = self.ctx.config.held_messages_max;
+        let held_room = (held_max + leased_count).saturating_sub(order.held().len());
         let mut offered_groups = BTreeSet::new();
         let mut count = 0;
         for message in self.buffer.waiting().take(self.open_room()) {
             let must_stop = offer.is_closed() || offer.held.len() >= held_room;
             if must_stop || !self.is_due(message.published_at, plan) {
                 break;
+            }
+            if self.subscription.is_purged(message) {
+                count += usize::from(offer.hold(message));
+                continue;
             }
             let last = order.last_of(&message.group);
             let has_line = last.is_some_and(|place| !self.completing.contains(&place));

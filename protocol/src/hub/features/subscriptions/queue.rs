@@ -24,17 +24,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
+use std::ops::RangeInclusive;
 
 use super::backlog::Backlog;
 use super::index::Patterns;
-use super::order::Order;
+use super::order::{ENTRY_BYTES, Order};
 use super::parked::Parked;
+use super::purged_groups::PurgedGroups;
 use super::workers::{Attempt, Workers};
 use crate::log::{
     Advanced, AgedMessage, Assigned, DeathCause, DeliveryId, EarlierRetention, Extent, ExtentId,
-    HeldMessage, Item, Lease, Loss, MessageKey, MessageRef, MessageState, Offset, OpenMessage,
-    OrderCheckpoint, PurgeTarget, QueuedMessage, ReasonRef, Settlement, SubscriptionCheckpoint,
-    SubscriptionCounts, SubscriptionSettings, Time,
+    HeldMessage, HeldPage, Item, Lease, Loss, MessageKey, MessageRef, MessageState, Offset,
+    OpenMessage, OrderCheckpoint, PurgeTarget, QueuedMessage, ReasonRef, Settlement,
+    SubscriptionCheckpoint, SubscriptionCounts, SubscriptionSettings, Time, Worker,
 };
 use crate::session::MemoryBudget;
 use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName, WorkerName};
@@ -43,7 +45,7 @@ use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName, WorkerName
 /// same messages, so changing this number needs a new record version.
 pub const OPEN_MESSAGES_MAX: usize = 100_000;
 /// The number of held, delayed and dead messages that a subscription may have even if memory is short.
-const PARKED_MESSAGES_RESERVED: usize = 1_000;
+pub const PARKED_MESSAGES_RESERVED: usize = 1_000;
 /// The delay of a released message whose settlement names none, in seconds. Changing it needs a new record version.
 const RELEASE_DELAY_SECONDS: u32 = 1;
 
@@ -53,6 +55,8 @@ const SUBSCRIPTION_BYTES: usize = 1_024;
 const LEASE_BYTES: usize = 256;
 /// The approximate memory of a held, delayed or dead message, in bytes.
 const PARKED_MESSAGE_BYTES: usize = 160;
+/// The approximate memory of a held message with its place in its line, in bytes.
+pub const HELD_MESSAGE_BYTES: usize = PARKED_MESSAGE_BYTES + ENTRY_BYTES;
 /// The approximate memory of an extent's entry, in bytes.
 const EXTENT_ENTRY_BYTES: usize = 256;
 /// The approximate memory of a worker, in bytes.
@@ -88,6 +92,10 @@ pub struct Subscription {
     pub(super) dead: Parked,
     pub(super) workers: Workers,
     pub(super) order: Order,
+    pub(super) purged_groups: PurgedGroups,
+    /// True if the last `Assigned` record has used all credit, and no worker has joined since. Nothing else tells
+    /// whether workers that pull are busy. Only the status reads it, so it is not stored.
+    is_credit_used: bool,
     /// The messages whose leases the current record has ended, until `Subscriptions` takes them.
     pub(super) ended_leases: Vec<MessageKey>,
     /// The cause of the last death in the current record, until `Subscriptions` takes it.
@@ -127,6 +135,7 @@ impl Subscription {
             dead: BTreeMap::new(),
             workers: Vec::new(),
             order: OrderCheckpoint::default(),
+            purged_groups: BTreeMap::new(),
         })
     }
 
@@ -149,6 +158,8 @@ impl Subscription {
             dead: Parked::restore(stored.dead),
             workers,
             order: Order::restore(stored.order),
+            purged_groups: PurgedGroups::restore(stored.purged_groups),
+            is_credit_used: false,
             ended_leases: Vec::new(),
             last_death: None,
             released_bytes: Vec::new(),
@@ -168,8 +179,14 @@ impl Subscription {
             delayed: self.delayed.by_place().clone(),
             dead: self.dead.by_place().clone(),
             workers: self.workers.iter().cloned().collect(),
-            order: self.order.to_checkpoint(),
+            order: self.order.to_checkpoint(self.created),
+            purged_groups: self.purged_groups.to_checkpoint(),
         }
+    }
+
+    /// Returns the pages that `to_checkpoint` lists, each with its id.
+    pub fn held_pages(&self) -> Vec<(u64, HeldPage)> {
+        self.order.pages(self.created)
     }
 
     pub fn name(&self) -> &SubscriptionName {
@@ -206,6 +223,7 @@ impl Subscription {
             + self.backlog.extent_count() * EXTENT_ENTRY_BYTES
             + self.workers.len() * WORKER_BYTES
             + self.order.memory_bytes()
+            + self.purged_groups.memory_bytes()
     }
 
     /// Returns the number of messages that no worker has had yet, including the held ones.
@@ -226,7 +244,8 @@ impl Subscription {
         (is_due || has_started) && self.workers.len() > 0 && !self.settings.paused
     }
 
-    fn parked_count(&self) -> usize {
+    /// Returns the number of held, delayed and dead messages.
+    pub fn parked_count(&self) -> usize {
         self.order.held().len() + self.delayed.len() + self.dead.len()
     }
 
@@ -262,24 +281,51 @@ impl Subscription {
                 && !pool.admits_within(pool.capacity() / 4 * 3, budget.application(), 1))
     }
 
-    /// Returns true if the cursor has stopped at a limit.
-    pub fn is_stalled(&self, budget: &MemoryBudget) -> bool {
-        self.lacks_open_room(budget) || self.order.is_full()
+    /// Returns true if the cursor has stopped at a limit, unless it has only run ahead of busy workers. `held_max` is
+    /// `HubConfig::held_messages_max`.
+    pub fn is_stalled(&self, budget: &MemoryBudget, held_max: usize) -> bool {
+        if !self.is_mostly_held() {
+            return self.lacks_open_room(budget);
+        }
+        let is_stopped = self.lacks_open_room(budget)
+            || self.open_room() == 0
+            || self.order.held().len() >= held_max;
+        is_stopped && !self.are_workers_busy()
+    }
+
+    fn is_mostly_held(&self) -> bool {
+        self.order.held().len() * 2 > self.parked_count()
+    }
+
+    /// Returns true if the workers could start no message that the cursor has not reached.
+    fn are_workers_busy(&self) -> bool {
+        let mut demand = self.lease_room();
+        if self.workers.len() > 0 {
+            demand = demand.min(self.workers.free_credit());
+        } else if self.leases.is_empty() {
+            return false;
+        } else if self.is_credit_used {
+            return true;
+        }
+        demand <= self.order.ready().len()
     }
 
     /// Returns true if the subscription needs an operator: it has lost messages, or is stalled.
-    pub fn is_degraded(&self, budget: &MemoryBudget) -> bool {
-        self.is_stalled(budget) || self.backlog.lost().next().is_some()
+    pub fn is_degraded(&self, budget: &MemoryBudget, held_max: usize) -> bool {
+        self.is_stalled(budget, held_max) || self.backlog.lost().next().is_some()
     }
 
-    /// Returns the group with the most held messages, if those have stalled the subscription: they are at their limit,
-    /// or are most of the messages that use up its room.
-    pub fn blocking_group(&self, budget: &MemoryBudget) -> Option<&GroupName> {
-        let are_most = self.order.held().len() * 2 > self.parked_count();
-        if self.order.is_full() || (are_most && self.lacks_open_room(budget)) {
+    /// Returns the group with the most held messages, if those are most of what has stalled the subscription.
+    pub fn blocking_group(&self, budget: &MemoryBudget, held_max: usize) -> Option<&GroupName> {
+        if self.is_mostly_held() && self.is_stalled(budget, held_max) {
             return self.order.longest_group();
         }
         None
+    }
+
+    /// Returns true if a waiting message is to be dropped when the cursor passes it.
+    pub fn is_purged(&self, message: &QueuedMessage) -> bool {
+        self.purged_groups.covers(&message.group, message.origin)
     }
 
     /// Returns true if the next attempt of a delayed message needs a worker to itself. Its lease has run out
@@ -300,10 +346,16 @@ impl Subscription {
 
     /// Returns all open messages with their places, in no particular order.
     pub fn open_messages(&self) -> impl Iterator<Item = (MessageRef, &OpenMessage)> {
+        let held = self.order.held().iter();
+        let held = held.map(|(place, message)| (*place, message));
+        self.unheld_messages().chain(held)
+    }
+
+    /// Returns the leased, delayed and dead messages with their places. Only those can have reasons.
+    fn unheld_messages(&self) -> impl Iterator<Item = (MessageRef, &OpenMessage)> {
         let leased = self.leases.values();
         let leased = leased.map(|lease| (lease.origin, &lease.message));
         let parked = self.delayed.by_place().iter().chain(self.dead.by_place());
-        let parked = parked.chain(self.order.held());
         leased.chain(parked.map(|(place, message)| (*place, message)))
     }
 
@@ -317,6 +369,18 @@ impl Subscription {
             }
         }
         items
+    }
+
+    /// Returns the places of those `open_items` that lie in `range`, in order.
+    pub fn open_places_in(&self, range: RangeInclusive<MessageRef>) -> Vec<MessageRef> {
+        let held = self.order.held().range(range.clone());
+        let mut places = Vec::from_iter(held.map(|(place, _)| *place));
+        for (place, message) in self.unheld_messages() {
+            let own = [Some(place), message.reason.map(ReasonRef::place)];
+            places.extend(own.into_iter().flatten().filter(|it| range.contains(it)));
+        }
+        places.sort_unstable();
+        places
     }
 
     /// Returns all extents of the backlog, in order.
@@ -358,6 +422,11 @@ impl Subscription {
         self.settings = settings;
     }
 
+    pub(super) fn add_worker(&mut self, worker: Worker) {
+        self.workers.add(worker);
+        self.is_credit_used = false;
+    }
+
     /// Postpones the end of every current lease by `extra_ms`.
     pub(super) fn extend_leases(&mut self, extra_ms: u64) {
         for lease in self.leases.values_mut() {
@@ -387,14 +456,16 @@ impl Subscription {
         assigned: &Assigned,
         time: Time,
     ) -> Vec<Lessee> {
+        let credit = self.settings.ordered.then(|| self.workers.free_credit());
+        let held_max = assigned.held_limit();
         let mut lessees = self.choose_workers(assigned);
         let mut leased_count = 0;
         let mut to_hold = assigned.held.as_slice();
         for (queued, lessee) in assigned.messages.iter().zip(&lessees) {
-            if !self.hold_before(&mut to_hold, Some(queued.origin)) {
+            if !self.hold_before(&mut to_hold, Some(queued.origin), held_max) {
                 break;
             }
-            let Some(mut message) = self.take_for_lease(queued, time) else {
+            let Some(mut message) = self.take_for_lease(queued, time, held_max) else {
                 break;
             };
             let is_exclusive = self.needs_exclusive_lease(&message);
@@ -415,6 +486,7 @@ impl Subscription {
                 .insert(assigned.delivery_id(queued, offset), lease);
             leased_count += 1;
         }
+        self.is_credit_used = credit == Some(leased_count);
         lessees.truncate(leased_count);
         self.workers
             .mark_served(lessees.iter().map(|lessee| lessee.worker));
@@ -424,7 +496,7 @@ impl Subscription {
         let first_waiting = unleased.find(|message| message.origin >= cursor);
         let mut first_waiting = first_waiting.map(AgedMessage::from);
         let end = first_waiting.map(|message| message.origin);
-        if !self.hold_before(&mut to_hold, end) {
+        if !self.hold_before(&mut to_hold, end, held_max) {
             first_waiting = to_hold.first().map(|refused| refused.message);
         }
         let first_waiting = first_waiting.map(|message| (message.origin, message.published_at));
@@ -434,19 +506,45 @@ impl Subscription {
 
     /// Holds the first of `messages` up to the place `end`, or all, and removes those from the list. Returns false if
     /// one can't be held.
-    fn hold_before(&mut self, messages: &mut &[HeldMessage], end: Option<MessageRef>) -> bool {
+    fn hold_before(
+        &mut self,
+        messages: &mut &[HeldMessage],
+        end: Option<MessageRef>,
+        held_max: usize,
+    ) -> bool {
         while let Some((held, rest)) = messages.split_first()
             && end.is_none_or(|end| held.message.origin < end)
         {
-            if !self.settings.ordered || self.order.is_full() {
+            if !self.hold(held, held_max) {
                 return false;
             }
-            let Some(message) = self.open(held.message) else {
-                return false;
-            };
-            self.order.hold(&held.group, held.message.origin, message);
             *messages = rest;
         }
+        true
+    }
+
+    /// Holds the first waiting message, or drops it if it is purged. Returns false if that is not possible.
+    fn hold(&mut self, held: &HeldMessage, held_max: usize) -> bool {
+        let HeldMessage { message, group } = held;
+        let place = message.origin;
+        if self.purged_groups.covers(group, place) {
+            if !self
+                .backlog
+                .open(place, message.bytes, message.published_at)
+            {
+                return false;
+            }
+            self.backlog.free(place, message.bytes);
+            self.counts.skipped += 1;
+            return true;
+        }
+        if !self.settings.ordered || self.order.held().len() >= held_max {
+            return false;
+        }
+        let Some(open) = self.open(*message) else {
+            return false;
+        };
+        self.order.hold(group, place, open);
         true
     }
 
@@ -478,7 +576,12 @@ impl Subscription {
     }
 
     /// Takes a delayed or held message, or else the first waiting one. Returns `None` if it may not be leased at `time`.
-    fn take_for_lease(&mut self, queued: &QueuedMessage, time: Time) -> Option<OpenMessage> {
+    fn take_for_lease(
+        &mut self,
+        queued: &QueuedMessage,
+        time: Time,
+        held_max: usize,
+    ) -> Option<OpenMessage> {
         if self.settings.paused {
             return None;
         }
@@ -491,7 +594,8 @@ impl Subscription {
         if let Some(message) = self.order.take_ready(queued.origin) {
             return Some(message);
         }
-        if self.order.is_full() || self.order.last_of(&queued.group).is_some() {
+        let is_busy = self.order.last_of(&queued.group).is_some();
+        if is_busy || self.is_purged(queued) || self.order.held().len() >= held_max {
             return None;
         }
         let message = self.open(AgedMessage::from(queued))?;
@@ -505,29 +609,21 @@ impl Subscription {
     fn open(&mut self, waiting: AgedMessage) -> Option<OpenMessage> {
         let AgedMessage {
             origin,
-            serial,
             published_at,
             bytes,
+            ..
         } = waiting;
         if self.open_room() == 0 || !self.backlog.open(origin, bytes, published_at) {
             return None;
         }
-        Some(OpenMessage {
-            serial,
-            published_at,
-            time: published_at,
-            bytes,
-            attempts: 0,
-            has_expired: false,
-            cause: None,
-            reason: None,
-        })
+        Some(waiting.into())
     }
 
     fn finish_leader_record(&mut self, offset: Offset, first_waiting: Option<(MessageRef, Time)>) {
         if let Some((place, published_at)) = first_waiting {
             self.backlog.set_first_waiting(place, published_at);
         }
+        self.purged_groups.remove_finished(&self.backlog);
         self.previous = offset;
     }
 
@@ -688,7 +784,12 @@ impl Subscription {
                 self.free_all(dead.by_place())
             }
             PurgeTarget::Lost(losses) => self.give_up(losses),
+            PurgeTarget::Group(group) => {
+                self.purged_groups.add(group, offset);
+                self.free_all(&self.order.held_of(group))
+            }
         };
+        self.purged_groups.remove_finished(&self.backlog);
         self.counts.skipped += count;
         self.previous = offset;
         count

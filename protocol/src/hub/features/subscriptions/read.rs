@@ -239,14 +239,7 @@ impl BacklogRead {
         let Some((first, last)) = extents.first().zip(extents.last()) else {
             return;
         };
-        let range = first.id.first..=last.id.last;
-        let mut open = Vec::new();
-        for (place, _) in subscription.open_items() {
-            if range.contains(&place) {
-                open.push(place);
-            }
-        }
-        open.sort_unstable();
+        let open = subscription.open_places_in(first.id.first..=last.id.last);
         for extent in extents {
             if subscription.backlog.is_import(extent) {
                 self.add_probe(state, subscription, extent.id);

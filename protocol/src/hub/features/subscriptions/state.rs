@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use super::held_pages;
 use super::index::PrefixIndex;
 use super::queue::{Lessee, Subscription, reserved_bytes};
 use super::read::queued_bytes;
@@ -13,8 +14,8 @@ use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::log::{
     Body, BootId, ClusterRecord, DeathCause, DeliveryId, Extent, HubCheckpoint, MessageKey,
-    MessageRecord, MessageRef, NewPage, Offset, PageId, Paged, PurgeTarget, Replayed, Settlement,
-    SubscriptionChange, SubscriptionDefinition, SubscriptionError, SubscriptionRecord,
+    MessageRecord, MessageRef, NewPage, Offset, PageId, Paged, PurgeTarget, Purged, Replayed,
+    Settlement, SubscriptionChange, SubscriptionDefinition, SubscriptionError, SubscriptionRecord,
     SubscriptionStart, SubscriptionsCheckpoint, Time, Transaction, Worker, WorkerChange,
 };
 use crate::session::Rejection;
@@ -124,6 +125,7 @@ impl State for Subscriptions {
 
     fn restore(stored: &StoredState) -> Option<Self> {
         let mut subscriptions = Self::default();
+        let pages = &stored.pages.held;
         let Some(stored) = &stored.hub.subscriptions else {
             return Some(subscriptions);
         };
@@ -131,7 +133,9 @@ impl State for Subscriptions {
         subscriptions.sealed_at = stored.sealed_at;
         subscriptions.page_barrier = stored.page_barrier;
         for checkpoint in &stored.all {
-            subscriptions.insert(Subscription::restore(checkpoint.clone()));
+            let mut checkpoint = checkpoint.clone();
+            held_pages::merge(&mut checkpoint.order, pages)?;
+            subscriptions.insert(Subscription::restore(checkpoint));
         }
         Some(subscriptions)
     }
@@ -175,11 +179,7 @@ impl State for Subscriptions {
             }
             SubscriptionRecord::Paged(paged) => all.check_pages(paged),
             SubscriptionRecord::Replayed(replayed) => all.check_replay(replayed),
-            SubscriptionRecord::Purged(purged) => {
-                all.get(&purged.subscription)
-                    .ok_or(SubscriptionError::NotFound)?;
-                Ok(())
-            }
+            SubscriptionRecord::Purged(purged) => Ok(all.check_purge(purged)?),
             SubscriptionRecord::Sealed | SubscriptionRecord::Checked(_) => Ok(()),
         }
     }
@@ -728,6 +728,18 @@ impl Subscriptions {
         self.last_record.message_count = Some(replayed.messages.len() as u64);
     }
 
+    fn check_purge(&self, purged: &Purged) -> Result<(), SubscriptionError> {
+        let subscription = self
+            .get(&purged.subscription)
+            .ok_or(SubscriptionError::NotFound)?;
+        if let PurgeTarget::Group(group) = &purged.target
+            && !subscription.purged_groups.has_room_for(group)
+        {
+            return Err(SubscriptionError::TooManyPurges);
+        }
+        Ok(())
+    }
+
     /// Checks that a worker can join. Leaving never fails.
     fn check_worker(&self, change: &WorkerChange) -> Result<(), SubscriptionError> {
         let WorkerChange::Join {
@@ -765,7 +777,7 @@ impl Subscriptions {
                     producer: entry.record.producer,
                     unresponsive_since: None,
                 };
-                self.update(subscription, |found| found.workers.add(worker));
+                self.update(subscription, |found| found.add_worker(worker));
             }
             WorkerChange::Unsubscribe {
                 subscription,

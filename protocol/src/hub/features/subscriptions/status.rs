@@ -37,7 +37,8 @@ pub struct SubscriptionStatus {
     /// The number of messages, among all those, that are known to be unreadable. It is at least 1 while any
     /// part of the backlog is.
     pub lost: u64,
-    /// True if the subscription starts no further message, because too many are held, delayed or dead.
+    /// True if the subscription starts no further message, because too many are held, delayed or dead. Held messages
+    /// don't stall it while its workers are all busy.
     pub is_stalled: bool,
     /// The group with the most held messages, if those have stalled the subscription.
     pub blocking_group: Option<GroupName>,
@@ -75,6 +76,7 @@ impl SubscriptionStatus {
         state: &HubState,
         epoch: LogEpoch,
         budget: &MemoryBudget,
+        held_max: usize,
     ) -> Self {
         let backlog = &subscription.backlog;
         let mut lost = 0;
@@ -101,8 +103,8 @@ impl SubscriptionStatus {
             delayed: subscription.delayed.len() as u64,
             dead: subscription.dead.len() as u64,
             lost,
-            is_stalled: subscription.is_stalled(budget),
-            blocking_group: subscription.blocking_group(budget).cloned(),
+            is_stalled: subscription.is_stalled(budget, held_max),
+            blocking_group: subscription.blocking_group(budget, held_max).cloned(),
             workers: subscription.workers.len() as u64,
             counts: subscription.counts(),
             backlog_bytes: backlog.bytes(),

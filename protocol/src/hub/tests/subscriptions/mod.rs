@@ -2,10 +2,13 @@
 
 mod answers;
 mod backlog;
+mod crowding;
 mod dead_letters;
 mod delays;
 mod export;
 mod failing_jobs;
+mod group_purges;
+mod held_pages;
 mod imports;
 mod leases;
 mod loss;
@@ -127,6 +130,10 @@ fn number_of(job: &Job) -> usize {
 
 fn purge(state: MessageState) -> Action {
     Action::purge(name("q"), PurgeTarget::State(state))
+}
+
+fn purge_group(text: &str) -> Action {
+    Action::purge(name("q"), PurgeTarget::Group(group(text)))
 }
 
 /// Returns the number of messages that a purge or a replay reports.

@@ -27,6 +27,7 @@ enum Step {
     /// Replays one dead letter, or all.
     Replay(Option<Index>),
     Purge(MessageState),
+    PurgeGroup(&'static str),
     WaitSeconds(u64),
     Trim,
     /// Starts a copy and serves this many of its reads and writes, so that the next step races with it.
@@ -50,6 +51,7 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(index, outcome, delay, reason)| Step::Settle(index, outcome, delay, reason)),
         2 => option::of(any::<Index>()).prop_map(Step::Replay),
         1 => select(MessageState::ALL.to_vec()).prop_map(Step::Purge),
+        1 => select(GROUPS.to_vec()).prop_map(Step::PurgeGroup),
         8 => (1..15_u64).prop_map(Step::WaitSeconds),
         8 => Just(Step::Trim),
         4 => (0..3_usize).prop_map(Step::StartCopy),
@@ -73,6 +75,8 @@ struct Task {
     attempts: u32,
     has_expired: bool,
     reason: Option<String>,
+    /// True if its group was purged while it waited. It counts as waiting until the cursor has passed it.
+    is_purged: bool,
 }
 
 impl Task {
@@ -87,6 +91,7 @@ impl Task {
             attempts: 0,
             has_expired: false,
             reason: None,
+            is_purged: false,
         }
     }
 
@@ -147,6 +152,7 @@ impl Model {
             return due;
         }
         let mut waiting = self.indexes(Waiting);
+        waiting.retain(|index| !self.tasks[*index].is_purged);
         let delay_seconds = self.settings.delay_seconds.into();
         waiting.retain(|index| {
             self.tasks[*index].published_at.plus_seconds(delay_seconds) <= self.world.now
@@ -162,7 +168,9 @@ impl Model {
     fn is_first_of_group(&self, index: usize) -> bool {
         let group = self.tasks[index].group;
         let mut earlier = self.tasks[..index].iter();
-        earlier.all(|task| task.group != group || matches!(task.state, None | Some(Dead)))
+        earlier.all(|task| {
+            task.group != group || task.is_purged || matches!(task.state, None | Some(Dead))
+        })
     }
 
     fn change(&mut self, delay_seconds: u32, paused: bool) {
@@ -284,6 +292,35 @@ impl Model {
         }
     }
 
+    fn purge_group(&mut self, group: &str) {
+        for task in &mut self.tasks {
+            task.is_purged |= task.group == group && task.state == Some(Waiting);
+        }
+        self.world.execute(purge_group(group)).unwrap();
+    }
+
+    /// Ends the purged tasks that the subscription has dropped. It must drop those that no other waiting one precedes.
+    fn pass_purged(&mut self) {
+        let mut waiting = self.indexes(Waiting);
+        if !waiting.iter().any(|index| self.tasks[*index].is_purged) {
+            return;
+        }
+        let listed = self.world.list(Waiting).into_iter();
+        let numbers = listed.map(|entry| number_of(&Job(entry.message.to_message())));
+        let numbers = BTreeSet::from_iter(numbers);
+        waiting.retain(|index| {
+            let task = &mut self.tasks[*index];
+            let is_dropped = task.is_purged && !numbers.contains(&task.number);
+            if is_dropped {
+                task.state = None;
+                self.skipped += 1;
+            }
+            !is_dropped
+        });
+        let first = waiting.first();
+        assert!(first.is_none_or(|index| !self.tasks[*index].is_purged));
+    }
+
     fn start_copy(&mut self, io_count: usize) {
         self.world.allow_trim();
         for _ in 0..io_count {
@@ -313,7 +350,7 @@ impl Model {
                 task.fail(self.settings.deliveries_max, None, now);
             }
             let is_old = task.published_at.plus_seconds(RETENTION_SECONDS) <= now;
-            if is_old && matches!(task.state, Some(Waiting | Delayed)) {
+            if is_old && !task.is_purged && matches!(task.state, Some(Waiting | Delayed)) {
                 task.enter(Dead, now);
             }
             if task.state == Some(Dead) && task.time.plus_seconds(RETENTION_SECONDS) <= now {
@@ -377,6 +414,7 @@ impl Model {
             Step::Settle(pick, outcome, delay, reason) => self.settle(pick, outcome, delay, reason),
             Step::Replay(pick) => self.replay(pick),
             Step::Purge(state) => self.purge(state),
+            Step::PurgeGroup(group) => self.purge_group(group),
             Step::WaitSeconds(seconds) => self.world.pass_ms(seconds * 1_000),
             Step::Trim => self.world.trim(),
             Step::StartCopy(io_count) => self.start_copy(io_count),
@@ -384,6 +422,7 @@ impl Model {
             Step::CompareListings => self.compare_listings(),
         }
         self.expire();
+        self.pass_purged();
         self.compare_status();
     }
 }

@@ -1,7 +1,8 @@
 //! The setting `ordered`. A job's text is its group, a letter, followed by its number there.
 
 use super::*;
-use crate::hub::HELD_MAX;
+use crate::hub::HubConfig;
+use crate::hub::features::HubState;
 use crate::log::Assigned;
 
 pub(super) fn ordered() -> SubscriptionSettings {
@@ -11,7 +12,26 @@ pub(super) fn ordered() -> SubscriptionSettings {
     }
 }
 
+/// Returns a hub with the ordered subscription `q`, whose cursor stops at this number of held jobs.
+pub(super) fn with_held_max(held_messages_max: usize) -> World {
+    let config = HubConfig {
+        held_messages_max,
+        ..settings()
+    };
+    let mut world = World::with_config(config, usize::MAX);
+    world.create("q", ordered());
+    world
+}
+
 impl World {
+    /// Publishes this number of tiny jobs to a group, in few records.
+    pub(super) fn publish_run(&mut self, to: &str, count: usize) {
+        for chunk in vec![item(to, "0"); count].chunks(100) {
+            self.execute(Action::transact(chunk.to_vec(), Vec::new()))
+                .unwrap();
+        }
+    }
+
     pub(super) fn publish_jobs(&mut self, texts: &str) {
         for text in texts.split(' ') {
             self.publish_to(&text[..1], text);
@@ -31,7 +51,7 @@ impl World {
     }
 
     /// Returns the action that completes all leases.
-    fn complete_leases(&self) -> Action {
+    pub(super) fn complete_leases(&self) -> Action {
         let mut settlements = Vec::new();
         for (delivery, _) in self.hub.subscription_details(&name("q")).unwrap().leases {
             settlements.push(Settlement {
@@ -225,6 +245,7 @@ fn the_fold_leases_no_job_out_of_turn() {
             spares_worker: false,
             next_waiting: None,
             held: Vec::new(),
+            held_max: None,
         };
         world.store_foreign(Body::Subscription(SubscriptionRecord::Assigned(Box::new(
             assigned,
@@ -280,16 +301,79 @@ fn each_job_of_a_long_backlog_in_one_group_takes_one_write() {
 }
 
 #[test]
-fn the_cursor_stops_at_the_limit_of_held_jobs_and_the_status_names_the_group() {
-    assert_eq!(HELD_MAX, 10_000);
+fn another_group_passes_12_000_held_jobs_but_records_without_a_limit_still_stop_at_10_000() {
     let mut world = world_with(ordered());
+    world.publish_many(12_000);
+    world.publish_jobs("b1");
+    world.add_worker("w", 16, u64::MAX);
+    let status = world.status("q");
+    assert_eq!((status.leased, status.held), (2, 11_999));
+    assert!(!status.is_stalled);
+
+    let mut state = HubState::new(BootId(0));
+    for (offset, record) in (0..).map(Offset).zip(&world.log) {
+        let mut record = Record::clone(record);
+        if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = &mut record.body {
+            assigned.held_max = None;
+        }
+        state.fold(offset, &mut Arc::new(record));
+    }
+    let subscription = state.subscriptions.get(&name("q")).unwrap();
+    assert_eq!(subscription.parked_count(), 10_000);
+    assert_eq!(subscription.counts().delivered, 1);
+}
+
+#[test]
+fn held_jobs_do_not_stall_a_subscription_whose_workers_are_all_busy() {
+    let mut world = with_held_max(3);
+    world.publish_jobs("a1 a2 a3 a4 a5 b1");
+    let job = world.expect_jobs(&["a1/1"]).remove(0);
+    assert!(world.status("q").is_stalled, "the pull could take more");
+
+    world.settle_job(&job, Outcome::Abandon);
+    let job = world.pull_one("q");
+    let status = world.status("q");
+    assert_eq!((status.held, status.is_stalled), (3, false));
+
+    world.settle_job(&job, Outcome::Abandon);
+    for (credit, is_stalled) in [(1, false), (2, true)] {
+        world.add_worker("w", credit, u64::MAX);
+        let status = world.status("q");
+        assert_eq!((status.held, status.is_stalled), (3, is_stalled));
+        assert_eq!(status.blocking_group.is_some(), is_stalled);
+        assert_eq!(
+            world.hub.degraded_subscriptions().len(),
+            usize::from(is_stalled)
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn at_100_000_open_jobs_the_status_names_the_group_and_its_purge_ends_the_stall() {
+    let mut world = world_with(ordered());
+    world.publish_many(101_000);
+    world.publish_jobs("b1");
+    world.add_worker("w", 16, u64::MAX);
+    let status = world.status("q");
+    assert_eq!((status.leased, status.held), (1, 99_999));
+    assert_eq!(status.blocking_group, Some(group("g")));
+    world.restart_from_checkpoint();
+    assert_eq!(count_of(world.execute(purge_group("g"))), 99_999);
+    world.expect_jobs(&["b1/1"]);
+    assert_eq!(world.status("q").counts.skipped, 100_999);
+}
+
+#[test]
+fn the_cursor_stops_at_the_limit_of_held_jobs_and_the_status_names_the_group() {
+    const HELD_MAX: usize = 500;
+    let mut world = with_held_max(HELD_MAX);
     world.publish_jobs("a1 a2");
     world.publish_many(HELD_MAX - 1);
     world.publish_jobs("b1");
-    let first = world.expect_jobs(&["a1/1", "0/1"]);
-    world.expect_jobs(&["b1/1"]);
+    let first = world.expect_jobs(&["a1/1", "0/1", "b1/1"]);
     let status = world.status("q");
-    assert_eq!((status.held, status.is_stalled), (9_999, false));
+    assert_eq!((status.held, status.is_stalled), (499, false));
     assert_eq!(world.hub.degraded_subscriptions(), []);
 
     world.publish_jobs("g1 c1");
@@ -297,7 +381,7 @@ fn the_cursor_stops_at_the_limit_of_held_jobs_and_the_status_names_the_group() {
     world.restart_from_checkpoint();
     world.expect_jobs(&[]);
     let status = world.status("q");
-    assert_eq!((status.held, status.is_stalled), (10_000, true));
+    assert_eq!((status.held, status.is_stalled), (500, true));
     assert_eq!(status.blocking_group, Some(group("g")));
     let degraded = world.hub.degraded_subscriptions();
     assert_eq!(degraded[0].blocking_group, Some(group("g")));

@@ -314,7 +314,9 @@ pub(super) fn subscription() -> SubscriptionCheckpoint {
         order: OrderCheckpoint {
             lines: [(GroupName::new("g").unwrap(), [place(6), place(7)].into())].into(),
             held: [(place(7), open(None))].into(),
+            pages: Vec::new(),
         },
+        purged_groups: [].into(),
         dead: [
             (place(2), open(Some(DeathCause::Rejected))),
             (place(3), open(Some(DeathCause::DeliveriesExceeded))),

@@ -567,6 +567,7 @@ fn keys_round_trip_and_their_strings_sort_numerically() {
             CheckpointKey::RevocationsCopy(3),
             "definitions/00000000000000000003",
         ),
+        (CheckpointKey::Held(7), "held/00000000000000000007"),
         (CheckpointKey::History(12), "history/00000000000000000012"),
         (CheckpointKey::Hub, "hub"),
         (message(12, 0), "message/00000000000000000012.0"),

@@ -168,10 +168,13 @@ fn deliveries() -> Vec<(&'static str, SubscriptionRecord)> {
         messages: vec![queued()],
         spares_worker: true,
         held: vec![held(&queued())],
+        held_max: None,
         next_waiting: Some((MessageRef::at(Offset(30)), Time(1_500))),
     };
     let mut without_position = assigned.clone();
     without_position.messages[0].lacks_position = true;
+    let mut with_limit = assigned.clone();
+    with_limit.held_max = Some(100_000);
     let advanced = Advanced {
         subscription: name(),
         previous: Offset(300),
@@ -190,6 +193,10 @@ fn deliveries() -> Vec<(&'static str, SubscriptionRecord)> {
         (
             "assigned-without-position",
             SubscriptionRecord::Assigned(Box::new(without_position)),
+        ),
+        (
+            "assigned-with-limit",
+            SubscriptionRecord::Assigned(Box::new(with_limit)),
         ),
         ("advanced", SubscriptionRecord::Advanced(Box::new(advanced))),
     ]
@@ -248,6 +255,7 @@ fn backlog_records() -> Vec<(&'static str, SubscriptionRecord)> {
         ("checked", SubscriptionRecord::Checked(Box::new(checked))),
         ("replayed", SubscriptionRecord::Replayed(Box::new(replayed))),
         ("purged", purged(PurgeTarget::State(MessageState::Dead))),
+        ("purged-group", purged(PurgeTarget::Group(queued().group))),
         ("purged-lost", purged(PurgeTarget::Lost(vec![loss]))),
     ]
 }
@@ -327,6 +335,7 @@ fn any_delivery() -> impl Strategy<Value = SubscriptionRecord> {
                 shift,
                 wait_seconds,
                 held: messages.iter().map(held).collect(),
+                held_max: spares_worker.then_some(wait_seconds),
                 messages,
                 spares_worker,
                 next_waiting,
@@ -414,6 +423,7 @@ fn any_backlog_record() -> impl Strategy<Value = SubscriptionRecord> {
             }))
         }),
         select(MessageState::ALL.to_vec()).prop_map(|state| purged(PurgeTarget::State(state))),
+        any_message().prop_map(|message| purged(PurgeTarget::Group(message.group))),
         vec(any_loss(), 0..2).prop_map(|losses| purged(PurgeTarget::Lost(losses))),
     ]
 }

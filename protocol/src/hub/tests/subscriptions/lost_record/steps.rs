@@ -124,6 +124,8 @@ pub enum Step {
     /// Replays one dead letter, or all.
     Replay(&'static str, Option<Index>),
     Purge(&'static str, MessageState),
+    /// Purges the waiting jobs of a group.
+    PurgeGroup(&'static str, &'static str),
     /// Loses a page of `q`, and gives up its jobs.
     LosePage(Index),
     /// Appends the next part to a stream of the application, optionally as the answer to a recent delivery. The flag
@@ -180,6 +182,7 @@ pub fn steps() -> impl Strategy<Value = Vec<(Step, bool)>> {
         14 => (names(), outcome()).prop_map(|(name, outcome)| Step::Work(name, outcome)),
         9 => (names(), option::of(index())).prop_map(|(name, pick)| Step::Replay(name, pick)),
         2 => (names(), select(MessageState::ALL.to_vec())).prop_map(|(name, state)| Step::Purge(name, state)),
+        1 => (names(), groups()).prop_map(|(name, to)| Step::PurgeGroup(name, to)),
         1 => index().prop_map(Step::LosePage),
         4 => (option::of(index()), any::<bool>()).prop_map(|(job, is_last)| Step::Append(job, is_last)),
         1 => select(vec![0, 20]).prop_map(Step::Cancel),
@@ -327,6 +330,12 @@ impl Run {
             Step::Replay(subscription, pick) => self.replay(subscription, pick),
             Step::Purge(subscription, state) => {
                 self.submit(Action::purge(name(subscription), PurgeTarget::State(state)));
+            }
+            Step::PurgeGroup(subscription, to) => {
+                self.submit(Action::purge(
+                    name(subscription),
+                    PurgeTarget::Group(group(to)),
+                ));
             }
             Step::LosePage(pick) => self.lose_page(pick),
             Step::Append(job, is_last) => self.append_part(job, is_last),
