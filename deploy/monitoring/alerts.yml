@@ -198,7 +198,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Subscription {{ $labels.subscription }} of hub {{ $labels.hub }} starts no further message
-          description: Too many of its messages are delayed or dead, or held behind the group that oncewire subscription show names. Fix the cause, then replay or purge dead letters.
+          description: Too many of its messages are delayed or dead, or held behind the group that oncewire subscription show names. Fix the cause, then replay or purge dead letters, or purge that group.
 
       - alert: OncewireHandlersFailing
         expr: |

@@ -9,7 +9,7 @@ use oncewire_protocol::log::{
     Body, IdempotencyKey, MessageKey, MessageRef, MessageState, Offset, PurgeTarget, Replayed,
     SubscriptionError, SubscriptionRecord,
 };
-use oncewire_protocol::wire::SubscriptionName;
+use oncewire_protocol::wire::{GroupName, SubscriptionName};
 
 use super::{Action, CommandError, CommandOutcome, HubHandle};
 
@@ -19,12 +19,14 @@ const STEP_ATTEMPTS_MAX: usize = 8;
 const PURGE_EXTENTS_MAX: usize = 16;
 
 /// The messages that a purge drops.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Purge {
     /// All messages in this state.
     State(MessageState),
     /// The messages that can't be read, in any state.
     Lost,
+    /// The waiting messages of this group. Only the held ones are dropped at once, and are counted.
+    Group(GroupName),
 }
 
 impl Purge {
@@ -129,10 +131,12 @@ impl HubHandle {
         purge: Purge,
         request: Option<IdempotencyKey>,
     ) -> Result<Option<u64>, BacklogError> {
-        let Purge::State(state) = purge else {
-            return self.purge_lost(name, request).await;
+        let target = match purge {
+            Purge::State(state) => PurgeTarget::State(state),
+            Purge::Group(group) => PurgeTarget::Group(group),
+            Purge::Lost => return self.purge_lost(name, request).await,
         };
-        let action = Action::purge(name.clone(), PurgeTarget::State(state));
+        let action = Action::purge(name.clone(), target);
         Ok(self.execute_counted(action, request).await?)
     }
 

@@ -71,7 +71,7 @@ fn check(hub: &HubName, status: &SubscriptionStatus, before: Observed) -> Observ
         tracing::warn!(
             %hub, %subscription, held = status.held, delayed = status.delayed, dead = status.dead, blocking_group,
             "a subscription starts no further message, because too many are held, delayed or dead: repair its \
-             workers, and replay or purge its dead letters"
+             workers, and replay or purge its dead letters, or purge its blocking group"
         );
     }
     if now.is_nearly_full && !before.is_nearly_full {

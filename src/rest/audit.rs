@@ -62,7 +62,7 @@ impl RequestAudit {
             OperationKind::PutSubscription => ("put_subscription", &[]),
             OperationKind::PatchSubscription => ("patch_subscription", &[]),
             OperationKind::Replay => ("replay", &[]),
-            OperationKind::Purge => ("purge", &["state"]),
+            OperationKind::Purge => ("purge", &["state", "group"]),
             OperationKind::DeleteSubscription => ("delete_subscription", &[]),
             OperationKind::GenerateToken => (
                 "generate_token",

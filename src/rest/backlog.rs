@@ -7,7 +7,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use oncewire_protocol::hub::ListedMessage;
 use oncewire_protocol::log::{MessageRef, MessageState, Offset, QueuedMessage, Time};
-use oncewire_protocol::wire::{Metadata, Payload, PayloadKind, UserId, encode_rest_message};
+use oncewire_protocol::wire::{
+    GroupName, Metadata, Payload, PayloadKind, UserId, encode_rest_message,
+};
 use serde_json::json;
 use serde_json::value::RawValue;
 
@@ -99,19 +101,28 @@ pub(super) async fn replay(
     count_response(request, "replayed", outcome)
 }
 
-/// Drops the messages that are in one state, or those that are lost.
+/// Drops the messages that are in one state, the waiting ones of a group, or those that are lost.
 pub(super) async fn purge(
     api: &RestApi,
     request: &Request,
     body: Body,
 ) -> Result<Response, RestError> {
     let Request { call, query, .. } = request;
-    let Some(purge) = query.get("state")?.and_then(Purge::parse) else {
+    let Some(mut purge) = query.get("state")?.and_then(Purge::parse) else {
         return Err(RestError::bad_request(
             "state",
             "state must be waiting, leased, delayed, dead or lost.",
         ));
     };
+    if let Some(name) = query.get("group")? {
+        if purge != Purge::State(MessageState::Waiting) {
+            let message = "group can be used only with state=waiting.";
+            return Err(RestError::bad_request("group", message));
+        }
+        let group = GroupName::new(name)
+            .map_err(|_| RestError::bad_request("group", "Invalid group name."))?;
+        purge = Purge::Group(group);
+    }
     // A caller may expect to choose messages by their keys, as in a replay.
     let body = api.read_body(request, body).await?;
     if !matches!(body.bytes.trim_ascii(), b"" | b"{}") {
@@ -209,7 +220,6 @@ fn to_entry(listed: &ListedMessage, now: Time) -> serde_json::Result<Box<RawValu
 #[cfg(test)]
 mod tests {
     use oncewire_protocol::log::{DeathCause, MessageKey, OpenMessage};
-    use oncewire_protocol::wire::GroupName;
 
     use super::*;
 

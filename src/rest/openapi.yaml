@@ -1027,6 +1027,7 @@ paths:
       x-right: subscription/write
       parameters:
         - $ref: "#/components/parameters/purgedState"
+        - $ref: "#/components/parameters/purgedGroup"
       responses:
         "200": { $ref: "#/components/responses/Purged" }
         "400": { $ref: "#/components/responses/BadRequest" }
@@ -1162,6 +1163,13 @@ components:
       required: true
       description: The messages to drop. `lost` reads the whole backlog, and drops what is missing or damaged.
       schema: { type: string, enum: [waiting, leased, delayed, dead, lost] }
+    purgedGroup:
+      name: group
+      in: query
+      description: >-
+        With `state=waiting`, drops only this group's messages. The held ones go at once, and the response counts them.
+        The others count as waiting until the subscription reaches them. Later publishes are kept.
+      schema: { type: string }
     messagePageSize:
       name: maxpagesize
       in: query
@@ -1978,8 +1986,8 @@ components:
         dead: { type: integer, description: Dead letters that the subscription has now. }
         lost: { type: integer, description: "Messages, in any of those states, that were found missing from the store, or damaged." }
         oldestWaitingSeconds: { type: integer, description: "The age of the oldest waiting message, or 0 if none waits." }
-        stalled: { type: boolean, description: "No further message is started, because too many are held, delayed or dead." }
-        blockingGroup: { type: string, description: "If held messages stall it, at 10,000 or when memory is short: the group with the most." }
+        stalled: { type: boolean, description: "No further message is started, because too many are held, delayed or dead. Held messages don't stall it while all workers are busy." }
+        blockingGroup: { type: string, description: "If held messages stall it: the group with the most." }
         completed: { type: integer }
         redelivered: { type: integer, description: Attempts after a message's first. }
         released: { type: integer, description: "Leases that a worker released, which count as no attempt." }

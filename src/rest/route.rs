@@ -178,7 +178,7 @@ const OPERATIONS: &[Operation] = &operations! {
     POST   "subscriptions/{subscription}/:settle"              Settle               SubscriptionConsume NO_CONTENT [];
     GET    "subscriptions/{subscription}/messages"             ListMessages         SubscriptionPeek    OK         ["state", "maxpagesize", "continuationToken"];
     POST   "subscriptions/{subscription}/:replay"              Replay               SubscriptionWrite   OK         [];
-    POST   "subscriptions/{subscription}/:purge"               Purge                SubscriptionWrite   OK         ["state"];
+    POST   "subscriptions/{subscription}/:purge"               Purge                SubscriptionWrite   OK         ["state", "group"];
 };
 
 /// Number of path segments before an operation's pattern: `api`, `hubs` and the hub name.

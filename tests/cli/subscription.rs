@@ -240,6 +240,7 @@ fn errors_say_what_is_wrong() {
         ("replay mailer --key nonsense", 2, "key"),
         ("replay mailer --key=", 2, "key"),
         ("purge mailer", 2, "--state"),
+        ("purge mailer --state dead --group mail", 1, "state=waiting"),
         ("purge nobody --state dead", 1, "not found"),
         (
             "list --connect ws://127.0.0.1:1/client",
@@ -430,6 +431,19 @@ fn a_purge_drops_only_the_messages_in_its_state_and_counts_them() {
         );
     }
     assert_eq!(dev.show("mailer")["skipped"], 7);
+}
+
+#[test]
+fn a_purge_of_a_group_drops_only_its_waiting_messages() {
+    let dev = Dev::start(&[]);
+    dev.subscription_ok("create mailer --group mail --ack-wait-seconds 600 --ordered");
+    dev.publish_numbers(1..=3);
+    dev.pull("mailer");
+    let purge = |group| dev.subscription(&format!("purge mailer --state waiting --group {group}"));
+    assert_eq!(purge("other").1, "purged held messages: 0\n");
+    assert_eq!(dev.show("mailer")["waiting"], 2);
+    assert_eq!(purge("mail").0, 0);
+    dev.wait_for_count("mailer", "skipped", 2);
 }
 
 #[test]

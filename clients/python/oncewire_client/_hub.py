@@ -280,12 +280,20 @@ class Operations:
             ]
         )
 
-    async def purge(self, name: str, state: MessageState) -> int:
+    async def purge(
+        self, name: str, state: MessageState, *, group: str | None = None
+    ) -> int:
         """Drops all messages in one state. Returns their number, or 0 if the first
         response was lost.
+
+        With the state "waiting", `group` drops only that group's messages. The held
+        ones go at once, and are counted. The others go as the subscription reaches them.
         """
+        query: dict[str, str] = {"state": state}
+        if group is not None:
+            query["group"] = group
         response = await self._rest.send(
-            "POST", f"{_subscription_path(name)}/:purge", query={"state": state}
+            "POST", f"{_subscription_path(name)}/:purge", query=query
         )
         return int(response.json()["purged"])
 

@@ -203,6 +203,7 @@ def test_subscriptions_are_managed_although_responses_are_lost(connect, proxy):
     assert [
         message["data"] for message in hub.subscription_messages("jobs", "waiting")
     ] == list(range(101))
+    assert hub.purge("jobs", "waiting", group="jobs.b") == 0
     assert hub.purge("jobs", "waiting") == 101
     assert [subscription["name"] for subscription in hub.list_subscriptions()] == [
         "jobs"

@@ -412,6 +412,12 @@ test("subscriptions are managed although responses are lost", async (t) => {
     waiting.map(({ data }) => data),
     numbers(102),
   );
+  assert.equal(await hub.purge("jobs", "waiting", { group: "jobs.b" }), 0);
+  await assert.rejects(hub.purge("jobs", "dead", { group: "jobs.a" }), /group/);
+  await assert.rejects(
+    hub.purge("jobs", "waiting", { group: undefined }),
+    TypeError,
+  );
   assert.equal(await hub.purge("jobs", "waiting"), 102);
   assert.deepEqual(
     (await hub.listSubscriptions()).map(({ name }) => name),

@@ -134,6 +134,14 @@ export function openSubscription(subscription) {
     { class: "danger", click: () => askToPurge("lost") },
     "Give up lost messages…",
   );
+  const purgeBlocking = h(
+    "button",
+    {
+      class: "danger",
+      click: () => askToPurgeGroup(subscription.blockingGroup),
+    },
+    "Purge the blocking group…",
+  );
   const controls = h(
     "div",
     {},
@@ -149,6 +157,7 @@ export function openSubscription(subscription) {
         { class: "danger", click: () => askToPurge(state) },
         "Purge…",
       ),
+      purgeBlocking,
       giveUp,
     ),
     table.element,
@@ -174,6 +183,7 @@ export function openSubscription(subscription) {
   function show(current) {
     subscription = { hub: subscription.hub, ...current };
     setChildren(fields, describe(FIELDS, subscription));
+    purgeBlocking.hidden = subscription.blockingGroup === undefined;
     giveUp.hidden = subscription.lost === 0;
     const verb = subscription.paused ? "Resume" : "Pause";
     setChildren(pauseButton, `${verb} deliveries`);
@@ -207,23 +217,21 @@ export function openSubscription(subscription) {
   }
 
   function showMessage(key) {
-    const details = h(
-      "dl",
-      {},
-      describe(
-        MESSAGE_FIELDS,
-        messages.find((message) => message.key === key),
+    const message = messages.find((message) => message.key === key);
+    const actions = {
+      dead: h(
+        "button",
+        { click: () => replay({ keys: [key] }) },
+        "Replay this message",
       ),
-    );
-    openDrawer(
-      details,
-      state === "dead" &&
-        h(
-          "button",
-          { click: () => replay({ keys: [key] }) },
-          "Replay this message",
-        ),
-    );
+      waiting: h(
+        "button",
+        { class: "danger", click: () => askToPurgeGroup(message.group) },
+        "Purge its group…",
+      ),
+    };
+    const details = h("dl", {}, describe(MESSAGE_FIELDS, message));
+    openDrawer(details, actions[state] ?? false);
   }
 
   function askToReplay() {
@@ -252,20 +260,27 @@ export function openSubscription(subscription) {
   }
 
   function askToPurge(state) {
-    const click = () =>
-      change(
-        `${path}/:purge?state=${state}`,
-        "POST",
-        {},
-        ({ purged }) => `Purged ${plural(purged, "message")}.`,
-      );
-    const question = h(
-      "p",
-      {},
+    confirmPurge(
+      { state },
       `This drops all ${state} messages permanently.`,
+      ({ purged }) => `Purged ${plural(purged, "message")}.`,
     );
+  }
+
+  function askToPurgeGroup(group) {
+    confirmPurge(
+      { state: "waiting", group },
+      ["This drops all waiting messages of ", name(group), " permanently."],
+      ({ purged }) =>
+        `Purged ${plural(purged, "held message")}. The group's other waiting messages are dropped as the subscription reaches them.`,
+    );
+  }
+
+  function confirmPurge(query, question, onResponse) {
+    const target = `${path}/:purge?${new URLSearchParams(query)}`;
+    const click = () => change(target, "POST", {}, onResponse);
     openDrawer(
-      question,
+      h("p", {}, question),
       h("button", { class: "danger solid", click }, "Yes, drop them"),
     );
   }

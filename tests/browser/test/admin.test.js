@@ -358,6 +358,12 @@ test("an operator replays one dead letter and then all, purges, and changes a se
   await click(page, "Purge…", "Yes, drop them");
   await page.getByText("Purged 3 messages.").waitFor();
 
+  await publishJobs(gateway, 1);
+  await expectRows(page, "Messages", [job(1)]);
+  await click(page, "job 1", "Purge its group…", "Yes, drop them");
+  await page.getByText("Purged 0 held messages.").waitFor();
+  await page.getByText("No message is waiting.").waitFor();
+
   await click(page, "Settings…");
   await page.getByLabel("deliveriesMax").fill("0");
   await click(page, "Save");
@@ -381,7 +387,7 @@ test("an operator replays one dead letter and then all, purges, and changes a se
   );
 });
 
-test("an operator finds the group that stalls an ordered subscription, pauses it, and sets a delay", async (t) => {
+test("an operator finds the group that stalls an ordered subscription, purges it, pauses the subscription, and sets a delay", async (t) => {
   const gateway = await AdminGateway.start(t);
   const rest = async (method, path, json) =>
     (await fetchRest(gateway, method, `chat/${path}`, { json })).body;
@@ -403,15 +409,18 @@ test("an operator finds the group that stalls an ordered subscription, pauses it
   assert.equal((await show()).paused, false);
 
   const messages = Array(100).fill({ group: "mail.<b>", data: 1 });
-  for (let sent = 0; sent <= 10_000; sent += messages.length)
+  for (let sent = 0; sent <= 100_000; sent += messages.length)
     await rest("POST", ":transaction", { messages });
   await Worker.connect(t, gateway, "mailer", { credit: 2 });
   await page.getByText("The group with the most is mail.<b>.").waitFor();
-  await page.getByText("10,000 waiting messages behind").waitFor();
+  await page.getByText("99,999 waiting messages behind").waitFor();
   assert.match(
     await subscriptionCommand(gateway, "show", "mailer"),
-    /held: 10,000\n {2}blocking-group: mail\.<b>\n/,
+    /held: 99,999\n {2}blocking-group: mail\.<b>\n/,
   );
+  await click(page, "Purge the blocking group…", "Yes, drop them");
+  await page.getByText("Purged 99,999 held messages.").waitFor();
+  await page.getByText("No message is waiting.").waitFor();
 
   await click(page, "Settings…");
   await page.getByLabel("delaySeconds").fill("90");

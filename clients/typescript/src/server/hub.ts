@@ -300,16 +300,22 @@ export class Hub {
 
   /**
    * Drops all messages in one state. Resolves to their number, or to 0 if the
-   * first response was lost.
+   * first response was lost. With a `group`, only its held messages count.
    */
   async purge(
     name: string,
     state: Api.MessageState,
-    options: Api.CallOptions = {},
+    options: Api.PurgeOptions = {},
   ): Promise<number> {
+    checkOptions(options, ["group", "signal"]);
+    const { group, signal } = options;
+    // Without the group, the call would drop the messages of all groups.
+    if ("group" in options && typeof group !== "string") {
+      throw new TypeError("group must be a string");
+    }
     const path = `${subscriptionPath(name)}/:purge`;
-    const call = { method: "POST", path, query: { state } };
-    return (await this.#json(call, options)).purged;
+    const call = { method: "POST", path, query: { state, group } };
+    return (await this.#json(call, { signal })).purged;
   }
 
   /**

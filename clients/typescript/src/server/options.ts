@@ -17,6 +17,14 @@ export interface CallOptions {
   signal?: AbortSignal;
 }
 
+export interface PurgeOptions extends CallOptions {
+  /**
+   * With the state `waiting`, drops only this group's messages: the held ones
+   * at once, and the others as the subscription reaches them.
+   */
+  group?: string;
+}
+
 export interface ClientUrlOptions {
   /** Default: an anonymous client. */
   user?: string;

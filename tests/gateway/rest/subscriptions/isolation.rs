@@ -587,27 +587,32 @@ async fn with_100_000_failed_jobs_a_subscription_starts_no_further_one_and_healt
 }
 
 #[tokio::test]
-async fn with_10_000_held_jobs_the_status_and_health_name_the_group() {
+#[ignore = "slow"]
+async fn with_100_000_open_jobs_the_status_and_health_name_the_group_until_it_is_purged() {
     let (site, api) = start("").await;
     let settings =
         json!({"groups": ["*"], "ordered": true, "ackWaitSeconds": 600, "delaySeconds": 1});
     api.create("jobs", settings).await;
-    for _ in 0..101 {
+    for _ in 0..1_001 {
         api.publish("stuck", &["job"; 100]).await;
     }
+    api.publish("other", &["job"]).await;
     let _worker = subscribe(&site, Token::user("worker"), 8).await;
-    let stopped = json!({"leased": 1, "held": 10_000, "stalled": true, "blockingGroup": "stuck"});
+    let stopped = json!({"leased": 1, "held": 99_999, "stalled": true, "blockingGroup": "stuck"});
     api.wait_for("jobs", stopped).await;
     let health = r#"{"status":"degraded","degradedSubscriptions":["chat/jobs"],"blockingGroups":{"chat/jobs":"stuck"}}"#;
     wait_until(async || read_endpoint(&site, "/api/health").await == health).await;
     for (gauge, value) in [
-        ("held_messages", 10_000),
+        ("held_messages", 99_999),
         ("delay_seconds", 1),
         ("paused", 0),
     ] {
         wait_for_gauge(&site, gauge, value).await;
     }
-    assert_eq!(api.purge("jobs", "waiting").await, 10_099);
+    assert_eq!(api.send("stuck", "job").await, FULL);
+    assert_eq!(api.purge("jobs", "waiting&group=stuck").await, 99_999);
+    let drained = json!({"leased": 2, "waiting": 0, "skipped": 100_099});
+    api.wait_for("jobs", drained).await;
     wait_for_health(&site, true).await;
 }
 

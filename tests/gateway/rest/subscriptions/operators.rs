@@ -323,6 +323,8 @@ async fn invalid_requests_get_an_error_that_names_their_fault_and_change_nothing
         ),
         ("POST", ":purge", "state"),
         ("POST", ":purge?state=all", "state"),
+        ("POST", ":purge?state=dead&group=in", "group"),
+        ("POST", ":purge?state=waiting&group=", "group"),
         ("POST", ":purge?state=dead&key=0123456789abcdef.1.0", "key"),
         ("POST", ":replay?keys=0123456789abcdef.1.0", "keys"),
         ("POST", ":purge?state=dead&state=waiting", "state"),

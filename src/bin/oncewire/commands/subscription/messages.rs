@@ -60,6 +60,11 @@ pub struct PurgeArgs {
     #[arg(long, value_parser = ["waiting", "leased", "delayed", "dead", "lost"])]
     state: String,
 
+    /// With --state waiting, drop only this group's messages: the held ones at once, and the others as the
+    /// subscription reaches them
+    #[arg(long)]
+    group: Option<String>,
+
     #[command(flatten)]
     target: Target,
 }
@@ -160,17 +165,27 @@ pub async fn replay(ReplayArgs { keys, target }: &ReplayArgs) -> Result<(), Fail
     print(&format!("replayed dead letters: {}", HumanCount(replayed)))
 }
 
-pub async fn purge(PurgeArgs { state, target }: &PurgeArgs) -> Result<(), Failure> {
+pub async fn purge(args: &PurgeArgs) -> Result<(), Failure> {
     #[derive(Deserialize)]
     struct Purged {
         purged: u64,
     }
+    let PurgeArgs { state, target, .. } = args;
     let path = ["subscriptions", target.name.as_str(), ":purge"];
-    let query = [("state", state.as_str())];
+    let mut query = vec![("state", state.as_str())];
+    if let Some(group) = &args.group {
+        query.push(("group", group));
+    }
     let response = target
         .client()?
         .call(Method::POST, &path, &query, String::new())
         .await?;
     let Purged { purged } = parse(response.body())?;
+    if args.group.is_some() {
+        print_notice(
+            "the group's other waiting messages are dropped as the subscription reaches them",
+        );
+        return print(&format!("purged held messages: {}", HumanCount(purged)));
+    }
     print(&format!("purged {state} messages: {}", HumanCount(purged)))
 }
