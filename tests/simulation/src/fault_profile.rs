@@ -482,6 +482,9 @@ fn checkpoints(random: &mut Random) -> CheckpointConfig {
     }
 }
 
+/// A limit on held messages that ordered subscriptions often reach.
+pub const SMALL_HELD_MAX: usize = 3;
+
 /// Draws a hub's settings. Half of the hubs get generous limits and retention, so that any loss there is a
 /// bug.
 fn settings(random: &mut Random) -> HubConfig {
@@ -516,6 +519,9 @@ fn settings(random: &mut Random) -> HubConfig {
         SMALL_ACK_WINDOW_IDS => FEW_FINGERPRINTS,
         _ => ALL_FINGERPRINTS,
     };
+    if config.groups_per_session_max < 100 {
+        config.held_messages_max = SMALL_HELD_MAX;
+    }
     config
 }
 

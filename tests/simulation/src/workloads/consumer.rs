@@ -22,6 +22,7 @@ use super::operator::{TASKS, WORKERS_NAME_HASH};
 use super::writer::{Writers, cancel_stream};
 use super::{Check, CommandResult, Link, PullResult, Workload, group, subscription, text};
 use crate::coverage::Path;
+use crate::fault_profile::SMALL_HELD_MAX;
 use crate::heal::Stage;
 use crate::node::HubLocation;
 use crate::random::Random;
@@ -393,7 +394,10 @@ impl Job {
     fn must_be_put_off(&self, link: &Link, world: &World) -> bool {
         let subscriptions = &world.hubs[link.hub].oracle.subscriptions;
         let queue = subscriptions.get(&self.subscription);
+        // At the limit of held messages, the other groups wait for this one.
+        let may_stall = world.profile.settings[link.hub].held_messages_max == SMALL_HELD_MAX;
         self.is_of_last_group
+            && !may_stall
             && queue.is_some_and(|queue| queue.has_other_ordered_group(&group(LAST_GROUP)))
     }
 }

@@ -160,6 +160,10 @@ impl Workload for Operator {
                     HistoryRecord::HistoryDeleted(group),
                 )))
             }
+            42..48 => {
+                let group = group(world.random.pick(&["task0", "task1"]));
+                Some(Action::purge(name, PurgeTarget::Group(group)))
+            }
             _ => None,
         };
         if let Some(action) = action {

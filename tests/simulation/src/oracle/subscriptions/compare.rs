@@ -122,11 +122,7 @@ impl Queue {
         let counts = MessageState::ALL.map(|state| self.messages_in(state).count() as u64);
         let own_counts = [status.waiting, status.leased, status.delayed, status.dead];
         expect("the numbers of messages", own_counts, counts)?;
-        let passed = self.messages.values().filter(|stored| stored.may_be_held());
-        let held_max = passed.count() as u64;
-        if status.held > held_max {
-            return Err(format!("at most {held_max} held messages"));
-        }
+        expect("the held messages", status.held, self.held_count() as u64)?;
         expect("the imbalance", status.imbalance(), 0)?;
         expect(
             "an oldest waiting message",

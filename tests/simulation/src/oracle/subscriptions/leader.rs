@@ -4,7 +4,7 @@
 //! each record of the leader must name the next messages with their true content, at the right time and for
 //! a valid reason.
 //!
-//! These queues hold no messages for order. A message waits until it is the first of its group, and may be leased
+//! These queues have no lines of groups. A message waits until it is the first of its group, and may be leased
 //! only then. If a gateway leases another, or refuses that one, its leases differ from the oracle's.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -33,8 +33,7 @@ impl Subscriptions {
             .get_mut(&assigned.subscription)
             .ok_or(NO_SUBSCRIPTION)?;
         for held in &assigned.held {
-            queue.pass(held)?;
-            self.paths.push(Path::MessageHeld);
+            queue.check_held(held)?;
         }
         queue.check_offer(assigned, planned_at)?;
         let number = offset.0 + assigned.shift;
@@ -50,8 +49,10 @@ impl Subscriptions {
         let mut delivered = Vec::new();
         let mut served = Vec::new();
         for queued in &assigned.messages {
+            queue.pass_before(assigned, Some(queued.origin), &mut self.paths);
             let stored = &queue.messages[&queued.origin];
-            if !queue.may_lease(stored, time) {
+            let is_stopped = stored.is_unreached() && !queue.is_next(stored, assigned);
+            if is_stopped || !queue.may_lease(stored, time) {
                 self.paths.push(Path::OfferPartlyTaken);
                 break;
             }
@@ -69,7 +70,7 @@ impl Subscriptions {
             if stored.page.is_some() {
                 self.paths.push(Path::LeasedFromPage);
             }
-            if stored.may_be_held() {
+            if stored.is_held() {
                 self.paths.push(match stored.page {
                     Some(_) => Path::HeldLeasedFromPage,
                     None => Path::HeldLeased,
@@ -98,6 +99,9 @@ impl Subscriptions {
             };
             queue.grant(queued, lease);
         }
+        let mut offered = assigned.messages.iter().map(|queued| queued.origin);
+        let first_unleased = offered.find(|place| queue.messages[place].is_unreached());
+        queue.pass_before(assigned, first_unleased, &mut self.paths);
         let is_answered =
             |worker: &Worker| worker.connection_id.is_none() && served.contains(&worker.joined);
         queue.workers.retain(|worker| !is_answered(worker));
@@ -290,19 +294,54 @@ impl Queue {
         is_due && !would_overtake
     }
 
-    /// Notes that the leader asks to hold a message.
-    fn pass(&mut self, held: &HeldMessage) -> Check {
-        ensure(self.settings.ordered, "a message is held without order")?;
+    /// Checks a message that the leader asks to hold, or to drop because it is purged.
+    fn check_held(&self, held: &HeldMessage) -> Check {
         let stored = self
             .messages
-            .get_mut(&held.message.origin)
-            .filter(|stored| stored.is_in(MessageState::Waiting))
+            .get(&held.message.origin)
+            .filter(|stored| stored.is_in(MessageState::Waiting) && !stored.is_passed)
             .ok_or("a held message is not waiting")?;
-        stored.is_passed = true;
+        ensure(
+            self.settings.ordered || stored.is_purged,
+            "a message is held without order",
+        )?;
         ensure(
             held.message == stored.to_aged() && held.group == stored.message.group,
             "a message is held with other content",
         )
+    }
+
+    /// Returns true if the cursor is at a message, and the record's limit of held messages lets it go on.
+    fn is_next(&self, stored: &Stored, assigned: &Assigned) -> bool {
+        let mut earlier = self.messages.range(..stored.message.origin);
+        let has_room = stored.is_purged || self.held_count() < assigned.held_limit();
+        has_room && !earlier.any(|(_, other)| other.is_unreached())
+    }
+
+    /// Holds or drops the record's `held` messages before the place `end`, or all, as far as the cursor gets.
+    fn pass_before(&mut self, assigned: &Assigned, end: Option<MessageRef>, paths: &mut Vec<Path>) {
+        for held in &assigned.held {
+            let place = held.message.origin;
+            let Some(stored) = self.messages.get(&place) else {
+                continue;
+            };
+            if end.is_some_and(|end| end < place) || !self.is_next(stored, assigned) {
+                continue;
+            }
+            if stored.is_purged {
+                self.messages.remove(&place);
+                self.counts.skipped += 1;
+                paths.push(Path::PurgedPassed);
+            } else if let Some(stored) = self.messages.get_mut(&place)
+                && !stored.is_passed
+            {
+                stored.is_passed = true;
+                paths.push(Path::MessageHeld);
+                if self.held_count() == assigned.held_limit() {
+                    paths.push(Path::HeldLimitReached);
+                }
+            }
+        }
     }
 
     /// Checks that the leader offers messages that are due again or held, and then the next waiting ones.
@@ -312,14 +351,19 @@ impl Queue {
             "a lease has the wrong duration",
         )?;
         let mut unoffered: BTreeMap<&MessageRef, &Stored> = self.messages.iter().collect();
+        let is_to_hold = |stored: &Stored| {
+            let mut held = assigned.held.iter();
+            held.any(|held| held.message.origin == stored.message.origin)
+        };
         let mut waiting = self
             .messages
             .values()
-            .filter(|stored| stored.is_new() && !stored.is_passed);
+            .filter(|stored| stored.is_unreached() && !is_to_hold(stored));
         for offered in &assigned.messages {
             let stored = unoffered
                 .remove(&offered.origin)
                 .ok_or("an offered message has ended, or is offered twice")?;
+            ensure(!stored.is_purged, "a purged message is offered")?;
             match stored.state {
                 State::Waiting if stored.is_passed => {}
                 State::Waiting => ensure(
@@ -397,7 +441,7 @@ impl Queue {
             return Ok(Some(Path::DeadLetterDropped));
         }
         ensure(
-            stored.is_in(MessageState::Delayed) || stored.may_be_held(),
+            stored.is_in(MessageState::Delayed) || stored.is_held(),
             "an aged message is neither delayed, held nor dead",
         )?;
         stored.check_aged(stored.message.published_at, planned_at)?;
@@ -409,10 +453,9 @@ impl Queue {
     fn age_waiting(&mut self, aged: &AgedMessage, planned_at: Time, time: Time) -> Check {
         let mut messages = self.messages.values_mut();
         let stored = messages
-            .find(|stored| {
-                stored.is_new() && (!stored.is_passed || stored.message.origin == aged.origin)
-            })
+            .find(|stored| stored.is_unreached())
             .ok_or("no message waits")?;
+        ensure(!stored.is_purged, "a purged message becomes a dead letter")?;
         ensure(
             *aged == stored.to_aged(),
             "an aged message is not the next one",

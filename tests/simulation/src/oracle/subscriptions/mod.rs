@@ -517,6 +517,13 @@ impl Subscriptions {
             .get_mut(&purged.subscription)
             .ok_or(NO_SUBSCRIPTION)?;
         queue.outdate_plans(offset);
+        if let PurgeTarget::Group(group) = &purged.target {
+            let count = queue.purge_group(group);
+            self.counted.push(count);
+            self.paths
+                .extend((count > 0).then_some(Path::GroupHeldPurged));
+            return Ok(());
+        }
         // The store loses nothing, so any extents that a gateway has missed had only been moved.
         let PurgeTarget::State(state) = purged.target else {
             self.page_barrier = offset;
@@ -524,7 +531,7 @@ impl Subscriptions {
             return Ok(());
         };
         let count = queue.messages_in(state).count() as u64;
-        if queue.messages_in(state).any(Stored::may_be_held) {
+        if queue.messages_in(state).any(Stored::is_held) {
             self.paths.push(Path::HeldPurged);
         }
         queue.messages.retain(|_, stored| !stored.is_in(state));

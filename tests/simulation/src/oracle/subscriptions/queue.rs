@@ -42,8 +42,10 @@ pub(super) struct Stored {
     pub attempts: u32,
     /// True if one of its leases has run out.
     pub has_expired: bool,
-    /// True if the leader has asked to hold it, so that messages of other groups may overtake it. It still waits.
+    /// True if it has been held, so that messages of other groups may overtake it. It still waits.
     pub is_passed: bool,
+    /// True if its group was purged before the cursor reached it. It waits until the cursor passes it.
+    pub is_purged: bool,
     pub reason: Option<Reason>,
     /// The last page that was committed for it, or `None` while only the log has it.
     pub page: Option<PageId>,
@@ -127,6 +129,11 @@ impl Queue {
             .filter(move |stored| stored.is_in(state))
     }
 
+    pub(super) fn held_count(&self) -> usize {
+        let held = self.messages.values().filter(|stored| stored.is_held());
+        held.count()
+    }
+
     pub(super) fn leases(&self) -> impl Iterator<Item = (&Stored, &Lease)> {
         self.messages
             .values()
@@ -173,6 +180,19 @@ impl Queue {
         }
     }
 
+    /// Drops a group's held messages, and returns their number. Marks its other waiting ones.
+    pub(super) fn purge_group(&mut self, group: &GroupName) -> u64 {
+        let count = self.messages.len();
+        self.messages
+            .retain(|_, stored| !stored.is_held() || stored.message.group != *group);
+        for stored in self.messages.values_mut() {
+            stored.is_purged |= stored.is_new() && stored.message.group == *group;
+        }
+        let dropped = (count - self.messages.len()) as u64;
+        self.counts.skipped += dropped;
+        dropped
+    }
+
     pub(super) fn add(&mut self, message: QueuedMessage) -> &mut Stored {
         let is_older = message.origin.offset < self.created;
         self.counts.received += u64::from(!is_older);
@@ -186,6 +206,7 @@ impl Queue {
             attempts: 0,
             has_expired: false,
             is_passed: false,
+            is_purged: false,
             reason: None,
             page: None,
             retention_seconds: self.settings.retention_seconds,
@@ -271,9 +292,14 @@ impl Stored {
         matches!(self.state, State::NotImported | State::Waiting)
     }
 
-    /// Returns true if it waits, and the cursor may have passed it.
-    pub fn may_be_held(&self) -> bool {
+    /// Returns true if it waits, and the cursor has passed it.
+    pub fn is_held(&self) -> bool {
         self.is_new() && self.is_passed
+    }
+
+    /// Returns true if it waits, and the cursor has not passed it.
+    pub fn is_unreached(&self) -> bool {
+        self.is_new() && !self.is_passed
     }
 
     pub fn lease(&self) -> Option<&Lease> {
