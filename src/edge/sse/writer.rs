@@ -107,7 +107,10 @@ impl EventWriter {
     fn poll_abort(&self, context: &Context<'_>) -> Poll<()> {
         let Attachment { session, outbox } = self.socket.attachment();
         let mut outbox = outbox.lock();
-        if outbox.should_abort_write(session.attach_id, context.waker()) {
+        // An event stream has no acks to wait for when its token is refused.
+        if outbox.should_abort_write(session.attach_id, context.waker())
+            || !outbox.accepts_requests(session.attach_id)
+        {
             return Poll::Ready(());
         }
         Poll::Pending

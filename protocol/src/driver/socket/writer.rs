@@ -119,6 +119,7 @@ pub struct SocketWriter {
     /// The time until which the outbox withholds new messages, if it does. After a resume, it may wait for
     /// the client's first sequence ack. If that ack names an id that the log has not assigned, the log has
     /// lost history (R12). Sending new messages first could make the id look valid, and hide the loss.
+    /// While a close waits for acks, this is its deadline instead.
     timeout: Option<Time>,
 }
 
@@ -241,13 +242,12 @@ impl SocketWriter {
                 WriteStep::Idle => return Poll::Pending,
                 WriteStep::Ended(close_mode) => return Poll::Ready(close_mode),
                 WriteStep::Blocked => {
-                    if !self
-                        .outbox
-                        .lock()
-                        .should_abort_write(self.attach_id, context.waker())
-                    {
+                    let mut outbox = self.outbox.lock();
+                    self.timeout = outbox.check_close_deadline(now).or(self.timeout);
+                    if !outbox.should_abort_write(self.attach_id, context.waker()) {
                         return Poll::Pending;
                     }
+                    drop(outbox);
                     return Poll::Ready(self.requested_close_mode(now, context));
                 }
             }
@@ -358,6 +358,7 @@ impl SocketWriter {
         self.link.write_pongs(out);
         let control_bytes = out.len();
         let mut outbox = self.outbox.lock();
+        let close_deadline = outbox.check_close_deadline(now);
         let status = outbox.transmit(
             self.attach_id,
             now,
@@ -366,7 +367,7 @@ impl SocketWriter {
             sent,
             context.waker(),
         );
-        self.timeout = outbox.withheld_until();
+        self.timeout = close_deadline.or_else(|| outbox.withheld_until());
         drop(outbox);
         match status {
             TransmitStatus::Frames | TransmitStatus::LastFrames => {}

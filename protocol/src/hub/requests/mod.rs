@@ -16,7 +16,7 @@ use super::features::routes;
 use super::input::{CallId, CallKind, SessionHandle};
 use super::output::{Output, UserEvent};
 use super::sessions::eviction::Eviction;
-use super::sessions::{end, rate_limit};
+use super::sessions::{end, rate_limit, suspension};
 use super::state::batch::Batch;
 use super::state::context::LiveContext;
 use super::state::debts::{Grant, Turn, Waits};
@@ -359,6 +359,7 @@ pub fn respond_to_resolved(ctx: &mut LiveContext, key: SessionKey) {
     drop(outbox);
     if !is_unconfirmed && !session.requests.has_batch() {
         routes::on_batch_resolved(session, ctx.state, ctx.wakers);
+        suspension::close_if_answered(session, ctx.boot, ctx.wakers);
         if let Some(order) = &mut session.local.retry_order {
             order.on_batch_resolved(ctx.now);
         }

@@ -190,7 +190,8 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
             )
         }
         EndCause::TokenRevoked { refusal, .. } => {
-            ctx.wakers.extend(outbox.refuse_token(refusal.to_close()));
+            ctx.wakers
+                .extend(outbox.refuse_token(refusal.to_close(), ctx.now));
             (Some(refusal.to_end_reason()), ctx.role.is_live_as(notifier))
         }
         EndCause::BootGone { .. } => (None, ctx.role.leads(ctx.state)),
@@ -198,6 +199,7 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     // Reset the outbox's count of pending requests now, to free the memory that is charged for them. The
     // socket shares the outbox, and may keep it alive for a while.
     outbox.reset_requests();
+    ctx.wakers.extend(outbox.finish_acks());
     ctx.wakers.extend(outbox.end());
     if should_report {
         let connection_id = session.identity.connection_id;

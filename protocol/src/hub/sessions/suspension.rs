@@ -2,22 +2,36 @@
 //!
 //! Expiry needs no record. The gateway that has the socket sets a timer, and every resume checks the time again.
 
+use std::task::Waker;
+
 use super::end;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::Timer;
 use crate::hub::base::token_refusal::TokenRefusal;
 use crate::hub::state::context::LiveContext;
-use crate::hub::state::session::Phase;
+use crate::hub::state::session::{Phase, Session};
+use crate::log::BootId;
 
-/// Closes the session's socket with 4001, if it has one here, and drops its queued requests. The client sends them again
-/// after its renewal. The session's retention starts when the socket has ended, as usual.
+/// Closes the session's socket with 4001, if it has one here, after the acks of its stored requests. Drops its queued
+/// requests, which the client sends again after its renewal. The session's retention starts when
+/// the socket has ended, as usual.
 pub fn suspend(ctx: &mut LiveContext, key: SessionKey, refusal: TokenRefusal) {
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
     };
     end::drop_queued_requests(session);
-    let writer = session.outbox.lock().refuse_token(refusal.to_close());
+    let close = refusal.to_close();
+    let writer = session.outbox.lock().refuse_token(close, ctx.now);
     ctx.wakers.extend(writer);
+    close_if_answered(session, ctx.boot, ctx.wakers);
+}
+
+/// Lets a suspended session's socket close, unless this boot or the session's previous owner may have requests in flight.
+#[inline]
+pub fn close_if_answered(session: &Session, boot: BootId, wakers: &mut Vec<Waker>) {
+    if !session.requests.has_batch() && session.ownership.is_owned_by(boot) {
+        wakers.extend(session.outbox.lock().finish_acks());
+    }
 }
 
 /// Sets the timer for the expiry of the session's token. Call it when a socket has been attached.

@@ -177,6 +177,21 @@ impl Replies {
     }
 }
 
+impl ReplyContent {
+    /// Returns true if the reply says that a request has been stored, and carries no data.
+    pub fn is_ack_of_stored(&self) -> bool {
+        match self {
+            Self::Message(
+                Downstream::Ack { error: None, .. }
+                | Downstream::StreamAck { .. }
+                | Downstream::StreamClosed { error: None, .. },
+            ) => true,
+            Self::Message(message) => message.is_duplicate_ack(),
+            Self::Ping(_) | Self::Hold => false,
+        }
+    }
+}
+
 impl Reply {
     /// Returns the memory of the reply, in bytes.
     fn memory_bytes(&self) -> usize {

@@ -5,7 +5,11 @@ use std::task::Waker;
 
 use super::replies::{Place, Replies, ReplyContent};
 use super::{Outbox, Ping};
+use crate::log::{CurrentTime, Time};
 use crate::wire::{Close, CloseCode, Downstream, Encoding, SequenceId};
+
+/// The longest time for which the close of a socket whose token is refused waits for acks, in milliseconds.
+const LAST_ACKS_WAIT_MS: u64 = 1_000;
 
 /// Identifies one of a session's sockets. Each attach gets a higher id, so that the outbox can ignore calls
 /// from a socket that has been replaced (R6).
@@ -17,6 +21,15 @@ pub struct AttachId(pub(super) u64);
 pub enum CloseRequest {
     /// Sends this close frame after everything queued has been written.
     AfterFlush(Close),
+    /// Sends the queued replies and further acks of stored requests, but no message, and then the close frame.
+    AfterAcks {
+        /// The close frame.
+        close: Close,
+        /// The time from which this counts as `Now`.
+        deadline: Time,
+        /// True once no further ack can follow.
+        has_all_acks: bool,
+    },
     /// Sends this close frame immediately.
     Now(Close),
     /// Drops the socket immediately without a close frame, so that the client does not assume that the
@@ -58,6 +71,24 @@ pub(super) struct Socket {
 impl Socket {
     pub fn closing(&self) -> Option<CloseRequest> {
         self.closing.as_deref().copied()
+    }
+
+    #[inline]
+    pub fn is_token_refused(&self) -> bool {
+        match self.closing() {
+            Some(CloseRequest::AfterAcks { .. }) => true,
+            Some(CloseRequest::Now(close)) => close.code == CloseCode::TokenRefused,
+            Some(CloseRequest::AfterFlush(_) | CloseRequest::Abort) | None => false,
+        }
+    }
+
+    /// Returns true if the socket may still be sent `content`.
+    fn accepts_reply(&self, content: &ReplyContent) -> bool {
+        match self.closing() {
+            None => self.is_attached,
+            Some(CloseRequest::AfterAcks { .. }) => content.is_ack_of_stored(),
+            Some(_) => false,
+        }
     }
 
     /// Wakes the reader and the writer, so that they find the socket detached.
@@ -148,25 +179,60 @@ impl Outbox {
         self.socket.writer_waker.take()
     }
 
-    /// Closes the attached socket because of its token, even if an earlier close request would flush it first. Returns the
-    /// writer to wake, if any.
-    pub fn refuse_token(&mut self, close: Close) -> Option<Waker> {
+    /// Stops the attached socket's messages because of its token, even if an earlier close request would flush them. The
+    /// socket is closed once `finish_acks` has been called and its acks are written, or after `LAST_ACKS_WAIT_MS`. A client
+    /// that can't renew its session would repeat each unanswered request in a new one. Returns the writer to wake, if any.
+    pub fn refuse_token(&mut self, close: Close, now: Time) -> Option<Waker> {
+        let request = match self.socket.closing() {
+            Some(CloseRequest::AfterAcks { .. }) => return None,
+            Some(CloseRequest::Now(_) | CloseRequest::Abort) => CloseRequest::Now(close),
+            _ if self.subprotocol.encoding() == Encoding::Raw => CloseRequest::Now(close),
+            Some(CloseRequest::AfterFlush(_)) | None => CloseRequest::AfterAcks {
+                close,
+                deadline: now.plus_ms(LAST_ACKS_WAIT_MS),
+                has_all_acks: false,
+            },
+        };
+        self.socket.replies.remove_hold();
         self.socket.closing = None;
-        self.close(CloseRequest::Now(close))
+        self.close(request)
+    }
+
+    /// Notes that no request is in flight, which ends the wait of `refuse_token`. Returns the writer to wake, if any.
+    #[inline]
+    pub fn finish_acks(&mut self) -> Option<Waker> {
+        let CloseRequest::AfterAcks { has_all_acks, .. } = self.socket.closing.as_deref_mut()?
+        else {
+            return None;
+        };
+        *has_all_acks = true;
+        self.socket.writer_waker.take()
+    }
+
+    /// Ends the wait of `refuse_token` if its time is up. Otherwise returns its deadline, if there is such a wait.
+    pub fn check_close_deadline(&mut self, now: impl CurrentTime) -> Option<Time> {
+        let request = self.socket.closing.as_deref_mut()?;
+        let CloseRequest::AfterAcks {
+            close, deadline, ..
+        } = *request
+        else {
+            return None;
+        };
+        if now.get() < deadline {
+            return Some(deadline);
+        }
+        *request = CloseRequest::Now(close);
+        None
     }
 
     /// Returns true if the socket with this id is the attached one, and its token has not been refused.
     pub fn accepts_requests(&self, attach_id: AttachId) -> bool {
-        let is_refused = matches!(
-            self.socket.closing(),
-            Some(CloseRequest::Now(close)) if close.code == CloseCode::TokenRefused
-        );
-        self.is_current(attach_id) && !is_refused
+        self.is_current(attach_id) && !self.socket.is_token_refused()
     }
 
     /// Queues a reply after all messages delivered so far, except those that `hold_messages` holds back. The
     /// reply is dropped if no socket is attached, or if the socket is closing or belongs to a raw client.
-    /// Returns the writer to wake, if any.
+    /// See `refuse_token` for an exception. Returns the writer to wake, if any.
     pub fn reply(&mut self, message: Downstream) -> Option<Waker> {
         let place = self.socket.replies.place_before_hold(self.delivery_count);
         self.insert_reply(place, ReplyContent::Message(message))
@@ -255,10 +321,7 @@ impl Outbox {
     /// Inserts a reply at `place`, and returns the writer to wake, if any. Drops the reply if no
     /// socket is attached, or if the socket is closing or belongs to a raw client.
     fn insert_reply(&mut self, place: Place, content: ReplyContent) -> Option<Waker> {
-        if !self.socket.is_attached
-            || self.socket.closing.is_some()
-            || self.subprotocol.encoding() == Encoding::Raw
-        {
+        if !self.socket.accepts_reply(&content) || self.subprotocol.encoding() == Encoding::Raw {
             return None;
         }
         self.socket.replies.insert(place, content);

@@ -25,7 +25,8 @@ pub enum TransmitStatus {
     /// partial write, continue as for `Frames`.
     LastFrames,
     /// Nothing to write. Call again when the `waker` passed to `transmit` is woken. If
-    /// `Outbox::withheld_until` returns a time, also call again at that time, for which there is no wake-up.
+    /// `Outbox::withheld_until` or `Outbox::check_close_deadline` returns a time, also call again at that time, for
+    /// which there is no wake-up.
     Idle,
     /// Send this close frame and stop.
     Close(Close),
@@ -72,15 +73,17 @@ impl Outbox {
         if !self.is_current(attach_id) {
             return TransmitStatus::Abort;
         }
-        match self.socket.closing() {
+        let skips_messages = match self.socket.closing() {
             Some(CloseRequest::Abort) => return TransmitStatus::Abort,
             Some(CloseRequest::Now(close)) => return TransmitStatus::Close(close),
-            Some(CloseRequest::AfterFlush(_)) | None => {}
-        }
+            Some(CloseRequest::AfterAcks { .. }) => true,
+            Some(CloseRequest::AfterFlush(_)) | None => false,
+        };
         self.drop_written();
         while out.len() < budget_bytes {
             let position = self.cursor_position();
-            if let Some(reply) = self.socket.replies.next_due(position) {
+            let passed = if skips_messages { u64::MAX } else { position };
+            if let Some(reply) = self.socket.replies.next_due(passed) {
                 match reply {
                     ReplyContent::Message(message) => {
                         encode_downstream(self.subprotocol.encoding(), message, out)
@@ -98,6 +101,9 @@ impl Outbox {
                     item: Item::Reply,
                 });
                 continue;
+            }
+            if skips_messages {
+                break;
             }
             if self.resume_check.is_some() && self.should_withhold_next(now.get()) {
                 break;
@@ -146,7 +152,15 @@ impl Outbox {
             self.drop_written();
         }
         self.drop_expired_front();
-        if let Some(CloseRequest::AfterFlush(close)) = self.socket.closing() {
+        if let Some(
+            CloseRequest::AfterFlush(close)
+            | CloseRequest::AfterAcks {
+                close,
+                has_all_acks: true,
+                ..
+            },
+        ) = self.socket.closing()
+        {
             return TransmitStatus::Close(close);
         }
         match &mut self.socket.writer_waker {
@@ -168,7 +182,7 @@ impl Outbox {
         attach_id: AttachId,
         waker: &Waker,
     ) -> Poll<Option<Arc<SharedMessage>>> {
-        if self.should_abort_write(attach_id, waker) {
+        if self.should_abort_write(attach_id, waker) || self.socket.is_token_refused() {
             return Poll::Ready(None);
         }
         let message = self.entries.get(0).and_then(|entry| entry.message.cloned());

@@ -96,6 +96,7 @@ struct Fixture {
     outbox: SharedOutbox,
     link: Link,
     budget: Arc<MemoryBudget>,
+    now: Time,
 }
 
 impl Fixture {
@@ -132,6 +133,7 @@ impl Fixture {
             outbox,
             link,
             budget: Arc::new(MemoryBudget::new(usize::MAX)),
+            now: Time(0),
         }
     }
 
@@ -177,7 +179,7 @@ impl Fixture {
     fn poll(&mut self, waker: &Waker) -> Poll<CloseMode> {
         let mut context = Context::from_waker(waker);
         self.writer
-            .poll(Time(0), &mut self.pipe, &mut self.scratch, &mut context)
+            .poll(self.now, &mut self.pipe, &mut self.scratch, &mut context)
     }
 
     /// Simulates the end of a ping interval.
@@ -723,5 +725,33 @@ struct WakeCounter(AtomicUsize);
 impl std::task::Wake for WakeCounter {
     fn wake(self: Arc<Self>) {
         self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn a_close_for_the_token_waits_one_second_for_acks_even_if_the_client_does_not_read() {
+    for capacity in [usize::MAX, 3] {
+        let mut fixture = Fixture::new(usize::MAX);
+        fixture.pipe.capacity = capacity;
+        fixture.deliver("waiting");
+        fixture.reply(1);
+        let start = fixture.now;
+        fixture
+            .outbox
+            .lock()
+            .refuse_token(Close::TOKEN_REVOKED, start);
+        assert_eq!(fixture.run_once(), None);
+        assert_eq!(fixture.writer.poll_timeout(), Some(start.plus_ms(1000)));
+        fixture.now = start.plus_ms(999);
+        assert_eq!(fixture.run_once(), None);
+        fixture.now = start.plus_ms(1000);
+        let close = frames::close(&Close::TOKEN_REVOKED);
+        assert_eq!(fixture.run_once(), Some(CloseMode::Close(close.clone())));
+        fixture.pipe.capacity = usize::MAX;
+        let ack = unblocked_output(|fixture| fixture.reply(1));
+        assert_eq!(
+            fixture.run_close_handshake(CloseMode::Close(close.clone())),
+            [&ack[..], &close].concat()
+        );
     }
 }

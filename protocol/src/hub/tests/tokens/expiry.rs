@@ -86,9 +86,40 @@ fn a_session_that_is_moving_loses_its_socket_on_time() {
     cluster.catch_up(B);
     let moved = cluster.take_resumed_client(B, &ann, open_id);
     cluster.wait_ms(LIFETIME_MS);
-    assert_eq!(cluster[B].read_frames(&moved), ["close 4001"]);
     cluster[B].send(&moved, [publish(1, "g", "late")]);
     cluster.commit_all();
+    assert_eq!(cluster[B].read_frames(&moved), ["close 4001"]);
     let records = cluster.record_summaries_since(0);
     assert!(!records.iter().any(|record| record.contains("late")));
+}
+
+#[test]
+fn the_close_waits_for_the_ack_of_a_publish_in_flight() {
+    for subprotocol in [Subprotocol::JsonReliable, Subprotocol::Json] {
+        let mut world = World::new();
+        let mut session = session_with("ann", expiring(&world, 1));
+        session.identity.subprotocol = subprotocol;
+        let ann = world.open_with(session);
+        assert_eq!(world.read_frames(&ann), ["connected"]);
+        world.send(&ann, [publish(1, "a", "in flight")]);
+        world.wait_ms(LIFETIME_MS);
+        assert!(world.read_frames(&ann).is_empty());
+        world.commit_all();
+        assert_eq!(world.read_frames(&ann), ["ack 1", "close 4001"]);
+    }
+}
+
+#[test]
+fn the_close_waits_for_the_ack_of_a_publish_that_the_previous_gateway_appends() {
+    let mut cluster = Cluster::new(2);
+    let ann = cluster.open_with(A, session_with("ann", expiring(&cluster[A], 1)));
+    cluster[A].send(&ann, [publish(1, "a", "in flight")]);
+    let open_id = cluster.request_resume(B, &ann);
+    cluster.store_next_append(B);
+    cluster.catch_up(B);
+    let moved = cluster.take_resumed_client(B, &ann, open_id);
+    cluster.wait_ms(LIFETIME_MS);
+    assert!(cluster[B].read_frames(&moved).is_empty());
+    cluster.commit_all();
+    assert_eq!(cluster[B].read_frames(&moved), ["ack 1", "close 4001"]);
 }

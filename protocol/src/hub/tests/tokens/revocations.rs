@@ -248,3 +248,20 @@ fn a_forgotten_revocation_is_a_floor_for_new_sessions_that_closes_no_socket() {
     );
     assert_eq!(world.renewal_error(&bob, token(9, &[SEND])), None);
 }
+
+#[test]
+fn the_acks_of_stored_publishes_precede_the_close_but_no_waiting_message_does() {
+    for subprotocol in [Subprotocol::JsonReliable, Subprotocol::Json] {
+        let mut world = World::new();
+        let mut session = session_with("ann", naming(&["a"], token(1, &[SEND])));
+        session.identity.subprotocol = subprotocol;
+        let ann = world.open_with(session);
+        assert_eq!(world.read_frames(&ann), ["connected"]);
+        world.send_each(&["a1"]);
+        world.send(&ann, [publish(1, "a", "stored")]);
+        world.command(revoke("ann", 2));
+        world.send(&ann, [publish(2, "a", "ignored")]);
+        world.commit_all();
+        assert_eq!(world.read_frames(&ann), ["ack 1", "close 4001"]);
+    }
+}
