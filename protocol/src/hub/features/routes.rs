@@ -326,6 +326,11 @@ pub fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
     subscriptions::sockets::on_socket_ended(ctx, key);
 }
 
+/// Called when a session's token is refused. Its socket may take seconds to end.
+pub fn on_suspended(ctx: &mut LiveContext, key: SessionKey) {
+    subscriptions::sockets::on_socket_ended(ctx, key);
+}
+
 // Handoffs
 
 /// Called when this gateway stops serving a session that has moved to another.

@@ -8,6 +8,7 @@ use super::end;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::Timer;
 use crate::hub::base::token_refusal::TokenRefusal;
+use crate::hub::features::routes;
 use crate::hub::state::context::LiveContext;
 use crate::hub::state::session::{Phase, Session};
 use crate::log::BootId;
@@ -24,6 +25,7 @@ pub fn suspend(ctx: &mut LiveContext, key: SessionKey, refusal: TokenRefusal) {
     let writer = session.outbox.lock().refuse_token(close, ctx.now);
     ctx.wakers.extend(writer);
     close_if_answered(session, ctx.boot, ctx.wakers);
+    routes::on_suspended(ctx, key);
 }
 
 /// Lets a suspended session's socket close, unless this boot or the session's previous owner may have requests in flight.

@@ -11,7 +11,7 @@ use super::{CheckpointError, decode_part, encode_part};
 use crate::cbor;
 use crate::log::{
     AgedMessage, BootId, DeliveryId, Extent, MessageRef, Offset, ProducerEpoch,
-    SubscriptionSettings, Time,
+    SubscriptionSettings, Time, TokenStamp,
 };
 use crate::wire::{ConnectionId, GroupName, SubscriptionName, WorkerName};
 
@@ -296,6 +296,9 @@ pub struct Worker {
     /// since. The worker may be frozen.
     #[n(7)]
     pub unresponsive_since: Option<Time>,
+    /// The token with which the session has subscribed. The worker is removed when that is revoked.
+    #[n(8)]
+    pub token: Option<TokenStamp>,
 }
 
 /// The totals of a subscription since its creation.

@@ -95,6 +95,13 @@ pub struct Revocation {
     pub issued_before: IssueTime,
 }
 
+impl Revocation {
+    /// Returns true if it revokes the token that `stamp` stands for.
+    pub fn covers(self, stamp: TokenStamp) -> bool {
+        stamp.user == self.user && stamp.issued_at < Some(self.issued_before)
+    }
+}
+
 /// Replaces a session's token.
 #[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
 pub struct Renewal {

@@ -2,7 +2,7 @@
 //! no delivery attempts are wasted on an absent client. The leases that the worker already has stay valid.
 //!
 //! The gateway that appended a worker's `Join` record also appends its `Leave` record. If that gateway is
-//! gone, the fold removes its workers.
+//! gone, the fold removes its workers. It also removes those whose token is revoked.
 
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::proposals::Purpose;
@@ -17,7 +17,7 @@ use crate::wire::{AckError, ConnectionId, Downstream, ErrorName, SubscriptionNam
 ///
 /// * The socket that subscribed is still attached. Sets the session's `has_workers`, so that
 ///   `on_socket_ended` makes the worker leave later.
-/// * That socket or the session has ended during the append. Proposes the worker's `Leave` record now.
+/// * That socket, its token or the session has ended during the append. Proposes the worker's `Leave` record now.
 ///
 /// Call this before the subscribe request is answered, because only the pending request tells which socket
 /// subscribed.
@@ -39,10 +39,8 @@ pub fn on_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         return;
     }
     if let Some(session) = validated.session.and_then(|key| ctx.sessions.get_mut(key))
-        && session
-            .requests
-            .oldest_arrival()
-            .is_some_and(|arrival| session.is_attached_to(arrival.socket))
+        && let Some(arrival) = session.requests.oldest_arrival()
+        && session.outbox.lock().accepts_requests(arrival.socket)
     {
         session.features.has_workers = true;
     } else {
@@ -71,7 +69,7 @@ pub fn tell_dismissed(ctx: &mut LiveContext) {
     }
 }
 
-/// Makes a session's workers leave, because its socket has ended or is being replaced.
+/// Makes a session's workers leave, because its socket has ended, is being replaced, or has lost its token.
 #[inline]
 pub fn on_socket_ended(ctx: &mut LiveContext, key: SessionKey) {
     if std::mem::take(&mut ctx.sessions[key].features.has_workers) {

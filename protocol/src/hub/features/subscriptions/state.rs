@@ -13,10 +13,11 @@ use crate::hub::features::HubState;
 use crate::hub::features::retention::retained_log::RetainedLog;
 use crate::hub::features::state::{Entry, NewRecord, State, StoredState};
 use crate::log::{
-    Body, BootId, ClusterRecord, DeathCause, DeliveryId, Extent, HubCheckpoint, MessageKey,
-    MessageRecord, MessageRef, NewPage, Offset, PageId, Paged, PurgeTarget, Purged, Replayed,
-    Settlement, SubscriptionChange, SubscriptionDefinition, SubscriptionError, SubscriptionRecord,
-    SubscriptionStart, SubscriptionsCheckpoint, Time, Transaction, Worker, WorkerChange,
+    Body, BootId, ClusterRecord, CommandRecord, DeathCause, DeliveryId, Extent, HubCheckpoint,
+    MessageKey, MessageRecord, MessageRef, NewPage, Offset, PageId, Paged, PurgeTarget, Purged,
+    Replayed, Revocation, Settlement, SubscriptionChange, SubscriptionDefinition,
+    SubscriptionError, SubscriptionRecord, SubscriptionStart, SubscriptionsCheckpoint, Time,
+    Transaction, Worker, WorkerChange,
 };
 use crate::session::Rejection;
 use crate::wire::{ConnectionId, GroupName, Outcome, SubscriptionName};
@@ -477,6 +478,14 @@ impl Subscriptions {
         if let Body::Producer(producer) = &record.body {
             self.fence(producer.name_hash);
         }
+        if let Body::Command(CommandRecord::TokensRevoked {
+            revocation,
+            removes_workers: true,
+            ..
+        }) = record.body
+        {
+            self.remove_revoked(revocation);
+        }
         if let Some(downtime_ms) = entry.downtime_ms() {
             for subscription in self.by_id.values_mut() {
                 subscription.extend_leases(downtime_ms);
@@ -776,6 +785,7 @@ impl Subscriptions {
                     name: name.clone(),
                     producer: entry.record.producer,
                     unresponsive_since: None,
+                    token: entry.record.token,
                 };
                 self.update(subscription, |found| found.add_worker(worker));
             }
@@ -828,6 +838,21 @@ impl Subscriptions {
             let workers = self.update(&name, |found| found.workers.remove_where(is_fenced));
             self.last_record
                 .dismiss(&name, workers.unwrap_or_default(), Rejection::Fenced);
+        }
+    }
+
+    /// Removes the workers whose token is revoked. Their leases stay valid, because their sessions may be renewed.
+    fn remove_revoked(&mut self, revocation: Revocation) {
+        let is_revoked = |worker: &Worker| worker.token.is_some_and(|it| revocation.covers(it));
+        let mut affected = Vec::new();
+        for (id, subscription) in &self.by_id {
+            self.steps += 1 + subscription.workers.len();
+            if subscription.workers.iter().any(is_revoked) {
+                affected.push(*id);
+            }
+        }
+        for id in affected {
+            self.update_by_id(id, |found| found.workers.remove_where(is_revoked));
         }
     }
 

@@ -3,7 +3,7 @@
 use super::answers::leased;
 use super::*;
 use crate::hub::tests::streams::{end, exchange, part};
-use crate::hub::tests::tokens::{SEND, token};
+use crate::hub::tests::tokens::{SEND, revoke, token};
 
 const WORK: &str = "oncewire.subscribe.q";
 
@@ -56,5 +56,51 @@ fn a_job_that_was_assigned_after_the_revocation_arrives_only_if_the_new_token_ha
         let frames = world.read_frames(&worker);
         let jobs = frames.iter().filter(|frame| frame.contains("secret"));
         assert_eq!(jobs.count(), job_count, "{frames:?}");
+    }
+}
+
+fn subscribe(ack_id: u64) -> crate::wire::Upstream {
+    crate::wire::Upstream::Subscribe {
+        subscription: "q".to_owned(),
+        credit: 5,
+        worker: None,
+        ack_id: Some(ack_id),
+    }
+}
+
+#[test]
+fn a_worker_that_does_not_answer_the_close_gets_no_job_that_follows_the_revocation() {
+    let mut world = world_with(over("in"));
+    let worker = world.open_ann(token(1, &[WORK]));
+    assert_eq!(world.round_trip(&worker, subscribe(1)), ["ack 1"]);
+    // The leader's record that leases the job follows the revocation, and precedes any reaction to it.
+    world.command(send_action(to_group("in"), "job"));
+    world.command(revoke("ann", 2));
+    world.commit_all();
+    assert!(world.jobs_of(&worker).is_empty());
+    assert_eq!(summaries(&world.pull("q", 1)), ["job/1"]);
+
+    let worker = world.renew(&worker, token(2, &[WORK]));
+    world.round_trip(&worker, subscribe(2));
+    world.revoke_before(2);
+    world.publish_to("in", "next");
+    assert_eq!(world.jobs_of(&worker).len(), 1);
+}
+
+#[test]
+fn a_worker_leaves_when_its_token_expires_even_if_it_is_still_subscribing() {
+    for is_stored in [true, false] {
+        let mut world = world_with(over("in"));
+        let mut expiring = token(1, &[WORK]);
+        expiring.token.expires_at = Some(world.now.plus_ms(5000));
+        let worker = world.open_ann(expiring);
+        world.send(&worker, [subscribe(1)]);
+        if is_stored {
+            world.commit_all();
+        }
+        world.wait_ms(5000);
+        world.commit_all();
+        world.publish_to("in", "job");
+        assert_eq!(summaries(&world.pull("q", 1)), ["job/1"]);
     }
 }

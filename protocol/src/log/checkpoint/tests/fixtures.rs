@@ -335,6 +335,7 @@ pub(super) fn subscription() -> SubscriptionCheckpoint {
                 serial: 7,
             }),
             unresponsive_since: None,
+            token: None,
         }],
     }
 }

@@ -52,6 +52,7 @@ fn token_records() -> Vec<(&'static str, Record)> {
             issued_before: IssueTime(1_764_284_400_123_000),
         },
         notify_disconnected: true,
+        removes_workers: false,
     });
     let renewal = Renewal {
         token: session_token(),
