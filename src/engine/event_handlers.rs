@@ -93,6 +93,8 @@ pub struct ConnectRequest {
     pub subprotocols: Vec<String>,
     /// The client's TLS certificate, in DER.
     pub certificate: Option<Vec<u8>>,
+    /// The connection state of the session that is to be renewed, if it has one.
+    pub state: Option<HandlerState>,
 }
 
 impl ConnectRequest {
@@ -105,6 +107,7 @@ impl ConnectRequest {
             .as_ref()
             .map_or(0, |user_id| user_id.as_str().len());
         bytes += self.certificate.as_ref().map_or(0, Vec::len);
+        bytes += self.state.as_ref().map_or(0, |state| state.0.len());
         bytes += total(&self.roles) + total(&self.subprotocols);
         for group in &self.groups {
             bytes += group.as_str().len();

@@ -363,7 +363,7 @@ async fn send_connect(
         connection_id: &request.connection_id,
         user_id: request.user_id.as_ref(),
         subprotocol: None,
-        state: None,
+        state: request.state.as_ref(),
         id: EventId::CONNECT,
         time: engine::wall_clock(),
         content_type: request::JSON,

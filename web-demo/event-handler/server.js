@@ -34,6 +34,10 @@ const handler = new WebPubSubEventHandler(HUB, {
   path: "/eventhandler",
 
   handleConnect({ context, queries }, response) {
+    // A renewal: the session has a new token, and keeps its room and its count.
+    if (queries.awps_connection_id) {
+      return response.success({ groups: [context.states.room], roles: [] });
+    }
     const name = context.userId ?? "";
     const room = queries.room?.at(-1) ?? "lobby";
     if (!NAME.test(name) || RESERVED_NAMES.includes(name) || !NAME.test(room)) {

@@ -470,6 +470,8 @@ pub struct CallId {
     /// For an event, the number of the session's batch that contains it. For an invocation, the call's number
     /// among the session's calls for invocations.
     pub number: u64,
+    /// The number of renewals that had changed the session's connection state when the call began.
+    pub state_renewals: u32,
 }
 
 /// The kind of request that an event handler is called for.

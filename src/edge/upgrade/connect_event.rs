@@ -64,6 +64,7 @@ pub(super) fn build_connect_event(
             .extensions
             .get()
             .map(|ClientCertificate(der)| der.to_vec()),
+        state: None,
         query: parameters(query),
         headers: headers(request),
         subprotocols: offered_names(&offered_subprotocols(&request.headers))

@@ -3,7 +3,9 @@
 
 use axum::http::{StatusCode, request};
 use oncewire_protocol::hub::{NewToken, OpenError, TokenRefusal};
-use oncewire_protocol::log::{Audience, ProducerEpoch, Selection, SessionToken, UserHash};
+use oncewire_protocol::log::{
+    Audience, HandlerState, ProducerEpoch, Selection, SessionToken, UserHash,
+};
 use oncewire_protocol::wire::{Close, ConnectionId, UserId};
 
 use super::Handshake;
@@ -12,8 +14,11 @@ use super::request::{NewSessionParams, ResumeParams, verify};
 use super::resume_failure::Failure;
 use crate::auth::TokenError;
 use crate::edge::refusal::Refusal;
-use crate::engine::{self, Action, ConnectError, HubHandle};
+use crate::engine::{self, Action, ConnectError, ConnectRequest, ConnectResponse, HubHandle};
 use crate::telemetry::RecoveryRefusal;
+
+/// The most `connect` events for one renewal. The last one's state counts, so that a busy client can still renew.
+const CONNECT_CALLS_MAX: usize = 3;
 
 /// Returns the token that renews the session, or `None` if the resume names none or the one that the session has.
 pub(super) async fn check(
@@ -52,14 +57,7 @@ pub(super) async fn check(
     }
 
     let event = build_renewal_event(head, &params, id.clone(), text);
-    let call = handshake.shared.edge.engine.event_handlers().connect(event);
-    let shutdown_token = handshake.shared.shutdown_token.clone();
-    let call = shutdown_token.run_until_cancelled(call);
-    let response = match handshake.without_limits(call).await {
-        Some(Ok(response)) => response,
-        Some(Err(error)) if is_refusal(error) => return Err(end_session(handshake, hub, id).await),
-        Some(Err(_)) | None => return Err(Refusal::Unavailable.into()),
-    };
+    let response = ask_handler(handshake, hub, event).await?;
     if response.user_id != user_id {
         return Err(Failure::Token(Close::TOKEN_OF_OTHER_USER));
     }
@@ -71,6 +69,61 @@ pub(super) async fn check(
         groups: response.groups,
         state: response.state,
     })))
+}
+
+/// Sends a renewal's `connect` event with the session's connection state. A response that sets a state would undo the user
+/// events that have changed it meanwhile, so the handler is then asked again.
+async fn ask_handler(
+    handshake: &mut Handshake,
+    hub: &HubHandle,
+    mut event: ConnectRequest,
+) -> Result<ConnectResponse, Failure> {
+    let handlers = handshake.shared.edge.engine.event_handlers();
+    if !handlers.has_connect_handler(&event.hub) {
+        return Ok(event.into());
+    }
+    event.state = current_state(handshake, hub, &event.connection_id).await?;
+    for _ in 1..CONNECT_CALLS_MAX {
+        let response = call_handler(handshake, hub, event.clone()).await?;
+        if response.state.is_none() {
+            return Ok(response);
+        }
+        let state = current_state(handshake, hub, &event.connection_id).await?;
+        if state == event.state {
+            return Ok(response);
+        }
+        event.state = state;
+    }
+    call_handler(handshake, hub, event).await
+}
+
+async fn current_state(
+    handshake: &Handshake,
+    hub: &HubHandle,
+    id: &ConnectionId,
+) -> Result<Option<HandlerState>, Refusal> {
+    let state = async {
+        hub.connection_state(id.clone())
+            .await
+            .map_err(|_| Refusal::Unavailable)
+    };
+    handshake.with_deadline(state).await
+}
+
+async fn call_handler(
+    handshake: &mut Handshake,
+    hub: &HubHandle,
+    event: ConnectRequest,
+) -> Result<ConnectResponse, Failure> {
+    let id = event.connection_id.clone();
+    let call = handshake.shared.edge.engine.event_handlers().connect(event);
+    let shutdown_token = handshake.shared.shutdown_token.clone();
+    let call = shutdown_token.run_until_cancelled(call);
+    match handshake.without_limits(call).await {
+        Some(Ok(response)) => Ok(response),
+        Some(Err(error)) if is_refusal(error) => Err(end_session(handshake, hub, &id).await),
+        Some(Err(_)) | None => Err(Refusal::Unavailable.into()),
+    }
 }
 
 async fn verify_token(

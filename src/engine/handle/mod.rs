@@ -16,7 +16,7 @@ use oncewire_protocol::hub::{
     Hub, Input, NewToken, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
     TombstoneLookup,
 };
-use oncewire_protocol::log::{BootId, LogEpoch, Offset, Rewind, SessionToken, Time};
+use oncewire_protocol::log::{BootId, HandlerState, LogEpoch, Offset, Rewind, SessionToken, Time};
 use oncewire_protocol::session::{Account, Principal};
 use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol, UserId};
 use tokio::sync::oneshot;
@@ -205,6 +205,20 @@ impl HubHandle {
         }
         self.catch_up().await?;
         look_up().await
+    }
+
+    /// Returns a session's connection state, including every change that any gateway has acknowledged. Returns `None` if
+    /// the session has none or does not exist.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn connection_state(
+        &self,
+        connection_id: ConnectionId,
+    ) -> Result<Option<HandlerState>, CommandError> {
+        self.catch_up().await?;
+        self.query(move |hub| hub.connection_state(&connection_id))
+            .await
     }
 
     /// Returns the answer to a resume whose session does not exist or is ending: see [`Hub::tombstone`].

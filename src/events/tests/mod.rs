@@ -208,6 +208,7 @@ fn disconnected(id: &str) -> Disconnected {
 fn connect_request(id: &str) -> ConnectRequest {
     ConnectRequest {
         certificate: None,
+        state: None,
         hub: hub(),
         connection_id: ConnectionId::new(id),
         user_id: Some(UserId::new("ann")),

@@ -50,9 +50,12 @@ impl Features {
     pub fn apply(&mut self, ctx: &mut ApplyContext) {
         match &ctx.record.body {
             Body::Message(MessageRecord::Streamed(_)) => streams::apply(ctx),
-            Body::Webhook(WebhookRecord::Handled { reply, state, .. }) => {
-                webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref())
-            }
+            Body::Webhook(WebhookRecord::Handled {
+                reply,
+                state,
+                state_renewals,
+                ..
+            }) => webhooks::apply_handled(ctx, reply.as_ref(), state.as_ref(), *state_renewals),
             Body::Webhook(WebhookRecord::Invoked(invoked)) => invocations::apply(ctx, invoked),
             Body::Webhook(WebhookRecord::Notified { connection_ids }) => {
                 self.webhooks.apply(ctx, connection_ids)

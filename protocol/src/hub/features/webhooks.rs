@@ -35,9 +35,10 @@ pub fn apply_handled(
     ctx: &mut ApplyContext,
     reply: Option<&HandlerReply>,
     state: Option<&HandlerState>,
+    state_renewals: Option<u32>,
 ) {
     if let Some(state) = state {
-        ctx.update_session(|session| session.events.set_state(state.clone()));
+        ctx.update_session(|session| session.set_state_from_call(state, state_renewals));
     }
     if let (Some(reply), Some(key)) = (reply, ctx.session) {
         ctx.deliver(MessageSource::Reply(reply), 0, &[key]);

@@ -23,8 +23,8 @@ use crate::hub::machine::Hub;
 use crate::hub::output::CommandResult;
 use crate::hub::sessions::expiry;
 use crate::log::{
-    AppendKey, Audience, BootId, DeliveryCounts, IdempotencyKey, NodeCheckpoint, Offset,
-    Permission, PublishCounts, SessionToken, Time,
+    AppendKey, Audience, BootId, DeliveryCounts, HandlerState, IdempotencyKey, NodeCheckpoint,
+    Offset, Permission, PublishCounts, SessionToken, Time,
 };
 use crate::wire::{ConnectionId, GroupName, SequenceId, Subprotocol, SubscriptionName, UserId};
 
@@ -321,6 +321,12 @@ impl Hub {
         let session = &self.sessions[self.sessions.key_of(id)?];
         let token = *session.features.token.current();
         Some((session.identity.user_id.clone(), token))
+    }
+
+    /// Returns a session's connection state, or `None` if it has none or does not exist.
+    pub fn connection_state(&self, id: &ConnectionId) -> Option<HandlerState> {
+        let session = &self.sessions[self.sessions.key_of(id)?];
+        session.events.state().cloned()
     }
 
     /// Checks a token for a session of this user against the revocations that this gateway has read.

@@ -193,6 +193,7 @@ fn call_handler(ctx: &mut LiveContext, key: SessionKey, batch: u64, request: Ups
         session: key,
         kind: CallKind::Event,
         number: batch,
+        state_renewals: session.features.token.state_renewals(),
     };
     ctx.outputs.push_back(Output::Call { call, event });
     end_if_awaiting_call(ctx, key);

@@ -8,9 +8,9 @@ use crate::hub::base::retry_order::RetryOrder;
 use crate::hub::base::verdict::Condition;
 use crate::hub::features::session::SessionFeatures;
 use crate::log::{
-    BootId, DeliveryCounts, Disconnected, EndReason, EventSubject, MemberState, MessageRef, Offset,
-    Opened, Ownership, Permission, ProducerEpoch, SessionCheckpoint, SessionIdentity, Time,
-    chunk_of,
+    BootId, DeliveryCounts, Disconnected, EndReason, EventSubject, HandlerState, MemberState,
+    MessageRef, Offset, Opened, Ownership, Permission, ProducerEpoch, SessionCheckpoint,
+    SessionIdentity, Time, chunk_of,
 };
 use crate::session::{
     AckWindow, AttachId, FoldCost, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions,
@@ -447,6 +447,14 @@ impl Session {
         MemberState {
             metadata: self.groups.metadata_in(group),
             is_away: self.is_away,
+        }
+    }
+
+    /// Sets the connection state from a handler's response, unless a renewal has changed it since the call, which began
+    /// after `state_renewals` such changes. The response would bring back the rights that the renewal has taken.
+    pub fn set_state_from_call(&mut self, state: &HandlerState, state_renewals: Option<u32>) {
+        if state_renewals.is_none_or(|count| count == self.features.token.state_renewals()) {
+            self.events.set_state(state.clone());
         }
     }
 

@@ -515,6 +515,7 @@ impl LogWriter {
                         connection_id: id(name),
                         reply,
                         state,
+                        state_renewals: None,
                     }),
                 )
             }
@@ -708,6 +709,7 @@ impl LogWriter {
                     },
                     reply: (has_body && !is_reply_dropped).then_some(reply),
                     is_reply_dropped,
+                    state_renewals: None,
                     state: n
                         .is_multiple_of(3)
                         .then(|| HandlerState(format!("s{n}").into())),

@@ -84,4 +84,7 @@ pub struct TokenCheckpoint {
     /// some of them.
     #[n(4)]
     pub by_grant: Vec<GroupName>,
+    /// The number of renewals that have changed the connection state, if any has.
+    #[n(5)]
+    pub state_renewals: Option<u32>,
 }

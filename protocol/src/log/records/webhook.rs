@@ -28,6 +28,9 @@ pub enum WebhookRecord {
         /// The session's new connection state. `None` leaves it unchanged.
         #[n(2)]
         state: Option<HandlerState>,
+        /// The number of renewals that had changed the state when the call began. `state` is ignored if there are more now.
+        #[n(3)]
+        state_renewals: Option<u32>,
     },
     /// An event handler has answered an invocation.
     #[n(1)]
@@ -69,6 +72,7 @@ impl WebhookRecord {
                 connection_id,
                 reply,
                 state,
+                ..
             }
             | Self::Invoked(Invoked {
                 connection_id,
@@ -235,6 +239,9 @@ pub struct Invoked {
     /// The session's new connection state. `None` leaves it unchanged.
     #[n(4)]
     pub state: Option<HandlerState>,
+    /// As in [`WebhookRecord::Handled`].
+    #[n(5)]
+    pub state_renewals: Option<u32>,
 }
 
 /// A `disconnected` event, which notifies the event handler that a session has ended permanently.

@@ -90,9 +90,9 @@ export class JsonClient {
   }
 
   /** Resumes the session on a new socket, and waits until the gateway has shown whether it still exists. */
-  async recover() {
+  async recover(target = this.url) {
     const { connectionId, reconnectionToken } = await this.connected();
-    const url = new URL(this.url);
+    const url = new URL(target);
     url.searchParams.set("awps_connection_id", connectionId);
     url.searchParams.set("awps_reconnection_token", reconnectionToken);
     await until("the gateway to be ready", async () => {
@@ -104,6 +104,16 @@ export class JsonClient {
         return false;
       }
     });
+  }
+
+  /** Renews the session at the gateway and with the token of a client URL. Returns the `renewed` frame. */
+  async renew(clientUrl) {
+    const url = new URL(clientUrl);
+    url.searchParams.set("oncewire_token", url.searchParams.get("access_token"));
+    const renewals = () => this.frames.filter(({ event }) => event === "renewed");
+    const count = renewals().length;
+    await this.recover(url);
+    return until("the renewal", () => renewals()[count]);
   }
 
   /** Closes the socket and waits for its end. */

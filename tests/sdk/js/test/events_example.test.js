@@ -5,7 +5,9 @@ import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { test } from "node:test";
 
+import { clientUrl } from "../support/client.js";
 import { Gateway } from "../support/gateway.js";
+import { JsonClient } from "../support/json_client.js";
 import { freePort } from "../support/ports.js";
 import { repositoryFile, startCommand } from "../support/processes.js";
 import { until, within } from "../support/waiting.js";
@@ -85,6 +87,18 @@ test("two users chat, even across a crash, and an unauthorized user is refused",
   await ann.printed("bob: all quiet");
   for (const { lines } of [ann, bob])
     assert.equal(lines.filter((line) => line === "ann: boom").length, 1);
+
+  // A renewal keeps the room and the count.
+  const urlOfDan = (expirationTimeInMinutes) =>
+    clientUrl(gateway.endpoint, { userId: "dan", expirationTimeInMinutes });
+  const dan = await JsonClient.connect(t, `${await urlOfDan(10)}&room=attic`);
+  const hello = { type: "event", event: "say", dataType: "text", data: "hi" };
+  dan.send({ ...hello, ackId: 1 });
+  await dan.ack(1);
+  assert.deepEqual((await dan.renew(await urlOfDan(20))).groups, ["attic"]);
+  dan.send({ ...hello, ackId: 2 });
+  await dan.ack(2);
+  assert.deepEqual(dan.of("message").at(-1).data, { said: 2 });
 
   ann.child.stdin.end();
   assert.equal((await within("ann's end", ann.ended)).code, 0);

@@ -63,7 +63,7 @@ pub fn apply(ctx: &mut ApplyContext, invoked: &Invoked) {
             .get_or_insert_default()
             .insert(invoked.invocation, response);
         if let Some(state) = &invoked.state {
-            session.events.set_state(state.clone());
+            session.set_state_from_call(state, invoked.state_renewals);
         }
     });
 }
@@ -180,6 +180,7 @@ fn start(ctx: &mut LiveContext, key: SessionKey, request: Request) -> Option<Req
         session: key,
         kind: CallKind::Invocation,
         number: invocations.call_count,
+        state_renewals: session.features.token.state_renewals(),
     };
     let invocation_id = invocation_id.clone();
     let request_bytes = vec![request.bytes];
@@ -247,6 +248,7 @@ pub fn on_call_done(
         invocation,
         reply,
         is_reply_dropped,
+        state_renewals: state.is_some().then_some(call.state_renewals),
         state,
     };
     ctx.propose(

@@ -193,7 +193,10 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
     session.features.token.renew(renewal, by_grant);
     session.permissions = permissions;
     session.producer = producer.map(Box::new);
-    if let Some(state) = &renewal.state {
+    if let Some(state) = &renewal.state
+        && session.events.state() != Some(state)
+    {
+        session.features.token.count_state_renewal();
         session.events.set_state(state.clone());
     }
     ctx.sessions.add_steps(steps);

@@ -43,6 +43,7 @@ struct Details {
     by_grant: Vec<GroupName>,
     is_revoked: bool,
     is_renewed: bool,
+    state_renewals: Option<u32>,
     /// The approximate memory of `other_groups` and `by_grant`, in bytes.
     groups_bytes: usize,
     timer: Option<Time>,
@@ -53,6 +54,7 @@ static NO_DETAILS: Details = Details {
     by_grant: Vec::new(),
     is_revoked: false,
     is_renewed: false,
+    state_renewals: None,
     groups_bytes: 0,
     timer: None,
 };
@@ -67,6 +69,7 @@ impl TokenState {
             is_revoked: false,
             is_renewed: false,
             by_grant: Vec::new(),
+            state_renewals: None,
         };
         Self::restore(&opened.identity, stored)
     }
@@ -84,6 +87,7 @@ impl TokenState {
             by_grant: stored.by_grant,
             is_revoked: stored.is_revoked,
             is_renewed: stored.is_renewed,
+            state_renewals: stored.state_renewals,
             timer: None,
         };
         Self {
@@ -102,6 +106,7 @@ impl TokenState {
             is_revoked: details.is_revoked,
             is_renewed: details.is_renewed,
             by_grant: details.by_grant.clone(),
+            state_renewals: details.state_renewals,
         }
     }
 
@@ -152,6 +157,15 @@ impl TokenState {
     /// Returns the groups for which `is_by_grant` is true.
     pub(super) fn groups_by_grant(&self) -> &[GroupName] {
         &self.details().by_grant
+    }
+
+    /// Returns the number of renewals that have changed the connection state.
+    pub fn state_renewals(&self) -> u32 {
+        self.details().state_renewals.unwrap_or(0)
+    }
+
+    pub(super) fn count_state_renewal(&mut self) {
+        self.details_mut().state_renewals = Some(self.state_renewals().wrapping_add(1));
     }
 
     /// Returns true if the token names `group`.
@@ -210,6 +224,7 @@ impl TokenState {
             is_revoked: false,
             is_renewed: true,
             by_grant,
+            state_renewals: self.details().state_renewals,
         };
         *self = Self::from_stored(self.user, stored);
         self.set_timer(timer);

@@ -2,8 +2,10 @@
 
 use super::*;
 use crate::filter::Filter;
+use crate::hub::HandlerResponse;
 use crate::hub::tests::presence;
-use crate::log::{FailureCertainty, Permission, ReserveClass};
+use crate::hub::tests::webhooks::event;
+use crate::log::{FailureCertainty, HandlerState, Permission, ReserveClass};
 
 fn add_ann(world: &mut World, name: &str) {
     let add = Action::Add {
@@ -212,4 +214,39 @@ fn a_token_may_name_as_many_groups_as_a_new_session_has() {
     let error = world.renewal_error(&ann, named(2, limit + 1));
     assert_eq!(error, Some(OpenError::TooManyGroups));
     assert_eq!(world.renewal_error(&ann, named(3, limit)), None);
+}
+
+#[test]
+fn an_event_that_a_renewal_overtakes_sets_its_state_only_if_the_renewal_has_set_none() {
+    let state = |text: &'static str| Some(HandlerState(text.into()));
+    let interruptions: [fn(&mut World); 3] = [|_| {}, RESTARTS[0], RESTARTS[1]];
+    for interrupt in interruptions {
+        for (renewed, expected) in [(None, state("old rights")), (state("new"), state("new"))] {
+            let mut world = World::new();
+            let ann = world.open_ann(token(1, &[]));
+            world.send(&ann, [event(Some(1), "e")]);
+            let new = NewToken {
+                state: renewed,
+                ..token(2, &[])
+            };
+            world.request_renewal(&ann, new);
+            world.complete_call(Ok(HandlerResponse {
+                reply: None,
+                state: state("old rights"),
+            }));
+            world.commit_all();
+            interrupt(&mut world);
+            assert_eq!(world.hub.connection_state(&ann.id), expected);
+
+            let ann = world.resume(&ann);
+            world.send(&ann, [event(Some(2), "e")]);
+            world.complete_call(Ok(HandlerResponse {
+                reply: None,
+                state: state("later"),
+            }));
+            world.commit_all();
+            world.restart();
+            assert_eq!(world.hub.connection_state(&ann.id), state("later"));
+        }
+    }
 }

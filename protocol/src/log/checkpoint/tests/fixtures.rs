@@ -481,6 +481,7 @@ fn session() -> SessionCheckpoint {
             is_revoked: true,
             is_renewed: false,
             by_grant: vec![group("g")],
+            state_renewals: None,
         },
         sequence_ids: SequenceIdGenerator {
             last: 9,

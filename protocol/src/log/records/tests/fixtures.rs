@@ -409,6 +409,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         connection_id: c1(),
         reply: Some(reply),
         state: state(),
+        state_renewals: None,
     });
     let handled = fixture_record(2, 1, None, Some((7, 0x1122_3344_5566_7788)), handled);
     let empty_state = Some(HandlerState::default());
@@ -459,6 +460,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
                 connection_id: c1(),
                 reply: None,
                 state: empty_state,
+                state_renewals: None,
             })),
         ),
         (

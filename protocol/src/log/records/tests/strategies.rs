@@ -118,6 +118,7 @@ fn extension_body() -> impl Strategy<Value = Body> {
                         reply,
                         is_reply_dropped,
                         state,
+                        state_renewals: None,
                     }))
                 }
             ),
@@ -299,7 +300,8 @@ fn body() -> impl Strategy<Value = Body> {
             |(connection_id, reply, state)| Body::Webhook(WebhookRecord::Handled {
                 connection_id,
                 reply,
-                state
+                state,
+                state_renewals: None,
             })
         ),
         vec(connection_id(), 0..4)
