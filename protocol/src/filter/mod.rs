@@ -288,6 +288,8 @@ impl PartialEq for Filter {
     }
 }
 
+impl Eq for Filter {}
+
 impl std::fmt::Debug for Filter {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Filter({} bytes)", self.text.len())

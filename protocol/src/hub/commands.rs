@@ -548,7 +548,15 @@ fn check_memberships(
 
 /// Converts an action to the body of its record. `rewind` is used only for `Action::Add`.
 fn into_body(ctx: &LiveContext, action: Action, rewind: Option<Box<RewindPlan>>) -> Body {
+    let wall_time = Some(ctx.shared.clock_offset.to_wall_time(ctx.now));
     match action {
+        Action::Append(Body::Command(CommandRecord::Removed {
+            selection, groups, ..
+        })) => Body::Command(CommandRecord::Removed {
+            selection,
+            groups,
+            wall_time,
+        }),
         Action::Append(body) => body,
         Action::Add {
             selection, groups, ..
@@ -556,6 +564,7 @@ fn into_body(ctx: &LiveContext, action: Action, rewind: Option<Box<RewindPlan>>)
             selection,
             groups,
             rewind,
+            wall_time,
         }),
         Action::Close { selection, reason } => {
             let account = account_for(ctx.sessions, ctx.budget, &selection.audience);

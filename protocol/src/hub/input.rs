@@ -360,7 +360,11 @@ impl Action {
 
     /// Removes sessions from `groups`, or from all their groups if that list is empty.
     pub fn remove(selection: Selection, groups: Vec<GroupName>) -> Self {
-        Self::Append(Body::Command(CommandRecord::Removed { selection, groups }))
+        Self::Append(Body::Command(CommandRecord::Removed {
+            selection,
+            groups,
+            wall_time: None,
+        }))
     }
 
     /// Grants a permission for a group, or revokes it if `allow` is false.

@@ -241,9 +241,9 @@ fn is_costly(action: &Action) -> bool {
         Action::Add {
             selection, groups, ..
         }
-        | Action::Append(Body::Command(CommandRecord::Removed { selection, groups })) => {
-            (selection, groups.len())
-        }
+        | Action::Append(Body::Command(CommandRecord::Removed {
+            selection, groups, ..
+        })) => (selection, groups.len()),
         Action::Append(_) | Action::RevokeTokens { .. } => return false,
     };
     let filter_cost = selection.filter.as_ref().map_or(0, |filter| filter.cost());

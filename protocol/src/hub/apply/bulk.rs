@@ -7,11 +7,14 @@
 
 use std::collections::BTreeSet;
 
+use super::recipients::candidates;
+use crate::filter::Filter;
 use crate::hub::base::class::BulkChange;
 use crate::hub::base::ids::SessionKey;
-use crate::hub::features::Features;
+use crate::hub::features::{Features, routes};
 use crate::hub::state::context::{ApplyContext, EndCause};
 use crate::hub::state::table::VISIT_STEPS;
+use crate::log::{Body, CommandRecord, TrailEffect};
 use crate::session::Memberships;
 use crate::wire::GroupName;
 
@@ -31,6 +34,8 @@ pub struct BulkProgress {
     next_recipient: usize,
     /// The session that is being changed, and the groups that it has yet to join or leave.
     current: Option<(SessionKey, std::vec::IntoIter<GroupName>)>,
+    /// The sessions that a removal may have spared, and that have yet to be visited. `None` until all are changed.
+    spared: Option<Vec<SessionKey>>,
 }
 
 impl BulkChange<'_> {
@@ -61,7 +66,7 @@ impl BulkProgress {
         loop {
             let Some((key, groups)) = &mut self.current else {
                 let Some(&key) = ctx.recipients.get(self.next_recipient) else {
-                    return true;
+                    return self.visit_spared(ctx);
                 };
                 self.next_recipient += 1;
                 let Some(session) = ctx.sessions.get(key) else {
@@ -70,6 +75,12 @@ impl BulkProgress {
                 let groups = self.groups_to_change(&session.groups);
                 let lookups = groups.len() + session.groups.len().min(self.groups.len());
                 ctx.sessions.add_steps(VISIT_STEPS * lookups);
+                let effect = if self.is_join {
+                    TrailEffect::Added
+                } else {
+                    TrailEffect::Removed
+                };
+                routes::apply_group_change(ctx, key, effect);
                 features.apply_join(ctx, key);
                 self.current = Some((key, groups.into_iter()));
                 continue;
@@ -95,6 +106,25 @@ impl BulkProgress {
                 return false;
             }
         }
+    }
+
+    /// Like `advance`, for the sessions that a removal's filter may have spared only because of their groups.
+    fn visit_spared(&mut self, ctx: &mut ApplyContext) -> bool {
+        let Body::Command(CommandRecord::Removed { selection, .. }) = &ctx.record.body else {
+            return true;
+        };
+        if !selection.filter.as_ref().is_some_and(Filter::tests_groups) {
+            return true;
+        }
+        let spared = self
+            .spared
+            .get_or_insert_with(|| candidates(ctx.sessions.table(), selection));
+        while ctx.sessions.has_steps_left()
+            && let Some(key) = spared.pop()
+        {
+            routes::apply_group_change(ctx, key, TrailEffect::Spared);
+        }
+        spared.is_empty()
     }
 
     /// Returns the groups that a session with these memberships joins or leaves.

@@ -84,9 +84,9 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
             CommandRecord::Added {
                 selection, groups, ..
             } => Bulk(selection, BulkChange::Join(groups)),
-            CommandRecord::Removed { selection, groups } => {
-                Bulk(selection, BulkChange::Leave(groups))
-            }
+            CommandRecord::Removed {
+                selection, groups, ..
+            } => Bulk(selection, BulkChange::Leave(groups)),
             CommandRecord::Closed {
                 selection,
                 reason,

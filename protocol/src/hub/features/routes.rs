@@ -21,7 +21,7 @@ use crate::hub::state::context::{ApplyContext, LiveContext, RecordOptions};
 use crate::hub::state::session::Session;
 use crate::log::{
     AckRecord, Body, FailureCertainty, LogEpoch, MessageRecord, Renewal, Rewind, RewindError,
-    RewindPlan, SessionToken, WebhookRecord,
+    RewindPlan, SessionToken, TrailEffect, WebhookRecord,
 };
 use crate::session::{AckFloorQueue, AppendOutcome, Rejection, Request};
 use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken, UserId};
@@ -31,7 +31,15 @@ use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken, User
 /// Returns the reason why the session that a record names rejects it, if it does.
 #[inline]
 pub fn rejection_by(session: &Session, body: &Body) -> Option<Rejection> {
-    tokens::renewal::forbids_join(session, body).then_some(Rejection::RoleLost)
+    let is_forbidden = tokens::renewal::forbids_join(session, body)
+        || tokens::replay::forbids_renewal(session, body);
+    is_forbidden.then_some(Rejection::RoleLost)
+}
+
+/// Called right before the application adds a session to groups or removes it, and for each session that a removal's filter
+/// may have spared.
+pub fn apply_group_change(ctx: &mut ApplyContext, key: SessionKey, effect: TrailEffect) {
+    tokens::replay::note(ctx, key, effect);
 }
 
 /// Applies a revocation to its sessions from index `next` on, as far as the batch's steps allow. Returns true once it is complete.

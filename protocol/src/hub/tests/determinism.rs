@@ -723,13 +723,13 @@ fn model_fold(log: &Log) -> Outcome {
                     session.groups.extend(groups.iter().cloned())
                 });
             }
-            Body::Command(CommandRecord::Removed { selection, groups }) => {
-                for_each_selected(&mut sessions, selection, |session| {
-                    session
-                        .groups
-                        .retain(|group| !groups.is_empty() && !groups.contains(group));
-                })
-            }
+            Body::Command(CommandRecord::Removed {
+                selection, groups, ..
+            }) => for_each_selected(&mut sessions, selection, |session| {
+                session
+                    .groups
+                    .retain(|group| !groups.is_empty() && !groups.contains(group));
+            }),
             Body::Command(CommandRecord::Closed {
                 selection,
                 notify_disconnected,

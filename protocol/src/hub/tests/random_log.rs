@@ -442,10 +442,12 @@ impl LogWriter {
                         selection,
                         groups: groups(names),
                         rewind: None,
+                        wall_time: None,
                     }),
                     CommandKind::Remove(names) => Body::Command(CommandRecord::Removed {
                         selection,
                         groups: groups(names),
+                        wall_time: None,
                     }),
                     CommandKind::Refused => {
                         Body::Command(CommandRecord::Refused(Refusal::UnknownUser))

@@ -6,6 +6,7 @@ use super::ReserveClass::{Essential, Ordinary};
 use super::size::Size;
 use super::{BodyInfo, Refusal, Revocation, RewindPlan, Selection};
 use crate::cbor;
+use crate::log::Time;
 use crate::wire::{GroupName, StreamId};
 
 /// A record with which the application changes the sessions that it selects, or is refused.
@@ -24,6 +25,10 @@ pub enum CommandRecord {
         /// Selects the earlier messages to deliver from the groups' history. `None` if no group keeps any.
         #[cbor(n(2), decode_with = "cbor::strict")]
         rewind: Option<Box<RewindPlan>>,
+        /// The time by the author's wall clock, which tells whose token has expired. `None` in the records of older builds,
+        /// which no renewal revises.
+        #[n(3)]
+        wall_time: Option<Time>,
     },
     /// The application removes sessions from groups.
     #[n(1)]
@@ -34,6 +39,9 @@ pub enum CommandRecord {
         /// The groups to leave. Empty means all groups.
         #[n(1)]
         groups: Vec<GroupName>,
+        /// As in `Added`.
+        #[n(2)]
+        wall_time: Option<Time>,
     },
     /// The application ends sessions permanently.
     #[n(2)]
@@ -102,7 +110,9 @@ impl CommandRecord {
             Self::Added {
                 selection, groups, ..
             }
-            | Self::Removed { selection, groups } => selection.size().add_groups(groups),
+            | Self::Removed {
+                selection, groups, ..
+            } => selection.size().add_groups(groups),
             Self::Closed {
                 selection, reason, ..
             } => selection.size().add_text(reason),

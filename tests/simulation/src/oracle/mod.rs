@@ -562,6 +562,7 @@ impl Oracle {
                     selection,
                     groups,
                     rewind,
+                    ..
                 }),
                 _,
             ) => {
@@ -574,7 +575,12 @@ impl Oracle {
                 let jobs = &mut self.subscriptions;
                 self.streams.cancel(cancel, (offset, self.time), jobs)?;
             }
-            (Body::Command(CommandRecord::Removed { selection, groups }), _) => {
+            (
+                Body::Command(CommandRecord::Removed {
+                    selection, groups, ..
+                }),
+                _,
+            ) => {
                 let stays = |group: &GroupName| !groups.is_empty() && !groups.contains(group);
                 self.selected(selection)
                     .for_each(|session| session.groups.retain(stays));

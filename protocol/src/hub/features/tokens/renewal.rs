@@ -6,7 +6,8 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use crate::filter::{Filter, Subject};
+use super::replay::Replay;
+use crate::filter::Filter;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::features::history::check::RewindCheck;
 use crate::hub::features::streams;
@@ -94,6 +95,7 @@ fn build(
         rewind: rewind.map_err(OpenError::Rewind)?,
         state: new.state.clone(),
         is_required: refusal.is_some(),
+        tests_held_groups: true,
     }))
 }
 
@@ -176,10 +178,15 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
         for group in session.groups.iter() {
             losses.check(&session, group);
         }
+        if let Some(trail) = session.features.token.trail() {
+            for group in trail.groups() {
+                losses.check(&session, group);
+            }
+        }
+        losses.skip_messages(&session, renewal);
         for group in &losses.lost {
             session.leave(group);
         }
-        losses.skip_messages(&session);
     } else {
         for group in session.features.token.groups_by_grant() {
             losses.check(&session, group);
@@ -258,12 +265,12 @@ impl<'a> Losses<'a> {
         }
     }
 
-    /// Skips the waiting messages that the session may no longer get, also from groups that it has left before. Call it
-    /// once the session has left the groups that it loses.
-    fn skip_messages(&mut self, session: &Session) {
+    /// Skips the waiting messages that the session may no longer get, also from groups that it has left before. Adds
+    /// the groups that it has gained through lost ones to those. Call it before the session leaves them.
+    fn skip_messages(&mut self, session: &Session, renewal: &Renewal) {
         let mut outbox = session.outbox.lock();
-        let mut has_filters = false;
-        outbox.skip(|message| {
+        let mut has_filters = session.features.token.trail().is_some();
+        outbox.skip(|_, message| {
             if let Sender::Group { group, .. } = &message.message().sender {
                 self.check(session, group);
             }
@@ -277,46 +284,16 @@ impl<'a> Losses<'a> {
             return;
         }
         // A filter can compute a group's name, so it is evaluated only once all lost groups are known.
-        outbox.skip(|message| {
-            let Some(filter) = message.filter() else {
-                return false;
-            };
-            self.steps += 2 * VISIT_STEPS * (1 + filter.groups().len() + filter.cost());
-            needs_lost_group(filter, session, &self.lost)
-        });
-    }
-}
-
-/// Returns true if `filter` would select the session only if it were still in the groups that it has `lost`.
-fn needs_lost_group(filter: &Filter, session: &Session, lost: &BTreeSet<GroupName>) -> bool {
-    !filter.selects(&session) && filter.selects(&WithLostGroups { session, lost })
-}
-
-/// A session as a filter has seen it before its renewal.
-struct WithLostGroups<'a> {
-    session: &'a Session,
-    lost: &'a BTreeSet<GroupName>,
-}
-
-impl Subject for WithLostGroups<'_> {
-    fn connection_id(&self) -> &str {
-        self.session.connection_id()
-    }
-
-    fn user_id(&self) -> Option<&str> {
-        self.session.user_id()
-    }
-
-    fn protocol(&self) -> Option<&str> {
-        self.session.protocol()
-    }
-
-    fn group_count(&self) -> usize {
-        self.session.group_count() + self.lost.len()
-    }
-
-    fn is_in_group(&self, group: &str) -> bool {
-        self.session.is_in_group(group) || self.lost.contains(group)
+        let is_given = |group: &GroupName| {
+            let has_role = self.permissions.has_join_role(group);
+            self.named.binary_search(group).is_ok()
+                || (has_role && self.permissions.allows(Permission::JoinLeaveGroup, group))
+        };
+        let mut replay = Replay::new(session, &self.lost, is_given, renewal.tests_held_groups);
+        outbox.skip(|id, message| replay.is_undeserved(id, message));
+        let (undeserved, steps) = replay.finish();
+        self.lost.extend(undeserved);
+        self.steps += steps;
     }
 }
 

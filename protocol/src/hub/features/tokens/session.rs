@@ -1,5 +1,6 @@
 //! A session's access token.
 
+use super::trail::Trail;
 use crate::hub::base::token_refusal::TokenRefusal;
 use crate::log::{
     IssueTime, Opened, Renewal, SessionIdentity, SessionToken, Time, TokenCheckpoint, TokenStamp,
@@ -16,6 +17,11 @@ impl ClockOffset {
     /// Takes readings of both clocks at the same moment.
     pub fn new(wall_time: Time, hub_time: Time) -> Self {
         Self(wall_time.0.wrapping_sub(hub_time.0).cast_signed())
+    }
+
+    /// Converts a reading of the hub's clock.
+    pub(in crate::hub) fn to_wall_time(self, hub_time: Time) -> Time {
+        Time(hub_time.0.saturating_add_signed(self.0))
     }
 
     fn to_hub_time(self, wall_time: Time) -> Time {
@@ -44,6 +50,7 @@ struct Details {
     is_revoked: bool,
     is_renewed: bool,
     state_renewals: Option<u32>,
+    trail: Option<Box<Trail>>,
     /// The approximate memory of `other_groups` and `by_grant`, in bytes.
     groups_bytes: usize,
     timer: Option<Time>,
@@ -55,6 +62,7 @@ static NO_DETAILS: Details = Details {
     is_revoked: false,
     is_renewed: false,
     state_renewals: None,
+    trail: None,
     groups_bytes: 0,
     timer: None,
 };
@@ -70,6 +78,7 @@ impl TokenState {
             is_renewed: false,
             by_grant: Vec::new(),
             state_renewals: None,
+            trail: None,
         };
         Self::restore(&opened.identity, stored)
     }
@@ -88,6 +97,7 @@ impl TokenState {
             is_revoked: stored.is_revoked,
             is_renewed: stored.is_renewed,
             state_renewals: stored.state_renewals,
+            trail: stored.trail.map(Trail::restore).map(Box::new),
             timer: None,
         };
         Self {
@@ -107,6 +117,7 @@ impl TokenState {
             is_renewed: details.is_renewed,
             by_grant: details.by_grant.clone(),
             state_renewals: details.state_renewals,
+            trail: self.trail().map(Trail::stored).cloned(),
         }
     }
 
@@ -207,6 +218,24 @@ impl TokenState {
         (self.deadline(offset)? <= now).then_some(TokenRefusal::Expired)
     }
 
+    /// Returns true if the session is suspended at this time of the wall clock. That lasts while it has a trail, even if
+    /// another gateway's clock is behind.
+    pub(super) fn is_suspended_at(&self, wall_time: Time) -> bool {
+        let is_expired = self.token.expires_at.is_some_and(|at| at <= wall_time);
+        is_expired || self.details().is_revoked || self.trail().is_some()
+    }
+
+    #[inline]
+    pub(super) fn trail(&self) -> Option<&Trail> {
+        self.details().trail.as_deref()
+    }
+
+    /// Returns the trail, which begins with `groups` if there is none yet.
+    pub(super) fn trail_mut(&mut self, groups: &Memberships) -> &mut Trail {
+        let trail = &mut self.details_mut().trail;
+        trail.get_or_insert_with(|| Box::new(Trail::new(groups)))
+    }
+
     /// Marks the token as revoked if it was issued before this time or has no issue time, and then returns its refusal.
     pub(super) fn revoke(&mut self, issued_before: IssueTime) -> Option<TokenRefusal> {
         if self.token.issued_at >= Some(issued_before) {
@@ -225,15 +254,18 @@ impl TokenState {
             is_renewed: true,
             by_grant,
             state_renewals: self.details().state_renewals,
+            trail: None,
         };
         *self = Self::from_stored(self.user, stored);
         self.set_timer(timer);
     }
 
-    /// Returns the approximate memory of the groups that the token names, in bytes.
+    /// Returns the approximate memory of the trail and of the groups that the token names, in bytes.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
-        named_groups_bytes(self.first_group.as_slice()) + self.details().groups_bytes
+        named_groups_bytes(self.first_group.as_slice())
+            + self.details().groups_bytes
+            + self.trail().map_or(0, Trail::memory_bytes)
     }
 }
 

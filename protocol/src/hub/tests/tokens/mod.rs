@@ -4,6 +4,7 @@ mod costs;
 mod expiry;
 mod renewals;
 mod revocations;
+mod trail;
 
 use super::cluster::{A, B, Cluster};
 use super::harness::*;

@@ -5,6 +5,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use super::*;
+use crate::filter::Filter;
 use crate::log::tests::check;
 use crate::log::{
     AckRange, DeliveryId, EndedStream, Extent, ExtentId, IssueTime, MemberState, MessageKey,
@@ -38,6 +39,7 @@ fn the_encoding_of_chunks_is_stable() {
         ("full", chunk()),
         ("bare", ChunkCheckpoint::default()),
         ("tombstones", chunk_with_tombstones()),
+        ("trail", chunk_with_trail()),
     ];
     check(
         "chunks.txt",
@@ -45,6 +47,28 @@ fn the_encoding_of_chunks_is_stable() {
         ChunkCheckpoint::encode,
         ChunkCheckpoint::decode,
     );
+}
+
+fn chunk_with_trail() -> ChunkCheckpoint {
+    let entry = |after, effect| TrailEntry {
+        after,
+        effect,
+        groups: vec![group("x")],
+        filter: Filter::parse("'g' in groups").ok(),
+    };
+    let mut chunk = chunk();
+    let token = &mut chunk.sessions[0].token;
+    token.state_renewals = Some(3);
+    token.trail = Some(TrailCheckpoint {
+        groups: vec![group("g")],
+        entries: vec![
+            entry(4, TrailEffect::Added),
+            entry(5, TrailEffect::Spared),
+            entry(6, TrailEffect::Removed),
+        ],
+        is_incomplete: true,
+    });
+    chunk
 }
 
 #[test]
@@ -482,6 +506,7 @@ fn session() -> SessionCheckpoint {
             is_renewed: false,
             by_grant: vec![group("g")],
             state_renewals: None,
+            trail: None,
         },
         sequence_ids: SequenceIdGenerator {
             last: 9,

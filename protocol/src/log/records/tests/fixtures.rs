@@ -28,6 +28,7 @@ pub(super) fn expected_records() -> Vec<(&'static str, Record)> {
         history_records(),
         stream_records(),
         token_records(),
+        suspension_records(),
         subscriptions::expected_records(),
     ]
     .concat()
@@ -62,6 +63,7 @@ fn token_records() -> Vec<(&'static str, Record)> {
         rewind: None,
         state: Some(HandlerState(Bytes::from_static(b"state"))),
         is_required: false,
+        tests_held_groups: false,
     };
     let renewed = Body::Cluster(ClusterRecord::Attached {
         connection_id: ConnectionId::new("c-1"),
@@ -75,6 +77,54 @@ fn token_records() -> Vec<(&'static str, Record)> {
     vec![
         ("tokens-revoked", fixture_record(2, 1, None, None, revoked)),
         ("renewed", renewed),
+    ]
+}
+
+/// The records with the fields that keep a suspended session from gaining anything.
+fn suspension_records() -> Vec<(&'static str, Record)> {
+    let ada = UserId::new("ada");
+    let selection = Selection::unfiltered(Audience::User(ada.clone()));
+    let added = CommandRecord::Added {
+        selection: selection.clone(),
+        groups: vec![group_name("a")],
+        rewind: None,
+        wall_time: Some(Time(6_000)),
+    };
+    let removed = CommandRecord::Removed {
+        selection: selection.clone(),
+        groups: vec![group_name("a")],
+        wall_time: Some(Time(7_000)),
+    };
+    let revoked = CommandRecord::TokensRevoked {
+        selection,
+        revocation: Revocation {
+            user: UserHash::of(&ada),
+            issued_before: IssueTime(8),
+        },
+        notify_disconnected: false,
+        removes_workers: true,
+    };
+    let renewed = ClusterRecord::Attached {
+        connection_id: ConnectionId::new("c-1"),
+        subprotocol: Subprotocol::JsonReliable,
+        renewal: Some(Box::new(Renewal {
+            tests_held_groups: true,
+            ..Renewal::default()
+        })),
+    };
+    let handled = WebhookRecord::Handled {
+        connection_id: ConnectionId::new("c-1"),
+        reply: None,
+        state: Some(HandlerState(Bytes::from_static(b"state"))),
+        state_renewals: Some(3),
+    };
+    let record = |body| fixture_record(2, 1, None, None, body);
+    vec![
+        ("added-at", record(Body::Command(added))),
+        ("removed-at", record(Body::Command(removed))),
+        ("workers-revoked", record(Body::Command(revoked))),
+        ("renewed-with-held-groups", record(Body::Cluster(renewed))),
+        ("handled-after-renewals", record(Body::Webhook(handled))),
     ]
 }
 
@@ -349,6 +399,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
                 selection: user(),
                 groups: groups.clone(),
                 rewind: None,
+                wall_time: None,
             })),
         ),
         (
@@ -356,6 +407,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
             plain_record(Body::Command(CommandRecord::Removed {
                 selection: connection(),
                 groups,
+                wall_time: None,
             })),
         ),
         (
@@ -363,6 +415,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
             plain_record(Body::Command(CommandRecord::Removed {
                 selection: user(),
                 groups: Vec::new(),
+                wall_time: None,
             })),
         ),
         (

@@ -330,11 +330,16 @@ fn body() -> impl Strategy<Value = Body> {
             CommandRecord::Added {
                 selection,
                 groups,
-                rewind: None
+                rewind: None,
+                wall_time: None,
             }
         )),
         (selection(), groups()).prop_map(|(selection, groups)| Body::Command(
-            CommandRecord::Removed { selection, groups }
+            CommandRecord::Removed {
+                selection,
+                groups,
+                wall_time: None
+            }
         )),
         (selection(), any::<String>(), any::<bool>()).prop_map(
             |(selection, reason, notify_disconnected)| {
@@ -418,6 +423,7 @@ fn renewal() -> impl Strategy<Value = Box<Renewal>> {
                 rewind: None,
                 state,
                 is_required: token.id % 2 == 0,
+                tests_held_groups: token.id % 3 == 0,
             })
         },
     )
