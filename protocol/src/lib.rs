@@ -253,6 +253,9 @@
 //! After a revocation's record, no record that an older token of its user has allowed takes effect, and no socket with
 //! such a token gets a later message. A reliable session is suspended until a resume renews it with a newer token. The
 //! renewal skips the waiting messages that this token does not allow, and loses no other.
+//!
+//! A suspended session gains nothing. It is no worker, and its renewal undoes what filters have given or spared it because
+//! of the groups that it loses. Its socket gets the acks of its stored requests before the close, if that takes at most 1 s.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 

@@ -109,8 +109,12 @@ export class JsonClient {
   /** Renews the session at the gateway and with the token of a client URL. Returns the `renewed` frame. */
   async renew(clientUrl) {
     const url = new URL(clientUrl);
-    url.searchParams.set("oncewire_token", url.searchParams.get("access_token"));
-    const renewals = () => this.frames.filter(({ event }) => event === "renewed");
+    url.searchParams.set(
+      "oncewire_token",
+      url.searchParams.get("access_token"),
+    );
+    const renewals = () =>
+      this.frames.filter(({ event }) => event === "renewed");
     const count = renewals().length;
     await this.recover(url);
     return until("the renewal", () => renewals()[count]);

@@ -1,0 +1,165 @@
+/** Renewals and suspended sessions, with the official server SDK, middleware and client. */
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { Application, Gate, accept, reply } from "../support/application.js";
+import { Client, clientUrl } from "../support/client.js";
+import { DEPLOYMENTS, Deployment } from "../support/deployment.js";
+import { JsonClient } from "../support/json_client.js";
+import { Link } from "../support/link.js";
+import { callRest, fetchRest, serviceOf } from "../support/service.js";
+import { until } from "../support/waiting.js";
+
+const TEXT = { contentType: "text/plain" };
+
+/** Returns a URL for ann whose token counts from this instant, and differs from all earlier ones. */
+async function annsUrl(gateway, query = "") {
+  const path = `chat/:generateToken?userId=ann${query}`;
+  const { token } = await callRest(gateway, "POST", path);
+  const base = gateway.endpoint.replace("http", "ws");
+  return `${base}/client/hubs/chat?access_token=${token}`;
+}
+
+function revoke(gateway) {
+  return callRest(gateway, "POST", "chat/users/ann/:revokeTokens");
+}
+
+function sendEvent(client, ackId) {
+  client.send({ type: "event", event: "e", dataType: "text", data: "", ackId });
+}
+
+for (const [where, count] of Object.entries(DEPLOYMENTS)) {
+  test(`a revoked user gains nothing by filters, and repeats no stored publish, ${where}`, async (t) => {
+    const { gateways } = await Deployment.start(t, count);
+    const [first, last] = [gateways[0], gateways.at(-1)];
+    const service = serviceOf(last);
+
+    await t.test("joins that rest on a lost group are undone", async (t) => {
+      const role = "&role=webpubsub.joinLeaveGroup.staff";
+      const ann = await JsonClient.connect(t, await annsUrl(first, role));
+      ann.send({ type: "joinGroup", group: "staff", ackId: 1 });
+      await ann.ack(1);
+      await revoke(last);
+      assert.equal(await ann.closed(), 4001);
+      await service.addConnectionsToGroups(["pay"], "'staff' in groups");
+      await service.addConnectionsToGroups(["audit"], "'pay' in groups");
+      await service.addConnectionsToGroups(["own", "x"], "userId eq 'ann'");
+      await service.removeConnectionsFromGroups(
+        ["x"],
+        "not ('staff' in groups)",
+      );
+      for (const group of ["pay", "audit", "x", "own"])
+        await service.group(group).sendToAll(group, TEXT);
+
+      const { groups } = await ann.renew(await annsUrl(last));
+      assert.deepEqual(groups, ["own"]);
+      const [message] = await ann.received("message", 1);
+      assert.equal(message.data, "own");
+    });
+
+    await t.test("a worker that ignores the close gets no job", async (t) => {
+      const json = { groups: ["jobs"] };
+      const path = "chat/subscriptions/q";
+      assert.ok((await fetchRest(last, "PUT", path, { json })).status < 300);
+      const url = await annsUrl(first, "&role=oncewire.subscribe.q");
+      const ann = await JsonClient.connect(t, url);
+      ann.send({ type: "subscribe", subscription: "q", credit: 9, ackId: 1 });
+      assert.ok((await ann.ack(1)).success);
+      ann.socket.pause();
+      await revoke(last);
+      await service.group("jobs").sendToAll("job", TEXT);
+      const { delivery } = await until("the job", async () => {
+        const pull = `${path}/:pull?waitSeconds=1`;
+        return (await callRest(last, "POST", pull)).value[0];
+      });
+      assert.equal(delivery.attempt, 1);
+    });
+
+    await t.test("the ack overtakes the waiting messages", async (t) => {
+      const link = await Link.start(t, first.address);
+      const query = "&group=bulk&role=webpubsub.sendToGroup";
+      const url = () => annsUrl(link, query);
+      const ann = await Client.connect(t, link, {
+        url,
+        reconnectRetryOptions: { retryDelayInMs: 10 },
+        messageRetryOptions: { maxRetries: 1000, retryDelayInMs: 100 },
+      });
+      const bob = await Client.connect(t, last, {
+        url: await clientUrl(last.endpoint, { groups: ["g"] }),
+      });
+      // This is more than the socket's buffers take, so the ack has to queue.
+      link.down.isStalled = true;
+      for (let sent = 0; sent < 24; sent++)
+        await service.group("bulk").sendToAll("x".repeat(500_000), TEXT);
+      const publish = ann.send("g", "once");
+      await bob.received("g", 1);
+      // The close waits only 1 s, so the link must be fast before that begins.
+      link.mend();
+      await revoke(first);
+      await publish;
+      await ann.connected(2);
+      await ann.send("g", "last");
+      await until("the last text", () => bob.texts("g").includes("last"));
+      assert.deepEqual(bob.texts("g"), ["once", "last"]);
+    });
+  });
+
+  test(`a renewal's connect gets the connection state, and replaces it only if it sets one, ${where}`, async (t) => {
+    const app = await Application.start("chat");
+    const toml = app.toml("chat");
+    const deployment = await Deployment.start(t, count, { toml });
+    t.after(() => app.stop());
+    const [first, last] = [deployment.gateways[0], deployment.gateways.at(-1)];
+    const addToCart = ({ context }) => ({
+      state: { cart: context.states.cart + 1 },
+    });
+    const lastStates = (kind) => app.of("chat", kind).at(-1).context.states;
+    app.answer("chat", "connect", ({ queries }) =>
+      queries.awps_connection_id
+        ? accept()
+        : accept(undefined, { state: { cart: 0, isAdmin: true } }),
+    );
+    app.answer("chat", "user", addToCart);
+    const ann = await JsonClient.connect(t, await annsUrl(first));
+    sendEvent(ann, 1);
+    await ann.ack(1);
+    if (count === 1) await deployment.crash(first);
+    await ann.renew(await annsUrl(last));
+    assert.deepEqual(lastStates("connect"), { cart: 1, isAdmin: true });
+
+    // An event changes the state while `connect` is being handled.
+    const connectGate = new Gate();
+    app.answer("chat", "connect", async () => {
+      await connectGate.pass();
+      return accept(undefined, { state: { tier: "gold" } });
+    });
+    const old = ann.socket;
+    const renewal = ann.renew(await annsUrl(first));
+    await until("the connect event", () => connectGate.waiting);
+    old.send(
+      '{"type":"event","event":"e","dataType":"text","data":"","ackId":2}',
+    );
+    await ann.ack(2);
+    connectGate.open();
+    await renewal;
+
+    // An event's response arrives after a renewal has taken a right away.
+    const eventGate = new Gate();
+    app.answer("chat", "user", async (event) => {
+      await eventGate.pass();
+      return addToCart(event);
+    });
+    sendEvent(ann, 3);
+    await until("the user event", () => eventGate.waiting);
+    const expected = { cart: 2, isAdmin: true, tier: "gold" };
+    assert.deepEqual(lastStates("user"), expected);
+    const demotion = accept(undefined, { state: { isAdmin: false } });
+    app.answer("chat", "connect", demotion);
+    await ann.renew(await annsUrl(first));
+    app.answer("chat", "user", reply());
+    eventGate.open();
+    sendEvent(ann, 4);
+    await ann.ack(4);
+    assert.deepEqual(lastStates("user"), { ...expected, isAdmin: false });
+  });
+}
