@@ -127,9 +127,8 @@ pub fn run(args: &FloodsArgs) -> Result<()> {
 fn measure(args: &FloodsArgs, kind: &Kind) -> Result<Row> {
     let site = Site::start(args, kind.setup)?;
     let endpoint = &site.gateway.endpoint;
-    let has_watchers = kind.setup == Setup::Watchers;
-    let same_hub = Witness::start(endpoint, &site.handler, HUB, has_watchers)?;
-    let other_hub = Witness::start(endpoint, &site.handler, OTHER_HUB, false)?;
+    let same_hub = Witness::start(endpoint, &site.handler, HUB, kind.setup)?;
+    let other_hub = Witness::start(endpoint, &site.handler, OTHER_HUB, kind.setup)?;
     let mut swarms = Vec::new();
     let load = flood(args, kind, &site, [&same_hub, &other_hub], &mut swarms);
     same_hub.dismiss();
@@ -232,7 +231,7 @@ impl Site {
             Setup::FewSessions => settings += "sessions_max = 200\n",
             Setup::FewDescriptors => descriptors_max = Some(1024),
             Setup::Demo => arguments.push("--demo".to_owned()),
-            Setup::Default | Setup::Watchers => {}
+            Setup::Default | Setup::Watchers | Setup::Uploads => {}
         }
         let handler = Handler::start()?;
         for hub in [HUB, OTHER_HUB] {

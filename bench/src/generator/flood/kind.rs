@@ -41,6 +41,8 @@ pub enum Setup {
     Demo,
     /// The flooded hub's witness also watches the flooded room.
     Watchers,
+    /// The witnesses also send 500 kB through REST.
+    Uploads,
 }
 
 const ENDLESS: u64 = u64::MAX;
@@ -227,6 +229,17 @@ pub const KINDS: &[Kind] = &[
         },
     )
     .with(Setup::Demo),
+    Kind::new(
+        "pipelined-requests",
+        "2,200 connections without a token pipeline requests for the OpenAPI document, and don't read. Bystanders also send 500 kB through REST",
+        |endpoint| {
+            let requests = requests::get(endpoint, "/api/openapi.yaml").repeat(100);
+            let mut readers = Crowd::http(2_200, requests);
+            readers.reads = false;
+            vec![readers.until(100, "closed", Closes)]
+        },
+    )
+    .with(Setup::Uploads),
     Kind::new(
         "slow-bodies",
         "2,200 requests send 0.9 MB of their body at once, and then one byte every 0.2 s",

@@ -17,6 +17,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::handler::{CALLS_MAX, Handler};
+use super::kind::Setup;
 use super::requests::{self, LOBBY};
 use super::session::{PAUSE, Session};
 use crate::endpoint::Endpoint;
@@ -34,6 +35,9 @@ const VISIT_EVENTS: [&str; 3] = ["joined", "left", "disconnected"];
 /// An event that has not come this long after the last visit counts as lost.
 const EVENT_TIMEOUT: Duration = Duration::from_secs(8);
 const AWAY: Duration = Duration::from_secs(3);
+const UPLOAD_BYTES: usize = 500_000;
+/// Frequent uploads would be a flood of their own.
+const UPLOAD_PAUSE: Duration = Duration::from_millis(250);
 const SLOW_LINK_BYTES_PER_SECOND: f64 = 1e6;
 
 /// Returns the settings that turn on a hub's features. They change no limit.
@@ -74,7 +78,7 @@ pub struct Witness {
 
 impl Witness {
     /// Publishes what must outlast the flood, and starts the bystanders on the cores of the calling thread. With
-    /// `has_watchers`, two more watch [`requests::long_room`].
+    /// [`Setup::Watchers`], two more in the flooded hub watch [`requests::long_room`].
     ///
     /// # Errors
     /// The gateway refuses or stalls.
@@ -82,7 +86,7 @@ impl Witness {
         endpoint: &Endpoint,
         handler: &Arc<Handler>,
         hub: &'static str,
-        has_watchers: bool,
+        setup: Setup,
     ) -> Result<Self> {
         let mut resident = Session::open(endpoint, hub, "resident")?;
         resident.perform(join(GROUP))?;
@@ -91,7 +95,7 @@ impl Witness {
             resident.perform(kept_message(number))?;
         }
         let mut watchers = Vec::new();
-        if has_watchers {
+        if setup == Setup::Watchers && hub == HUB {
             watchers.push(start_watcher(endpoint, "slow", read_slowly)?);
             watchers.push(start_watcher(endpoint, "away", go_away)?);
         }
@@ -99,6 +103,7 @@ impl Witness {
         let mut bystanders = Bystanders {
             endpoint: endpoint.clone(),
             hub,
+            setup,
             handler: Arc::clone(handler),
             resident,
             delivered: 0,
@@ -180,6 +185,7 @@ impl Notes {
 struct Bystanders {
     endpoint: Endpoint,
     hub: &'static str,
+    setup: Setup,
     handler: Arc<Handler>,
     resident: Session,
     /// The number of the publisher's messages that the resident has got.
@@ -198,6 +204,7 @@ impl Bystanders {
             payload_bytes: 128,
         };
         let publisher = SteadyLoad::start(&self.endpoint, plan, Some("publisher"));
+        let uploader = (self.setup == Setup::Uploads).then(|| self.start_uploader());
         let mut resident = Ok(());
         let mut number = 0;
         while resident.is_ok() && !is_stopped.load(Ordering::Relaxed) {
@@ -210,6 +217,9 @@ impl Bystanders {
             }
         }
         notes.refusal("the publisher", publisher.stop());
+        if let Some(uploader) = uploader {
+            notes.refusal("the uploader", uploader.stop());
+        }
         if resident.is_err() {
             return notes.loss("the resident's messages", resident);
         }
@@ -219,6 +229,22 @@ impl Bystanders {
         notes.loss("the handler's limit", self.check_calls());
         notes.refusal("a new subscription", self.create_subscription());
         notes.refusal("a new hub", self.create_hub());
+    }
+
+    /// Starts an application that keeps sending [`UPLOAD_BYTES`] through REST, each time on a new connection.
+    fn start_uploader(&self) -> Background<()> {
+        let endpoint = self.endpoint.clone();
+        let notes = self.notes.clone();
+        let path = format!("/api/hubs/{}/groups/uploads/:send", self.hub);
+        let body = Value::from("x".repeat(UPLOAD_BYTES)).to_string();
+        Background::start(move |is_stopped| {
+            while !is_stopped.load(Ordering::Relaxed) {
+                let send = || Connection::open(&endpoint)?.call("POST", &path, &body);
+                notes.refusal("an application", notes.timed("upload", send).map(drop));
+                thread::sleep(UPLOAD_PAUSE);
+            }
+            Ok(())
+        })
     }
 
     fn visit(&mut self, user: &str) -> Result<()> {
