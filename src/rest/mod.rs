@@ -54,7 +54,7 @@ use parking_lot::Mutex;
 use url::Url;
 
 use crate::auth::{
-    ContinuationTokens, RestAudience, TokenError, TokenRefusalReporter, bearer_token,
+    ContinuationTokens, Payer, RestAudience, TokenError, TokenRefusalReporter, bearer_token,
 };
 use crate::config::{Config, RequestIdWindow, Scheme};
 use crate::engine::{self, CommandTarget, Engine};
@@ -264,6 +264,11 @@ impl RouterState {
         })?;
         audit.start(&caller, &head, call.kind, &query);
         caller.authorize(call.operation.right, call.hub.as_str())?;
+        let payer = Account {
+            hub: HubId::of(&call.hub),
+            principal: principal_of(&caller),
+        };
+        Payer::charge(&head.extensions, payer);
         let charge = self.admit(&call.hub)?;
         if let Some(name) = refused_parameter {
             return Err(RestError::unknown_parameter(&name));
@@ -351,16 +356,11 @@ impl RestApi {
         should_create: impl FnOnce() -> bool,
     ) -> Result<CommandTarget, RestError> {
         match self.engine.command_target(&call.hub).await? {
-            CommandTarget::NoHub if should_create() => {
-                let principal = match caller.user() {
-                    Some(user) => Principal::user(&UserId::new(user)),
-                    None => Principal::APPLICATION,
-                };
-                self.engine
-                    .open_hub_for(&call.hub, principal, |_| Ok(()))
-                    .await
-                    .map(CommandTarget::Hub)
-            }
+            CommandTarget::NoHub if should_create() => self
+                .engine
+                .open_hub_for(&call.hub, principal_of(caller), |_| Ok(()))
+                .await
+                .map(CommandTarget::Hub),
             target => Ok(target),
         }
     }
@@ -398,6 +398,13 @@ impl RestApi {
             "Host",
             "The Host header is missing or not valid.",
         ))
+    }
+}
+
+fn principal_of(caller: &Caller) -> Principal {
+    match caller.user() {
+        Some(user) => Principal::user(&UserId::new(user)),
+        None => Principal::APPLICATION,
     }
 }
 

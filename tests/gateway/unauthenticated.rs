@@ -3,6 +3,8 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join;
@@ -10,6 +12,7 @@ use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::process::ChildStderr;
+use tokio::task::JoinSet;
 
 use crate::support::*;
 
@@ -260,6 +263,76 @@ async fn an_idle_http_connection_is_evicted_at_the_limit_and_a_websocket_is_not(
         );
     }
     socket.request_ok(join("g", 1)).await;
+}
+
+fn large_send(gateway: &Gateway) -> HttpRequest {
+    let target = "/api/hubs/chat/:send?api-version=2024-12-01";
+    signed_at(gateway.address(), "POST", target)
+        .header("content-type", "text/plain")
+        .body("x".repeat(1_000_000))
+}
+
+#[tokio::test]
+async fn connections_without_a_token_evict_no_upload_from_the_same_address() {
+    let gateway = Gateway::with(|config| config.http_connections_max = 4).await;
+    let upload = large_send(&gateway).send_partial(1_000).await;
+    let mut kept = Vec::new();
+    for _ in 0..20 {
+        let mut stream = TcpStream::connect(gateway.address()).await.unwrap();
+        request_on(&mut stream, &health("")).await;
+        kept.push(stream);
+    }
+    assert_eq!(upload.end().await.status, 202);
+}
+
+/// Repeats `request` without end, and counts the responses. It is `ahead` requests ahead of them.
+async fn keep_requesting(
+    address: SocketAddr,
+    request: String,
+    ahead: usize,
+    responses: Arc<AtomicUsize>,
+) {
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    let head = request_on(&mut stream, &request.replacen("GET", "HEAD", 1)).await;
+    let (_, length) = head.split_once("content-length: ").unwrap();
+    let body_bytes: usize = length.lines().next().unwrap().parse().unwrap();
+    let mut response = vec![0; head.len() + body_bytes];
+    let mut requests = request.repeat(ahead + 1);
+    loop {
+        stream.write_all(requests.as_bytes()).await.unwrap();
+        stream.read_exact(&mut response).await.unwrap();
+        assert!(response.starts_with(b"HTTP/1.1 200 "));
+        responses.fetch_add(1, Ordering::Relaxed);
+        requests.clone_from(&request);
+    }
+}
+
+/// The gateway shares the test's thread, so the counts don't depend on the machine's speed.
+#[tokio::test]
+async fn a_large_send_does_not_wait_behind_requests_without_a_token() {
+    const CONNECTIONS: usize = 300;
+    for ahead in [20, 0] {
+        let gateway = Gateway::start().await;
+        assert_eq!(large_send(&gateway).send().await.status, 202);
+        let responses = Arc::new(AtomicUsize::new(0));
+        let mut flood = JoinSet::new();
+        for _ in 0..CONNECTIONS {
+            let request = "GET /api/openapi.yaml HTTP/1.1\r\nHost: h\r\n\r\n".to_owned();
+            let responses = Arc::clone(&responses);
+            flood.spawn(keep_requesting(
+                gateway.address(),
+                request,
+                ahead,
+                responses,
+            ));
+        }
+        wait_until(async || responses.load(Ordering::Relaxed) > 2 * CONNECTIONS).await;
+        let before = responses.load(Ordering::Relaxed);
+        assert_eq!(large_send(&gateway).send().await.status, 202);
+        let overtaking = responses.load(Ordering::Relaxed) - before;
+        assert!(overtaking < 2 * CONNECTIONS, "{overtaking}, {ahead} ahead");
+        assert!(flood.try_join_next().is_none(), "the flood has ended");
+    }
 }
 
 #[tokio::test]

@@ -17,10 +17,11 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
 use hmac::digest::CtOutput;
+use oncewire_protocol::session::{Account, HubId};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 
-use crate::auth::{bearer_token, url_from_authority};
+use crate::auth::{Payer, bearer_token, url_from_authority};
 use crate::config::{ActiveConfig, DEVELOPMENT_ADMIN_KEY, is_loopback};
 use crate::rest::RestError;
 use crate::telemetry::LogThrottle;
@@ -54,6 +55,8 @@ pub(super) async fn authorize(
     next: Next,
 ) -> Result<Response, RestError> {
     access.check(request.headers(), peer)?;
+    // Operators belong to no hub.
+    Payer::charge(request.extensions(), Account::application(HubId::default()));
     let _permit = access.permits.try_acquire().map_err(|_| {
         RestError::overloaded("Too many admin requests are in progress. Try again in a moment.")
     })?;

@@ -30,7 +30,8 @@
 //! ones. The oldest is the one that has been in its current stage the longest. If none is evictable, a new
 //! connection waits at the handshake limit, and a request gets 503 at the HTTP connection limit.
 //!
-//! This is not a pool: before authentication a connection has no account, only an address.
+//! The connections of an address count separately for each hub that has authorized their latest request. Behind a
+//! proxy, a flood thus evicts only its own. This is not a pool: before authentication a connection has no account.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,12 +39,14 @@ use std::sync::{Arc, OnceLock};
 use std::task::Waker;
 
 use futures_util::task::AtomicWaker;
+use oncewire_protocol::session::HubId;
 use parking_lot::Mutex;
 use slotmap::{DefaultKey, SlotMap};
 use tokio::sync::Notify;
 
 use super::Rejection;
 use super::slots::RankedSlots;
+use crate::auth::Payer;
 
 /// The state of a connection in the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +73,7 @@ pub enum Stage {
     Stalled,
     /// A resume was refused with a close frame, and the client has not closed yet.
     Closing,
-    /// The request body has not fully arrived.
+    /// The request body has not fully arrived, or the response to a request without a token waits for its turn.
     ReadingBody,
     /// The response carries Server-Sent Events, so the connection counts against the socket limit instead.
     Streaming,
@@ -141,13 +144,17 @@ struct State {
 #[derive(Default)]
 struct ClassSlots {
     used: usize,
-    /// The evictable connections, by address and in the order in which they entered their stage.
-    evictable: RankedSlots<(), IpAddr>,
+    /// The evictable connections, by holder and in the order in which they entered their stage.
+    evictable: RankedSlots<(), Holder>,
 }
+
+/// A connection's address, and the hub of its [`Payer`].
+type Holder = (IpAddr, Option<HubId>);
 
 /// The table's record of one connection.
 struct Entry {
-    address: IpAddr,
+    /// The holder when the connection entered this stage.
+    holder: Holder,
     stage: Stage,
     /// The table's sequence number when the connection entered this stage.
     sequence: u64,
@@ -167,6 +174,7 @@ struct Signals {
     /// The reason why the connection is being closed, such as an eviction or a timeout. Only the first reason
     /// is kept.
     close_reason: OnceLock<Rejection>,
+    payer: Payer,
 }
 
 /// Identifies one visit of a connection to a stage. It combines the stage with the sequence number that the
@@ -194,20 +202,20 @@ impl State {
         }
     }
 
-    fn release_slot(&mut self, address: IpAddr, stage: Stage, sequence: u64) {
+    fn release_slot(&mut self, holder: Holder, stage: Stage, sequence: u64) {
         if let Some(class) = stage.class() {
             let slots = self.slots(class);
             slots.used -= 1;
-            slots.evictable.remove((), address, sequence);
+            slots.evictable.remove((), holder, sequence);
         }
     }
 
-    fn occupy_slot(&mut self, key: DefaultKey, address: IpAddr, stage: Stage, sequence: u64) {
+    fn occupy_slot(&mut self, key: DefaultKey, holder: Holder, stage: Stage, sequence: u64) {
         if let Some(class) = stage.class() {
             let slots = self.slots(class);
             slots.used += 1;
             if stage.is_evictable() {
-                slots.evictable.insert((), address, sequence, key);
+                slots.evictable.insert((), holder, sequence, key);
             }
         }
     }
@@ -224,7 +232,7 @@ impl State {
             return false;
         };
         if let Some(entry) = self.entries.remove(key) {
-            self.release_slot(entry.address, entry.stage, entry.sequence);
+            self.release_slot(entry.holder, entry.stage, entry.sequence);
             self.evicting_count += 1;
             entry.signals.close_reason.get_or_init(|| reason);
             entry.signals.evicted.notify_one();
@@ -267,14 +275,15 @@ impl ConnectionTable {
             stage_visit,
             ..Signals::default()
         });
+        let holder = (address, None);
         let entry = Entry {
-            address,
+            holder,
             stage: Stage::AwaitingRequest,
             sequence,
             signals: Arc::clone(&signals),
         };
         let key = state.entries.insert(entry);
-        state.occupy_slot(key, address, Stage::AwaitingRequest, sequence);
+        state.occupy_slot(key, holder, Stage::AwaitingRequest, sequence);
         Some(Arc::new(StageHandle {
             table: Arc::clone(self),
             key,
@@ -350,6 +359,11 @@ impl StageHandle {
         self.stage_visit().stage()
     }
 
+    /// Returns the connection's payer.
+    pub fn payer(&self) -> &Payer {
+        &self.signals.payer
+    }
+
     /// Completes when the table evicts this connection.
     pub async fn evicted(&self) {
         self.signals.evicted.notified().await;
@@ -383,7 +397,7 @@ impl StageHandle {
         None
     }
 
-    /// Records that the request is waiting for its body.
+    /// Records that the request is waiting for its body, or for its turn to be answered.
     pub fn start_reading_body(self: Arc<Self>) -> ReadingBodyGuard {
         if self.stage() == Stage::Handling {
             self.set_stage(Stage::ReadingBody);
@@ -478,9 +492,11 @@ impl StageHandle {
         };
         let previous_sequence = std::mem::replace(&mut entry.sequence, sequence);
         entry.stage = to;
-        let address = entry.address;
-        state.release_slot(address, from, previous_sequence);
-        state.occupy_slot(self.key, address, to, sequence);
+        let previous_holder = entry.holder;
+        entry.holder.1 = self.payer().get().map(|payer| payer.hub);
+        let holder = entry.holder;
+        state.release_slot(previous_holder, from, previous_sequence);
+        state.occupy_slot(self.key, holder, to, sequence);
         self.signals
             .stage_visit
             .store(StageVisitId::new(to, sequence).0, Ordering::Relaxed);
@@ -508,7 +524,7 @@ impl Drop for StageHandle {
             state.evicting_count -= 1;
             return;
         };
-        state.release_slot(entry.address, entry.stage, entry.sequence);
+        state.release_slot(entry.holder, entry.stage, entry.sequence);
         drop(state);
         self.notify_if_slot_freed(entry.stage, None);
     }

@@ -1,9 +1,17 @@
-//! Keeps HTTP connections that send a lot from delaying all other tasks.
+//! Keeps HTTP connections that cause a lot of work from delaying all other tasks, and each other.
 //!
 //! The runtime runs the ready tasks in rounds, and a message needs several rounds to reach its members. If thousands
 //! of connections that upload or pipeline were all ready, each round would take a large part of a second. So a connection
-//! waits in line for a permit before each pipelined request, and before it reads more than a little. A listener has only
-//! a few permits for each round. That does not limit the rate: if nothing else is ready, the next round starts at once.
+//! waits in line for a permit before each pipelined request, and before it reads more than a little. Without a token, it
+//! also waits before most responses. A listener has only a few permits for each round. That does not limit the rate: if
+//! nothing else is ready, the next round starts at once.
+//!
+//! ```text
+//! a caller's line --> its hub's line ---+--> the listener's line --> permit
+//! the line of those without a token ----+
+//! ```
+//! Each line lets only one round's worth of connections into the next. So a flood waits in its own line, and is
+//! about one round ahead of anybody else.
 //!
 //! Writes never wait, because hyper drops an unwritten response to a request with `Upgrade` if it closes the connection.
 
@@ -11,35 +19,48 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::sync::{Semaphore, oneshot};
+use oncewire_protocol::session::{Account, HubId};
+use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
+use crate::auth::Payer;
+use crate::engine::{Turn, Turns};
+
 /// The bytes that a new or idle connection may read without a permit.
-const FREE_BYTES: usize = 32 * 1024;
+pub(super) const FREE_BYTES: usize = 32 * 1024;
 /// The bytes that a permit allows. The last read may exceed them.
 const PERMIT_BYTES: usize = 64 * 1024;
 /// The number of a listener's permits. Together they allow some milliseconds of work.
 pub(super) const PERMITS_PER_ROUND: usize = 16;
 
-/// The permits that a listener's connections share.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Line {
+    Caller(Account),
+    Hub(HubId),
+    WithoutToken,
+    Listener,
+}
+
+/// The permits that a listener's connections share. The limits on connections also limit the lines.
 #[derive(Clone)]
-pub(in crate::edge) struct Permits(Arc<Semaphore>);
+pub(in crate::edge) struct Permits(Arc<Turns<Line>>);
 
 impl Default for Permits {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(PERMITS_PER_ROUND)))
+        Self(Arc::new(Turns::new(PERMITS_PER_ROUND, usize::MAX)))
     }
 }
 
 impl Permits {
-    /// Returns a future that completes when it is the caller's turn. That fails only if the runtime is shutting down.
-    pub(super) fn join_line(&self) -> oneshot::Receiver<()> {
-        let permits = Arc::clone(&self.0);
+    /// Returns a future that completes when it is the turn of a connection that `payer` pays for. That fails only if
+    /// the runtime is shutting down.
+    pub(super) fn join_line(&self, payer: Option<Account>) -> oneshot::Receiver<()> {
+        let permits = self.clone();
         let (mut grant, turn) = oneshot::channel();
         // A task of its own holds the permit, because a connection that has asked may stop reading for a long time.
         tokio::spawn(async move {
             let _permit = tokio::select! {
-                permit = permits.acquire() => permit,
+                permit = permits.pass_lines(payer) => permit,
                 () = grant.closed() => return,
             };
             let _ = grant.send(());
@@ -48,22 +69,37 @@ impl Permits {
         });
         turn
     }
+
+    /// Waits in each of the payer's lines, and returns its turns in them.
+    async fn pass_lines(&self, payer: Option<Account>) -> Vec<Turn> {
+        let lines: &[Line] = match payer {
+            Some(payer) => &[Line::Caller(payer), Line::Hub(payer.hub), Line::Listener],
+            None => &[Line::WithoutToken, Line::Listener],
+        };
+        let mut turns = Vec::new();
+        for line in lines {
+            turns.extend(self.0.take(*line).await);
+        }
+        turns
+    }
 }
 
 /// The bytes that a connection may read before it needs a permit.
 pub(super) struct Allowance {
     bytes: usize,
     permits: Permits,
-    /// Set while the connection waits in line.
-    turn: Option<oneshot::Receiver<()>>,
+    payer: Payer,
+    /// Set while the connection waits in line: the payer whose line it is, and the turn.
+    waiting: Option<(Option<Account>, oneshot::Receiver<()>)>,
 }
 
 impl Allowance {
-    pub fn new(permits: Permits) -> Self {
+    pub fn new(permits: Permits, payer: Payer) -> Self {
         Self {
             bytes: FREE_BYTES,
             permits,
-            turn: None,
+            payer,
+            waiting: None,
         }
     }
 
@@ -72,9 +108,14 @@ impl Allowance {
         if self.bytes > 0 {
             return Poll::Ready(());
         }
-        let turn = self.turn.get_or_insert_with(|| self.permits.join_line());
+        let payer = self.payer.get();
+        // The connection may have joined a line before its request was authorized.
+        self.waiting.take_if(|(line, _)| *line != payer);
+        let (_, turn) = self
+            .waiting
+            .get_or_insert_with(|| (payer, self.permits.join_line(payer)));
         let _ = ready!(Pin::new(turn).poll(context));
-        self.turn = None;
+        self.waiting = None;
         self.bytes = PERMIT_BYTES;
         Poll::Ready(())
     }

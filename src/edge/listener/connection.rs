@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
 
 use axum::body::Body;
 use axum::extract::ConnectInfo;
@@ -16,16 +17,17 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, Version};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper::Request;
-use hyper::body::{Frame, Incoming, SizeHint};
+use hyper::body::{Body as _, Frame, Incoming, SizeHint};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tower::ServiceExt;
 
-use super::allowance::Allowance;
+use super::allowance::{Allowance, FREE_BYTES};
 use super::timeouts::{AsTcpStream, TimeoutStream, Timeouts};
 use super::{Listener, watch_body};
 use crate::config::Scheme;
@@ -43,6 +45,9 @@ const PROXIED_HEAD_BYTES_MAX: usize = HTTP_HEAD_BYTES_MAX + 4 * 1024;
 const PROXIED_HEADERS_MAX: usize = 128;
 /// The default `Retry-After` of a 503 response, in seconds.
 const RETRY_SECONDS: HeaderValue = HeaderValue::from_static("5");
+/// A connection without a token gets one small response in this time without waiting, so that floods don't delay
+/// health checks.
+const FREE_RESPONSE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A TCP connection that has passed the connection limits of `edge::admission`.
 pub(super) struct Connection {
@@ -58,6 +63,8 @@ pub(super) struct Connection {
     /// Whether enough file descriptors were free when the connection was accepted. Unless this is
     /// `Available`, the connection may only resume a session. Always `Available` on the admin listener.
     pub capacity: Capacity,
+    /// The time of the latest response to a request without a token.
+    pub answered_at: Mutex<Option<Instant>>,
 }
 
 impl Connection {
@@ -161,7 +168,8 @@ impl Connection {
         S: AsyncRead + AsyncWrite + AsTcpStream + Unpin + Send + 'static,
     {
         let timeouts = Timeouts::new(&self.listener.config);
-        let allowance = Allowance::new(self.listener.permits.clone());
+        let payer = self.stage_handle.payer().clone();
+        let allowance = Allowance::new(self.listener.permits.clone(), payer);
         let stream =
             TimeoutStream::new(stream, Arc::clone(&self.stage_handle), timeouts, allowance);
         let service = service_fn(|mut request: Request<Incoming>| {
@@ -226,10 +234,12 @@ impl Connection {
         &self,
         request: Request<Incoming>,
     ) -> Result<Response<ResponseBody>, Infallible> {
+        let payer = self.stage_handle.payer();
         // A read would have ended this stage, so the request has arrived with an earlier one.
         if self.stage_handle.stage() == Stage::Idle {
-            let _ = self.listener.permits.join_line().await;
+            let _ = self.listener.permits.join_line(payer.get()).await;
         }
+        payer.set(None);
         let forwarded =
             proxy::forwarded_client(&self.listener.config, self.peer, request.headers());
         let client = forwarded.unwrap_or(self.peer);
@@ -252,6 +262,10 @@ impl Connection {
                 .headers_mut()
                 .insert(CONNECTION, HeaderValue::from_static("close"));
         }
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS && payer.get().is_none() {
+            let bytes = response.body().size_hint().lower();
+            self.wait_to_answer_without_token(bytes).await;
+        }
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
             response
                 .headers_mut()
@@ -265,6 +279,22 @@ impl Connection {
             body,
             stage_handle: Arc::clone(&self.stage_handle),
         }))
+    }
+
+    /// Waits for a turn, unless the response is small and the connection asks rarely. Pipelining is not the only way to
+    /// keep thousands of connections ready.
+    async fn wait_to_answer_without_token(&self, response_bytes: u64) {
+        if self.stage_handle.stage() != Stage::Handling {
+            return;
+        }
+        let is_large = response_bytes > FREE_BYTES as u64;
+        let answered_at = *self.answered_at.lock();
+        if is_large || answered_at.is_some_and(|at| at.elapsed() < FREE_RESPONSE_INTERVAL) {
+            // The connection must be evictable meanwhile, or the line could take all slots.
+            let _evictable = Arc::clone(&self.stage_handle).start_reading_body();
+            let _ = self.listener.permits.join_line(None).await;
+        }
+        *self.answered_at.lock() = Some(Instant::now());
     }
 
     /// Runs the checks that can reject a request before it is routed.
@@ -301,6 +331,8 @@ impl Connection {
         permit: Permit,
     ) -> Response {
         request.extensions_mut().insert(ConnectInfo(client));
+        let payer = self.stage_handle.payer().clone();
+        request.extensions_mut().insert(payer);
         // The request gets only a clone of `permit`, because a handler may drop the request early, and the
         // client must stay counted until the response is ready.
         request.extensions_mut().insert(permit.clone());

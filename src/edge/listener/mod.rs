@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
+use parking_lot::Mutex;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -206,6 +207,7 @@ impl Listener {
             permit,
             stage_handle,
             capacity,
+            answered_at: Mutex::default(),
         })
     }
 

@@ -259,6 +259,8 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures_util::FutureExt as _;
+    use oncewire_protocol::session::{Account, HubId, Principal};
+    use oncewire_protocol::wire::{HubName, UserId};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::task::yield_now;
 
@@ -278,12 +280,8 @@ mod tests {
             idle: Duration::from_secs(3600),
             write: Duration::from_secs(3600),
         };
-        TimeoutStream::new(
-            stream,
-            stage_handle,
-            timeouts,
-            Allowance::new(permits.clone()),
-        )
+        let allowance = Allowance::new(permits.clone(), stage_handle.payer().clone());
+        TimeoutStream::new(stream, stage_handle, timeouts, allowance)
     }
 
     #[tokio::test]
@@ -315,6 +313,59 @@ mod tests {
             }
         });
         bystander.await.unwrap();
+    }
+
+    fn account(hub: &str, user: usize) -> Account {
+        Account {
+            hub: HubId::of(&HubName::new(hub).unwrap()),
+            principal: Principal::user(&UserId::new(&user.to_string())),
+        }
+    }
+
+    #[tokio::test]
+    async fn an_upload_does_not_wait_behind_the_uploads_of_another_payer() {
+        const UPLOADS: usize = 500;
+        const CHUNKS: usize = 8;
+        let floods: [fn(usize) -> Option<Account>; 3] = [
+            |_| None,
+            |_| Some(account("chat", 1)),
+            |user| Some(account("other", user)),
+        ];
+        for payer_of in floods {
+            let permits = Permits::default();
+            let flood_chunks = Arc::new(AtomicUsize::new(0));
+            let mut flood = tokio::task::JoinSet::new();
+            for number in 0..UPLOADS {
+                let mut stream = handling(tokio::io::repeat(0), &permits).await;
+                stream.stage_handle.payer().set(payer_of(number));
+                let flood_chunks = Arc::clone(&flood_chunks);
+                flood.spawn(async move {
+                    let mut chunk = vec![0; CHUNK_BYTES];
+                    while stream.read_exact(&mut chunk).await.is_ok() {
+                        flood_chunks.fetch_add(1, Ordering::Relaxed);
+                    }
+                });
+            }
+            while flood_chunks.load(Ordering::Relaxed) < 2 * UPLOADS {
+                yield_now().await;
+            }
+            let mut stream = handling(tokio::io::repeat(0), &permits).await;
+            let bystander = tokio::spawn(async move {
+                let mut chunk = vec![0; CHUNK_BYTES];
+                stream.read_exact(&mut chunk).await.unwrap();
+                // It joins a line before it is authorized.
+                assert!(stream.read(&mut chunk).now_or_never().is_none());
+                stream.stage_handle.payer().set(Some(account("chat", 0)));
+                let before = flood_chunks.load(Ordering::Relaxed);
+                for _ in 0..CHUNKS {
+                    stream.read_exact(&mut chunk).await.unwrap();
+                }
+                flood_chunks.load(Ordering::Relaxed) - before
+            });
+            let overtaking = bystander.await.unwrap();
+            // In one line for all, each of its chunks would wait for all uploads.
+            assert!(overtaking < CHUNKS * UPLOADS / 4, "{overtaking}");
+        }
     }
 
     #[tokio::test]
