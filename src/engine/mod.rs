@@ -81,7 +81,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use oncewire_protocol::cluster::LagDetector;
-use oncewire_protocol::hub::{CheckpointConfig, HubConfig};
+use oncewire_protocol::hub::{CheckpointConfig, HubConfig, Refusals};
 use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Pool, is_within_group_limits};
 use oncewire_protocol::wire::{GroupName, HubName};
@@ -96,7 +96,7 @@ use compactor::StorageMonitor;
 use fatal::FatalErrors;
 use hubs::HubRegistry;
 use scanner::{ScanCounters, Scanner};
-use stats::RecentSessionEnds;
+use stats::{RecentRefusals, RecentSessionEnds};
 use subscriptions::Pulls;
 
 /// The approximate memory use of a session that has no socket, groups or messages.
@@ -165,6 +165,7 @@ pub(crate) struct EngineState {
     page_setup_throttle: LogThrottle,
     /// The sessions that ended most recently, for operators.
     recent_ends: RecentSessionEnds,
+    recent_refusals: RecentRefusals,
 }
 
 /// The parts of an engine that have defaults.
@@ -244,6 +245,7 @@ impl Engine {
             counters: options.counters,
             eviction_throttle: LogThrottle::new("sessions evicted to free memory", ""),
             recent_ends: RecentSessionEnds::default(),
+            recent_refusals: RecentRefusals::default(),
             start_failure_throttle: LogThrottle::new("hubs could not be started", ""),
             page_setup_throttle: LogThrottle::new("the storage for pages could not be set up", ""),
         }))
@@ -284,6 +286,11 @@ impl Engine {
     /// Returns the sessions that ended most recently on this gateway, grouped by reason, newest first.
     pub fn recent_ends(&self) -> Vec<EndedSession> {
         self.0.recent_ends.snapshot()
+    }
+
+    /// Returns the latest requests of clients that this gateway has refused, by hub.
+    pub fn recent_refusals(&self) -> Vec<(HubName, Refusals)> {
+        self.0.recent_refusals.snapshot()
     }
 
     /// Returns the application's event handlers.

@@ -325,3 +325,43 @@ async fn a_supervised_process_does_not_start_without_a_supervisor() {
     );
     assert!(stderr.contains("no supervisor"), "{stderr}");
 }
+
+#[tokio::test]
+async fn refused_requests_are_logged_escaped_throttled_and_without_payloads() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut dev = Dev::start(directory.path()).await;
+    let mut ann = dev.reliable(Token::bare().named("ann")).await;
+    for ack_id in 1..=20 {
+        let request = publish("news", ack_id, "a secret");
+        ann.request_refused(request, "Forbidden").await;
+    }
+    for ack_id in 21..=220 {
+        let request = publish(&format!("group {ack_id}"), ack_id, "a secret");
+        ann.request_refused(request, "Forbidden").await;
+    }
+    let hostile = format!("eve\u{202e}{}", "e".repeat(2_000));
+    let mut eve = dev.reliable(Token::bare().named(&hostile)).await;
+    eve.send(json!({"type": "joinGroup", "group": "a\nb\u{1b}"}))
+        .await;
+    eve.request_refused(leave("c", 1), "Forbidden").await;
+    drop((ann, eve));
+    signal("TERM", dev.supervisor.id().unwrap());
+
+    let (_, _, log) = dev.end().await;
+    let count = |text: &str| log.lines().filter(|line| line.contains(text)).count();
+    let news = r#"user="ann" request="sendToGroup" group="news" error="Forbidden" reason="The"#;
+    // A very slow machine may reach the log's next period.
+    assert!((1..5).contains(&count(news)), "{log}");
+    assert!((10..100).contains(&count(r#"user="ann""#)), "{log}");
+    assert_eq!(
+        count(r#"request="joinGroup" group="a\nb\u{1b}""#),
+        1,
+        "{log}"
+    );
+    assert_eq!(count("further requests were refused"), 1, "{log}");
+    assert!(
+        !log.contains("secret") && !log.contains(['\u{1b}', '\u{202e}']),
+        "{log}"
+    );
+    assert!(log.lines().all(|line| line.len() < 1_000), "{log}");
+}

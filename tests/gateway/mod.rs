@@ -48,6 +48,7 @@ mod process;
 mod proxy;
 mod raw;
 mod recovery;
+mod refusals;
 #[cfg(target_os = "linux")]
 mod rejections;
 mod requests;

@@ -46,6 +46,7 @@ pub use reconnect_loop::ReconnectLoopDetector;
 pub use requests::{
     APPEND_BYTES_MAX, AckIdStatus, AckWindow, AppendOutcome, Arrival, BatchBuilder, BatchShares,
     Fingerprints, FoldCost, Load, LoadShare, Rejection, Request, RequestQueue, ResolvedRequest,
-    Slot, WaitingInvocations, ack_for_applied, reused_ack_id_error, rewind_refusal, spare_entries,
+    Slot, WaitingInvocations, ack_for_applied, reused_ack_id_error, rewind_error, rewind_refusal,
+    spare_entries,
 };
 pub use slow_link::slow_transfer_ms;

@@ -399,6 +399,10 @@ config_tables! {
         #[serde(skip)]
         is_key_public: bool = false;
 
+        /// True if the refused requests of clients are logged, as with the `dev` command. Not a key of the TOML file.
+        #[serde(skip)]
+        logs_refusals: bool = false;
+
         /// True if every hub gets history and presence in all groups, as with the `dev` command without a
         /// file. Not a key of the TOML file.
         #[serde(skip)]

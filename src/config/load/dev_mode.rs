@@ -34,6 +34,7 @@ impl DevMode {
         config.client_address_from = ClientAddressFrom::Connection;
         config.is_key_public = true;
         config.demo = true;
+        config.logs_refusals = true;
         config.all_hubs_have_history_and_presence = self == Self::WithoutFile;
 
         let usual_address = Config::default().default_listen;

@@ -2,10 +2,12 @@
 //! waits for no hub.
 
 mod progress;
+mod refusals;
 mod replay;
 mod session_ends;
 mod throughput;
 
+pub(super) use refusals::{RecentRefusals, RefusalReporter};
 pub(super) use replay::HubReplay;
 pub use replay::ReplayProgress;
 pub use session_ends::{EndedSession, USER_BYTES_SHOWN_MAX};

@@ -39,7 +39,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::compactor::Compactor;
 use super::fatal::FatalErrors;
-use super::stats::{HubReplay, LiveCounts, SessionEndReporter};
+use super::stats::{HubReplay, LiveCounts, RefusalReporter, SessionEndReporter};
 use super::{Engine, FatalError, HubClock, HubUnavailable, WriteQueue};
 use crate::config::Config;
 use crate::store::{Log, RecordPage, StoreError, StoreErrorCause, Tail};
@@ -174,6 +174,7 @@ pub(super) struct HubTask {
     /// `None` once the hub is live.
     start_events: Option<mpsc::UnboundedSender<Result<StartEvent, StoreError>>>,
     session_ends: SessionEndReporter,
+    refusals: RefusalReporter,
     /// Reports the progress of folding the existing log at the start.
     replay: HubReplay,
     /// The hub's calls to the application's event handlers.
@@ -258,6 +259,7 @@ impl HubTask {
             awaits_rules: Arc::default(),
             start_events: Some(start_events_tx),
             session_ends: SessionEndReporter::new(name, &engine.0),
+            refusals: RefusalReporter::new(name, &engine.0.recent_refusals),
             replay: engine.0.replay_progress.register(replay.start, replay.end),
             calls: HandlerCalls::new(name.clone(), Arc::clone(engine.event_handlers())),
             config,
@@ -402,6 +404,8 @@ impl HubTask {
             self.driver.end_turn();
             let stats = self.driver.take_stats();
             self.log_warnings(&stats);
+            let should_log = || self.config.borrow().logs_refusals;
+            self.refusals.report(&stats.refusals, should_log);
             self.metrics.on_turn_end(stats);
             self.metrics.observe(self.driver.hub());
             self.step_checkpoint();

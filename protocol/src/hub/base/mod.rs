@@ -10,6 +10,7 @@ pub mod log_state;
 pub mod messages;
 pub mod nodes;
 pub mod proposals;
+pub mod refusals;
 pub mod retry_order;
 pub mod space;
 pub mod stats;

@@ -3,6 +3,7 @@
 //! The counters are plain integers that the driver publishes once per iteration of its loop, so a delivery
 //! needs no atomic operation. The fold does not depend on the counters.
 
+use super::refusals::Refusals;
 use super::verdict::{IgnoreReason, Verdict};
 use crate::log::{
     AckRecord, Body, CommandRecord, DeathCause, MessageRecord, StreamChange, Streamed,
@@ -128,6 +129,8 @@ pub struct Stats {
     pub streams: StreamStats,
     /// The subscriptions that have new dead letters, each with the cause of one. A name may be repeated.
     pub deaths: Vec<(SubscriptionName, DeathCause)>,
+    /// The latest requests of clients that were refused, with or without an ack id.
+    pub refusals: Refusals,
 }
 
 impl Stats {

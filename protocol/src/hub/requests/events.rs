@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{append_next_batch, respond_to_resolved};
 use crate::hub::base::ids::{AppendId, SessionKey};
+use crate::hub::base::refusals::RequestSummary;
 use crate::hub::input::{CallId, EventError, HandlerResponse};
 use crate::hub::sessions::end;
 use crate::hub::state::context::LiveContext;
@@ -49,6 +50,9 @@ pub fn on_call_done(
         Err(error) => {
             let response = ack.map(|ack| Downstream::error_ack(ack.ack_id, error.to_ack_error()));
             *slot = Slot::Response(response);
+            let request = RequestSummary::new("event", []);
+            let refusals = &mut ctx.stats.refusals;
+            refusals.record(ctx.now, session.ids(), request, &error.to_ack_error());
             return on_event_failed(ctx, key, error.close_frame());
         }
     };

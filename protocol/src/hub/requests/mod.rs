@@ -11,6 +11,8 @@ mod order;
 mod validation;
 
 use super::base::ids::{AppendId, SessionKey};
+use super::base::refusals::RequestSummary;
+use super::base::stats::Stats;
 use super::base::verdict::ValidatedRecord;
 use super::features::routes;
 use super::input::{CallId, CallKind, SessionHandle};
@@ -21,7 +23,7 @@ use super::state::batch::Batch;
 use super::state::context::LiveContext;
 use super::state::debts::{Grant, Turn, Waits};
 use super::state::session::{Phase, Session};
-use crate::log::{EventId, FailureCertainty};
+use crate::log::{Body, EventId, FailureCertainty, Time};
 use crate::session::{AppendOutcome, Arrival, CloseRequest, Principal, Rejection, Request};
 use crate::wire::{Close, Encoding, Upstream};
 
@@ -248,6 +250,7 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         return;
     }
     if outcome != AppendOutcome::Applied {
+        report_refusal(ctx.stats, ctx.now, session, &validated.record.body, outcome);
         if validated.record.sequence_ack.is_some() {
             session.outbox.lock().on_ack_floor_lost();
         }
@@ -259,6 +262,21 @@ pub fn on_record_resolved(ctx: &mut LiveContext, validated: &ValidatedRecord) {
         drop_renewed_socket(ctx, key);
     }
     respond_to_resolved(ctx, key);
+}
+
+/// Reports the request whose record has not taken effect.
+fn report_refusal(
+    stats: &mut Stats,
+    now: Time,
+    session: &Session,
+    body: &Body,
+    outcome: AppendOutcome,
+) {
+    if let Some(error) = outcome.to_error(body)
+        && let Some(request) = RequestSummary::of_record(body)
+    {
+        stats.refusals.record(now, session.ids(), request, &error);
+    }
 }
 
 /// Drops the socket of a session that has renewed its token while a request of the revoked one was being appended. The
@@ -308,16 +326,12 @@ pub fn on_batch_failed(
     order::on_batch_failed(session, ctx.now);
     routes::on_batch_failed(ctx, key);
     let session = &mut ctx.sessions[key];
-    let failed: Vec<_> = session
-        .requests
-        .unresolved_records()
-        .map(|record| record.key)
-        .collect();
-    for record_key in failed {
-        session
-            .requests
-            .set_outcome(&record_key.append, AppendOutcome::Failed);
-        ctx.proposer.resolve(record_key.append.counter);
+    let failed: Vec<_> = session.requests.unresolved_records().cloned().collect();
+    for record in failed {
+        let outcome = AppendOutcome::Failed;
+        session.requests.set_outcome(&record.key.append, outcome);
+        ctx.proposer.resolve(record.key.append.counter);
+        report_refusal(ctx.stats, ctx.now, session, &record.body, outcome);
     }
     if session.identity.subprotocol.encoding() == Encoding::Raw {
         // Close the socket, so that the client's later messages are not delivered without the failed one.

@@ -11,6 +11,7 @@
 //! the applied records, not the earlier ones of the batch.
 
 use super::order;
+use crate::hub::base::refusals::RequestSummary;
 use crate::hub::features::subscriptions::backpressure::{BacklogLimit, deadlock_error};
 use crate::hub::features::{
     fingerprints, history, retry_guard, streams, subscriptions, transactions,
@@ -21,9 +22,7 @@ use crate::log::{
 };
 use crate::session::{AckIdStatus, Slot, reused_ack_id_error, rewind_refusal};
 use crate::wire::limits::MEMBER_METADATA_BYTES_MAX;
-use crate::wire::{
-    AckError, AckId, Close, Downstream, Encoding, GroupName, Metadata, Payload, Upstream,
-};
+use crate::wire::{AckError, Close, Downstream, Encoding, GroupName, Metadata, Payload, Upstream};
 
 /// Moves queued requests into `batch`, until it is full.
 pub fn fill(batch: &mut Batch) {
@@ -43,7 +42,7 @@ pub fn fill(batch: &mut Batch) {
 
         let slot = match validate(batch, message, arrival.time) {
             Ok(slot) => slot,
-            Err(refusal) => refuse(batch, message.ack_id(), refusal),
+            Err(refusal) => refuse(batch, message, refusal),
         };
         // A user event forms a batch of its own.
         if let Slot::Call(_) = slot {
@@ -75,6 +74,7 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
     if let Some(ack) = ack
         && let Some(slot) = answer_repeat(batch, request, ack, arrived_at)
     {
+        batch.report_if_refused(request, &slot);
         return Ok(slot);
     }
 
@@ -120,13 +120,15 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
             action,
             ..
         } => {
-            let request = streams::requests::StreamRequest {
+            let stream_request = streams::requests::StreamRequest {
                 id,
                 action,
                 ack,
                 arrived_at,
             };
-            return Ok(streams::requests::validate(batch, request));
+            let slot = streams::requests::validate(batch, stream_request);
+            batch.report_if_refused(request, &slot);
+            return Ok(slot);
         }
         Upstream::Event { .. } => return Ok(Slot::Call(ack)),
         // A sequence ack is queued only if it seemed to name an id that the log never assigned. This gateway may just
@@ -295,7 +297,11 @@ fn check_backlogs(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result
 }
 
 /// Returns the slot of a refused request. If no ack can report the refusal, the socket may be closed instead.
-fn refuse(batch: &mut Batch, ack_id: Option<AckId>, refusal: Refusal) -> Slot {
+fn refuse(batch: &mut Batch, request: &Upstream, refusal: Refusal) -> Slot {
+    if let Some(error) = refusal.to_error() {
+        batch.report_refusal(RequestSummary::of_request(request), &error);
+    }
+    let ack_id = request.ack_id();
     let is_raw = batch.session.identity.subprotocol.encoding() == Encoding::Raw;
     let error_ack = |error: AckError| Some(Downstream::error_ack(ack_id?, error));
     let response = match refusal {

@@ -5,6 +5,7 @@
 
 use super::end;
 use crate::hub::base::ids::SessionKey;
+use crate::hub::base::refusals::{RequestSummary, error_of};
 use crate::hub::base::timer::Timer;
 use crate::hub::features::routes;
 use crate::hub::state::context::LiveContext;
@@ -103,6 +104,7 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
         // invocations, which go to a queue of their own.
         return !requests.is_empty() || backlog == Backlog::Empty;
     }
+    let too_fast = Throttle::error();
     while let Some(request) = session
         .local
         .throttle
@@ -111,7 +113,12 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     {
         let mut outbox = session.outbox.lock();
         outbox.resolve_requests(1, request.bytes);
-        if let Some(mut response) = Throttle::refusal(&request, &session.ack_window) {
+        let response = Throttle::refusal(&request, &session.ack_window);
+        let error = response.as_ref().and_then(error_of).unwrap_or(&too_fast);
+        let summary = RequestSummary::of_request(&request.message);
+        let refusals = &mut ctx.stats.refusals;
+        refusals.record(ctx.now, session.ids(), summary, error);
+        if let Some(mut response) = response {
             routes::complete_ack(&mut response, session, ctx.epoch);
             ctx.stats.record_response(&response);
             ctx.wakers.extend(outbox.reply(response));

@@ -11,12 +11,15 @@ use super::table::Group;
 use crate::hub::base::config::HubConfig;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::messages::MessageSource;
+use crate::hub::base::refusals::{RequestSummary, error_of};
 use crate::hub::base::stats::Stats;
 use crate::hub::features::HubState;
 use crate::hub::features::session::BatchFeatures;
 use crate::hub::features::state::NewRecord;
 use crate::log::{AckKey, Body, LogEpoch, Permission, Proposer, Record, RewindError, Time};
-use crate::session::{AppendOutcome, BatchBuilder, MemoryBudget, Permissions, Rejection, Slot};
+use crate::session::{
+    AppendOutcome, BatchBuilder, MemoryBudget, Permissions, Rejection, Slot, rewind_error,
+};
 use crate::wire::{AckError, Close, Downstream, ErrorName, GroupName, SequenceId, Upstream};
 
 /// A session's next batch, while its requests are validated. Each request is checked against the applied state and
@@ -81,6 +84,19 @@ impl Refusal {
     /// Returns the refusal of a malformed request.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::Invalid(AckError::new(ErrorName::BadRequest, message))
+    }
+
+    /// Returns the error that an ack would have, or `None` if only a close frame reports this refusal.
+    pub fn to_error(&self) -> Option<AckError> {
+        match self {
+            Self::Invalid(error)
+            | Self::CannotJoin(error)
+            | Self::OutOfOrder(error)
+            | Self::BacklogFull(error) => Some(error.clone()),
+            Self::Rewind(error) => Some(rewind_error(*error)),
+            Self::Rejected(rejection, _) => Some(rejection.to_ack_error()),
+            Self::UnknownSequenceId => None,
+        }
     }
 }
 
@@ -157,6 +173,26 @@ impl<'a> Batch<'a> {
         self.state
             .admit(&record)
             .inspect_err(|rejection| self.stats.record_rejection(*rejection))
+    }
+
+    /// Reports that a request is refused with `error`.
+    pub fn report_refusal(&mut self, request: RequestSummary, error: &AckError) {
+        let session = self.session.ids();
+        self.stats
+            .refusals
+            .record(self.now, session, request, error);
+    }
+
+    /// Reports `request` as refused, if its slot has a response with an error.
+    pub fn report_if_refused(&mut self, request: &Upstream, slot: &Slot) {
+        let response = match slot {
+            Slot::Response(response) => response.as_ref(),
+            Slot::Stream { response, ack } => ack.as_deref().or(Some(&**response)),
+            Slot::Append { .. } | Slot::Duplicate(_) | Slot::Call(_) => None,
+        };
+        if let Some(error) = response.and_then(error_of) {
+            self.report_refusal(RequestSummary::of_request(request), error);
+        }
     }
 
     /// Builds a request's record, and returns the slot that waits for it. Applying the record marks `ack` as

@@ -17,7 +17,7 @@ use crate::session::{
     Principal, RateLimits, ReconnectLoopDetector, RequestLimits, RequestQueue, SessionCharge,
     SessionEvents, SharedMessage, SharedOutbox, Throttle, membership_bytes,
 };
-use crate::wire::GroupName;
+use crate::wire::{ConnectionId, GroupName, UserId};
 
 /// All state that belongs to one connection id.
 #[derive(Debug)]
@@ -231,6 +231,11 @@ impl Session {
     /// Returns the principal that pays for this session.
     pub fn principal(&self) -> Principal {
         self.charge.principal()
+    }
+
+    /// Returns the session's connection id and user id.
+    pub fn ids(&self) -> (&ConnectionId, Option<&UserId>) {
+        (&self.identity.connection_id, self.identity.user_id.as_ref())
     }
 
     /// Returns the producer epoch that the session's publishes carry, if any.

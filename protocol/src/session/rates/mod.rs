@@ -265,12 +265,17 @@ impl Throttle {
         removed
     }
 
+    /// Returns the error of a delayed request that will not be executed.
+    pub fn error() -> AckError {
+        let message = "The client sends faster than it may. The request was not executed.";
+        AckError::new(ErrorName::TooManyRequests, message)
+    }
+
     /// Returns the response to a delayed request that will not be executed, or `None` if it expects none. The
     /// error is `TooManyRequests`, unless the request's ack id is in `window`. Then it is the error
     /// for a reused ack id.
     pub fn refusal(request: &Request, window: &AckWindow) -> Option<Downstream> {
-        let message = "The client sends faster than it may. The request was not executed.";
-        let error = AckError::new(ErrorName::TooManyRequests, message);
+        let error = Self::error();
         if let Upstream::Invoke { invocation_id, .. } = &request.message {
             return Some(Downstream::InvokeFailed {
                 invocation_id: invocation_id.clone(),

@@ -109,6 +109,18 @@ pub enum AppendOutcome {
     Failed,
 }
 
+impl AppendOutcome {
+    /// Returns the error of the request whose record has this `body`, if the record has not taken effect.
+    pub fn to_error(self, body: &Body) -> Option<AckError> {
+        match self {
+            Self::Pending | Self::Applied => None,
+            Self::Rejected(rejection, _) => Some(rejection.to_error_for(body)),
+            Self::RewindRefused(error) => Some(rewind_error(error)),
+            Self::Failed => Some(append_failed_error()),
+        }
+    }
+}
+
 /// A resolved request.
 #[derive(Debug)]
 pub struct ResolvedRequest {
@@ -460,23 +472,28 @@ pub fn ack_for_applied(ack_id: AckId, body: &Body) -> Downstream {
 
 /// Returns the ack for a join that is refused because of its rewind.
 pub fn rewind_refusal(ack_id: AckId, error: RewindError) -> Downstream {
-    let (name, position) = match error {
-        RewindError::Compacted(first) => (
-            ErrorName::Compacted,
-            Some(Box::new(PositionFields {
-                position: first.to_string(),
-                rewind: None,
-                history_groups: Vec::new(),
-            })),
-        ),
-        _ => (ErrorName::BadRequest, None),
+    let position = match error {
+        RewindError::Compacted(first) => Some(Box::new(PositionFields {
+            position: first.to_string(),
+            rewind: None,
+            history_groups: Vec::new(),
+        })),
+        _ => None,
     };
-    let message = format!("The group was not joined: {error}.");
     Downstream::Ack {
         ack_id,
-        error: Some(AckError { name, message }),
+        error: Some(rewind_error(error)),
         position,
     }
+}
+
+/// Returns the error of a join that is refused because of its rewind.
+pub fn rewind_error(error: RewindError) -> AckError {
+    let name = match error {
+        RewindError::Compacted(_) => ErrorName::Compacted,
+        _ => ErrorName::BadRequest,
+    };
+    AckError::new(name, format!("The group was not joined: {error}."))
 }
 
 /// Returns the error for a reused ack id, given the id's `status` in the ack window. `AckIdStatus::New` means

@@ -44,15 +44,6 @@ impl Rejection {
     /// Returns the ack of the request whose record has this `body`. `original` is the position of the earlier
     /// message that the request repeats, if any.
     pub fn to_ack(self, ack_id: AckId, body: &Body, original: Option<Position>) -> Downstream {
-        let mut error = self.to_ack_error();
-        if self == Self::Subscription(SubscriptionError::NotFound)
-            && let Body::Subscription(SubscriptionRecord::Worker(change)) = body
-            && let WorkerChange::Join { subscription, .. } = change
-        {
-            error.message = format!(
-                "Subscription `{subscription}` is not found. Create it with PUT /api/hubs/HUB/subscriptions/{subscription}."
-            );
-        }
         let position = original.map(|at| {
             Box::new(PositionFields {
                 position: at.to_text(),
@@ -62,9 +53,23 @@ impl Rejection {
         });
         Downstream::Ack {
             ack_id,
-            error: Some(error),
+            error: Some(self.to_error_for(body)),
             position,
         }
+    }
+
+    /// Like [`Rejection::to_ack_error`], with advice for the request whose record has this `body`.
+    pub(super) fn to_error_for(self, body: &Body) -> AckError {
+        let mut error = self.to_ack_error();
+        if self == Self::Subscription(SubscriptionError::NotFound)
+            && let Body::Subscription(SubscriptionRecord::Worker(change)) = body
+            && let WorkerChange::Join { subscription, .. } = change
+        {
+            error.message = format!(
+                "Subscription `{subscription}` is not found. Create it with PUT /api/hubs/HUB/subscriptions/{subscription}."
+            );
+        }
+        error
     }
 
     /// Returns the error for the request's ack.

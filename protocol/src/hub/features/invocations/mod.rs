@@ -31,6 +31,7 @@ use super::reports;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::base::proposals::{FeaturePurpose, Purpose};
+use crate::hub::base::refusals::{RequestSummary, error_of};
 use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::input::{CallId, CallKind, EventError, HandlerResponse};
 use crate::hub::output::{Output, UserEvent};
@@ -462,6 +463,11 @@ fn answer(
 /// counts against the socket's limits on pending requests.
 fn respond(ctx: &mut LiveContext, key: SessionKey, bytes: usize, response: Downstream) {
     ctx.stats.record_response(&response);
+    if let Some(error) = error_of(&response) {
+        let request = RequestSummary::new("invoke", []);
+        let session = ctx.sessions[key].ids();
+        ctx.stats.refusals.record(ctx.now, session, request, error);
+    }
     let mut outbox = ctx.sessions[key].outbox.lock();
     ctx.wakers.extend(outbox.reply(response));
     outbox.resolve_requests(1, bytes);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::pending::PendingStream;
 use super::session::{StreamProgress, stream_closed};
+use crate::hub::base::refusals::RequestSummary;
 use crate::hub::state::batch::Batch;
 use crate::log::{
     AckKey, Body, MessageRecord, OpenStream, Permission, Stream, StreamChange, Streamed, Time,
@@ -67,6 +68,8 @@ pub fn validate(batch: &mut Batch, request: StreamRequest) -> Slot {
         // The refusal ends the stream. That record must not mark the request's ack id as executed.
         Err(error) => {
             streams.refusal = ack(request, Some(&error));
+            let summary = RequestSummary::new("stream", [&open.stream.options.group]);
+            batch.report_refusal(summary, &error.to_ack_error());
             let end = StreamChange::End {
                 error: Some(error),
                 start_offset: None,

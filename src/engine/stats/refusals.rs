@@ -1,0 +1,167 @@
+//! Logs the refused requests of clients, and keeps the latest ones in memory for operators.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use oncewire_protocol::hub::{Refusals, RefusedRequest};
+use oncewire_protocol::wire::HubName;
+use parking_lot::Mutex;
+
+use crate::engine::wall_clock;
+use crate::telemetry::KeyedLogThrottle;
+
+/// The number of hubs whose refusals are kept. A further one replaces the hub whose latest refusal is the oldest.
+const HUBS_MAX: usize = 64;
+/// Within this period, the log gets only what fits into one [`Refusals`].
+const LOG_PERIOD: Duration = Duration::from_secs(10);
+
+/// The latest refusals of each hub, starting with the hub that has had one last. Clones share the lists.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct RecentRefusals(Arc<Mutex<VecDeque<(HubName, Refusals)>>>);
+
+impl RecentRefusals {
+    fn add(&self, hub: &HubName, refusals: &[RefusedRequest]) {
+        // A hub's own clock does not follow a step of the wall clock.
+        let time = wall_clock();
+        let mut hubs = self.0.lock();
+        let index = hubs.iter().position(|(name, _)| name == hub);
+        let known = index.and_then(|index| hubs.remove(index));
+        let (hub, mut kept) = known.unwrap_or_else(|| (hub.clone(), Refusals::default()));
+        for refused in refusals {
+            kept.add(RefusedRequest {
+                time,
+                ..refused.clone()
+            });
+        }
+        hubs.truncate(HUBS_MAX - 1);
+        hubs.push_front((hub, kept));
+    }
+
+    pub(crate) fn snapshot(&self) -> Vec<(HubName, Refusals)> {
+        self.0.lock().iter().cloned().collect()
+    }
+}
+
+/// Reports a hub's refusals.
+pub(crate) struct RefusalReporter {
+    hub: HubName,
+    recent: RecentRefusals,
+    /// The start of the current `LOG_PERIOD`, and the refusals since then.
+    period: Option<(Instant, Refusals)>,
+    /// Counts the refusals that were not logged, by kind.
+    unlogged: KeyedLogThrottle<String>,
+}
+
+impl RefusalReporter {
+    pub(crate) fn new(hub: &HubName, recent: &RecentRefusals) -> Self {
+        Self {
+            hub: hub.clone(),
+            recent: recent.clone(),
+            period: None,
+            unlogged: KeyedLogThrottle::new("further requests were refused"),
+        }
+    }
+
+    /// Keeps the refusals of a turn, and logs them if `should_log` returns true.
+    pub(crate) fn report(&mut self, refusals: &Refusals, should_log: impl FnOnce() -> bool) {
+        let refusals = refusals.entries();
+        if refusals.is_empty() {
+            return;
+        }
+        self.recent.add(&self.hub, refusals);
+        if should_log() {
+            for refused in refusals {
+                self.log(refused, Instant::now());
+            }
+        }
+    }
+
+    /// Logs a refusal, or else counts it. Returns true if it was logged.
+    fn log(&mut self, refused: &RefusedRequest, now: Instant) -> bool {
+        let hub = &self.hub;
+        let request = refused.request.name;
+        let error = refused.error.name.as_str();
+        self.period.take_if(|(start, _)| now >= *start + LOG_PERIOD);
+        let (_, seen) = self.period.get_or_insert((now, Refusals::default()));
+        if !seen.add(refused.clone()) {
+            let kind = format!("{request} with {error} in hub {hub}");
+            for _ in 0..refused.count {
+                self.unlogged.should_log(&kind, now);
+            }
+            return false;
+        }
+        // Clients choose these texts. As fields of type `str`, they are quoted and escaped.
+        tracing::warn!(
+            %hub,
+            user = refused.user.as_deref(),
+            request,
+            group = refused.request.group.as_deref(),
+            subscription = refused.request.subscription.as_deref(),
+            error,
+            reason = refused.error.message.as_str(),
+            count = refused.count,
+            connection_id = %refused.connection_id,
+            "a request was refused"
+        );
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use oncewire_protocol::hub::{REFUSALS_MAX, RequestSummary};
+    use oncewire_protocol::log::Time;
+    use oncewire_protocol::wire::{AckError, ConnectionId, ErrorName};
+
+    use super::*;
+
+    fn forbidden(name: &'static str, user: usize) -> RefusedRequest {
+        RefusedRequest {
+            time: Time(0),
+            count: 1,
+            connection_id: ConnectionId::new("c").unwrap(),
+            user: Some(user.to_string()),
+            request: RequestSummary {
+                name,
+                group: None,
+                subscription: None,
+            },
+            error: AckError::new(ErrorName::Forbidden, "No."),
+        }
+    }
+
+    fn hub(number: usize) -> HubName {
+        HubName::new(&format!("hub{number}")).unwrap()
+    }
+
+    #[test]
+    fn the_refusals_of_a_hub_and_the_hubs_stop_growing_at_their_limits() {
+        let recent = RecentRefusals::default();
+        for number in 1..=2 * HUBS_MAX {
+            recent.add(&hub(number), &[forbidden("event", 0)]);
+            for name in ["a", "b", "c", "d", "e", "f"] {
+                recent.add(&hub(0), &[forbidden(name, number)]);
+            }
+        }
+        let hubs = recent.snapshot();
+        assert_eq!(hubs.len(), HUBS_MAX);
+        assert_eq!(hubs[0].1.entries().len(), REFUSALS_MAX);
+        assert_eq!(hubs[HUBS_MAX - 1].0, hub(HUBS_MAX + 2));
+    }
+
+    #[test]
+    fn a_flood_of_one_kind_hides_no_other_and_is_logged_again_in_the_next_period() {
+        let mut reporter = RefusalReporter::new(&hub(0), &RecentRefusals::default());
+        let start = Instant::now();
+        let mut lines = 0;
+        for user in 0..1_000 {
+            lines += usize::from(reporter.log(&forbidden("sendToGroup", user), start));
+        }
+        assert_eq!(lines, 25);
+        let join = forbidden("joinGroup", 0);
+        assert!(reporter.log(&join, start));
+        assert!(!reporter.log(&join, start + LOG_PERIOD / 2));
+        assert!(reporter.log(&join, start + LOG_PERIOD));
+    }
+}
