@@ -1,6 +1,6 @@
-//! The admin API's lists of connections, groups, subscriptions, delivery audits and ended sessions.
+//! The admin API's lists of connections, groups, subscriptions, delivery audits, ended sessions and refusals.
 //!
-//! Ended sessions come from a list in memory. The other lists need a scan, which here means querying the
+//! The last two come from lists in memory. The other lists need a scan, which here means querying the
 //! hubs one after another, not reading the log. Only one such scan runs at a time, however many requests
 //! there are. A scan keeps only the rows that sort first, and has a timeout.
 
@@ -17,7 +17,7 @@ use oncewire_protocol::wire::{ConnectionId, GroupName, HubName};
 use tokio::sync::Mutex;
 
 use super::connection::{self, display_user, parse_hub_name};
-use super::responses::{Connection, EndedSession, Group, HubAudit, List, Subscription};
+use super::responses::{Connection, EndedSession, Group, HubAudit, List, Refusal, Subscription};
 use crate::admin::backlog_fill_ratio;
 use crate::engine::{Engine, HubHandle, ScanThrottle, wall_clock};
 use crate::query::{Parameter, parameters};
@@ -188,6 +188,39 @@ pub(super) async fn ended_sessions(
         user: end.user,
         reason: end.reason.as_str().to_owned(),
         seconds_ago: now.0.saturating_sub(end.ended_at.0) / 1000,
+    }))
+}
+
+/// Handles `GET /admin/api/refusals`. The most recent comes first.
+pub(super) async fn refusals(
+    State(lists): State<Arc<Lists>>,
+    query: ListQuery,
+) -> Json<List<Refusal>> {
+    let hubs = lists.engine.recent_refusals();
+    let now = wall_clock();
+    let mut top_rows = TopRows::new(query.limit);
+    for (hub, refusals) in hubs.iter().filter(|(hub, _)| query.matches_hub(hub)) {
+        for (index, refused) in refusals.entries().iter().enumerate() {
+            let names = [&refused.request.group, &refused.request.subscription];
+            let mut names = names.into_iter().flatten();
+            if query.matches_session(&refused.connection_id, refused.user.as_deref())
+                || names.any(|name| query.matches_search(name))
+            {
+                top_rows.offer(Reverse((refused.time, index)), hub, refused);
+            }
+        }
+    }
+    Json(top_rows.into_list(true, |hub, refused| Refusal {
+        hub: hub.to_string(),
+        connection_id: refused.connection_id.to_string(),
+        user: refused.user.clone(),
+        request: refused.request.name,
+        group: refused.request.group.clone(),
+        subscription: refused.request.subscription.clone(),
+        error: refused.error.name.as_str(),
+        reason: refused.error.message.clone(),
+        count: refused.count,
+        seconds_ago: now.0.saturating_sub(refused.time.0) / 1000,
     }))
 }
 

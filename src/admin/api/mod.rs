@@ -52,6 +52,7 @@ pub fn router(health: Health, rest: Arc<RestApi>) -> (Router, impl Future<Output
         .route("/admin/api/subscriptions", get(lists::subscriptions))
         .route("/admin/api/audits", get(lists::audits))
         .route("/admin/api/ended-sessions", get(lists::ended_sessions))
+        .route("/admin/api/refusals", get(lists::refusals))
         .route("/admin/api/hubs/{hub}/connections/{id}", connection_route)
         .route(
             "/admin/api/hubs/{hub}/users/{*path}",

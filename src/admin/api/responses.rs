@@ -197,6 +197,33 @@ pub struct EndedSession {
     pub seconds_ago: u64,
 }
 
+/// A client's request that this gateway has refused. Refusals share a row if they have the same user, request, group,
+/// subscription and error. Texts are cut after 256 bytes.
+#[derive(Debug, Clone, Default, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Refusal {
+    /// The hub's name.
+    pub hub: String,
+    /// The connection id of the latest refusal.
+    pub connection_id: String,
+    /// The user id.
+    pub user: Option<String>,
+    /// The request's type, such as `sendToGroup`. All requests for a stream have the type `stream`.
+    pub request: &'static str,
+    /// The group. The groups of a transaction are separated by commas.
+    pub group: Option<String>,
+    /// The subscription.
+    pub subscription: Option<String>,
+    /// The error's name, such as `Forbidden`.
+    pub error: &'static str,
+    /// The error's message.
+    pub reason: String,
+    /// The number of refusals.
+    pub count: u64,
+    /// The time since the latest refusal, in seconds.
+    pub seconds_ago: u64,
+}
+
 /// The outcome for a hub whose rules differ from the configuration, or that could not be checked.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct RulesOutcome {

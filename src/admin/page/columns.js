@@ -72,6 +72,21 @@ export const ENDED_AGO = [
   "number muted",
 ];
 
+export const REFUSALS = [
+  USER,
+  [
+    "Hub",
+    (row) => link("refusals", { hub: row.hub }, row.hub),
+    "wide muted hub",
+  ],
+  ["Request", (row) => row.request, "wide request"],
+  ["For", (row) => name(row.group ?? row.subscription ?? "")],
+  ["Error", (row) => badge(row.error, "warn"), "error"],
+  ["Reason", (row) => name(row.reason), "wide muted message"],
+  ["Times", (row) => count(row.count), "wide number"],
+  ["Last", (row) => `${duration(row.secondsAgo)} ago`, "wide number muted"],
+];
+
 export const SUBSCRIPTIONS = [
   [
     "Subscription",

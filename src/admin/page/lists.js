@@ -12,6 +12,7 @@ import {
   OUTBOX,
   PENDING,
   REASON,
+  REFUSALS,
   SIZE,
   STATE,
   SUBSCRIPTIONS,
@@ -63,6 +64,17 @@ export const subscriptions = listView({
   columns: SUBSCRIPTIONS,
   emptyText:
     "No hub has a subscription. Create one with oncewire subscription create.",
+});
+
+export const refusals = listView({
+  view: "refusals",
+  noun: "refusal",
+  title: "Refused requests",
+  description:
+    "Clients' requests that this gateway refused: up to 100 for each hub. Repeats share a row.",
+  placeholder: "User, group or subscription",
+  columns: REFUSALS,
+  emptyText: "This gateway has refused no client's request since it started.",
 });
 
 export const endedSessions = listView({

@@ -1,7 +1,13 @@
 /** The admin page: sign-in, routing, and the header's buttons. It has no build step and no dependencies. */
 import { apiEvents, hasKey, poll, setKey, setPaused } from "./api.js";
 import { h, setChildren } from "./dom.js";
-import { connections, endedSessions, groups, subscriptions } from "./lists.js";
+import {
+  connections,
+  endedSessions,
+  groups,
+  refusals,
+  subscriptions,
+} from "./lists.js";
 import { overview } from "./overview.js";
 
 /** Each view is a function of the URL's filters and an abort signal, and returns the view's elements. */
@@ -10,6 +16,7 @@ const VIEWS = {
   connections,
   groups,
   subscriptions,
+  refusals,
   "ended-sessions": endedSessions,
 };
 const THEMES = ["auto", "light", "dark"];

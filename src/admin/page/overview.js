@@ -9,6 +9,7 @@ import {
   OUTBOX,
   PENDING,
   REASON,
+  REFUSALS,
   STATE,
   SUBSCRIPTIONS,
   USER,
@@ -121,6 +122,12 @@ export function overview(_, signal) {
       link("subscriptions", {}, "All subscriptions"),
     ),
   );
+  const refusals = new Table("Refused requests", REFUSALS);
+  const refused = h(
+    "div",
+    { hidden: true },
+    panel("Refused requests", refusals, link("refusals", {}, "All refusals")),
+  );
   const audits = new Table("Delivery audit", AUDIT);
   audits.element.className = "audit";
 
@@ -157,6 +164,11 @@ export function overview(_, signal) {
     subscriptions.show(rows);
   }
 
+  function showRefusals({ rows }) {
+    refused.hidden = rows.length === 0;
+    refusals.show(rows);
+  }
+
   const pollTopRows = (path, table, emptyText, predicate = () => true) =>
     poll(
       `${path}limit=${ROWS_MAX}`,
@@ -169,10 +181,11 @@ export function overview(_, signal) {
     );
   poll("overview", show, { signal, intervalMs: 1000 });
   poll(`subscriptions?limit=${ROWS_MAX}`, showSubscriptions, { signal });
+  poll(`refusals?limit=${ROWS_MAX}`, showRefusals, { signal });
   pollTopRows(
     "connections?order=outbox&",
     fullest,
-    "No pending messages. All clients are keeping up.",
+    "No client has pending messages.",
     (row) => row.outboxMessages > 0,
   );
   pollTopRows("groups?", groups, "No client is in a group.");
@@ -186,6 +199,7 @@ export function overview(_, signal) {
     h("div", { class: "lead" }, title, subtitle),
     advice,
     tiles,
+    refused,
     cluster,
     backlogs,
     h(

@@ -30,7 +30,7 @@ export class Table {
   /** Shows the rows, or `emptyText` if there are none. */
   show(rows, emptyText) {
     const focused = document.activeElement;
-    const newRows = new Map(rows.map((row) => this.#update(row)));
+    const newRows = new Map(rows.map((row, index) => this.#update(row, index)));
     for (const [key, element] of this.#rows)
       if (!newRows.has(key)) element.remove();
     [...newRows.values()].forEach((element, index) => {
@@ -46,8 +46,8 @@ export class Table {
   }
 
   /** Creates or updates a row's element. Returns `[key, element]`. */
-  #update(row) {
-    const key = `${row.hub}/${row.id ?? row.key ?? row.name}`;
+  #update(row, index) {
+    const key = `${row.hub}/${row.id ?? row.key ?? row.name ?? index}`;
     const element =
       this.#rows.get(key) ??
       h(
@@ -55,8 +55,8 @@ export class Table {
         {},
         this.#columns.map(([, , classes]) => h("td", { class: classes })),
       );
-    this.#columns.forEach(([, cell], index) =>
-      setChildren(element.cells[index], cell(row)),
+    this.#columns.forEach(([, cell], column) =>
+      setChildren(element.cells[column], cell(row)),
     );
     return [key, element];
   }

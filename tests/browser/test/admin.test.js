@@ -19,7 +19,8 @@ import {
   createWithPages,
   subscriptionCommand,
 } from "../../operations/support/subscriptions.js";
-import { refusal } from "../../sdk/js/support/json_client.js";
+import { clientUrl } from "../../sdk/js/support/client.js";
+import { JsonClient, refusal } from "../../sdk/js/support/json_client.js";
 import { fetchRest } from "../../sdk/js/support/service.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
@@ -135,7 +136,10 @@ test("hostile names are rendered as text, and each view passes axe and fits the 
     await gateway.client(name, [HOSTILE, "W".repeat(1000)]),
     HOSTILE,
   );
-  await (await gateway.client(name)).close();
+  const leaver = await gateway.client(name);
+  leaver.send({ type: "subscribe", subscription: name, credit: 1, ackId: 1 });
+  await leaver.ack(1);
+  await leaver.close();
   await subscriptionCommand(
     gateway,
     "create",
@@ -199,6 +203,8 @@ test("hostile names are rendered as text, and each view passes axe and fits the 
   await check(".tile");
   await page.getByText("All ended sessions").click();
   await check("select[aria-label=Reason]");
+  await page.getByRole("link", { name: "Refused", exact: true }).click();
+  await check("text=1 refusal");
   await page.getByRole("link", { name: "Subscriptions" }).click();
   await check("text=1 subscription");
   await (
@@ -265,6 +271,38 @@ async function publishJobs(gateway, count) {
 /** The pattern of a row in the list of messages. */
 const job = (number, rest = "0||") =>
   `job ${number}|…[.\\d]+|\\d+ \\w+|${rest}`;
+
+test("the page shows each hub's refused requests, without their payloads", async (t) => {
+  const gateway = await AdminGateway.start(t);
+  const page = await (
+    await Browser.launch(gateway, { refusals: [401] })
+  ).page();
+  await page.goto(gateway.admin);
+  await signIn(page, ADMIN_KEY);
+  await page.getByText("No hubs yet").waitFor();
+  assert.ok(await page.getByText("Refused requests").isHidden());
+
+  const url = await clientUrl(gateway.endpoint, { userId: "ann", roles: [] });
+  await publish(await JsonClient.connect(t, url), "news", 20);
+  const publishes = "ann|chat|sendToGroup|news|Forbidden|.+|20|.+ ago";
+  await expectRows(page, "Refused requests", [publishes]);
+  const bob = await gateway.client("bob", [], "shop");
+  bob.send({ type: "subscribe", subscription: "jobs", credit: 1 });
+  const subscribe =
+    "bob|shop|subscribe|jobs|Forbidden|.*'oncewire.subscribe.jobs'.|1|.+ ago";
+  await expectRows(page, "Refused requests", [subscribe, publishes]);
+  assert.doesNotMatch(await page.textContent("body"), /keeping up/);
+  assert.doesNotMatch(JSON.stringify(await gateway.get("refusals")), /hello/);
+
+  await page
+    .getByRole("table", { name: "Refused requests" })
+    .getByRole("link", { name: "shop" })
+    .click();
+  await expectRows(page, "Refused requests", [subscribe]);
+  await page.getByRole("link", { name: "hub: shop" }).click();
+  await page.getByRole("searchbox").fill("NEWS");
+  await expectRows(page, "Refused requests", [publishes]);
+});
 
 test("the page shows each subscription's backlog, and its messages by state", async (t) => {
   const gateway = await AdminGateway.start(t);

@@ -40,6 +40,7 @@ test("the API accepts only the admin key in its header, and only on the admin li
     ["connections"],
     ["groups"],
     ["ended-sessions"],
+    ["refusals"],
     [one],
     [one, "DELETE"],
     [one, "OPTIONS"],
