@@ -10,7 +10,7 @@
 //! a caller's line --> its hub's line ---+--> the listener's line --> permit
 //! the line of those without a token ----+
 //! ```
-//! Each line lets only one round's worth of connections into the next. So a flood waits in its own line, and is
+//! Each line lets at most one round's worth of connections into the next. So a flood waits in its own line, and is
 //! about one round ahead of anybody else.
 //!
 //! Writes never wait, because hyper drops an unwritten response to a request with `Upgrade` if it closes the connection.
@@ -32,22 +32,30 @@ pub(super) const FREE_BYTES: usize = 32 * 1024;
 const PERMIT_BYTES: usize = 64 * 1024;
 /// The number of a listener's permits. Together they allow some milliseconds of work.
 pub(super) const PERMITS_PER_ROUND: usize = 16;
+/// The number of those that connections without a token may have. With more, rounds would be longer, and a new
+/// connection would wait long behind those of a flood, of which each round accepts only a few.
+const PERMITS_WITHOUT_TOKEN: usize = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Line {
     Caller(Account),
     Hub(HubId),
-    WithoutToken,
     Listener,
 }
 
 /// The permits that a listener's connections share. The limits on connections also limit the lines.
 #[derive(Clone)]
-pub(in crate::edge) struct Permits(Arc<Turns<Line>>);
+pub(in crate::edge) struct Permits {
+    lines: Arc<Turns<Line>>,
+    without_token: Arc<Turns<()>>,
+}
 
 impl Default for Permits {
     fn default() -> Self {
-        Self(Arc::new(Turns::new(PERMITS_PER_ROUND, usize::MAX)))
+        Self {
+            lines: Arc::new(Turns::new(PERMITS_PER_ROUND, usize::MAX)),
+            without_token: Arc::new(Turns::new(PERMITS_WITHOUT_TOKEN, usize::MAX)),
+        }
     }
 }
 
@@ -72,14 +80,14 @@ impl Permits {
 
     /// Waits in each of the payer's lines, and returns its turns in them.
     async fn pass_lines(&self, payer: Option<Account>) -> Vec<Turn> {
-        let lines: &[Line] = match payer {
-            Some(payer) => &[Line::Caller(payer), Line::Hub(payer.hub), Line::Listener],
-            None => &[Line::WithoutToken, Line::Listener],
-        };
         let mut turns = Vec::new();
-        for line in lines {
-            turns.extend(self.0.take(*line).await);
+        if let Some(payer) = payer {
+            turns.extend(self.lines.take(Line::Caller(payer)).await);
+            turns.extend(self.lines.take(Line::Hub(payer.hub)).await);
+        } else {
+            turns.extend(self.without_token.take(()).await);
         }
+        turns.extend(self.lines.take(Line::Listener).await);
         turns
     }
 }

@@ -290,8 +290,9 @@ mod tests {
         const CHUNKS: usize = 5;
         let permits = Permits::default();
         let later_chunks = Arc::new(AtomicUsize::new(0));
-        for _ in 0..UPLOADS {
+        for user in 0..UPLOADS {
             let mut stream = handling(tokio::io::repeat(0), &permits).await;
+            stream.stage_handle.payer().set(Some(account("chat", user)));
             let later_chunks = Arc::clone(&later_chunks);
             tokio::spawn(async move {
                 let mut chunk = vec![0; CHUNK_BYTES];
