@@ -120,7 +120,7 @@ mod tests {
         RefusedRequest {
             time: Time(0),
             count: 1,
-            connection_id: ConnectionId::new("c").unwrap(),
+            connection_id: ConnectionId::new("c"),
             user: Some(user.to_string()),
             request: RequestSummary {
                 name,
