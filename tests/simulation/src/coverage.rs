@@ -269,6 +269,7 @@ paths! {
     RenewedEarly = "session renewed while its token was valid",
     RenewedAfterRevocation = "session renewed after a revocation",
     GroupLost = "group left in a renewal",
+    JoinUndone = "join by a filter undone in a renewal",
     MessageWithheld = "message published after a revocation skipped",
     // Subscriptions.
     SubscriptionCreated = "subscription created",

@@ -566,6 +566,11 @@ impl Oracle {
                 }),
                 _,
             ) => {
+                for session in self.sessions.values() {
+                    if session.is_selected_by(selection) {
+                        self.tokens.on_added(offset, session, selection, groups);
+                    }
+                }
                 for session in self.selected(selection) {
                     session.added_groups.extend(groups.iter().cloned());
                 }

@@ -1,13 +1,13 @@
 //! The oracle's access tokens: revocations, renewals, and what they promise (R16).
 //!
 //! It follows only the sessions whose tokens have an issue time. Their roles name single groups, and the
-//! application changes none of their permissions for those.
+//! application changes none of their permissions for those. A filter that adds them to a group tests one of those groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_protocol::log::{
-    Body, CommandRecord, IssueTime, MessageRecord, Offset, Opened, Record, Renewal, SessionRecord,
-    SessionToken, UserHash,
+    Body, CommandRecord, IssueTime, MessageRecord, Offset, Opened, Record, Renewal, Selection,
+    SessionRecord, SessionToken, UserHash,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName, UserId};
 
@@ -26,8 +26,19 @@ pub struct Tokens {
     revocations: Vec<(Offset, UserHash, IssueTime)>,
     /// The tokens of each session, in log order.
     sessions: BTreeMap<ConnectionId, Vec<Token>>,
+    /// The additions by a filter since each session's token was revoked, in log order.
+    additions: BTreeMap<ConnectionId, Vec<Addition>>,
     /// The coverage paths that have been reached since they were last taken.
     pub paths: Vec<Path>,
+}
+
+/// An addition of a suspended session to `group`, because it was in `basis`.
+struct Addition {
+    offset: Offset,
+    group: GroupName,
+    basis: GroupName,
+    /// True if the session was not a member before.
+    is_new: bool,
 }
 
 /// A token that has opened or renewed a session.
@@ -109,6 +120,33 @@ impl Tokens {
         Ok(())
     }
 
+    /// Notes that the application is about to add a session to `groups`.
+    pub(super) fn on_added(
+        &mut self,
+        offset: Offset,
+        session: &Session,
+        selection: &Selection,
+        groups: &[GroupName],
+    ) {
+        let basis = selection.filter.as_ref().and_then(|it| it.groups().next());
+        let Some(Ok(basis)) = basis.map(GroupName::new) else {
+            return;
+        };
+        let token = self.of(&session.id).last();
+        if token.is_none_or(|token| self.is_valid_at(token, offset)) {
+            return;
+        }
+        let additions = self.additions.entry(session.id.clone()).or_default();
+        for group in groups {
+            additions.push(Addition {
+                offset,
+                group: group.clone(),
+                basis: basis.clone(),
+                is_new: !session.groups.contains(group),
+            });
+        }
+    }
+
     fn open(&mut self, offset: Offset, opened: &Opened) {
         let (Some(user_id), Some(_)) = (&opened.identity.user_id, opened.token.issued_at) else {
             return;
@@ -132,6 +170,7 @@ impl Tokens {
         session: &mut Session,
         renewal: &Renewal,
     ) -> Result<BTreeSet<GroupName>, &'static str> {
+        let additions = self.additions.remove(&session.id).unwrap_or_default();
         let old = self.of(&session.id).last();
         let old = old.ok_or("a session without a token is renewed")?;
         let new = Token {
@@ -159,6 +198,24 @@ impl Tokens {
         groups.retain(|group| !is_lost(group));
         if groups != session.groups {
             paths.push(Path::GroupLost);
+        }
+        for first in additions.iter().filter(|it| it.is_new) {
+            let is_sound = |it: &&Addition| it.group == first.group && !is_lost(&it.basis);
+            let end = additions
+                .iter()
+                .find(is_sound)
+                .map_or(offset, |it| it.offset);
+            for delivery in &mut session.deliveries {
+                if delivery.group.as_ref() == Some(&first.group)
+                    && (first.offset..end).contains(&delivery.offset)
+                {
+                    delivery.skipped_at = Some(offset);
+                }
+            }
+            if end == offset {
+                groups.remove(&first.group);
+                paths.push(Path::JoinUndone);
+            }
         }
         for group in &new.groups {
             if !old.groups.contains(group) {

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use oncewire_protocol::filter::Filter;
 use oncewire_protocol::hub::{Action, NewToken};
 use oncewire_protocol::log::{Audience, IssueTime, Offset, Selection, Sent, SessionToken};
 use oncewire_protocol::wire::{
@@ -24,6 +25,8 @@ use crate::world::World;
 const GROUPS: [&str; 3] = [ROOMS[0], ROOMS[1], "orders"];
 /// The group that only the application adds sessions to, and that every token may publish to.
 const DESK: &str = "desk";
+/// The group that the application adds the members of one of `GROUPS` to, by a filter.
+const ANNEX: &str = "annex";
 
 pub struct TokenUser {
     user_id: UserId,
@@ -153,9 +156,9 @@ fn leave(link: &mut Link, world: &mut World) {
     link.submit(world, request);
 }
 
-fn send_as_application(link: &Link, world: &mut World) {
+fn send_as_application(link: &Link, world: &mut World, group: GroupName) {
     let sent = Sent {
-        selection: Selection::unfiltered(Audience::Group(random_group(world))),
+        selection: Selection::unfiltered(Audience::Group(group)),
         ttl_seconds: 0,
         payload: text(world.fresh_marker()),
         metadata: Metadata::default(),
@@ -173,6 +176,20 @@ fn add_to_desk(link: &Link, world: &mut World) {
     link.send_command(world, action);
 }
 
+fn add_to_annex(link: &Link, world: &mut World) {
+    let Some(id) = link.session_id() else { return };
+    let filter = format!("'{}' in groups", world.random.pick(&GROUPS));
+    let action = Action::Add {
+        selection: Selection {
+            filter: Filter::parse(&filter).ok(),
+            ..Selection::unfiltered(Audience::Connection(id.clone()))
+        },
+        groups: vec![group(ANNEX)],
+        rewind: None,
+    };
+    link.send_command(world, action);
+}
+
 impl Workload for TokenUser {
     fn act(&mut self, link: &mut Link, world: &mut World) {
         if link.conn.is_none() {
@@ -183,11 +200,14 @@ impl Workload for TokenUser {
             return;
         }
         if world.random.permille(500) {
-            send_as_application(link, world);
+            let group = random_group(world);
+            send_as_application(link, world, group);
         }
         // The request or the upgrade that follows races with the revocation.
         if world.random.permille(60) {
             self.revoke(link, world);
+            add_to_annex(link, world);
+            send_as_application(link, world, group(ANNEX));
         }
         if !link.accepts_work(world) {
             return;
