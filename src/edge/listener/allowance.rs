@@ -32,8 +32,8 @@ pub(super) const FREE_BYTES: usize = 32 * 1024;
 const PERMIT_BYTES: usize = 64 * 1024;
 /// The number of a listener's permits. Together they allow some milliseconds of work.
 pub(super) const PERMITS_PER_ROUND: usize = 16;
-/// The number of those that connections without a token may have. With more, rounds would be longer, and a new
-/// connection would wait long behind those of a flood, of which each round accepts only a few.
+/// The number of those that connections without a token may have. It keeps the rounds short during their floods. Each
+/// round accepts only a few new connections, so long rounds would delay everybody who connects.
 const PERMITS_WITHOUT_TOKEN: usize = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -17,7 +17,8 @@ use crate::edge::refusal::Refusal;
 use crate::engine::{self, Action, ConnectError, ConnectRequest, ConnectResponse, HubHandle};
 use crate::telemetry::RecoveryRefusal;
 
-/// The most `connect` events for one renewal. The last one's state counts, so that a busy client can still renew.
+/// The maximum number of `connect` events for one renewal. The last response is accepted even if the state has changed
+/// again, so that a busy client can still renew.
 const CONNECT_CALLS_MAX: usize = 3;
 
 /// Returns the token that renews the session, or `None` if the resume names none or the one that the session has.

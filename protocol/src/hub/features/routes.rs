@@ -36,13 +36,14 @@ pub fn rejection_by(session: &Session, body: &Body) -> Option<Rejection> {
     is_forbidden.then_some(Rejection::RoleLost)
 }
 
-/// Called right before the application adds a session to groups or removes it, and for each session that a removal's filter
-/// may have spared.
+/// Called right before the application adds a session to groups or removes it, and for each session that a removal's
+/// filter may have spared.
 pub fn apply_group_change(ctx: &mut ApplyContext, key: SessionKey, effect: TrailEffect) {
     tokens::replay::note(ctx, key, effect);
 }
 
-/// Applies a revocation to its sessions from index `next` on, as far as the batch's steps allow. Returns true once it is complete.
+/// Applies a revocation to its sessions from index `next` on, as far as the batch's steps allow. Returns true once it
+/// is complete.
 pub fn apply_revocation(ctx: &mut ApplyContext, next: &mut usize) -> bool {
     tokens::revocations::advance(ctx, next)
 }

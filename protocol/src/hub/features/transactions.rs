@@ -87,9 +87,9 @@ fn into_item(message: TransactionMessage) -> TransactionItem {
     }
 }
 
-/// Delivers a transaction's messages from index `next_part` on, and updates `next_part`. Returns false if the
-/// batch's steps run out first, and must then be called again. Once all
-/// messages are delivered, acknowledges the transaction's input, if it names any, and returns true.
+/// Delivers a transaction's messages from index `next_part` on, and updates `next_part`. Returns false if the batch's
+/// steps run out first, and must then be called again. Once all messages are delivered, acknowledges the transaction's
+/// input, if it names any, and returns true.
 pub fn advance(ctx: &mut ApplyContext, next_part: &mut u32) -> bool {
     let Body::Message(MessageRecord::Transaction(transaction)) = &ctx.record.body else {
         return true;

@@ -14,8 +14,8 @@ use crate::hub::state::session::{Phase, Session};
 use crate::log::BootId;
 
 /// Closes the session's socket with 4001, if it has one here, after the acks of its stored requests. Drops its queued
-/// requests, which the client sends again after its renewal. The session's retention starts when
-/// the socket has ended, as usual.
+/// requests, which the client sends again after its renewal. The session's retention starts when the socket has ended,
+/// as usual.
 pub fn suspend(ctx: &mut LiveContext, key: SessionKey, refusal: TokenRefusal) {
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;

@@ -25,8 +25,8 @@ pub enum CommandRecord {
         /// Selects the earlier messages to deliver from the groups' history. `None` if no group keeps any.
         #[cbor(n(2), decode_with = "cbor::strict")]
         rewind: Option<Box<RewindPlan>>,
-        /// The time by the author's wall clock, which tells whose token has expired. `None` in the records of older builds,
-        /// which no renewal revises.
+        /// The time by the wall clock of the gateway that wrote the record. A session whose token had expired by then
+        /// notes the record in its trail. `None` in the records of older builds, which enter no trail.
         #[n(3)]
         wall_time: Option<Time>,
     },

@@ -21,8 +21,9 @@ use crate::wire::{ConnectionId, GroupName};
 
 /// The number of held messages that is a group's share.
 const SHARE_MAX: u64 = 1_000;
-/// If many groups flood, the share shrinks to the remaining room divided by `ROOM_SHARES`, but not below this.
+/// The share shrinks as the room runs out, but not below this.
 const SHARE_MIN: u64 = 10;
+/// The share is at most the remaining room divided by this, so that several flooding groups still leave some.
 const ROOM_SHARES: u64 = 5;
 /// The ratio of `backlog_bytes_max` to a group's share of it.
 const BYTE_SHARES: u64 = 100;
@@ -49,13 +50,13 @@ struct Crowd {
     arrivals: VecDeque<Arrival>,
     /// The sum of `arrivals` for each group.
     arrived: BTreeMap<GroupName, Total>,
-    /// For the first message of a group's line, the time since which a publisher has waited for it.
+    /// For the first message of a refused group's line, the time of the first refusal while it was leased.
     awaited_since: BTreeMap<MessageRef, Time>,
 }
 
 #[derive(Debug)]
 struct Arrival {
-    /// The expected number of messages that the subscription receives before this one.
+    /// The expected value of the subscription's count `received` when this message reaches it.
     number: u64,
     group: GroupName,
     bytes: u64,
@@ -179,7 +180,8 @@ impl Crowding {
     fn limit_of(&self, subscription: &Subscription) -> u64 {
         let parked = subscription.parked_count();
         let mut limit = self.held_max;
-        // It stalls at three quarters of the pool. The leader also has its buffers there, which other gateways lack.
+        // A subscription stalls at 6/8 of the pool. Plan with 5/8, because the leader also keeps its buffers in its
+        // pool, and this gateway may not be the leader.
         let capacity = self.pool.capacity() / 8 * 5;
         let needed_bytes = limit.saturating_sub(parked) * HELD_MESSAGE_BYTES;
         let fits = self

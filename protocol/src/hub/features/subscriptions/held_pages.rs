@@ -1,8 +1,9 @@
 //! Divides a subscription's held messages into the pages of a checkpoint, so that a change rewrites few of them.
 //!
-//! A page ends at a message whose hash is a multiple of a number. So the ends stay where they are when messages come
-//! and go elsewhere, and pages that have become small merge by themselves. A page's id is a hash of its content, so a
-//! stored page never changes. The messages after the last end stay in the hub part.
+//! This is content-defined chunking: a page ends at a message whose hash is a multiple of `PAGE_MESSAGES_EXTRA`. So
+//! the ends stay where they are when messages come and go elsewhere, and pages that have become small merge by
+//! themselves. A page's id is a hash of its content, so a stored page never changes. The messages after the last end
+//! stay in the hub part.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;

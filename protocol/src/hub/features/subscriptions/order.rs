@@ -1,3 +1,17 @@
+//! Keeps the messages of each group in order, in a subscription that is `ordered`. This is hub-wide state.
+//!
+//! A group's unfinished open messages form its line, in the order of their places. Only the first of a line may be
+//! leased or delayed. The others are held: the cursor has passed them, so that it can reach other groups.
+//!
+//! ```text
+//! group a:  leased   held  held
+//! group b:  delayed  held
+//! group c:  held     held          its first is ready: the message before it has ended
+//! ```
+//!
+//! A message leaves its line when it is completed, dies or is dropped. A subscription that is not `ordered` has no
+//! lines.
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::held_pages;

@@ -1,7 +1,7 @@
 //! Remembers the purges of single groups until the cursor has passed their messages. This is hub-wide state.
 //!
 //! The fold does not know the group of a message that the cursor has not reached. So the leader lists such a message
-//! among those to hold, and the fold drops it then. Until that, it counts as waiting.
+//! among those to hold, and the fold drops it then. Until then, it counts as waiting.
 
 use std::collections::BTreeMap;
 

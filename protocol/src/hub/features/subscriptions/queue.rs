@@ -281,8 +281,8 @@ impl Subscription {
                 && !pool.admits_within(pool.capacity() / 4 * 3, budget.application(), 1))
     }
 
-    /// Returns true if the cursor has stopped at a limit, unless it has only run ahead of busy workers. `held_max` is
-    /// `HubConfig::held_messages_max`.
+    /// Returns true if the cursor has stopped at a limit. If most of what fills it is held and all workers are busy,
+    /// that is a healthy backlog and no stall. `held_max` is `HubConfig::held_messages_max`.
     pub fn is_stalled(&self, budget: &MemoryBudget, held_max: usize) -> bool {
         if !self.is_mostly_held() {
             return self.lacks_open_room(budget);
@@ -297,7 +297,8 @@ impl Subscription {
         self.order.held().len() * 2 > self.parked_count()
     }
 
-    /// Returns true if the workers could start no message that the cursor has not reached.
+    /// Returns true if the workers have no room beyond the held messages that are ready, so that moving the cursor
+    /// would start nothing more.
     fn are_workers_busy(&self) -> bool {
         let mut demand = self.lease_room();
         if self.workers.len() > 0 {

@@ -63,7 +63,8 @@ pub fn prepare(
     Ok((renewal, options))
 }
 
-/// Builds the renewal with a token that results in `permissions`, if its groups are allowed. Adds to `check_cost` either way.
+/// Checks the groups of a token that results in `permissions`, and builds its renewal. Adds to `check_cost` also if it
+/// fails.
 fn build(
     ctx: &LiveContext,
     session: &Session,
@@ -143,8 +144,8 @@ fn withdrawal_cost(session: &Session, group: &GroupName, permissions: &Permissio
     GROUP_CHECK_COST + session.permissions.join_cost(group) + permissions.join_cost(group)
 }
 
-/// Returns false if a token that names the sorted groups `named` and results in `permissions` certainly takes no group and
-/// no job from the session. This looks at neither the session's other groups nor its outbox.
+/// Returns true if the session may lose a group or a job by a token that names the sorted groups `named` and results in
+/// `permissions`. It compares only the two tokens, and so walks over neither the session's groups nor its outbox.
 fn may_lose_rights(session: &Session, named: &[GroupName], permissions: &Permissions) -> bool {
     let token = &session.features.token;
     let is_named = |group| named.binary_search(group).is_ok();
@@ -265,8 +266,8 @@ impl<'a> Losses<'a> {
         }
     }
 
-    /// Skips the waiting messages that the session may no longer get, also from groups that it has left before. Adds
-    /// the groups that it has gained through lost ones to those. Call it before the session leaves them.
+    /// Skips the waiting messages that the session may no longer get, also from groups that it has left before. Adds to
+    /// `lost` the groups that it is in only because of a lost one. Call it before the session leaves any group.
     fn skip_messages(&mut self, session: &Session, renewal: &Renewal) {
         let mut outbox = session.outbox.lock();
         let mut has_filters = session.features.token.trail().is_some();

@@ -1,9 +1,12 @@
 //! Keeps a suspended session from gaining by groups that its renewal takes away.
 //!
 //! Until the renewal, nobody knows which of its groups the session may keep, so a filter sees them all. The trail lists
-//! the application's changes to the session's groups in that time. The renewal replays them as if the session had lost its
-//! groups at once. That undoes the joins that rested on a lost group, also through other joins, makes up for the removals
-//! that the session has escaped, and tells which of the waiting messages it would not have got.
+//! the application's changes to the session's groups in that time. The renewal replays them as if the session had lost
+//! those groups when it was suspended. For a session that loses `staff`:
+//!
+//! * A join with the filter `'staff' in groups` is undone, and so is any join that rested on that one.
+//! * A removal with the filter `not('staff' in groups)`, which has spared the session, takes effect.
+//! * The waiting messages that it would not have got are skipped.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +20,7 @@ use crate::log::{Body, CommandRecord, TrailEffect, TrailEntry};
 use crate::session::{Memberships, SharedMessage};
 use crate::wire::{GroupName, Sender, SequenceId};
 
-/// Adds the record, which has or had `effect` on a session, to its trail if it is suspended.
+/// Adds the record that is being applied to the session's trail, if the session is suspended.
 pub fn note(ctx: &mut ApplyContext, key: SessionKey, effect: TrailEffect) {
     let Body::Command(
         CommandRecord::Added {
@@ -130,7 +133,8 @@ impl<'a, F: Fn(&GroupName) -> bool> Replay<'a, F> {
         }
     }
 
-    /// Returns true if the session has got the message with this id only because of a lost group. The ids must not fall.
+    /// Returns true if the session has got the message with this id only because of a lost group. Call it in the order
+    /// of the ids.
     pub fn is_undeserved(&mut self, id: SequenceId, message: &SharedMessage) -> bool {
         self.advance_to(id);
         if let Sender::Group { group, .. } = &message.message().sender

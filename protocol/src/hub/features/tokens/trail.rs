@@ -13,7 +13,7 @@ const ENTRY_BYTES: usize = 96;
 /// The size that each of an entry's groups counts for without its name, in bytes.
 const GROUP_BYTES: usize = 32;
 
-/// The changes that the application has made to a suspended session's groups.
+/// A suspended session's groups before the application's first change, and each change since.
 #[derive(Debug, PartialEq)]
 pub struct Trail {
     stored: TrailCheckpoint,

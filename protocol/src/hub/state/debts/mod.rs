@@ -2,11 +2,12 @@
 //!
 //! Each principal is charged for what its requests cause. It then waits in one of two ways:
 //!
-//! * **For its turn** (`turns`). The hub's load is the cost of its batches in flight and of its recent checks. While that is at
-//!   [`LOAD_MAX`], new batches wait. The principals then take turns with small batches, the one with the least debt
-//!   first, as in deficit round robin. While the sockets' writers are behind, only those without debt get one.
-//! * **For a rate** (`rates`), also in an idle hub. What a principal causes beyond its own records has one. Above it, the
-//!   principal's joins, leaves, renewals and new sessions wait.
+//! * **For its turn** (`turns`). The hub's load is the cost of its batches in flight and of its recent checks. While
+//!   that is at [`LOAD_MAX`], new batches wait. The principals then take turns with small batches, the one with the
+//!   least debt first, as in deficit round robin. While the sockets' writers are behind, only those without debt get
+//!   a turn.
+//! * **For a rate** (`rates`), also in an idle hub. A rate limits what a principal causes beyond its own records, such
+//!   as presence messages. Above it, the principal's joins, leaves, renewals and new sessions wait.
 //!
 //! The fold counts the steps of each record (see `table`), and `Hub::charge_fold` charges them.
 //!
