@@ -242,9 +242,10 @@ impl Presence {
         // The other records that change members are the application's, or those of gateways. An outage makes all of
         // a user's sessions go away and come back, which it can't help.
         let body = &ctx.record.body;
-        let is_by_client = match body {
-            Body::Session(record) => !matches!(record, SessionRecord::Away { .. }),
-            _ => body.renewal().is_some(),
+        let is_by_client = if let Body::Session(record) = body {
+            !matches!(record, SessionRecord::Away { .. })
+        } else {
+            body.renewal().is_some()
         };
         if let Some(principal) = principal
             && is_by_client
