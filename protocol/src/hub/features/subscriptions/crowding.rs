@@ -19,6 +19,8 @@ use crate::log::{MessageRef, Offset, Time};
 use crate::session::{Account, MemoryBudget, Pool};
 use crate::wire::{ConnectionId, GroupName};
 
+/// The tenths of a limit whose use makes a subscription crowded.
+const CROWDED_TENTHS: u64 = 9;
 /// The number of held messages that is a group's share.
 const SHARE_MAX: u64 = 1_000;
 /// The share shrinks as the room runs out, but not below this.
@@ -90,30 +92,19 @@ impl Crowding {
         if !settings.ordered {
             return false;
         }
-        let backlog = &subscription.backlog;
         let limit = self.limit_of(subscription);
-        let parked = subscription.parked_count() as u64;
-        let has_many = parked + backlog.waiting() + in_flight.count >= limit / 10 * 9;
-        let is_large = backlog.bytes() + in_flight.bytes >= settings.backlog_bytes_max / 10 * 9;
+        let has_many = is_crowded_by_count(subscription, in_flight, limit);
+        let is_large = is_crowded_by_bytes(subscription, in_flight);
         if !has_many && !is_large {
             self.crowds.remove(&subscription.created());
             return false;
         }
         let crowd = self.crowds.entry(subscription.created()).or_default();
-        let is_all_passed = backlog.waiting() + in_flight.count == 0;
-        if is_all_passed || !is_cursor_moving(subscription, limit) {
-            crowd.forget_before(u64::MAX);
-        } else {
-            let received = subscription.counts().received;
-            crowd.forget_before(received.saturating_sub(backlog.waiting()));
-        }
-        let held = subscription.order.total_of(group);
-        let arrived = crowd.arrived.get(group).copied().unwrap_or_default();
-        let used = parked.max(limit / 10 * 9) + crowd.arrivals.len() as u64;
-        let share = (limit.saturating_sub(used) / ROOM_SHARES).clamp(SHARE_MIN, SHARE_MAX);
+        crowd.forget_passed(subscription, in_flight, limit);
+        let used = crowd.used_by(subscription, group);
+        let share = crowd.share(subscription, limit);
         let share_bytes = settings.backlog_bytes_max / BYTE_SHARES;
-        (has_many && held.count + arrived.count >= share)
-            || (is_large && held.bytes + arrived.bytes > share_bytes)
+        (has_many && used.count >= share) || (is_large && used.bytes > share_bytes)
     }
 
     /// Returns true if the last call of `refuses` has found the subscription crowded.
@@ -195,6 +186,23 @@ impl Crowding {
     }
 }
 
+/// Returns the use of `limit` from which a subscription is crowded.
+fn crowded_from(limit: u64) -> u64 {
+    limit / 10 * CROWDED_TENTHS
+}
+
+/// Returns true if the messages that are or may become held, delayed or dead come close to `limit`.
+fn is_crowded_by_count(subscription: &Subscription, in_flight: Total, limit: u64) -> bool {
+    let parked = subscription.parked_count() as u64;
+    parked + subscription.backlog.waiting() + in_flight.count >= crowded_from(limit)
+}
+
+/// Returns true if the backlog comes close to `backlog_bytes_max`.
+fn is_crowded_by_bytes(subscription: &Subscription, in_flight: Total) -> bool {
+    let bytes = subscription.backlog.bytes() + in_flight.bytes;
+    bytes >= crowded_from(subscription.settings().backlog_bytes_max)
+}
+
 /// Returns true if the cursor passes new messages as fast as it can, in search of one for a free worker.
 fn is_cursor_moving(subscription: &Subscription, limit: u64) -> bool {
     let settings = subscription.settings();
@@ -207,6 +215,35 @@ fn is_cursor_moving(subscription: &Subscription, limit: u64) -> bool {
 }
 
 impl Crowd {
+    /// Forgets the arrivals that the cursor has passed, or all if it does not move.
+    fn forget_passed(&mut self, subscription: &Subscription, in_flight: Total, limit: u64) {
+        let waiting = subscription.backlog.waiting();
+        let is_all_passed = waiting + in_flight.count == 0;
+        if is_all_passed || !is_cursor_moving(subscription, limit) {
+            self.forget_before(u64::MAX);
+        } else {
+            let received = subscription.counts().received;
+            self.forget_before(received.saturating_sub(waiting));
+        }
+    }
+
+    /// Returns the sum of a group's held messages and its arrivals.
+    fn used_by(&self, subscription: &Subscription, group: &GroupName) -> Total {
+        let held = subscription.order.total_of(group);
+        let arrived = self.arrived.get(group).copied().unwrap_or_default();
+        Total {
+            count: held.count + arrived.count,
+            bytes: held.bytes + arrived.bytes,
+        }
+    }
+
+    /// Returns the number of messages at which a group is refused, given the room that is left below `limit`.
+    fn share(&self, subscription: &Subscription, limit: u64) -> u64 {
+        let parked = subscription.parked_count() as u64;
+        let used = parked.max(crowded_from(limit)) + self.arrivals.len() as u64;
+        (limit.saturating_sub(used) / ROOM_SHARES).clamp(SHARE_MIN, SHARE_MAX)
+    }
+
     fn forget_before(&mut self, number: u64) {
         while let Some(oldest) = self.arrivals.front()
             && oldest.number < number
