@@ -3,7 +3,9 @@
 use crate::hub::base::messages::MessageSource;
 use crate::hub::features::{Features, routes};
 use crate::hub::state::context::{ApplyContext, Change, EndCause};
-use crate::log::{ClusterRecord, Opened, Ownership, Published, Release, SessionRecord};
+use crate::log::{
+    ClusterRecord, Opened, Ownership, Published, Release, SessionRecord, TrailEffect,
+};
 
 /// Applies a record that starts, changes or ends one session.
 pub fn apply_session_record(
@@ -17,6 +19,7 @@ pub fn apply_session_record(
             groups, metadata, ..
         } => {
             if let Some(key) = ctx.session {
+                routes::apply_group_change(ctx, key, TrailEffect::Added);
                 features.apply_join(ctx, key);
             }
             ctx.update_session(|session| {
@@ -26,11 +29,16 @@ pub fn apply_session_record(
                 }
             });
         }
-        SessionRecord::Left { groups, .. } => ctx.update_session(|session| {
-            for group in groups {
-                session.leave(group);
+        SessionRecord::Left { groups, .. } => {
+            if let Some(key) = ctx.session {
+                routes::apply_group_change(ctx, key, TrailEffect::Removed);
             }
-        }),
+            ctx.update_session(|session| {
+                for group in groups {
+                    session.leave(group);
+                }
+            });
+        }
         SessionRecord::Away { is_away, .. } => {
             ctx.update_session(|session| session.set_away(*is_away))
         }

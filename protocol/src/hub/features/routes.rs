@@ -36,8 +36,8 @@ pub fn rejection_by(session: &Session, body: &Body) -> Option<Rejection> {
     is_forbidden.then_some(Rejection::RoleLost)
 }
 
-/// Called right before the application adds a session to groups or removes it, and for each session that a removal's
-/// filter may have spared.
+/// Called right before a session joins or leaves groups at its client's or the application's request, and for each
+/// session that a removal's filter may have spared.
 pub fn apply_group_change(ctx: &mut ApplyContext, key: SessionKey, effect: TrailEffect) {
     tokens::replay::note(ctx, key, effect);
 }

@@ -89,12 +89,12 @@ pub struct TokenCheckpoint {
     /// The number of renewals that have changed the connection state, if any has.
     #[n(5)]
     pub state_renewals: Option<u32>,
-    /// The application's changes to the session's groups since it was suspended, if there are any.
+    /// The changes to the session's groups since it was suspended, if there are any.
     #[cbor(n(6), decode_with = "cbor::strict")]
     pub trail: Option<TrailCheckpoint>,
 }
 
-/// The changes that the application has made to a suspended session's groups.
+/// The changes to a suspended session's groups.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TrailCheckpoint {
     /// The session's groups before the first change.
@@ -108,7 +108,7 @@ pub struct TrailCheckpoint {
     pub is_incomplete: bool,
 }
 
-/// A request of the application that concerns a suspended session's groups.
+/// A request of the application or the client that concerns a suspended session's groups.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct TrailEntry {
     /// The session's last sequence id before the request.

@@ -26,7 +26,7 @@ pub enum CommandRecord {
         #[cbor(n(2), decode_with = "cbor::strict")]
         rewind: Option<Box<RewindPlan>>,
         /// The time by the wall clock of the gateway that wrote the record. A session whose token had expired by then
-        /// notes the record in its trail. `None` in the records of older builds, which enter no trail.
+        /// notes the record in its trail. `None` in the records of older builds, which begin no trail.
         #[n(3)]
         wall_time: Option<Time>,
     },

@@ -12,7 +12,7 @@
 //! * [`revocations`] is the hub-wide state, by which the fold ignores the records of revoked tokens.
 //! * `pages` has the same revocations in the form in which they are stored.
 //! * [`session`] has each session's token, and says whether the session is suspended.
-//! * [`trail`] has the application's changes to a suspended session's groups, which [`replay`] notes and revises.
+//! * [`trail`] has the changes to a suspended session's groups, which [`replay`] notes and revises.
 //! * [`renewal`] checks a new token, and applies it with the `Attached` record of its socket.
 //!
 //! `hub::sessions::suspension` closes the sockets.

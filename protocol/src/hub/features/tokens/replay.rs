@@ -1,12 +1,15 @@
 //! Keeps a suspended session from gaining by groups that its renewal takes away.
 //!
 //! Until the renewal, nobody knows which of its groups the session may keep, so a filter sees them all. The trail lists
-//! the application's changes to the session's groups in that time. The renewal replays them as if the session had lost
+//! the changes to the session's groups in that time. The renewal replays them as if the session had lost
 //! those groups when it was suspended. For a session that loses `staff`:
 //!
 //! * A join with the filter `'staff' in groups` is undone, and so is any join that rested on that one.
 //! * A removal with the filter `not('staff' in groups)`, which has spared the session, takes effect.
 //! * The waiting messages that it would not have got are skipped.
+//!
+//! The trail must lack no change after its first. Otherwise the replay would undo deserved joins, and only on the gateways
+//! whose outbox gives them a reason to run it.
 
 use std::collections::BTreeSet;
 
@@ -16,42 +19,85 @@ use crate::hub::base::ids::SessionKey;
 use crate::hub::state::context::ApplyContext;
 use crate::hub::state::session::Session;
 use crate::hub::state::table::VISIT_STEPS;
-use crate::log::{Body, CommandRecord, TrailEffect, TrailEntry};
+use crate::log::{Body, CommandRecord, Selection, SessionRecord, Time, TrailEffect, TrailEntry};
 use crate::session::{Memberships, SharedMessage};
 use crate::wire::{GroupName, Sender, SequenceId};
 
-/// Adds the record that is being applied to the session's trail, if the session is suspended.
-pub fn note(ctx: &mut ApplyContext, key: SessionKey, effect: TrailEffect) {
-    let Body::Command(
-        CommandRecord::Added {
-            selection,
-            groups,
-            wall_time: Some(wall_time),
-            ..
+/// A record's change of groups.
+struct GroupChange<'a> {
+    /// For a removal, empty means all groups.
+    groups: &'a [GroupName],
+    /// `None` for a client's own request.
+    selection: Option<&'a Selection>,
+    /// `None` if the record can't begin a trail.
+    wall_time: Option<Time>,
+}
+
+impl<'a> GroupChange<'a> {
+    fn of(body: &'a Body) -> Option<Self> {
+        if let Body::Session(
+            SessionRecord::Joined { groups, .. } | SessionRecord::Left { groups, .. },
+        ) = body
+        {
+            return (!groups.is_empty()).then_some(Self {
+                groups,
+                selection: None,
+                wall_time: None,
+            });
         }
-        | CommandRecord::Removed {
-            selection,
+        let Body::Command(
+            CommandRecord::Added {
+                selection,
+                groups,
+                wall_time,
+                ..
+            }
+            | CommandRecord::Removed {
+                selection,
+                groups,
+                wall_time,
+            },
+        ) = body
+        else {
+            return None;
+        };
+        Some(Self {
             groups,
-            wall_time: Some(wall_time),
-        },
-    ) = &ctx.record.body
-    else {
+            selection: Some(selection),
+            wall_time: *wall_time,
+        })
+    }
+
+    /// Returns true if the change belongs in the session's trail. Once there is one, every change does: a client's request
+    /// can follow the expiry of its token, and another gateway's clock can be behind.
+    fn enters_trail_of(&self, session: &Session) -> bool {
+        let token = &session.features.token;
+        let id = &session.identity.connection_id;
+        let is_suspended = self.wall_time.is_some_and(|at| token.is_suspended_at(at));
+        (is_suspended || token.trail().is_some())
+            && self.selection.is_none_or(|it| !it.excluded.contains(id))
+    }
+}
+
+/// Adds the record that is being applied to the session's trail, if the session has one or is suspended.
+pub fn note(ctx: &mut ApplyContext, key: SessionKey, effect: TrailEffect) {
+    let Some(change) = GroupChange::of(&ctx.record.body) else {
         return;
     };
     let Some(session) = ctx.sessions.peek(key) else {
         return;
     };
-    if !session.features.token.is_suspended_at(*wall_time)
-        || selection.excluded.contains(&session.identity.connection_id)
-    {
+    if !change.enters_trail_of(session) {
         return;
     }
+    let groups = change.groups;
+    let filter = change.selection.and_then(|it| it.filter.clone());
     let steps = VISIT_STEPS * (groups.len() + session.groups.len());
     let entry = TrailEntry {
         after: session.outbox.lock().sequence_ids().last,
         effect,
         groups: concerned_groups(&session.groups, groups, effect),
-        filter: selection.filter.clone().filter(Filter::tests_groups),
+        filter: filter.filter(Filter::tests_groups),
     };
     ctx.sessions.add_steps(steps);
     if !entry.groups.is_empty()

@@ -218,11 +218,10 @@ impl TokenState {
         (self.deadline(offset)? <= now).then_some(TokenRefusal::Expired)
     }
 
-    /// Returns true if the session is suspended at this time of the wall clock. That lasts while it has a trail, even if
-    /// another gateway's clock is behind.
+    /// Returns true if the session is suspended at this time of the wall clock.
     pub(super) fn is_suspended_at(&self, wall_time: Time) -> bool {
         let is_expired = self.token.expires_at.is_some_and(|at| at <= wall_time);
-        is_expired || self.details().is_revoked || self.trail().is_some()
+        is_expired || self.details().is_revoked
     }
 
     #[inline]

@@ -1,4 +1,4 @@
-//! The changes that the application has made to a suspended session's groups. See `replay` for their use.
+//! The changes to a suspended session's groups. See `replay` for their use.
 
 use crate::filter::Filter;
 use crate::log::{TrailCheckpoint, TrailEntry};

@@ -191,6 +191,35 @@ fn a_token_expires_by_the_wall_clock_of_the_gateway_that_adds() {
 }
 
 #[test]
+fn a_trail_follows_the_client_and_a_gateway_whose_clock_is_behind() {
+    const JOIN_C: &str = "webpubsub.joinLeaveGroup.c";
+    for interrupt in INTERRUPTIONS {
+        let mut world = World::new();
+        let mut first = token(1, &[JOIN_A, JOIN_B, JOIN_C]);
+        let expires_at = Some(world.now.plus_ms(1_000_000));
+        first.token.expires_at = expires_at;
+        let ann = world.open_member(first);
+        // The trail begins with the record of another gateway, by whose clock the token has expired.
+        let added = CommandRecord::Added {
+            selection: filtered(ANN),
+            groups: vec![group("w")],
+            rewind: None,
+            wall_time: expires_at,
+        };
+        world.execute(Action::Append(Body::Command(added))).unwrap();
+        world.round_trip(&ann, join(3, "c"));
+        world.round_trip(&ann, leave(4, "b"));
+        world.add_where("'c' in groups", "x");
+        world.add_where("not ('b' in groups)", "y");
+        world.add_where(IN_A, "z");
+        world.send_each(&["x1", "y1", "z1"]);
+        interrupt(&mut world);
+        let frames = world.renewed_with(&ann, &[JOIN_B, JOIN_C]);
+        assert_eq!(frames, ["renewed [c w x y]", "x1", "y1"]);
+    }
+}
+
+#[test]
 fn a_gateway_that_has_not_seen_the_join_renews_without_it() {
     let mut cluster = Cluster::new(2);
     let ann = cluster.open_with(A, session_with("ann", naming(&["a"], token(1, &[]))));
