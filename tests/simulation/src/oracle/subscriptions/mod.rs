@@ -10,10 +10,10 @@ mod queue;
 use std::collections::BTreeMap;
 
 use oncewire_protocol::log::{
-    Audience, Body, BootId, ClusterRecord, DeathCause, DeliveryId, HistoryRecord, MessageKey,
-    MessageRecord, MessageRef, MessageState, Offset, PurgeTarget, Purged, QueuedMessage, Record,
-    Replayed, Rules, Selection, Sent, Settlement, SubscriptionChange, SubscriptionRecord,
-    SubscriptionStart, Time, Worker, WorkerChange,
+    Audience, Body, BootId, ClusterRecord, CommandRecord, DeathCause, DeliveryId, HistoryRecord,
+    MessageKey, MessageRecord, MessageRef, MessageState, Offset, PurgeTarget, Purged,
+    QueuedMessage, Record, Replayed, Revocation, Rules, Selection, Sent, Settlement,
+    SubscriptionChange, SubscriptionRecord, SubscriptionStart, Time, Worker, WorkerChange,
 };
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Outcome, Payload, SubscriptionName, UserId,
@@ -285,6 +285,9 @@ impl Subscriptions {
                     .producer
                     .is_some_and(|epoch| epoch.name_hash == producer.name_hash)
             }),
+            Body::Command(CommandRecord::TokensRevoked { revocation, .. }) => {
+                self.remove_revoked(*revocation)
+            }
             // Only later subscriptions are affected.
             Body::History(HistoryRecord::HistoryDeleted(group)) => {
                 self.published.retain(|message| message.group != *group)
@@ -382,6 +385,7 @@ impl Subscriptions {
                 name: name.clone(),
                 producer: applied.record.producer,
                 unresponsive_since: None,
+                token: applied.record.token,
             }),
             WorkerChange::Leave { worker: joined, .. } => {
                 workers.retain(|worker| worker.joined != *joined)
@@ -400,6 +404,18 @@ impl Subscriptions {
         for queue in self.queues.values_mut() {
             let removed = queue.workers.extract_if(.., |worker| is_removed(worker));
             self.paths.extend(removed.map(|_| path));
+        }
+    }
+
+    /// A suspended session is no worker (R16).
+    fn remove_revoked(&mut self, revocation: Revocation) {
+        let is_revoked = |worker: &Worker| {
+            worker.token.is_some_and(|token| {
+                token.user == revocation.user && token.issued_at < Some(revocation.issued_before)
+            })
+        };
+        for queue in self.queues.values_mut() {
+            queue.workers.retain(|worker| !is_revoked(worker));
         }
     }
 
