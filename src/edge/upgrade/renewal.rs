@@ -117,11 +117,18 @@ async fn call_handler(
     event: ConnectRequest,
 ) -> Result<ConnectResponse, Failure> {
     let id = event.connection_id.clone();
+    let shown_state = event.state.clone();
     let call = handshake.shared.edge.engine.event_handlers().connect(event);
     let shutdown_token = handshake.shared.shutdown_token.clone();
     let call = shutdown_token.run_until_cancelled(call);
     match handshake.without_limits(call).await {
-        Some(Ok(response)) => Ok(response),
+        Some(Ok(mut response)) => {
+            // Storing a state that the handler has only repeated would undo the user events since the call.
+            if response.state == shown_state {
+                response.state = None;
+            }
+            Ok(response)
+        }
         Some(Err(error)) if is_refusal(error) => Err(end_session(handshake, hub, &id).await),
         Some(Err(_)) | None => Err(Refusal::Unavailable.into()),
     }

@@ -161,5 +161,21 @@ for (const [where, count] of Object.entries(DEPLOYMENTS)) {
     sendEvent(ann, 4);
     await ann.ack(4);
     assert.deepEqual(lastStates("user"), { ...expected, isAdmin: false });
+
+    // A handler repeats the rights that the session has, while events change the state during each of its calls.
+    let ackId = 4;
+    const socket = ann.socket;
+    app.answer("chat", "user", addToCart);
+    app.answer("chat", "connect", async () => {
+      const event = { type: "event", event: "e", dataType: "text", data: "" };
+      socket.send(JSON.stringify({ ...event, ackId: ++ackId }));
+      await ann.ack(ackId);
+      return demotion;
+    });
+    await ann.renew(await annsUrl(last));
+    const cart = expected.cart + ackId - 4;
+    sendEvent(ann, ++ackId);
+    await ann.ack(ackId);
+    assert.equal(lastStates("user").cart, cart);
   });
 }
