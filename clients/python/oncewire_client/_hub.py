@@ -5,6 +5,7 @@ import uuid
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from http import HTTPStatus
+from types import EllipsisType
 from typing import Any, Literal, Self, TypedDict, Unpack
 
 from ._errors import NotFound
@@ -281,7 +282,7 @@ class Operations:
         )
 
     async def purge(
-        self, name: str, state: MessageState, *, group: str | None = None
+        self, name: str, state: MessageState, *, group: str | EllipsisType = ...
     ) -> int:
         """Drops all messages in one state. Returns their number, or 0 if the first
         response was lost.
@@ -290,8 +291,11 @@ class Operations:
         ones go at once, and are counted. The others go as the subscription reaches them.
         """
         query: dict[str, str] = {"state": state}
-        if group is not None:
+        if isinstance(group, str):
             query["group"] = group
+        elif group is not ...:
+            # A None, such as a missing `blockingGroup`, must not mean all groups.
+            raise TypeError("group must be a string")
         response = await self._rest.send(
             "POST", f"{_subscription_path(name)}/:purge", query=query
         )

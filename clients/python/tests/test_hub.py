@@ -214,6 +214,15 @@ def test_subscriptions_are_managed_although_responses_are_lost(connect, proxy):
         hub.get_subscription("jobs")
 
 
+def test_a_purge_of_a_missing_group_drops_nothing(hub):
+    hub.put_subscription("jobs", ["jobs.*"], ordered=True)
+    hub.publish("jobs.a", "kept")
+    group = hub.get_subscription("jobs").get("blockingGroup")
+    with pytest.raises(TypeError, match="group must be a string"):
+        hub.purge("jobs", "waiting", group=group)
+    assert hub.get_subscription("jobs")["waiting"] == 1
+
+
 def test_a_workers_start_keeps_a_pause_and_fails_if_it_disagrees_about_the_order(hub):
     hub.put_subscription("jobs", ["jobs"], ordered=True, delay_seconds=600)
     hub.update_subscription("jobs", paused=True)
