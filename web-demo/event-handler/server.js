@@ -34,15 +34,19 @@ const handler = new WebPubSubEventHandler(HUB, {
   path: "/eventhandler",
 
   handleConnect({ context, queries }, response) {
+    // This comes first, so that a renewal also checks the user.
+    const name = context.userId ?? "";
+    if (!mayEnter(name)) {
+      console.log(`${JSON.stringify(name)} may not come in`);
+      return response.fail(403, "choose another name");
+    }
     // A renewal: the session has a new token, and keeps its room and its count.
     if (queries.awps_connection_id) {
       return response.success({ groups: [context.states.room], roles: [] });
     }
-    const name = context.userId ?? "";
     const room = queries.room?.at(-1) ?? "lobby";
-    if (!NAME.test(name) || RESERVED_NAMES.includes(name) || !NAME.test(room)) {
-      console.log(`${JSON.stringify(name)} may not come in`);
-      return response.fail(403, "choose another name");
+    if (!NAME.test(room)) {
+      return response.fail(403, "choose another room");
     }
     response.setState("room", room);
     response.setState("said", 0);
@@ -82,6 +86,10 @@ const handler = new WebPubSubEventHandler(HUB, {
     );
   },
 });
+
+function mayEnter(name) {
+  return NAME.test(name) && !RESERVED_NAMES.includes(name);
+}
 
 function once() {
   return {
