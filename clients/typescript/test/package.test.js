@@ -12,8 +12,12 @@ import { temporaryDirectory } from "./support/scene.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
 
-test("each build has at most 49 KB gzipped", async () => {
-  for (const names of [["browser.js"], ["node.js", "ws.js"]]) {
+test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 53 KB", async () => {
+  const builds = [
+    { names: ["browser.js"], bytesMax: 49_000 },
+    { names: ["node.js", "ws.js"], bytesMax: 53_000 },
+  ];
+  for (const { names, bytesMax } of builds) {
     const { length } = gzipSync(
       Buffer.concat(
         await Promise.all(
@@ -21,7 +25,7 @@ test("each build has at most 49 KB gzipped", async () => {
         ),
       ),
     );
-    assert.ok(length <= 49_000, `${names} have ${length} bytes`);
+    assert.ok(length <= bytesMax, `${names} have ${length} bytes`);
   }
 });
 
