@@ -177,8 +177,16 @@ fn add_to_desk(link: &Link, world: &mut World) {
 }
 
 fn add_to_annex(link: &Link, world: &mut World) {
-    let Some(id) = link.session_id() else { return };
-    let filter = format!("'{}' in groups", world.random.pick(&GROUPS));
+    let (Some(id), Some(session)) = (link.session_id(), link.history(world)) else {
+        return;
+    };
+    // A filter that does not select the session would leave nothing to undo.
+    let mut joined = GROUPS.to_vec();
+    joined.retain(|name| session.groups.contains(*name));
+    if joined.is_empty() {
+        return;
+    }
+    let filter = format!("'{}' in groups", world.random.pick(&joined));
     let action = Action::Add {
         selection: Selection {
             filter: Filter::parse(&filter).ok(),
