@@ -361,7 +361,10 @@ async fn a_retried_purge_keeps_newer_jobs() {
     let purge = Purge::State(MessageState::Waiting);
     fixture.send("jobs", "a").await;
     assert_eq!(
-        fixture.hub.purge(&queue(), purge, request(1, 1)).await,
+        fixture
+            .hub
+            .purge(&queue(), purge.clone(), request(1, 1))
+            .await,
         Ok(Some(1))
     );
     fixture.send("jobs", "b").await;
