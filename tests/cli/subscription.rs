@@ -240,7 +240,7 @@ fn errors_say_what_is_wrong() {
         ("replay mailer --key nonsense", 2, "key"),
         ("replay mailer --key=", 2, "key"),
         ("purge mailer", 2, "--state"),
-        ("purge mailer --state dead --group mail", 1, "state=waiting"),
+        ("purge mailer --state dead --group mail", 2, "state=waiting"),
         ("purge nobody --state dead", 1, "not found"),
         (
             "list --connect ws://127.0.0.1:1/client",
