@@ -1169,7 +1169,7 @@ components:
       description: >-
         With `state=waiting`, drops only this group's messages. The held ones go at once, and the response counts them.
         The others count as waiting until the subscription reaches them. Later publishes are kept.
-      schema: { type: string }
+      schema: { $ref: "#/components/schemas/Group" }
     messagePageSize:
       name: maxpagesize
       in: query

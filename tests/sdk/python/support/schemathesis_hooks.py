@@ -50,6 +50,9 @@ def before_call(context, case, kwargs):
             del case.query[name]
         if "last" not in case.query:
             case.query.pop("before", None)
+        # Only waiting messages can be purged by their group.
+        if case.path.endswith(":purge") and "group" in case.query:
+            case.query["state"] = "waiting"
         if "x-oncewire-producer" in case.headers:
             case.headers["x-oncewire-producer"] = "p@0123456789abcdef.1"
         # These limits count bytes, and the description counts characters.
