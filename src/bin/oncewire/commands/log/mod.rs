@@ -331,10 +331,10 @@ fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     match location {
         Location::Disk(directory) => {
             check_durability(&args.hubs.location, restore.hubs())?;
-            block_on(restore.to_disk(&directory))?;
+            block_on(restore.write_to_disk(&directory))?;
         }
         Location::Nats(config) => {
-            block_on_with_worker(restore.to_nats(&config, args.may_drop_retained))?;
+            block_on_with_worker(restore.write_to_nats(&config, args.may_drop_retained))?;
         }
     }
     print(&format!("restored from {}", args.from.display()))?;

@@ -78,7 +78,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Restores the hubs into the data directory `path`.
-    pub async fn to_disk(&self, path: &Path) -> Result<()> {
+    pub async fn write_to_disk(&self, path: &Path) -> Result<()> {
         let mut target = DiskRestore::open(path)?;
         let existing = target.store().hubs(None)?;
         let mut in_service = self.hubs.clone();
@@ -160,7 +160,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Restores the hubs into the NATS cluster that `config` names, except those of other sets of gateways.
-    pub async fn to_nats(&mut self, config: &Config, may_drop_retained: bool) -> Result<()> {
+    pub async fn write_to_nats(&mut self, config: &Config, may_drop_retained: bool) -> Result<()> {
         let store = NatsStore::connect_to_restore(nats_settings(config)).await?;
         require_no_gateways(&store).await?;
         store.check_servers().await?;
