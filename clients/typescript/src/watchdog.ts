@@ -24,13 +24,13 @@ const IDLE_TICKS = 3 * TICKS_PER_TIMEOUT;
  * cluster.
  */
 const ACK_TICKS = 6 * TICKS_PER_TIMEOUT;
-/** By default 43 minutes, in which a link of 20 kB/s carries 50 MB. */
 /**
  * A drop makes an upload start again, which a job's lease may not outlast. So a
  * large request gets a slow link's time at once, up to half of a session's
  * default retention.
  */
 const UPLOAD = { bytesPerTick: 10_000, ticksMax: 6 * TICKS_PER_TIMEOUT };
+/** By default 43 minutes, in which a link of 20 kB/s carries 50 MB. */
 const PATIENCE_TICKS_MAX = 512 * TICKS_PER_TIMEOUT;
 
 export interface WatchedRequests {
