@@ -3,7 +3,6 @@
 
 use serde_json::{Value, json};
 
-use super::CHECKPOINTED;
 use super::application::*;
 use super::handler::{CUSTOM_SUBPROTOCOL, Handler, STATE};
 use super::release::HubNotes;
@@ -18,12 +17,8 @@ pub async fn read(application: &Application, notes: &HubNotes, handler: &Handler
     repeat_old_ack_ids(application, notes).await;
     repeat_application_requests(application, notes).await;
     continue_open_stream(application).await;
-    let mut expected = vec!["new", "produced", "lo", ""];
-    // A checkpoint of 36005907 names ended streams and pending cancels by a hash that has been replaced.
-    if notes.is_from_release || application.hub != CHECKPOINTED {
-        retry_ended_streams(application).await;
-        expected.push("");
-    }
+    retry_ended_streams(application).await;
+    let expected = ["new", "produced", "lo", "", ""];
     expect_only_new_messages(application, notes, ann, &expected).await;
     check_rights(application, notes).await;
     read_history(application, notes).await;

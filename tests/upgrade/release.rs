@@ -47,7 +47,7 @@ pub struct HubNotes {
     pub revoked_token_time: i64,
     /// The log's first epoch. On disk, a restore has ended it.
     pub first_epoch: String,
-    /// False in the files of 36005907, which lack the story's last chapters, and name streams by another hash.
+    /// False in the files of 36005907, which lack the story's last chapters.
     pub is_from_release: bool,
 }
 

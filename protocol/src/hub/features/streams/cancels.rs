@@ -9,6 +9,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use crate::log::{HubCheckpoint, Offset, Stream, StreamMark, Time, strong_hash};
 use crate::wire::{GroupName, StreamId};
 
@@ -73,7 +75,8 @@ impl Cancels {
 
     /// Returns the offset of the record that has finished the group's stream `id`, if that is known at `time`.
     pub fn finished_at(&self, group: &GroupName, id: &StreamId, time: Time) -> Option<Offset> {
-        let mark = self.finished.by_name.get(&name_of(group, id))?;
+        let name = self.finished.stored_name(group, id);
+        let mark = self.finished.by_name.get(&name)?;
         (mark.expires_at > time).then_some(mark.offset)
     }
 
@@ -88,13 +91,13 @@ impl Cancels {
         time: Time,
     ) {
         self.remove_expired(time);
-        let name = name_of(group, id);
-        let earlier = self.remove_pending(name);
+        let earlier = self.remove_pending(self.pending.stored_name(group, id));
         let earlier_expiry = earlier.map_or(time, |mark| mark.expires_at);
         self.insert_pending(StreamMark {
-            name,
+            name: name_of(group, id),
             offset,
             expires_at: time.plus_seconds(seconds.into()).max(earlier_expiry),
+            is_blake3: true,
         });
         if self.pending.by_name.len() > PENDING_CANCELS_MAX
             && let Some(&(_, _, oldest)) = self.ranking.last()
@@ -105,9 +108,9 @@ impl Cancels {
 
     /// Notes that a stream opens at `time`. Returns true if that uses up a pending cancel.
     pub fn on_start(&mut self, stream: &Stream, time: Time) -> bool {
-        let name = name_of(&stream.options.group, &stream.id);
-        self.finished.remove(name);
-        let pending = self.remove_pending(name);
+        let (group, id) = (&stream.options.group, &stream.id);
+        self.finished.remove(self.finished.stored_name(group, id));
+        let pending = self.remove_pending(self.pending.stored_name(group, id));
         pending.is_some_and(|mark| mark.expires_at > time)
     }
 
@@ -118,10 +121,13 @@ impl Cancels {
             Some(_) => FINISHED_SECONDS,
             None => stream.remember_seconds,
         };
+        let (group, id) = (&stream.options.group, &stream.id);
+        self.finished.remove(self.finished.stored_name(group, id));
         self.finished.insert(StreamMark {
-            name: name_of(&stream.options.group, &stream.id),
+            name: name_of(group, id),
             offset,
             expires_at: time.plus_seconds(seconds.into()),
+            is_blake3: true,
         });
         if self.finished.by_name.len() > FINISHED_STREAMS_MAX
             && let Some(&(_, first)) = self.finished.by_expiry.first()
@@ -192,6 +198,17 @@ struct Marks {
 }
 
 impl Marks {
+    /// Returns the name of the stream's mark, if it has one, or else the name that a new mark would get.
+    ///
+    /// The marks of a build before 0.1.0 still count, because the records after its checkpoint must keep their effect (R5).
+    fn stored_name(&self, group: &GroupName, id: &StreamId) -> Name {
+        let old_name = [group.as_str(), id.as_str()].map(|text| xxh3_64(text.as_bytes()));
+        match self.by_name.get(&old_name) {
+            Some(mark) if !mark.is_blake3 => old_name,
+            Some(_) | None => name_of(group, id),
+        }
+    }
+
     fn insert(&mut self, mark: StreamMark) {
         self.remove(mark.name);
         self.by_name.insert(mark.name, mark);

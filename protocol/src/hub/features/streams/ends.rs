@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128};
 
 use crate::cbor;
 use crate::log::{OpenStream, RememberedStream, Stream, Time, strong_hash};
@@ -30,7 +30,12 @@ impl RememberedStreams {
         if stream.connection_id.is_some() {
             return None;
         }
-        let end = self.by_key.get(&key_of(stream))?;
+        // The ends of a build before 0.1.0 still count, for the same reason as its marks in `cancels.rs`.
+        let old = self.by_key.get(&key_of(stream, xxh3_128));
+        let end = match self.by_key.get(&key_of(stream, strong_hash)) {
+            Some(end) => end,
+            None => old.filter(|end| !end.is_blake3)?,
+        };
         (end.expires_at > time).then_some(end)
     }
 
@@ -54,12 +59,13 @@ impl RememberedStreams {
         self.remove_expired(time);
         let stream = &open.stream;
         self.insert(RememberedStream {
-            key: key_of(stream),
+            key: key_of(stream, strong_hash),
             expires_at: time.plus_seconds(stream.remember_seconds.into()),
             idle_timeout_ms: stream.options.idle_timeout_ms,
             metadata_hash: metadata_hash(&stream.options.metadata),
             part_hashes: open.part_hashes,
             error,
+            is_blake3: true,
         });
         while self.bytes > REMEMBERED_STREAMS_BYTES_MAX {
             self.remove_oldest();
@@ -114,9 +120,9 @@ pub fn metadata_hash(metadata: &Metadata) -> u64 {
     xxh3_64(&cbor::to_vec(metadata))
 }
 
-fn key_of(stream: &Stream) -> [u64; 2] {
+fn key_of(stream: &Stream, hash_of: fn(&[u8]) -> u128) -> [u64; 2] {
     let options = &stream.options;
-    let hash = strong_hash(&cbor::to_vec(&(&options.group, &stream.id, &options.lease)));
+    let hash = hash_of(&cbor::to_vec(&(&options.group, &stream.id, &options.lease)));
     [(hash >> 64) as u64, hash as u64]
 }
 

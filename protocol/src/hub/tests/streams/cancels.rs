@@ -7,7 +7,7 @@ use super::*;
 use crate::hub::features::streams::cancels::Cancels;
 use crate::hub::output::CommandResult;
 use crate::hub::{CommandError, FINISHED_STREAMS_MAX, PENDING_CANCELS_MAX};
-use crate::log::{HubCheckpoint, Offset, Stream, Time};
+use crate::log::{HubCheckpoint, Offset, Stream, StreamMark, Time};
 
 const CANCELLED: Option<ErrorName> = Some(ErrorName::Cancelled);
 const PENDING: CommandResult = Ok(CommandOutcome::Pending {
@@ -230,6 +230,31 @@ fn a_name_with_the_xxh3_of_another_does_not_share_its_marks() {
         cancels.on_finish(&other, Offset(2), Time(0));
         assert_eq!(cancels.finished_at(group, &own.id, Time(0)), None);
         assert!(cancels.on_start(&own, Time(0)));
+    }
+}
+
+#[test]
+fn the_xxh3_of_a_name_finds_only_the_marks_of_an_older_build() {
+    let stream = stream_in("room", 7);
+    let (group, id) = (&stream.options.group, &stream.id);
+    for is_blake3 in [false, true] {
+        let mark = StreamMark {
+            name: [xxh3_64(b"room"), xxh3_64(b"7")],
+            offset: Offset(1),
+            expires_at: Time(60_000),
+            is_blake3,
+        };
+        let mut cancels = Cancels::restore(&HubCheckpoint {
+            pending_cancels: vec![mark],
+            finished_streams: vec![mark],
+            ..HubCheckpoint::default()
+        });
+        let is_finished = cancels.finished_at(group, id, Time(0)).is_some();
+        assert_eq!(is_finished, !is_blake3);
+        assert_eq!(cancels.on_start(&stream, Time(0)), !is_blake3);
+
+        assert_eq!(cancels.finished_at(group, id, Time(0)), None);
+        assert!(!cancels.on_start(&stream, Time(0)));
     }
 }
 
