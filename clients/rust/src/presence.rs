@@ -19,7 +19,7 @@ pub struct Presence {
 
 impl Presence {
     /// Starts to watch a group by joining its companion group, and waits for the join's ack. `group` is the
-    /// name of the companion group: the watched group's name plus a suffix.
+    /// name of the companion group: the watched group's name plus `!presence`.
     pub(crate) async fn start(handle: &Arc<Handle>, group: GroupName) -> Result<Self, Error> {
         let (sender, roster) = watch::channel(Roster::default());
         let presence = Self {

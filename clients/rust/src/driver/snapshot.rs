@@ -23,7 +23,7 @@ pub(crate) struct Snapshot {
     pub session: SavedState,
     pub(super) groups: BTreeMap<GroupName, Group>,
     /// All companion groups that the client has joined, or is joining, to keep a roster (`Client::watch`),
-    /// and has not left yet. These are the names with the suffix, not those of the watched groups. They are
+    /// and has not left yet. These names end in `!presence`, unlike those of the watched groups. They are
     /// saved so that the next process does not pass their presence messages to the application as ordinary
     /// messages.
     pub(super) watched: Vec<GroupName>,

@@ -523,7 +523,8 @@ impl History {
 
     /// Applies a change of the hub's rules. The buffers are adapted by [`History::prune`].
     pub fn adapt_to_rules(&mut self, old: &Rules, new: &Rules) {
-        // Companion groups keep no history, so any rule may get new groups when a presence suffix goes.
+        // Companion groups keep no history. If no presence rule has their suffix any more, they become ordinary
+        // groups, which any history rule may match.
         let has_suffix = |suffix: &String| new.presence.iter().any(|rule| rule.suffix == *suffix);
         if !old.presence.iter().all(|rule| has_suffix(&rule.suffix)) {
             self.kept_after.clear();

@@ -3,8 +3,8 @@
 //! An id has an owner, so that nobody can use up or probe the ids of another: see `IdentifiedMessage::id`. When
 //! the hub has too many ids, the principal that has published the most loses its oldest.
 //!
-//! A record has no field for the id. The hub's rules name the metadata key, and since they are in the log,
-//! every fold finds the same id in the same record. An id expires after a time that the rules also set.
+//! A record has no field for the id. The fold reads it from the metadata, if the hub's rules turn ids on. The
+//! rules are in the log, so every fold finds the same id in the same record. They also say when an id expires.
 
 pub mod state;
 
