@@ -1,5 +1,5 @@
-//! Reads backlogs, and writes and deletes pages, for one hub. Each job runs in its own task, so that it does
-//! not delay the hub (R15), and sends its result to the hub's inbox.
+//! Reads backlogs, and writes and deletes pages, for one hub. Each operation runs in its own task, so that
+//! it does not delay the hub (R15), and sends its result to the hub's inbox.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::store::{Log, StoreError};
 
 pub(super) struct BacklogIo {
     pub log: Arc<dyn Log>,
-    /// It is weak, so that a job does not keep the hub's task running.
+    /// It is weak, so that an operation does not keep the hub's task running.
     pub inbox: WeakSender<HubMessage>,
     pub scanner: Arc<Scanner>,
     pub fatal_errors: FatalErrors,
