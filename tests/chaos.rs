@@ -1,7 +1,8 @@
 //! Runs a cluster under faults, and validates the history with the checker. Use `oncewire-soak --cluster`
 //! for longer runs.
 //!
-//! `tests/run` runs it alone, so that it does not share the machine with the servers of other Rust tests.
+//! `tests/run --all` runs it alone, so that it does not share the machine with the servers of other Rust
+//! tests.
 
 use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Stats};
 use oncewire_soak::{FeatureLoad, GatewayCommand};
