@@ -18,11 +18,11 @@ enter_copy() {
   tar -c --exclude node_modules --exclude target --exclude '.[a-z]*' -f - -- * | tar -x -m -C "$folder/tree" -f -
   cd "$folder/tree"
   apply "$1"
-  # The copy shares the target directory, so that no dependency is built again. Another version keeps its crates apart from
-  # the real ones there, and as an example its program does not replace the real one.
+  # The copy shares the target directory, so that no dependency is built again. It gets another version number, so that its
+  # crates do not replace the real ones there. Its program is built as a Cargo example, for the same reason.
   sed 's/^version = "\(.*\)"$/version = "\1+patched"/' "$root/Cargo.toml" >Cargo.toml
   printf '\n[[example]]\nname = "oncewire"\npath = "src/bin/oncewire/main.rs"\n' >>Cargo.toml
-  # `--lib` would build the unit tests of every package.
+  # The library is an example too, because selecting it by `--lib` would build the unit tests of every package.
   printf '\n[[example]]\nname = "library"\npath = "src/lib.rs"\ncrate-type = ["lib"]\n' >>Cargo.toml
 }
 
