@@ -398,8 +398,8 @@ fn register_cluster_hubs(registry: &mut Registry, hubs: &[HubCounts]) {
         "Sessions whose gateway is gone",
         |hub| hub.ownership.orphans,
     );
-    let help = "Sessions whose requests wait until their previous gateway releases them";
-    gauge("sessions_awaiting_release", help, |hub| {
+    let help = "Sessions whose requests wait until their previous gateway hands them off";
+    gauge("sessions_awaiting_handoff", help, |hub| {
         hub.ownership.awaiting_handoff
     });
 }

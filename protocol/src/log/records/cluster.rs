@@ -107,7 +107,7 @@ impl ClusterRecord {
             Self::Attached { connection_id, .. } => {
                 BodyInfo::new("sessions attached", Essential).of(connection_id)
             }
-            Self::HandedOff { .. } => BodyInfo::new("sessions released", Essential),
+            Self::HandedOff { .. } => BodyInfo::new("sessions handed off", Essential),
             Self::Resigned { .. } => BodyInfo::new("leaders resigned", Unconditional),
         }
     }
@@ -362,7 +362,7 @@ fn handoffs_size(handoffs: &[Handoff]) -> Size {
 fn decode_handoffs<C>(d: &mut Decoder<'_>, _: &mut C) -> Result<Vec<Handoff>, decode::Error> {
     let handoffs: Vec<Handoff> = d.decode()?;
     if handoffs.is_empty() {
-        return Err(cbor::invalid("list of releases"));
+        return Err(cbor::invalid("list of handoffs"));
     }
     Ok(handoffs)
 }

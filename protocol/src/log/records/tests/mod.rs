@@ -173,7 +173,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "sequence acks",
         "sessions attached",
         "sessions ended",
-        "sessions released",
+        "sessions handed off",
         "stream ends",
         "upkeep of backlogs",
         "workers left",
@@ -300,7 +300,7 @@ fn the_error_names_the_invalid_value() {
         ),
         (
             Body::Cluster(ClusterRecord::HandedOff { handoffs: vec![] }),
-            "invalid list of releases",
+            "invalid list of handoffs",
         ),
         (
             Body::Cluster(ClusterRecord::NodeStarted(started)),
