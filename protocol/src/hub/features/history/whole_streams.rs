@@ -201,12 +201,16 @@ impl Filter {
     /// Moves past the next message.
     pub fn advance(&mut self, message: &Found) {
         let passes = self.passes(message);
-        if !self.passed.remove(message.previous) {
-            self.left_out.remove(message.previous);
-        }
         if !passes {
+            // Two streams may have the same keys, and the one that passes must keep its entry.
+            if !self.left_out.remove(message.previous) {
+                self.passed.remove(message.previous);
+            }
             self.left_out.insert(message.key);
-        } else if !self.passed.insert(message.key) {
+            return;
+        }
+        self.passed.remove(message.previous);
+        if !self.passed.insert(message.key) {
             self.on_messages_missed();
         }
     }
@@ -333,5 +337,29 @@ impl fmt::Display for PartKeys {
             write!(f, "{key:x}.")?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::log::Offset;
+
+    /// In a listing, that happens to two clients without a user that choose one stream id.
+    #[test]
+    fn an_expired_stream_does_not_hide_another_with_the_same_keys() {
+        let mut filter = Filter::from_oldest(FOLLOWED_STREAMS_MAX);
+        for number in 1..=3 {
+            for is_expired in [true, false] {
+                let part = Found {
+                    place: MessageRef::at(Offset(0)),
+                    is_expired,
+                    key: Some(number),
+                    previous: (number > 1).then(|| number - 1),
+                };
+                assert_eq!(filter.passes(&part), !is_expired, "part {number}");
+                filter.advance(&part);
+            }
+        }
     }
 }
