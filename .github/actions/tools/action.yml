@@ -17,7 +17,8 @@ runs:
         init-shell: none
     - shell: bash
       run: |
-        git config --global --add safe.directory "$GITHUB_WORKSPACE"
+        # The runner's user owns both. As root, Firefox refuses such a home, and Git such a repository.
+        chown root "$HOME" "$GITHUB_WORKSPACE"
         rustup component add clippy rustfmt
         apt-get update
         apt-get install --yes --no-install-recommends maven openjdk-17-jdk-headless
