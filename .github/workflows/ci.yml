@@ -71,6 +71,8 @@ jobs:
       - name: Run the default tests with the system's bash 3.2
         run: /bin/bash tests/run
         continue-on-error: true
+        # A hang must end here. The limit of the job would fail it, and stop a release.
+        timeout-minutes: 35
       - uses: actions/upload-artifact@v4
         with:
           name: test-logs-macos
