@@ -31,7 +31,7 @@ jobs:
     steps:
       - name: Make room for the builds and the backups
         run: rm -rf /unused/*/*
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: ./.github/actions/tools
       - name: Run this job's steps
         shell: bash
@@ -40,7 +40,7 @@ jobs:
           tests/run --full --only "$steps"
         env:
           PART: ${{ matrix.part }}/${{ strategy.job-total }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: full-${{ matrix.part }}
@@ -54,8 +54,8 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
+      - uses: actions/checkout@v6
+      - uses: actions/download-artifact@v8
         with:
           pattern: full-*
           path: target/full
