@@ -22,6 +22,7 @@
 
 mod application;
 mod coverage;
+mod full_history;
 mod handler;
 mod prelude;
 mod reader;

@@ -21,6 +21,8 @@ pub struct LogState {
     pub time: Time,
     /// The boots that share the log. Empty if the log is not shared.
     pub nodes: Nodes,
+    /// See [`NodeStarted::has_blake3_users`](crate::log::NodeStarted::has_blake3_users).
+    pub has_blake3_users: bool,
     /// The recent appends, for detecting second copies (R8).
     appends: AppendDedup,
 }
@@ -41,6 +43,7 @@ impl LogState {
             changes: 0,
             time: stored.time,
             nodes: Nodes::restore(&stored.nodes, stored.resignation),
+            has_blake3_users: stored.has_blake3_users,
             appends: AppendDedup::restore(&stored.proposers),
         }
     }
@@ -49,6 +52,7 @@ impl LogState {
         checkpoint.time = self.time;
         checkpoint.nodes = self.nodes.to_checkpoint();
         checkpoint.resignation = self.nodes.resignation();
+        checkpoint.has_blake3_users = self.has_blake3_users;
         checkpoint.proposers = self.appends.to_checkpoint();
     }
 
@@ -85,6 +89,7 @@ impl LogState {
             if !self.nodes.start(offset, boot, started) {
                 return Err(IgnoreReason::ConditionFailed);
             }
+            self.has_blake3_users = started.has_blake3_users;
         } else if !self.nodes.is_empty() && !self.nodes.is_live(boot) {
             return Err(IgnoreReason::GoneBoot);
         }
@@ -112,8 +117,12 @@ impl LogState {
         if let Some(gone_boot) = gone_boot {
             self.appends.retain_boots(|other| other != gone_boot);
         }
-        if let Body::Cluster(ClusterRecord::Booted { .. }) = record.body {
+        if let Body::Cluster(ClusterRecord::Booted {
+            has_blake3_users, ..
+        }) = record.body
+        {
             self.appends.retain_boots(|other| other == boot);
+            self.has_blake3_users = has_blake3_users;
         }
         Ok(())
     }

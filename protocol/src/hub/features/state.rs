@@ -184,9 +184,12 @@ impl HubState {
         &mut self,
         offset: Offset,
         record: &mut Arc<Record>,
-        publisher: Principal,
+        mut publisher: Principal,
         check: impl FnOnce(&Self, &mut LogEntry) -> Result<(), IgnoreReason>,
     ) -> Verdict {
+        if !self.log.has_blake3_users {
+            publisher = Principal::publisher_with(&record.body, Principal::user_by_xxh3);
+        }
         let gone_boot = self.boot_ended_by(record);
         let advanced = self.log.advance(offset, record, gone_boot);
         let identified = self.identify(&record.body, record.producer);
@@ -302,8 +305,12 @@ impl HubState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::WebhookRecord;
-    use crate::log::{AppendKey, IdempotencyKey, Key, RequestDigest};
+    use crate::hub::Hub;
+    use crate::log::{
+        AppendKey, IdempotencyKey, Key, MessageRecord, NodeName, RequestDigest, Stream,
+        StreamChange, Streamed, WebhookRecord,
+    };
+    use crate::wire::{ConnectionId, GroupName, StreamId, StreamOptions, UserId};
 
     fn record(time: u64, counter: u64, request: Option<u128>) -> Arc<Record> {
         let boot = AppendKey {
@@ -334,6 +341,40 @@ mod tests {
             producer: None,
             token: None,
         })
+    }
+
+    #[test]
+    fn after_a_start_of_this_build_the_fold_knows_users_by_blake3() {
+        let user_id = UserId::new("ada");
+        let mut started = Arc::unwrap_or_clone(record(0, 1, None));
+        started.body = Body::Message(MessageRecord::Streamed(Streamed {
+            stream: Arc::new(Stream {
+                connection_id: Some(ConnectionId::new("c")),
+                user_id: Some(user_id.clone()),
+                id: StreamId::new("s"),
+                options: StreamOptions::new(GroupName::new("g").unwrap()),
+                remember_seconds: 0,
+            }),
+            number: 1,
+            change: StreamChange::Start,
+        }));
+        let node = NodeName::new("a").unwrap();
+        let booted = Hub::booted_record(BootId(1), Time(0), false);
+        let joined = Hub::node_started_record(BootId(1), node, Offset(0), Time(0), false);
+        for start in [booted, joined] {
+            let mut state = HubState::default();
+            assert!(!state.to_checkpoint().has_blake3_users);
+            state.fold(Offset(0), &mut Arc::new(start));
+            assert!(state.to_checkpoint().has_blake3_users);
+
+            let publisher = Principal::user(&user_id);
+            let mut record = Arc::new(started.clone());
+            let verdict = state.fold_with(Offset(1), &mut record, publisher, |_, entry| {
+                assert_eq!(entry.publisher, publisher);
+                Ok(())
+            });
+            assert_eq!(verdict, Verdict::TakesEffect);
+        }
     }
 
     #[test]

@@ -163,6 +163,7 @@ impl StoredParts {
                 ..RetainedLogCheckpoint::default()
             }),
             revocations: self.revocations(),
+            has_blake3_users: true,
             ..HubCheckpoint::default()
         };
         let mut state = self
@@ -275,7 +276,10 @@ impl StoredParts {
     }
 
     fn guess_hub_part(&mut self, now: Time) -> HubCheckpoint {
-        let mut hub = HubCheckpoint::default();
+        let mut hub = HubCheckpoint {
+            has_blake3_users: true,
+            ..HubCheckpoint::default()
+        };
         if let Some((_, definitions)) = &self.definitions {
             hub.rules = definitions.rules.clone();
         }

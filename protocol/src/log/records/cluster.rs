@@ -41,6 +41,9 @@ pub enum ClusterRecord {
         /// this value, so that workers still recognise the messages that they have processed.
         #[n(3)]
         ended_epoch_prefix: Option<u64>,
+        /// As in [`NodeStarted`].
+        #[cbor(n(4), skip_if = "cbor::is_false")]
+        has_blake3_users: bool,
     },
     /// A gateway's boot joins the shared log.
     #[n(1)]
@@ -190,6 +193,10 @@ pub struct NodeStarted {
     /// true, the application is notified of each.
     #[n(3)]
     pub notify_disconnected: bool,
+    /// False if the gateway's build is from before 0.1.0, and knows a user by the XXH3 of the id. That hash decides
+    /// whose history and message ids are evicted, so the fold uses it until the next start (R5).
+    #[cbor(n(4), skip_if = "cbor::is_false")]
+    pub has_blake3_users: bool,
 }
 
 /// The record that declares a boot gone. All later records of that boot are ignored.

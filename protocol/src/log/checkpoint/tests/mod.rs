@@ -308,6 +308,7 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             open_streams: Vec::new(),
             stream_ends: Vec::new(),
             resignation: None,
+            has_blake3_users: true,
             pending_cancels: Vec::new(),
             finished_streams: Vec::new(),
             rules: Default::default(),
