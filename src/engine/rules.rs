@@ -197,7 +197,8 @@ impl Engine {
                 .clone()
                 .unwrap_or_else(|| self.own_rules(&config, name, log_bytes_max));
             wanted.may_delete |= is_blank;
-            match status.next_action(&wanted) {
+            let action = status.next_action(&wanted);
+            match action.or_else(|| status.reset_removed_settings()) {
                 None => {
                     let is_ready = !status.awaits_first_rules();
                     if is_ready {

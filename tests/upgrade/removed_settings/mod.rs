@@ -87,3 +87,24 @@ async fn a_hub_with_removed_settings_adopts_the_defaults_and_keeps_its_data() {
     assert_eq!(json!(users), json!(["ann", "bob"]));
     gateway.stop().await;
 }
+
+/// REST cuts ordinary metadata at commas. If the old key still counted, `a,9` and `b,9` would be one id.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hub_adopts_the_defaults_even_while_another_change_needs_an_operator() {
+    let notes: Notes = serde_json::from_str(include_str!("notes.json")).unwrap();
+    let storage = Storage::unpack(Backend::Disk, Path::new(ARCHIVE));
+    let with_less_history = SETTINGS.replace("seconds = 604800 }", "seconds = 1 }");
+    let mut command = storage.serve("new", &with_less_history, &Handler::start().await);
+    command.env("ONCEWIRE_TEST_CLOCK_SECONDS", notes.stopped_at.to_string());
+    let gateway = Node::start(&mut command).await;
+    let application = Application::new(gateway.address, "chat", notes.stopped_at);
+
+    for id in ["a,9", "b,9"] {
+        assert!(!is_duplicate(&application, "order", id).await);
+    }
+    let history = application.get("groups/room/messages?last=10").await;
+    assert_eq!(history["value"].as_array().unwrap().len(), 5);
+    let mut ann = application.resume(&notes.hubs["chat"], "ann").await;
+    assert_eq!(outcome(&mut ann, join("room!presence", 1)).await, "ok");
+    gateway.stop().await;
+}

@@ -11,8 +11,8 @@ use crate::hub::base::messages::MessageSource;
 use crate::hub::base::verdict::IgnoreReason;
 use crate::hub::input::Action;
 use crate::log::{
-    Body, Configured, HistoryRule, HubCheckpoint, MessageIdRules, Offset, PRESENCE_SUFFIX,
-    PresenceRule, Rules, RulesCheckpoint, Sent,
+    Body, Configured, HistoryRule, HubCheckpoint, MESSAGE_ID_KEY, MessageIdRules, Offset,
+    PRESENCE_SUFFIX, PresenceRule, Rules, RulesCheckpoint, Sent,
 };
 use crate::session::GroupPattern;
 use crate::wire::{AckError, ErrorName, GroupName};
@@ -311,6 +311,20 @@ impl RulesStatus {
             wanted.is_agreed && (wanted.may_delete || !self.rules.loses_data_to(&wanted.rules));
         let is_due = self.awaits_first_rules() || (self.rules != wanted.rules && may_change);
         is_due.then(|| self.configure(wanted.rules.clone()))
+    }
+
+    /// Returns the command that resets the settings which only builds before 0.1.0 had, if the hub has any and this
+    /// gateway may issue it. The gateway and the clients know only the defaults, so this can't wait for an operator.
+    pub fn reset_removed_settings(&self) -> Option<Action> {
+        let mut rules = self.rules.clone();
+        if let Some(message_ids) = &mut rules.message_ids {
+            message_ids.metadata_key = MESSAGE_ID_KEY.to_owned();
+        }
+        for rule in &mut rules.presence {
+            rule.suffix = PRESENCE_SUFFIX.to_owned();
+        }
+        let is_due = self.is_leader && rules != self.rules;
+        is_due.then(|| self.configure(rules))
     }
 
     /// Returns the command that sets the hub's rules to `rules`. The command fails if the hub's rules have
