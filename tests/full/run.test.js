@@ -134,6 +134,8 @@ test("the summary adds up the times, and runs nothing", async (t) => {
   await repository.run("--only", "part-*");
   repository.write("target/full/part-1.result", "passed aaa 3000\n");
   repository.write("target/full/part-2.result", "passed bbb 725\n");
+  const refused = await repository.run("--again", "*", "--summary");
+  assert.match(refused.output, /--again has no effect with --summary/);
   const { code, output, started } = await repository.run("--summary");
   assert.deepEqual([code, started], [1, []]);
   assert.match(output, /part-2 +passed in 0:12:05 on bbb/);
