@@ -114,6 +114,7 @@ impl Story {
         self.age_ack_ids().await;
 
         let token = Token::user("will").role("oncewire.subscribe");
+        let token = token.claim("iat", json!(self.application.started_at));
         let mut worker = self.open("will", token).await;
         let subscribe = json!({"type": "subscribe", "subscription": "spare", "credit": 1, "worker": "will", "ackId": 1});
         worker.request_ok(subscribe).await;
@@ -494,6 +495,7 @@ impl Story {
             }
             socket.cut();
         }
+        self.application.send("users/ida", "unread").await;
         self.call("POST", "users/ida/:closeConnections").await;
         let call = json!({"name": "ida disconnected"});
         handler.wait_for(self.application.hub, call).await;
@@ -504,6 +506,7 @@ impl Story {
         let token = Token::user("sue").group("staff");
         let token = token.claim("iat", json!(self.notes.revoked_token_time));
         self.open("sue", token).await.cut();
+        self.application.send("users/sue", "unread").await;
         self.call("POST", "users/sue/:revokeTokens").await;
         let addition = json!({"groups": ["secret"], "filter": "'staff' in groups"});
         self.application
