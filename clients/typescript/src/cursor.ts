@@ -24,8 +24,6 @@ export const REWIND_EPOCH = "epoch";
  * be stored when its message is processed.
  */
 export interface Progress {
-  /** The revision from which the reader has had everything. */
-  readonly first: number;
   /**
    * The revision after which a rewind continues. It never lies within a joined
    * message, whose parts can't be told apart.
@@ -80,7 +78,6 @@ export class Cursor {
     if (this.progress && this.progress.revision > revision) return;
     this.progress = {
       ...(this.progress ?? progressAt(revision)),
-      first: 0,
       base: revision,
       revision,
       isExact: true,
@@ -174,7 +171,6 @@ export function rewindAfter(epoch: string, revision: number): string {
 
 function progressAt(revision: number): Progress {
   return {
-    first: revision,
     base: revision,
     revision,
     isExact: false,
@@ -194,9 +190,7 @@ function progressAfter(
   revision: number,
 ): Progress {
   let last = previous ?? progressAt(revision);
-  if (revision < last.revision) {
-    last = { ...progressAt(revision), first: Math.min(revision, last.first) };
-  }
+  if (revision < last.revision) last = progressAt(revision);
   const { stream } = frame;
   const parts = stream?.parts ?? 1;
   const continuesStream =
@@ -215,7 +209,6 @@ function progressAfter(
   if (!isPart(frame)) checksums.push(checksumOf(frame));
 
   return {
-    first: last.first,
     base,
     revision,
     isExact: last.isExact || isNewRevision,
@@ -249,7 +242,8 @@ function textsAfter(
 }
 
 /**
- * Returns what the lost session had not delivered of a message, if anything.
+ * Returns what the lost session had not delivered of a message, if anything. An
+ * older message is dropped even if the reader has not had it, to keep the order.
  */
 function withoutOverlap(
   overlap: Overlap,
@@ -262,7 +256,6 @@ function withoutOverlap(
     overlap.lastId ??= sequenceId;
     return overlap.lastId === sequenceId ? trim(progress, frame) : frame;
   }
-  if (revision < progress.first) return frame;
   if (revision <= progress.base || revision < progress.revision) {
     return undefined;
   }

@@ -428,6 +428,31 @@ test("messages() does not get older messages of a group that the server had adde
   assert.deepEqual(await all.got(4), [2, 3, 4]);
 });
 
+test("a group that a renewal has named brings no older messages in a new session", async (t) => {
+  const group = "kept.renewed";
+  const scene = await signIn(t, { groups: ["kept.unused"] });
+  const { client, claims, send } = scene;
+  const all = read(client.messages());
+  await send(group, 1);
+  claims.groups.push(group);
+  await scene.renewAfter(scene.revoke);
+  await send(group, 2);
+  await all.got(2);
+  const handle = await open(client, group);
+  await send(group, 3);
+  await handle.got(3);
+  // The handshake after a lost one asks for all that is kept.
+  scene.relay.down = (frame) => {
+    if (frame.event !== "connected") return frame;
+    scene.relay.mend();
+    scene.relay.cut();
+  };
+  await scene.loseSession(() => send(group, 4));
+  await send(group, 5);
+  assert.deepEqual(await all.got(5), [2, 3, 4, 5]);
+  assert.deepEqual(await handle.got(5), [3, 4, 5]);
+});
+
 test("a handle whose ack was lost gets rewind_on_join without what an earlier handle had yet to get", async (t) => {
   const group = "lobby.reopened";
   const { client, relay, send } = await signIn(t, { roles: [JOIN] });
