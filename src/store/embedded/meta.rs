@@ -369,7 +369,7 @@ impl Meta {
         disk: Arc<dyn Disk>,
         directory: &Path,
         stored: StoredMeta,
-        space: &Arc<SpaceTracker>,
+        space: &SpaceTracker,
         findings: Findings,
     ) -> Result<Self> {
         let (writer, index) = if stored.damage.is_some() {

@@ -109,12 +109,18 @@ impl RepairSpace {
 pub struct SpaceTracker {
     disk: Arc<dyn Disk>,
     path: PathBuf,
+    /// This is held during file operations, which may hang. So nothing that runs in an async task may lock it, and
+    /// the fields below have what such code needs.
     state: Mutex<State>,
-    /// The same as in `state`, without the lock.
+    /// The same as in `state`.
     account: Arc<StoreSpace>,
+    /// The same as in `state`.
+    rooms: Arc<Mutex<Rooms>>,
     is_low: AtomicBool,
     /// The size of the reserve at the last measurement.
     reserve_bytes: AtomicU64,
+    /// The size of the volume at the last measurement.
+    volume_bytes: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -140,10 +146,15 @@ struct State {
     write_failed_at: Option<Instant>,
     /// The last time that the ballast could not grow, or a write found no space.
     ballast_lost_at: Option<Instant>,
-    /// The size and the id of each [`CompactionRoom`].
-    rooms: BTreeSet<(u64, u64)>,
-    next_room_id: u64,
+    rooms: Arc<Mutex<Rooms>>,
     account: Arc<StoreSpace>,
+}
+
+#[derive(Debug, Default)]
+struct Rooms {
+    /// The size and the id of each [`CompactionRoom`].
+    sizes: BTreeSet<(u64, u64)>,
+    next_id: u64,
 }
 
 /// Space reserved for a write in flight. Dropping the claim releases it.
@@ -162,38 +173,39 @@ impl Drop for Claim<'_> {
 /// Keeps enough space free for a copy of one checkpoint, until it is dropped. Copies are short-lived, so all
 /// rooms share the space of the largest.
 pub struct CompactionRoom {
-    space: Arc<SpaceTracker>,
+    rooms: Arc<Mutex<Rooms>>,
     bytes: u64,
     id: u64,
 }
 
 impl CompactionRoom {
-    pub fn new(space: &Arc<SpaceTracker>, bytes: u64) -> Self {
-        let mut state = space.state.lock();
-        let id = state.next_room_id;
-        state.next_room_id += 1;
-        state.rooms.insert((bytes, id));
-        let space = Arc::clone(space);
-        Self { space, bytes, id }
+    pub fn new(space: &SpaceTracker, bytes: u64) -> Self {
+        let mut rooms = space.rooms.lock();
+        let id = rooms.next_id;
+        rooms.next_id += 1;
+        rooms.sizes.insert((bytes, id));
+        let rooms = Arc::clone(&space.rooms);
+        Self { rooms, bytes, id }
     }
 
     pub fn resize(&mut self, bytes: u64) {
-        let mut state = self.space.state.lock();
-        state.rooms.remove(&(self.bytes, self.id));
-        state.rooms.insert((bytes, self.id));
+        let mut rooms = self.rooms.lock();
+        rooms.sizes.remove(&(self.bytes, self.id));
+        rooms.sizes.insert((bytes, self.id));
         self.bytes = bytes;
     }
 }
 
 impl Drop for CompactionRoom {
     fn drop(&mut self) {
-        self.space.state.lock().rooms.remove(&(self.bytes, self.id));
+        self.rooms.lock().sizes.remove(&(self.bytes, self.id));
     }
 }
 
 impl SpaceTracker {
     pub fn new(disk: Arc<dyn Disk>, path: &Path) -> Self {
         let account = Arc::<StoreSpace>::default();
+        let rooms = Arc::<Mutex<Rooms>>::default();
         let state = State {
             volume: Volume::UNLIMITED,
             capacity: 0,
@@ -205,8 +217,7 @@ impl SpaceTracker {
             ballast_bytes: reserved_bytes(&path.join(BALLAST_FILE)),
             write_failed_at: None,
             ballast_lost_at: None,
-            rooms: BTreeSet::new(),
-            next_room_id: 0,
+            rooms: Arc::clone(&rooms),
             account: Arc::clone(&account),
         };
         let space = Self {
@@ -214,8 +225,10 @@ impl SpaceTracker {
             path: path.to_owned(),
             state: Mutex::new(state),
             account,
+            rooms,
             is_low: AtomicBool::default(),
             reserve_bytes: AtomicU64::default(),
+            volume_bytes: AtomicU64::default(),
         };
         space.measure_capacity(false);
         space
@@ -269,13 +282,12 @@ impl SpaceTracker {
         Arc::clone(&self.account)
     }
 
-    /// Returns the size of the volume, in bytes.
+    /// Returns the size of the volume at the last measurement, in bytes.
     pub fn volume_bytes(&self) -> u64 {
-        self.state.lock().volume.size
+        self.volume_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the size of the reserve at the last measurement, in bytes. Like [`SpaceTracker::is_low`], it
-    /// takes no lock, so it never waits for a measurement in progress.
+    /// Returns the size of the reserve at the last measurement, in bytes.
     pub fn reserve_bytes(&self) -> u64 {
         self.reserve_bytes.load(Ordering::Relaxed)
     }
@@ -359,7 +371,7 @@ impl SpaceTracker {
         self.measure(&mut state);
     }
 
-    /// Reads the volume's free space and updates `is_low` and `reserve_bytes`.
+    /// Reads the volume's free space, and updates `is_low`, `reserve_bytes` and `volume_bytes`.
     fn measure(&self, state: &mut State) {
         state.volume = self.disk.volume(&self.path).unwrap_or(Volume::UNLIMITED);
         #[cfg(debug_assertions)]
@@ -373,6 +385,8 @@ impl SpaceTracker {
         self.is_low.store(is_low, Ordering::Relaxed);
         self.reserve_bytes
             .store(state.reserve_bytes(), Ordering::Relaxed);
+        self.volume_bytes
+            .store(state.volume.size, Ordering::Relaxed);
         state.report();
     }
 
@@ -468,7 +482,8 @@ impl State {
     }
 
     fn compaction_bytes(&self) -> u64 {
-        self.rooms.last().map_or(0, |(bytes, _)| *bytes)
+        let rooms = self.rooms.lock();
+        rooms.sizes.last().map_or(0, |(bytes, _)| *bytes)
     }
 
     /// Returns true if there is a ballast, and it should grow without waiting for the next check.
@@ -549,4 +564,24 @@ fn allocated_bytes_under(directory: &Path, depth: usize) -> u64 {
         };
     }
     bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::embedded::disk::SystemDisk;
+
+    #[test]
+    fn what_async_tasks_call_does_not_wait_for_a_file_operation() {
+        let directory = tempfile::tempdir().unwrap();
+        let space = SpaceTracker::new(Arc::new(SystemDisk), directory.path());
+        let room = CompactionRoom::new(&space, 1);
+
+        let operation = space.state.lock();
+        assert_eq!(space.volume_bytes(), operation.volume.size);
+        assert_eq!(space.reserve_bytes(), operation.reserve_bytes());
+        assert_eq!(operation.compaction_bytes(), 1);
+        drop(room);
+        assert_eq!(operation.compaction_bytes(), 0);
+    }
 }
