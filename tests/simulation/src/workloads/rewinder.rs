@@ -130,6 +130,8 @@ impl Rewinder {
                 }
                 world.cover(Path::RewindCompacted);
             }
+            // The session has forgotten the join's outcome together with its fingerprint.
+            (Some(ErrorName::AlreadyUsed), None) if link.has_executed(world, ack_id) => {}
             (
                 Some(ErrorName::BadRequest | ErrorName::TooManyRequests | ErrorName::Forbidden),
                 _,
