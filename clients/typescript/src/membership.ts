@@ -404,7 +404,11 @@ export class Membership {
     const { rewind } = optionsOf(request);
     const { code, position } = error;
     const isAboutRewind = code === "Compacted" || code === "BadRequest";
-    if (rewind === undefined || !isAboutRewind) {
+    const isFinal = rewind === undefined || !isAboutRewind;
+    if (isFinal && this.#isInToken && !reader.isHandle) {
+      // The token's rewind may repeat messages, which only this cursor knows.
+      reader.unjoin();
+    } else if (isFinal) {
       if (this.#rejoined) this.#rejoined.error = error;
       reader.reportGap();
       this.#end(reader, error);

@@ -22,7 +22,7 @@ export type ReaderKind = "messages" | "handle" | "presence";
  *              │                                           ▼
  * handle ─▶ waiting ─ follow ─▶ following ─ onJoined ─▶ joined
  *                                 ▲   ▲                    │
- * messages() ─────────────────────┘   └────── reset ───────┘
+ * messages() ─────────────────────┘   └── reset, unjoin ───┘
  * ```
  *
  * - `waiting`: its join has no ack, so it gets no message that history keeps.
@@ -188,6 +188,11 @@ export class Reader {
     if (!other) return;
     this.cursor.epoch = other.cursor.epoch;
     this.cursor.progress = other.cursor.progress;
+  }
+
+  /** Goes on without a join, because the token keeps the session in the group. */
+  unjoin(): void {
+    this.#state = "following";
   }
 
   /** Takes the ack of a join that the application has asked for. */

@@ -453,6 +453,23 @@ test("a group that a renewal has named brings no older messages in a new session
   assert.deepEqual(await handle.got(5), [3, 4, 5]);
 });
 
+test("messages() repeats nothing if a new session has its group only by the token", async (t) => {
+  const group = "kept.demoted";
+  const scene = await signIn(t, { roles: [JOIN], groups: ["kept.other"] });
+  const { client, claims, send } = scene;
+  const all = read(client.messages());
+  await client.join(group);
+  await send(group, 1);
+  await all.got(1);
+  claims.roles = [];
+  claims.groups.push(group);
+  await scene.loseSession(() => send(group, 2));
+  await send(group, 3);
+  assert.deepEqual(await all.got(3), [1, 2, 3]);
+  const rejoined = client.events.rejoined.find((one) => one.group === group);
+  assert.deepEqual(rejoined, { group, complete: false });
+});
+
 test("a handle whose ack was lost gets rewind_on_join without what an earlier handle had yet to get", async (t) => {
   const group = "lobby.reopened";
   const { client, relay, send } = await signIn(t, { roles: [JOIN] });
