@@ -209,6 +209,11 @@ export class Reader {
       this.cursor.epoch = epochOf(position);
       if (isFirst) this.#joinedAt = revision;
       if (previous === "waiting") this.#skipBefore(join, revision);
+      if (previous === "following" && this.isHandle && rewound > 0) {
+        // The join's rewind takes the place of what the token has brought.
+        this.#skipBefore(join, revision);
+        if (this.#hasRead || this.cursor.overlap) this.interrupt();
+      }
       if (rewound > 0) {
         // A `join` has asked for these messages, even if they are repeats.
         if (!this.isHandle) this.cursor.overlap = undefined;

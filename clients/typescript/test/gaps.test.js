@@ -470,6 +470,29 @@ test("messages() repeats nothing if a new session has its group only by the toke
   assert.deepEqual(rejoined, { group, complete: false });
 });
 
+test("a handle that is opened between two sessions gets rewind_on_join, and not also the token's rewind", async (t) => {
+  const group = "lobby.reopened";
+  const scene = await signIn(t, { roles: [JOIN], groups: ["kept.another"] });
+  const { client, claims, send } = scene;
+  const first = await open(client, group);
+  await send(group, 1);
+  await send(group, 2);
+  // The token's rewind begins here, so it waits for the acks of the new session.
+  const another = await open(client, "kept.another");
+  await send("kept.another", 0);
+  await another.got(0);
+  claims.groups.push(group);
+  let second;
+  await scene.loseSession(async () => {
+    first.close();
+    second = read(client.group(group));
+    await send(group, 3);
+  });
+  await within("the join", second.ready);
+  await send(group, 4);
+  assert.deepEqual([await second.got(4), second.gaps], [[1, 2, 3, 4], 0]);
+});
+
 test("a handle whose ack was lost gets rewind_on_join without what an earlier handle had yet to get", async (t) => {
   const group = "lobby.reopened";
   const { client, relay, send } = await signIn(t, { roles: [JOIN] });
