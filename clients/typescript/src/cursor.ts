@@ -24,6 +24,8 @@ export const REWIND_EPOCH = "epoch";
  * be stored when its message is processed.
  */
 export interface Progress {
+  /** The revision from which the reader has had everything. */
+  readonly first: number;
   /**
    * The revision after which a rewind continues. It never lies within a joined
    * message, whose parts can't be told apart.
@@ -78,6 +80,7 @@ export class Cursor {
     if (this.progress && this.progress.revision > revision) return;
     this.progress = {
       ...(this.progress ?? progressAt(revision)),
+      first: 0,
       base: revision,
       revision,
       isExact: true,
@@ -140,6 +143,13 @@ export class Cursor {
     };
   }
 
+  /** Also drops what precedes those repeats, to keep the order. */
+  dropOlder(): void {
+    if (!this.overlap) return;
+    const progress = { ...this.overlap.progress, first: 0 };
+    this.overlap = { ...this.overlap, progress };
+  }
+
   /**
    * Records a message. Returns it without the parts that the reader has had, or
    * nothing if it has had all of it.
@@ -171,6 +181,7 @@ export function rewindAfter(epoch: string, revision: number): string {
 
 function progressAt(revision: number): Progress {
   return {
+    first: revision,
     base: revision,
     revision,
     isExact: false,
@@ -190,7 +201,9 @@ function progressAfter(
   revision: number,
 ): Progress {
   let last = previous ?? progressAt(revision);
-  if (revision < last.revision) last = progressAt(revision);
+  if (revision < last.revision) {
+    last = { ...progressAt(revision), first: Math.min(revision, last.first) };
+  }
   const { stream } = frame;
   const parts = stream?.parts ?? 1;
   const continuesStream =
@@ -209,6 +222,7 @@ function progressAfter(
   if (!isPart(frame)) checksums.push(checksumOf(frame));
 
   return {
+    first: last.first,
     base,
     revision,
     isExact: last.isExact || isNewRevision,
@@ -242,8 +256,7 @@ function textsAfter(
 }
 
 /**
- * Returns what the lost session had not delivered of a message, if anything. An
- * older message is dropped even if the reader has not had it, to keep the order.
+ * Returns what the lost session had not delivered of a message, if anything.
  */
 function withoutOverlap(
   overlap: Overlap,
@@ -256,6 +269,7 @@ function withoutOverlap(
     overlap.lastId ??= sequenceId;
     return overlap.lastId === sequenceId ? trim(progress, frame) : frame;
   }
+  if (revision < progress.first) return frame;
   if (revision <= progress.base || revision < progress.revision) {
     return undefined;
   }

@@ -523,6 +523,8 @@ export class Membership {
       const hasFollowed =
         wasInToken || (reader.isHandle && reader.state === "following");
       const hasLostToken = hasFollowed && !this.#isInToken;
+      // The token's rewind may reach back to before the reader's first message.
+      if (this.#isInToken) reader.cursor.dropOlder();
       // A handle that asks for no rewind gets that of the token's group.
       if (this.#isInToken && !reader.asksForRewind) reader.follow();
       if (reader.state === "joined") {

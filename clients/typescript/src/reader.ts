@@ -166,7 +166,7 @@ export class Reader {
   interrupt(): void {
     this.#gap = "noted";
     this.#hasRead = false;
-    this.cursor.expectRepeats();
+    this.#expectRepeats();
   }
 
   /** Several signs of a gap before this session count as one. */
@@ -249,7 +249,7 @@ export class Reader {
   /** `epoch` is that of the lost session's log. */
   onSessionLost(epoch: string | undefined): void {
     this.cursor.epoch ??= epoch;
-    this.cursor.expectRepeats();
+    this.#expectRepeats();
     if (this.#gap === "reported") this.#gap = undefined;
     if (this.#hasRead && !this.cursor.progress) this.noteGap();
     this.#hasRead = false;
@@ -305,6 +305,12 @@ export class Reader {
     this.cursor.epoch = stored.epoch;
     this.cursor.overlap = stored.overlap;
     this.cursor.progress = progress;
+  }
+
+  /** The server may yet rewind `messages()` further, when it adds the session. */
+  #expectRepeats(): void {
+    this.cursor.expectRepeats();
+    if (this.isHandle) this.cursor.dropOlder();
   }
 
   #give(frame: MessageFrame, bytes: number): void {

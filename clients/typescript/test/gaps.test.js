@@ -471,7 +471,7 @@ test("messages() repeats nothing if a new session has its group only by the toke
 });
 
 test("a handle that is opened between two sessions gets rewind_on_join, and not also the token's rewind", async (t) => {
-  const group = "lobby.reopened";
+  const group = "lobby.between";
   const scene = await signIn(t, { roles: [JOIN], groups: ["kept.another"] });
   const { client, claims, send } = scene;
   const first = await open(client, group);
