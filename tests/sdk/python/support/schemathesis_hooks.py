@@ -26,6 +26,8 @@ schemathesis.openapi.format(
     "group-pattern", strategies.from_regex(r"[a-z.?]{1,20}\*{0,2}", fullmatch=True)
 )
 
+PAST = "2026-01-01T00:00:00Z"
+
 request_numbers = count()
 
 
@@ -53,6 +55,9 @@ def before_call(context, case, kwargs):
         # Only waiting messages can be purged by their group.
         if case.path.endswith(":purge") and "group" in case.query:
             case.query["state"] = "waiting"
+        # It may not be far ahead of the gateway's clock.
+        if case.query.get("issuedBefore", "") > PAST:
+            case.query["issuedBefore"] = PAST
         if "x-oncewire-producer" in case.headers:
             case.headers["x-oncewire-producer"] = "p@0123456789abcdef.1"
         # These limits count bytes, and the description counts characters.
