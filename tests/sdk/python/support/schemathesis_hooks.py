@@ -42,6 +42,9 @@ def before_call(context, case, kwargs):
         case.headers["Repeatability-First-Sent"] = formatdate(usegmt=True)
     if case.path.endswith(":pull") and case.meta.generation.mode.is_positive:
         case.query["waitSeconds"] = 1
+    # An empty filter counts as none, but schemathesis takes it for a violation of the format.
+    if case.query.get("filter") == "" and not case.meta.generation.mode.is_positive:
+        case.query["filter"] = "("
     # Only the gateway can make a continuation token, a producer epoch or a position.
     if case.meta.generation.mode.is_positive:
         case.query.pop("continuationToken", None)
