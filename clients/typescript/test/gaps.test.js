@@ -78,6 +78,15 @@ async function signIn(t, claims, { hubName = "chat", ...options } = {}) {
   return { ...scene, renewAfter, loseRenewedAfter, loseSession };
 }
 
+/** The handshake after a lost one asks for all that is kept. */
+function loseNextHandshake(relay) {
+  relay.down = (frame) => {
+    if (frame.event !== "connected") return frame;
+    relay.mend();
+    relay.cut();
+  };
+}
+
 /** Reads a handle. `got(last)` waits for a value, and returns all values. */
 function read(handle) {
   const messages = collect({ messages: () => handle });
@@ -417,12 +426,7 @@ test("messages() does not get older messages of a group that the server had adde
   await send(group, 2);
   await all.got(2);
   claims.groups.push(group);
-  // The handshake after a lost one asks for all that is kept.
-  scene.relay.down = (frame) => {
-    if (frame.event !== "connected") return frame;
-    scene.relay.mend();
-    scene.relay.cut();
-  };
+  loseNextHandshake(scene.relay);
   await scene.loseSession(() => send(group, 3));
   await send(group, 4);
   assert.deepEqual(await all.got(4), [2, 3, 4]);
@@ -441,12 +445,7 @@ test("a group that a renewal has named brings no older messages in a new session
   const handle = await open(client, group);
   await send(group, 3);
   await handle.got(3);
-  // The handshake after a lost one asks for all that is kept.
-  scene.relay.down = (frame) => {
-    if (frame.event !== "connected") return frame;
-    scene.relay.mend();
-    scene.relay.cut();
-  };
+  loseNextHandshake(scene.relay);
   await scene.loseSession(() => send(group, 4));
   await send(group, 5);
   assert.deepEqual(await all.got(5), [2, 3, 4, 5]);
