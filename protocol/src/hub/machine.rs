@@ -141,7 +141,7 @@ impl Hub {
                 ends_all_sessions,
                 downtime_ms,
                 ended_epoch_prefix,
-                has_blake3_users: true,
+                uses_blake3: true,
             }),
         )
     }
@@ -164,7 +164,7 @@ impl Hub {
             observed_end,
             record_version: RECORD_VERSION,
             notify_disconnected,
-            has_blake3_users: true,
+            uses_blake3: true,
         };
         start_record(
             boot,

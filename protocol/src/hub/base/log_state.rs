@@ -21,8 +21,8 @@ pub struct LogState {
     pub time: Time,
     /// The boots that share the log. Empty if the log is not shared.
     pub nodes: Nodes,
-    /// See [`NodeStarted::has_blake3_users`](crate::log::NodeStarted::has_blake3_users).
-    pub has_blake3_users: bool,
+    /// See [`NodeStarted::uses_blake3`](crate::log::NodeStarted::uses_blake3).
+    pub uses_blake3: bool,
     /// The recent appends, for detecting second copies (R8).
     appends: AppendDedup,
 }
@@ -43,7 +43,7 @@ impl LogState {
             changes: 0,
             time: stored.time,
             nodes: Nodes::restore(&stored.nodes, stored.resignation),
-            has_blake3_users: stored.has_blake3_users,
+            uses_blake3: stored.uses_blake3,
             appends: AppendDedup::restore(&stored.proposers),
         }
     }
@@ -52,7 +52,7 @@ impl LogState {
         checkpoint.time = self.time;
         checkpoint.nodes = self.nodes.to_checkpoint();
         checkpoint.resignation = self.nodes.resignation();
-        checkpoint.has_blake3_users = self.has_blake3_users;
+        checkpoint.uses_blake3 = self.uses_blake3;
         checkpoint.proposers = self.appends.to_checkpoint();
     }
 
@@ -89,7 +89,7 @@ impl LogState {
             if !self.nodes.start(offset, boot, started) {
                 return Err(IgnoreReason::ConditionFailed);
             }
-            self.has_blake3_users = started.has_blake3_users;
+            self.uses_blake3 = started.uses_blake3;
         } else if !self.nodes.is_empty() && !self.nodes.is_live(boot) {
             return Err(IgnoreReason::GoneBoot);
         }
@@ -117,12 +117,9 @@ impl LogState {
         if let Some(gone_boot) = gone_boot {
             self.appends.retain_boots(|other| other != gone_boot);
         }
-        if let Body::Cluster(ClusterRecord::Booted {
-            has_blake3_users, ..
-        }) = record.body
-        {
+        if let Body::Cluster(ClusterRecord::Booted { uses_blake3, .. }) = record.body {
             self.appends.retain_boots(|other| other == boot);
-            self.has_blake3_users = has_blake3_users;
+            self.uses_blake3 = uses_blake3;
         }
         Ok(())
     }

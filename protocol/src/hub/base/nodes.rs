@@ -172,7 +172,7 @@ mod tests {
             observed_end: Offset(log_end),
             record_version: 1,
             notify_disconnected: false,
-            has_blake3_users: true,
+            uses_blake3: true,
         }
     }
 

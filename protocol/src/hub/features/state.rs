@@ -187,7 +187,7 @@ impl HubState {
         mut publisher: Principal,
         check: impl FnOnce(&Self, &mut LogEntry) -> Result<(), IgnoreReason>,
     ) -> Verdict {
-        if !self.log.has_blake3_users {
+        if !self.log.uses_blake3 {
             publisher = Principal::publisher_with(&record.body, Principal::user_by_xxh3);
         }
         let gone_boot = self.boot_ended_by(record);
@@ -363,9 +363,9 @@ mod tests {
         let joined = Hub::node_started_record(BootId(1), node, Offset(0), Time(0), false);
         for start in [booted, joined] {
             let mut state = HubState::default();
-            assert!(!state.to_checkpoint().has_blake3_users);
+            assert!(!state.to_checkpoint().uses_blake3);
             state.fold(Offset(0), &mut Arc::new(start));
-            assert!(state.to_checkpoint().has_blake3_users);
+            assert!(state.to_checkpoint().uses_blake3);
 
             let publisher = Principal::user(&user_id);
             let mut record = Arc::new(started.clone());

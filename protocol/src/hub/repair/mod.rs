@@ -308,7 +308,7 @@ impl Repair {
                 ends_all_sessions: true,
                 downtime_ms: time.0.saturating_sub(since.0),
                 ended_epoch_prefix: None,
-                has_blake3_users: true,
+                uses_blake3: true,
             });
         }
         record

@@ -163,7 +163,7 @@ impl StoredParts {
                 ..RetainedLogCheckpoint::default()
             }),
             revocations: self.revocations(),
-            has_blake3_users: true,
+            uses_blake3: true,
             ..HubCheckpoint::default()
         };
         let mut state = self
@@ -277,7 +277,7 @@ impl StoredParts {
 
     fn guess_hub_part(&mut self, now: Time) -> HubCheckpoint {
         let mut hub = HubCheckpoint {
-            has_blake3_users: true,
+            uses_blake3: true,
             ..HubCheckpoint::default()
         };
         if let Some((_, definitions)) = &self.definitions {

@@ -85,9 +85,9 @@ pub struct HubCheckpoint {
     /// The revocations of users' tokens.
     #[n(19)]
     pub revocations: RevocationsCheckpoint,
-    /// The latest start's [`has_blake3_users`](crate::log::NodeStarted::has_blake3_users).
+    /// The latest start's [`uses_blake3`](crate::log::NodeStarted::uses_blake3).
     #[cbor(n(20), skip_if = "cbor::is_false")]
-    pub has_blake3_users: bool,
+    pub uses_blake3: bool,
 }
 
 impl HubCheckpoint {

@@ -43,7 +43,7 @@ pub enum ClusterRecord {
         ended_epoch_prefix: Option<u64>,
         /// As in [`NodeStarted`].
         #[cbor(n(4), skip_if = "cbor::is_false")]
-        has_blake3_users: bool,
+        uses_blake3: bool,
     },
     /// A gateway's boot joins the shared log.
     #[n(1)]
@@ -196,7 +196,7 @@ pub struct NodeStarted {
     /// False if the gateway's build is from before 0.1.0, and knows a user by the XXH3 of the id. That hash decides
     /// whose history and message ids are evicted, so the fold uses it until the next start (R5).
     #[cbor(n(4), skip_if = "cbor::is_false")]
-    pub has_blake3_users: bool,
+    pub uses_blake3: bool,
 }
 
 /// The record that declares a boot gone. All later records of that boot are ignored.

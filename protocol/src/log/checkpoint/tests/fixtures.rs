@@ -25,7 +25,7 @@ fn the_encoding_of_the_hub_part_is_stable() {
         ..HubCheckpoint::default()
     };
     let mut blake3 = hub();
-    blake3.has_blake3_users = true;
+    blake3.uses_blake3 = true;
     blake3.pending_cancels[0].is_blake3 = true;
     blake3.stream_ends[0].is_blake3 = true;
     let parts = [("full", hub()), ("bare", bare), ("blake3", blake3)];
@@ -288,7 +288,7 @@ pub(super) fn hub() -> HubCheckpoint {
             floor: IssueTime(17),
             pages: None,
         },
-        has_blake3_users: false,
+        uses_blake3: false,
     }
 }
 

@@ -219,7 +219,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
                     ends_all_sessions: false,
                     downtime_ms: 0,
                     ended_epoch_prefix: None,
-                    has_blake3_users: false,
+                    uses_blake3: false,
                 }),
             ),
         ),
@@ -481,7 +481,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
                     ends_all_sessions: false,
                     downtime_ms: 0,
                     ended_epoch_prefix: None,
-                    has_blake3_users: false,
+                    uses_blake3: false,
                 }),
             ),
         ),
@@ -540,14 +540,14 @@ fn other_records() -> Vec<(&'static str, Record)> {
         ends_all_sessions: true,
         downtime_ms: 9_000,
         ended_epoch_prefix: Some(0xab),
-        has_blake3_users: false,
+        uses_blake3: false,
     });
     let blake3 = Body::Cluster(ClusterRecord::Booted {
         notify_disconnected: false,
         ends_all_sessions: false,
         downtime_ms: 0,
         ended_epoch_prefix: None,
-        has_blake3_users: true,
+        uses_blake3: true,
     });
     let mut refused = fixture_record(
         2,
@@ -587,7 +587,7 @@ fn node_records() -> Vec<(&'static str, Record)> {
         observed_end: Offset(300),
         record_version: 2,
         notify_disconnected: true,
-        has_blake3_users: false,
+        uses_blake3: false,
     };
     let gone = NodeGone {
         boot: BootId(0xffee_ddcc_bbaa_9988_7766_5544_3322_1100),
