@@ -27,7 +27,22 @@ pub struct LogState {
     appends: AppendDedup,
 }
 
+/// The hash by which the fold names streams. See [`NodeStarted::uses_blake3`](crate::log::NodeStarted::uses_blake3).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NameHash {
+    Xxh3,
+    Blake3,
+}
+
 impl LogState {
+    pub fn name_hash(&self) -> NameHash {
+        if self.uses_blake3 {
+            NameHash::Blake3
+        } else {
+            NameHash::Xxh3
+        }
+    }
+
     /// Returns true if a record with this key would be ignored as a second copy, or because its boot is gone.
     pub fn is_late(&self, key: &AppendKey) -> bool {
         let is_gone = !self.nodes.is_empty() && !self.nodes.is_live(key.boot);

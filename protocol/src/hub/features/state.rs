@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::pages::StoredPages;
 use super::{HubState, each_state};
-use crate::hub::base::log_state::LogState;
+use crate::hub::base::log_state::{LogState, NameHash};
 use crate::hub::base::nodes::Nodes;
 use crate::hub::base::verdict::{IgnoreReason, Verdict};
 use crate::log::{
@@ -271,6 +271,11 @@ impl HubState {
         self.log.time
     }
 
+    /// Returns the hash for the names that the next record adds.
+    pub fn name_hash(&self) -> NameHash {
+        self.log.name_hash()
+    }
+
     /// Returns the gateways that share the log.
     pub fn nodes(&self) -> &Nodes {
         &self.log.nodes
@@ -304,11 +309,13 @@ impl HubState {
 
 #[cfg(test)]
 mod tests {
+    use xxhash_rust::xxh3::xxh3_64;
+
     use super::*;
-    use crate::hub::Hub;
+    use crate::hub::{FINISHED_STREAMS_MAX, Hub};
     use crate::log::{
-        AppendKey, IdempotencyKey, Key, MessageRecord, NodeName, RequestDigest, Stream,
-        StreamChange, Streamed, WebhookRecord,
+        AppendKey, CommandRecord, IdempotencyKey, Key, MessageRecord, NodeName, RequestDigest,
+        Stream, StreamChange, Streamed, WebhookRecord,
     };
     use crate::wire::{ConnectionId, GroupName, StreamId, StreamOptions, UserId};
 
@@ -375,6 +382,57 @@ mod tests {
             });
             assert_eq!(verdict, Verdict::TakesEffect);
         }
+    }
+
+    /// Of marks that expire together, the one with the lowest name is dropped first.
+    #[test]
+    fn records_of_an_older_build_drop_the_stream_mark_that_it_dropped() {
+        let group = GroupName::new("g").unwrap();
+        let mut state = HubState::default();
+        let mut offset = 0;
+        let mut fold = |body| {
+            offset += 1;
+            let mut next = Arc::unwrap_or_clone(record(0, offset, None));
+            next.key.append.resolved_below = offset;
+            next.body = body;
+            state.fold(Offset(offset), &mut Arc::new(next))
+        };
+        let ids =
+            Vec::from_iter((0..=FINISHED_STREAMS_MAX).map(|id| StreamId::new(&id.to_string())));
+        for id in &ids {
+            let stream = Arc::new(Stream {
+                connection_id: None,
+                user_id: None,
+                id: id.clone(),
+                options: StreamOptions::new(group.clone()),
+                remember_seconds: 60,
+            });
+            let end = StreamChange::End {
+                error: None,
+                start_offset: None,
+            };
+            for change in [StreamChange::Start, end] {
+                let streamed = Streamed {
+                    stream: Arc::clone(&stream),
+                    number: 1,
+                    change,
+                };
+                let body = Body::Message(MessageRecord::Streamed(streamed));
+                assert_eq!(fold(body), Verdict::TakesEffect);
+            }
+        }
+
+        // A cancel waits only for a stream that is not marked as finished.
+        let dropped = ids.iter().min_by_key(|id| xxh3_64(id.as_str().as_bytes()));
+        let cancel = Body::Command(CommandRecord::StreamsCancelled {
+            group,
+            id: dropped.unwrap().clone(),
+            pending_seconds: 60,
+        });
+        assert_eq!(fold(cancel), Verdict::TakesEffect);
+        let checkpoint = state.to_checkpoint();
+        assert!(!checkpoint.pending_cancels[0].is_blake3);
+        assert!(!checkpoint.stream_ends[0].is_blake3);
     }
 
     #[test]

@@ -193,8 +193,8 @@ pub struct NodeStarted {
     /// true, the application is notified of each.
     #[n(3)]
     pub notify_disconnected: bool,
-    /// False if the gateway's build is from before 0.1.0, and knows a user by the XXH3 of the id. That hash decides
-    /// whose history and message ids are evicted, so the fold uses it until the next start (R5).
+    /// False if the gateway's build is from before 0.1.0, and knows users and ended streams by XXH3 hashes. Those
+    /// decide what is evicted, so the fold uses them until the next start (R5).
     #[cbor(n(4), skip_if = "cbor::is_false")]
     pub uses_blake3: bool,
 }

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::hub::base::log_state::NameHash;
 use crate::log::{HubCheckpoint, Offset, Stream, StreamMark, Time, strong_hash};
 use crate::wire::{GroupName, StreamId};
 
@@ -89,15 +90,16 @@ impl Cancels {
         seconds: u32,
         offset: Offset,
         time: Time,
+        hash: NameHash,
     ) {
         self.remove_expired(time);
         let earlier = self.remove_pending(self.pending.stored_name(group, id));
         let earlier_expiry = earlier.map_or(time, |mark| mark.expires_at);
         self.insert_pending(StreamMark {
-            name: name_of(group, id),
+            name: name_of(group, id, hash),
             offset,
             expires_at: time.plus_seconds(seconds.into()).max(earlier_expiry),
-            is_blake3: true,
+            is_blake3: hash == NameHash::Blake3,
         });
         if self.pending.by_name.len() > PENDING_CANCELS_MAX
             && let Some(&(_, _, oldest)) = self.ranking.last()
@@ -115,7 +117,7 @@ impl Cancels {
     }
 
     /// Notes that the record at `offset` completes or cancels a stream at `time`.
-    pub fn on_finish(&mut self, stream: &Stream, offset: Offset, time: Time) {
+    pub fn on_finish(&mut self, stream: &Stream, offset: Offset, time: Time, hash: NameHash) {
         self.remove_expired(time);
         let seconds = match stream.connection_id {
             Some(_) => FINISHED_SECONDS,
@@ -124,10 +126,10 @@ impl Cancels {
         let (group, id) = (&stream.options.group, &stream.id);
         self.finished.remove(self.finished.stored_name(group, id));
         self.finished.insert(StreamMark {
-            name: name_of(group, id),
+            name: name_of(group, id, hash),
             offset,
             expires_at: time.plus_seconds(seconds.into()),
-            is_blake3: true,
+            is_blake3: hash == NameHash::Blake3,
         });
         if self.finished.by_name.len() > FINISHED_STREAMS_MAX
             && let Some(&(_, first)) = self.finished.by_expiry.first()
@@ -181,8 +183,11 @@ impl Cancels {
     }
 }
 
-fn name_of(group: &GroupName, id: &StreamId) -> Name {
-    [group.as_str(), id.as_str()].map(|text| strong_hash(text.as_bytes()) as u64)
+fn name_of(group: &GroupName, id: &StreamId, hash: NameHash) -> Name {
+    [group.as_str(), id.as_str()].map(|text| match hash {
+        NameHash::Xxh3 => xxh3_64(text.as_bytes()),
+        NameHash::Blake3 => strong_hash(text.as_bytes()) as u64,
+    })
 }
 
 fn rank_of(cancels: &BTreeMap<Offset, Name>) -> Option<Rank> {
@@ -198,14 +203,14 @@ struct Marks {
 }
 
 impl Marks {
-    /// Returns the name of the stream's mark, if it has one, or else the name that a new mark would get.
+    /// Returns the name of the stream's mark, if it has one, or else a name that no mark has.
     ///
-    /// The marks of a build before 0.1.0 still count, because the records after its checkpoint must keep their effect (R5).
+    /// The marks of a build before 0.1.0 count until they expire.
     fn stored_name(&self, group: &GroupName, id: &StreamId) -> Name {
-        let old_name = [group.as_str(), id.as_str()].map(|text| xxh3_64(text.as_bytes()));
+        let old_name = name_of(group, id, NameHash::Xxh3);
         match self.by_name.get(&old_name) {
             Some(mark) if !mark.is_blake3 => old_name,
-            Some(_) | None => name_of(group, id),
+            Some(_) | None => name_of(group, id, NameHash::Blake3),
         }
     }
 

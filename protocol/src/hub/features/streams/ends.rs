@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128};
 
 use crate::cbor;
+use crate::hub::base::log_state::NameHash;
 use crate::log::{OpenStream, RememberedStream, Stream, Time, strong_hash};
 use crate::wire::{Metadata, Payload, StreamError};
 
@@ -30,11 +31,14 @@ impl RememberedStreams {
         if stream.connection_id.is_some() {
             return None;
         }
-        // The ends of a build before 0.1.0 still count, for the same reason as its marks in `cancels.rs`.
-        let old = self.by_key.get(&key_of(stream, xxh3_128));
-        let end = match self.by_key.get(&key_of(stream, strong_hash)) {
+        let name = name_of(stream);
+        let end = match self.by_key.get(&key_of(&name, NameHash::Blake3)) {
             Some(end) => end,
-            None => old.filter(|end| !end.is_blake3)?,
+            // The ends of a build before 0.1.0 count until they expire.
+            None => {
+                let old = self.by_key.get(&key_of(&name, NameHash::Xxh3));
+                old.filter(|end| !end.is_blake3)?
+            }
         };
         (end.expires_at > time).then_some(end)
     }
@@ -55,17 +59,23 @@ impl RememberedStreams {
     }
 
     /// Remembers a stream that ends at the fold's `time`.
-    pub fn remember(&mut self, open: OpenStream, error: Option<StreamError>, time: Time) {
+    pub fn remember(
+        &mut self,
+        open: OpenStream,
+        error: Option<StreamError>,
+        time: Time,
+        hash: NameHash,
+    ) {
         self.remove_expired(time);
         let stream = &open.stream;
         self.insert(RememberedStream {
-            key: key_of(stream, strong_hash),
+            key: key_of(&name_of(stream), hash),
             expires_at: time.plus_seconds(stream.remember_seconds.into()),
             idle_timeout_ms: stream.options.idle_timeout_ms,
             metadata_hash: metadata_hash(&stream.options.metadata),
             part_hashes: open.part_hashes,
             error,
-            is_blake3: true,
+            is_blake3: hash == NameHash::Blake3,
         });
         while self.bytes > REMEMBERED_STREAMS_BYTES_MAX {
             self.remove_oldest();
@@ -120,10 +130,17 @@ pub fn metadata_hash(metadata: &Metadata) -> u64 {
     xxh3_64(&cbor::to_vec(metadata))
 }
 
-fn key_of(stream: &Stream, hash_of: fn(&[u8]) -> u128) -> [u64; 2] {
+fn name_of(stream: &Stream) -> Vec<u8> {
     let options = &stream.options;
-    let hash = hash_of(&cbor::to_vec(&(&options.group, &stream.id, &options.lease)));
-    [(hash >> 64) as u64, hash as u64]
+    cbor::to_vec(&(&options.group, &stream.id, &options.lease))
+}
+
+fn key_of(name: &[u8], hash: NameHash) -> [u64; 2] {
+    let key = match hash {
+        NameHash::Xxh3 => xxh3_128(name),
+        NameHash::Blake3 => strong_hash(name),
+    };
+    [(key >> 64) as u64, key as u64]
 }
 
 fn memory_bytes(end: &RememberedStream) -> usize {

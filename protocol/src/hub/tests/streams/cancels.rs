@@ -4,6 +4,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::appends::{cancel, cancel_for, end_of, failure, last_parts, named, parts};
 use super::*;
+use crate::hub::base::log_state::NameHash::Blake3;
 use crate::hub::features::streams::cancels::Cancels;
 use crate::hub::output::CommandResult;
 use crate::hub::{CommandError, FINISHED_STREAMS_MAX, PENDING_CANCELS_MAX};
@@ -225,9 +226,9 @@ fn a_name_with_the_xxh3_of_another_does_not_share_its_marks() {
     let group = &own.options.group;
     for other in [stream(crafted, victim), stream(victim, crafted)] {
         let mut cancels = Cancels::default();
-        cancels.add(group, &own.id, 60, Offset(1), Time(0));
+        cancels.add(group, &own.id, 60, Offset(1), Time(0), Blake3);
         assert!(!cancels.on_start(&other, Time(0)));
-        cancels.on_finish(&other, Offset(2), Time(0));
+        cancels.on_finish(&other, Offset(2), Time(0), Blake3);
         assert_eq!(cancels.finished_at(group, &own.id, Time(0)), None);
         assert!(cancels.on_start(&own, Time(0)));
     }
@@ -278,6 +279,7 @@ fn above_the_limit_the_group_with_the_most_loses_its_oldest_pending_cancel() {
             60,
             Offset(offset),
             Time(0),
+            Blake3,
         );
     }
     assert_eq!(cancels.pending_count(), PENDING_CANCELS_MAX);
@@ -290,7 +292,12 @@ fn above_the_limit_the_group_with_the_most_loses_its_oldest_pending_cancel() {
 fn above_the_limit_the_first_finished_stream_is_forgotten() {
     let mut cancels = Cancels::default();
     for number in 0..=FINISHED_STREAMS_MAX {
-        cancels.on_finish(&stream_in("g", number), Offset(0), Time(number as u64));
+        cancels.on_finish(
+            &stream_in("g", number),
+            Offset(0),
+            Time(number as u64),
+            Blake3,
+        );
     }
     let is_known = |id| {
         cancels
