@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::log::{HistoryMessage, MessageRef, Time};
 use crate::wire::{Message, Sender, StreamPart, UserId};
@@ -48,17 +48,21 @@ impl Found {
 
     /// Describes a message for a listing. A key is a short hash of the stream's id, its user and the part's number.
     /// So it is the same in the history buffer and in the log, and is small enough for a continuation token.
+    ///
+    /// `seed` differs between listings, so that nobody can choose an id that has the keys of another user's stream.
     pub fn for_listing(
         place: MessageRef,
         message: &Message,
         expires_at: Option<Time>,
         now: Time,
+        seed: u64,
     ) -> Self {
         let mut found = Self::outside_stream(place, expires_at, now);
         if let Some(part) = message.stream()
             && let Sender::Group { user_id, .. } = &message.sender
         {
-            let user = xxh3_64(user_id.as_ref().map_or("", UserId::as_str).as_bytes());
+            let user_id = user_id.as_ref().map_or("", UserId::as_str);
+            let user = xxh3_64_with_seed(user_id.as_bytes(), seed);
             let stream = xxh3_64_with_seed(part.stream_id.as_str().as_bytes(), user);
             found.set_keys(
                 part,

@@ -4,8 +4,8 @@ use super::*;
 use crate::hub::features::history::listing::search::EXTENSION_BYTES_MAX;
 use crate::hub::features::history::whole_streams::FOLLOWED_STREAMS_MAX;
 use crate::hub::tests::streams::{end, part, start, start_with};
-use crate::wire::Upstream;
 use crate::wire::limits::JOINED_BYTES_MAX;
+use crate::wire::{Subprotocol, Upstream};
 
 /// Returns worlds that keep messages in the buffer only, in the log only, and the newest in both.
 fn worlds() -> [World; 3] {
@@ -244,6 +244,28 @@ fn the_rest_of_a_stream_whose_first_part_is_past_the_log_s_retention_is_left_out
         assert_eq!(list(&world, start), ["1", "2", "3"]);
     }
     assert_eq!(list(&world, PageStart::After(position)).concat(), "b2b3");
+}
+
+#[test]
+fn the_rest_of_an_old_stream_cannot_pass_for_that_of_another_user() {
+    // With their users, these ids have the same hash if it has no seed.
+    let [own, crafted] = ["a82733", "m50311"];
+    let mut world = world(rules(10, 1 << 30, 0));
+    let [alice, mallory] = ["alice", "mallory"].map(|user| {
+        let session = new_session_with_user(user, Subprotocol::JsonReliable, user);
+        world.open_with(session)
+    });
+    write(
+        &mut world,
+        &mallory,
+        [start(crafted), part(crafted, 1, "x")],
+    );
+    wait_seconds(&mut world, 6);
+    write(&mut world, &alice, [start(own), part(own, 1, "a")]);
+    write(&mut world, &mallory, [part(crafted, 2, "y"), end(crafted)]);
+    write(&mut world, &alice, [part(own, 2, "b"), end(own)]);
+    wait_seconds(&mut world, 6);
+    assert_eq!(list(&world, ALL).concat(), "ab");
 }
 
 #[test]

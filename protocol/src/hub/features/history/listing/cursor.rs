@@ -39,6 +39,8 @@ pub(super) struct Progress {
     pub(super) search: Option<Search>,
     /// `None` for `PageStart::After`, whose caller may have the earlier parts of any stream.
     pub(super) filter: Option<Filter>,
+    /// The seed of the keys in `search` and `filter`: the time of the listing's first page.
+    pub(super) seed: u64,
     /// The offset at which the search has ended, if older messages may be kept.
     pub(super) older: Option<Offset>,
     /// The last offset that the listing may include. It is `u64::MAX`, unless the listing begins with a search or
@@ -87,6 +89,7 @@ impl Cursor {
             since,
             search,
             filter,
+            seed,
             older,
             until,
             buffered,
@@ -110,6 +113,7 @@ impl Cursor {
                 "" => None,
                 text => Some(Filter::parse(text)?),
             },
+            seed: seed.parse().ok()?,
             older: parse_optional(older)?.map(Offset),
             until: Offset(until.parse().ok()?),
             buffered: parse_optional(buffered)?,
@@ -132,8 +136,8 @@ impl fmt::Display for Cursor {
         let buffered = optional_text(progress.buffered);
         write!(
             f,
-            "{}:{}:{since}:{search}:{filter}:{older}:{}:{buffered}:{}",
-            self.position, progress.next.part, progress.until.0, self.now.0
+            "{}:{}:{since}:{search}:{filter}:{}:{older}:{}:{buffered}:{}",
+            self.position, progress.next.part, progress.seed, progress.until.0, self.now.0
         )
     }
 }

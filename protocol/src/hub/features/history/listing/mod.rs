@@ -187,6 +187,7 @@ impl PageReader {
             since: Some(Time(0)),
             search: None,
             filter: Some(Filter::new(FOLLOWED_STREAMS_MAX)),
+            seed: now.0,
             older: None,
             until: Offset(u64::MAX),
             buffered: None,
@@ -316,7 +317,8 @@ impl PageReader {
             return;
         }
         let kept = sources.buffered(sources.buffer_start, progress.next).rev();
-        let found = kept.map(|kept| found_in_buffer(kept, self.now));
+        let seed = progress.seed;
+        let found = kept.map(|kept| found_in_buffer(kept, self.now, seed));
         progress.search_in(found, sources.buffer_start);
     }
 
@@ -349,7 +351,7 @@ impl PageReader {
         let after_end = MessageRef::after(end);
         for kept in sources.buffered(self.progress.next, after_end) {
             let origin = Origin::Buffer(kept.stream);
-            let found = found_in_buffer(kept, self.now);
+            let found = found_in_buffer(kept, self.now, self.progress.seed);
             if !self.offer(&found, &kept.message, kept.published_at, &origin) {
                 break;
             }
@@ -401,7 +403,8 @@ impl PageReader {
                 let Some((message, expires_at)) = source.message(part, record.time) else {
                     continue;
                 };
-                let found = Found::for_listing(message_ref, &message, expires_at, self.now);
+                let seed = self.progress.seed;
+                let found = Found::for_listing(message_ref, &message, expires_at, self.now, seed);
                 if self.progress.search.is_some() {
                     self.found.push(found);
                 } else if !self.offer(&found, &message, record.time, &origin) {
@@ -544,6 +547,6 @@ impl PageReader {
     }
 }
 
-fn found_in_buffer(kept: &HistoryMessage, now: Time) -> Found {
-    Found::for_listing(kept.message_ref, &kept.message, kept.expires_at, now)
+fn found_in_buffer(kept: &HistoryMessage, now: Time, seed: u64) -> Found {
+    Found::for_listing(kept.message_ref, &kept.message, kept.expires_at, now, seed)
 }
