@@ -9,8 +9,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, Mac};
 use sha2::Sha256;
 
-/// Longer tokens are refused without being decoded.
-const TOKEN_CHARS_MAX: usize = 2048;
 /// Domain separator, to distinguish these MACs from others that use the same secret.
 const DOMAIN: &[u8] = b"oncewire continuation token";
 const MAC_BYTES: usize = 32;
@@ -48,9 +46,6 @@ impl ContinuationTokens {
     /// Returns the page start that `token` carries, or `None` if the token was not issued for this hub and
     /// group.
     pub fn verify(&self, token: &str, hub: &str, group: &str) -> Option<String> {
-        if token.len() > TOKEN_CHARS_MAX {
-            return None;
-        }
         let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
         let (mac, page_start) = bytes.split_at_checked(MAC_BYTES)?;
         let page_start = std::str::from_utf8(page_start).ok()?;
@@ -93,14 +88,7 @@ mod tests {
             ContinuationTokens::new([8; 32]).verify(&token, "chat", "g"),
             None
         );
-        for forged in [
-            "",
-            "x",
-            "AbC_d",
-            &token[1..],
-            &format!("{token}A"),
-            &"A".repeat(2049),
-        ] {
+        for forged in ["", "x", "AbC_d", &token[1..], &format!("{token}A")] {
             assert_eq!(tokens.verify(forged, "chat", "g"), None, "{forged}");
         }
     }

@@ -404,6 +404,34 @@ async fn pages_join_the_parts_of_a_stream_from_buffer_and_log() {
 }
 
 #[tokio::test]
+async fn a_link_works_with_as_many_listed_and_expired_streams_as_a_listing_follows() {
+    let site = Site::start(Store::Memory, RETENTION).await;
+    let mut clients = Vec::new();
+    for (user, ttl_seconds) in [("a", 1), ("b", 1), ("c", 300), ("d", 300)] {
+        let mut client = member_at(site.address(), JSON, Token::user(user)).await;
+        for id in numbers(0..64) {
+            let start = json!({"type": "sendToGroup", "group": "g", "ttlSeconds": ttl_seconds, "stream": {"streamId": id}});
+            let part = json!({"type": "streamData", "streamId": id, "streamSequenceId": 1, "dataType": "text", "data": "x"});
+            client.send_together([start, part]).await;
+        }
+        for _ in 0..64 {
+            while client.read().await["expectedSequenceId"] != 2 {}
+        }
+        clients.push(client);
+    }
+    site.send("last").await;
+    with_timeout(async {
+        while site.list("maxpagesize=1000").await.len() != 129 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+
+    let listed = site.list("maxpagesize=128").await;
+    assert_eq!(listed[127..], ["x", "last"]);
+}
+
+#[tokio::test]
 async fn scrolling_back_gives_each_message_once_and_splits_no_transaction() {
     let site = Site::start(Store::Memory, &format!("{RETENTION}{BUFFER}")).await;
     site.send("0").await;
