@@ -143,7 +143,9 @@ for (const [place, error, env] of [
     await launch(gateway, OLD);
     const { status } = await fetchRest(gateway, "GET", "chat/audit");
     assert.equal(status, 503);
-    assert.match(gateway.lines.join("\n"), error);
+    await until("the error in the log", () =>
+      error.test(gateway.lines.join("\n")),
+    );
     assert.match(gateway.lines.join("\n"), /needs the newer version/);
     gateway.lines = [];
     await gateway.stop();
