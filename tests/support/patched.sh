@@ -1,5 +1,7 @@
-# Functions for scripts that build a patched gateway without touching the checkout. They need `root`, `target`, and a
-# `folder` for the copy of the sources.
+# Functions for scripts that build a patched gateway without touching the checkout. They need `root` and `target`.
+
+# Cargo decides what to build again by the files that the previous build has read. So all patches must use one place.
+readonly copy="$target/tmp/patched"
 
 # Applies a patch in the current directory, also where that lies inside a repository.
 apply() {
@@ -13,10 +15,10 @@ apply() {
 # Makes a patched copy of the sources and goes there.
 enter_copy() {
   cd "$root"
-  rm -rf "$folder/tree"
-  mkdir -p "$folder/tree"
-  tar -c --exclude node_modules --exclude target --exclude '.[a-z]*' -f - -- * | tar -x -m -C "$folder/tree" -f -
-  cd "$folder/tree"
+  rm -rf "$copy"
+  mkdir -p "$copy"
+  tar -c --exclude node_modules --exclude target --exclude '.[a-z]*' -f - -- * | tar -x -m -C "$copy" -f -
+  cd "$copy"
   apply "$1"
   # The copy shares the target directory, so that no dependency is built again. It gets another version number, so that its
   # crates do not replace the real ones there. Its program is built as a Cargo example, for the same reason.
@@ -27,5 +29,5 @@ enter_copy() {
 }
 
 cargo_in_copy() {
-  cargo "$1" --quiet --offline --target-dir "$target" --workspace "${@:2}"
+  CARGO_INCREMENTAL=1 cargo "$1" --quiet --offline --target-dir "$target" --workspace "${@:2}"
 }
