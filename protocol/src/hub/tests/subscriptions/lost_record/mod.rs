@@ -34,6 +34,8 @@ struct Truth {
     offered: BTreeMap<(Offset, MessageRef), Offset>,
     /// The first place of each subscription.
     starts: BTreeMap<Offset, MessageRef>,
+    /// The changes of subscriptions that the fold has ignored.
+    refused_changes: BTreeSet<Offset>,
     /// The subscriptions before each record.
     before: Vec<Vec<SubscriptionCheckpoint>>,
 }
@@ -61,6 +63,8 @@ impl Truth {
                 truth
                     .accepted
                     .extend(numbers_in(offset, &folded).into_keys());
+            } else if let Body::Subscription(SubscriptionRecord::Changed(_)) = record.body {
+                truth.refused_changes.insert(offset);
             }
             truth.numbers.extend(numbers_in(offset, record));
             if let Some(created) = state.subscriptions.by_id(offset) {
@@ -313,7 +317,12 @@ impl Comparison<'_> {
             return false;
         };
         if place < self.truth.starts[&id] {
-            // A subscription that starts at the log start gets more if the record that raised that is lost.
+            // A subscription that starts at the log start gets more if the record that raised that is lost. It also does
+            // after a refused subscription behind the hole, which may have been real and have kept the log.
+            let mut refused = self.truth.refused_changes.range(self.lost.start..);
+            if refused.any(|offset| *offset < id) {
+                return true;
+            }
             return self.has_missed(|body| {
                 matches!(
                     body,
