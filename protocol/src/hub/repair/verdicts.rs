@@ -22,10 +22,12 @@ const REFUSED: Result<(), IgnoreReason> = Err(IgnoreReason::ConditionFailed);
 pub struct Verdicts {
     refused_steps: RefusedSteps,
     offers: Offers,
-    /// The publishes that are kept although they may have been refused, and are not in `outdated`.
-    doubtful: BTreeSet<Offset>,
-    /// The doubtful publishes that can't stand in for their retries, because those would reach more.
-    outdated: BTreeSet<Offset>,
+    /// The offset of the first record behind a hole. Any publish from there on may have been refused.
+    first_doubtful: Option<Offset>,
+    /// The offset of the last record so far after which a message may reach more than an earlier one.
+    last_change: Offset,
+    /// The transactions with a request id that are kept without some of their messages.
+    reduced: BTreeSet<Offset>,
     /// True if it is unknown which messages have had ids.
     are_rules_guessed: bool,
 }
@@ -38,6 +40,7 @@ impl Verdicts {
 
     /// Takes the next intact record behind the first hole. Pass all of them before the first call of `check`.
     pub fn preview(&mut self, offset: Offset, record: &Record) {
+        self.first_doubtful.get_or_insert(offset);
         self.refused_steps.add(offset, record);
         self.offers.add(offset, record);
     }
@@ -54,7 +57,7 @@ impl Verdicts {
         }
         let body = &entry.record.body;
         if may_change_receivers(body) {
-            self.outdated.append(&mut self.doubtful);
+            self.last_change = entry.offset;
         }
         if let Body::Message(record) = body {
             return self.check_publish(state, entry, record);
@@ -91,7 +94,6 @@ impl Verdicts {
             {
                 return Err(reason);
             }
-            self.doubtful.insert(entry.offset);
         }
         let passed = self.passed_parts(state, entry);
         let MessageRecord::Transaction(_) = record else {
@@ -116,7 +118,7 @@ impl Verdicts {
             left_out.insert(part);
             if entry.record.key.request.is_some() {
                 // A retry with the same request id may have published what is left out here.
-                self.outdated.insert(entry.offset);
+                self.reduced.insert(entry.offset);
             }
         }
         entry.left_out = left_out;
@@ -138,8 +140,12 @@ impl Verdicts {
         !self.is_outdated(original)
     }
 
+    /// Returns true if the publish at `original` can't stand in for its retry, because that may have reached more.
     fn is_outdated(&self, original: Option<Offset>) -> bool {
-        original.is_some_and(|offset| self.outdated.contains(&offset))
+        let (Some(original), Some(first_doubtful)) = (original, self.first_doubtful) else {
+            return false;
+        };
+        (first_doubtful..self.last_change).contains(&original) || self.reduced.contains(&original)
     }
 
     /// Returns the indexes of the record's messages that a subscription has passed without having them.

@@ -140,6 +140,23 @@ fn a_refused_publish_does_not_keep_its_retry_from_a_newer_subscription() {
 }
 
 #[test]
+fn a_retry_reaches_a_new_subscription_if_the_hole_hides_why_its_first_attempt_was_refused() {
+    let mut world = with_history_and_ids();
+    let epoch = send_fenced(&mut world, 1);
+    let last_fence = Offset(world.log_end().0 - 2);
+    assert!(matches!(
+        world.log[last_fence.0 as usize].body,
+        Body::Producer(_)
+    ));
+    world.create("new", over("g"));
+    world
+        .execute_with(send_with_id(1, "1"), None, epoch)
+        .unwrap();
+    world.repair(&records([last_fence])).unwrap();
+    assert_eq!(world.drain("new"), [1]);
+}
+
+#[test]
 fn later_rules_do_not_apply_to_the_messages_behind_a_hole() {
     let mut world = World::with_rules(Rules {
         message_ids: None,
