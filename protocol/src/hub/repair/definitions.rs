@@ -20,8 +20,9 @@ pub struct Definitions {
     stored: Option<(Offset, DefinitionsCheckpoint)>,
     /// The offsets of the `Configured` records that are known to have taken effect.
     configured: BTreeSet<Offset>,
-    /// The log start that the leader has asked for. The state's own lags behind it, because no page counts.
-    log_start: Offset,
+    /// The log start that the leader has asked for, by the offset from which it has. The state's own lags behind it,
+    /// because no page counts.
+    log_starts: BTreeMap<Offset, Offset>,
 }
 
 impl Definitions {
@@ -32,7 +33,7 @@ impl Definitions {
         Self {
             stored,
             configured: last.into_iter().map(Offset).collect(),
-            log_start: Offset(0),
+            log_starts: BTreeMap::new(),
         }
     }
 
@@ -50,11 +51,25 @@ impl Definitions {
             .filter(|_| Some(offset) <= self.covered_offset())
     }
 
-    /// Takes an intact record behind the first hole, before any is folded.
-    pub fn preview(&mut self, record: &Record) {
+    /// Takes an intact record behind the first hole, before any is folded. If the record may create a subscription,
+    /// returns the first offset of that.
+    pub fn preview(&mut self, offset: Offset, record: &Record) -> Option<Offset> {
         if let Body::Configured(configured) = &record.body {
             self.configured.extend(configured.previous);
         }
+        if let Body::History(HistoryRecord::LogStart(start)) = record.body {
+            let start = self.log_start_at(offset).max(start.min(offset));
+            self.log_starts.insert(offset, start);
+        }
+        let Body::Subscription(SubscriptionRecord::Changed(change)) = &record.body else {
+            return None;
+        };
+        Some(self.first_offset(change, offset))
+    }
+
+    fn log_start_at(&self, offset: Offset) -> Offset {
+        let latest = self.log_starts.range(..=offset).next_back();
+        latest.map_or(Offset(0), |(_, start)| *start)
     }
 
     /// Returns true if the rules at the end of a `hole` are neither those of `state` nor the stored ones.
@@ -96,15 +111,12 @@ impl Definitions {
 
     /// Prepares for a record behind a hole. Returns false if that is known to have had no effect.
     pub fn prepare(
-        &mut self,
+        &self,
         state: &mut HubState,
         offset: Offset,
         record: &Record,
         corrections: &mut BTreeMap<Offset, Corrections>,
     ) -> bool {
-        if let Body::History(HistoryRecord::LogStart(start)) = record.body {
-            self.log_start = self.log_start.max(start.min(offset));
-        }
         let Body::Subscription(SubscriptionRecord::Changed(change)) = &record.body else {
             return true;
         };
@@ -112,7 +124,7 @@ impl Definitions {
         let existing = existing.map(|subscription| subscription.created());
         let first = self.first_offset(change, offset);
         let Some(stored) = self.covering(offset) else {
-            return existing.is_some() || first >= self.log_start;
+            return existing.is_some() || first >= self.log_start_at(offset);
         };
         let mut all = stored.subscriptions.iter();
         let Some(definition) = all.find(|definition| definition.name == change.name) else {
@@ -131,7 +143,7 @@ impl Definitions {
     fn first_offset(&self, change: &SubscriptionChange, offset: Offset) -> Offset {
         match change.start {
             SubscriptionStart::New => offset,
-            SubscriptionStart::First => self.log_start,
+            SubscriptionStart::First => self.log_start_at(offset),
             SubscriptionStart::After(after) => Offset(after.0.saturating_add(1)),
         }
     }

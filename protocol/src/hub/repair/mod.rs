@@ -10,7 +10,8 @@
 //! effect. There a repeat is preferred to a loss:
 //!
 //! * A publish is kept, unless it repeats one that is kept or its token is known to be revoked, or a subscription's
-//!   deliveries show that it was refused. So is a whole transaction.
+//!   deliveries show that it was refused. So is a whole transaction. A retry is kept too if it may have reached a
+//!   subscription that its first attempt has not.
 //! * No delivery, settlement or purge counts. A job that was unfinished at the hole is delivered again.
 //! * A replay moves its jobs, in whatever state they are. Only their last copies remain, with the keys of those.
 //! * A stream is kept up to its first missing part, without the steps that later ones show to have been refused.
@@ -123,6 +124,10 @@ impl Repair {
         parts.require_held_pages();
         let mut report = RepairReport::default();
         let definitions = Definitions::new(parts.definitions());
+        let mut verdicts = Verdicts::default();
+        for subscription in definitions.stored().iter().flat_map(|it| &it.subscriptions) {
+            verdicts.add_start(subscription.start);
+        }
         let undefined_offsets = parts.undefined_offsets();
         let last_boot = parts.last_boot();
         let state = parts.into_state(boot, now, &mut report)?;
@@ -137,7 +142,7 @@ impl Repair {
             next: Offset(0),
             unreadable: Vec::new(),
             corrections: BTreeMap::new(),
-            verdicts: Verdicts::default(),
+            verdicts,
             pages: PageIndex::default(),
             report,
         })
@@ -153,7 +158,9 @@ impl Repair {
         if offset == self.exact_end {
             self.exact_end = Offset(offset.0 + 1);
         } else if offset > self.exact_end {
-            self.definitions.preview(record);
+            if let Some(start) = self.definitions.preview(offset, record) {
+                self.verdicts.add_start(start);
+            }
             self.verdicts.preview(offset, record);
         }
     }

@@ -57,6 +57,11 @@ impl Offers {
         start
     }
 
+    /// Returns true if a subscription has offered, held or aged the message at `place`.
+    pub fn contains(&self, place: MessageRef) -> bool {
+        self.offered.contains(&place)
+    }
+
     /// Returns true if a subscription has passed the message at `place` without having it. Only a later message of
     /// the same group counts as proof, because the subscription's patterns may be in doubt.
     pub fn was_passed(

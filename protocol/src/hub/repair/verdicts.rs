@@ -26,6 +26,8 @@ pub struct Verdicts {
     first_doubtful: Option<Offset>,
     /// The offset of the last record so far after which a message may reach more than an earlier one.
     last_change: Offset,
+    /// The offsets at which subscriptions may start, which can lie before the records that create them.
+    starts: BTreeSet<Offset>,
     /// The transactions with a request id that are kept without some of their messages.
     reduced: BTreeSet<Offset>,
     /// True if it is unknown which messages have had ids.
@@ -36,6 +38,11 @@ impl Verdicts {
     /// Notes that the state's rules may not be those that the following records have met.
     pub fn distrust_rules(&mut self) {
         self.are_rules_guessed = true;
+    }
+
+    /// Notes that a subscription may start at `offset`. Pass all of them before the first call of `check`.
+    pub fn add_start(&mut self, offset: Offset) {
+        self.starts.insert(offset);
     }
 
     /// Takes the next intact record behind the first hole. Pass all of them before the first call of `check`.
@@ -102,7 +109,9 @@ impl Verdicts {
         let mut left_out = PartSet::default();
         for message in entry.identified {
             let original = state.message_ids.offset_of(message.id);
-            if entry.left_out.contains(message.part) && !self.is_outdated(original) {
+            if entry.left_out.contains(message.part)
+                && self.can_stand_in(original, entry.offset, message.part)
+            {
                 left_out.insert(message.part);
             }
         }
@@ -127,25 +136,37 @@ impl Verdicts {
 
     /// Returns true if the gateway must have had this `reason` too, or if the publish is not needed.
     fn is_certain(&self, state: &HubState, entry: &LogEntry, reason: IgnoreReason) -> bool {
-        let record = entry.record;
-        let original = if let IgnoreReason::DuplicateRequest(_) = reason {
-            let request = record.key.request.as_ref();
-            request.and_then(|key| state.dedup.offset_of(key))
-        } else if reason == IgnoreReason::Rejected(Rejection::DuplicateMessage) {
-            let first = entry.identified.first();
-            first.and_then(|message| state.message_ids.offset_of(message.id))
-        } else {
-            return reason == IgnoreReason::Rejected(Rejection::TokenRevoked);
-        };
-        !self.is_outdated(original)
+        if let IgnoreReason::DuplicateRequest(_) = reason {
+            let request = entry.record.key.request.as_ref();
+            let original = request.and_then(|key| state.dedup.offset_of(key));
+            return self.can_stand_in(original, entry.offset, 0);
+        }
+        if reason == IgnoreReason::Rejected(Rejection::DuplicateMessage) {
+            return entry.identified.iter().all(|message| {
+                let original = state.message_ids.offset_of(message.id);
+                self.can_stand_in(original, entry.offset, message.part)
+            });
+        }
+        reason == IgnoreReason::Rejected(Rejection::TokenRevoked)
     }
 
-    /// Returns true if the publish at `original` can't stand in for its retry, because that may have reached more.
-    fn is_outdated(&self, original: Option<Offset>) -> bool {
-        let (Some(original), Some(first_doubtful)) = (original, self.first_doubtful) else {
+    /// Returns false if the retry at `offset` and `part` has been delivered, or may have reached more than the publish at
+    /// `original`.
+    fn can_stand_in(&self, original: Option<Offset>, offset: Offset, part: u32) -> bool {
+        if self.offers.contains(MessageRef { offset, part }) {
             return false;
+        }
+        let Some(original) = original else {
+            return true;
         };
-        (first_doubtful..self.last_change).contains(&original) || self.reduced.contains(&original)
+        if self.first_doubtful.is_none_or(|first| original < first) {
+            return true;
+        }
+        let is_start_between = self
+            .starts
+            .iter()
+            .any(|start| original < *start && *start <= offset);
+        original > self.last_change && !is_start_between && !self.reduced.contains(&original)
     }
 
     /// Returns the indexes of the record's messages that a subscription has passed without having them.

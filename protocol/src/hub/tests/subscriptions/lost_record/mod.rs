@@ -141,6 +141,13 @@ fn sets_expiry(body: &Body) -> bool {
     )
 }
 
+fn starts_in_past(body: &Body) -> bool {
+    let Body::Subscription(SubscriptionRecord::Changed(change)) = body else {
+        return false;
+    };
+    change.start != SubscriptionStart::New
+}
+
 /// A subscription's jobs by their places, each with its state.
 type Jobs = BTreeMap<MessageRef, (MessageState, ListedMessage)>;
 
@@ -385,7 +392,10 @@ impl Comparison<'_> {
         let all_offsets = all[0].offset..all[all.len() - 1].offset;
         let ids = roots.map(|root| self.truth.ids.get(&root));
         let times = roots.map(|root| self.intact.log[root.offset.0 as usize].time.0);
+        // The start of a later subscription may lie between them, or its pages may have only the retry.
+        let later = all_offsets.end..self.intact.log_end();
         accepted.count() > 1
+            || self.has_record(later, starts_in_past)
             || times[0].abs_diff(times[1]) >= u64::from(ID_SECONDS_MIN) * 1_000
             || ids[0].is_none()
             || ids[0] != ids[1]

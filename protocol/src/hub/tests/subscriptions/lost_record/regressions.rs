@@ -157,6 +157,37 @@ fn a_retry_reaches_a_new_subscription_if_the_hole_hides_why_its_first_attempt_wa
 }
 
 #[test]
+fn a_retry_reaches_a_later_subscription_that_starts_after_its_refused_attempt() {
+    let mut world = with_history_and_ids();
+    let hole = world.publish_filler();
+    let epoch = send_fenced(&mut world, 1);
+    let start = SubscriptionStart::After(world.publish_filler());
+    world
+        .execute_with(send_with_id(1, "1"), None, epoch)
+        .unwrap();
+    world.execute(put("new", over("g"), start)).unwrap();
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.drain("new"), [1]);
+}
+
+#[test]
+fn a_message_that_was_delivered_is_kept_whatever_the_lost_rules_said_of_its_id() {
+    let mut world = with_history_and_ids();
+    world.execute(send_with_id(1, "1")).unwrap();
+    complete_next(&mut world);
+    let hole = world.log_end();
+    world.configure(Rules {
+        message_ids: None,
+        ..Rules::default()
+    });
+    world.execute(send_with_id(1, "1")).unwrap();
+    let key = world.pull_one("q").key();
+    world.configure(id_rules(3_600, 1_000));
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(drain_keys(&mut world), [key]);
+}
+
+#[test]
 fn later_rules_do_not_apply_to_the_messages_behind_a_hole() {
     let mut world = World::with_rules(Rules {
         message_ids: None,
