@@ -587,7 +587,10 @@ fn read_restoring(directory: &Path) -> Result<Restoring> {
 /// Prepares the directory `path` to receive a backup. It cannot be opened as a data directory until
 /// `finish_backup` is called.
 pub fn start_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
-    write_atomically(disk, &path.join(BACKUP_MARKER_FILE), b"")?;
+    // A temporary file would come before the marker, and a directory with only that opens as a new one.
+    disk.create(&path.join(BACKUP_MARKER_FILE))
+        .with_path(path)?;
+    disk.sync_directory(path).with_path(path)?;
     write_atomically(disk, &path.join(LOCK_FILE), b"")?;
     let hubs = path.join(HUBS_DIRECTORY);
     disk.create_directory(&hubs).with_path(&hubs)

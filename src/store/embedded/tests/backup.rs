@@ -504,13 +504,14 @@ async fn an_interrupted_backup_cannot_be_opened() {
     for step in 0..steps {
         let directory = temp_dir.path().join(format!("killed-{step}"));
         let is_finished = directory.join("format").exists();
+        let has_files = fs::read_dir(&directory).unwrap().next().is_some();
         let opened = EmbeddedStore::open(&directory, |_| Durability::Sync);
         if is_finished {
             // The backup is complete, except that it is still marked as in progress.
             let store = opened.unwrap();
             assert!(store.open(&chat()).await.unwrap().is_backup());
             finished += 1;
-        } else if step > 1 {
+        } else if has_files {
             let expected = StoreErrorCause::IncompleteBackup(directory.display().to_string());
             assert_eq!(opened.err().unwrap().cause, expected, "step {step}");
             assert_eq!(
