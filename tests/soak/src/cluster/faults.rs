@@ -47,7 +47,7 @@ pub enum Fault {
     LinkStalled,
     /// A gateway's link drops its traffic for 1 s, first in one direction and then in the other
     LinkLossy,
-    /// A gateway's appends are held back, it is killed, and they land 8 s later
+    /// A gateway's appends are held back, it is killed, and they land 20 s later
     LateAppends,
     /// The NATS server that leads the hub's stream is killed and stays down for 8 s
     NatsLeaderKilled,
