@@ -150,10 +150,10 @@ impl Verdicts {
         reason == IgnoreReason::Rejected(Rejection::TokenRevoked)
     }
 
-    /// Returns false if the retry at `offset` and `part` has been delivered, or may have reached more than the publish at
-    /// `original`.
+    /// Returns false if the retry at `offset` and `part` may have reached more than the publish at `original`, or if its
+    /// delivery shows that it was no retry under the lost rules.
     fn can_stand_in(&self, original: Option<Offset>, offset: Offset, part: u32) -> bool {
-        if self.offers.contains(MessageRef { offset, part }) {
+        if self.are_rules_guessed && self.offers.contains(MessageRef { offset, part }) {
             return false;
         }
         let Some(original) = original else {
