@@ -139,7 +139,8 @@ impl Verdicts {
         if let IgnoreReason::DuplicateRequest(_) = reason {
             let request = entry.record.key.request.as_ref();
             let original = request.and_then(|key| state.dedup.offset_of(key));
-            return self.can_stand_in(original, entry.offset, 0);
+            let is_reduced = original.is_some_and(|offset| self.reduced.contains(&offset));
+            return !is_reduced && self.can_stand_in(original, entry.offset, 0);
         }
         if reason == IgnoreReason::Rejected(Rejection::DuplicateMessage) {
             return entry.identified.iter().all(|message| {
@@ -166,7 +167,7 @@ impl Verdicts {
             .starts
             .iter()
             .any(|start| original < *start && *start <= offset);
-        original > self.last_change && !is_start_between && !self.reduced.contains(&original)
+        original > self.last_change && !is_start_between
     }
 
     /// Returns the indexes of the record's messages that a subscription has passed without having them.

@@ -3,6 +3,7 @@
 use super::super::order::ordered;
 use super::super::repair::{Damage, records, send_with_id, with_history_and_ids};
 use super::super::*;
+use crate::hub::Command;
 use crate::hub::tests::streams::{end, part, start};
 use crate::log::{Audience, HistoryRecord, Rules};
 
@@ -185,6 +186,29 @@ fn a_message_that_was_delivered_is_kept_whatever_the_lost_rules_said_of_its_id()
     world.configure(id_rules(3_600, 1_000));
     world.repair(&records([hole])).unwrap();
     assert_eq!(drain_keys(&mut world), [key]);
+}
+
+#[test]
+fn a_message_of_a_reduced_transaction_is_not_queued_besides_its_retry() {
+    let mut world = with_history_and_ids();
+    let with_id = |id: &str| {
+        let mut message = item("g", id);
+        message.message.metadata = Metadata::new([("id", id)]).unwrap();
+        message
+    };
+    let hole = world.log_end();
+    world.command(Action::transact(vec![with_id("1")], Vec::new()));
+    world.handle(Input::Command(Box::new(Command {
+        id: CommandId(u64::MAX),
+        idempotency_key: request_key(1),
+        producer: None,
+        action: Action::transact(vec![with_id("1"), with_id("2")], Vec::new()),
+    })));
+    world.command(Action::transact(vec![with_id("2")], Vec::new()));
+    world.commit_all();
+    let keys = drain_keys(&mut world);
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(drain_keys(&mut world), keys);
 }
 
 #[test]
