@@ -22,8 +22,6 @@ const REFUSED: Result<(), IgnoreReason> = Err(IgnoreReason::ConditionFailed);
 pub struct Verdicts {
     refused_steps: RefusedSteps,
     offers: Offers,
-    /// The offset of the first record behind a hole. Any publish from there on may have been refused.
-    first_doubtful: Option<Offset>,
     /// The offset of the last record so far after which a message may reach more than an earlier one.
     last_change: Offset,
     /// The offsets at which subscriptions may start, which can lie before the records that create them.
@@ -47,7 +45,6 @@ impl Verdicts {
 
     /// Takes the next intact record behind the first hole. Pass all of them before the first call of `check`.
     pub fn preview(&mut self, offset: Offset, record: &Record) {
-        self.first_doubtful.get_or_insert(offset);
         self.refused_steps.add(offset, record);
         self.offers.add(offset, record);
     }
@@ -160,9 +157,6 @@ impl Verdicts {
         let Some(original) = original else {
             return true;
         };
-        if self.first_doubtful.is_none_or(|first| original < first) {
-            return true;
-        }
         let is_start_between = self
             .starts
             .iter()

@@ -5,7 +5,7 @@ use super::super::repair::{Damage, records, send_with_id, with_history_and_ids};
 use super::super::*;
 use crate::hub::Command;
 use crate::hub::tests::streams::{end, part, start};
-use crate::log::{Audience, HistoryRecord, Rules};
+use crate::log::{AckRecord, Audience, HistoryRecord, Report, Rules};
 
 /// Completes the next job of `q`, and returns it.
 fn complete_next(world: &mut World) -> Job {
@@ -209,6 +209,22 @@ fn a_message_of_a_reduced_transaction_is_not_queued_besides_its_retry() {
     let keys = drain_keys(&mut world);
     world.repair(&records([hole])).unwrap();
     assert_eq!(drain_keys(&mut world), keys);
+}
+
+#[test]
+fn a_longer_window_does_not_revive_an_id_that_a_lost_report_has_removed() {
+    let mut world = World::with_rules(id_rules(10, 1_000));
+    world.create("q", over("g"));
+    world.execute(send_with_id(1, "1")).unwrap();
+    let first_lost = world.log_end().0;
+    world.pass_ms(20_000);
+    let report = Body::Ack(AckRecord::Report(Report::default()));
+    world.execute(Action::Append(report)).unwrap();
+    let hole = (first_lost..world.log_end().0).map(Offset);
+    world.configure(id_rules(3_600, 1_000));
+    world.execute(send_with_id(1, "1")).unwrap();
+    world.repair(&records(hole)).unwrap();
+    assert_eq!(world.drain("q"), [1, 1]);
 }
 
 #[test]
