@@ -129,32 +129,23 @@ fn the_output_of_a_stale_transaction_does_not_take_the_place_of_one_that_was_del
 
 #[test]
 fn a_refused_publish_does_not_keep_its_retry_from_a_newer_subscription() {
-    let mut world = with_history_and_ids();
-    let hole = world.publish_filler();
-    let epoch = send_fenced(&mut world, 1);
-    world.create("new", over("g"));
-    world
-        .execute_with(send_with_id(1, "1"), None, epoch)
-        .unwrap();
-    world.repair(&records([hole])).unwrap();
-    assert_eq!(world.drain("new"), [1]);
-}
-
-#[test]
-fn a_retry_reaches_a_new_subscription_if_the_hole_hides_why_its_first_attempt_was_refused() {
-    let mut world = with_history_and_ids();
-    let epoch = send_fenced(&mut world, 1);
-    let last_fence = Offset(world.log_end().0 - 2);
-    assert!(matches!(
-        world.log[last_fence.0 as usize].body,
-        Body::Producer(_)
-    ));
-    world.create("new", over("g"));
-    world
-        .execute_with(send_with_id(1, "1"), None, epoch)
-        .unwrap();
-    world.repair(&records([last_fence])).unwrap();
-    assert_eq!(world.drain("new"), [1]);
+    for hides_refusal in [false, true] {
+        let mut world = with_history_and_ids();
+        let filler = world.publish_filler();
+        let epoch = send_fenced(&mut world, 1);
+        let last_fence = Offset(world.log_end().0 - 2);
+        assert!(matches!(
+            world.log[last_fence.0 as usize].body,
+            Body::Producer(_)
+        ));
+        world.create("new", over("g"));
+        world
+            .execute_with(send_with_id(1, "1"), None, epoch)
+            .unwrap();
+        let hole = if hides_refusal { last_fence } else { filler };
+        world.repair(&records([hole])).unwrap();
+        assert_eq!(world.drain("new"), [1], "{hole:?}");
+    }
 }
 
 #[test]
