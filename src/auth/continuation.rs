@@ -88,7 +88,14 @@ mod tests {
             ContinuationTokens::new([8; 32]).verify(&token, "chat", "g"),
             None
         );
-        for forged in ["", "x", "AbC_d", &token[1..], &format!("{token}A")] {
+        for forged in [
+            "",
+            "x",
+            "AbC_d",
+            &token[1..],
+            &format!("{token}A"),
+            &"A".repeat(2049),
+        ] {
             assert_eq!(tokens.verify(forged, "chat", "g"), None, "{forged}");
         }
     }
