@@ -35,14 +35,6 @@ pub enum NameHash {
 }
 
 impl LogState {
-    pub fn name_hash(&self) -> NameHash {
-        if self.uses_blake3 {
-            NameHash::Blake3
-        } else {
-            NameHash::Xxh3
-        }
-    }
-
     /// Returns true if a record with this key would be ignored as a second copy, or because its boot is gone.
     pub fn is_late(&self, key: &AppendKey) -> bool {
         let is_gone = !self.nodes.is_empty() && !self.nodes.is_live(key.boot);

@@ -273,7 +273,11 @@ impl HubState {
 
     /// Returns the hash for the names that the next record adds.
     pub fn name_hash(&self) -> NameHash {
-        self.log.name_hash()
+        if self.log.uses_blake3 {
+            NameHash::Blake3
+        } else {
+            NameHash::Xxh3
+        }
     }
 
     /// Returns the gateways that share the log.
