@@ -256,8 +256,8 @@ impl LeaderEntry {
     }
 
     /// Takes the result of a read from `plan_read`. A failure pauses the subscription's work for `APPEND_RETRY_MS`.
-    fn on_read(&mut self, now: Time, mut read: BacklogRead) {
-        let has_failed = read.has_failed();
+    fn on_read(&mut self, now: Time, subscription: &Subscription, mut read: BacklogRead) {
+        let has_failed = would_fail_again(&read, subscription);
         match self.read.take() {
             Some(ReadKind::Gap) => self.buffer.fill_gap(messages_of(read.take_items())),
             Some(ReadKind::Retries) => self.buffer.set_retries(messages_of(read.take_items())),
@@ -288,7 +288,7 @@ impl LeaderEntry {
         mut read: BacklogRead,
     ) {
         self.held.is_reading = false;
-        if read.has_failed() {
+        if would_fail_again(&read, subscription) {
             self.held.retry_at = ctx.now.plus_ms(APPEND_RETRY_MS);
         }
         let messages = messages_of(read.take_items()).collect();
@@ -495,7 +495,7 @@ impl Leader {
         };
         self.changed.insert(id);
         match destination {
-            Destination::Buffer(_) => entry.on_read(ctx.now, read),
+            Destination::Buffer(_) => entry.on_read(ctx.now, subscription, read),
             Destination::Held(_) => entry.on_held_read(ctx, subscription, read),
         }
     }
@@ -640,6 +640,13 @@ impl Leader {
             entry.held.is_reading = start(ctx, read, Destination::Held(id));
         }
     }
+}
+
+/// Returns true if a read has failed, and not just because its extents were moved or dropped while it ran.
+fn would_fail_again(read: &BacklogRead, subscription: &Subscription) -> bool {
+    let lost = read.lost_extents();
+    let is_still_needed = |id| subscription.backlog.get(id).is_some();
+    read.next_source().is_some() || lost.into_iter().any(|(_, id)| is_still_needed(id))
 }
 
 /// Returns the limit on the memory of one subscription's copies of held messages, in bytes.

@@ -270,3 +270,19 @@ impl World {
         ))));
     }
 }
+
+#[test]
+fn a_read_whose_messages_have_moved_to_a_page_is_repeated_at_once() {
+    let mut world = world_with(over("g"));
+    world.publish_numbers(0..1, 0);
+    world.restart();
+    world.commit_all();
+    let pull = world.start_pull("q", 1);
+    world.commit_appends();
+    assert_eq!(world.pending_read_count(), 1);
+    let overtaken = std::mem::take(&mut world.io);
+    world.trim();
+    world.io = overtaken;
+    world.commit_all();
+    assert_eq!(summaries(&world.pulled(pull).unwrap()), ["0/1"]);
+}
