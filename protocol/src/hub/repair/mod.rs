@@ -1,8 +1,8 @@
 //! Recovers a hub's state from a damaged checkpoint, log and pages. No gateway may be running the hub.
 //!
 //! ```text
-//! Repair::new --> preview each intact record --> fold each --> into_search
-//!             --> search each record --> search and write pages --> finish
+//! Repair::new --> preview each intact record --> add each page --> fold each record
+//!             --> into_search --> search each record --> search and write pages --> finish
 //! ```
 //!
 //! The result is a new checkpoint without sessions, which covers the whole log. Up to the first hole after the old
@@ -10,8 +10,8 @@
 //! effect. There a repeat is preferred to a loss:
 //!
 //! * A publish is kept, unless it repeats one that is kept or its token is known to be revoked, or a subscription's
-//!   deliveries show that it was refused. So is a whole transaction. A retry is kept too if it may have reached a
-//!   subscription that its first attempt has not.
+//!   deliveries or pages show that it was refused. So is a whole transaction. A retry is kept too if it may have reached
+//!   a subscription that its first attempt has not.
 //! * No delivery, settlement or purge counts. A job that was unfinished at the hole is delivered again.
 //! * A replay moves its jobs, in whatever state they are. Only their last copies remain, with the keys of those.
 //! * A stream is kept up to its first missing part, without the steps that later ones show to have been refused.
@@ -21,6 +21,7 @@ mod definitions;
 mod offers;
 pub(super) mod parts;
 mod refused_steps;
+mod retries;
 mod verdicts;
 
 pub use parts::StoredParts;
@@ -35,8 +36,8 @@ use super::base::verdict::{IgnoreReason, Verdict};
 use super::features::HubState;
 use super::features::subscriptions::rebuild::{Corrections, PageIndex, Rebuild};
 use crate::log::{
-    Body, BootId, CheckpointChange, ClusterRecord, LogEpoch, MessageRecord, Offset, Page, PageId,
-    Proposer, Record, SubscriptionRecord, Time,
+    Body, BootId, CheckpointChange, ClusterRecord, Item, LogEpoch, MessageRecord, Offset, Page,
+    PageId, Proposer, Record, SubscriptionRecord, Time,
 };
 use crate::session::Principal;
 use crate::wire::SubscriptionName;
@@ -148,11 +149,6 @@ impl Repair {
         })
     }
 
-    /// Takes a stored page. Returns false if it is damaged.
-    pub fn add_page(&mut self, id: PageId, bytes: &[u8]) -> bool {
-        self.pages.add(id, bytes)
-    }
-
     /// Takes one of the log's intact records. Pass all of them, in order, before the first call of `fold`.
     pub fn preview(&mut self, offset: Offset, record: &Record) {
         if offset == self.exact_end {
@@ -163,6 +159,22 @@ impl Repair {
             }
             self.verdicts.preview(offset, record);
         }
+    }
+
+    /// Takes a stored page, and returns false if it is damaged. Pass all of them after `preview` and before `fold`.
+    pub fn add_page(&mut self, id: PageId, bytes: &[u8]) -> bool {
+        let Some(decoded) = Page::decode(id, bytes) else {
+            return false;
+        };
+        for item in &decoded.page.items {
+            if let Item::Message(message) = item
+                && message.origin.offset > self.exact_end
+            {
+                self.verdicts.add_paged(message.origin);
+            }
+        }
+        self.pages.add(id, &decoded);
+        decoded.holes.is_empty()
     }
 
     /// Takes the log's next intact record. An offset that is skipped is that of a lost record.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::offers::Offers;
 use super::refused_steps::RefusedSteps;
+use super::retries::Retries;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::base::verdict::IgnoreReason;
 use crate::hub::features::HubState;
@@ -22,6 +23,13 @@ const REFUSED: Result<(), IgnoreReason> = Err(IgnoreReason::ConditionFailed);
 pub struct Verdicts {
     refused_steps: RefusedSteps,
     offers: Offers,
+    retries: Retries,
+    /// The places behind the first hole whose messages are in pages.
+    paged: BTreeSet<MessageRef>,
+    /// The first record behind a hole. The verdicts before it are exact.
+    first_in_doubt: Option<Offset>,
+    /// The offset of the last change of the rules so far.
+    last_configured: Offset,
     /// The offset of the last record so far after which a message may reach more than an earlier one.
     last_change: Offset,
     /// The offsets at which subscriptions may start, which can lie before the records that create them.
@@ -45,8 +53,15 @@ impl Verdicts {
 
     /// Takes the next intact record behind the first hole. Pass all of them before the first call of `check`.
     pub fn preview(&mut self, offset: Offset, record: &Record) {
+        self.first_in_doubt.get_or_insert(offset);
         self.refused_steps.add(offset, record);
         self.offers.add(offset, record);
+        self.retries.add(offset, record);
+    }
+
+    /// Notes that a page has the message at `place`. Pass all of them before the first call of `check`.
+    pub fn add_paged(&mut self, place: MessageRef) {
+        self.paged.insert(place);
     }
 
     /// Returns the reason to ignore a record, if there is one. May change which of its messages are left out.
@@ -60,6 +75,9 @@ impl Verdicts {
             return REFUSED;
         }
         let body = &entry.record.body;
+        if let Body::Configured(_) = body {
+            self.last_configured = entry.offset;
+        }
         if may_change_receivers(body) {
             self.last_change = entry.offset;
         }
@@ -99,9 +117,10 @@ impl Verdicts {
                 return Err(reason);
             }
         }
-        let passed = self.passed_parts(state, entry);
+        let mut refused = self.passed_parts(state, entry);
+        refused.extend(self.retried_parts(state, entry));
         let MessageRecord::Transaction(_) = record else {
-            return if passed.is_empty() { Ok(()) } else { REFUSED };
+            return if refused.is_empty() { Ok(()) } else { REFUSED };
         };
         let mut left_out = PartSet::default();
         for message in entry.identified {
@@ -112,7 +131,7 @@ impl Verdicts {
                 left_out.insert(message.part);
             }
         }
-        for part in passed {
+        for part in refused {
             if left_out.contains(part) {
                 continue;
             }
@@ -148,15 +167,22 @@ impl Verdicts {
         reason == IgnoreReason::Rejected(Rejection::TokenRevoked)
     }
 
-    /// Returns false if the retry at `offset` and `part` may have reached more than the publish at `original`, or if its
-    /// delivery shows that it was no retry under the lost rules.
+    /// Returns true if the publish at `original` makes its retry at `offset` and `part` needless: either the gateway has
+    /// ignored that retry too, or the retry reaches no more.
     fn can_stand_in(&self, original: Option<Offset>, offset: Offset, part: u32) -> bool {
-        if self.are_rules_guessed && self.offers.contains(MessageRef { offset, part }) {
+        if self.has_taken_effect(MessageRef { offset, part }) {
             return false;
         }
         let Some(original) = original else {
             return true;
         };
+        // New rules can make the gateway forget an id that the repair still knows.
+        if original < self.last_configured {
+            return false;
+        }
+        if Some(original) < self.first_in_doubt {
+            return true;
+        }
         let is_start_between = self
             .starts
             .iter()
@@ -179,6 +205,26 @@ impl Verdicts {
             }
         }
         parts
+    }
+
+    /// Returns the indexes of the record's messages whose retries have taken effect in their place.
+    fn retried_parts(&self, state: &HubState, entry: &LogEntry) -> Vec<u32> {
+        let rules = state.rules.message_ids();
+        let known_rules = rules.filter(|_| !self.are_rules_guessed);
+        let message_seconds = known_rules.map_or(0, |rules| rules.window_seconds);
+        let offset = entry.offset;
+        let mut parts = Vec::new();
+        for (part, retry) in self.retries.of(offset, entry.record, message_seconds) {
+            if self.has_taken_effect(retry) && !self.has_taken_effect(MessageRef { offset, part }) {
+                parts.push(part);
+            }
+        }
+        parts
+    }
+
+    /// Returns true if a subscription is known to have had the message at `place`.
+    fn has_taken_effect(&self, place: MessageRef) -> bool {
+        self.offers.contains(place) || self.paged.contains(&place)
     }
 
     /// A replay's messages need not be dead here, because no death behind a hole counts. But each has only one copy.
@@ -211,8 +257,7 @@ impl Verdicts {
 fn may_change_receivers(body: &Body) -> bool {
     matches!(
         body,
-        Body::Configured(_)
-            | Body::History(HistoryRecord::HistoryDeleted(_))
+        Body::History(HistoryRecord::HistoryDeleted(_))
             | Body::Subscription(SubscriptionRecord::Changed(_))
     )
 }

@@ -30,11 +30,8 @@ pub struct PageIndex {
 }
 
 impl PageIndex {
-    /// Adds a stored page. Returns false if it is damaged.
-    pub fn add(&mut self, id: PageId, bytes: &[u8]) -> bool {
-        let Some(DecodedPage { page, holes }) = Page::decode(id, bytes) else {
-            return false;
-        };
+    /// Adds a stored page.
+    pub fn add(&mut self, id: PageId, DecodedPage { page, holes }: &DecodedPage) {
         if let Some((first, last)) = page.items.first().zip(page.items.last()) {
             let pages = self.by_subscription.entry(page.subscription).or_default();
             pages.push((id, first.place()..=last.place()));
@@ -42,7 +39,6 @@ impl PageIndex {
         if holes.is_empty() {
             self.whole.insert(id);
         }
-        holes.is_empty()
     }
 }
 

@@ -11,8 +11,8 @@ use crate::hub::tests::streams::appends::{cancel_for, end_of, last_parts, parts}
 use crate::hub::tests::streams::{end, exchange, part, start};
 use crate::hub::{AppendStep, Repair, RepairError, RepairReport, StoredParts, StreamAppend};
 use crate::log::{
-    CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, LogRetention, MessageRecord,
-    ProducerEpoch, Rules,
+    CheckpointChange, CheckpointKey, HistoryRule, LogEpoch, LogRetention, MESSAGE_ID_KEY,
+    MessageRecord, ProducerEpoch, Rules,
 };
 use crate::wire::ErrorName;
 
@@ -85,15 +85,15 @@ impl World {
         for (offset, record) in &intact {
             repair.preview(*offset, record);
         }
-        for (offset, record) in &intact {
-            repair.fold(*offset, Arc::clone(record))?;
-        }
         let mut copy = Self::before_first_start(settings(), usize::MAX);
         let mut store = copy.store.borrow_mut();
         store.pages = self.store.borrow().pages.clone();
         store.damaged = self.store.borrow().damaged.clone();
         for (id, bytes) in &store.pages {
             repair.add_page(*id, bytes);
+        }
+        for (offset, record) in &intact {
+            repair.fold(*offset, Arc::clone(record))?;
         }
         let mut search = repair.into_search(self.log_end(), LogEpoch(0))?;
         for (offset, record) in &intact {
@@ -159,7 +159,7 @@ pub(super) fn send_with_id(id: usize, text: &str) -> Action {
         selection: to_group("g"),
         ttl_seconds: 0,
         payload: text_payload(text),
-        metadata: Metadata::new([("id", id.to_string().as_str())]).unwrap(),
+        metadata: Metadata::new([(MESSAGE_ID_KEY, id.to_string().as_str())]).unwrap(),
     })
 }
 

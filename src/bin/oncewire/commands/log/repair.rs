@@ -324,6 +324,13 @@ impl Run<'_> {
                 repair.preview(offset, &record);
             }
         })?;
+        let mut damaged_pages = Vec::new();
+        let mut unused_pages = self.store.page_ids(hub)?;
+        for &id in &unused_pages {
+            if !repair.add_page(id, &self.store.read_page(hub, id)?) {
+                damaged_pages.push(id);
+            }
+        }
         let mut outcome = Ok(());
         self.read_again(hub, report, |item| {
             if let ScanItem::Record(offset, record) = item
@@ -333,13 +340,6 @@ impl Run<'_> {
             }
         })?;
         outcome?;
-        let mut damaged_pages = Vec::new();
-        let mut unused_pages = self.store.page_ids(hub)?;
-        for &id in &unused_pages {
-            if !repair.add_page(id, &self.store.read_page(hub, id)?) {
-                damaged_pages.push(id);
-            }
-        }
         let mut search = repair.into_search(report.end, epoch)?;
         let new_pages = self.search(hub, report, &mut search, on_page)?;
         let pages_in_use = search.pages_in_use();

@@ -141,13 +141,6 @@ fn sets_expiry(body: &Body) -> bool {
     )
 }
 
-fn starts_in_past(body: &Body) -> bool {
-    let Body::Subscription(SubscriptionRecord::Changed(change)) = body else {
-        return false;
-    };
-    change.start != SubscriptionStart::New
-}
-
 /// A subscription's jobs by their places, each with its state.
 type Jobs = BTreeMap<MessageRef, (MessageState, ListedMessage)>;
 
@@ -198,6 +191,24 @@ impl Comparison<'_> {
         records.iter().any(|record| is_wanted(&record.body))
     }
 
+    /// Returns true if a subscription may have the message at the end of `offsets`, and begin after that at their start.
+    fn has_start_within(&self, offsets: &Range<Offset>) -> bool {
+        for (offset, record) in (0..).map(Offset).zip(&self.intact.log) {
+            let start = match &record.body {
+                Body::History(HistoryRecord::LogStart(start)) => offset.min(*start),
+                Body::Subscription(SubscriptionRecord::Changed(change)) => match change.start {
+                    SubscriptionStart::After(after) => Offset(after.0 + 1),
+                    SubscriptionStart::New | SubscriptionStart::First => continue,
+                },
+                _ => continue,
+            };
+            if offsets.start < start && start <= offsets.end {
+                return true;
+            }
+        }
+        false
+    }
+
     /// Returns true if the fold has missed a record of this kind.
     fn has_missed(&self, is_wanted: fn(&Body) -> bool) -> bool {
         !self.is_exact() && self.has_record(self.lost.clone(), is_wanted)
@@ -242,7 +253,8 @@ impl Comparison<'_> {
 
     fn compare_jobs(&self, counts: &RepairedSubscription) {
         let state = &self.intact.hub.state;
-        let id = state.subscriptions.get(&counts.name).unwrap().created();
+        let subscription = state.subscriptions.get(&counts.name).unwrap();
+        let id = subscription.created();
         let intact = jobs_in(self.intact, &counts.name);
         let mut repaired = jobs_in(&self.repaired, &counts.name);
         let mut missing = 0;
@@ -253,8 +265,13 @@ impl Comparison<'_> {
                 assert!(is_same || !self.is_exact(), "{place:?} has changed");
                 continue;
             }
+            let is_given_up = self.is_lost(*place) && self.is_only_copy(id, *place);
+            // A purged job is listed only while another waits before it.
+            if !is_given_up && subscription.is_purged(&listed.message) {
+                continue;
+            }
             missing += 1;
-            let is_excused = self.is_lost(*place) && self.is_only_copy(id, *place)
+            let is_excused = is_given_up
                 || self.has_stand_in(*place, |twin| repaired.contains_key(twin))
                 || self.is_id_affected(*place) && !self.is_exact();
             assert!(is_excused, "{} has lost {place:?}", counts.name);
@@ -370,13 +387,6 @@ impl Comparison<'_> {
                     )
             )
         };
-        // A purge breaks the chain of deliveries that would show a refusal, also if it follows both.
-        let is_purge =
-            |body: &Body| matches!(body, Body::Subscription(SubscriptionRecord::Purged(_)));
-        let is_purged = self.has_record(between.start..self.intact.log_end(), is_purge);
-        if is_purged && !is_queued && self.is_refused(roots[0]) {
-            return true;
-        }
         if roots[0] == roots[1] {
             // A replay ends the earlier key. If it was refused, only a purge keeps the deliveries from showing that.
             let is_hidden = self.is_refused(place) && self.has_record(between, hides_refusal);
@@ -392,15 +402,15 @@ impl Comparison<'_> {
         let all_offsets = all[0].offset..all[all.len() - 1].offset;
         let ids = roots.map(|root| self.truth.ids.get(&root));
         let times = roots.map(|root| self.intact.log[root.offset.0 as usize].time.0);
-        // The start of a later subscription may lie between them, or its pages may have only the retry.
-        let later = all_offsets.end..self.intact.log_end();
+        let is_in_doubt = roots.iter().all(|root| root.offset >= self.lost.start);
         accepted.count() > 1
-            || self.has_record(later, starts_in_past)
+            || is_in_doubt && self.has_start_within(&all_offsets)
             || times[0].abs_diff(times[1]) >= u64::from(ID_SECONDS_MIN) * 1_000
             || ids[0].is_none()
             || ids[0] != ids[1]
             || self.is_id_affected(place)
-            || self.has_record(all_offsets, hides_refusal)
+            || is_in_doubt && self.has_record(all_offsets.clone(), hides_refusal)
+            || self.has_record(all_offsets, |body| matches!(body, Body::Configured(_)))
     }
 
     fn compare_history(&self, name: &str) {

@@ -5,7 +5,7 @@ use super::super::repair::{Damage, records, send_with_id, with_history_and_ids};
 use super::super::*;
 use crate::hub::Command;
 use crate::hub::tests::streams::{end, part, start};
-use crate::log::{AckRecord, Audience, HistoryRecord, Report, Rules};
+use crate::log::{AckRecord, Audience, HistoryRecord, MESSAGE_ID_KEY, Report, Rules};
 
 /// Completes the next job of `q`, and returns it.
 fn complete_next(world: &mut World) -> Job {
@@ -110,7 +110,7 @@ fn the_output_of_a_stale_transaction_does_not_take_the_place_of_one_that_was_del
     world.publish_to("in", "question");
     let hole = world.publish_filler();
     let mut output = item("g", "1");
-    output.message.metadata = Metadata::new([("id", "1")]).unwrap();
+    output.message.metadata = Metadata::new([(MESSAGE_ID_KEY, "1")]).unwrap();
     let answer = |job: &Job| {
         Action::transact(
             vec![output.clone()],
@@ -163,6 +163,53 @@ fn a_retry_reaches_a_later_subscription_that_starts_after_its_refused_attempt() 
 }
 
 #[test]
+fn a_later_subscription_gets_a_retry_under_its_key_and_not_its_refused_attempt() {
+    for (is_paged, has_request_id) in [(false, false), (true, false), (false, true), (true, true)] {
+        let mut world = World::with_rules(id_rules(3_600, 1_000));
+        world.create("old", over("x"));
+        world.publish_to("x", "keeps the log");
+        let hole = world.publish_filler();
+        let (old, new) = (fence(&mut world), fence(&mut world));
+        let (action, request) = if has_request_id {
+            (send_action(to_group("g"), "1"), request_key(1))
+        } else {
+            (send_with_id(1, "1"), None)
+        };
+        world
+            .execute_with(action.clone(), request, old)
+            .unwrap_err();
+        world.execute_with(action, request, new).unwrap();
+        world
+            .execute(put("q", over("g"), SubscriptionStart::First))
+            .unwrap();
+        if is_paged {
+            world.trim();
+        }
+        let key = keys(&world.list(MessageState::Waiting))[0];
+        if !is_paged {
+            complete_next(&mut world);
+        }
+        world.repair(&records([hole])).unwrap();
+        assert_eq!(drain_keys(&mut world), [key], "{is_paged} {has_request_id}");
+    }
+}
+
+#[test]
+fn a_new_subscription_does_not_bring_back_the_retry_of_a_publish_from_before_the_hole() {
+    let mut world = with_history_and_ids();
+    world.execute(send_with_id(1, "1")).unwrap();
+    let hole = world.publish_filler();
+    world.create("new", over("g"));
+    let mut retry = item("g", "1");
+    retry.message.metadata = Metadata::new([(MESSAGE_ID_KEY, "1")]).unwrap();
+    let transaction = Action::transact(vec![retry, item("g", "2")], Vec::new());
+    world.execute(transaction).unwrap();
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.drain("q"), [1, 2]);
+    assert_eq!(world.drain("new"), [2]);
+}
+
+#[test]
 fn a_message_that_was_delivered_is_kept_whatever_the_lost_rules_said_of_its_id() {
     let mut world = with_history_and_ids();
     world.execute(send_with_id(1, "1")).unwrap();
@@ -184,7 +231,7 @@ fn a_message_of_a_reduced_transaction_is_not_queued_besides_its_retry() {
     let mut world = with_history_and_ids();
     let with_id = |id: &str| {
         let mut message = item("g", id);
-        message.message.metadata = Metadata::new([("id", id)]).unwrap();
+        message.message.metadata = Metadata::new([(MESSAGE_ID_KEY, id)]).unwrap();
         message
     };
     let hole = world.log_end();
@@ -385,7 +432,7 @@ fn a_transaction_that_lacked_a_retry_is_kept_if_the_rules_of_its_time_are_lost()
     world.configure(id_rules(3_600, 1_000));
     world.execute(send_with_id(1, "1")).unwrap();
     let mut retry = item("g", "1");
-    retry.message.metadata = Metadata::new([("id", "1")]).unwrap();
+    retry.message.metadata = Metadata::new([(MESSAGE_ID_KEY, "1")]).unwrap();
     let transaction = Action::transact(vec![retry, item("g", "2")], Vec::new());
     world.execute(transaction).unwrap();
     assert_eq!(world.drain("q"), [1, 2]);

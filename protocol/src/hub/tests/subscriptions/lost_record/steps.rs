@@ -15,8 +15,8 @@ use crate::hub::tests::tokens::{SEND, revoke, session_with, token};
 use crate::hub::{AppendStep, Command, Hub};
 use crate::log::{
     AckRecord, Audience, Checked, ClusterRecord, CommandRecord, CommandRefusal, HistoryRecord,
-    HistoryRule, IdempotencyKey, LogEpoch, LogRetention, Permission, Rules, SessionRecord,
-    WebhookRecord,
+    HistoryRule, IdempotencyKey, LogEpoch, LogRetention, MESSAGE_ID_KEY, Permission, Rules,
+    SessionRecord, WebhookRecord,
 };
 
 pub const GROUPS: [&str; 2] = ["g", "h"];
@@ -213,7 +213,7 @@ impl Sending {
         let text = self.number.to_string();
         let mut sent = item(self.group, &text).message;
         if self.has_message_id {
-            sent.metadata = Metadata::new([("id", text.as_str())]).unwrap();
+            sent.metadata = Metadata::new([(MESSAGE_ID_KEY, text.as_str())]).unwrap();
         }
         sent
     }
