@@ -3,7 +3,9 @@
 use super::cluster::*;
 use super::harness::*;
 use crate::hub::HubConfig;
+use crate::hub::ResumeOptions;
 use crate::session::{FIRST_ACK_WAIT_MS, OutboxLimits};
+use crate::wire::Subprotocol;
 
 const NO_FRAMES: [&str; 0] = [];
 
@@ -188,4 +190,35 @@ fn a_lagging_gateway_keeps_a_sequence_ack_until_it_has_applied_the_messages() {
     cluster.commit_all();
     let counts = audit_of(&cluster[B].hub);
     assert_eq!((counts.acknowledged, counts.waiting), (1, 0));
+}
+
+#[test]
+fn what_an_unconfirmed_socket_has_got_from_a_former_holder_is_no_rollback() {
+    for is_in_url in [false, true] {
+        let mut cluster = Cluster::new(2);
+        let ann = cluster.open(A, "ann");
+        // The client gives up this attempt and returns to `A`, but only the record of `B` reaches the log.
+        cluster.request_resume(B, &ann);
+        let ann = cluster[A].resume(&ann);
+        let delayed = cluster[A].appends.pop_front().unwrap();
+        cluster.store_next_append(B);
+        cluster.execute(B, send_action(to_group("g"), "x")).unwrap();
+        assert_eq!(cluster[A].read_frames(&ann), ["1 x"]);
+
+        let options = ResumeOptions {
+            received: is_in_url.then_some(1),
+            ..ResumeOptions::default()
+        };
+        let open = cluster[B].request_resume_with("ann", Subprotocol::JsonReliable, false, options);
+        if is_in_url {
+            cluster.commit_all();
+        }
+        let ann = cluster.take_resumed_client(B, &ann, open);
+        cluster[B].send(&ann, [acknowledge(1)]);
+        cluster.commit_all();
+        cluster[A].appends.push_back(delayed);
+        cluster.commit_all();
+        assert_eq!(cluster[B].hub.take_stats().ended_for_rollback, 0);
+        assert_eq!(cluster[B].hub.session_count(), 1);
+    }
 }
