@@ -47,7 +47,11 @@ pub fn end_session(
         || !(is_caused_by_client(reason) || session.local.was_end_cancelled);
     let attach_offset = (is_shared && yields_to_resume).then_some(session.ownership.attach_offset);
     propose_end(ctx, key, reason, attach_offset, Purpose::End(key));
-    let mut outbox = ctx.sessions[key].outbox.lock();
+    let session = &ctx.sessions[key];
+    let mut outbox = session.outbox.lock();
+    // A client gives up its tombstone if its resumes seem to be refused without one. After a cut, it asks again.
+    let must_cut = session.features.wants_tombstone && outbox.may_look_refused();
+    let close = if must_cut { None } else { close };
     ctx.wakers.extend(match close {
         // In a shared log, a resume on another gateway may reach the log before the `Ended` record, so keep
         // the outbox.

@@ -283,6 +283,40 @@ fn an_overflow_with_a_batch_in_flight_leaves_a_tombstone_that_lists_it() {
 }
 
 #[test]
+fn a_resume_that_overflows_before_its_first_frame_does_not_look_refused() {
+    let outbox = OutboxLimits {
+        messages_max: 1,
+        bytes_max: 1 << 20,
+    };
+    for (wants_tombstone, expected) in [(true, "cut"), (false, "close 1008")] {
+        let config = HubConfig {
+            outbox,
+            ..settings()
+        };
+        let mut cluster = Cluster::with_config(2, config);
+        let session = NewSession {
+            wants_tombstone,
+            ..new_session("ann")
+        };
+        let ann = cluster.open_with(A, session);
+        for _ in 0..3 {
+            cluster[B].command(send_action(Selection::unfiltered(Audience::All), "x"));
+            cluster.store_next_append(B);
+        }
+        cluster.catch_up_all();
+        assert_eq!(cluster[A].read_frames(&ann), ["close 1008"]);
+
+        // The resume reaches the log before the end, and so cancels it.
+        let open = cluster.request_resume(B, &ann);
+        cluster.store_next_append(B);
+        cluster.commit_all();
+        let ann = cluster.take_resumed_client(B, &ann, open);
+        assert_eq!(cluster[B].read_frames(&ann), [expected]);
+        assert_eq!(cluster[B].hub.session_count(), 0);
+    }
+}
+
+#[test]
 fn a_restart_makes_a_provisional_tombstone_final_with_the_records_after_its_checkpoint() {
     let mut world = World::new();
     let ann = world.open_with(asking("ann"));

@@ -268,6 +268,12 @@ impl Outbox {
         self.socket.is_first && self.socket.replies.starts_with_unsent_connected()
     }
 
+    /// Returns true if the attached socket has resumed the session, and may not have been sent a frame yet. To its client,
+    /// a close would then look like a refusal of the resume.
+    pub fn may_look_refused(&self) -> bool {
+        !self.socket.is_first && self.socket.cursor == 0
+    }
+
     /// Holds back the messages that are delivered from now on, until `end_hold` is called. Replies
     /// that are queued meanwhile are sent before those messages. This lets a join's ack precede the messages
     /// of its rewind.
