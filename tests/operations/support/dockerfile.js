@@ -54,10 +54,11 @@ export const LAST_STAGE = STEPS.slice(
 /** The folders that RUN steps create. Every other path is the base image's, and this machine stands in for that. */
 const OWN_FOLDERS = /(?<=[ "])\/(manifests|image|empty)\b/g;
 
-/** Builds each stage in a folder under `folder`, and returns the last one. */
-export async function build(t, folder) {
+/** Builds each stage through `lastStage` in a folder under `folder`, and returns the last one. */
+export async function build(t, folder, lastStage = "scratch") {
   let root, working;
   for (const [instruction, text] of STEPS) {
+    if (instruction === "FROM" && root === path.join(folder, lastStage)) break;
     const began = Date.now();
     if (instruction === "FROM" || instruction === "WORKDIR") {
       if (instruction === "FROM")

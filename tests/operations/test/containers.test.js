@@ -13,9 +13,9 @@ import {
   statusOf,
 } from "../support/container.js";
 import { rollingRestart } from "../support/crowd.js";
-import { IMAGE } from "../support/dockerfile.js";
+import { build, IMAGE } from "../support/dockerfile.js";
 import { assertNamesWork } from "../support/names.js";
-import { needs } from "../support/programs.js";
+import { needs, run, temporaryFolder } from "../support/programs.js";
 
 /** Runs the guide's commands in the first of `gateways`. */
 function assertGuideWorks(gateways) {
@@ -124,4 +124,15 @@ test("the image without a certificate does not warn about its https address", as
   const gateway = await GatewayContainer.configured(t, "");
   await gateway.start().daemon.says(/INFO .*ready/);
   assert.doesNotMatch(gateway.daemon.lines.join("\n"), /tls_listen/);
+});
+
+// The whole build takes too long for CI: see long/dockerfile.test.js.
+test("cargo accepts the manifests that the Dockerfile's first stage leaves without sources", async (t) => {
+  const stage = await build(t, await temporaryFolder(t), "manifests");
+  await run("cargo", [
+    "metadata",
+    "--no-deps",
+    "--format-version=1",
+    `--manifest-path=${stage}/manifests/Cargo.toml`,
+  ]);
 });
