@@ -214,17 +214,20 @@ impl Queue {
         })
     }
 
-    /// Adds the matching messages of a record.
+    /// Adds the matching messages of a record. `has_retry` is true if one of them has taken effect before.
     pub(super) fn receive(
         &mut self,
         record: &Record,
         messages: &[QueuedMessage],
+        has_retry: bool,
         paths: &mut Vec<Path>,
     ) -> Check {
         let key = record.key.append;
         let first_counter = *self.first_counters.entry(key.boot).or_insert(key.counter);
         let can_be_refused = match &record.body {
             Body::Message(MessageRecord::Transaction(it)) if !it.settlements.is_empty() => false,
+            // The limits don't apply to a message whose id is known, and the id may expire during the append.
+            Body::Message(MessageRecord::Transaction(_)) if has_retry => false,
             body => record.key.ack.is_some() || body.connection_id().is_none(),
         };
         let was_checked = can_be_refused && first_counter < key.resolved_below;
