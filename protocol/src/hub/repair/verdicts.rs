@@ -180,7 +180,7 @@ impl Verdicts {
         if original < self.last_configured {
             return false;
         }
-        if Some(original) < self.first_in_doubt {
+        if self.first_in_doubt.is_some_and(|first| original < first) {
             return true;
         }
         let is_start_between = self
@@ -209,9 +209,10 @@ impl Verdicts {
 
     /// Returns the indexes of the record's messages whose retries have taken effect in their place.
     fn retried_parts(&self, state: &HubState, entry: &LogEntry) -> Vec<u32> {
-        let rules = state.rules.message_ids();
-        let known_rules = rules.filter(|_| !self.are_rules_guessed);
-        let message_seconds = known_rules.map_or(0, |rules| rules.window_seconds);
+        let message_seconds = match state.rules.message_ids() {
+            Some(rules) if !self.are_rules_guessed => rules.window_seconds,
+            Some(_) | None => 0,
+        };
         let offset = entry.offset;
         let mut parts = Vec::new();
         for (part, retry) in self.retries.of(offset, entry.record, message_seconds) {

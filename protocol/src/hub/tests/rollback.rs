@@ -2,8 +2,7 @@
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::HubConfig;
-use crate::hub::ResumeOptions;
+use crate::hub::{HubConfig, ResumeOptions};
 use crate::session::{FIRST_ACK_WAIT_MS, OutboxLimits};
 use crate::wire::Subprotocol;
 

@@ -30,7 +30,8 @@ fn drain_keys(world: &mut World) -> Vec<MessageKey> {
 
 /// Publishes a message with an id as a producer that is fenced.
 fn send_fenced(world: &mut World, id: usize) -> Option<ProducerEpoch> {
-    let (old, new) = (fence(world), fence(world));
+    let old = fence(world);
+    let new = fence(world);
     let result = world.execute_with(send_with_id(id, &id.to_string()), None, old);
     assert_eq!(result, Err(CommandError::ProducerFenced));
     new
@@ -169,7 +170,8 @@ fn a_later_subscription_gets_a_retry_under_its_key_and_not_its_refused_attempt()
         world.create("old", over("x"));
         world.publish_to("x", "keeps the log");
         let hole = world.publish_filler();
-        let (old, new) = (fence(&mut world), fence(&mut world));
+        let old = fence(&mut world);
+        let new = fence(&mut world);
         let (action, request) = if has_request_id {
             (send_action(to_group("g"), "1"), request_key(1))
         } else {
