@@ -61,7 +61,7 @@ pub fn resign(ctx: &mut LiveContext, successor: BootId) {
 ///
 /// * The session counts against its user's session limit, if it did not already.
 /// * If the session has moved here from another holder, the resume check starts. An orphan's check is running
-///   already. If the session has stayed here, its check is renewed.
+///   already.
 /// * If the holder is another gateway, the resume check is cancelled.
 /// * If the holder has changed, the outbox limits are doubled (R14), the retention timer is cancelled, and
 ///   the session is queued for `process_ownership_changes`. The new holder logs the ack floor again.
@@ -78,8 +78,6 @@ pub fn on_attached(ctx: &mut LiveContext, key: SessionKey, previous_holder: Opti
         outbox.cancel_resume_check();
     } else if let Some(previous_holder) = previous_holder.filter(|holder| *holder != ctx.boot) {
         outbox.start_resume_check(!ctx.role.is_concurrent_with(previous_holder));
-    } else if previous_holder.is_some() {
-        outbox.renew_resume_check();
     }
     if is_held_here {
         // The client may have acknowledged messages that it got from the previous holder, before this gateway

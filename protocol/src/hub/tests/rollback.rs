@@ -1,9 +1,15 @@
 //! A log that was rolled back, which only a client's sequence ids reveal.
 
+use std::sync::Arc;
+
+use bytes::BytesMut;
+
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{HubConfig, ResumeOptions};
-use crate::session::{FIRST_ACK_WAIT_MS, OutboxLimits};
+use crate::hub::{Action, AppendId, HubConfig, ResumeOptions};
+use crate::log::Record;
+use crate::session::testing::WakeCounter;
+use crate::session::{FIRST_ACK_WAIT_MS, OutboxLimits, TransmitStatus};
 use crate::wire::Subprotocol;
 
 const NO_FRAMES: [&str; 0] = [];
@@ -191,33 +197,72 @@ fn a_lagging_gateway_keeps_a_sequence_ack_until_it_has_applied_the_messages() {
     assert_eq!((counts.acknowledged, counts.waiting), (1, 0));
 }
 
+/// Returns a cluster in which `ann` has an unconfirmed socket at `A`, and that socket's `Attached` record, which is
+/// delayed. Meanwhile an attempt that the client gave up has moved the session to `B`, which has just started. Then a
+/// message is published.
+fn unconfirmed_at_former_holder() -> (Cluster, Client, (AppendId, Vec<Arc<Record>>)) {
+    let mut cluster = Cluster::new(2);
+    let ann = cluster.open(A, "ann");
+    cluster.start(B);
+    cluster.request_resume(B, &ann);
+    let ann = cluster[A].resume(&ann);
+    let delayed = cluster[A].appends.pop_front().unwrap();
+    cluster.store_next_append(B);
+    cluster.execute(B, send_action(to_group("g"), "x")).unwrap();
+    (cluster, ann, delayed)
+}
+
 #[test]
 fn what_an_unconfirmed_socket_has_got_from_a_former_holder_is_no_rollback() {
     for is_in_url in [false, true] {
-        let mut cluster = Cluster::new(2);
-        let ann = cluster.open(A, "ann");
-        // The client gives up this attempt and returns to `A`, but only the record of `B` reaches the log.
-        cluster.request_resume(B, &ann);
-        let ann = cluster[A].resume(&ann);
-        let delayed = cluster[A].appends.pop_front().unwrap();
-        cluster.store_next_append(B);
-        cluster.execute(B, send_action(to_group("g"), "x")).unwrap();
-        assert_eq!(cluster[A].read_frames(&ann), ["1 x"]);
+        let (mut cluster, ann, delayed) = unconfirmed_at_former_holder();
+        let last_seen = cluster[A].read_frames(&ann).len() as u64;
 
         let options = ResumeOptions {
-            received: is_in_url.then_some(1),
+            received: is_in_url.then_some(last_seen),
             ..ResumeOptions::default()
         };
         let open = cluster[B].request_resume_with("ann", Subprotocol::JsonReliable, false, options);
-        if is_in_url {
-            cluster.commit_all();
-        }
+        cluster.commit_all();
         let ann = cluster.take_resumed_client(B, &ann, open);
-        cluster[B].send(&ann, [acknowledge(1)]);
+        cluster[B].send(&ann, [acknowledge(last_seen)]);
         cluster.commit_all();
         cluster[A].appends.push_back(delayed);
         cluster.commit_all();
         assert_eq!(cluster[B].hub.take_stats().ended_for_rollback, 0);
         assert_eq!(cluster[B].hub.session_count(), 1);
     }
+}
+
+#[test]
+fn an_unconfirmed_socket_gets_its_messages_when_the_session_returns() {
+    let (mut cluster, ann, delayed) = unconfirmed_at_former_holder();
+    let (wakes, waker) = WakeCounter::new();
+    let mut frames = BytesMut::new();
+    let status = ann.attachment.outbox.lock().transmit(
+        ann.attachment.session.attach_id,
+        cluster[A].now,
+        usize::MAX,
+        &mut frames,
+        &mut Vec::new(),
+        &waker,
+    );
+    assert_eq!((status, frames.len()), (TransmitStatus::Idle, 0));
+
+    cluster[A].appends.push_back(delayed);
+    cluster.commit_all();
+    assert_eq!(wakes.count(), 1);
+    assert_eq!(cluster[A].read_frames(&ann), ["1 x"]);
+}
+
+#[test]
+fn an_unconfirmed_socket_gets_its_messages_before_the_application_closes_it() {
+    let (mut cluster, ann, _delayed) = unconfirmed_at_former_holder();
+    let close = Action::Close {
+        selection: to_group("g"),
+        reason: String::new(),
+    };
+    cluster.execute(B, close).unwrap();
+    let notice = "disconnected Application server closed the connection.";
+    assert_eq!(cluster[A].read_frames(&ann), ["1 x", notice, "close 1000"]);
 }

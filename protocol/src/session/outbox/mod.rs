@@ -277,15 +277,6 @@ impl Outbox {
         }
     }
 
-    /// Makes a resume check that follows a move between running gateways accept all ids that have been assigned so far.
-    /// Call it when the `Attached` record of a further socket is applied. Until its own record is, the previous holder
-    /// may have gone on sending to an unconfirmed socket.
-    pub fn renew_resume_check(&mut self) {
-        if let Some(check) = &mut self.resume_check {
-            check.renew(self.ids.last());
-        }
-    }
-
     /// Makes the resume check, if there is one, wait longer for the client's first sequence ack.
     pub fn expect_slow_ack(&mut self) {
         if let Some(check) = &mut self.resume_check {
@@ -436,6 +427,8 @@ impl Outbox {
         if self.socket.is_attached
             && matches!(self.socket.closing(), Some(CloseRequest::AfterFlush(_)))
         {
+            // No other gateway will send the messages now.
+            self.set_remote(false);
             return None;
         }
         self.free();

@@ -28,8 +28,6 @@ pub(super) struct ResumeCheck {
     /// The highest id that the client can have seen, unless the log was rolled back: the last id assigned
     /// before the check started, or the highest one sent since.
     valid_id_max: SequenceId,
-    /// False if the log can't have been rolled back unnoticed.
-    should_withhold: bool,
     state: State,
     /// The longest time that new messages wait for the first ack, in milliseconds.
     wait_ms: u64,
@@ -66,16 +64,8 @@ impl ResumeCheck {
         };
         Self {
             valid_id_max,
-            should_withhold,
             state,
             wait_ms: FIRST_ACK_WAIT_MS,
-        }
-    }
-
-    /// Starts again with `valid_id_max`, unless the log may have been rolled back.
-    pub(super) fn renew(&mut self, valid_id_max: SequenceId) {
-        if !self.should_withhold {
-            *self = Self::new(valid_id_max, false);
         }
     }
 

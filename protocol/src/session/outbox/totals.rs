@@ -137,9 +137,13 @@ impl Outbox {
         }
     }
 
-    /// Sets whether another gateway holds the session.
+    /// Sets whether another gateway holds the session. While one does, a socket here gets no messages, so this wakes
+    /// its writer.
     pub fn set_remote(&mut self, is_remote: bool) {
         self.change_state(|outbox| outbox.is_remote = is_remote);
+        if let Some(writer) = self.socket.writer_waker.take() {
+            writer.wake();
+        }
     }
 
     /// Sets whether the session is finishing its last requests, or ending.

@@ -67,7 +67,8 @@ impl Outbox {
     ///
     /// After a restart or a move to another gateway, new messages may be withheld until the client's first
     /// sequence ack. If that ack names an id that the log has not assigned, the log has lost records (R12).
-    /// Sending new messages first could make that id look valid, and hide the loss.
+    /// Sending new messages first could make that id look valid, and hide the loss. For the sake of the same
+    /// check, no message is sent while another gateway holds the session: that gateway would not expect its id.
     pub fn transmit(
         &mut self,
         attach_id: AttachId,
@@ -111,7 +112,7 @@ impl Outbox {
                 });
                 continue;
             }
-            if skips_messages {
+            if skips_messages || self.is_remote {
                 break;
             }
             if self.resume_check.is_some() && self.should_withhold_next(now.get()) {
