@@ -151,7 +151,8 @@
 //!
 //! ## R9: Memory is bounded
 //!
-//! When an outbox overflows, its session ends, with a record and close code 1008. An outbox never drops an
+//! When an outbox overflows, its session ends, with a record and close code 1008. If the session leaves a
+//! tombstone, and its resumed socket has had no message yet, the socket is cut instead. An outbox never drops an
 //! individual message to make space.
 //!
 //! The process has a memory budget, in which a message body shared by several sessions counts once. Memory is

@@ -51,15 +51,18 @@ pub fn end_session(
     let mut outbox = session.outbox.lock();
     // A client gives up its tombstone if its resumes seem to be refused without one. After a cut, it asks again.
     let must_cut = session.features.wants_tombstone && outbox.may_look_refused();
-    let close = if must_cut { None } else { close };
+    let request = match close {
+        Some(close) if !must_cut => CloseRequest::Now(close),
+        Some(_) | None => CloseRequest::Abort,
+    };
     ctx.wakers.extend(match close {
         // In a shared log, a resume on another gateway may reach the log before the `Ended` record, so keep
         // the outbox.
-        _ if is_shared => outbox.close(close.map_or(CloseRequest::Abort, CloseRequest::Now)),
+        _ if is_shared => outbox.close(request),
         None => outbox.end(),
-        Some(close) => {
+        Some(_) => {
             outbox.free();
-            outbox.close(CloseRequest::Now(close))
+            outbox.close(request)
         }
     });
 }

@@ -317,6 +317,30 @@ fn a_resume_that_overflows_before_its_first_frame_does_not_look_refused() {
 }
 
 #[test]
+fn a_resumed_socket_that_has_acknowledged_all_its_messages_is_told_of_an_overflow() {
+    let outbox = OutboxLimits {
+        messages_max: 1,
+        bytes_max: 1 << 20,
+    };
+    let config = HubConfig {
+        outbox,
+        ..settings()
+    };
+    let mut world = World::with_config(config, usize::MAX);
+    let ann = world.open_with(asking("ann"));
+    let ann = world.resume(&ann);
+    let send = || send_action(Selection::unfiltered(Audience::All), "x");
+    world.execute(send()).unwrap();
+    assert_eq!(world.read_frames(&ann), ["1 x"]);
+    world.send(&ann, [acknowledge(1)]);
+
+    for _ in 0..2 {
+        world.execute(send()).unwrap();
+    }
+    assert_eq!(world.read_frames(&ann), ["close 1008"]);
+}
+
+#[test]
 fn a_restart_makes_a_provisional_tombstone_final_with_the_records_after_its_checkpoint() {
     let mut world = World::new();
     let ann = world.open_with(asking("ann"));

@@ -50,7 +50,7 @@ use crate::wire::{SequenceId, Subprotocol};
 use counts::Departures;
 use entries::{Entries, Removed};
 use resume_check::ResumeCheck;
-use socket::Socket;
+use socket::{Socket, Stage};
 
 pub use deflation::Deflation;
 pub use entries::DELIVERY_BYTES;
@@ -563,6 +563,9 @@ impl Outbox {
                     content_bytes,
                 } => {
                     removed_bytes += content_bytes;
+                    if self.socket.cursor > 0 {
+                        self.socket.stage = Stage::Delivered;
+                    }
                     count
                 }
             };

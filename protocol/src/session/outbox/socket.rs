@@ -37,6 +37,18 @@ pub enum CloseRequest {
     Abort,
 }
 
+/// How far a socket has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// It has resumed the session.
+    #[default]
+    Resumed,
+    /// It has opened the session.
+    Opened,
+    /// A message that it has been sent has left the outbox.
+    Delivered,
+}
+
 /// The state of an outbox that ends with its socket. The default stands for no socket.
 ///
 /// A delivery touches the first three fields, so they must stay first.
@@ -48,8 +60,7 @@ pub(super) struct Socket {
     pub is_attached: bool,
     /// True if this socket has negotiated `permessage-deflate`.
     pub has_compression: bool,
-    /// True if this socket has opened the session.
-    is_first: bool,
+    pub stage: Stage,
     /// True while the client is late with its answer to a keepalive ping.
     is_silent: bool,
     /// The number of pings queued by `ping` on this socket that have not been answered.
@@ -248,7 +259,7 @@ impl Outbox {
 
     /// Queues `Connected` for the socket that has opened the session. Its writer has not started yet.
     pub fn announce(&mut self, connected: Downstream) {
-        self.socket.is_first = true;
+        self.socket.stage = Stage::Opened;
         self.reply_first(connected);
     }
 
@@ -265,13 +276,13 @@ impl Outbox {
     /// Returns true if no byte of the message that `announce` has queued can have left the gateway. The client then
     /// has no reconnection token.
     pub fn is_unannounced(&self) -> bool {
-        self.socket.is_first && self.socket.replies.starts_with_unsent_connected()
+        self.socket.stage == Stage::Opened && self.socket.replies.starts_with_unsent_connected()
     }
 
     /// Returns true if the attached socket has resumed the session, and may not have been sent a frame yet. To its client,
     /// a close would then look like a refusal of the resume.
     pub fn may_look_refused(&self) -> bool {
-        !self.socket.is_first && self.socket.cursor == 0
+        self.socket.stage == Stage::Resumed && self.socket.cursor == 0
     }
 
     /// Holds back the messages that are delivered from now on, until `end_hold` is called. Replies
