@@ -13,6 +13,13 @@ import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
 import { PATIENCE_MS, until, within } from "../../sdk/js/support/waiting.js";
 import { chromiumPath, FLAGS } from "./browser.js";
 
+/** True for Chromium's report of a failed socket, or of a failed probe, which the client sends after several of those. */
+function isAboutAbsentGateway(message) {
+  if (message.text().startsWith("WebSocket connection to")) return true;
+  const isProbe = message.location().url.includes("/client/hubs/");
+  return isProbe && message.text().includes("net::ERR_");
+}
+
 export class RunningExample {
   output = "";
   pageErrors = [];
@@ -78,10 +85,7 @@ export class RunningExample {
     const page = await context.newPage();
     page.on("pageerror", (error) => this.pageErrors.push(error.stack));
     page.on("console", (message) => {
-      if (
-        message.type() === "error" &&
-        !message.text().startsWith("WebSocket connection to")
-      )
+      if (message.type() === "error" && !isAboutAbsentGateway(message))
         this.pageErrors.push(message.text());
     });
     await page.goto("/");
