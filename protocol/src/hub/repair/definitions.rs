@@ -72,9 +72,14 @@ impl Definitions {
         latest.map_or(Offset(0), |(_, start)| *start)
     }
 
+    /// Returns the offset of the last record in a `hole` that is known to have changed the rules.
+    pub fn last_rule_change_in(&self, hole: &Range<Offset>) -> Option<Offset> {
+        self.configured.range(hole.clone()).next_back().copied()
+    }
+
     /// Returns true if the rules at the end of a `hole` are neither those of `state` nor the stored ones.
     pub fn lacks_rules_after(&self, state: &HubState, hole: &Range<Offset>) -> bool {
-        let lost_change = self.configured.range(hole.clone()).next_back();
+        let lost_change = self.last_rule_change_in(hole);
         let covering = self.covering(hole.start);
         let stored_change = covering.and_then(|it| it.rules.configured_offset);
         (lost_change.is_some() || state.applied().is_none())
@@ -89,7 +94,7 @@ impl Definitions {
         corrections: &mut BTreeMap<Offset, Corrections>,
     ) {
         let covering = self.covering(hole.start);
-        let lost_change = self.configured.range(hole.clone()).next_back();
+        let lost_change = self.last_rule_change_in(hole);
         // A state that has applied no record may have been given the last rules.
         if lost_change.is_some() || state.applied().is_none() {
             let mut rules =

@@ -126,8 +126,13 @@ impl Repair {
         let mut report = RepairReport::default();
         let definitions = Definitions::new(parts.definitions());
         let mut verdicts = Verdicts::default();
-        for subscription in definitions.stored().iter().flat_map(|it| &it.subscriptions) {
-            verdicts.add_start(subscription.start);
+        if let Some(stored) = definitions.stored() {
+            for subscription in &stored.subscriptions {
+                verdicts.add_start(subscription.start);
+            }
+            if let Some(offset) = stored.rules.configured_offset {
+                verdicts.add_rule_change(Offset(offset));
+            }
         }
         let undefined_offsets = parts.undefined_offsets();
         let last_boot = parts.last_boot();
@@ -284,6 +289,9 @@ impl Repair {
         self.report.repeats_since.get_or_insert(exact_until);
         self.state.subscriptions.revoke_leases(self.state.time());
         let hole = start..end;
+        if let Some(offset) = self.definitions.last_rule_change_in(&hole) {
+            self.verdicts.pass_lost_rule_change(offset);
+        }
         if self.definitions.lacks_rules_after(&self.state, &hole) {
             self.verdicts.distrust_rules();
         }

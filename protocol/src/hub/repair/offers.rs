@@ -5,6 +5,7 @@
 //! refused. Behind a hole, it must not be kept in the place of its retry, whose key a worker has seen.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use crate::log::{Body, MessageRef, Offset, Record, SubscriptionRecord};
 use crate::wire::{GroupName, SubscriptionName};
@@ -60,6 +61,17 @@ impl Offers {
     /// Returns true if a subscription has offered, held or aged the message at `place`.
     pub fn contains(&self, place: MessageRef) -> bool {
         self.offered.contains(&place)
+    }
+
+    /// Like `contains`, for any of these `places`.
+    pub fn contains_any(&self, places: Range<MessageRef>) -> bool {
+        self.offered.range(places).next().is_some()
+    }
+
+    /// Like `was_passed`, for any subscription.
+    pub fn was_passed_by_any(&self, group: &GroupName, place: MessageRef) -> bool {
+        let mut names = self.chains.keys();
+        names.any(|name| self.was_passed(name, group, place))
     }
 
     /// Returns true if a subscription has passed the message at `place` without having it. Only a later message of

@@ -11,8 +11,8 @@ use crate::hub::features::HubState;
 use crate::hub::features::state::LogEntry;
 use crate::hub::features::subscriptions::rebuild::Corrections;
 use crate::log::{
-    Body, HistoryRecord, MessageRecord, MessageRef, Offset, PartSet, Record, Replayed, Streamed,
-    SubscriptionRecord,
+    Body, HistoryRecord, IdentifiedMessage, MessageRecord, MessageRef, Offset, PartSet, Record,
+    Replayed, Streamed, SubscriptionRecord,
 };
 use crate::session::Rejection;
 
@@ -28,10 +28,10 @@ pub struct Verdicts {
     paged: BTreeSet<MessageRef>,
     /// The first record behind a hole. The verdicts before it are exact.
     first_in_doubt: Option<Offset>,
-    /// The offset of the last change of the rules so far.
-    last_configured: Offset,
+    /// The offset of the last record so far that may have changed the rules for message ids.
+    id_rules_changed_at: Offset,
     /// The offset of the last record so far after which a message may reach more than an earlier one.
-    last_change: Offset,
+    receivers_changed_at: Offset,
     /// The offsets at which subscriptions may start, which can lie before the records that create them.
     starts: BTreeSet<Offset>,
     /// The transactions with a request id that are kept without some of their messages.
@@ -44,6 +44,17 @@ impl Verdicts {
     /// Notes that the state's rules may not be those that the following records have met.
     pub fn distrust_rules(&mut self) {
         self.are_rules_guessed = true;
+    }
+
+    /// Notes the offset of the record that has set the stored rules. Call it before the first call of `check`.
+    pub fn add_rule_change(&mut self, offset: Offset) {
+        self.retries.add_rule_change(offset);
+    }
+
+    /// Notes that the fold has passed a hole in which the record at `offset` has changed the rules.
+    pub fn pass_lost_rule_change(&mut self, offset: Offset) {
+        self.id_rules_changed_at = offset;
+        self.receivers_changed_at = offset;
     }
 
     /// Notes that a subscription may start at `offset`. Pass all of them before the first call of `check`.
@@ -75,11 +86,14 @@ impl Verdicts {
             return REFUSED;
         }
         let body = &entry.record.body;
-        if let Body::Configured(_) = body {
-            self.last_configured = entry.offset;
+        if let Body::Configured(configured) = body {
+            let is_same = configured.rules.message_ids.as_ref() == state.rules.message_ids();
+            if !is_same || self.are_rules_guessed {
+                self.id_rules_changed_at = entry.offset;
+            }
         }
         if may_change_receivers(body) {
-            self.last_change = entry.offset;
+            self.receivers_changed_at = entry.offset;
         }
         if let Body::Message(record) = body {
             return self.check_publish(state, entry, record);
@@ -117,27 +131,27 @@ impl Verdicts {
                 return Err(reason);
             }
         }
-        let mut refused = self.passed_parts(state, entry);
-        refused.extend(self.retried_parts(state, entry));
+        let passed = self.passed_parts(state, entry);
+        let mut refused = self.retried_parts(state, entry);
+        refused.extend(&passed);
         let MessageRecord::Transaction(_) = record else {
             return if refused.is_empty() { Ok(()) } else { REFUSED };
         };
         let mut left_out = PartSet::default();
         for message in entry.identified {
-            let original = state.message_ids.offset_of(message.id);
-            if entry.left_out.contains(message.part)
-                && self.can_stand_in(original, entry.offset, message.part)
-            {
+            if entry.left_out.contains(message.part) && self.is_needless(state, entry, message) {
                 left_out.insert(message.part);
             }
         }
+        let was_accepted = self.was_accepted(state, entry, left_out);
         for part in refused {
             if left_out.contains(part) {
                 continue;
             }
             // Only a message with an id can have been left out of a transaction that took effect.
             let has_id = entry.identified.iter().any(|message| message.part == part);
-            if !has_id && !self.are_rules_guessed {
+            let is_unpublished = passed.contains(&part) || !was_accepted;
+            if is_unpublished && !has_id && !self.are_rules_guessed {
                 return REFUSED;
             }
             left_out.insert(part);
@@ -156,30 +170,38 @@ impl Verdicts {
             let request = entry.record.key.request.as_ref();
             let original = request.and_then(|key| state.dedup.offset_of(key));
             let is_reduced = original.is_some_and(|offset| self.reduced.contains(&offset));
-            return !is_reduced && self.can_stand_in(original, entry.offset, 0);
+            return !is_reduced
+                && !self.has_any_taken_effect(entry.offset)
+                && self.can_stand_in(original, entry.offset);
         }
         if reason == IgnoreReason::Rejected(Rejection::DuplicateMessage) {
-            return entry.identified.iter().all(|message| {
-                let original = state.message_ids.offset_of(message.id);
-                self.can_stand_in(original, entry.offset, message.part)
-            });
+            let mut messages = entry.identified.iter();
+            return messages.all(|message| self.is_needless(state, entry, message));
         }
         reason == IgnoreReason::Rejected(Rejection::TokenRevoked)
     }
 
-    /// Returns true if the publish at `original` makes its retry at `offset` and `part` needless: either the gateway has
-    /// ignored that retry too, or the retry reaches no more.
-    fn can_stand_in(&self, original: Option<Offset>, offset: Offset, part: u32) -> bool {
+    /// Returns true if a message whose id the state knows can be left out.
+    fn is_needless(&self, state: &HubState, entry: &LogEntry, message: &IdentifiedMessage) -> bool {
+        let offset = entry.offset;
+        let part = message.part;
         if self.has_taken_effect(MessageRef { offset, part }) {
             return false;
         }
+        let original = state.message_ids.offset_of(message.id);
+        // New rules can make the gateway forget an id that the repair still knows.
+        if original.is_some_and(|original| original < self.id_rules_changed_at) {
+            return false;
+        }
+        self.can_stand_in(original, offset)
+    }
+
+    /// Returns true if the publish at `original` makes its retry at `offset` needless: either the gateway has ignored
+    /// that retry too, or the retry reaches no more.
+    fn can_stand_in(&self, original: Option<Offset>, offset: Offset) -> bool {
         let Some(original) = original else {
             return true;
         };
-        // New rules can make the gateway forget an id that the repair still knows.
-        if original < self.last_configured {
-            return false;
-        }
         if self.first_in_doubt.is_some_and(|first| original < first) {
             return true;
         }
@@ -187,7 +209,7 @@ impl Verdicts {
             .starts
             .iter()
             .any(|start| original < *start && *start <= offset);
-        original > self.last_change && !is_start_between
+        original > self.receivers_changed_at && !is_start_between
     }
 
     /// Returns the indexes of the record's messages that a subscription has passed without having them.
@@ -209,18 +231,51 @@ impl Verdicts {
 
     /// Returns the indexes of the record's messages whose retries have taken effect in their place.
     fn retried_parts(&self, state: &HubState, entry: &LogEntry) -> Vec<u32> {
-        let message_seconds = match state.rules.message_ids() {
-            Some(rules) if !self.are_rules_guessed => rules.window_seconds,
-            Some(_) | None => 0,
-        };
         let offset = entry.offset;
         let mut parts = Vec::new();
-        for (part, retry) in self.retries.of(offset, entry.record, message_seconds) {
+        for (part, retry) in self.retries_of(state, entry) {
             if self.has_taken_effect(retry) && !self.has_taken_effect(MessageRef { offset, part }) {
                 parts.push(part);
             }
         }
         parts
+    }
+
+    /// Returns true if a transaction has taken effect, whatever its retries have: the hub may forget a request id early.
+    /// One sign is a retry that has taken effect without a message, unless that is `left_out` of this attempt too.
+    fn was_accepted(&self, state: &HubState, entry: &LogEntry, left_out: PartSet) -> bool {
+        if self.has_any_taken_effect(entry.offset) {
+            return true;
+        }
+        let Some(source) = MessageSource::published_by(&entry.record.body) else {
+            return false;
+        };
+        let groups = BTreeMap::from_iter(source.queued_parts());
+        for (part, retry) in self.retries_of(state, entry) {
+            if !left_out.contains(part)
+                && let Some(group) = groups.get(&part)
+                && self.has_any_taken_effect(retry.offset)
+                && self.offers.was_passed_by_any(group, retry)
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    fn retries_of(&self, state: &HubState, entry: &LogEntry) -> Vec<(u32, MessageRef)> {
+        let rules = if self.are_rules_guessed {
+            None
+        } else {
+            state.rules.message_ids()
+        };
+        self.retries.of(entry.offset, entry.record, rules)
+    }
+
+    /// Returns true if a subscription is known to have had a message of the record at `offset`.
+    fn has_any_taken_effect(&self, offset: Offset) -> bool {
+        let places = MessageRef::at(offset)..MessageRef::at(Offset(offset.0 + 1));
+        self.offers.contains_any(places.clone()) || self.paged.range(places).next().is_some()
     }
 
     /// Returns true if a subscription is known to have had the message at `place`.
@@ -258,7 +313,8 @@ impl Verdicts {
 fn may_change_receivers(body: &Body) -> bool {
     matches!(
         body,
-        Body::History(HistoryRecord::HistoryDeleted(_))
+        Body::Configured(_)
+            | Body::History(HistoryRecord::HistoryDeleted(_))
             | Body::Subscription(SubscriptionRecord::Changed(_))
     )
 }

@@ -17,7 +17,9 @@ use crate::hub::base::messages::MessageSource;
 use crate::hub::base::verdict::Verdict;
 use crate::hub::features::HubState;
 use crate::hub::{RepairReport, RepairedSubscription};
-use crate::log::{ClusterRecord, CommandRecord, HistoryRecord, LogEpoch, SubscriptionCheckpoint};
+use crate::log::{
+    ClusterRecord, CommandRecord, HistoryRecord, LogEpoch, SubscriptionCheckpoint, Time,
+};
 
 /// What the whole log tells, and a repair can't know.
 #[derive(Default)]
@@ -36,6 +38,11 @@ struct Truth {
     starts: BTreeMap<Offset, MessageRef>,
     /// The changes of subscriptions that the fold has ignored.
     refused_changes: BTreeSet<Offset>,
+    /// The records that have other rules for message ids than the hub had before them.
+    id_rule_changes: BTreeSet<Offset>,
+    /// The message ids up to this time have expired under rules that were then replaced. A longer window revives those
+    /// that the hub has not removed yet, and it removes only a few with each record.
+    ids_expired_until: Option<Time>,
     /// The subscriptions before each record.
     before: Vec<Vec<SubscriptionCheckpoint>>,
 }
@@ -57,6 +64,16 @@ impl Truth {
                     id = record.key.request.map(|key| key.digest.id).or(id);
                 }
                 truth.ids.extend(id.map(|id| (place, id)));
+            }
+            if let Body::Configured(configured) = &record.body
+                && configured.rules.message_ids.as_ref() != state.rules.message_ids()
+            {
+                truth.id_rule_changes.insert(offset);
+                if let Some(old) = state.rules.message_ids() {
+                    let window_ms = u64::from(old.window_seconds) * 1_000;
+                    let until = record.time.0.checked_sub(window_ms).map(Time);
+                    truth.ids_expired_until = truth.ids_expired_until.max(until);
+                }
             }
             let mut folded = Arc::clone(record);
             if state.fold(offset, &mut folded) == Verdict::TakesEffect {
@@ -410,7 +427,7 @@ impl Comparison<'_> {
             || ids[0] != ids[1]
             || self.is_id_affected(place)
             || is_in_doubt && self.has_record(all_offsets.clone(), hides_refusal)
-            || self.has_record(all_offsets, |body| matches!(body, Body::Configured(_)))
+            || self.truth.id_rule_changes.range(all_offsets).count() > 0
     }
 
     fn compare_history(&self, name: &str) {
@@ -484,7 +501,10 @@ impl Comparison<'_> {
         let is_affected = places.any(|place| {
             self.is_id_affected(place) || self.has_stand_in(place, |twin| *twin != place)
         });
-        let is_excused = self.lost.contains(&offset) || is_affected || self.has_missed(sets_expiry);
+        let is_excused = self.lost.contains(&offset)
+            || is_affected
+            || self.has_missed(sets_expiry)
+            || Some(record.time) <= self.truth.ids_expired_until;
         let mut both = intact.into_iter().zip(repaired);
         let is_forgotten = both.any(|(was_known, is_known)| was_known && !is_known);
         assert!(!is_forgotten || is_excused, "an id of {offset:?} is lost");

@@ -5,7 +5,9 @@ use super::super::repair::{Damage, records, send_with_id, with_history_and_ids};
 use super::super::*;
 use crate::hub::Command;
 use crate::hub::tests::streams::{end, part, start};
-use crate::log::{AckRecord, Audience, HistoryRecord, MESSAGE_ID_KEY, Report, Rules};
+use crate::log::{
+    AckRecord, Audience, HistoryRecord, IdempotencyKey, MESSAGE_ID_KEY, Report, Rules,
+};
 
 /// Completes the next job of `q`, and returns it.
 fn complete_next(world: &mut World) -> Job {
@@ -26,6 +28,13 @@ fn drain_keys(world: &mut World) -> Vec<MessageKey> {
         keys.push(complete_next(world).key());
     }
     keys
+}
+
+/// Returns a message of a transaction for the group `g`, whose text is also its id.
+fn item_with_id(id: &str) -> TransactionItem {
+    let mut item = item("g", id);
+    item.message.metadata = Metadata::new([(MESSAGE_ID_KEY, id)]).unwrap();
+    item
 }
 
 /// Publishes a message with an id as a producer that is fenced.
@@ -110,8 +119,7 @@ fn the_output_of_a_stale_transaction_does_not_take_the_place_of_one_that_was_del
     world.create("asks", over("in"));
     world.publish_to("in", "question");
     let hole = world.publish_filler();
-    let mut output = item("g", "1");
-    output.message.metadata = Metadata::new([(MESSAGE_ID_KEY, "1")]).unwrap();
+    let output = item_with_id("1");
     let answer = |job: &Job| {
         Action::transact(
             vec![output.clone()],
@@ -202,9 +210,7 @@ fn a_new_subscription_does_not_bring_back_the_retry_of_a_publish_from_before_the
     world.execute(send_with_id(1, "1")).unwrap();
     let hole = world.publish_filler();
     world.create("new", over("g"));
-    let mut retry = item("g", "1");
-    retry.message.metadata = Metadata::new([(MESSAGE_ID_KEY, "1")]).unwrap();
-    let transaction = Action::transact(vec![retry, item("g", "2")], Vec::new());
+    let transaction = Action::transact(vec![item_with_id("1"), item("g", "2")], Vec::new());
     world.execute(transaction).unwrap();
     world.repair(&records([hole])).unwrap();
     assert_eq!(world.drain("q"), [1, 2]);
@@ -231,20 +237,15 @@ fn a_message_that_was_delivered_is_kept_whatever_the_lost_rules_said_of_its_id()
 #[test]
 fn a_message_of_a_reduced_transaction_is_not_queued_besides_its_retry() {
     let mut world = with_history_and_ids();
-    let with_id = |id: &str| {
-        let mut message = item("g", id);
-        message.message.metadata = Metadata::new([(MESSAGE_ID_KEY, id)]).unwrap();
-        message
-    };
     let hole = world.log_end();
-    world.command(Action::transact(vec![with_id("1")], Vec::new()));
+    world.command(Action::transact(vec![item_with_id("1")], Vec::new()));
     world.handle(Input::Command(Box::new(Command {
         id: CommandId(u64::MAX),
         idempotency_key: request_key(1),
         producer: None,
-        action: Action::transact(vec![with_id("1"), with_id("2")], Vec::new()),
+        action: Action::transact(vec![item_with_id("1"), item_with_id("2")], Vec::new()),
     })));
-    world.command(Action::transact(vec![with_id("2")], Vec::new()));
+    world.command(Action::transact(vec![item_with_id("2")], Vec::new()));
     world.commit_all();
     let keys = drain_keys(&mut world);
     world.repair(&records([hole])).unwrap();
@@ -253,18 +254,94 @@ fn a_message_of_a_reduced_transaction_is_not_queued_besides_its_retry() {
 
 #[test]
 fn a_longer_window_does_not_revive_an_id_that_a_lost_report_has_removed() {
-    let mut world = World::with_rules(id_rules(10, 1_000));
+    for is_change_lost in [false, true] {
+        let mut world = World::with_rules(id_rules(10, 1_000));
+        world.create("q", over("g"));
+        world.execute(send_with_id(1, "1")).unwrap();
+        let first_lost = world.log_end().0;
+        world.pass_ms(20_000);
+        let report = Body::Ack(AckRecord::Report(Report::default()));
+        world.execute(Action::Append(report)).unwrap();
+        let mut hole = first_lost..world.log_end().0;
+        world.configure(id_rules(3_600, 1_000));
+        if is_change_lost {
+            hole.end = world.log_end().0;
+        }
+        world.execute(send_with_id(1, "1")).unwrap();
+        world.repair(&records(hole.map(Offset))).unwrap();
+        assert_eq!(world.drain("q"), [1, 1], "{is_change_lost}");
+    }
+}
+
+#[test]
+fn a_change_of_other_rules_does_not_bring_back_a_retry() {
+    let mut world = World::with_rules(id_rules(3_600, 1_000));
     world.create("q", over("g"));
     world.execute(send_with_id(1, "1")).unwrap();
-    let first_lost = world.log_end().0;
-    world.pass_ms(20_000);
-    let report = Body::Ack(AckRecord::Report(Report::default()));
-    world.execute(Action::Append(report)).unwrap();
-    let hole = (first_lost..world.log_end().0).map(Offset);
-    world.configure(id_rules(3_600, 1_000));
-    world.execute(send_with_id(1, "1")).unwrap();
-    world.repair(&records(hole)).unwrap();
-    assert_eq!(world.drain("q"), [1, 1]);
+    complete_next(&mut world);
+    let hole = world.publish_filler();
+    world.configure(Rules {
+        retry_guard_seconds: 5,
+        ..id_rules(3_600, 1_000)
+    });
+    let transaction = Action::transact(vec![item_with_id("1"), item("g", "2")], Vec::new());
+    world.execute(transaction).unwrap();
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.drain("q"), [2]);
+}
+
+#[test]
+fn a_change_of_other_rules_does_not_hide_that_an_attempt_was_refused() {
+    let mut world = World::with_rules(id_rules(3_600, 1_000));
+    world.create("old", over("x"));
+    let hole = world.publish_filler();
+    let epoch = send_fenced(&mut world, 1);
+    world.configure(Rules {
+        retry_guard_seconds: 5,
+        ..id_rules(3_600, 1_000)
+    });
+    world
+        .execute_with(send_with_id(1, "1"), None, epoch)
+        .unwrap();
+    world
+        .execute(put("q", over("g"), SubscriptionStart::First))
+        .unwrap();
+    world.trim();
+    world.repair(&records([hole])).unwrap();
+    assert_eq!(world.drain("q"), [1]);
+}
+
+#[test]
+fn a_request_that_was_accepted_twice_loses_no_message() {
+    for is_eviction_lost in [false, true] {
+        let mut world = with_history_and_ids();
+        let only_key = |id| {
+            request_key(id).map(|key| IdempotencyKey {
+                window_size: 1,
+                ..key
+            })
+        };
+        let transaction = Action::transact(vec![item_with_id("1"), item("g", "2")], Vec::new());
+        let filler = world.publish_filler();
+        world
+            .execute_with(transaction.clone(), only_key(1), None)
+            .unwrap();
+        let eviction = world.log_end();
+        world
+            .execute_with(send_action(to_group("x"), "0"), only_key(2), None)
+            .unwrap();
+        world.create("new", over("g"));
+        world.execute_with(transaction, only_key(1), None).unwrap();
+        world.pull_one("new");
+
+        let hole = if is_eviction_lost { eviction } else { filler };
+        world.repair(&records([hole])).unwrap();
+        // The hub itself has queued the second message twice.
+        let mut numbers = world.drain("q");
+        numbers.dedup();
+        assert_eq!(numbers, [1, 2], "{is_eviction_lost}");
+        assert_eq!(world.drain("new"), [2], "{is_eviction_lost}");
+    }
 }
 
 #[test]
@@ -433,9 +510,7 @@ fn a_transaction_that_lacked_a_retry_is_kept_if_the_rules_of_its_time_are_lost()
     let hole = world.log_end();
     world.configure(id_rules(3_600, 1_000));
     world.execute(send_with_id(1, "1")).unwrap();
-    let mut retry = item("g", "1");
-    retry.message.metadata = Metadata::new([(MESSAGE_ID_KEY, "1")]).unwrap();
-    let transaction = Action::transact(vec![retry, item("g", "2")], Vec::new());
+    let transaction = Action::transact(vec![item_with_id("1"), item("g", "2")], Vec::new());
     world.execute(transaction).unwrap();
     assert_eq!(world.drain("q"), [1, 2]);
     world.configure(Rules {
