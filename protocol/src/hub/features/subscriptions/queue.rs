@@ -765,17 +765,22 @@ impl Subscription {
         count - self.message_count()
     }
 
-    /// Replaces the extents `removed` by pages that a repair has written or adopted. Returns the number of messages that
-    /// are dropped because they are in none.
-    pub(super) fn replace_extents(&mut self, removed: &[ExtentId], pages: &[Extent]) -> u64 {
-        let count = self.message_count();
+    /// Replaces the extents `removed` by pages that a repair has written or adopted. Those have `added` messages that
+    /// the subscription has not counted. Returns the number of messages that are dropped because they are in none.
+    pub(super) fn replace_extents(
+        &mut self,
+        removed: &[ExtentId],
+        pages: &[Extent],
+        added: u64,
+    ) -> u64 {
+        let count = self.message_count() + added;
         for id in removed {
             self.backlog.remove(id.first);
         }
         self.add_extents(pages);
         let dropped = count.saturating_sub(self.message_count());
         self.counts.skipped += dropped;
-        self.counts.received += self.message_count().saturating_sub(count);
+        self.counts.received += added;
         dropped
     }
 

@@ -473,22 +473,40 @@ impl Gaps {
             .is_some_and(|gap| gap.item_count.is_some())
     }
 
+    /// Returns the number of waiting messages that were found beyond the counts of their gaps. Each gap counts by itself,
+    /// so that a surplus in one does not hide a loss in another.
+    fn surplus(&self) -> u64 {
+        let mut surplus = 0;
+        let mut replacements = self.replacements.iter().peekable();
+        for gap in self.gaps.values() {
+            let Some(item_count) = gap.item_count else {
+                continue;
+            };
+            let range = gap.range;
+            let mut found = self.open.range(range.first..=range.last).count() as u64;
+            while let Some(extent) = replacements.next_if(|extent| extent.id.first <= range.last) {
+                found += extent.waiting;
+            }
+            surplus += found.saturating_sub(item_count);
+        }
+        surplus
+    }
+
     /// Puts the new extents into the backlog.
     fn replace_in(mut self, subscription: &mut Subscription) -> Findings {
         let damaged = self.gaps.values().filter(|gap| gap.is_extent);
         let removed = Vec::from_iter(damaged.map(|gap| gap.range));
-        let expected = subscription
-            .message_count()
-            .saturating_sub(self.counted_replays);
-        let dropped = subscription.replace_extents(&removed, &self.replacements);
+        let surplus = self.surplus();
+        let dropped = subscription.replace_extents(&removed, &self.replacements, surplus);
         let replayed = self.counted_replays.min(dropped);
         subscription.count_as_replayed(replayed);
         self.findings.given_up = dropped - replayed;
-        self.findings.surplus = subscription.message_count().saturating_sub(expected);
+        self.findings.surplus = surplus;
         if let Some((place, published_at)) = self.findings.first_added {
             subscription.backlog.move_cursor_back(place, published_at);
         }
-        subscription.replace_extents(&[], &self.additions);
+        let added = self.additions.iter().map(|extent| extent.waiting).sum();
+        subscription.replace_extents(&[], &self.additions, added);
         self.findings
     }
 }

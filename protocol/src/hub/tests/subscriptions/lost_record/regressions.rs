@@ -440,6 +440,20 @@ fn an_ignored_retry_that_comes_back_for_a_missing_page_is_reported() {
 }
 
 #[test]
+fn an_ignored_retry_that_comes_back_does_not_hide_a_loss_elsewhere() {
+    let mut world = paged_with_a_retry();
+    let hole = world.log_end();
+    world.publish_numbers(3..4, 0);
+    world.write_checkpoint();
+    world.store.borrow_mut().pages.clear();
+    let report = world.repair(&records([hole])).unwrap();
+    let counts = &report.subscriptions[0];
+    assert_eq!((counts.surplus, counts.given_up), (1, 1));
+    assert_eq!(world.status("q").counts.skipped, 1);
+    assert_eq!(world.drain("q"), [1, 1, 2]);
+}
+
+#[test]
 fn steps_that_overtake_the_end_for_a_closed_session_are_kept() {
     let mut world = with_history_and_ids();
     let hole = world.publish_filler();
