@@ -27,7 +27,7 @@ enum Id {
 pub struct Retries {
     /// The time of each attempt.
     attempts: BTreeMap<(Id, MessageRef), Time>,
-    /// The rules for message ids that each `Configured` record has. `None` if it has none, or is lost.
+    /// The rules for message ids that each `Configured` record has. `None` if it has none, or has not been seen.
     id_rules: BTreeMap<Offset, Option<MessageIdRules>>,
 }
 
@@ -84,7 +84,7 @@ impl Retries {
 
     /// Returns the offset of the first record after `offset` that may replace `rules` by others.
     fn end_of(&self, rules: &MessageIdRules, offset: Offset) -> Offset {
-        for (&changed_at, new) in self.id_rules.range(offset..) {
+        for (&changed_at, new) in self.id_rules.range(Offset(offset.0 + 1)..) {
             if new.as_ref() != Some(rules) {
                 return changed_at;
             }

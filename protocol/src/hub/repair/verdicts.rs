@@ -148,10 +148,10 @@ impl Verdicts {
             if left_out.contains(part) {
                 continue;
             }
-            // Only a message with an id can have been left out of a transaction that took effect.
-            let has_id = entry.identified.iter().any(|message| message.part == part);
+            // Only a message with an id can be missing from a transaction that took effect. A message that a retry has
+            // published too may not be missing at all.
             let is_unpublished = passed.contains(&part) || !was_accepted;
-            if is_unpublished && !has_id && !self.are_rules_guessed {
+            if is_unpublished && !has_id(entry, part) && !self.are_rules_guessed {
                 return REFUSED;
             }
             left_out.insert(part);
@@ -242,7 +242,7 @@ impl Verdicts {
     }
 
     /// Returns true if a transaction has taken effect, whatever its retries have: the hub may forget a request id early.
-    /// One sign is a retry that has taken effect without a message, unless that is `left_out` of this attempt too.
+    /// One sign is a retry that has taken effect but lacks one of this attempt's messages, other than those `left_out`.
     fn was_accepted(&self, state: &HubState, entry: &LogEntry, left_out: PartSet) -> bool {
         if self.has_any_taken_effect(entry.offset) {
             return true;
@@ -252,7 +252,8 @@ impl Verdicts {
         };
         let groups = BTreeMap::from_iter(source.queued_parts());
         for (part, retry) in self.retries_of(state, entry) {
-            if !left_out.contains(part)
+            if has_id(entry, part)
+                && !left_out.contains(part)
                 && let Some(group) = groups.get(&part)
                 && self.has_any_taken_effect(retry.offset)
                 && self.offers.was_passed_by_any(group, retry)
@@ -307,6 +308,10 @@ impl Verdicts {
         }
         Ok(())
     }
+}
+
+fn has_id(entry: &LogEntry, part: u32) -> bool {
+    entry.identified.iter().any(|message| message.part == part)
 }
 
 /// Returns true if a message that follows this record may be kept in places where an earlier one is not.
