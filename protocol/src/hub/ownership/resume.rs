@@ -14,7 +14,7 @@
 //!
 //! Until that record is applied, the socket is unconfirmed. If another gateway's `Attached` is applied in
 //! that time, the unconfirmed socket stays open: its own record comes later in the log, and will close the
-//! other gateway's socket. Until then it gets no messages. The unconfirmed socket is closed only if its own
+//! other gateway's socket. The unconfirmed socket gets no messages meanwhile. It is closed only if its own
 //! record fails, or if the other gateway executes a request of the session first.
 //!
 //! A resume's URL may name the last sequence id that the client has received. If a lagging gateway has not

@@ -14,8 +14,8 @@ use crate::session::CloseRequest;
 use crate::wire::{Close, Downstream};
 
 /// Proposes a session's end. From now on the session accepts no sockets or requests, and its queued requests
-/// are dropped. Its socket is closed, with the frame `close` if one is given. Does nothing if the session is
-/// already ending.
+/// are dropped. Its socket is closed, with the frame `close` if one is given, unless that would look like a
+/// refused resume to a client that needs the session's tombstone. Does nothing if the session is already ending.
 ///
 /// The messages in the outbox are freed immediately, except in two cases:
 ///

@@ -9,8 +9,8 @@ use super::harness::*;
 use crate::hub::{Action, AppendId, HubConfig, ResumeOptions};
 use crate::log::Record;
 use crate::session::testing::WakeCounter;
-use crate::session::{FIRST_ACK_WAIT_MS, OutboxLimits, TransmitStatus};
-use crate::wire::Subprotocol;
+use crate::session::{CloseRequest, FIRST_ACK_WAIT_MS, OutboxLimits, TransmitStatus};
+use crate::wire::{Close, Subprotocol};
 
 const NO_FRAMES: [&str; 0] = [];
 
@@ -265,4 +265,16 @@ fn an_unconfirmed_socket_gets_its_messages_before_the_application_closes_it() {
     cluster.execute(B, close).unwrap();
     let notice = "disconnected Application server closed the connection.";
     assert_eq!(cluster[A].read_frames(&ann), ["1 x", notice, "close 1000"]);
+}
+
+#[test]
+fn a_close_that_flushes_waits_until_the_session_has_returned() {
+    let (mut cluster, ann, delayed) = unconfirmed_at_former_holder();
+    let close = CloseRequest::AfterFlush(Close::GOING_AWAY);
+    let _ = ann.attachment.outbox.lock().close(close);
+    assert_eq!(cluster[A].read_frames(&ann), NO_FRAMES);
+
+    cluster[A].appends.push_back(delayed);
+    cluster.commit_all();
+    assert_eq!(cluster[A].read_frames(&ann), ["1 x", "close 1001"]);
 }

@@ -427,7 +427,7 @@ impl Outbox {
         if self.socket.is_attached
             && matches!(self.socket.closing(), Some(CloseRequest::AfterFlush(_)))
         {
-            // No other gateway will send the messages now.
+            // No resume check can follow now, so the messages need not wait for the session to come back.
             self.set_remote(false);
             return None;
         }

@@ -45,7 +45,7 @@ pub(super) enum Stage {
     Resumed,
     /// It has opened the session.
     Opened,
-    /// A message that it has been sent has left the outbox.
+    /// It was sent a message that has since left the outbox.
     Delivered,
 }
 

@@ -67,8 +67,8 @@ impl Outbox {
     ///
     /// After a restart or a move to another gateway, new messages may be withheld until the client's first
     /// sequence ack. If that ack names an id that the log has not assigned, the log has lost records (R12).
-    /// Sending new messages first could make that id look valid, and hide the loss. For the sake of the same
-    /// check, no message is sent while another gateway holds the session: that gateway would not expect its id.
+    /// Sending new messages first could make that id look valid, and hide the loss. No message is sent while
+    /// another gateway holds the session, because that gateway would take the message's id for such a loss.
     pub fn transmit(
         &mut self,
         attach_id: AttachId,
@@ -186,6 +186,8 @@ impl Outbox {
     #[inline(always)]
     fn close_after_flush(&self) -> Option<Close> {
         match self.socket.closing()? {
+            // The messages wait until the session is back. If it stays away, the hub drops the socket.
+            CloseRequest::AfterFlush(_) if self.is_remote => None,
             CloseRequest::AfterFlush(close) => Some(close),
             CloseRequest::AfterAcks {
                 close,
