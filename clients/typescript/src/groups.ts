@@ -51,6 +51,11 @@ export class Groups {
   #latest = NO_MESSAGE;
   /** The rewind of the token's groups, until all its messages have arrived. */
   #tokenRewind: { awaited: number; revision: number } | undefined;
+  /**
+   * For each group that was left, the last sequence id before the leave's ack.
+   * Such a message can be routed later, if it waits for the ack of a join.
+   */
+  readonly #leftAfter = new Map<string, number>();
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
   /**
    * What handles do once the store has been read, which tells whether the
@@ -171,7 +176,8 @@ export class Groups {
       return undefined;
     }
     const membership = this.#membership(group);
-    membership.deliver(frame, bytes);
+    const precedesLeave = sequenceId <= (this.#leftAfter.get(group) ?? 0);
+    membership.deliver(frame, bytes, precedesLeave);
     if (revision === undefined) return undefined;
 
     this.#latest = { sequenceId, revision };
@@ -200,6 +206,15 @@ export class Groups {
       membership.onJoinOutcome(request, response, precedingId);
       this.#leaveUnreadSoon();
     }
+  }
+
+  /** The ack of a leave has arrived behind the message `receivedId`. */
+  onLeft(name: string, receivedId: number): void {
+    const storedId = this.#context.storedId();
+    for (const [other, id] of this.#leftAfter) {
+      if (id <= storedId) this.#leftAfter.delete(other);
+    }
+    this.#leftAfter.set(name, receivedId);
   }
 
   /** See `Membership.needsNoRight`. */
@@ -253,6 +268,7 @@ export class Groups {
     }
     this.#latest = NO_MESSAGE;
     this.#tokenRewind = undefined;
+    this.#leftAfter.clear();
     this.#setEpoch(undefined);
   }
 

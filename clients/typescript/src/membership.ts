@@ -238,8 +238,11 @@ export class Membership {
 
   // Messages
 
-  /** Offers a message to every reader. */
-  deliver(frame: MessageFrame, bytes: number): void {
+  /**
+   * Offers a message to every reader. With `precedesLeave`, it has arrived
+   * before the ack of a leave that has been handled since.
+   */
+  deliver(frame: MessageFrame, bytes: number, precedesLeave: boolean): void {
     // The server has added the session to the group.
     if (!this.#isForHandles && !this.#messages) {
       this.#openMessages();
@@ -250,7 +253,13 @@ export class Membership {
       this.#store();
     }
     const rewind = this.#rewindOf(frame);
-    for (const reader of this.#readers) reader.read(frame, bytes, rewind);
+    // A handle would miss what followed the leave, and count no gap. Its cursor
+    // sees to the messages that history keeps, and a presence gets a new list.
+    const isStale = precedesLeave && frame.revision === undefined;
+    for (const reader of this.#readers) {
+      if (isStale && reader.kind === "handle") continue;
+      reader.read(frame, bytes, rewind);
+    }
     if (this.#messages?.cursor.hasNoted(frame.sequenceId)) this.#store();
   }
 

@@ -95,6 +95,9 @@ export class Router {
     }
     const lastWaiting = this.#waiting.at(-1)?.frame;
     const receivedId = lastWaiting?.sequenceId ?? inbox.receivedId;
+    if (frame.type === "leaveGroup" && !response.error) {
+      groups.onLeft(frame.group, receivedId);
+    }
     // An ack precedes its rewind, unless it answers a repeated request.
     const after = response.duplicate
       ? this.#findRewind(request, response)

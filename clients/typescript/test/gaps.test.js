@@ -339,6 +339,36 @@ describe("a handle whose join has no ack", { concurrency: true }, () => {
     assert.deepEqual([await second.got(3), second.gaps], [[1, 3], 1]);
   });
 
+  test("gets no message from before a leave that has waited for another group's join", async (t) => {
+    const { client, hub, relay, send } = await signIn(t, { roles: [JOIN] });
+    const first = await open(client, "waited");
+    await open(client, "kept.blocking");
+    const held = [];
+    relay.up = (frame) => {
+      if (!frame.type.endsWith("Group")) return frame;
+      held.push(frame);
+    };
+    client.group("kept.blocking");
+    first.close();
+    await until("the join and the leave", () => held.length === 2);
+    const second = read(client.group("waited"));
+    await send("kept.blocking", 1);
+    await send("waited", 2);
+
+    relay.up = withoutJoins;
+    relay.cut();
+    await until("the empty group", async () => {
+      const { value } = await hub.request("GET", "groups/waited/connections");
+      return value.length === 0;
+    });
+    await send("waited", 3);
+    relay.mend();
+    relay.cut();
+    await within("the join", second.ready);
+    await send("waited", 4);
+    assert.deepEqual([await second.got(4), second.gaps], [[4], 0]);
+  });
+
   test("counts a renewal that has taken the group away for a while", async (t) => {
     const group = "lobby.away";
     const claims = { roles: [JOIN], groups: [group] };
