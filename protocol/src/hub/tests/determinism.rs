@@ -77,6 +77,8 @@ fn outcome(hub: &Hub) -> Outcome {
     let mut outcome = Outcome::new();
     for session in hub.sessions.values() {
         let mut outbox = session.outbox.lock();
+        // Read the messages as the session's holder would.
+        outbox.set_remote(false);
         outbox.cancel_resume_check();
         let attach_id = outbox.attach();
         let deliveries = read_until_idle(&mut outbox, attach_id, Time(0));
