@@ -87,6 +87,26 @@ function loseNextHandshake(relay) {
   };
 }
 
+/** Keeps joins and leaves from the gateway, and returns the list that collects them. */
+function holdJoinsAndLeaves(relay) {
+  const held = [];
+  relay.up = (frame) => {
+    if (!frame.type.endsWith("Group")) return frame;
+    held.push(frame);
+  };
+  return held;
+}
+
+/** Makes the client resend its requests, drops the joins, and waits until it has left `group`. */
+async function passOnlyLeave(relay, hub, group) {
+  relay.up = withoutJoins;
+  relay.cut();
+  await until("the empty group", async () => {
+    const { value } = await hub.request("GET", `groups/${group}/connections`);
+    return value.length === 0;
+  });
+}
+
 /** Reads a handle. `got(last)` waits for a value, and returns all values. */
 function read(handle) {
   const messages = collect({ messages: () => handle });
@@ -314,23 +334,14 @@ describe("a handle whose join has no ack", { concurrency: true }, () => {
   test("counts the leave of an earlier handle, whose messages it has had", async (t) => {
     const { client, hub, relay, send } = await signIn(t, { roles: [JOIN] });
     const first = await open(client, "left");
-    const held = [];
-    relay.up = (frame) => {
-      if (!frame.type.endsWith("Group")) return frame;
-      held.push(frame);
-    };
+    const held = holdJoinsAndLeaves(relay);
     first.close();
     await until("the leave", () => held.length === 1);
     const second = read(client.group("left"));
     await send("left", 1);
     await second.got(1);
 
-    relay.up = withoutJoins;
-    relay.cut();
-    await until("the empty group", async () => {
-      const { value } = await hub.request("GET", "groups/left/connections");
-      return value.length === 0;
-    });
+    await passOnlyLeave(relay, hub, "left");
     await send("left", 2);
     relay.mend();
     relay.cut();
@@ -343,11 +354,7 @@ describe("a handle whose join has no ack", { concurrency: true }, () => {
     const { client, hub, relay, send } = await signIn(t, { roles: [JOIN] });
     const first = await open(client, "waited");
     await open(client, "kept.blocking");
-    const held = [];
-    relay.up = (frame) => {
-      if (!frame.type.endsWith("Group")) return frame;
-      held.push(frame);
-    };
+    const held = holdJoinsAndLeaves(relay);
     client.group("kept.blocking");
     first.close();
     await until("the join and the leave", () => held.length === 2);
@@ -355,12 +362,7 @@ describe("a handle whose join has no ack", { concurrency: true }, () => {
     await send("kept.blocking", 1);
     await send("waited", 2);
 
-    relay.up = withoutJoins;
-    relay.cut();
-    await until("the empty group", async () => {
-      const { value } = await hub.request("GET", "groups/waited/connections");
-      return value.length === 0;
-    });
+    await passOnlyLeave(relay, hub, "waited");
     await send("waited", 3);
     relay.mend();
     relay.cut();
