@@ -1,8 +1,7 @@
 //! An upgrade keeps the data: this build goes on from the files that each release has left.
 //!
 //! `releases/VERSION` has the files of a stopped gateway and of a stopped NATS server. **They never change.** If a test
-//! here fails, users would lose data: see "Change a stored format" in `CONTRIBUTING.md`. The folder `36005907` is
-//! from that commit, which came before the first release.
+//! here fails, users would lose data: see "Change a stored format" in `CONTRIBUTING.md`.
 //!
 //! Each store has two hubs with the same story, which `prelude.rs` and `writer.rs` tell and `reader.rs` continues. The hub
 //! `logged` has it as records. The hub `checkpointed` has it as a checkpoint and pages, followed by a few records.
@@ -22,12 +21,10 @@
 
 mod application;
 mod coverage;
-mod full_history;
 mod handler;
 mod prelude;
 mod reader;
 mod release;
-mod removed_settings;
 mod storage;
 mod writer;
 

@@ -28,12 +28,10 @@ pub async fn read(application: &Application, notes: &HubNotes, handler: &Handler
     finish_exclusive_job(application, notes).await;
     give_up_lost_job(application, notes).await;
     expect_pending_events(application, handler).await;
-    if notes.is_from_release {
-        read_tombstones(application, notes).await;
-        renew_suspended_session(application, notes).await;
-        use_renewed_state(application, notes, handler).await;
-        continue_lines(application, notes).await;
-    }
+    read_tombstones(application, notes).await;
+    renew_suspended_session(application, notes).await;
+    use_renewed_state(application, notes, handler).await;
+    continue_lines(application, notes).await;
 
     let audit = application.get("audit").await;
     assert_eq!(audit["balanced"], true);

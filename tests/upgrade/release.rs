@@ -47,8 +47,6 @@ pub struct HubNotes {
     pub revoked_token_time: i64,
     /// The log's first epoch. On disk, a restore has ended it.
     pub first_epoch: String,
-    /// False in the files of 36005907, which lack the story's last chapters.
-    pub is_from_release: bool,
 }
 
 /// The files of one version.
@@ -62,7 +60,7 @@ impl Release {
     pub fn all() -> Vec<Self> {
         let mut versions = listed_versions();
         versions.dedup();
-        assert_eq!(versions.first().map(String::as_str), Some("36005907"));
+        assert_eq!(versions.first().map(String::as_str), Some("0.1.0"));
         let release = |version| Self {
             path: Path::new(RELEASES).join(&version),
             version,

@@ -104,7 +104,6 @@ impl Story {
         self.ask_for_tombstones(handler).await;
         self.suspend_session().await;
         self.hold_and_purge_jobs().await;
-        self.notes.is_from_release = true;
     }
 
     /// The part on the second gateway.
