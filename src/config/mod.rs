@@ -39,7 +39,7 @@ pub use limits::{Limits, RequestIdWindow};
 pub use listeners::{Listener, Scheme};
 pub use load::{
     DefaultArgs, DevMode, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,
-    removed_variable_error, variable_advice,
+    variable_advice,
 };
 pub use secrets::{
     BadSecret, SECRET_BYTES_MAX, Secret, has_credentials, mask_value, read_env_var,

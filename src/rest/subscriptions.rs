@@ -13,16 +13,14 @@ use oncewire_protocol::log::{
     SubscriptionStart,
 };
 use oncewire_protocol::wire::WorkerName;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use super::audit::RequestAudit;
-use super::body::{self, ChargedBody, MediaType, MemoryCharge, parse_fields, parse_object};
+use super::body::{self, ChargedBody, MediaType, MemoryCharge, parse_fields};
 use super::commands::{ActionOutcome, execute, response_error};
 use super::error::RestError;
 use super::history::to_entry;
 use super::paging::{ChargedJson, page_response};
-use super::subscription_json::{Given, InvalidSettings, List, NamedSettings, SubscriptionReport};
+use super::subscription_json::{InvalidSettings, List, NamedSettings, SubscriptionReport};
 use super::{DUPLICATE_HEADER, Request, RestApi, producers};
 use crate::engine::{Action, CommandError, CommandTarget, HubHandle};
 
@@ -34,26 +32,7 @@ const PULL_RESPONSE_BYTES: usize = 256 << 10;
 /// The maximum number of attempts at a `PATCH`. One fails only if another change succeeds meanwhile.
 const PATCH_ATTEMPTS_MAX: usize = 16;
 
-/// The settings that no longer exist. They are parsed only to refuse them with a clear error.
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-struct RemovedSettings {
-    dead_letter_group: Given<IgnoredAny>,
-    on_backlog_full: Given<IgnoredAny>,
-}
-
 fn parse_settings(json: &[u8]) -> Result<NamedSettings, RestError> {
-    let removed: RemovedSettings = parse_object(json).unwrap_or_default();
-    if removed.dead_letter_group.0.is_some() {
-        let message = "deadLetterGroup has been removed. Dead letters stay in their subscription: list them \
-                       with /messages?state=dead, and use :replay or :purge.";
-        return Err(RestError::bad_request("deadLetterGroup", message));
-    }
-    if removed.on_backlog_full.0.is_some() {
-        let message = "onBacklogFull has been removed. At backlogBytesMax, a subscription refuses publishes \
-                       to its own groups. To drop messages, use :purge.";
-        return Err(RestError::bad_request("onBacklogFull", message));
-    }
     parse_fields(json).map_err(RestError::invalid_body)
 }
 
@@ -328,19 +307,5 @@ mod tests {
         );
         assert!(apply(r#"{"backlogBytesMax":1001}"#).is_err());
         assert!(apply(r#"{"backlogBytesMax":0}"#).is_err());
-    }
-
-    #[test]
-    fn a_removed_setting_is_refused_with_its_replacement() {
-        for (json, replacement) in [
-            (r#"{"deadLetterGroup":"dead"}"#, ":replay"),
-            (r#"{"onBacklogFull":"skip"}"#, "backlogBytesMax"),
-        ] {
-            let message = apply(json).unwrap_err().message;
-            assert!(
-                message.contains("removed") && message.contains(replacement),
-                "{message}"
-            );
-        }
     }
 }

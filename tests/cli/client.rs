@@ -365,20 +365,6 @@ fn listen_ends_when_its_pipe_is_closed_without_waiting_for_a_message() {
 }
 
 #[test]
-fn the_removed_flag_and_variable_for_the_key_of_ids_are_errors() {
-    for command in ["serve", "dev"] {
-        let message = expect_usage_error(&mut oncewire(&[command, "--message-id-metadata", "id"]));
-        assert!(message.contains("--message-id-metadata"), "{message}");
-        let message =
-            expect_usage_error(oncewire(&[command]).env("ONCEWIRE_MESSAGE_ID_METADATA", "id"));
-        assert!(
-            message.contains("has been removed: send ids as"),
-            "{message}"
-        );
-    }
-}
-
-#[test]
 fn send_publishes_an_id_once_however_often_it_runs() {
     let serve = ["serve", "--access-key", KEY, "--listen", "127.0.0.1:0"];
     let gateway = RunningProcess::start(&mut oncewire(&serve));

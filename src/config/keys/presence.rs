@@ -125,11 +125,6 @@ mod tests {
             (section, "groups = ''", "presence[0].groups: must be"),
             (
                 section,
-                "groups = 'a'\nsuffix = '.who'",
-                "presence[0].suffix: it has been removed",
-            ),
-            (
-                section,
                 "groups = 'a'\nmembers_max = 0",
                 "presence[0].members_max = 0 is out of range",
             ),

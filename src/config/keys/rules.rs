@@ -275,19 +275,6 @@ mod tests {
     }
 
     #[test]
-    fn the_removed_key_for_ids_is_refused_with_what_to_do_instead() {
-        for text in [
-            "message_id_metadata = ''",
-            "hubs.a.message_id_metadata = 'id'",
-        ] {
-            let error = Config::from_toml(text, Overrides::default()).unwrap_err();
-            let message = error.to_string();
-            assert!(message.contains("it has been removed"), "{message}");
-            assert!(message.contains("message_ids = false"), "{message}");
-        }
-    }
-
-    #[test]
     fn the_hash_depends_on_the_rules_of_every_hub_and_on_nothing_else() {
         let hash = |text| load(text).rules_hash();
         let same = [

@@ -18,7 +18,7 @@ pub use overrides::{
     DefaultArgs, NatsArgs, NodeArgs, Overrides, RuleArgs, StorageArgs, parse_secret,
 };
 use parse::parse;
-pub use unknown_key::{removed_variable_error, variable_advice};
+pub use unknown_key::variable_advice;
 
 impl Config {
     /// Reads the file, if any, applies `overrides` and the defaults, and validates the result.

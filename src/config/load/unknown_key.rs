@@ -42,19 +42,6 @@ const AZURE_KEY_ADVICE: &[(&str, &str)] = &[
     ("eventListeners", "this version has no event listeners"),
 ];
 
-/// Keys that builds before 0.1.0 had, each with what to do instead.
-const REMOVED_KEYS: &[(&str, &str)] = &[
-    (
-        "suffix",
-        "a companion group's name always ends in !presence",
-    ),
-    ("message_id_metadata", MESSAGE_ID_KEY_REMEDY),
-];
-
-/// What to do instead of naming a metadata key for message ids.
-const MESSAGE_ID_KEY_REMEDY: &str =
-    "send ids as the metadata oncewire-message-id, or set message_ids = false";
-
 /// The prefix of the gateway's environment variables.
 const VARIABLE_PREFIX: &str = "ONCEWIRE_";
 
@@ -70,9 +57,6 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
     let snake_key = snake_case(unknown_name);
     if is_known(&snake_key) {
         return Some(format!("it is called {snake_key} here"));
-    }
-    if let Some((_, remedy)) = REMOVED_KEYS.iter().find(|(key, _)| *key == unknown_name) {
-        return Some(format!("it has been removed: {remedy}"));
     }
     let hub_keys = &Config::schema()["properties"]["hubs"]["additionalProperties"]["properties"];
     if is_known("hubs")
@@ -101,12 +85,6 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
             .find(|key| key.starts_with(&start))
     })?;
     Some(format!("did you mean {suggestion}?"))
-}
-
-/// Returns the error for an environment variable that only builds before 0.1.0 had, or `None` for any other.
-pub fn removed_variable_error(name: &str) -> Option<String> {
-    let is_removed = name == "ONCEWIRE_MESSAGE_ID_METADATA";
-    is_removed.then(|| format!("{name} has been removed: {MESSAGE_ID_KEY_REMEDY}"))
 }
 
 /// The environment variable that tells this project's tests where the `nats-server` program is. Gateways

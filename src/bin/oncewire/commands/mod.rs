@@ -27,9 +27,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};
-use oncewire::config::{has_credentials, mask_value, removed_variable_error};
+use oncewire::config::{has_credentials, mask_value};
 
-use crate::failure::{Failure, print, usage_failure};
+use crate::failure::{Failure, print};
 use client::{listen, send};
 
 /// Parses the command line and runs the subcommand.
@@ -38,9 +38,7 @@ pub fn run() -> Result<(), Failure> {
         let _ = writeln!(std::io::stderr(), "{}", about::FIRST_STEPS);
         return Err(Failure::ExitCode(2));
     }
-    let command = Cli::parse_or_exit().command;
-    refuse_removed_variables()?;
-    match command {
+    match Cli::parse_or_exit().command {
         Command::Dev(args) => dev::run(&args),
         Command::Serve(args) => serve::run(&args),
         Command::Fixture(args) => fixture::run(&args),
@@ -57,18 +55,6 @@ pub fn run() -> Result<(), Failure> {
         Command::Completions { shell } => print_completions(shell),
         Command::Man { directory } => write_man_pages(&directory),
     }
-}
-
-/// Fails if a variable is set that has been removed. Ignoring it would change the gateway's behaviour unnoticed.
-fn refuse_removed_variables() -> Result<(), Failure> {
-    for (name, value) in std::env::vars_os() {
-        if !value.is_empty()
-            && let Some(error) = removed_variable_error(&name.to_string_lossy())
-        {
-            return Err(usage_failure(error));
-        }
-    }
-    Ok(())
 }
 
 /// A self-hosted publish/subscribe gateway that speaks the Azure Web PubSub protocols, with exactly-once
