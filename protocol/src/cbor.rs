@@ -29,7 +29,7 @@ pub fn decode_all<'b, T: Decode<'b, ()>>(bytes: &'b [u8]) -> Result<T, Error> {
     Ok(value)
 }
 
-/// For `skip_if` on a flag that older builds did not write.
+/// For `skip_if` on a flag that is usually false.
 pub fn is_false(flag: &bool) -> bool {
     !flag
 }

@@ -141,7 +141,6 @@ impl Hub {
                 ends_all_sessions,
                 downtime_ms,
                 ended_epoch_prefix,
-                uses_blake3: true,
             }),
         )
     }
@@ -164,7 +163,6 @@ impl Hub {
             observed_end,
             record_version: RECORD_VERSION,
             notify_disconnected,
-            uses_blake3: true,
         };
         start_record(
             boot,

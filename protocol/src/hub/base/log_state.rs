@@ -21,17 +21,8 @@ pub struct LogState {
     pub time: Time,
     /// The boots that share the log. Empty if the log is not shared.
     pub nodes: Nodes,
-    /// See [`NodeStarted::uses_blake3`](crate::log::NodeStarted::uses_blake3).
-    pub uses_blake3: bool,
     /// The recent appends, for detecting second copies (R8).
     appends: AppendDedup,
-}
-
-/// The hash by which the fold names streams. See [`NodeStarted::uses_blake3`](crate::log::NodeStarted::uses_blake3).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NameHash {
-    Xxh3,
-    Blake3,
 }
 
 impl LogState {
@@ -50,7 +41,6 @@ impl LogState {
             changes: 0,
             time: stored.time,
             nodes: Nodes::restore(&stored.nodes, stored.resignation),
-            uses_blake3: stored.uses_blake3,
             appends: AppendDedup::restore(&stored.proposers),
         }
     }
@@ -59,7 +49,6 @@ impl LogState {
         checkpoint.time = self.time;
         checkpoint.nodes = self.nodes.to_checkpoint();
         checkpoint.resignation = self.nodes.resignation();
-        checkpoint.uses_blake3 = self.uses_blake3;
         checkpoint.proposers = self.appends.to_checkpoint();
     }
 
@@ -96,7 +85,6 @@ impl LogState {
             if !self.nodes.start(offset, boot, started) {
                 return Err(IgnoreReason::ConditionFailed);
             }
-            self.uses_blake3 = started.uses_blake3;
         } else if !self.nodes.is_empty() && !self.nodes.is_live(boot) {
             return Err(IgnoreReason::GoneBoot);
         }
@@ -124,9 +112,8 @@ impl LogState {
         if let Some(gone_boot) = gone_boot {
             self.appends.retain_boots(|other| other != gone_boot);
         }
-        if let Body::Cluster(ClusterRecord::Booted { uses_blake3, .. }) = record.body {
+        if let Body::Cluster(ClusterRecord::Booted { .. }) = record.body {
             self.appends.retain_boots(|other| other == boot);
-            self.uses_blake3 = uses_blake3;
         }
         Ok(())
     }

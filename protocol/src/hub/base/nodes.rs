@@ -172,7 +172,6 @@ mod tests {
             observed_end: Offset(log_end),
             record_version: 1,
             notify_disconnected: false,
-            uses_blake3: true,
         }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::pages::StoredPages;
 use super::{HubState, each_state};
-use crate::hub::base::log_state::{LogState, NameHash};
+use crate::hub::base::log_state::LogState;
 use crate::hub::base::nodes::Nodes;
 use crate::hub::base::verdict::{IgnoreReason, Verdict};
 use crate::log::{
@@ -184,12 +184,9 @@ impl HubState {
         &mut self,
         offset: Offset,
         record: &mut Arc<Record>,
-        mut publisher: Principal,
+        publisher: Principal,
         check: impl FnOnce(&Self, &mut LogEntry) -> Result<(), IgnoreReason>,
     ) -> Verdict {
-        if !self.log.uses_blake3 {
-            publisher = Principal::publisher_with(&record.body, Principal::user_by_xxh3);
-        }
         let gone_boot = self.boot_ended_by(record);
         let advanced = self.log.advance(offset, record, gone_boot);
         let identified = self.identify(&record.body, record.producer);
@@ -271,15 +268,6 @@ impl HubState {
         self.log.time
     }
 
-    /// Returns the hash for the names that the next record adds.
-    pub fn name_hash(&self) -> NameHash {
-        if self.log.uses_blake3 {
-            NameHash::Blake3
-        } else {
-            NameHash::Xxh3
-        }
-    }
-
     /// Returns the gateways that share the log.
     pub fn nodes(&self) -> &Nodes {
         &self.log.nodes
@@ -313,15 +301,8 @@ impl HubState {
 
 #[cfg(test)]
 mod tests {
-    use xxhash_rust::xxh3::xxh3_64;
-
     use super::*;
-    use crate::hub::{FINISHED_STREAMS_MAX, Hub};
-    use crate::log::{
-        AppendKey, CommandRecord, IdempotencyKey, Key, MessageRecord, NodeName, RequestDigest,
-        Stream, StreamChange, Streamed, WebhookRecord,
-    };
-    use crate::wire::{ConnectionId, GroupName, StreamId, StreamOptions, UserId};
+    use crate::log::{AppendKey, IdempotencyKey, Key, RequestDigest, WebhookRecord};
 
     fn record(time: u64, counter: u64, request: Option<u128>) -> Arc<Record> {
         let boot = AppendKey {
@@ -352,91 +333,6 @@ mod tests {
             producer: None,
             token: None,
         })
-    }
-
-    #[test]
-    fn after_a_start_of_this_build_the_fold_knows_users_by_blake3() {
-        let user_id = UserId::new("ada");
-        let mut started = Arc::unwrap_or_clone(record(0, 1, None));
-        started.body = Body::Message(MessageRecord::Streamed(Streamed {
-            stream: Arc::new(Stream {
-                connection_id: Some(ConnectionId::new("c")),
-                user_id: Some(user_id.clone()),
-                id: StreamId::new("s"),
-                options: StreamOptions::new(GroupName::new("g").unwrap()),
-                remember_seconds: 0,
-            }),
-            number: 1,
-            change: StreamChange::Start,
-        }));
-        let node = NodeName::new("a").unwrap();
-        let booted = Hub::booted_record(BootId(1), Time(0), false);
-        let joined = Hub::node_started_record(BootId(1), node, Offset(0), Time(0), false);
-        for start in [booted, joined] {
-            let mut state = HubState::default();
-            assert!(!state.to_checkpoint().uses_blake3);
-            state.fold(Offset(0), &mut Arc::new(start));
-            assert!(state.to_checkpoint().uses_blake3);
-
-            let publisher = Principal::user(&user_id);
-            let mut record = Arc::new(started.clone());
-            let verdict = state.fold_with(Offset(1), &mut record, publisher, |_, entry| {
-                assert_eq!(entry.publisher, publisher);
-                Ok(())
-            });
-            assert_eq!(verdict, Verdict::TakesEffect);
-        }
-    }
-
-    /// Of marks that expire together, the one with the lowest name is dropped first.
-    #[test]
-    fn records_of_an_older_build_drop_the_stream_mark_that_it_dropped() {
-        let group = GroupName::new("g").unwrap();
-        let mut state = HubState::default();
-        let mut offset = 0;
-        let mut fold = |body| {
-            offset += 1;
-            let mut next = Arc::unwrap_or_clone(record(0, offset, None));
-            next.key.append.resolved_below = offset;
-            next.body = body;
-            state.fold(Offset(offset), &mut Arc::new(next))
-        };
-        let ids =
-            Vec::from_iter((0..=FINISHED_STREAMS_MAX).map(|id| StreamId::new(&id.to_string())));
-        for id in &ids {
-            let stream = Arc::new(Stream {
-                connection_id: None,
-                user_id: None,
-                id: id.clone(),
-                options: StreamOptions::new(group.clone()),
-                remember_seconds: 60,
-            });
-            let end = StreamChange::End {
-                error: None,
-                start_offset: None,
-            };
-            for change in [StreamChange::Start, end] {
-                let streamed = Streamed {
-                    stream: Arc::clone(&stream),
-                    number: 1,
-                    change,
-                };
-                let body = Body::Message(MessageRecord::Streamed(streamed));
-                assert_eq!(fold(body), Verdict::TakesEffect);
-            }
-        }
-
-        // A cancel waits only for a stream that is not marked as finished.
-        let dropped = ids.iter().min_by_key(|id| xxh3_64(id.as_str().as_bytes()));
-        let cancel = Body::Command(CommandRecord::StreamsCancelled {
-            group,
-            id: dropped.unwrap().clone(),
-            pending_seconds: 60,
-        });
-        assert_eq!(fold(cancel), Verdict::TakesEffect);
-        let checkpoint = state.to_checkpoint();
-        assert!(!checkpoint.pending_cancels[0].is_blake3);
-        assert!(!checkpoint.stream_ends[0].is_blake3);
     }
 
     #[test]

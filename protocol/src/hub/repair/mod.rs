@@ -335,7 +335,6 @@ impl Repair {
                 ends_all_sessions: true,
                 downtime_ms: time.0.saturating_sub(since.0),
                 ended_epoch_prefix: None,
-                uses_blake3: true,
             });
         }
         record

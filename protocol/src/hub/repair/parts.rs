@@ -163,7 +163,6 @@ impl StoredParts {
                 ..RetainedLogCheckpoint::default()
             }),
             revocations: self.revocations(),
-            uses_blake3: true,
             ..HubCheckpoint::default()
         };
         let mut state = self
@@ -276,10 +275,7 @@ impl StoredParts {
     }
 
     fn guess_hub_part(&mut self, now: Time) -> HubCheckpoint {
-        let mut hub = HubCheckpoint {
-            uses_blake3: true,
-            ..HubCheckpoint::default()
-        };
+        let mut hub = HubCheckpoint::default();
         if let Some((_, definitions)) = &self.definitions {
             hub.rules = definitions.rules.clone();
         }

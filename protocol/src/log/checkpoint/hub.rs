@@ -85,9 +85,6 @@ pub struct HubCheckpoint {
     /// The revocations of users' tokens.
     #[n(19)]
     pub revocations: RevocationsCheckpoint,
-    /// The latest start's [`uses_blake3`](crate::log::NodeStarted::uses_blake3).
-    #[cbor(n(20), skip_if = "cbor::is_false")]
-    pub uses_blake3: bool,
 }
 
 impl HubCheckpoint {

@@ -41,9 +41,6 @@ pub enum ClusterRecord {
         /// this value, so that workers still recognise the messages that they have processed.
         #[n(3)]
         ended_epoch_prefix: Option<u64>,
-        /// As in [`NodeStarted`].
-        #[cbor(n(4), skip_if = "cbor::is_false")]
-        uses_blake3: bool,
     },
     /// A gateway's boot joins the shared log.
     #[n(1)]
@@ -193,10 +190,6 @@ pub struct NodeStarted {
     /// true, the application is notified of each.
     #[n(3)]
     pub notify_disconnected: bool,
-    /// False if the gateway's build is from before 0.1.0, and knows users and ended streams by XXH3 hashes. Those
-    /// decide what is evicted, so the fold uses them until the next start (R5).
-    #[cbor(n(4), skip_if = "cbor::is_false")]
-    pub uses_blake3: bool,
 }
 
 /// The record that declares a boot gone. All later records of that boot are ignored.

@@ -178,9 +178,6 @@ pub struct RememberedStream {
     /// The error that ended the stream, or `None` if it is complete.
     #[n(5)]
     pub error: Option<StreamError>,
-    /// False if a build before 0.1.0 made the key, which is then an XXH3.
-    #[cbor(n(6), skip_if = "cbor::is_false")]
-    pub is_blake3: bool,
 }
 
 /// What a hub remembers about a stream id in a group: a cancel that waits for the stream, or that the stream is over.
@@ -195,9 +192,6 @@ pub struct StreamMark {
     /// The fold's time at which the mark is forgotten.
     #[n(2)]
     pub expires_at: Time,
-    /// False if a build before 0.1.0 made the name, which then has XXH3 hashes.
-    #[cbor(n(3), skip_if = "cbor::is_false")]
-    pub is_blake3: bool,
 }
 
 /// The open streams of one owner.

@@ -111,11 +111,6 @@ impl Principal {
         Self(hash | USER_BIT)
     }
 
-    /// Returns what [`Principal::user`] was in builds before 0.1.0, for folding their records.
-    pub fn user_by_xxh3(user_id: &UserId) -> Self {
-        Self(xxh3_64(user_id.as_str().as_bytes()))
-    }
-
     /// Returns the principal of the clients without a user whose address has this tag.
     pub fn address(tag: u32) -> Self {
         Self(tag.into())

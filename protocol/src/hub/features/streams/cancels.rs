@@ -9,9 +9,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use xxhash_rust::xxh3::xxh3_64;
-
-use crate::hub::base::log_state::NameHash;
 use crate::log::{HubCheckpoint, Offset, Stream, StreamMark, Time, strong_hash};
 use crate::wire::{GroupName, StreamId};
 
@@ -76,7 +73,7 @@ impl Cancels {
 
     /// Returns the offset of the record that has finished the group's stream `id`, if that is known at `time`.
     pub fn finished_at(&self, group: &GroupName, id: &StreamId, time: Time) -> Option<Offset> {
-        let name = self.finished.stored_name(group, id);
+        let name = name_of(group, id);
         let mark = self.finished.by_name.get(&name)?;
         (mark.expires_at > time).then_some(mark.offset)
     }
@@ -90,16 +87,15 @@ impl Cancels {
         seconds: u32,
         offset: Offset,
         time: Time,
-        hash: NameHash,
     ) {
         self.remove_expired(time);
-        let earlier = self.remove_pending(self.pending.stored_name(group, id));
+        let name = name_of(group, id);
+        let earlier = self.remove_pending(name);
         let earlier_expiry = earlier.map_or(time, |mark| mark.expires_at);
         self.insert_pending(StreamMark {
-            name: name_of(group, id, hash),
+            name,
             offset,
             expires_at: time.plus_seconds(seconds.into()).max(earlier_expiry),
-            is_blake3: hash == NameHash::Blake3,
         });
         if self.pending.by_name.len() > PENDING_CANCELS_MAX
             && let Some(&(_, _, oldest)) = self.ranking.last()
@@ -110,26 +106,23 @@ impl Cancels {
 
     /// Notes that a stream opens at `time`. Returns true if that uses up a pending cancel.
     pub fn on_start(&mut self, stream: &Stream, time: Time) -> bool {
-        let (group, id) = (&stream.options.group, &stream.id);
-        self.finished.remove(self.finished.stored_name(group, id));
-        let pending = self.remove_pending(self.pending.stored_name(group, id));
+        let name = name_of(&stream.options.group, &stream.id);
+        self.finished.remove(name);
+        let pending = self.remove_pending(name);
         pending.is_some_and(|mark| mark.expires_at > time)
     }
 
     /// Notes that the record at `offset` completes or cancels a stream at `time`.
-    pub fn on_finish(&mut self, stream: &Stream, offset: Offset, time: Time, hash: NameHash) {
+    pub fn on_finish(&mut self, stream: &Stream, offset: Offset, time: Time) {
         self.remove_expired(time);
         let seconds = match stream.connection_id {
             Some(_) => FINISHED_SECONDS,
             None => stream.remember_seconds,
         };
-        let (group, id) = (&stream.options.group, &stream.id);
-        self.finished.remove(self.finished.stored_name(group, id));
         self.finished.insert(StreamMark {
-            name: name_of(group, id, hash),
+            name: name_of(&stream.options.group, &stream.id),
             offset,
             expires_at: time.plus_seconds(seconds.into()),
-            is_blake3: hash == NameHash::Blake3,
         });
         if self.finished.by_name.len() > FINISHED_STREAMS_MAX
             && let Some(&(_, first)) = self.finished.by_expiry.first()
@@ -183,11 +176,8 @@ impl Cancels {
     }
 }
 
-fn name_of(group: &GroupName, id: &StreamId, hash: NameHash) -> Name {
-    [group.as_str(), id.as_str()].map(|text| match hash {
-        NameHash::Xxh3 => xxh3_64(text.as_bytes()),
-        NameHash::Blake3 => strong_hash(text.as_bytes()) as u64,
-    })
+fn name_of(group: &GroupName, id: &StreamId) -> Name {
+    [group.as_str(), id.as_str()].map(|text| strong_hash(text.as_bytes()) as u64)
 }
 
 fn rank_of(cancels: &BTreeMap<Offset, Name>) -> Option<Rank> {
@@ -203,17 +193,6 @@ struct Marks {
 }
 
 impl Marks {
-    /// Returns the name of the stream's mark, if it has one, or else a name that no mark has.
-    ///
-    /// The marks of a build before 0.1.0 count until they expire.
-    fn stored_name(&self, group: &GroupName, id: &StreamId) -> Name {
-        let old_name = name_of(group, id, NameHash::Xxh3);
-        match self.by_name.get(&old_name) {
-            Some(mark) if !mark.is_blake3 => old_name,
-            Some(_) | None => name_of(group, id, NameHash::Blake3),
-        }
-    }
-
     fn insert(&mut self, mark: StreamMark) {
         self.remove(mark.name);
         self.by_name.insert(mark.name, mark);

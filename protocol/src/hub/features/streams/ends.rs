@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::cbor;
-use crate::hub::base::log_state::NameHash;
 use crate::log::{OpenStream, RememberedStream, Stream, Time, strong_hash};
 use crate::wire::{Metadata, Payload, StreamError};
 
@@ -31,15 +30,7 @@ impl RememberedStreams {
         if stream.connection_id.is_some() {
             return None;
         }
-        let name = name_of(stream);
-        let end = match self.by_key.get(&key_of(&name, NameHash::Blake3)) {
-            Some(end) => end,
-            // The ends of a build before 0.1.0 count until they expire.
-            None => {
-                let old = self.by_key.get(&key_of(&name, NameHash::Xxh3));
-                old.filter(|end| !end.is_blake3)?
-            }
-        };
+        let end = self.by_key.get(&key_of(stream))?;
         (end.expires_at > time).then_some(end)
     }
 
@@ -59,23 +50,16 @@ impl RememberedStreams {
     }
 
     /// Remembers a stream that ends at the fold's `time`.
-    pub fn remember(
-        &mut self,
-        open: OpenStream,
-        error: Option<StreamError>,
-        time: Time,
-        hash: NameHash,
-    ) {
+    pub fn remember(&mut self, open: OpenStream, error: Option<StreamError>, time: Time) {
         self.remove_expired(time);
         let stream = &open.stream;
         self.insert(RememberedStream {
-            key: key_of(&name_of(stream), hash),
+            key: key_of(stream),
             expires_at: time.plus_seconds(stream.remember_seconds.into()),
             idle_timeout_ms: stream.options.idle_timeout_ms,
             metadata_hash: metadata_hash(&stream.options.metadata),
             part_hashes: open.part_hashes,
             error,
-            is_blake3: hash == NameHash::Blake3,
         });
         while self.bytes > REMEMBERED_STREAMS_BYTES_MAX {
             self.remove_oldest();
@@ -130,16 +114,10 @@ pub fn metadata_hash(metadata: &Metadata) -> u64 {
     xxh3_64(&cbor::to_vec(metadata))
 }
 
-fn name_of(stream: &Stream) -> Vec<u8> {
+fn key_of(stream: &Stream) -> [u64; 2] {
     let options = &stream.options;
-    cbor::to_vec(&(&options.group, &stream.id, &options.lease))
-}
-
-fn key_of(name: &[u8], hash: NameHash) -> [u64; 2] {
-    let key = match hash {
-        NameHash::Xxh3 => xxh3_128(name),
-        NameHash::Blake3 => strong_hash(name),
-    };
+    let name = cbor::to_vec(&(&options.group, &stream.id, &options.lease));
+    let key = strong_hash(&name);
     [(key >> 64) as u64, key as u64]
 }
 

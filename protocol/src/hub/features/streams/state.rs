@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use super::cancels::Cancels;
 use super::ends::{RememberedStreams, part_hash};
-use crate::hub::base::log_state::NameHash;
 use crate::hub::base::verdict::IgnoreReason;
 use crate::hub::features::HubState;
 use crate::hub::features::state::{LogEntry, NewRecord, State, StoredState};
@@ -155,10 +154,9 @@ impl State for OpenStreams {
     #[inline]
     fn apply(state: &mut HubState, entry: &LogEntry) {
         let time = state.time();
-        let hash = state.name_hash();
         let body = &entry.record.body;
         if let Body::Message(MessageRecord::Streamed(streamed)) = body {
-            state.streams.apply_step(streamed, entry.offset, time, hash);
+            state.streams.apply_step(streamed, entry.offset, time);
             if let Some(lease) = streamed.stream.lease() {
                 state.settle_lease(lease, streamed.outcome(), entry.offset);
             }
@@ -176,7 +174,7 @@ impl State for OpenStreams {
             let streams = state.streams.cancellable(group, id);
             if streams.is_empty() {
                 let cancels = &mut state.streams.cancels;
-                cancels.add(group, id, *pending_seconds, entry.offset, time, hash);
+                cancels.add(group, id, *pending_seconds, entry.offset, time);
             }
             for stream in streams {
                 cancel(state, &stream, entry.offset);
@@ -207,9 +205,8 @@ impl State for OpenStreams {
 /// Cancels an open stream by the record at `offset`, and completes the job that it answers.
 fn cancel(state: &mut HubState, stream: &Stream, offset: Offset) {
     let time = state.time();
-    let hash = state.name_hash();
     state.streams.close(&key_of(stream), ErrorName::Cancelled);
-    state.streams.cancels.on_finish(stream, offset, time, hash);
+    state.streams.cancels.on_finish(stream, offset, time);
     if let Some(lease) = stream.lease() {
         state.settle_lease(lease, Outcome::Complete, offset);
     }
@@ -400,7 +397,7 @@ impl OpenStreams {
     }
 
     /// Applies a record that has passed `check_step`. `time` is the fold's time.
-    fn apply_step(&mut self, streamed: &Streamed, offset: Offset, time: Time, hash: NameHash) {
+    fn apply_step(&mut self, streamed: &Streamed, offset: Offset, time: Time) {
         let stream = &streamed.stream;
         match &streamed.change {
             StreamChange::Start => self.start(stream, offset, time),
@@ -421,12 +418,12 @@ impl OpenStreams {
             }
             StreamChange::End { error, .. } => {
                 if error.is_none() {
-                    self.cancels.on_finish(stream, offset, time, hash);
+                    self.cancels.on_finish(stream, offset, time);
                 }
                 if let Some(open) = self.remove(&key_of(stream))
                     && stream.connection_id.is_none()
                 {
-                    self.ends.remember(open, error.clone(), time, hash);
+                    self.ends.remember(open, error.clone(), time);
                 }
             }
         }

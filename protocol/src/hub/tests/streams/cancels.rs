@@ -4,11 +4,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::appends::{cancel, cancel_for, end_of, failure, last_parts, named, parts};
 use super::*;
-use crate::hub::base::log_state::NameHash::Blake3;
 use crate::hub::features::streams::cancels::Cancels;
 use crate::hub::output::CommandResult;
 use crate::hub::{CommandError, FINISHED_STREAMS_MAX, PENDING_CANCELS_MAX};
-use crate::log::{HubCheckpoint, Offset, Stream, StreamMark, Time};
+use crate::log::{HubCheckpoint, Offset, Stream, Time};
 
 const CANCELLED: Option<ErrorName> = Some(ErrorName::Cancelled);
 const PENDING: CommandResult = Ok(CommandOutcome::Pending {
@@ -226,36 +225,11 @@ fn a_name_with_the_xxh3_of_another_does_not_share_its_marks() {
     let group = &own.options.group;
     for other in [stream(crafted, victim), stream(victim, crafted)] {
         let mut cancels = Cancels::default();
-        cancels.add(group, &own.id, 60, Offset(1), Time(0), Blake3);
+        cancels.add(group, &own.id, 60, Offset(1), Time(0));
         assert!(!cancels.on_start(&other, Time(0)));
-        cancels.on_finish(&other, Offset(2), Time(0), Blake3);
+        cancels.on_finish(&other, Offset(2), Time(0));
         assert_eq!(cancels.finished_at(group, &own.id, Time(0)), None);
         assert!(cancels.on_start(&own, Time(0)));
-    }
-}
-
-#[test]
-fn the_xxh3_of_a_name_finds_only_the_marks_of_an_older_build() {
-    let stream = stream_in("room", 7);
-    let (group, id) = (&stream.options.group, &stream.id);
-    for is_blake3 in [false, true] {
-        let mark = StreamMark {
-            name: [xxh3_64(b"room"), xxh3_64(b"7")],
-            offset: Offset(1),
-            expires_at: Time(60_000),
-            is_blake3,
-        };
-        let mut cancels = Cancels::restore(&HubCheckpoint {
-            pending_cancels: vec![mark],
-            finished_streams: vec![mark],
-            ..HubCheckpoint::default()
-        });
-        let is_finished = cancels.finished_at(group, id, Time(0)).is_some();
-        assert_eq!(is_finished, !is_blake3);
-        assert_eq!(cancels.on_start(&stream, Time(0)), !is_blake3);
-
-        assert_eq!(cancels.finished_at(group, id, Time(0)), None);
-        assert!(!cancels.on_start(&stream, Time(0)));
     }
 }
 
@@ -279,7 +253,6 @@ fn above_the_limit_the_group_with_the_most_loses_its_oldest_pending_cancel() {
             60,
             Offset(offset),
             Time(0),
-            Blake3,
         );
     }
     assert_eq!(cancels.pending_count(), PENDING_CANCELS_MAX);
@@ -292,12 +265,7 @@ fn above_the_limit_the_group_with_the_most_loses_its_oldest_pending_cancel() {
 fn above_the_limit_the_first_finished_stream_is_forgotten() {
     let mut cancels = Cancels::default();
     for number in 0..=FINISHED_STREAMS_MAX {
-        cancels.on_finish(
-            &stream_in("g", number),
-            Offset(0),
-            Time(number as u64),
-            Blake3,
-        );
+        cancels.on_finish(&stream_in("g", number), Offset(0), Time(number as u64));
     }
     let is_known = |id| {
         cancels

@@ -24,11 +24,7 @@ fn the_encoding_of_the_hub_part_is_stable() {
         chunk_offsets: hub().chunk_offsets,
         ..HubCheckpoint::default()
     };
-    let mut blake3 = hub();
-    blake3.uses_blake3 = true;
-    blake3.pending_cancels[0].is_blake3 = true;
-    blake3.stream_ends[0].is_blake3 = true;
-    let parts = [("full", hub()), ("bare", bare), ("blake3", blake3)];
+    let parts = [("full", hub()), ("bare", bare)];
     check(
         "hub-parts.txt",
         &parts,
@@ -251,13 +247,11 @@ pub(super) fn hub() -> HubCheckpoint {
             name: [1, 2],
             offset: Offset(3),
             expires_at: Time(4),
-            is_blake3: false,
         }],
         finished_streams: vec![StreamMark {
             name: [5, 6],
             offset: Offset(7),
             expires_at: Time(8),
-            is_blake3: false,
         }],
         stream_ends: vec![RememberedStream {
             key: [1, 2],
@@ -266,7 +260,6 @@ pub(super) fn hub() -> HubCheckpoint {
             metadata_hash: 5,
             part_hashes: vec![6, 7],
             error: Some(stream_error()),
-            is_blake3: false,
         }],
         subscriptions: Some(SubscriptionsCheckpoint {
             all: vec![subscription()],
@@ -288,7 +281,6 @@ pub(super) fn hub() -> HubCheckpoint {
             floor: IssueTime(17),
             pages: None,
         },
-        uses_blake3: false,
     }
 }
 

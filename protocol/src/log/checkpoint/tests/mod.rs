@@ -308,7 +308,6 @@ fn hub() -> impl Strategy<Value = HubCheckpoint> {
             open_streams: Vec::new(),
             stream_ends: Vec::new(),
             resignation: None,
-            uses_blake3: true,
             pending_cancels: Vec::new(),
             finished_streams: Vec::new(),
             rules: Default::default(),

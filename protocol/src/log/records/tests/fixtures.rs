@@ -219,7 +219,6 @@ fn client_records() -> Vec<(&'static str, Record)> {
                     ends_all_sessions: false,
                     downtime_ms: 0,
                     ended_epoch_prefix: None,
-                    uses_blake3: false,
                 }),
             ),
         ),
@@ -481,7 +480,6 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
                     ends_all_sessions: false,
                     downtime_ms: 0,
                     ended_epoch_prefix: None,
-                    uses_blake3: false,
                 }),
             ),
         ),
@@ -540,14 +538,6 @@ fn other_records() -> Vec<(&'static str, Record)> {
         ends_all_sessions: true,
         downtime_ms: 9_000,
         ended_epoch_prefix: Some(0xab),
-        uses_blake3: false,
-    });
-    let blake3 = Body::Cluster(ClusterRecord::Booted {
-        notify_disconnected: false,
-        ends_all_sessions: false,
-        downtime_ms: 0,
-        ended_epoch_prefix: None,
-        uses_blake3: true,
     });
     let mut refused = fixture_record(
         2,
@@ -572,7 +562,6 @@ fn other_records() -> Vec<(&'static str, Record)> {
             fixture_record(2, 1, None, None, Body::Ack(AckRecord::Acked { ack_floors })),
         ),
         ("booted-backup", fixture_record(0, 0, None, None, booted)),
-        ("booted-blake3", fixture_record(0, 0, None, None, blake3)),
         ("refused", refused),
     ]
 }
@@ -587,7 +576,6 @@ fn node_records() -> Vec<(&'static str, Record)> {
         observed_end: Offset(300),
         record_version: 2,
         notify_disconnected: true,
-        uses_blake3: false,
     };
     let gone = NodeGone {
         boot: BootId(0xffee_ddcc_bbaa_9988_7766_5544_3322_1100),

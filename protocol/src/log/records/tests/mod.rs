@@ -292,7 +292,6 @@ fn the_error_names_the_invalid_value() {
         observed_end: Offset(0),
         record_version: 0,
         notify_disconnected: false,
-        uses_blake3: true,
     };
     for (body, text) in [
         (

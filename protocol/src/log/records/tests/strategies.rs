@@ -193,28 +193,26 @@ fn refusal() -> impl Strategy<Value = CommandRefusal> {
 }
 
 fn node_started() -> impl Strategy<Value = NodeStarted> {
-    ("[a-z0-9.-]{1,20}", any::<u64>(), 1u8.., any::<[bool; 2]>()).prop_map(
-        |(node, observed_end, record_version, [notify_disconnected, uses_blake3])| NodeStarted {
+    ("[a-z0-9.-]{1,20}", any::<u64>(), 1u8.., any::<bool>()).prop_map(
+        |(node, observed_end, record_version, notify_disconnected)| NodeStarted {
             node: NodeName::new(&node).unwrap(),
             observed_end: Offset(observed_end),
             record_version,
             notify_disconnected,
-            uses_blake3,
         },
     )
 }
 
 fn body() -> impl Strategy<Value = Body> {
     prop_oneof![
-        any::<([bool; 3], u64, Option<u64>)>().prop_map(
+        any::<([bool; 2], u64, Option<u64>)>().prop_map(
             |(flags, downtime_ms, ended_epoch_prefix)| {
-                let [notify_disconnected, ends_all_sessions, uses_blake3] = flags;
+                let [notify_disconnected, ends_all_sessions] = flags;
                 Body::Cluster(ClusterRecord::Booted {
                     notify_disconnected,
                     ends_all_sessions,
                     downtime_ms,
                     ended_epoch_prefix,
-                    uses_blake3,
                 })
             }
         ),
