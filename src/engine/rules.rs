@@ -197,8 +197,7 @@ impl Engine {
                 .clone()
                 .unwrap_or_else(|| self.own_rules(&config, name, log_bytes_max));
             wanted.may_delete |= is_blank;
-            let action = status.next_action(&wanted);
-            match action.or_else(|| status.reset_removed_settings()) {
+            match status.next_action(&wanted) {
                 None => {
                     let is_ready = !status.awaits_first_rules();
                     if is_ready {

@@ -394,28 +394,24 @@ mod tests {
 
     #[test]
     fn the_first_presence_rule_deletes_data_if_a_group_with_history_may_be_a_companion() {
-        let rules = |groups: &str, suffix: Option<&str>| {
+        let rules = |groups: &str, has_presence: bool| {
             let text = format!(
                 "history = [{{ groups = '{groups}' }}]\nhubs.a.presence = [{{ groups = 'x' }}]"
             );
             let mut rules = load(&text).unwrap().rules("a");
-            match suffix {
-                Some(suffix) => rules.presence[0].suffix = suffix.to_owned(),
-                None => rules.presence.clear(),
+            if !has_presence {
+                rules.presence.clear();
             }
             rules
         };
-        let on = Some("!presence");
         for (groups, old, new, is_lost) in [
-            ("room.**", None, on, true),
-            ("room!presence", None, on, true),
-            ("room.**", on, on, false),
-            ("room.**", on, None, false),
-            ("room.**", None, None, false),
-            ("room.*.chat", None, on, false),
-            ("presence", None, on, false),
-            // An older build has stored this suffix.
-            ("room.**", Some(".who"), on, false),
+            ("room.**", false, true, true),
+            ("room!presence", false, true, true),
+            ("room.**", true, true, false),
+            ("room.**", true, false, false),
+            ("room.**", false, false, false),
+            ("room.*.chat", false, true, false),
+            ("presence", false, true, false),
         ] {
             let loses = rules(groups, old).loses_history_to(&rules(groups, new));
             assert_eq!(loses, is_lost, "{groups}: {old:?} to {new:?}");

@@ -1,6 +1,6 @@
 //! Settings for presence: messages to companion groups, and events to handlers.
 
-use oncewire_protocol::log::{PRESENCE_SUFFIX, PresenceEventRule, PresenceRule};
+use oncewire_protocol::log::{PresenceEventRule, PresenceRule};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +41,6 @@ impl Config {
         for section in &hub.presence {
             rules.push(PresenceRule {
                 groups: section.groups.clone(),
-                suffix: PRESENCE_SUFFIX.to_owned(),
                 members_max: section.members_max,
             });
         }

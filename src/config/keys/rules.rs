@@ -2,9 +2,7 @@
 //! take effect only once they are written to the hub's log. The general rules are those of a hub without a
 //! `[hubs."name"]` section in the configuration file.
 
-use oncewire_protocol::log::{
-    HistoryRule, MESSAGE_ID_KEY, MessageIdRules, PRESENCE_SUFFIX, PresenceRule, Rules,
-};
+use oncewire_protocol::log::{HistoryRule, MessageIdRules, PresenceRule, Rules};
 use sha2::{Digest, Sha256};
 
 use super::Config;
@@ -28,7 +26,6 @@ impl Config {
     pub fn rules(&self, hub: &str) -> Rules {
         let settings = self.hub(hub);
         let message_ids = settings.message_ids.then(|| MessageIdRules {
-            metadata_key: MESSAGE_ID_KEY.to_owned(),
             window_seconds: settings.message_id_window_seconds,
             messages_max: settings.message_id_messages_max,
         });
@@ -85,7 +82,6 @@ impl Config {
         if rules.presence.is_empty() {
             rules.presence = vec![PresenceRule {
                 groups,
-                suffix: PRESENCE_SUFFIX.to_owned(),
                 members_max: 1000,
             }];
         }
@@ -156,9 +152,6 @@ fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
     add("retry_guard_seconds", retry_guard_seconds);
     add("message_ids", &message_ids.is_some());
     if let Some(ids) = message_ids {
-        if ids.metadata_key != MESSAGE_ID_KEY {
-            add("message_id_metadata", &ids.metadata_key);
-        }
         add("message_id_window_seconds", &ids.window_seconds);
         add("message_id_messages_max", &ids.messages_max);
     }
@@ -185,9 +178,6 @@ fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
     }
     for (index, rule) in presence.iter().enumerate() {
         add(&format!("presence[{index}].groups"), &rule.groups);
-        if rule.suffix != PRESENCE_SUFFIX {
-            add(&format!("presence[{index}].suffix"), &rule.suffix);
-        }
         add(&format!("presence[{index}].members_max"), &rule.members_max);
     }
     if !presence_events.is_empty() {
@@ -237,10 +227,7 @@ mod tests {
     fn the_default_configuration_has_the_default_rules_which_check_ids() {
         let rules = load("").rules("a");
         assert_eq!(rules, Rules::default());
-        assert_eq!(
-            rules.message_ids.unwrap().metadata_key,
-            "oncewire-message-id"
-        );
+        assert!(rules.message_ids.is_some());
     }
 
     #[test]

@@ -12,11 +12,8 @@ use crate::node::{HUBS, HubLocation};
 use crate::random::Random;
 use crate::world::{HubEvent, World};
 
-/// The metadata key of message ids that most rules name. Only builds before 0.1.0 stored a key of their own, but the fold
-/// must still obey one.
-pub const MESSAGE_ID_KEY: &str = "message-id";
-/// The metadata key that has a message id under all rules that check ids.
-pub const DEFAULT_MESSAGE_ID_KEY: &str = "oncewire-message-id";
+/// The metadata key of message ids.
+pub const MESSAGE_ID_KEY: &str = "oncewire-message-id";
 
 /// The suffix of companion groups.
 pub const PRESENCE_SUFFIX: &str = "!presence";
@@ -50,14 +47,7 @@ impl RulesPlan {
     }
 
     fn draw_rules(&self, random: &mut Random) -> Rules {
-        let other_key = random.pick(&["other-id", DEFAULT_MESSAGE_ID_KEY]);
         let message_ids = MessageIdRules {
-            metadata_key: if random.permille(800) {
-                MESSAGE_ID_KEY
-            } else {
-                other_key
-            }
-            .to_owned(),
             window_seconds: self.window_seconds,
             // With more, holders whose counts differ by one could rank as equal.
             messages_max: random.pick(&[4, 20, 100, 100]),
@@ -103,10 +93,8 @@ fn with_group_rules(random: &mut Random, mut rules: Rules) -> Rules {
     rules.log_retention = random.permille(500).then_some(retention);
     for groups in ["g?", "room?"] {
         let groups = groups.to_owned();
-        let suffix = PRESENCE_SUFFIX.to_owned();
         let rule = PresenceRule {
             groups,
-            suffix,
             members_max: random.pick(&[2, 4, 1_000, 1_000]),
         };
         rules.presence.extend(random.permille(800).then_some(rule));

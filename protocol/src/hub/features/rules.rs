@@ -11,8 +11,8 @@ use crate::hub::base::messages::MessageSource;
 use crate::hub::base::verdict::IgnoreReason;
 use crate::hub::input::Action;
 use crate::log::{
-    Body, Configured, HistoryRule, HubCheckpoint, MESSAGE_ID_KEY, MessageIdRules, Offset,
-    PRESENCE_SUFFIX, PresenceRule, Rules, RulesCheckpoint, Sent,
+    Body, Configured, HistoryRule, HubCheckpoint, MessageIdRules, Offset, PRESENCE_SUFFIX,
+    PresenceRule, Rules, RulesCheckpoint, Sent,
 };
 use crate::session::GroupPattern;
 use crate::wire::{AckError, ErrorName, GroupName};
@@ -174,48 +174,32 @@ impl HubRules {
 
     /// Returns the watched group whose companion group is `companion`, if there is one.
     pub fn watched_by<'a>(&self, companion: &'a str) -> Option<&'a str> {
-        self.rules.presence.iter().find_map(|rule| {
-            let watched = companion.strip_suffix(&rule.suffix)?;
-            (self.presence_rule(watched)?.suffix == rule.suffix).then_some(watched)
-        })
+        let watched = companion.strip_suffix(PRESENCE_SUFFIX)?;
+        self.presence_rule(watched).map(|_| watched)
     }
 
-    /// Returns true if the group's name ends in the suffix of a presence rule. Such a group is never watched
-    /// and keeps no history.
+    /// Returns true if the hub has a presence rule, and the group's name ends in [`PRESENCE_SUFFIX`]. Such a group is
+    /// never watched and keeps no history.
     pub fn is_companion(&self, group: &str) -> bool {
-        self.rules
-            .presence
-            .iter()
-            .any(|rule| group.ends_with(&rule.suffix))
+        !self.rules.presence.is_empty() && group.ends_with(PRESENCE_SUFFIX)
     }
 
     /// Checks that a session may be put into `group`, as far as presence is concerned.
     ///
     /// # Errors
-    /// Fails if the name ends in [`PRESENCE_SUFFIX`] or in the suffix of a rule, but no rule makes it a companion
-    /// group. Its members would wait for presence messages that never come.
+    /// Fails if the name ends in [`PRESENCE_SUFFIX`], but no rule makes it a companion group.
+    /// Its members would wait for presence messages that never come.
     pub fn check_presence_suffix(&self, group: &GroupName) -> Result<(), AckError> {
-        let name = group.as_str();
-        let mut suffixes = self.rules.presence.iter().map(|rule| &rule.suffix);
-        let watched = name
-            .strip_suffix(PRESENCE_SUFFIX)
-            .or_else(|| suffixes.find_map(|suffix| name.strip_suffix(suffix)));
-        let Some(watched) = watched else {
+        let Some(watched) = group.as_str().strip_suffix(PRESENCE_SUFFIX) else {
             return Ok(());
         };
-        if self.watched_by(name).is_some() {
+        if self.presence_rule(watched).is_some() {
             return Ok(());
         }
-        let message = match self.presence_rule(watched) {
-            Some(PresenceRule { suffix, .. }) => format!(
-                "The presence rule of group '{watched}' has the suffix '{suffix}'. To watch it, join \
-                 '{watched}{suffix}'."
-            ),
-            None => format!(
-                "Group '{watched}' has no presence rule, so it can't be watched. Add a \
-                 [[hubs.\"NAME\".presence]] section with groups = \"{watched}\" to the gateway's configuration."
-            ),
-        };
+        let message = format!(
+            "Group '{watched}' has no presence rule, so it can't be watched. Add a \
+             [[hubs.\"NAME\".presence]] section with groups = \"{watched}\" to the gateway's configuration."
+        );
         Err(AckError::new(ErrorName::BadRequest, message))
     }
 
@@ -311,20 +295,6 @@ impl RulesStatus {
             wanted.is_agreed && (wanted.may_delete || !self.rules.loses_data_to(&wanted.rules));
         let is_due = self.awaits_first_rules() || (self.rules != wanted.rules && may_change);
         is_due.then(|| self.configure(wanted.rules.clone()))
-    }
-
-    /// Returns the command that resets the settings which only builds before 0.1.0 had, if the hub has any and this
-    /// gateway may issue it. The gateway and the clients know only the defaults, so this can't wait for an operator.
-    pub fn reset_removed_settings(&self) -> Option<Action> {
-        let mut rules = self.rules.clone();
-        if let Some(message_ids) = &mut rules.message_ids {
-            message_ids.metadata_key = MESSAGE_ID_KEY.to_owned();
-        }
-        for rule in &mut rules.presence {
-            rule.suffix = PRESENCE_SUFFIX.to_owned();
-        }
-        let is_due = self.is_leader && rules != self.rules;
-        is_due.then(|| self.configure(rules))
     }
 
     /// Returns the command that sets the hub's rules to `rules`. The command fails if the hub's rules have

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::hub::base::messages::MessageSource;
 use crate::log::{
-    Body, IdentifiedMessage, MESSAGE_ID_KEY, MessageIdRules, MessageRef, Offset, Record,
-    RequestDigest, Time,
+    Body, IdentifiedMessage, MessageIdRules, MessageRef, Offset, Record, RequestDigest, Time,
 };
 
 const NO_END: Offset = Offset(u64::MAX);
@@ -96,7 +95,7 @@ impl Retries {
 /// Returns the ids of a record's messages, each after the index of its message.
 fn ids_in(record: &Record) -> Vec<(u32, Id)> {
     let mut ids = Vec::new();
-    for message in IdentifiedMessage::all_in(&record.body, record.producer, MESSAGE_ID_KEY) {
+    for message in IdentifiedMessage::all_in(&record.body, record.producer) {
         ids.push((message.part, Id::Message(message.digest())));
     }
     if let Some(request) = record.key.request

@@ -310,7 +310,7 @@ impl ModelHub {
         };
         let mut found = Vec::new();
         for (part, (metadata, payload)) in messages.into_iter().enumerate() {
-            if matches!(&self.rules.message_ids, Some(ids) if ids.metadata_key == "id")
+            if self.rules.message_ids.is_some()
                 && let Some((_, id)) = metadata.iter().next()
             {
                 let message = ModelId {

@@ -796,7 +796,7 @@ pub(super) fn text_payload(text: &str) -> Payload {
 /// Returns a publish to the group `g` with a message id.
 pub(super) fn publish_with_id(ack_id: u64, id: &str, text: &str) -> Upstream {
     let payload = text_payload(text);
-    let metadata = Metadata::new([("id", id)]).unwrap();
+    let metadata = Metadata::new([(MESSAGE_ID_KEY, id)]).unwrap();
     Upstream::SendToGroup {
         group: group("g"),
         payload,
@@ -883,10 +883,9 @@ pub(super) fn request_key(id: u128) -> Option<IdempotencyKey> {
     })
 }
 
-/// Returns rules that take message ids from the metadata key `id`.
+/// Returns rules that check message ids.
 pub(super) fn id_rules(window_seconds: u32, messages_max: u32) -> Rules {
     let message_ids = Some(MessageIdRules {
-        metadata_key: "id".to_owned(),
         window_seconds,
         messages_max,
     });

@@ -32,7 +32,7 @@ fn send_with(selection: Selection, text: &str, metadata: &[(&str, &str)]) -> Act
 }
 
 fn send_with_id(id: &str) -> Action {
-    send_with(to_group("g"), "a", &[("id", id)])
+    send_with(to_group("g"), "a", &[(MESSAGE_ID_KEY, id)])
 }
 
 #[test]
@@ -55,7 +55,11 @@ fn a_message_is_published_once_whichever_session_repeats_it_and_a_repeat_needs_n
     assert_eq!(world.log.len(), records);
     world.execute(send_with_id("n")).unwrap();
     assert_eq!(
-        world.execute(send_with(to_group("g"), "a", &[("ID", "n")])),
+        world.execute(send_with(
+            to_group("g"),
+            "a",
+            &[("Oncewire-Message-ID", "n")]
+        )),
         Ok(CommandOutcome::Duplicate)
     );
     assert_eq!(world.log.len(), records + 1);
@@ -73,9 +77,9 @@ fn other_content_under_a_known_id_is_refused() {
     );
     world.execute(send_with_id("n")).unwrap();
     for action in [
-        send_with(to_group("g"), "b", &[("id", "n")]),
-        send_with(to_group("h"), "a", &[("id", "n")]),
-        send_with(to_group("g"), "a", &[("id", "n"), ("trace", "1")]),
+        send_with(to_group("g"), "b", &[(MESSAGE_ID_KEY, "n")]),
+        send_with(to_group("h"), "a", &[(MESSAGE_ID_KEY, "n")]),
+        send_with(to_group("g"), "a", &[(MESSAGE_ID_KEY, "n"), ("trace", "1")]),
     ] {
         assert_eq!(world.execute(action), Err(CommandError::MessageIdConflict));
     }
@@ -161,8 +165,8 @@ fn of_two_gateways_the_first_in_the_log_wins() {
             publish_with_id(2, "n", "from bob"),
         ],
     );
-    let repeat = cluster[A].command(send_with(to_group("h"), "a", &[("id", "o")]));
-    cluster[B].command(send_with(to_group("h"), "a", &[("id", "o")]));
+    let repeat = cluster[A].command(send_with(to_group("h"), "a", &[(MESSAGE_ID_KEY, "o")]));
+    cluster[B].command(send_with(to_group("h"), "a", &[(MESSAGE_ID_KEY, "o")]));
     cluster.store_next_append(B);
     cluster.store_next_append(B);
     cluster.commit_all();
@@ -327,7 +331,7 @@ fn ids_survive_a_change_of_limits_but_not_being_turned_off() {
 fn without_memory_a_new_id_is_refused_and_later_publishes_do_not_overtake_it() {
     let (mut world, alice) = world_with(60, 1_000);
     world
-        .execute(send_with(to_group("h"), "a", &[("id", "m")]))
+        .execute(send_with(to_group("h"), "a", &[(MESSAGE_ID_KEY, "m")]))
         .unwrap();
     // Alice and the application are the largest holders.
     let capacity = world.budget.hub_state().capacity();
@@ -340,7 +344,7 @@ fn without_memory_a_new_id_is_refused_and_later_publishes_do_not_overtake_it() {
         ["ack 1"]
     );
     assert_eq!(
-        world.execute(send_with(to_group("h"), "a", &[("id", "m")])),
+        world.execute(send_with(to_group("h"), "a", &[(MESSAGE_ID_KEY, "m")])),
         Ok(CommandOutcome::Duplicate)
     );
     assert_eq!(
@@ -416,11 +420,11 @@ fn the_case_of_other_metadata_keys_does_not_make_another_message() {
     let (mut world, _) = world_with(60, 1_000);
     let send = |metadata| send_with(to_group("g"), "a", metadata);
     assert_eq!(
-        world.execute(send(&[("id", "m"), ("Z", "1"), ("a", "2")])),
+        world.execute(send(&[(MESSAGE_ID_KEY, "m"), ("Z", "1"), ("a", "2")])),
         Ok(CommandOutcome::Executed)
     );
     assert_eq!(
-        world.execute(send(&[("id", "m"), ("z", "1"), ("a", "2")])),
+        world.execute(send(&[(MESSAGE_ID_KEY, "m"), ("z", "1"), ("a", "2")])),
         Ok(CommandOutcome::Duplicate)
     );
 }
@@ -447,7 +451,7 @@ fn start_epoch(world: &mut World, name: &str) -> Option<ProducerEpoch> {
 }
 
 #[test]
-fn the_default_key_needs_no_rules_and_stays_valid_beside_another_key() {
+fn ids_need_no_rules_and_no_other_key_has_one() {
     let mut world = World::new();
     let send = |metadata| send_with(to_group("g"), "a", metadata);
     let executed = Ok(CommandOutcome::Executed);
@@ -457,10 +461,6 @@ fn the_default_key_needs_no_rules_and_stays_valid_beside_another_key() {
     assert_eq!(world.execute(send(&[("id", "m")])), executed);
     world.configure(id_rules(300, 100_000));
     assert_eq!(world.execute(send(&[(MESSAGE_ID_KEY, "m")])), duplicate);
-    assert_eq!(
-        world.execute(send(&[(MESSAGE_ID_KEY, "m"), ("id", "n")])),
-        executed
-    );
 }
 
 #[test]
@@ -655,7 +655,7 @@ fn the_ids_in_a_transaction_of_the_application_are_checked_too() {
                 selection: to_group("g"),
                 ttl_seconds: 0,
                 payload: text_payload(text),
-                metadata: Metadata::new([("id", *id)]).unwrap(),
+                metadata: Metadata::new([(MESSAGE_ID_KEY, *id)]).unwrap(),
             },
             no_echo: false,
         });

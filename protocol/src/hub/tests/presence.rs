@@ -14,7 +14,6 @@ use crate::wire::{StreamAction, StreamId, StreamOptions, Subprotocol, Upstream};
 pub(super) fn presence_rules(members_max: u32) -> Rules {
     let rule = PresenceRule {
         groups: "g**".to_owned(),
-        suffix: "!".to_owned(),
         members_max,
     };
     Rules {
@@ -77,7 +76,7 @@ pub(super) fn session_in(id: &str, name: &str) -> NewSession {
 /// Returns a world with presence, and a session `w` that watches the empty group `g`.
 pub(super) fn watched_world(members_max: u32) -> (World, Client) {
     let mut world = configured(World::new(), presence_rules(members_max));
-    let watcher = world.open_with(session_in("w", "g!"));
+    let watcher = world.open_with(session_in("w", "g!presence"));
     assert_eq!(read(&world, &watcher), ["present"]);
     (world, watcher)
 }
@@ -100,7 +99,10 @@ fn a_watcher_gets_the_list_after_its_ack_and_then_each_change() {
     let list = format!(
         r#"1 {{"event":"present","at":{at},"members":[{{"connectionId":"ann","userId":"A\"nn"}}]}}"#
     );
-    assert_eq!(world.round_trip(&watcher, join(1, "g!")), ["ack 1", &list]);
+    assert_eq!(
+        world.round_trip(&watcher, join(1, "g!presence")),
+        ["ack 1", &list]
+    );
     for (request, event, members) in [(join(1, "g"), "joined", 2), (leave(2, "g"), "left", 1)] {
         let at = world.log.len();
         world.round_trip(&bob, request);
@@ -119,7 +121,14 @@ fn a_watcher_gets_the_list_after_its_ack_and_then_each_change() {
 fn a_watcher_that_is_owed_the_same_list_twice_gets_it_once() {
     let mut world = configured(World::new(), presence_rules(10));
     let watcher = world.open("w");
-    world.send(&watcher, [join(1, "g!"), leave(2, "g!"), join(3, "g!")]);
+    world.send(
+        &watcher,
+        [
+            join(1, "g!presence"),
+            leave(2, "g!presence"),
+            join(3, "g!presence"),
+        ],
+    );
     world.commit_all();
     assert_eq!(read(&world, &watcher), ["present"]);
 }
@@ -147,7 +156,7 @@ fn watching_needs_the_permission_for_the_companion_group() {
         &["webpubsub.joinLeaveGroup.g"],
     ));
     assert_eq!(
-        world.round_trip(&alice, join(1, "g!")),
+        world.round_trip(&alice, join(1, "g!presence")),
         ["connected", "ack 1 Forbidden"]
     );
 }
@@ -156,9 +165,8 @@ fn watching_needs_the_permission_for_the_companion_group() {
 fn no_way_leads_into_a_companion_group_that_no_rule_reports_to() {
     for (rules, name) in [
         (Rules::default(), "g!presence"),
-        (presence_rules(10), "g!presence"),
-        (presence_rules(10), "other!"),
-        (presence_rules(10), "g!!"),
+        (presence_rules(10), "other!presence"),
+        (presence_rules(10), "g!presence!presence"),
     ] {
         let mut world = World::with_rules(rules);
         let alice = world.open("alice");
@@ -188,7 +196,10 @@ fn a_watcher_outlasts_its_rule_and_can_leave() {
     world.configure(presence_rules(10));
     assert_eq!(read(&world, &watcher), ["present"]);
     world.configure(rules);
-    assert_eq!(world.round_trip(&watcher, leave(1, "g!")), ["ack 1"]);
+    assert_eq!(
+        world.round_trip(&watcher, leave(1, "g!presence")),
+        ["ack 1"]
+    );
 }
 
 #[test]
@@ -221,7 +232,7 @@ fn every_way_into_and_out_of_a_group_is_reported() {
         ]
     );
     world
-        .execute(Action::remove(to_group("g!"), vec![group("g")]))
+        .execute(Action::remove(to_group("g!presence"), vec![group("g")]))
         .unwrap();
     world.close_normally(&a);
     world.lose_socket(&b);
@@ -295,7 +306,7 @@ fn a_crash_before_or_after_the_record_of_a_message_delivers_it_once() {
 #[test]
 fn a_new_leader_sends_what_the_old_one_has_not_and_the_old_ones_late_record_is_ignored() {
     let mut cluster = Cluster::new(3).with_rules(presence_rules(10));
-    let watcher = cluster.open_with(C, session_in("w", "g!"));
+    let watcher = cluster.open_with(C, session_in("w", "g!presence"));
     let alice = cluster.open(B, "alice");
     let alice = cluster.move_to(C, &alice);
     cluster[C].send(&alice, [leave(1, "g")]);
@@ -319,7 +330,7 @@ fn a_new_leader_sends_what_the_old_one_has_not_and_the_old_ones_late_record_is_i
 #[test]
 fn a_late_record_of_a_leader_that_has_resigned_is_ignored_even_if_it_leads_again() {
     let mut cluster = Cluster::new(2).with_rules(presence_rules(10));
-    let watcher = cluster.open_with(B, session_in("w", "g!"));
+    let watcher = cluster.open_with(B, session_in("w", "g!presence"));
     let alice = cluster.open(B, "alice");
     cluster[B].send(&alice, [leave(1, "g")]);
     cluster.store_next_append(B);
@@ -345,7 +356,7 @@ fn a_group_is_suspended_once_above_its_limit_and_resumed_with_a_list_below_it() 
         read(&world, &watcher),
         ["joined a 1", "joined b 2", "suspended 3"]
     );
-    let late = world.open_with(session_in("late", "g!"));
+    let late = world.open_with(session_in("late", "g!presence"));
     assert_eq!(
         read_messages(&world, &late),
         [json!({"event": "suspended", "members": 4})]
@@ -387,7 +398,7 @@ fn new_watchers_learn_that_a_group_is_suspended_even_if_the_rules_change_first()
     }
     let watchers = ["first", "second"].map(|id| world.open(id));
     for watcher in &watchers {
-        world.send(watcher, [join(1, "g!")]);
+        world.send(watcher, [join(1, "g!presence")]);
     }
     world.configure(presence_rules(2));
     for watcher in &watchers {
@@ -419,7 +430,7 @@ fn a_group_whose_list_would_not_fit_a_message_is_suspended() {
         usize::MAX,
     );
     let mut world = configured(world, presence_rules(10));
-    let watcher = world.open_with(session_in("w", "g!"));
+    let watcher = world.open_with(session_in("w", "g!presence"));
     let large = world.open_with(new_session_with_user(
         "large",
         Subprotocol::JsonReliable,
@@ -446,8 +457,8 @@ fn a_group_whose_companion_name_would_be_too_long_has_no_messages() {
 
 #[test]
 fn new_rules_give_existing_watchers_a_list_and_removed_rules_leave_nothing_behind() {
-    let mut world = configured(World::new(), Rules::default());
-    let watcher = world.open_in("w", &["g!"]);
+    let (mut world, watcher) = watched_world(10);
+    world.configure(Rules::default());
     let [a, _] = ["a", "b"].map(|id| world.open_in(id, &["g"]));
     for (members_max, expected) in [
         (2, "present a b"),
@@ -520,12 +531,12 @@ fn a_client_cannot_forge_presence_messages() {
     let (mut world, watcher) = watched_world(10);
     let forger = world.open("forger");
     assert_eq!(
-        world.round_trip(&forger, publish(1, "g!", "x")),
+        world.round_trip(&forger, publish(1, "g!presence", "x")),
         ["ack 1 Forbidden"]
     );
-    let both = transaction(2, &[("g", "x"), ("g!", "x")], None);
+    let both = transaction(2, &[("g", "x"), ("g!presence", "x")], None);
     assert_eq!(world.round_trip(&forger, both), ["ack 2 Forbidden"]);
-    let action = StreamAction::Start(Box::new(StreamOptions::new(group("g!"))));
+    let action = StreamAction::Start(Box::new(StreamOptions::new(group("g!presence"))));
     let start = Upstream::Stream {
         stream_id: StreamId::new("s"),
         action,
@@ -533,17 +544,17 @@ fn a_client_cannot_forge_presence_messages() {
     };
     assert_eq!(world.round_trip(&forger, start), ["closed s Forbidden"]);
     assert_eq!(
-        world.round_trip(&forger, publish(3, "unwatched!", "x")),
+        world.round_trip(&forger, publish(3, "unwatched!presence", "x")),
         ["ack 3"]
     );
 
     let raw = world.open_with(new_session_with_user("raw", Subprotocol::Raw, "u"));
     assert!(
         world
-            .round_trip(&raw, publish(None, "g!", "x"))
+            .round_trip(&raw, publish(None, "g!presence", "x"))
             .concat()
             .starts_with("close")
     );
-    world.send_from_app(to_group("g!"), "from the application");
+    world.send_from_app(to_group("g!presence"), "from the application");
     assert_eq!(world.read_frames(&watcher), ["2 from the application"]);
 }

@@ -83,7 +83,7 @@ fn only_the_events_in_the_rules_are_stored_and_never_those_of_companion_groups()
                 ..rules
             },
         );
-        let groups = ["g", "g!", "h"].map(group).to_vec();
+        let groups = ["g", "g!presence", "h"].map(group).to_vec();
         let alice = world.open_with(NewSession {
             groups,
             ..new_session("alice")

@@ -59,13 +59,13 @@ fn a_watcher_that_has_left_gets_no_list() {
     let mallory = world.open_as("mallory", "mallory");
     world.send(
         &mallory,
-        (0..1_000).flat_map(|_| [join(None, "g!"), leave(None, "g!")]),
+        (0..1_000).flat_map(|_| [join(None, "g!presence"), leave(None, "g!presence")]),
     );
     run_for_seconds(&mut world, 60);
     assert_eq!(lists(&world), 0);
     world.send(
         &mallory,
-        (0..1_000).flat_map(|_| [leave(None, "g!"), join(None, "g!")]),
+        (0..1_000).flat_map(|_| [leave(None, "g!presence"), join(None, "g!presence")]),
     );
     run_for_seconds(&mut world, 60);
     assert_eq!(lists(&world), 1);
@@ -79,7 +79,10 @@ fn a_watcher_that_waits_for_each_list_gets_them_at_the_rate() {
     let mut requested = 0;
     for _ in 0..SECONDS * 100 {
         if lists(&world) == requested {
-            world.send(&mallory, [leave(None, "g!"), join(None, "g!")]);
+            world.send(
+                &mallory,
+                [leave(None, "g!presence"), join(None, "g!presence")],
+            );
             requested += 1;
         }
         world.wait_ms(10);
@@ -103,12 +106,14 @@ fn lists_that_wait_for_one_user_delay_neither_changes_nor_other_users_and_all_ar
     let mallory = world.open_as("mallory", "mallory");
     world.send(
         &mallory,
-        rooms.iter().map(|room| join(None, &format!("{room}!"))),
+        rooms
+            .iter()
+            .map(|room| join(None, &format!("{room}!presence"))),
     );
     world.commit_all();
     assert!(lists(&world) < ROOMS / 2);
 
-    let bob = world.open_with(session_in("bob", "g9!"));
+    let bob = world.open_with(session_in("bob", "g9!presence"));
     world.open_with(session_in("ann", "g9"));
     assert_eq!(read(&world, &bob), ["present large", "joined ann 2"]);
     run_for_seconds(&mut world, 10);
@@ -118,7 +123,7 @@ fn lists_that_wait_for_one_user_delay_neither_changes_nor_other_users_and_all_ar
 #[test]
 fn rooms_take_turns() {
     let mut world = World::with_rules(presence_rules(10));
-    let watcher = world.open_with(session_in("w", "gz!"));
+    let watcher = world.open_with(session_in("w", "gz!presence"));
     read(&world, &watcher);
     let [mallory, ann] = ["mallory", "ann"].map(|id| world.open_as(id, id));
     world.send(
@@ -147,7 +152,7 @@ fn rooms_take_turns() {
 fn changes_that_share_a_record_stay_in_order_across_rooms() {
     let mut world = World::with_rules(presence_rules(10));
     let watcher = world.open_with(NewSession {
-        groups: vec![group("g!"), group("gz!")],
+        groups: vec![group("g!presence"), group("gz!presence")],
         ..new_session("w")
     });
     let ann = world.open_as("ann", "ann");
@@ -164,7 +169,7 @@ fn changes_with_many_watchers_go_into_short_records_and_count_for_their_deliveri
     const WATCHERS: usize = 1_000;
     let mut world = world();
     for n in 0..WATCHERS {
-        world.open_with(session_in(&format!("w{n}"), "g!"));
+        world.open_with(session_in(&format!("w{n}"), "g!presence"));
     }
     let mallory = world.open_as("mallory", "mallory");
     world.send(

@@ -35,7 +35,7 @@ fn add_to_g(world: &mut World, client: &Client) {
 
 /// Returns the members in the list that a new watcher gets.
 fn list_for(world: &mut World, id: &str) -> Value {
-    let watcher = world.open_with(session_in(id, "g!"));
+    let watcher = world.open_with(session_in(id, "g!presence"));
     read_messages(world, &watcher)[0]["members"].clone()
 }
 
@@ -161,7 +161,7 @@ fn away_records(world: &World) -> Vec<String> {
 #[test]
 fn a_session_outside_watched_groups_is_away_only_once_it_is_added_to_one() {
     let (mut world, watcher) = watched_world(10);
-    let mut session = session_in("ann", "g!");
+    let mut session = session_in("ann", "g!presence");
     session.groups.push(group("other"));
     let ann = world.open_with(session);
     world.lose_socket(&ann);
@@ -220,7 +220,7 @@ fn away_and_back_are_sent_once_wherever_a_crash_falls() {
 #[test]
 fn a_resume_on_another_gateway_that_overtakes_away_cancels_it() {
     let mut cluster = Cluster::new(3).with_rules(presence_rules(10));
-    let watcher = cluster.open_with(A, session_in("w", "g!"));
+    let watcher = cluster.open_with(A, session_in("w", "g!presence"));
     let ann = cluster.open(B, "ann");
     cluster[B].lose_socket(&ann);
     cluster.commit_all();
@@ -237,7 +237,7 @@ fn a_resume_on_another_gateway_that_overtakes_away_cancels_it() {
 #[test]
 fn the_leader_reports_an_orphan_as_away_and_its_next_holder_as_back() {
     let mut cluster = Cluster::new(3).with_rules(presence_rules(10));
-    let watcher = cluster.open_with(A, session_in("w", "g!"));
+    let watcher = cluster.open_with(A, session_in("w", "g!presence"));
     let ann = cluster.open(B, "ann");
     cluster.declare_gone(A, B);
     cluster.commit_all();
@@ -306,7 +306,7 @@ fn a_list_that_metadata_made_too_large_is_resumed_only_at_90_percent_of_its_byte
         ..settings()
     };
     let mut world = configured(World::with_config(config, usize::MAX), presence_rules(10));
-    let watcher = world.open_with(session_in("w", "g!"));
+    let watcher = world.open_with(session_in("w", "g!presence"));
     let ann = world.open_in("ann", &["g"]);
     read(&world, &watcher);
     let mut rename = |ack_id, bytes| {

@@ -13,9 +13,9 @@ use crate::filter::Filter;
 use crate::log::{
     AckFloor, AckKey, AckRecord, Audience, Body, BootId, CommandRecord, CommandRefusal, Configured,
     Confirmation, EndReason, Fingerprint, FingerprintExpiry, HandlerReply, HandlerState,
-    IdempotencyKey, Invoked, Key, MessageRecord, Offset, Opened, Permission, Producer,
-    ProducerEpoch, Proposer, Published, Record, Report, RequestDigest, Rules, Selection, Sent,
-    SessionIdentity, SessionRecord, Stream, StreamChange, Streamed, Time, Transaction,
+    IdempotencyKey, Invoked, Key, MESSAGE_ID_KEY, MessageRecord, Offset, Opened, Permission,
+    Producer, ProducerEpoch, Proposer, Published, Record, Report, RequestDigest, Rules, Selection,
+    Sent, SessionIdentity, SessionRecord, Stream, StreamChange, Streamed, Time, Transaction,
     TransactionItem, WebhookRecord,
 };
 use crate::wire::{
@@ -160,22 +160,15 @@ fn command_step() -> impl Strategy<Value = Step> {
 fn exactly_once_step() -> impl Strategy<Value = ExactlyOnceStep> {
     let session = || select(SESSIONS.to_vec());
     let epoch = || option::weighted(0.3, any::<Index>());
-    let rules = (
-        0u32..2,
-        option::weighted(0.85, (prop::bool::weighted(0.9), 2u32..12)),
-    )
-        .prop_map(|(guard, ids)| {
-            let message_ids = ids.and_then(|(is_usual_key, messages_max)| {
-                let mut ids = id_rules(ID_WINDOW_SECONDS, messages_max).message_ids?;
-                ids.metadata_key += if is_usual_key { "" } else { "-2" };
-                Some(ids)
-            });
-            Rules {
-                retry_guard_seconds: guard * 10,
-                message_ids,
-                ..Rules::default()
-            }
-        });
+    let rules = (0u32..2, option::weighted(0.75, 2u32..12)).prop_map(|(guard, ids)| {
+        let message_ids =
+            ids.and_then(|messages_max| id_rules(ID_WINDOW_SECONDS, messages_max).message_ids);
+        Rules {
+            retry_guard_seconds: guard * 10,
+            message_ids,
+            ..Rules::default()
+        }
+    });
     let publisher = prop_oneof![session().prop_map(Ok), option::of(0u8..24).prop_map(Err)];
     let item = prop_oneof![
         (0..5 + SESSIONS.len(), any::<bool>(), Just(None)),
@@ -624,7 +617,7 @@ impl LogWriter {
             payload: text_payload(text),
             metadata,
         };
-        let id_metadata = |id: u8| Metadata::new([("id", id.to_string())]).unwrap();
+        let id_metadata = |id: u8| Metadata::new([(MESSAGE_ID_KEY, id.to_string())]).unwrap();
         match step {
             ExactlyOnceStep::Configure(rules, is_current) => {
                 let previous = if *is_current {

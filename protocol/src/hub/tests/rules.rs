@@ -145,7 +145,6 @@ fn a_configuration_alone_never_makes_the_hub_forget_message_ids() {
                 .is_some()
         );
     }
-    // The default rules have another key, as after an upgrade. The remembered ids stay.
     for rules in [id_rules(301, 2_000), id_rules(300, 2_001), Rules::default()] {
         assert!(status.next_action(&wanted(rules)).is_some());
     }

@@ -162,7 +162,7 @@ pub struct IdentifiedMessage<'a> {
     receivers: Receivers<'a>,
     payload: &'a Payload,
     metadata: &'a Metadata,
-    /// The metadata key that has the id.
+    /// The metadata key that has the id, in the case in which it was sent.
     key: &'a str,
 }
 
@@ -173,15 +173,15 @@ enum Receivers<'a> {
 }
 
 impl<'a> IdentifiedMessage<'a> {
-    /// Returns the messages of a record that have a non-empty id, under the metadata key `key` or else under
-    /// [`MESSAGE_ID_KEY`]. `producer` is the record's producer epoch. The parts of streams have no ids.
+    /// Returns the messages of a record that have a non-empty id, under the metadata key [`MESSAGE_ID_KEY`].
+    /// `producer` is the record's producer epoch. The parts of streams have no ids.
     #[inline]
-    pub fn all_in(body: &'a Body, producer: Option<ProducerEpoch>, key: &str) -> Vec<Self> {
+    pub fn all_in(body: &'a Body, producer: Option<ProducerEpoch>) -> Vec<Self> {
         let Body::Message(record) = body else {
             return Vec::new();
         };
         let identify = |part, receivers, payload, metadata: &'a Metadata| {
-            let (key, id) = find_id(metadata, key)?;
+            let (key, id) = find_id(metadata)?;
             Some(Self {
                 part,
                 id: hash_id(id, producer, record.publisher(), receivers),
@@ -234,13 +234,11 @@ impl<'a> IdentifiedMessage<'a> {
 
 /// Returns the key and the value of a message's id, if it has one.
 #[inline]
-fn find_id<'a>(metadata: &'a Metadata, key: &str) -> Option<(&'a str, &'a str)> {
+fn find_id(metadata: &Metadata) -> Option<(&str, &str)> {
     if metadata.is_empty() {
         return None;
     }
-    let (key, id) = metadata
-        .entry_ignoring_case(key)
-        .or_else(|| metadata.entry_ignoring_case(MESSAGE_ID_KEY))?;
+    let (key, id) = metadata.entry_ignoring_case(MESSAGE_ID_KEY)?;
     (!id.is_empty()).then_some((key, id))
 }
 
@@ -698,10 +696,10 @@ mod tests {
                 selection,
                 ttl_seconds: 9,
                 payload: payload(),
-                metadata: metadata(),
+                metadata: Metadata::new([("trace", "a1"), ("Oncewire-Message-ID", "m-1")]).unwrap(),
             }));
             let id = 0x7750_f1b1_2fc6_8e14_f3c6_0f54_a922_44ad;
-            let messages = IdentifiedMessage::all_in(&sent, None, "id");
+            let messages = IdentifiedMessage::all_in(&sent, None);
             assert_eq!(messages[0].digest(), RequestDigest { id, fingerprint });
         }
         assert_eq!(
@@ -709,7 +707,6 @@ mod tests {
             9_739_195_556_984_554_361
         );
         let message_ids = Some(MessageIdRules {
-            metadata_key: "id".to_owned(),
             window_seconds: 300,
             messages_max: 100_000,
         });
@@ -720,7 +717,7 @@ mod tests {
                 ..Rules::default()
             }
             .to_hash(),
-            18_025_248_782_766_839_569
+            14_419_448_976_612_664_326
         );
     }
 }

@@ -48,25 +48,20 @@ impl Default for Rules {
     }
 }
 
-/// The settings for deduplicating messages by id.
+/// The settings for deduplicating messages by id, which is the metadata [`MESSAGE_ID_KEY`].
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct MessageIdRules {
-    /// The metadata key whose value is the id, in lower case. It is [`MESSAGE_ID_KEY`], unless a build before
-    /// 0.1.0 stored the rules. The records behind such rules must keep their effect (R5), so both keys count there.
-    #[n(0)]
-    pub metadata_key: String,
     /// The time for which an id is remembered, in seconds.
-    #[n(1)]
+    #[n(0)]
     pub window_seconds: u32,
     /// The maximum number of remembered ids.
-    #[n(2)]
+    #[n(1)]
     pub messages_max: u32,
 }
 
 impl Default for MessageIdRules {
     fn default() -> Self {
         Self {
-            metadata_key: MESSAGE_ID_KEY.to_owned(),
             window_seconds: 300,
             messages_max: 100_000,
         }
@@ -101,19 +96,14 @@ pub struct LogRetention {
     pub bytes_max: u64,
 }
 
-/// Reports the members of some groups, each to its companion group.
+/// Reports the members of some groups, each to its companion group. Its name is theirs plus [`PRESENCE_SUFFIX`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct PresenceRule {
     /// A wildcard pattern for the names of the watched groups.
     #[n(0)]
     pub groups: String,
-    /// Appended to a watched group's name, this gives the name of its companion group. It is
-    /// [`PRESENCE_SUFFIX`], unless a build before 0.1.0 stored the rule. The records behind such a rule must keep
-    /// their effect (R5).
-    #[n(1)]
-    pub suffix: String,
     /// Reporting is suspended while a watched group has more members than this.
-    #[n(2)]
+    #[n(1)]
     pub members_max: u32,
 }
 

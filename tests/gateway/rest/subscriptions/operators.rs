@@ -353,7 +353,7 @@ async fn invalid_requests_get_an_error_that_names_their_fault_and_change_nothing
         ("backlogMax", json!(0)),
         ("backlogBytesMax", json!(0)),
         ("backlogBytesMax", json!(1_u64 << 60)),
-        ("deadLetterGroup", json!("dead")),
+        ("maxDeliveries", json!(3)),
         ("from", json!("first")),
         ("waiting", json!(0)),
     ] {

@@ -129,13 +129,11 @@ async fn invalid_settings_get_an_error_that_names_them_and_create_no_hub() {
         ("deliveriesMax", json!([0, 101])),
         ("backoffSeconds", json!([30, [43_201], [-1], vec![1; 101]])),
         ("outstandingMax", json!([0, 1001])),
-        ("deadLetterGroup", json!(["dead"])),
         ("retentionSeconds", json!([59, 2_592_001])),
         ("delaySeconds", json!([-1, 604_800, 1.5, "1", null])),
         ("paused", json!([1, "true", null])),
         ("ordered", json!([1, "true", null])),
         ("backlogMax", json!([0, -1])),
-        ("onBacklogFull", json!(["refuse"])),
         ("maxDeliveries", json!([3])),
         ("backlogBytesMax", json!([0, -1, "1"])),
     ] {

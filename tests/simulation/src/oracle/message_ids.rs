@@ -9,7 +9,7 @@ use oncewire_protocol::wire::{GroupName, Metadata, Payload};
 
 use super::Holder;
 use crate::coverage::Path;
-use crate::rules::DEFAULT_MESSAGE_ID_KEY;
+use crate::rules::MESSAGE_ID_KEY;
 
 /// The remembered messages.
 #[derive(Default)]
@@ -59,7 +59,7 @@ impl MessageIds {
             .retain(|(_, at)| at.plus_seconds(rules.window_seconds.into()) > time);
         let is_transaction = matches!(record.body, Body::Message(MessageRecord::Transaction(_)));
         let mut checked = Checked::default();
-        for (part, message) in (0..).zip(messages_of(record, rules)) {
+        for (part, message) in (0..).zip(messages_of(record)) {
             let Some(message) = message else { continue };
             let remembered = self.remembered.iter().map(|(known, _)| known);
             let original = remembered
@@ -126,15 +126,14 @@ impl MessageIds {
 }
 
 /// Returns the messages of a record, with `None` for each that has no id.
-fn messages_of(record: &Record, rules: &MessageIdRules) -> Vec<Option<Identified>> {
+fn messages_of(record: &Record) -> Vec<Option<Identified>> {
     let identify = |receivers: &[Selection], payload: &Payload, metadata: &Metadata| {
         let mut others: Vec<_> = metadata
             .iter()
             .map(|(key, value)| (key.to_lowercase(), value.to_owned()))
             .collect();
         others.sort();
-        let position = |wanted: &str| others.iter().position(|(key, _)| key == wanted);
-        let index = position(&rules.metadata_key).or_else(|| position(DEFAULT_MESSAGE_ID_KEY))?;
+        let index = others.iter().position(|(key, _)| key == MESSAGE_ID_KEY)?;
         let (_, id) = others.remove(index);
         let holder = Holder::of(record);
         let owner = match (record.producer, holder) {

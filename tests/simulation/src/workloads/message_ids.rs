@@ -14,7 +14,7 @@ use oncewire_protocol::wire::{ErrorName, Metadata, TransactionMessage, Upstream,
 
 use super::{Check, CommandResult, JOBS, Link, RESULTS, ROOMS, Workload, group, text};
 use crate::coverage::Path;
-use crate::rules::{DEFAULT_MESSAGE_ID_KEY, MESSAGE_ID_KEY};
+use crate::rules::MESSAGE_ID_KEY;
 use crate::world::World;
 
 /// The groups that the messages go to in turn.
@@ -29,9 +29,9 @@ pub struct RestartingPublisher {
     commands: BTreeMap<u64, Vec<Bytes>>,
 }
 
-/// Returns metadata with a message id, under one of the two keys.
+/// Returns metadata with a message id, under one of two spellings of its key.
 pub fn draw_id_metadata(world: &mut World, id: String) -> Metadata {
-    let key = world.random.pick(&[MESSAGE_ID_KEY, DEFAULT_MESSAGE_ID_KEY]);
+    let key = world.random.pick(&[MESSAGE_ID_KEY, "Oncewire-Message-ID"]);
     Metadata::new([(key, id)]).unwrap_or_default()
 }
 

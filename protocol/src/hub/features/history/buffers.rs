@@ -523,10 +523,9 @@ impl History {
 
     /// Applies a change of the hub's rules. The buffers are adapted by [`History::prune`].
     pub fn adapt_to_rules(&mut self, old: &Rules, new: &Rules) {
-        // Companion groups keep no history. If no presence rule has their suffix any more, they become ordinary
-        // groups, which any history rule may match.
-        let has_suffix = |suffix: &String| new.presence.iter().any(|rule| rule.suffix == *suffix);
-        if !old.presence.iter().all(|rule| has_suffix(&rule.suffix)) {
+        // Companion groups keep no history. Without any presence rule they become ordinary groups, which any history
+        // rule may match.
+        if !old.presence.is_empty() && new.presence.is_empty() {
             self.kept_after.clear();
         }
         let mut kept_after = BTreeMap::new();

@@ -314,7 +314,7 @@ impl HubState {
         producer: Option<ProducerEpoch>,
     ) -> Vec<IdentifiedMessage<'a>> {
         match self.rules.message_ids() {
-            Some(rules) => IdentifiedMessage::all_in(body, producer, &rules.metadata_key),
+            Some(_) => IdentifiedMessage::all_in(body, producer),
             None => Vec::new(),
         }
     }

@@ -25,7 +25,8 @@ use crate::hub::base::timer::{FeatureTimer, Timer};
 use crate::hub::state::context::LiveContext;
 use crate::hub::state::debts::{Caused, LOAD_MAX, delivery_cost};
 use crate::log::{
-    Body, MemberState, NotificationsSent, Offset, PresenceKind, PresenceMessage, SessionIdentity,
+    Body, MemberState, NotificationsSent, Offset, PRESENCE_SUFFIX, PresenceKind, PresenceMessage,
+    SessionIdentity,
 };
 use crate::wire::GroupName;
 
@@ -176,8 +177,8 @@ impl RecordBuilder<'_, '_> {
     /// Returns a group's companion group, or `None` if the group is not watched, or if its name plus the
     /// suffix is too long for a group name.
     fn companion_of(&self, group: &GroupName) -> Option<GroupName> {
-        let rule = self.ctx.state.rules.presence_rule(group.as_str())?;
-        GroupName::new(&format!("{group}{}", rule.suffix)).ok()
+        self.ctx.state.rules.presence_rule(group.as_str())?;
+        GroupName::new(&format!("{group}{PRESENCE_SUFFIX}")).ok()
     }
 
     /// Returns true if a watched group's members, or the bytes of their list, exceed `percent` of their limit.

@@ -7,7 +7,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::hub::{HISTORY_MESSAGE_BYTES, HistorySize, Input};
+use crate::hub::{HISTORY_MESSAGE_BYTES, HistorySize, Input, PageError, PageReader, PageStart};
 use crate::log::{self, Body, HistoryRecord, MessageRecord, PresenceRule, Time};
 use crate::session::Principal;
 use crate::wire::{Metadata, Payload, UserId};
@@ -341,10 +341,9 @@ fn a_group_that_gets_a_rule_late_is_pruned_up_to_the_last_message_of_the_hub() {
 #[test]
 fn a_group_that_becomes_a_companion_loses_its_buffer() {
     let mut world = hub(keep(10));
-    world.say("g!", "a");
+    world.say("g!presence", "a");
     let presence = vec![PresenceRule {
         groups: "x".to_owned(),
-        suffix: "!".to_owned(),
         members_max: 10,
     }];
     world.configure(Rules {
@@ -359,7 +358,13 @@ fn a_group_that_becomes_a_companion_loses_its_buffer() {
         (0, 0)
     );
     world.configure(keep(10));
-    assert_eq!(world.try_rewind("g!", at(1)), ["ack 1 Compacted @2"]);
+    // No session can join such a group, but the application can read it.
+    let start = PageStart::After(at(1));
+    let mut reader = PageReader::new(group("g!presence"), start, 1, LogEpoch(0), world.now);
+    assert_eq!(
+        world.hub.plan_page(&mut reader),
+        Err(PageError::Compacted(at(2)))
+    );
 }
 
 #[test]

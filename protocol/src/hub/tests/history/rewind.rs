@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::*;
 use crate::hub::tests::harness::settings;
 use crate::hub::{CommandError, HubConfig, Input};
-use crate::log::{FailureCertainty, LogRetention, RewindError, Sent};
+use crate::log::{FailureCertainty, LogRetention, MESSAGE_ID_KEY, RewindError, Sent};
 use crate::session::{OutboxLimits, RateLimits};
 use crate::wire::{Metadata, RewindOutcome, Subprotocol};
 
@@ -664,7 +664,7 @@ fn the_application_gets_positions_also_for_duplicates() {
         ..keep(10)
     });
     let payload = text_payload("a");
-    let metadata = Metadata::new([("id", "1")]).unwrap();
+    let metadata = Metadata::new([(MESSAGE_ID_KEY, "1")]).unwrap();
     let send = Action::send(Sent {
         selection: to_group("g"),
         ttl_seconds: 0,

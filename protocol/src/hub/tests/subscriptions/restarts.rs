@@ -3,6 +3,7 @@
 use super::*;
 use crate::hub::Hub;
 use crate::log::LogEpoch;
+use crate::log::MESSAGE_ID_KEY;
 
 const MONTH_MS: u64 = 30 * 24 * 3_600_000;
 
@@ -61,7 +62,7 @@ fn downtime_counts_towards_neither_retention_nor_leases() {
 #[test]
 fn downtime_does_not_count_towards_deduplication_windows() {
     let mut world = World::with_rules(id_rules(60, 1_000));
-    let metadata = Metadata::new([("id", "m")]).unwrap();
+    let metadata = Metadata::new([(MESSAGE_ID_KEY, "m")]).unwrap();
     let send = Action::send(Sent {
         metadata,
         ..item("g", "a").message

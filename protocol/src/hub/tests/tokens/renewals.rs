@@ -194,7 +194,7 @@ fn presence_sees_only_real_leaves() {
 #[test]
 fn a_watcher_that_loses_its_right_gets_no_more_presence() {
     let (mut world, _) = presence::watched_world(10);
-    let ann = world.open_with(session_with("ann", naming(&["g!"], token(1, &[]))));
+    let ann = world.open_with(session_with("ann", naming(&["g!presence"], token(1, &[]))));
     world.revoke_before(2);
     world.open_in("bob", &["g"]);
     let ann = world.renew(&ann, token(2, &[]));

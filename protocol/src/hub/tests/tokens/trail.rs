@@ -167,7 +167,7 @@ fn watchers_see_an_undone_join_end_and_an_undone_watcher_sees_nothing() {
     let (mut world, watcher) = presence::watched_world(10);
     let ann = world.open_suspended();
     world.add_where(IN_A, "g");
-    world.add_where(IN_A, "g!");
+    world.add_where(IN_A, "g!presence");
     assert_eq!(presence::read(&world, &watcher), ["joined ann 1"]);
     assert_eq!(world.renewed_with(&ann, &[]), ["renewed []"]);
     assert_eq!(presence::read(&world, &watcher), ["left ann 0"]);

@@ -29,13 +29,11 @@ pub(super) fn record() -> impl Strategy<Value = Record> {
 }
 
 fn extension_body() -> impl Strategy<Value = Body> {
-    let message_ids = ("[a-z-]{1,20}", any::<u32>(), any::<u32>()).prop_map(
-        |(metadata_key, window_seconds, messages_max)| MessageIdRules {
-            metadata_key,
+    let message_ids =
+        any::<(u32, u32)>().prop_map(|(window_seconds, messages_max)| MessageIdRules {
             window_seconds,
             messages_max,
-        },
-    );
+        });
     let confirmation =
         any::<(u64, u64, u64)>().prop_map(|(session, after, through)| Confirmation {
             session,
