@@ -201,7 +201,6 @@ pub(super) fn idempotency_key(
             window_seconds: window_seconds + CLOCK_AHEAD_SECONDS_MAX as u32,
             window_size,
             first_sent_at: Some(*first_sent),
-            is_strict: true,
         }));
     }
     let is_deduplicated = match settings.idempotency {
@@ -240,7 +239,6 @@ pub(super) fn idempotency_key(
         window_seconds,
         window_size,
         first_sent_at: None,
-        is_strict: false,
     }))
 }
 

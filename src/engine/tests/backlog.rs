@@ -223,8 +223,7 @@ fn request(id: u128, fingerprint: u128) -> Option<IdempotencyKey> {
         digest: RequestDigest { id, fingerprint },
         window_seconds: 3_600,
         window_size: 100,
-        first_sent_at: None,
-        is_strict: true,
+        first_sent_at: Some(1),
     })
 }
 

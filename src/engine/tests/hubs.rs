@@ -152,7 +152,6 @@ pub(super) fn idempotency_key(id: &str) -> Option<IdempotencyKey> {
         digest: name,
         window_seconds: 300,
         window_size: 10,
-        is_strict: false,
         first_sent_at: None,
     };
     Some(key)

@@ -202,7 +202,6 @@ impl World {
                 WINDOW_SECONDS
             },
             window_size: if is_repeatable { 6 } else { 10_000 },
-            is_strict: false,
             first_sent_at: is_repeatable.then_some(self.now_us / 1_000_000),
         };
         self.clocks.requests.push((hub, key));

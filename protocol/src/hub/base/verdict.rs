@@ -54,8 +54,7 @@ pub enum IgnoreReason {
     /// The record repeats an application request. Contains the original's refusal, or `None` if the original
     /// was executed.
     DuplicateRequest(Option<CommandRefusal>),
-    /// The hub remembers a different request with the same id, and this request forbids reusing an id: it is
-    /// repeatable, or has `IdempotencyKey::is_strict` set.
+    /// The hub remembers a different request with the same id, and this request is repeatable.
     IdConflict,
     /// The request may have been executed, but the hub no longer remembers requests that old.
     OutcomeUnknown,

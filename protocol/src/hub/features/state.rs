@@ -314,7 +314,6 @@ mod tests {
             digest: RequestDigest { id, fingerprint: 0 },
             window_seconds: 1,
             window_size: 10,
-            is_strict: false,
             first_sent_at: None,
         });
         let body = Body::Webhook(WebhookRecord::Notified {

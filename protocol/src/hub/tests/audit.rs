@@ -146,7 +146,7 @@ fn every_kind_of_duplicate_is_counted_once_before_and_after_it_is_logged() {
         ],
     );
     world.reply_to_call("r");
-    world.request(send(), request_key(1), false);
+    world.request(send(), request_key(1));
     (0..2).for_each(|_| _ = world.execute_with(send(), request_key(1), None));
     let alice = world.resume(&alice);
     world.send(

@@ -68,7 +68,6 @@ fn plain_key(id: u128, fingerprint: u128) -> Option<IdempotencyKey> {
         digest: name,
         window_seconds: 60,
         window_size: 100,
-        is_strict: false,
         first_sent_at: None,
     })
 }
@@ -453,7 +452,7 @@ fn r8_a_duplicate_request_is_not_executed_even_after_a_restart() {
     let mut world = World::new();
     let clients = open_three_clients(&mut world);
     let run = |world: &mut World, key, text| {
-        let command = world.request(send_action(to_connection("a"), text), key, false);
+        let command = world.request(send_action(to_connection("a"), text), key);
         world.commit_all();
         world.command_results[&command]
     };
@@ -496,7 +495,7 @@ fn r7_a_duplicate_command_waits_for_the_outcome_of_the_original() {
     let mut world = World::new();
     let clients = open_three_clients(&mut world);
     let [first, second] =
-        [0, 1].map(|_| world.request(send_action(to_connection("a"), "m"), plain_key(1, 1), false));
+        [0, 1].map(|_| world.request(send_action(to_connection("a"), "m"), plain_key(1, 1)));
     assert_eq!(
         (
             world.command_results.get(&first),
@@ -514,7 +513,7 @@ fn r7_a_duplicate_command_waits_for_the_outcome_of_the_original() {
         [Err(CommandError::Unavailable); 2]
     );
     let [third, fourth] =
-        [0, 1].map(|_| world.request(send_action(to_connection("a"), "m"), plain_key(1, 1), false));
+        [0, 1].map(|_| world.request(send_action(to_connection("a"), "m"), plain_key(1, 1)));
     world.commit_all();
     assert_eq!(
         [
@@ -527,44 +526,15 @@ fn r7_a_duplicate_command_waits_for_the_outcome_of_the_original() {
 }
 
 #[test]
-fn a_different_request_with_a_used_strict_id_is_refused() {
-    let mut world = World::new();
-    let _clients = open_three_clients(&mut world);
-    let pending = world.request(send_action(to_all(), "m"), plain_key(1, 1), true);
-    let too_early = world.request(send_action(to_all(), "n"), plain_key(1, 2), true);
-    assert_eq!(
-        world.command_results[&too_early],
-        Err(CommandError::IdConflict)
-    );
-    world.commit_all();
-    let late = world.request(send_action(to_all(), "n"), plain_key(1, 2), true);
-    assert_eq!(
-        (
-            world.command_results[&pending],
-            world.command_results[&late]
-        ),
-        (Ok(CommandOutcome::Executed), Err(CommandError::IdConflict))
-    );
-    let duplicate = world.request(send_action(to_all(), "m"), plain_key(1, 1), true);
-    assert_eq!(
-        (
-            world.command_results[&duplicate],
-            world.pending_record_count()
-        ),
-        (Ok(CommandOutcome::Duplicate), 0)
-    );
-}
-
-#[test]
 fn a_refused_command_is_not_remembered_under_its_id() {
     let mut world = World::new();
-    let refused = world.request(add(to_connection("a"), &["g"]), plain_key(1, 1), false);
+    let refused = world.request(add(to_connection("a"), &["g"]), plain_key(1, 1));
     assert_eq!(
         world.command_results[&refused],
         Err(CommandError::UnknownConnection)
     );
     world.open("a");
-    let again = world.request(add(to_connection("a"), &["g"]), plain_key(1, 1), false);
+    let again = world.request(add(to_connection("a"), &["g"]), plain_key(1, 1));
     world.commit_all();
     assert_eq!(world.command_results[&again], Ok(CommandOutcome::Executed));
 }
@@ -572,9 +542,8 @@ fn a_refused_command_is_not_remembered_under_its_id() {
 #[test]
 fn r8_a_repeatable_request_keeps_its_first_outcome_across_state_changes_and_restarts() {
     let mut world = World::new();
-    let put = |world: &mut World| {
-        world.request(add(to_connection("a"), &["g"]), repeatable_key(1, 5), false)
-    };
+    let put =
+        |world: &mut World| world.request(add(to_connection("a"), &["g"]), repeatable_key(1, 5));
     let [first, second] = [put(&mut world), put(&mut world)];
     assert_eq!(
         (
@@ -598,7 +567,7 @@ fn r8_a_repeatable_request_keeps_its_first_outcome_across_state_changes_and_rest
         let connection_id = ConnectionId::new("a");
         let permission = Permission::SendToGroup;
         let rule = Action::change_permission(connection_id, permission, group("g"), true);
-        world.request(rule, repeatable_key(2, 5), false)
+        world.request(rule, repeatable_key(2, 5))
     };
     let granted = grant(&mut world);
     world.commit_all();
@@ -636,16 +605,16 @@ fn a_different_request_with_a_used_repeatable_id_is_always_refused() {
             ..key
         })
     };
-    let first = world.request(send_action(to_all(), "m"), repeatable_key(1, 5), false);
-    let early = world.request(send_action(to_all(), "n"), other(), false);
+    let first = world.request(send_action(to_all(), "m"), repeatable_key(1, 5));
+    let early = world.request(send_action(to_all(), "n"), other());
     world.commit_all();
-    let late = world.request(send_action(to_all(), "n"), other(), false);
+    let late = world.request(send_action(to_all(), "n"), other());
     assert_eq!(world.command_results[&first], Ok(CommandOutcome::Executed));
     assert_eq!(
         [world.command_results[&early], world.command_results[&late]],
         [Err(CommandError::IdConflict); 2]
     );
-    let of_the_other_kind = world.request(send_action(to_all(), "n"), plain_key(1, 1), true);
+    let of_the_other_kind = world.request(send_action(to_all(), "n"), plain_key(1, 1));
     world.commit_all();
     assert_eq!(
         world.command_results[&of_the_other_kind],
@@ -661,7 +630,7 @@ fn r8_an_evicted_repeatable_request_is_not_executed_again_despite_clock_changes(
             window_size: 2,
             ..key
         });
-        let command = world.request(send_action(to_all(), "m"), key, false);
+        let command = world.request(send_action(to_all(), "m"), key);
         world.commit_all();
         world.command_results[&command]
     };
@@ -690,13 +659,13 @@ fn r7_a_duplicate_gets_the_original_outcome_even_if_it_would_be_refused() {
     let refused = || add(to_user("nobody"), &["g"]);
     let mut world = World::new();
     world.open("a");
-    let first = world.request(add(to_connection("a"), &["g"]), plain_key(1, 1), false);
-    let waiting = world.request(refused(), plain_key(1, 1), false);
-    let new = world.request(refused(), plain_key(2, 1), false);
+    let first = world.request(add(to_connection("a"), &["g"]), plain_key(1, 1));
+    let waiting = world.request(refused(), plain_key(1, 1));
+    let new = world.request(refused(), plain_key(2, 1));
     assert_eq!(world.command_results.get(&waiting), None);
     assert_eq!(world.command_results[&new], Err(CommandError::UnknownUser));
     world.commit_all();
-    let late = world.request(refused(), plain_key(1, 1), false);
+    let late = world.request(refused(), plain_key(1, 1));
     assert_eq!(
         [
             world.command_results[&first],
@@ -709,9 +678,9 @@ fn r7_a_duplicate_gets_the_original_outcome_even_if_it_would_be_refused() {
             Ok(CommandOutcome::Duplicate)
         ]
     );
-    let remembered = world.request(refused(), repeatable_key(3, 1), false);
+    let remembered = world.request(refused(), repeatable_key(3, 1));
     world.commit_all();
-    let again = world.request(add(to_connection("a"), &["g"]), repeatable_key(3, 1), false);
+    let again = world.request(add(to_connection("a"), &["g"]), repeatable_key(3, 1));
     assert_eq!(
         [
             world.command_results[&remembered],
@@ -799,7 +768,7 @@ fn permission_queries_combine_roles_and_rules() {
 fn a_command_before_the_boot_record_returns_unavailable() {
     let mut world = World::new();
     world.start();
-    let command = world.request(send_action(to_all(), "m"), plain_key(1, 1), false);
+    let command = world.request(send_action(to_all(), "m"), plain_key(1, 1));
     assert_eq!(
         world.command_results[&command],
         Err(CommandError::Unavailable)

@@ -681,18 +681,12 @@ impl World {
 
     /// Submits an application command without storing any append.
     pub fn command(&mut self, action: Action) -> CommandId {
-        self.request(action, None, false)
+        self.request(action, None)
     }
 
     /// Like `command`, with an optional idempotency key.
-    pub fn request(
-        &mut self,
-        action: Action,
-        request: Option<IdempotencyKey>,
-        is_strict: bool,
-    ) -> CommandId {
+    pub fn request(&mut self, action: Action, request: Option<IdempotencyKey>) -> CommandId {
         let command = CommandId(self.next_id());
-        let request = request.map(|key| IdempotencyKey { is_strict, ..key });
         self.handle(Input::Command(Box::new(Command {
             id: command,
             idempotency_key: request,
@@ -878,7 +872,6 @@ pub(super) fn request_key(id: u128) -> Option<IdempotencyKey> {
         digest,
         window_seconds: 300,
         window_size: 100,
-        is_strict: false,
         first_sent_at: None,
     })
 }

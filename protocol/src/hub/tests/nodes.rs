@@ -553,7 +553,6 @@ fn one_request_of_the_application_at_two_gateways_is_executed_once() {
         },
         window_seconds: 60,
         window_size: 100,
-        is_strict: false,
         first_sent_at: None,
     };
     let all = Selection {
@@ -562,7 +561,7 @@ fn one_request_of_the_application_at_two_gateways_is_executed_once() {
         filter: None,
     };
     let commands: Vec<_> = (A..=B)
-        .map(|node| cluster[node].request(send_action(all.clone(), "once"), Some(request), false))
+        .map(|node| cluster[node].request(send_action(all.clone(), "once"), Some(request)))
         .collect();
     cluster.commit_all();
     assert_eq!(

@@ -207,7 +207,7 @@ fn removing_a_producer_fences_it_and_lets_the_hub_be_removed() {
 #[test]
 fn a_repeated_fence_gets_its_own_epoch_and_not_that_of_its_successor() {
     let (mut world, ..) = world();
-    let [first, waiting] = [(); 2].map(|()| world.request(fence(FEED), request_key(1), false));
+    let [first, waiting] = [(); 2].map(|()| world.request(fence(FEED), request_key(1)));
     let successor = epoch_of(world.execute(fence(FEED)));
     let serial = epoch_of(world.command_results[&first]).unwrap().serial;
     let repeated = Ok(CommandOutcome::NewEpoch {
@@ -229,12 +229,7 @@ fn a_repeated_fence_gets_its_own_epoch_and_not_that_of_its_successor() {
 #[test]
 fn a_fence_that_is_repeated_on_another_gateway_starts_one_epoch() {
     let mut cluster = Cluster::new(2).with_rules(Default::default());
-    let commands = [A, B].map(|node| {
-        (
-            node,
-            cluster[node].request(fence(FEED), request_key(1), false),
-        )
-    });
+    let commands = [A, B].map(|node| (node, cluster[node].request(fence(FEED), request_key(1))));
     cluster.commit_all();
     let [first, second] =
         commands.map(|(node, command)| epoch_of(cluster[node].command_results[&command]));

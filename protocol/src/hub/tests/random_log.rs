@@ -598,7 +598,6 @@ impl LogWriter {
             },
             window_seconds: 3600,
             window_size: self.window_requests,
-            is_strict: false,
             first_sent_at: id.is_multiple_of(2).then_some(self.steps - 1),
         }
     }

@@ -451,7 +451,6 @@ fn key(id: u128, fingerprint: u128, first_sent: Option<u64>) -> Option<Idempoten
         window_seconds: 60,
         window_size: 1,
         first_sent_at: first_sent,
-        is_strict: false,
     })
 }
 
@@ -460,15 +459,15 @@ fn to_all(text: &str) -> Action {
 }
 
 #[test]
-fn of_two_requests_under_one_strict_id_at_two_gateways_the_first_in_the_log_is_executed() {
-    for (is_strict, outcome, received) in [
-        (true, Err(CommandError::IdConflict), 1),
-        (false, Ok(CommandOutcome::Executed), 2),
+fn of_two_requests_under_one_repeatable_id_at_two_gateways_the_first_in_the_log_is_executed() {
+    for (first_sent, outcome, received) in [
+        (Some(5), Err(CommandError::IdConflict), 1),
+        (None, Ok(CommandOutcome::Executed), 2),
     ] {
         let mut cluster = Cluster::new(2);
         let alice = cluster.open(A, "alice");
-        cluster[A].request(to_all("one"), key(7, 1, None), is_strict);
-        let other = cluster[B].request(to_all("other"), key(7, 2, None), is_strict);
+        cluster[A].request(to_all("one"), key(7, 1, first_sent));
+        let other = cluster[B].request(to_all("other"), key(7, 2, first_sent));
         cluster.commit_all();
         assert_eq!(
             (
@@ -484,9 +483,9 @@ fn of_two_requests_under_one_strict_id_at_two_gateways_the_first_in_the_log_is_e
 fn a_repeatable_request_stored_after_its_original_was_evicted_is_not_executed_again() {
     let mut cluster = Cluster::new(2);
     let alice = cluster.open(A, "alice");
-    let late = cluster[B].request(to_all("once"), key(7, 1, Some(5)), true);
-    cluster[A].request(to_all("once"), key(7, 1, Some(5)), true);
-    cluster[A].request(to_all("next"), key(8, 1, Some(6)), true);
+    let late = cluster[B].request(to_all("once"), key(7, 1, Some(5)));
+    cluster[A].request(to_all("once"), key(7, 1, Some(5)));
+    cluster[A].request(to_all("next"), key(8, 1, Some(6)));
     cluster.commit_all();
     assert_eq!(
         cluster[B].command_results[&late],

@@ -41,11 +41,6 @@ pub struct IdempotencyKey {
     /// the request is certainly new, or so old that it may have been executed and then forgotten.
     #[n(3)]
     pub first_sent_at: Option<u64>,
-    /// Decides what happens to a plain request if the hub remembers a different request with the same id. If
-    /// true, it is refused. If false, it is executed as a new request. A repeatable request is always refused
-    /// in that case. Only builds before 0.1.0 set it for a plain request.
-    #[n(4)]
-    pub is_strict: bool,
 }
 
 /// The hashes that identify an application request. The type also identifies a message that has a message id;
@@ -96,7 +91,8 @@ pub enum CommandRefusal {
 }
 
 impl IdempotencyKey {
-    /// Returns true if the application has asked that every retry get the same response.
+    /// Returns true if the application has asked that every retry get the same response. Such a request is refused if the
+    /// hub remembers a different one with the same id. A plain request is then executed as a new one.
     pub fn is_repeatable(&self) -> bool {
         self.first_sent_at.is_some()
     }

@@ -52,19 +52,16 @@ impl PendingRequests {
     /// Returns the outcome of a request that must not be executed, or `None` if it may be. `lookup` is the
     /// result of `RequestWindow::look_up`, which compares the request with those that have been applied.
     ///
-    /// A strict request, one that is repeatable or has `is_strict` set, must not reuse the id of a
-    /// different request. It is refused if a different request with its id has been applied or is pending.
+    /// A repeatable request is refused if a different request with its id has been applied or is pending.
     pub fn known_outcome(&self, key: &IdempotencyKey, lookup: Lookup) -> Option<CommandResult> {
-        let is_strict = key.is_strict || key.is_repeatable();
-
+        let is_repeatable = key.is_repeatable();
         match lookup {
             Lookup::Duplicate(None) => Some(Ok(CommandOutcome::Duplicate)),
             Lookup::Duplicate(Some(refusal)) => Some(Err(refusal.into())),
             Lookup::OutcomeUnknown => Some(Err(CommandError::OutcomeUnknown)),
-            Lookup::IdConflict => is_strict.then_some(Err(CommandError::IdConflict)),
-            Lookup::New => {
-                (is_strict && self.has_id(key.digest.id)).then_some(Err(CommandError::IdConflict))
-            }
+            Lookup::IdConflict => is_repeatable.then_some(Err(CommandError::IdConflict)),
+            Lookup::New => (is_repeatable && self.has_id(key.digest.id))
+                .then_some(Err(CommandError::IdConflict)),
         }
     }
 

@@ -103,10 +103,11 @@ impl State for RequestWindow {
         // A single gateway refuses a reused id, or a request that is too old, before the append (R4).
         // So only a shared log needs those two checks.
         let is_shared = state.is_shared();
-        let is_strict = request.is_strict || request.is_repeatable();
         match state.dedup.look_up(request, state.time()) {
             Lookup::Duplicate(refusal) => Err(IgnoreReason::DuplicateRequest(refusal)),
-            Lookup::IdConflict if is_shared && is_strict => Err(IgnoreReason::IdConflict),
+            Lookup::IdConflict if is_shared && request.is_repeatable() => {
+                Err(IgnoreReason::IdConflict)
+            }
             Lookup::OutcomeUnknown if is_shared => Err(IgnoreReason::OutcomeUnknown),
             Lookup::New | Lookup::IdConflict | Lookup::OutcomeUnknown => Ok(()),
         }
@@ -264,7 +265,6 @@ mod tests {
             digest: RequestDigest { id, fingerprint },
             window_seconds: 60,
             window_size: 3,
-            is_strict: false,
             first_sent_at: None,
         }
     }

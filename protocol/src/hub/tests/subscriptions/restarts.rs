@@ -69,7 +69,7 @@ fn downtime_does_not_count_towards_deduplication_windows() {
     });
     let key = request_key(1).unwrap();
     world.execute(send.clone()).unwrap();
-    world.request(send_action(to_group("g"), "b"), Some(key), false);
+    world.request(send_action(to_group("g"), "b"), Some(key));
     world.commit_all();
     world.restart_after(MONTH_MS, None);
     world.restart_from_checkpoint();

@@ -372,7 +372,6 @@ fn application_records() -> Vec<(&'static str, Record)> {
         },
         window_seconds: 300,
         window_size: 100_000,
-        is_strict: false,
         first_sent_at: None,
     });
     let sent_bare = Sent {
@@ -553,7 +552,6 @@ fn other_records() -> Vec<(&'static str, Record)> {
         },
         window_seconds: 300,
         window_size: 100_000,
-        is_strict: false,
         first_sent_at: Some(1_764_284_400),
     });
     vec![

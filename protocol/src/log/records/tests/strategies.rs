@@ -158,7 +158,6 @@ fn key() -> impl Strategy<Value = Key> {
             window_seconds,
             window_size,
             first_sent_at,
-            is_strict: window_seconds % 2 == 0,
         },
     );
     let keys = (

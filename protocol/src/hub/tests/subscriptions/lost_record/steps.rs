@@ -419,7 +419,7 @@ impl Run {
         }
         let key = request_id(self.world.next_id()).filter(|_| has_id);
         let action = Action::transact(items, settlements);
-        self.world.request(action, key, false);
+        self.world.request(action, key);
     }
 
     fn put(&mut self, subscription: &str, bits: u8, start: Start) {
@@ -558,7 +558,7 @@ impl Run {
             }
             let refusal = Body::Command(CommandRecord::Refused(CommandRefusal::UnknownUser));
             let key = request_id(self.world.next_id());
-            self.world.request(Action::Append(refusal), key, false);
+            self.world.request(Action::Append(refusal), key);
         }
         if is_set(bits, 3) {
             self.world.send(&client, [start("s"), part("s", 1, "part")]);
