@@ -593,7 +593,6 @@ fn into_body(ctx: &LiveContext, action: Action, rewind: Option<Box<RewindPlan>>)
                 },
                 selection: Selection::unfiltered(Audience::User(user_id)),
                 notify_disconnected: ctx.should_notify(account),
-                removes_workers: true,
             })
         }
     }

@@ -110,11 +110,11 @@ impl ClusterTask<'_> {
         let status = node_status(&self.engine.hub_counts(), health, self.node.clock_skew_ms());
         let config = self.engine.0.current_config.get();
         let status = NodeStatus {
-            secret_fingerprint: Some(self.secret_fingerprint),
-            rules_hash: Some(self.engine.0.current_config.rules_hash(&config)),
+            secret_fingerprint: self.secret_fingerprint,
+            rules_hash: self.engine.0.current_config.rules_hash(&config),
             rules_differences: rules_differences(self.engine),
             lag_ms: self.engine.0.lag.lock().lag_ms(),
-            record_version: Some(RECORD_VERSION),
+            record_version: RECORD_VERSION,
             ..status
         };
         let heartbeat = Heartbeat {

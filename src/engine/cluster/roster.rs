@@ -93,7 +93,7 @@ impl Roster {
             .nodes
             .values()
             .filter(|entry| self.listened_ms < entry.listened_ms + FINGERPRINT_TTL_MS);
-        let mut fingerprints = recent.filter_map(|entry| entry.status.secret_fingerprint);
+        let mut fingerprints = recent.map(|entry| entry.status.secret_fingerprint);
         let Some(first) = fingerprints.next() else {
             return false;
         };
@@ -109,7 +109,7 @@ impl Roster {
             .filter(|entry| self.listened_ms < entry.listened_ms + REPORT_VALID_MS)
             .peekable();
         running.peek()?;
-        Some(running.all(|entry| entry.status.rules_hash == Some(hash)))
+        Some(running.all(|entry| entry.status.rules_hash == hash))
     }
 
     /// Returns the highest record version that all gateways can read. A silent one counts until it is removed, so that it
@@ -120,8 +120,7 @@ impl Roster {
             return FIRST_RECORD_VERSION;
         }
         let versions = self.nodes.values().map(|entry| entry.status.record_version);
-        // `None` is the lowest.
-        versions.min().flatten().unwrap_or(FIRST_RECORD_VERSION)
+        versions.min().unwrap_or(FIRST_RECORD_VERSION)
     }
 
     /// Returns true if a gateway that is not silent serves more hubs than the named one.
@@ -147,12 +146,7 @@ impl Roster {
 mod tests {
     use super::*;
 
-    fn record_heartbeat(
-        roster: &mut Roster,
-        name: &str,
-        secret_fingerprint: Option<u64>,
-        now: u64,
-    ) {
+    fn record_heartbeat(roster: &mut Roster, name: &str, secret_fingerprint: u64, now: u64) {
         let node = NodeName::new(name).unwrap();
         let status = NodeStatus {
             secret_fingerprint,
@@ -172,9 +166,9 @@ mod tests {
     #[test]
     fn a_gateway_without_heartbeats_goes_silent_then_its_fingerprint_expires_then_it_is_removed() {
         let mut roster = Roster::default();
-        record_heartbeat(&mut roster, "a", Some(1), 0);
+        record_heartbeat(&mut roster, "a", 1, 0);
         for now in (0..=REMOVE_AFTER_MS).step_by(HEARTBEAT_INTERVAL_MS as usize) {
-            record_heartbeat(&mut roster, "b", Some(2), now);
+            record_heartbeat(&mut roster, "b", 2, now);
             let silent =
                 Vec::from_iter(roster.reports(Time(now)).iter().map(|node| node.is_silent));
             assert_eq!(
@@ -209,12 +203,11 @@ mod tests {
             );
             roster.all_have_rules(1).unwrap()
         };
-        assert!(hear("a", Some(1), 0));
-        assert!(!hear("b", Some(2), 0));
-        assert!(!hear("b", None, 0));
+        assert!(hear("a", 1, 0));
+        assert!(!hear("b", 2, 0));
         for beat in 1..=10 {
             let now = 60_000 + beat * HEARTBEAT_INTERVAL_MS;
-            assert_eq!(hear("a", Some(1), now), beat == 10);
+            assert_eq!(hear("a", 1, now), beat == 10);
         }
     }
 
@@ -235,26 +228,25 @@ mod tests {
         };
         let step = HEARTBEAT_INTERVAL_MS as usize;
         for now in (0..=REPORT_VALID_MS).step_by(step) {
-            assert_eq!(hear("a", Some(3), now), 1, "others may be unheard");
+            assert_eq!(hear("a", 3, now), 1, "others may be unheard");
         }
         let start = REPORT_VALID_MS + HEARTBEAT_INTERVAL_MS;
-        assert_eq!(hear("a", Some(3), start), 3);
-        assert_eq!(hear("b", None, start), 1);
-        assert_eq!(hear("b", Some(2), start), 2);
+        assert_eq!(hear("a", 3, start), 3);
+        assert_eq!(hear("b", 1, start), 1);
+        assert_eq!(hear("b", 2, start), 2);
         let removal = start + REMOVE_AFTER_MS;
         for now in (start..removal).step_by(step) {
-            assert_eq!(hear("a", Some(3), now), 2, "b may come back");
+            assert_eq!(hear("a", 3, now), 2, "b may come back");
         }
-        assert_eq!(hear("a", Some(3), removal), 3);
+        assert_eq!(hear("a", 3, removal), 3);
     }
 
     #[test]
-    fn a_fingerprint_survives_an_outage_and_a_missing_one_is_ignored() {
+    fn a_fingerprint_survives_an_outage() {
         let mut roster = Roster::default();
-        record_heartbeat(&mut roster, "a", Some(1), 0);
-        record_heartbeat(&mut roster, "old", None, 0);
+        record_heartbeat(&mut roster, "a", 1, 0);
         assert!(!roster.has_secret_mismatch());
-        record_heartbeat(&mut roster, "b", Some(2), REMOVE_AFTER_MS);
+        record_heartbeat(&mut roster, "b", 2, REMOVE_AFTER_MS);
         assert!(roster.has_secret_mismatch());
     }
 }

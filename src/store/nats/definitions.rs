@@ -78,8 +78,7 @@ impl NatsStore {
                 return Ok(parts);
             }
         }
-        // Every hub saves its definitions when it starts. So NATS has lost them, or an earlier build had them only in
-        // the log.
+        // Every hub saves its definitions when it starts. So NATS has lost them.
         Ok(StoredParts::new(false, Offset(0)))
     }
 

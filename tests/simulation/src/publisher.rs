@@ -440,7 +440,7 @@ impl Publisher {
     }
 
     fn open(&mut self, world: &mut World) -> Upgrade {
-        // A gateway of an older release ignores the parameter.
+        // A service without tombstones, such as Azure, ignores the parameter.
         self.expects_tombstone = world.random.permille(920);
         self.tombstone = None;
         Upgrade::Open {

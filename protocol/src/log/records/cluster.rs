@@ -301,32 +301,32 @@ pub struct NodeStatus {
     #[n(7)]
     pub orphans: u64,
     /// The gateway's clock minus the store's clock, in milliseconds.
-    #[n(9)]
+    #[n(8)]
     pub clock_skew_ms: i64,
     /// The gateways whose heartbeats this gateway is missing, and that are not declared gone.
-    #[n(10)]
+    #[n(9)]
     pub silent_peers: Vec<String>,
     /// The number of messages published through the gateway since it started.
-    #[n(11)]
+    #[n(10)]
     pub messages_in: u64,
     /// The number of messages sent to clients since the gateway started.
-    #[n(12)]
+    #[n(11)]
     pub messages_out: u64,
     /// A fingerprint that is equal on gateways that accept each other's reconnection tokens.
-    #[n(13)]
-    pub secret_fingerprint: Option<u64>,
+    #[n(12)]
+    pub secret_fingerprint: u64,
     /// A hash of the hub rules in the gateway's configuration.
-    #[n(14)]
-    pub rules_hash: Option<u64>,
+    #[n(13)]
+    pub rules_hash: u64,
     /// Descriptions of some of the hubs whose rules differ from the gateway's configuration.
-    #[n(15)]
+    #[n(14)]
     pub rules_differences: Vec<String>,
     /// The time by which the gateway is behind in writing or in reading, in milliseconds.
-    #[n(16)]
+    #[n(15)]
     pub lag_ms: u64,
-    /// The highest record version that the gateway can read. `None` stands for the first.
-    #[n(17)]
-    pub record_version: Option<u8>,
+    /// The highest record version that the gateway can read.
+    #[n(16)]
+    pub record_version: u8,
 }
 
 /// One session's entry in a [`ClusterRecord::HandedOff`] record.

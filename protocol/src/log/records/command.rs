@@ -86,9 +86,6 @@ pub enum CommandRecord {
         /// If true, the application is notified of each session that ends.
         #[n(2)]
         notify_disconnected: bool,
-        /// True if the workers with such a token leave their subscriptions. Only older builds wrote false.
-        #[cbor(n(3), skip_if = "cbor::is_false")]
-        removes_workers: bool,
     },
 }
 

@@ -283,10 +283,9 @@ pub struct Assigned {
     /// here too, and are dropped.
     #[n(7)]
     pub held: Vec<HeldMessage>,
-    /// The number of held messages at which the cursor stops. `None` stands for 10,000, the limit of the builds that
-    /// did not write this field.
+    /// The number of held messages at which the cursor stops.
     #[n(8)]
-    pub held_max: Option<u32>,
+    pub held_max: u32,
 }
 
 /// What an `ordered` subscription remembers of a waiting message that its cursor passes.
@@ -515,7 +514,7 @@ impl WorkerChange {
 impl Assigned {
     /// Returns the number of held messages at which the cursor stops.
     pub fn held_limit(&self) -> usize {
-        self.held_max.unwrap_or(10_000) as usize
+        self.held_max as usize
     }
 
     /// Returns the id of the lease that this record grants on `message`. `offset` is this record's offset.

@@ -126,10 +126,6 @@ pub struct Renewal {
     /// True if the session is suspended. It would then be lost without the renewal, so even a full log accepts that.
     #[n(6)]
     pub is_required: bool,
-    /// True if a waiting message's filter is also tested against the groups that the session really had. Only older builds
-    /// wrote false.
-    #[cbor(n(7), skip_if = "cbor::is_false")]
-    pub tests_held_groups: bool,
 }
 
 impl Renewal {

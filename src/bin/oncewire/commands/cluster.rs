@@ -138,10 +138,10 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
     }
     let mut gateways_by_secret = BTreeMap::<_, Vec<_>>::new();
     for (name, status) in gateways {
-        if let Some(fingerprint) = status.secret_fingerprint {
-            let names = gateways_by_secret.entry(fingerprint).or_default();
-            names.push(name.as_str());
-        }
+        let names = gateways_by_secret
+            .entry(status.secret_fingerprint)
+            .or_default();
+        names.push(name.as_str());
     }
     if gateways_by_secret.len() > 1 {
         let mut gateway_groups: Vec<_> = gateways_by_secret

@@ -167,7 +167,7 @@ fn each_kind_of_record_may_end_only_within_its_share_of_the_reserve() {
         messages: Vec::new(),
         spares_worker: false,
         next_waiting: None,
-        held_max: None,
+        held_max: 10_000,
         held: Vec::new(),
     })));
     let joined = Body::Subscription(SubscriptionRecord::Worker(WorkerChange::Join {

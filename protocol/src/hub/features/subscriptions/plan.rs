@@ -344,7 +344,7 @@ impl Planner<'_> {
             spares_worker,
             next_waiting: self.waiting_after(passed_count),
             held: offer.held,
-            held_max: subscription.settings().ordered.then_some(held_max),
+            held_max,
         })))
     }
 

@@ -478,12 +478,7 @@ impl Subscriptions {
         if let Body::Producer(producer) = &record.body {
             self.fence(producer.name_hash);
         }
-        if let Body::Command(CommandRecord::TokensRevoked {
-            revocation,
-            removes_workers: true,
-            ..
-        }) = record.body
-        {
+        if let Body::Command(CommandRecord::TokensRevoked { revocation, .. }) = record.body {
             self.remove_revoked(revocation);
         }
         if let Some(downtime_ms) = entry.downtime_ms() {

@@ -96,7 +96,6 @@ fn build(
         rewind: rewind.map_err(OpenError::Rewind)?,
         state: new.state.clone(),
         is_required: refusal.is_some(),
-        tests_held_groups: true,
     }))
 }
 
@@ -184,7 +183,7 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
                 losses.check(&session, group);
             }
         }
-        losses.skip_messages(&session, renewal);
+        losses.skip_messages(&session);
         for group in &losses.lost {
             session.leave(group);
         }
@@ -268,7 +267,7 @@ impl<'a> Losses<'a> {
 
     /// Skips the waiting messages that the session may no longer get, also from groups that it has left before. Adds to
     /// `lost` the groups that it is in only because of a lost one. Call it before the session leaves any group.
-    fn skip_messages(&mut self, session: &Session, renewal: &Renewal) {
+    fn skip_messages(&mut self, session: &Session) {
         let mut outbox = session.outbox.lock();
         let mut has_filters = session.features.token.trail().is_some();
         outbox.skip(|_, message| {
@@ -290,7 +289,7 @@ impl<'a> Losses<'a> {
             self.named.binary_search(group).is_ok()
                 || (has_role && self.permissions.allows(Permission::JoinLeaveGroup, group))
         };
-        let mut replay = Replay::new(session, &self.lost, is_given, renewal.tests_held_groups);
+        let mut replay = Replay::new(session, &self.lost, is_given);
         outbox.skip(|id, message| replay.is_undeserved(id, message));
         let (undeserved, steps) = replay.finish();
         self.lost.extend(undeserved);

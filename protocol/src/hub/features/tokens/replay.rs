@@ -143,8 +143,6 @@ pub(super) struct Replay<'a, F> {
     lost: &'a BTreeSet<GroupName>,
     /// Returns true if the new token gives a group, so that a join needs no other reason.
     is_given: F,
-    /// See `Renewal::tests_held_groups`.
-    tests_held_groups: bool,
     /// The entries that have yet to be replayed.
     entries: &'a [TrailEntry],
     /// The groups that the session was in at this point.
@@ -156,12 +154,7 @@ pub(super) struct Replay<'a, F> {
 }
 
 impl<'a, F: Fn(&GroupName) -> bool> Replay<'a, F> {
-    pub fn new(
-        session: &'a Session,
-        lost: &'a BTreeSet<GroupName>,
-        is_given: F,
-        tests_held_groups: bool,
-    ) -> Self {
+    pub fn new(session: &'a Session, lost: &'a BTreeSet<GroupName>, is_given: F) -> Self {
         let trail = session.features.token.trail().map(Trail::stored);
         let held: BTreeSet<GroupName> = match trail {
             Some(trail) => trail.groups.iter().cloned().collect(),
@@ -171,7 +164,6 @@ impl<'a, F: Fn(&GroupName) -> bool> Replay<'a, F> {
             session,
             lost,
             is_given,
-            tests_held_groups,
             entries: trail.map_or(&[], |trail| &trail.entries),
             kept: held.difference(lost).cloned().collect(),
             held,
@@ -198,8 +190,7 @@ impl<'a, F: Fn(&GroupName) -> bool> Replay<'a, F> {
             return false;
         }
         // The session may have left a lost group since the message was sent.
-        self.selects(filter, &self.kept, self.lost)
-            || (self.tests_held_groups && self.selects(filter, &self.held, &none))
+        self.selects(filter, &self.kept, self.lost) || self.selects(filter, &self.held, &none)
     }
 
     /// Returns the groups that the session must leave, and the replay's work, in steps of the fold.

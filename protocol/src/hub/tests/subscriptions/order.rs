@@ -245,7 +245,7 @@ fn the_fold_leases_no_job_out_of_turn() {
             spares_worker: false,
             next_waiting: None,
             held: Vec::new(),
-            held_max: None,
+            held_max: 10_000,
         };
         world.store_foreign(Body::Subscription(SubscriptionRecord::Assigned(Box::new(
             assigned,
@@ -301,7 +301,7 @@ fn each_job_of_a_long_backlog_in_one_group_takes_one_write() {
 }
 
 #[test]
-fn another_group_passes_12_000_held_jobs_but_records_without_a_limit_still_stop_at_10_000() {
+fn another_group_passes_12_000_held_jobs_but_the_fold_stops_at_the_limit_in_the_records() {
     let mut world = world_with(ordered());
     world.publish_many(12_000);
     world.publish_jobs("b1");
@@ -314,7 +314,7 @@ fn another_group_passes_12_000_held_jobs_but_records_without_a_limit_still_stop_
     for (offset, record) in (0..).map(Offset).zip(&world.log) {
         let mut record = Record::clone(record);
         if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = &mut record.body {
-            assigned.held_max = None;
+            assigned.held_max = 10_000;
         }
         state.fold(offset, &mut Arc::new(record));
     }

@@ -53,7 +53,6 @@ fn token_records() -> Vec<(&'static str, Record)> {
             issued_before: IssueTime(1_764_284_400_123_000),
         },
         notify_disconnected: true,
-        removes_workers: false,
     });
     let renewal = Renewal {
         token: session_token(),
@@ -63,7 +62,6 @@ fn token_records() -> Vec<(&'static str, Record)> {
         rewind: None,
         state: Some(HandlerState(Bytes::from_static(b"state"))),
         is_required: false,
-        tests_held_groups: false,
     };
     let renewed = Body::Cluster(ClusterRecord::Attached {
         connection_id: ConnectionId::new("c-1"),
@@ -91,26 +89,9 @@ fn suspension_records() -> Vec<(&'static str, Record)> {
         wall_time: Some(Time(6_000)),
     };
     let removed = CommandRecord::Removed {
-        selection: selection.clone(),
+        selection,
         groups: vec![group_name("a")],
         wall_time: Some(Time(7_000)),
-    };
-    let revoked = CommandRecord::TokensRevoked {
-        selection,
-        revocation: Revocation {
-            user: UserHash::of(&ada),
-            issued_before: IssueTime(8),
-        },
-        notify_disconnected: false,
-        removes_workers: true,
-    };
-    let renewed = ClusterRecord::Attached {
-        connection_id: ConnectionId::new("c-1"),
-        subprotocol: Subprotocol::JsonReliable,
-        renewal: Some(Box::new(Renewal {
-            tests_held_groups: true,
-            ..Renewal::default()
-        })),
     };
     let handled = WebhookRecord::Handled {
         connection_id: ConnectionId::new("c-1"),
@@ -122,8 +103,6 @@ fn suspension_records() -> Vec<(&'static str, Record)> {
     vec![
         ("added-at", record(Body::Command(added))),
         ("removed-at", record(Body::Command(removed))),
-        ("workers-revoked", record(Body::Command(revoked))),
-        ("renewed-with-held-groups", record(Body::Cluster(renewed))),
         ("handled-after-renewals", record(Body::Webhook(handled))),
     ]
 }
@@ -611,10 +590,10 @@ fn node_records() -> Vec<(&'static str, Record)> {
         silent_peers: vec!["b".to_owned()],
         messages_in: 10,
         messages_out: 11,
-        secret_fingerprint: Some(12),
-        rules_hash: Some(13),
+        secret_fingerprint: 12,
+        rules_hash: 13,
         rules_differences: vec!["d".to_owned()],
-        record_version: None,
+        record_version: 2,
     };
     let heartbeat = crate::log::Heartbeat {
         node: started.node.clone(),

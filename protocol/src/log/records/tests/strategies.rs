@@ -421,7 +421,6 @@ fn renewal() -> impl Strategy<Value = Box<Renewal>> {
                 rewind: None,
                 state,
                 is_required: token.id % 2 == 0,
-                tests_held_groups: token.id % 3 == 0,
             })
         },
     )

@@ -168,13 +168,11 @@ fn deliveries() -> Vec<(&'static str, SubscriptionRecord)> {
         messages: vec![queued()],
         spares_worker: true,
         held: vec![held(&queued())],
-        held_max: None,
+        held_max: 10_000,
         next_waiting: Some((MessageRef::at(Offset(30)), Time(1_500))),
     };
     let mut without_position = assigned.clone();
     without_position.messages[0].lacks_position = true;
-    let mut with_limit = assigned.clone();
-    with_limit.held_max = Some(100_000);
     let advanced = Advanced {
         subscription: name(),
         previous: Offset(300),
@@ -193,10 +191,6 @@ fn deliveries() -> Vec<(&'static str, SubscriptionRecord)> {
         (
             "assigned-without-position",
             SubscriptionRecord::Assigned(Box::new(without_position)),
-        ),
-        (
-            "assigned-with-limit",
-            SubscriptionRecord::Assigned(Box::new(with_limit)),
         ),
         ("advanced", SubscriptionRecord::Advanced(Box::new(advanced))),
     ]
@@ -335,7 +329,7 @@ fn any_delivery() -> impl Strategy<Value = SubscriptionRecord> {
                 shift,
                 wait_seconds,
                 held: messages.iter().map(held).collect(),
-                held_max: spares_worker.then_some(wait_seconds),
+                held_max: wait_seconds / 2,
                 messages,
                 spares_worker,
                 next_waiting,
