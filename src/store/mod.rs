@@ -29,7 +29,8 @@ pub use cluster::{Cluster, ClusterReport, ProbeResult, ReplicaReport, StreamRepo
 pub use embedded::{
     BackupWriter, CONTROL_SOCKET, DIRECTORY_VERSION, DiskRestore, EmbeddedStore, HUBS_DIRECTORY,
     HubBackupOutcome, HubReport, OfflineLog, OfflineStore, RepairSpace, RepairedHub, ScanItem,
-    SegmentReport, disk_usage, has_hubs, remove_hub, sync_duration_histogram,
+    SegmentReport, check_directory_version, disk_usage, has_hubs, remove_hub,
+    sync_duration_histogram,
 };
 pub use error::{StoreError, StoreErrorCause};
 #[cfg(debug_assertions)]

@@ -13,6 +13,7 @@ mod streams;
 mod subscription;
 mod terminal;
 mod tls;
+mod versions;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -54,7 +54,7 @@ const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 
 /// The data directory version that this build reads and writes. It describes the layout of the files. Records
 /// and checkpoints have separate format versions, which are meaningful only within one directory version.
-pub const DIRECTORY_VERSION: u64 = 7;
+pub const DIRECTORY_VERSION: u64 = 8;
 
 const SECRET_BYTES: usize = 32;
 const REPAIR_ADVICE: &str = "Run `oncewire log repair`";
@@ -77,6 +77,7 @@ impl DataDirectory {
     /// Opens and locks a directory for writing, creating it if necessary. Checks its version, deletes
     /// leftover temporary files, and completes interrupted hub removals.
     pub fn open(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
+        check_directory_version(path)?;
         disk.create_directory(path).map_err(|error| {
             definite(match io_error(path, &error).cause {
                 _ if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -152,6 +153,7 @@ impl DataDirectory {
     }
 
     fn open_unchecked(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
+        check_directory_version(path)?;
         let lock_path = path.join(LOCK_FILE);
         let file = match File::open(&lock_path) {
             Ok(file) => Some(file),
@@ -569,6 +571,19 @@ impl Drop for DataDirectory {
         for file in &self.locks {
             let _ = file.unlock();
         }
+    }
+}
+
+/// Checks that `directory` is not a data directory of another version. It takes no lock and creates no file.
+///
+/// # Errors
+/// Fails with `UnknownVersion` if it is. A directory that is missing or damaged passes.
+pub fn check_directory_version(directory: &Path) -> Result<()> {
+    let path = directory.join(FORMAT_FILE);
+    let bytes = fs::read(&path).unwrap_or_default();
+    match parse_format(&bytes) {
+        None | Some(DIRECTORY_VERSION) => Ok(()),
+        Some(version) => Err(unknown_version(path.display(), version, DIRECTORY_VERSION)),
     }
 }
 

@@ -4,7 +4,7 @@
 //! ```text
 //! file header                                 frame
 //! byte 0..4    `OWFR`                         byte 0..8    the file's id
-//! byte 4..8    format version, now 2          byte 8..16   the number of its first item
+//! byte 4..8    format version, now 3          byte 8..16   the number of its first item
 //! byte 8..16   the file's id, random          byte 16..20  its count of items
 //! byte 16..32  a label, set by the caller     byte 20..24  the length of its payload
 //! byte 32..40  XXH3 of bytes 0..32            then         the payload, and the XXH3 of all before it
@@ -31,7 +31,8 @@ use crate::store::error::{Result, definite, unknown_version};
 use crate::store::{StoreError, StoreErrorCause};
 
 const MAGIC: &[u8; 4] = b"OWFR";
-const VERSION: u32 = 2;
+/// Raise it together with the directory's version, unless the files stay readable. A repair writes a lost `format` file again.
+const VERSION: u32 = 3;
 pub const FILE_HEADER_BYTES: usize = 40;
 const FRAME_HEADER_BYTES: usize = 24;
 /// The size of the checksum that ends a file header and each frame.

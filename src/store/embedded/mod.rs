@@ -71,7 +71,7 @@ mod space;
 
 pub use backup::HubBackupOutcome;
 pub use backup_writer::BackupWriter;
-pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION, HUBS_DIRECTORY};
+pub use directory::{CONTROL_SOCKET, DIRECTORY_VERSION, HUBS_DIRECTORY, check_directory_version};
 pub use disk::sync_duration_histogram;
 pub use offline::{HubReport, OfflineStore, ScanItem, SegmentReport, has_hubs, remove_hub};
 pub use offline_log::OfflineLog;

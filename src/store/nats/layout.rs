@@ -15,10 +15,11 @@ use super::client::space::StreamBudget;
 use super::client::stream::{Stream, StreamInfo};
 use super::errors::misconfigured;
 use super::settings::{NatsSettings, hub_token, key_stream_of, set_subject};
+use crate::store::StoreErrorCause;
 use crate::store::error::{Result, unknown_version};
 
 /// The version of this layout, kept in each stream's metadata.
-pub const NATS_LAYOUT_VERSION: u64 = 3;
+pub const NATS_LAYOUT_VERSION: u64 = 4;
 /// The age at which NATS deletes a heartbeat.
 const HEARTBEAT_RETENTION: Duration = Duration::from_secs(3600);
 /// The value of a stream limit that disables it.
@@ -350,6 +351,25 @@ impl StreamKind {
         }
         Ok(())
     }
+}
+
+/// Like [`StreamKind::ensure`] for the key-value stream, which must come before all others. If it is missing and any
+/// other stream has another layout version, fails without creating it.
+pub async fn ensure_keys(connection: &Arc<Connection>) -> Result<StreamInfo> {
+    if StreamKind::Keys.stream(connection).info().await?.is_none() {
+        let mut kinds = vec![StreamKind::Heartbeats, StreamKind::Checkpoints];
+        let hubs = Stream::hubs(connection).await?;
+        kinds.extend(hubs.into_iter().map(StreamKind::Hub));
+        for kind in kinds {
+            if let Some(info) = kind.stream(connection).info().await?
+                && let Err(error) = epoch_of(&info)
+                && matches!(error.cause, StoreErrorCause::UnknownVersion { .. })
+            {
+                return Err(error);
+            }
+        }
+    }
+    StreamKind::Keys.ensure(connection).await
 }
 
 /// Returns a stream's `max_bytes`: 1/`divisor` of the total storage in `budget`, clamped between `bytes_min`

@@ -164,10 +164,12 @@ impl NatsStore {
         connection
             .with_retries(|| validation::check_servers(&connection))
             .await?;
-        let (keys, _) = tokio::try_join!(
-            connection.with_retries(|| StreamKind::Keys.ensure(&connection)),
-            connection.with_retries(|| StreamKind::Checkpoints.ensure(&connection)),
-        )?;
+        let keys = connection
+            .with_retries(|| layout::ensure_keys(&connection))
+            .await?;
+        connection
+            .with_retries(|| StreamKind::Checkpoints.ensure(&connection))
+            .await?;
         let registration = connection
             .with_retries(|| placement::register(&connection, &keys))
             .await;

@@ -51,8 +51,7 @@ async fn fixture() -> Harness {
 async fn an_unknown_directory_version_is_refused() {
     let harness = fixture().await;
     let location = harness.path().join("format").display().to_string();
-    // Earlier versions have other files.
-    for stored_version in [1, 2, 3, 4, 5, 6, 8] {
+    for stored_version in [1, 2, 3, 4, 5, 6, 7, 9] {
         fs::write(harness.path().join("format"), format!("{stored_version}\n")).unwrap();
         let error = harness.store().err().unwrap();
         assert_eq!(
@@ -60,11 +59,11 @@ async fn an_unknown_directory_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location: location.clone(),
                 stored_version,
-                supported_version: 7
+                supported_version: 8
             }
         );
         let text =
-            format!("format version {stored_version} is unknown; this build reads version 7");
+            format!("format version {stored_version} is unknown; this build reads version 8");
         assert!(error.to_string().contains(&text), "{error}");
         assert_eq!(
             OfflineStore::open(harness.path()).unwrap_err().cause,
@@ -103,14 +102,14 @@ async fn the_directory_of_a_newer_build_stays_untouched() {
         files
     }
     let harness = fixture().await;
-    fs::write(harness.path().join("format"), "8\n8\n").unwrap();
-    fs::write(harness.path().join("format.tmp"), "9\n9\n").unwrap();
+    fs::write(harness.path().join("format"), "9\n9\n").unwrap();
+    fs::write(harness.path().join("format.tmp"), "10\n10\n").unwrap();
     let before = contents(harness.path());
     for error in [
         harness.store().err().unwrap(),
         OfflineStore::open(harness.path()).unwrap_err(),
     ] {
-        let text = "format version 8 is unknown; this build reads version 7";
+        let text = "format version 9 is unknown; this build reads version 8";
         assert!(error.to_string().contains(text), "{error}");
         assert!(error.to_string().contains("run the version"), "{error}");
     }
@@ -134,7 +133,7 @@ async fn an_unknown_file_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location,
                 stored_version: 7,
-                supported_version: 2
+                supported_version: 3
             }
         );
         let report = OfflineStore::open(harness.path())
