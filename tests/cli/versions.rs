@@ -51,7 +51,7 @@ fn every_command_refuses_an_earlier_directory_or_backup_and_leaves_it_unchanged(
         "log remove --data-dir old --hub chat",
         "log backup --data-dir old --to backup",
         "log restore --data-dir new --from old",
-        "log restore --data-dir old --from oncewire-data --replace",
+        "log restore --data-dir old --from data --replace",
     ] {
         let arguments = Vec::from_iter(command.split(' '));
         let (code, _, error) = run_to_completion(&mut oncewire_in(root, &arguments));
@@ -59,4 +59,17 @@ fn every_command_refuses_an_earlier_directory_or_backup_and_leaves_it_unchanged(
         assert!(error.contains(REFUSAL), "{command}: {error}");
         assert_eq!(contents(&root.join("old")), before, "{command}");
     }
+}
+
+#[test]
+fn dev_says_which_folder_to_delete() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path().canonicalize().unwrap();
+    let folder = root.join("data");
+    write_old_directory(&folder);
+    let (code, _, error) =
+        run_to_completion(&mut oncewire_in(&root, &["dev", "--listen", "127.0.0.1:0"]));
+    assert_eq!(code, 2, "{error}");
+    let advice = format!("delete the folder {}\n", folder.display());
+    assert!(error.ends_with(&advice), "{error}");
 }

@@ -13,6 +13,7 @@ use oncewire::config::{
     Secret, StorageArgs, Store, parse_listen_address,
 };
 use oncewire::gateway::Gateway;
+use oncewire::store::check_directory_version;
 use oncewire::telemetry;
 use tokio::process::Command;
 
@@ -91,6 +92,7 @@ pub fn run(args: &DevArgs) -> Result<(), Failure> {
     if args.supervised {
         return run_gateway(config, overrides, args);
     }
+    check_data_directory(&config)?;
     let program = supervised::program()?;
     let build_command = |addresses: &[String]| {
         let mut command = Command::new(&program);
@@ -161,6 +163,20 @@ fn load_config(file: Option<&Path>, overrides: &Overrides) -> Result<Config, Fai
         ));
     }
     Config::load(file, overrides.clone()).map_err(usage_failure)
+}
+
+/// Fails if another version has written the data directory. The user may never have chosen it, so the error says where it is.
+fn check_data_directory(config: &Config) -> Result<(), Failure> {
+    if config.store == Store::Disk
+        && let Err(error) = check_directory_version(&config.data_dir)
+    {
+        let path = std::path::absolute(&config.data_dir)?;
+        return Err(usage_failure(format!(
+            "{error}. To start without that data, delete the folder {}",
+            path.display()
+        )));
+    }
+    Ok(())
 }
 
 /// Logs what `serve` would warn of, and the settings of `file` that are not in effect.
