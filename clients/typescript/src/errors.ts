@@ -148,8 +148,9 @@ export class StoreLockedError extends StoreError {
 }
 
 /**
- * A later release has written the store, in a format that this one can't read.
- * Its entries are unchanged, and may include requests that were never sent.
+ * Another version of the client has written the store, in a format that this
+ * one can't read. Its entries are unchanged, and may include requests that were
+ * never sent.
  */
 export class StoreVersionError extends StoreError {
   override readonly name = "StoreVersionError";

@@ -8,10 +8,10 @@ import type { Store } from "./store.js";
 
 /**
  * The version of the stored keys and values. Raise it for a change that an
- * older client must not ignore, go on reading the earlier versions, and add a
- * fixture to `test/fixtures`.
+ * older client must not ignore, go on reading the versions of earlier releases,
+ * and add a fixture to `test/fixtures`.
  */
-const VERSION = "1";
+const VERSION = "2";
 const VERSION_KEY = "version";
 
 /**
@@ -130,8 +130,8 @@ export class Journal {
 
 /** Checks the version first, because another may have values that are not JSON. */
 function decode(entries: ReadonlyMap<string, string>): Stored {
-  const version = entries.get(VERSION_KEY) ?? VERSION;
-  if (version !== VERSION) {
+  const version = entries.get(VERSION_KEY) ?? "none";
+  if (entries.size > 0 && version !== VERSION) {
     throw new StoreVersionError(
       `the store has format ${version}, and this client reads only ${VERSION}`,
     );

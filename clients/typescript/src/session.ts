@@ -26,8 +26,6 @@ export interface StoredSession {
   /** The client URL without its access token. */
   endpoint: string;
   readonly protocol: Protocol;
-  /** Absent if the client that opened the session did not ask for one. */
-  readonly leavesTombstone?: boolean;
   readonly messageBytesMax?: number;
 }
 
@@ -136,7 +134,6 @@ export class Session {
       userId,
       endpoint: url.endpoint,
       protocol: this.#protocol,
-      leavesTombstone: true,
       messageBytesMax: frame.messageBytesMax,
     });
     this.#latest = this.#current;

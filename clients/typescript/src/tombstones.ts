@@ -33,7 +33,7 @@ export class Tombstones {
    */
   mustAsk({ tombstone }: SocketEnd): boolean {
     if (tombstone || this.#isAsking) return false;
-    if (!this.#session.current?.leavesTombstone) return false;
+    if (!this.#session.current) return false;
     this.#isAsking = this.#covered().some(({ copies }) => copies > 0);
     return this.#isAsking;
   }

@@ -23,8 +23,8 @@ import {
   until,
 } from "./support/scene.js";
 
-/** What a client sends for `store-1`: its requests, and the job that it held. */
-const REQUESTS_OF_1 = [
+/** What a client sends for `store-2`: its requests, and the job that it held. */
+const REQUESTS_OF_2 = [
   '{"type":"sendToGroup","group":"orders","dataType":"json","data":{"order":7},"metadata":{"oncewire-message-id":"order-7"},"ackId":4}',
   '{"type":"sendToGroup","group":"files","dataType":"binary","data":"AQID","ackId":5}',
   '{"type":"sendToGroup","group":"places","dataType":"text","data":"here","ackId":6}',
@@ -80,43 +80,45 @@ test("a new store gets the version, and keeps it when its owner changes", async 
     const client = await connect(t, undefined, { store, getUrl: () => url });
     assert.equal(client.started.resumed, false);
     await client.suspend();
-    assert.equal((await entriesOf(store)).get("version"), "1");
+    assert.equal((await entriesOf(store)).get("version"), "2");
   }
 });
 
-test("a store of an unknown version is refused, unlocked and left as it was", async (t) => {
-  const { getUrl, queries } = await startPeer(t);
-  const store = fileStore(await temporaryDirectory(t));
-  const entries = new Map([
-    ["version", "2"],
-    ["owner", '"somebody else"'],
-    ["session", "not JSON"],
-    ["request/1", "{}"],
-  ]);
-  await store.open();
-  await store.write(entries);
-  await store.close();
+for (const version of [undefined, "1", "3"]) {
+  test(`a store of version ${version} is refused, unlocked and left as it was`, async (t) => {
+    const { getUrl, queries } = await startPeer(t);
+    const store = fileStore(await temporaryDirectory(t));
+    const entries = new Map([
+      ["owner", '"somebody else"'],
+      ["session", "not JSON"],
+      ["request/1", "{}"],
+    ]);
+    if (version) entries.set("version", version);
+    await store.open();
+    await store.write(entries);
+    await store.close();
 
-  for (const isClosedAtOnce of [false, true]) {
-    const client = clientOf(t, undefined, { store, getUrl });
-    const failure = client.start().catch((error) => error);
-    // This would forget the session and the requests of a readable store.
-    if (isClosedAtOnce) await client.close();
-    const error = await failure;
-    assert.ok(error instanceof StoreVersionError, error);
-    assert.ok(error instanceof StoreError);
-    assert.deepEqual(await entriesOf(store), entries);
-  }
-  assert.deepEqual(queries, []);
-});
+    for (const isClosedAtOnce of [false, true]) {
+      const client = clientOf(t, undefined, { store, getUrl });
+      const failure = client.start().catch((error) => error);
+      // This would forget the session and the requests of a readable store.
+      if (isClosedAtOnce) await client.close();
+      const error = await failure;
+      assert.ok(error instanceof StoreVersionError, error);
+      assert.ok(error instanceof StoreError);
+      assert.deepEqual(await entriesOf(store), entries);
+    }
+    assert.deepEqual(queries, []);
+  });
+}
 
-test("a store of version 1 is resumed", async (t) => {
+test("a store of version 2 is resumed", async (t) => {
   // The request with a time to live has expired by then, whatever today's date.
   const now = Date.now;
   const shift = Date.parse("2027-01-01") - now();
   t.mock.method(Date, "now", () => now() + shift);
   const directory = await temporaryDirectory(t);
-  const fixture = new URL("fixtures/store-1", import.meta.url);
+  const fixture = new URL("fixtures/store-2", import.meta.url);
   await cp(fixture, directory, { recursive: true });
   const peer = await startPeer(t);
   const client = await connect(t, undefined, {
@@ -144,10 +146,12 @@ test("a store of version 1 is resumed", async (t) => {
   const requests = peer.frames.filter(({ type }) => type !== "sequenceAck");
   assert.deepEqual(
     requests,
-    REQUESTS_OF_1.map((text) => JSON.parse(text)),
+    REQUESTS_OF_2.map((text) => JSON.parse(text)),
   );
 
   // A new session continues the group from the stored cursor.
+  peer.socket.close(1008);
+  await until("the request for a tombstone", () => peer.queries.length === 2);
   peer.frames.length = 0;
   peer.socket.close(1008);
   const rejoin = await until("the rejoin", () =>
