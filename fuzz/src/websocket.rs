@@ -8,7 +8,7 @@ mod parser;
 use flate2::{Compress, Compression, FlushCompress};
 use tungstenite::Message;
 
-use parser::{InboundBuffer, ParseError, Parser, ParserSettings};
+use parser::{ParseError, Parser, ParserSettings};
 
 /// Parses bytes from a client. The first byte chooses the settings, and the second the size of a read.
 ///
@@ -44,7 +44,7 @@ fn parse(
     let mut results = Vec::new();
     let mut parser = Parser::new(settings);
     for read in bytes.chunks(read_bytes) {
-        parser.feed(InboundBuffer::new(read));
+        parser.feed(read);
         loop {
             let result = match parser.read() {
                 Ok(None) => break,

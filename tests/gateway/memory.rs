@@ -160,6 +160,26 @@ async fn partial_messages_of_many_sockets_do_not_fill_the_memory() {
 }
 
 #[tokio::test]
+async fn a_socket_that_stops_in_a_header_does_not_keep_the_message_before_it() {
+    let (gateway, _file) = start_gateway().await;
+    let ping = format!(r#"{{"type":"ping","pad":"{}"}}"#, "x".repeat(1_000_000));
+    let mut bytes = vec![0x81, 0xFF];
+    bytes.extend((ping.len() as u64).to_be_bytes());
+    bytes.extend([0; 4]);
+    bytes.extend(ping.as_bytes());
+    // The first byte of another frame.
+    bytes.push(0x81);
+    let mut sockets = Vec::new();
+    for _ in 0..300 {
+        let mut socket = gateway.reliable("flood").await.unwrap();
+        socket.send_raw(&bytes).await;
+        socket.expect(json!({"type": "pong"})).await;
+        sockets.push(socket);
+    }
+    expect_bounded(&gateway);
+}
+
+#[tokio::test]
 async fn partial_request_bodies_are_bounded_and_complete_ones_are_answered() {
     // The first request stays open for the whole test.
     let (gateway, _file) = start_gateway_with("request_timeout_seconds = 300").await;

@@ -1,5 +1,8 @@
 //! Charges partial messages to the memory budget, the process-wide limit on memory held for clients.
 //!
+//! A socket's partial message is all the input that its reader holds and has not decoded: a message that has only
+//! partly arrived, frames that wait for their turn, and a message that waits to be inflated.
+//!
 //! When memory is short, the budget aborts the partial messages of the principal or hub that uses the most
 //! memory for them. The socket of an aborted message is closed with code 1013 (try again later), and a
 //! reliable session stays open. Its client can resume and resend the message. Reading never waits for memory.
@@ -13,7 +16,7 @@ use oncewire_protocol::session::{Account, HubId, MemoryBudget, PartialCharge};
 use super::SocketInfo;
 use crate::telemetry::LogThrottle;
 
-/// Partial messages below this size are not charged. Most messages arrive in a single read.
+/// Partial messages below this size are not charged, so that small ones don't take the budget's lock.
 pub const PARTIAL_MESSAGE_BYTES_MIN: usize = 1024;
 
 /// The memory accounting for the partial messages of all sockets of the process.

@@ -1,12 +1,14 @@
 //! The read side of a socket. It turns frames into requests with the protocol crate's `SocketReader`, and
 //! submits them to the engine.
 //!
-//! A partial message is one that has only partly arrived. Its memory is charged to the process-wide memory
-//! budget. When memory is short, the budget may abort the message, which closes the socket.
+//! Whenever the reader waits, the capacity of its `Input` is charged to the process-wide memory budget, as a partial
+//! message. When memory is short, the budget may abort the message, which closes the socket.
 //!
 //! In this file, a batch is a `ReadBatch`: the requests that are decoded and submitted together.
 
+use std::cell::Cell;
 use std::future::poll_fn;
+use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
@@ -17,21 +19,22 @@ use oncewire_protocol::driver::socket::{
 };
 use oncewire_protocol::hub::SocketEnd;
 use oncewire_protocol::session::PartialCharge;
-use oncewire_protocol::wire::{Close, DecodeError, FrameKind, unshare};
+use oncewire_protocol::wire::{Close, DecodeError, FrameKind};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::Message;
-use tokio_tungstenite::tungstenite::protocol::CloseFrame;
-use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
 use super::compression::{self, SMALL_DEFLATED_BYTES_MAX, SMALL_INFLATED_BYTES_MAX};
 use super::end_report;
-use super::parser::{CompressedMessage, InboundBuffer, ParseError, Parsed, Parser};
+use super::parser::{CompressedMessage, ParseError, Parsed, Parser};
 use super::partial_messages::PARTIAL_MESSAGE_BYTES_MIN;
 use super::{CLOSE_TIMEOUT, Settings, SocketInfo, drain, unless_aborted};
 use crate::engine::{self, Lane};
 use crate::telemetry::Direction;
 
+/// The maximum size of one read from the connection. It also limits how many requests are passed to the
+/// engine together.
+const READ_BYTES_MAX: usize = 16 * 1024;
 /// The maximum number of messages to take from a socket before yielding to other tasks.
 const MESSAGES_PER_YIELD_MAX: usize = 64;
 /// With compression, a larger read is decoded only after a yield. Crafted blocks are slow to inflate, and hundreds of a
@@ -40,6 +43,11 @@ const QUICK_COMPRESSED_READ_BYTES_MAX: usize = 256;
 /// Messages of up to this many bytes are not checked against the store's limit on message size, so that
 /// ordinary messages don't pay for looking up that limit.
 const STORE_CHECK_BYTES: usize = 16 << 10;
+
+thread_local! {
+    /// The buffer into which all sockets of a thread read. A socket's parser copies only the bytes that have arrived.
+    static READ_BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// Reads frames, has a `SocketReader` decode them into requests, and submits those to the engine in batches.
 pub(super) struct Reader<R> {
@@ -58,7 +66,7 @@ pub(super) struct Reader<R> {
 /// The state of parsing, from a read that starts at a message boundary until one that ends at one.
 struct Input {
     parser: Parser,
-    /// The memory charge for a partial message of at least `PARTIAL_MESSAGE_BYTES_MIN` bytes.
+    /// The memory charge for `held_bytes`, if those are at least `PARTIAL_MESSAGE_BYTES_MIN`.
     partial_charge: Option<PartialCharge>,
     /// Set if the last batch has ended before the bytes of the last read were used up.
     has_more_frames: bool,
@@ -75,6 +83,14 @@ impl Input {
             has_more_frames: false,
             large_message: None,
         })
+    }
+
+    /// Returns the capacity of all buffers, in bytes.
+    fn held_bytes(&self) -> usize {
+        match &self.large_message {
+            Some(message) => self.parser.held_bytes() + message.held_bytes(),
+            None => self.parser.held_bytes(),
+        }
     }
 }
 
@@ -101,19 +117,18 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             },
         };
         if !read_ahead.is_empty() {
-            reader.feed(InboundBuffer::new(read_ahead));
+            reader.feed(read_ahead);
         }
         reader
     }
 
     /// Passes the bytes of one read to the parser.
-    fn feed(&mut self, inbound: InboundBuffer) -> &mut Input {
+    fn feed(&mut self, bytes: &[u8]) {
         let input = self.input.get_or_insert_with(|| {
             let settings = self.info.parser_settings(self.message_bytes_max);
             Input::new(Parser::new(settings))
         });
-        input.parser.feed(inbound);
-        input
+        input.parser.feed(bytes);
     }
 
     /// Runs until the socket has ended and the engine has been notified.
@@ -141,12 +156,23 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     /// Submits a batch, and waits until the socket may be read again. Returns the reason if reading has ended.
+    ///
+    /// Each read and each batch leads here before the reader waits for anything, so the input is charged here.
     async fn submit(&mut self, batch: ReadBatch) -> Option<ReadEnd> {
-        if !batch.requests.is_empty() {
-            self.socket.submit(batch.requests).await;
-        }
-        if let Some(ping) = batch.pong {
-            self.socket.submit_pong(ping).await;
+        self.charge_input();
+        let mut sending = pin!(async {
+            if !batch.requests.is_empty() {
+                self.socket.submit(batch.requests).await;
+            }
+            if let Some(ping) = batch.pong {
+                self.socket.submit_pong(ping).await;
+            }
+        });
+        if unless_aborted(&self.link, &mut sending).await.is_none() {
+            // The requests must still reach the hub. That can take a while, and the budget counts the input as freed.
+            self.input = None;
+            sending.await;
+            return batch.end.or(Some(self.interruption_reason()));
         }
         if batch.end.is_some() {
             return batch.end;
@@ -203,13 +229,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         {
             return Poll::Ready(self.decode_batch());
         }
-        let mut inbound = InboundBuffer::default();
-        let filled = inbound.poll_fill(|bytes| {
-            let mut buffer = ReadBuf::new(bytes);
-            ready!(Pin::new(&mut self.io).poll_read(context, &mut buffer))?;
-            Poll::Ready(Ok(buffer.filled().len()))
-        });
-        match filled {
+        let is_in_message = self.input.is_some();
+        match self.poll_read(context) {
             Poll::Pending => {
                 if self.link.begin_silence() {
                     self.socket.report_silence(true);
@@ -223,9 +244,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                     self.socket.report_silence(false);
                 }
                 let is_slow = self.info.has_compression
-                    && (read_bytes > QUICK_COMPRESSED_READ_BYTES_MAX || self.input.is_some());
-                let input = self.feed(inbound);
-                if is_slow {
+                    && (read_bytes > QUICK_COMPRESSED_READ_BYTES_MAX || is_in_message);
+                if is_slow && let Some(input) = &mut self.input {
                     // An empty batch makes the reader yield before it decodes.
                     input.has_more_frames = true;
                     return Poll::Ready(ReadBatch::default());
@@ -236,6 +256,20 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
+    /// Reads once, and passes the bytes to the parser. Returns their number, which is 0 at the end of the stream.
+    fn poll_read(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        let mut bytes = READ_BUFFER.take();
+        bytes.resize(READ_BYTES_MAX, 0);
+        let mut buffer = ReadBuf::new(&mut bytes);
+        let result = Pin::new(&mut self.io).poll_read(context, &mut buffer);
+        let read_bytes = buffer.filled().len();
+        if read_bytes > 0 {
+            self.feed(buffer.filled());
+        }
+        READ_BUFFER.set(bytes);
+        result.map_ok(|()| read_bytes)
+    }
+
     /// Decodes messages from the bytes of the last read. Once those bytes are used up, drops the parser, unless it
     /// holds the start of a message or of a control frame.
     fn decode_batch(&mut self) -> ReadBatch {
@@ -244,13 +278,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             return batch;
         };
         input.has_more_frames = self.decode_messages(&mut input, &mut batch);
-        if input.has_more_frames {
-            self.input = Some(input);
-            return batch;
-        }
-        input.parser.release_buffer();
-        if !input.parser.is_at_boundary() {
-            self.update_partial_charge(&mut input);
+        if input.has_more_frames || !input.parser.is_at_boundary() {
             self.input = Some(input);
         }
         batch
@@ -260,15 +288,12 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// `MESSAGES_PER_YIELD_MAX` messages, once the compressed ones add up to a large one, or at a large compressed
     /// message. Without those limits, one read could inflate to a thousand times its size.
     fn decode_messages(&self, input: &mut Input, batch: &mut ReadBatch) -> bool {
-        let buffer_bytes = input.parser.buffer_bytes();
         let mut deflated_bytes = 0;
         let mut inflated_bytes = 0;
         for _ in 0..MESSAGES_PER_YIELD_MAX {
             match input.parser.read() {
                 Ok(None) => return false,
-                Ok(Some(Parsed::Plain(message))) => {
-                    self.handle_message(message, buffer_bytes, batch);
-                }
+                Ok(Some(Parsed::Plain(message))) => self.handle_message(message, batch),
                 Ok(Some(Parsed::Compressed(message))) => {
                     let Some(inflated) =
                         compression::inflate_small(&message, self.message_bytes_max)
@@ -294,6 +319,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         true
     }
 
+    /// Takes the large message. It stays charged until the next batch is submitted.
     fn take_large_message(&mut self) -> Option<Box<CompressedMessage>> {
         self.input.as_mut()?.large_message.take()
     }
@@ -329,18 +355,19 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         match inflated {
             Ok(message) => {
                 let counters = self.info.engine.counters();
-                let bytes = message.len();
-                counters.count_compression(Direction::Received, bytes, deflated_bytes);
-                self.handle_message(message, bytes, batch);
+                counters.count_compression(Direction::Received, message.len(), deflated_bytes);
+                self.handle_message(message, batch);
             }
             Err(error) => batch.end = Some(self.end_from_error(error)),
         }
     }
 
-    /// Updates the memory charge for the partial message. Aborts the message if the budget refuses the
-    /// charge.
-    fn update_partial_charge(&self, input: &mut Input) {
-        let bytes = input.parser.partial_message_bytes();
+    /// Charges what the input holds to the memory budget. Aborts the input if the budget refuses the charge.
+    fn charge_input(&mut self) {
+        let Some(input) = &mut self.input else {
+            return;
+        };
+        let bytes = input.held_bytes();
         if bytes < PARTIAL_MESSAGE_BYTES_MIN {
             input.partial_charge = None;
             return;
@@ -375,10 +402,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     /// - A pong is noted in `batch.pong` if it answers a ping that the hub sent to learn which acks the
     ///   client has received. A pong for one of the writer's keep-alive pings goes to the link.
     /// - A close frame sets `batch.end`.
-    ///
-    /// `buffer_bytes` is the size of the buffer that the message is a slice of.
     #[inline(always)]
-    fn handle_message(&self, message: Message, buffer_bytes: usize, batch: &mut ReadBatch) {
+    fn handle_message(&self, message: Message, batch: &mut ReadBatch) {
         if message.len() > STORE_CHECK_BYTES && self.exceeds_store_limit(message.len()) {
             batch.end = Some(ReadEnd::Violation(Close::MESSAGE_TOO_LARGE));
             return;
@@ -403,19 +428,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 {
                     self.socket.report_close_reason(frame.reason.as_str());
                 }
-                batch.end = Some(match frame {
-                    Some(frame) if is_substitute_close_frame(&frame) => {
-                        ReadEnd::Violation(Close::BROKEN_FRAMING)
-                    }
-                    frame => ReadEnd::PeerClosed(PeerClose(frame.map(|frame| frame.code.into()))),
-                });
+                let code = frame.map(|frame| frame.code.into());
+                batch.end = Some(ReadEnd::PeerClosed(PeerClose(code)));
                 return;
             }
         };
-        // `data` is a slice of the parser's buffer, which an earlier, larger message may have grown.
-        // The slice would keep that whole buffer allocated, while only its own size is charged to the memory
-        // budget. So copy `data` if the buffer is much larger.
-        let data = unshare(data, buffer_bytes);
         tracing::trace!(connection_id = %self.info.connection_id, bytes = data.len(), "message received");
         if let Err(error) = self
             .driver
@@ -479,9 +496,5 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 }
 
-/// Returns true for the frame that tungstenite substitutes for a close frame with a forbidden code (RFC 6455,
-/// section 7.4). A client could send the same frame itself. Treating that as a violation is harmless, because
-/// the client is closing anyway.
-fn is_substitute_close_frame(frame: &CloseFrame) -> bool {
-    frame.code == CloseCode::Protocol && frame.reason == "Protocol violation"
-}
+#[cfg(test)]
+mod tests;

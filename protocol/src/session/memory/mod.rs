@@ -5,7 +5,7 @@
 //! * Messages: each body once, plus outbox entries, pending requests, and replies (queued control messages,
 //!   such as acks).
 //! * Session state: groups, permissions and executed ack ids.
-//! * Partial messages: WebSocket messages and request bodies that are still being received.
+//! * Partial messages: WebSocket messages and request bodies that are still being received, or wait to be decoded.
 //!
 //! Memory is charged to an account: a principal, or the application, in one hub. One account may use the
 //! whole budget. Once the budget is exceeded, the largest account is limited first: its joins and new

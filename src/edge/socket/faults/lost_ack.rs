@@ -17,7 +17,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 
-use crate::edge::socket::parser::{BoundaryTracker, InboundBuffer, Parser, ParserSettings};
+use crate::edge::socket::parser::{BoundaryTracker, Parser, ParserSettings};
 
 /// The requests read since the fault was injected whose acks have not been written yet. The socket's limits
 /// on pending requests also limit this list.
@@ -89,10 +89,10 @@ impl RequestScanner {
         let parser = self
             .parser
             .get_or_insert_with(|| Parser::new(self.settings));
-        parser.feed(InboundBuffer::new(bytes));
+        parser.feed(bytes);
         loop {
             let message = match parser.read() {
-                Ok(None) => return parser.release_buffer(),
+                Ok(None) => return,
                 Ok(Some(parsed)) => parsed.into_message(self.settings.message_bytes_max),
                 Err(error) => Err(error),
             };

@@ -1,5 +1,4 @@
-//! Tracks WebSocket message boundaries in a byte stream, and estimates the memory that
-//! tungstenite holds for a message that has only partly arrived.
+//! Tracks WebSocket message boundaries in a byte stream.
 
 /// Length values that mean that the real length is in the next 2 or 8 bytes (RFC 6455, section 5.2).
 const LENGTH_IN_2_BYTES: u8 = 126;
@@ -14,7 +13,7 @@ const MASK_BIT: u8 = 0x80;
 /// The lowest opcode of a control frame. Control frames may appear between the fragments of a message.
 const CONTROL_OPCODE_MIN: u8 = 0x8;
 /// The bits in a frame's first byte that hold its opcode.
-pub const OPCODE_MASK: u8 = 0x0F;
+const OPCODE_MASK: u8 = 0x0F;
 
 /// A minimal frame parser that detects when the stream is between messages, with no partial frame or
 /// unfinished fragmented message. It inspects only frame headers.
@@ -26,19 +25,7 @@ pub struct BoundaryTracker {
     remaining: u64,
     /// True if the latest data frame is not the last fragment of its message.
     is_in_message: bool,
-    /// True if the current frame is a data frame rather than a control frame.
-    is_data: bool,
-    /// The number of payload and masking key bytes received so far of the current data frame.
-    frame_bytes: u32,
-    /// The size in bytes of the largest complete data frame so far. tungstenite
-    /// keeps a buffer of that size.
-    largest_frame_bytes: u32,
-    /// The total size in bytes of the complete frames of the unfinished message.
-    fragments_bytes: u32,
 }
-
-/// The growth factor of the buffer in which tungstenite reassembles fragments.
-const BUFFER_GROWTH_FACTOR: usize = 2;
 
 /// The part of the frame that the next byte belongs to.
 #[derive(Debug, Default, Clone, Copy)]
@@ -65,8 +52,7 @@ impl BoundaryTracker {
 
     /// Advances over one byte of a header, or over the start of `bytes` that belongs to a payload. Returns the number
     /// of bytes. `bytes` must not be empty.
-    #[inline(always)]
-    pub fn step(&mut self, bytes: &[u8]) -> usize {
+    fn step(&mut self, bytes: &[u8]) -> usize {
         if !matches!(self.part, FramePart::Payload) {
             self.parse_header_byte(bytes[0]);
             return 1;
@@ -75,12 +61,8 @@ impl BoundaryTracker {
             .unwrap_or(usize::MAX)
             .min(bytes.len());
         self.remaining -= skipped as u64;
-        if self.is_data {
-            let skipped = u32::try_from(skipped).unwrap_or(u32::MAX);
-            self.frame_bytes = self.frame_bytes.saturating_add(skipped);
-        }
         if self.remaining == 0 {
-            self.end_frame();
+            self.part = FramePart::FirstByte;
         }
         skipped
     }
@@ -88,8 +70,7 @@ impl BoundaryTracker {
     fn parse_header_byte(&mut self, byte: u8) {
         match self.part {
             FramePart::FirstByte => {
-                self.is_data = byte & OPCODE_MASK < CONTROL_OPCODE_MIN;
-                if self.is_data {
+                if byte & OPCODE_MASK < CONTROL_OPCODE_MIN {
                     self.is_in_message = byte & FIN_BIT == 0;
                 }
                 self.part = FramePart::SecondByte;
@@ -139,50 +120,15 @@ impl BoundaryTracker {
         let mask_bytes = if is_masked { MASK_BYTES } else { 0 };
         self.remaining = self.remaining.saturating_add(mask_bytes);
         if self.remaining == 0 {
-            self.end_frame();
+            self.part = FramePart::FirstByte;
         } else {
             self.part = FramePart::Payload;
         }
     }
 
-    /// Prepares for the next frame. If the completed one was a data frame, updates the sizes from which
-    /// memory is estimated.
-    fn end_frame(&mut self) {
-        self.part = FramePart::FirstByte;
-        if !self.is_data {
-            return;
-        }
-        let frame_bytes = std::mem::take(&mut self.frame_bytes);
-        self.largest_frame_bytes = self.largest_frame_bytes.max(frame_bytes);
-        self.fragments_bytes = if self.is_in_message {
-            self.fragments_bytes.saturating_add(frame_bytes)
-        } else {
-            0
-        };
-    }
-
-    /// Returns the estimated number of bytes that tungstenite holds for a partial message, including
-    /// masking keys. Returns 0 between messages.
-    pub fn partial_message_bytes(&self) -> usize {
-        if self.fragments_bytes == 0 && self.frame_bytes == 0 {
-            return 0;
-        }
-        self.buffer_bytes() + BUFFER_GROWTH_FACTOR * self.fragments_bytes as usize
-    }
-
-    /// Returns the estimated size to which the frames so far have grown tungstenite's buffer, in bytes.
-    pub fn buffer_bytes(&self) -> usize {
-        self.frame_bytes.max(self.largest_frame_bytes) as usize
-    }
-
     /// Returns true if the bytes seen so far end at a message boundary.
     pub fn is_at_boundary(&self) -> bool {
-        self.is_at_frame_start() && !self.is_in_message
-    }
-
-    /// Returns true if the next byte is the first of a frame.
-    pub fn is_at_frame_start(&self) -> bool {
-        matches!(self.part, FramePart::FirstByte)
+        matches!(self.part, FramePart::FirstByte) && !self.is_in_message
     }
 }
 
@@ -250,43 +196,6 @@ mod tests {
             );
             assert_eq!(boundaries.last(), expected.last());
         }
-    }
-
-    #[test]
-    fn a_partial_message_is_counted_until_its_last_frame_despite_control_frames() {
-        let mut tracker = BoundaryTracker::default();
-        let first = frame(0x01, 70_000);
-        tracker.advance(&first[..10_014]);
-        assert_eq!(
-            tracker.partial_message_bytes(),
-            10_004,
-            "the head of the frame is not kept"
-        );
-        tracker.advance(&first[10_014..]);
-        assert_eq!(tracker.partial_message_bytes(), 70_004 + 2 * 70_004);
-        for _ in 0..1000 {
-            tracker.advance(&frame(0x89, 100));
-        }
-        assert_eq!(
-            tracker.partial_message_bytes(),
-            70_004 + 2 * 70_004,
-            "pings are answered and forgotten"
-        );
-        tracker.advance(&frame(0x00, 1_000));
-        assert_eq!(tracker.partial_message_bytes(), 70_004 + 2 * 71_008);
-        tracker.advance(&frame(0x80, 0));
-        assert_eq!(tracker.partial_message_bytes(), 0);
-        tracker.advance(b"\x01\x00\x80\x00");
-        assert_eq!(tracker.partial_message_bytes(), 0);
-    }
-
-    #[test]
-    fn the_buffer_of_an_earlier_large_message_is_counted() {
-        let mut tracker = BoundaryTracker::default();
-        tracker.advance(&frame(0x81, 50_000));
-        assert_eq!(tracker.partial_message_bytes(), 0);
-        tracker.advance(&frame(0x81, 500)[..300]);
-        assert_eq!(tracker.partial_message_bytes(), 50_004);
     }
 
     #[test]

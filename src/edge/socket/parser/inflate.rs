@@ -2,12 +2,11 @@
 
 use std::cell::RefCell;
 
-use bytes::Bytes;
 use flate2::{Decompress, FlushDecompress, Status};
 use oncewire_protocol::wire::FrameKind;
 use tungstenite::Message;
 
-use super::ParseError;
+use super::{ParseError, data_message};
 
 /// The flush marker that the sender has removed, and then an empty last block. If the inflater does not reach that
 /// block's end, the message was truncated.
@@ -24,17 +23,22 @@ thread_local! {
 #[derive(Debug)]
 pub struct CompressedMessage {
     kind: FrameKind,
-    bytes: Bytes,
+    bytes: Vec<u8>,
 }
 
 impl CompressedMessage {
-    pub(super) fn new(kind: FrameKind, bytes: Bytes) -> Self {
+    pub(super) fn new(kind: FrameKind, bytes: Vec<u8>) -> Self {
         Self { kind, bytes }
     }
 
     /// Returns the compressed size, in bytes.
     pub fn deflated_bytes(&self) -> usize {
         self.bytes.len()
+    }
+
+    /// Returns the capacity of the message's buffer, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        self.bytes.capacity()
     }
 
     /// Returns the text or binary message.
@@ -47,16 +51,7 @@ impl CompressedMessage {
             bytes_max,
         };
         INFLATER.with_borrow_mut(|inflater| output.inflate_message(inflater, &self.bytes))?;
-        // The memory budget is charged only for the length.
-        output.bytes.shrink_to_fit();
-        let bytes = Bytes::from(output.bytes);
-        match self.kind {
-            FrameKind::Binary => Ok(Message::Binary(bytes)),
-            FrameKind::Text => match bytes.try_into() {
-                Ok(text) => Ok(Message::Text(text)),
-                Err(_) => Err(ParseError::NotUtf8),
-            },
-        }
+        data_message(self.kind, output.bytes)
     }
 }
 

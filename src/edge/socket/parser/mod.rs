@@ -1,29 +1,28 @@
 //! Turns the bytes from a client into WebSocket messages, without I/O.
 //!
-//! tungstenite checks and joins the frames, but it does not know `permessage-deflate`, and refuses the bit that marks
-//! a compressed message. So the parser clears that bit and labels the message as binary before tungstenite sees it,
-//! and remembers what it has changed.
+//! tungstenite parses the frames' headers, but the parser joins their payloads itself. tungstenite's `WebSocket` does
+//! not know `permessage-deflate`, and its buffers can be neither measured nor shrunk, so the memory budget could not
+//! count them.
 //!
 //! The fuzz target `websocket` compiles this directory too, so it must import nothing from this crate.
 
 mod boundary;
-mod inbound;
 mod inflate;
 
-use std::collections::VecDeque;
-use std::io::ErrorKind;
+use std::io::Cursor;
 
-use oncewire_protocol::wire::{COMPRESSED_BIT, FrameKind, Opcode};
-use tungstenite::protocol::{Role, WebSocketConfig};
-use tungstenite::{Error, Message, WebSocket};
+use bytes::Bytes;
+use oncewire_protocol::wire::FrameKind;
+use tungstenite::protocol::CloseFrame;
+use tungstenite::protocol::frame::FrameHeader;
+use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
+use tungstenite::{Message, Utf8Bytes};
 
 pub use boundary::BoundaryTracker;
-use boundary::OPCODE_MASK;
-pub use inbound::InboundBuffer;
 pub use inflate::CompressedMessage;
 
-/// The initial size of a parser's buffer. It grows for larger messages.
-const BUFFER_BYTES: usize = 512;
+/// The maximum size of a control frame's payload (RFC 6455, section 5.5).
+const CONTROL_BYTES_MAX: usize = 125;
 
 /// What a socket accepts from its client.
 #[derive(Debug, Clone, Copy)]
@@ -37,8 +36,8 @@ pub struct ParserSettings {
 impl ParserSettings {
     /// Returns the most bytes that a message may take on the wire. Clients also compress data that does not shrink,
     /// and DEFLATE may then need nine bits for a byte, and some bytes for each block.
-    fn wire_bytes_max(self) -> usize {
-        if !self.has_compression {
+    fn wire_bytes_max(self, is_compressed: bool) -> usize {
+        if !is_compressed {
             return self.message_bytes_max;
         }
         self.message_bytes_max + self.message_bytes_max / 4 + 64
@@ -83,112 +82,256 @@ pub enum ParseError {
 /// created for the next read.
 pub struct Parser {
     settings: ParserSettings,
-    /// Used only to parse frames. It does no I/O itself.
-    websocket: WebSocket<InboundBuffer>,
-    boundary: BoundaryTracker,
-    /// With compression, one item for each message that has begun and that `read` has not returned: its true kind if
-    /// it is compressed. The size of one read limits the length.
-    compressed_kinds: VecDeque<Option<FrameKind>>,
+    /// The bytes that were fed. Those from `position` on have not been parsed.
+    input: Vec<u8>,
+    position: usize,
+    /// The frame whose header has been parsed, and whose payload is incomplete.
+    frame: Option<Frame>,
+    /// The message whose first header has been parsed, and whose last frame is incomplete.
+    message: Option<PartialMessage>,
+}
+
+/// What a valid header says about its frame.
+#[derive(Clone, Copy)]
+struct Frame {
+    opcode: OpCode,
+    is_final: bool,
+    /// The masking key, rotated so that it starts at the next byte of the payload.
+    mask: [u8; 4],
+    /// The bytes of the payload that have not been parsed.
+    remaining: usize,
+}
+
+/// A text or binary message that has only partly arrived.
+struct PartialMessage {
+    kind: FrameKind,
+    is_compressed: bool,
+    /// The unmasked payloads so far.
+    bytes: Vec<u8>,
+    /// The length of the start of `bytes` that is known to be UTF-8.
+    checked_bytes: usize,
 }
 
 impl Parser {
     /// Creates a parser for a stream that is at a message boundary.
     pub fn new(settings: ParserSettings) -> Self {
-        let config = WebSocketConfig::default()
-            .read_buffer_size(BUFFER_BYTES)
-            .write_buffer_size(0)
-            .max_message_size(Some(settings.wire_bytes_max()))
-            .max_frame_size(Some(settings.wire_bytes_max()));
-        let inbound = InboundBuffer::default();
         Self {
             settings,
-            websocket: WebSocket::from_raw_socket(inbound, Role::Server, Some(config)),
-            boundary: BoundaryTracker::default(),
-            compressed_kinds: VecDeque::new(),
+            input: Vec::new(),
+            position: 0,
+            frame: None,
+            message: None,
         }
     }
 
-    /// Adds the next bytes. `read` must have used up the earlier ones.
-    pub fn feed(&mut self, mut inbound: InboundBuffer) {
-        if self.settings.has_compression {
-            self.advance_and_hide_compression(inbound.unread_mut());
-        } else {
-            self.boundary.advance(inbound.unread_mut());
-        }
-        *self.websocket.get_mut() = inbound;
+    /// Adds the next bytes.
+    pub fn feed(&mut self, bytes: &[u8]) {
+        self.input.reserve_exact(bytes.len());
+        self.input.extend_from_slice(bytes);
     }
 
-    fn advance_and_hide_compression(&mut self, mut bytes: &mut [u8]) {
-        while let Some(first) = bytes.first_mut() {
-            if self.boundary.is_at_frame_start() {
-                self.hide_compression(first);
-            }
-            let count = self.boundary.step(bytes);
-            bytes = &mut bytes[count..];
-        }
-    }
-
-    /// Takes the first byte of a frame. If a compressed message starts with it, makes that look plain and binary. On
-    /// any other frame the bit stays, so that tungstenite refuses it (RFC 7692, section 6.1).
-    fn hide_compression(&mut self, first_byte: &mut u8) {
-        let kind = match *first_byte & OPCODE_MASK {
-            opcode if opcode == Opcode::Text as u8 => FrameKind::Text,
-            opcode if opcode == Opcode::Binary as u8 => FrameKind::Binary,
-            _ => return,
-        };
-        if *first_byte & COMPRESSED_BIT == 0 {
-            self.compressed_kinds.push_back(None);
-            return;
-        }
-        self.compressed_kinds.push_back(Some(kind));
-        *first_byte &= !(COMPRESSED_BIT | OPCODE_MASK);
-        *first_byte |= Opcode::Binary as u8;
-    }
-
-    /// Returns the next message or control frame, or `None` once the bytes are used up.
+    /// Returns the next message or control frame, or `None` if that needs more bytes.
     ///
     /// # Errors
-    /// Fails if the bytes are invalid. The parser must not be used afterwards.
-    #[inline]
+    /// Fails if the bytes are invalid. The parser must not be used after that, or after a close frame.
     pub fn read(&mut self) -> Result<Option<Parsed>, ParseError> {
-        let message = match self.websocket.read() {
-            Ok(message) => message,
-            Err(Error::Io(error)) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
-            Err(Error::Capacity(_)) => return Err(ParseError::TooLarge),
-            Err(Error::Utf8(_)) => return Err(ParseError::NotUtf8),
-            Err(Error::Protocol(_)) => return Err(ParseError::BrokenFraming),
-            Err(_) => return Err(ParseError::Closed),
+        while let Some(mut frame) = self.next_frame()? {
+            let unread = &mut self.input[self.position..];
+            let count = unread.len().min(frame.remaining);
+            let payload = &mut unread[..count];
+            if let OpCode::Control(control) = frame.opcode {
+                // A control frame is small, so it stays in `input` until it is complete.
+                if count < frame.remaining {
+                    self.frame = Some(frame);
+                    break;
+                }
+                self.position += count;
+                frame.unmask(payload);
+                return Ok(Some(Parsed::Plain(parse_control(control, payload)?)));
+            }
+            // This is `None` for a continuation frame that continues nothing.
+            let message = self.message.as_mut().ok_or(ParseError::BrokenFraming)?;
+            message.reserve(count, &frame, self.settings);
+            self.position += count;
+            frame.unmask(payload);
+            message.bytes.extend_from_slice(payload);
+            if frame.remaining > 0 {
+                self.frame = Some(frame);
+                break;
+            }
+            if frame.is_final {
+                return self.message.take().map(PartialMessage::finish).transpose();
+            }
+            message.check_text()?;
+        }
+        // Keep only the start of a header or of a control frame, and free the rest of the buffer.
+        self.input = self.input[self.position..].to_vec();
+        self.position = 0;
+        Ok(None)
+    }
+
+    /// Takes the incomplete frame, or else parses and checks the next header. Returns `None` if that needs more bytes.
+    fn next_frame(&mut self) -> Result<Option<Frame>, ParseError> {
+        if self.frame.is_some() || self.position == self.input.len() {
+            return Ok(self.frame.take());
+        }
+        let mut cursor = Cursor::new(&self.input[self.position..]);
+        let parsed = FrameHeader::parse(&mut cursor).map_err(|_| ParseError::BrokenFraming)?;
+        let Some((header, length)) = parsed else {
+            return Ok(None);
         };
-        if !self.settings.has_compression || !(message.is_text() || message.is_binary()) {
-            return Ok(Some(Parsed::Plain(message)));
+        self.position += cursor.position() as usize;
+        let frame = Frame {
+            opcode: header.opcode,
+            is_final: header.is_final,
+            mask: header.mask.ok_or(ParseError::BrokenFraming)?,
+            remaining: usize::try_from(length).unwrap_or(usize::MAX),
+        };
+        if header.rsv2 || header.rsv3 {
+            return Err(ParseError::BrokenFraming);
         }
-        if let Some(kind) = self.compressed_kinds.pop_front().flatten() {
-            let compressed = CompressedMessage::new(kind, message.into_data());
-            return Ok(Some(Parsed::Compressed(compressed)));
+        match header.opcode {
+            OpCode::Data(Data::Text) => self.start_message(FrameKind::Text, header.rsv1)?,
+            OpCode::Data(Data::Binary) => self.start_message(FrameKind::Binary, header.rsv1)?,
+            // Only a message's first frame may be marked as compressed (RFC 7692, section 6.1).
+            _ if header.rsv1 => return Err(ParseError::BrokenFraming),
+            _ => {}
         }
-        if message.len() > self.settings.message_bytes_max {
-            return Err(ParseError::TooLarge);
-        }
-        Ok(Some(Parsed::Plain(message)))
+        self.check_size(&frame)?;
+        Ok(Some(frame))
     }
 
-    /// Frees the buffer that `feed` was given, with any bytes that `read` has not used.
-    pub fn release_buffer(&mut self) {
-        self.websocket.get_mut().clear();
+    fn start_message(&mut self, kind: FrameKind, is_compressed: bool) -> Result<(), ParseError> {
+        if self.message.is_some() || (is_compressed && !self.settings.has_compression) {
+            return Err(ParseError::BrokenFraming);
+        }
+        self.message = Some(PartialMessage {
+            kind,
+            is_compressed,
+            bytes: Vec::new(),
+            checked_bytes: 0,
+        });
+        Ok(())
     }
 
-    /// Returns true if the bytes so far end between two messages.
+    /// Refuses a control frame that is large or fragmented, and a frame that would make its message too large.
+    fn check_size(&self, frame: &Frame) -> Result<(), ParseError> {
+        if let OpCode::Control(_) = frame.opcode {
+            if !frame.is_final || frame.remaining > CONTROL_BYTES_MAX {
+                return Err(ParseError::BrokenFraming);
+            }
+        } else if let Some(message) = &self.message {
+            let bytes_max = self.settings.wire_bytes_max(message.is_compressed);
+            if frame.remaining > bytes_max - message.bytes.len() {
+                return Err(ParseError::TooLarge);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if all bytes so far have been parsed, and end between two messages.
     pub fn is_at_boundary(&self) -> bool {
-        self.boundary.is_at_boundary()
+        self.position == self.input.len() && self.frame.is_none() && self.message.is_none()
     }
 
-    /// Returns the estimated memory of a message that has only partly arrived, in bytes.
-    pub fn partial_message_bytes(&self) -> usize {
-        self.boundary.partial_message_bytes()
-    }
-
-    /// Returns the estimated size of the buffer that plain messages are slices of, in bytes.
-    pub fn buffer_bytes(&self) -> usize {
-        self.boundary.buffer_bytes().max(BUFFER_BYTES)
+    /// Returns the capacity of all of the parser's buffers, in bytes.
+    pub fn held_bytes(&self) -> usize {
+        match &self.message {
+            Some(message) => self.input.capacity() + message.bytes.capacity(),
+            None => self.input.capacity(),
+        }
     }
 }
+
+impl Frame {
+    /// Unmasks the next bytes of the payload, and advances over them (RFC 6455, section 5.3).
+    fn unmask(&mut self, bytes: &mut [u8]) {
+        self.remaining -= bytes.len();
+        let [a, b, c, d] = self.mask;
+        let word_mask = u64::from_ne_bytes([a, b, c, d, a, b, c, d]);
+        let (words, tail) = bytes.as_chunks_mut();
+        for word in words {
+            *word = (u64::from_ne_bytes(*word) ^ word_mask).to_ne_bytes();
+        }
+        for byte in tail {
+            let [a, b, c, d] = self.mask;
+            *byte ^= a;
+            self.mask = [b, c, d, a];
+        }
+    }
+}
+
+impl PartialMessage {
+    /// Makes room for the next `count` bytes of `frame`. The buffer doubles as bytes arrive, so a header that only
+    /// announces a megabyte takes no memory. It never grows beyond the size that the message can reach.
+    fn reserve(&mut self, count: usize, frame: &Frame, settings: ParserSettings) {
+        let length = self.bytes.len();
+        if length + count <= self.bytes.capacity() {
+            return;
+        }
+        let further_bytes_max = if frame.is_final {
+            frame.remaining
+        } else {
+            settings.wire_bytes_max(self.is_compressed) - length
+        };
+        let wanted = length.max(count);
+        self.bytes.reserve_exact(wanted.min(further_bytes_max));
+    }
+
+    /// Fails if the fragments so far can't be the start of a text, so that the client need not send the others.
+    fn check_text(&mut self) -> Result<(), ParseError> {
+        if self.kind != FrameKind::Text || self.is_compressed {
+            return Ok(());
+        }
+        match str::from_utf8(&self.bytes[self.checked_bytes..]) {
+            Ok(text) => self.checked_bytes += text.len(),
+            // The next fragment may complete the last character.
+            Err(error) if error.error_len().is_none() => self.checked_bytes += error.valid_up_to(),
+            Err(_) => return Err(ParseError::NotUtf8),
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> Result<Parsed, ParseError> {
+        if self.is_compressed {
+            let message = CompressedMessage::new(self.kind, self.bytes);
+            return Ok(Parsed::Compressed(message));
+        }
+        Ok(Parsed::Plain(data_message(self.kind, self.bytes)?))
+    }
+}
+
+/// Returns a text or binary message. Fails if a text is not UTF-8.
+fn data_message(kind: FrameKind, mut bytes: Vec<u8>) -> Result<Message, ParseError> {
+    // From here on, the memory budget is charged only for the length.
+    bytes.shrink_to_fit();
+    let bytes = Bytes::from(bytes);
+    match kind {
+        FrameKind::Binary => Ok(Message::Binary(bytes)),
+        FrameKind::Text => Ok(Message::Text(parse_text(bytes)?)),
+    }
+}
+
+fn parse_text(bytes: Bytes) -> Result<Utf8Bytes, ParseError> {
+    bytes.try_into().map_err(|_| ParseError::NotUtf8)
+}
+
+fn parse_control(control: Control, payload: &[u8]) -> Result<Message, ParseError> {
+    match (control, payload) {
+        (Control::Ping, _) => Ok(Message::Ping(Bytes::copy_from_slice(payload))),
+        (Control::Pong, _) => Ok(Message::Pong(Bytes::copy_from_slice(payload))),
+        (Control::Close, []) => Ok(Message::Close(None)),
+        (Control::Close, [high, low, reason @ ..]) => {
+            let code = CloseCode::from(u16::from_be_bytes([*high, *low]));
+            let reason = parse_text(Bytes::copy_from_slice(reason))?;
+            if !code.is_allowed() {
+                return Err(ParseError::BrokenFraming);
+            }
+            Ok(Message::Close(Some(CloseFrame { code, reason })))
+        }
+        (Control::Close | Control::Reserved(_), _) => Err(ParseError::BrokenFraming),
+    }
+}
+
+#[cfg(test)]
+mod tests;
