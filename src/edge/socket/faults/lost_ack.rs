@@ -17,7 +17,8 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::FrameHeader;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 
-use crate::edge::socket::parser::{BoundaryTracker, Parser, ParserSettings};
+use super::boundary::BoundaryTracker;
+use crate::edge::socket::parser::{Parser, ParserSettings};
 
 /// The requests read since the fault was injected whose acks have not been written yet. The socket's limits
 /// on pending requests also limit this list.

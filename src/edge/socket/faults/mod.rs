@@ -4,6 +4,7 @@
 //! Each socket of those hubs registers with the gateway's [`FaultInjector`], so that the injector can find
 //! it. A gateway without an injector can't inject faults.
 
+mod boundary;
 mod lost_ack;
 mod stream;
 

@@ -6,7 +6,6 @@
 //!
 //! The fuzz target `websocket` compiles this directory too, so it must import nothing from this crate.
 
-mod boundary;
 mod inflate;
 
 use std::io::Cursor;
@@ -18,7 +17,6 @@ use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 use tungstenite::{Message, Utf8Bytes};
 
-pub use boundary::BoundaryTracker;
 pub use inflate::CompressedMessage;
 
 /// The maximum size of a control frame's payload (RFC 6455, section 5.5).
