@@ -89,17 +89,11 @@ pub(super) fn should_share_frame(payload_bytes: usize, frame_bytes: usize) -> bo
     payload_bytes > COPY_BYTES_MAX && payload_bytes >= frame_bytes / 2
 }
 
-/// Keeps `bytes` from holding on to a much larger buffer. `bytes` is a slice of a buffer of `buffer_bytes`
-/// bytes. It is copied, except in these cases:
-///
-/// * It fills at least half of the buffer.
-/// * It has at most `COPY_BYTES_MAX` bytes. The decoders always copy a payload that small out of its frame,
-///   so a further copy is not needed.
+/// Keeps a payload from holding on to a larger buffer, by copying it. A payload of at most `COPY_BYTES_MAX` bytes
+/// is returned as it is, because the decoders have already copied it out of its frame.
 #[inline]
-pub fn unshare(bytes: Bytes, buffer_bytes: usize) -> Bytes {
-    let is_wasteful =
-        bytes.len() > COPY_BYTES_MAX && !should_share_frame(bytes.len(), buffer_bytes);
-    if is_wasteful {
+pub fn unshare(bytes: Bytes) -> Bytes {
+    if bytes.len() > COPY_BYTES_MAX {
         Bytes::copy_from_slice(&bytes)
     } else {
         bytes
@@ -384,14 +378,10 @@ mod tests {
     }
 
     #[test]
-    fn a_large_slice_is_copied_unless_it_fills_half_of_its_buffer() {
+    fn only_a_large_slice_is_copied() {
         let buffer = Bytes::from(vec![0; 20_000]);
-        let is_shared =
-            |len| unshare(buffer.slice(..len), buffer.len()).as_ptr() == buffer.as_ptr();
-        assert_eq!(
-            [4_096, 4_097, 9_999, 10_000].map(is_shared),
-            [true, false, false, true]
-        );
+        let is_shared = |len| unshare(buffer.slice(..len)).as_ptr() == buffer.as_ptr();
+        assert_eq!([4_096, 4_097].map(is_shared), [true, false]);
     }
 
     #[test]

@@ -418,7 +418,7 @@ impl History {
             };
             message.revision = Some(mark.offset.0);
             // The payload may share a buffer of unknown size, which `history_bytes_max` does not count.
-            message.payload.bytes = unshare(message.payload.bytes, usize::MAX);
+            message.payload.bytes = unshare(message.payload.bytes);
             let message_ref = MessageRef {
                 offset: mark.offset,
                 part,
