@@ -232,6 +232,22 @@ pub const KINDS: &[Kind] = &[
     )
     .with(Setup::SmallBudget),
     Kind::new(
+        "partial-headers",
+        "600 sockets of a user without roles each send a ping of 1 MB, and then only the first byte of another frame",
+        |endpoint| {
+            let request = upgrade(endpoint, &endpoint.target_as(Some(ATTACKER), &[], &[]));
+            let mut senders = Crowd::clients(600, request).until(600, "pongs", Text(r#""pong""#));
+            let part = requests::ping_and_partial_header();
+            // If all sent at once, the budget would abort the pings before they are complete.
+            senders.part = Box::new(move |index, number| {
+                let pause = Duration::from_millis(10 * index as u64);
+                (number == 0).then(|| part.clone().after(pause))
+            });
+            vec![senders]
+        },
+    )
+    .with(Setup::SmallBudget),
+    Kind::new(
         "unread",
         "200 subscribers read nothing for a second and are replaced, while two clients publish 16 KiB messages",
         |endpoint| {

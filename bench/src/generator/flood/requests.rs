@@ -94,6 +94,14 @@ pub fn partial_messages() -> [Part; 2] {
     [truncated, fragment].map(Part::new)
 }
 
+/// Returns a ping that is padded to 1 MB, and the first byte of another frame.
+pub fn ping_and_partial_header() -> Part {
+    let ping = json!({"type": "ping", "pad": "x".repeat(WHOLE_BYTES)});
+    let mut bytes = Part::frames([ping.to_string()]).bytes.to_vec();
+    bytes.push(0x81);
+    Part::new(bytes)
+}
+
 pub fn join(group: &str, ack_id: u64) -> String {
     message::membership("joinGroup", group, ack_id)
 }
