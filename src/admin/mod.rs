@@ -37,6 +37,12 @@ pub const LIVE_PATH: &str = "/livez";
 /// Maximum number of damaged hubs, and of degraded subscriptions, named in a health response. The response's
 /// `damagedHubCount` also counts the hubs that are not named.
 const DAMAGED_NAMED_MAX: usize = 100;
+/// The health check's advice for a subscription that its held messages have stalled.
+const HELD_STALL_ADVICE: &str = "Stalled by the blocking group's backlog, which usually built up while no job could run. \
+    Let that group's jobs finish, or purge the group.";
+/// The health check's advice for any other stalled subscription.
+const FAILED_STALL_ADVICE: &str = "Stalled by too many dead letters or delayed jobs. \
+    Fix the cause of the failures, and replay or purge the dead letters.";
 
 /// The gateway's readiness to accept work. Clones share the state.
 ///
@@ -144,6 +150,9 @@ impl Health {
                 report
                     .blocking_groups
                     .insert(name.clone(), group.to_string());
+                report.advice.insert(name.clone(), HELD_STALL_ADVICE);
+            } else if subscription.is_stalled {
+                report.advice.insert(name.clone(), FAILED_STALL_ADVICE);
             }
             report.degraded_subscriptions.push(name);
         }
@@ -206,6 +215,9 @@ struct HealthReport {
     /// For each of those that its held messages have stalled, the group with the most.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     blocking_groups: BTreeMap<String, String>,
+    /// For each of those that is stalled, the cause and what to do.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    advice: BTreeMap<String, &'static str>,
 }
 
 fn serialize_status<S: Serializer>(
@@ -260,6 +272,7 @@ fn evaluate_health(
         damaged_hub_count: NonZero::new(damaged.len()),
         degraded_subscriptions: Vec::new(),
         blocking_groups: BTreeMap::new(),
+        advice: BTreeMap::new(),
     }
 }
 

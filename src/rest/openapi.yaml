@@ -1742,6 +1742,7 @@ components:
               damagedHubCount: { type: integer }
               degradedSubscriptions: { type: array, items: { type: string }, description: "As `HUB/NAME`, up to 100." }
               blockingGroups: { type: object, additionalProperties: { type: string }, description: "The `blockingGroup` of each of those that has one." }
+              advice: { type: object, additionalProperties: { type: string }, description: "For each of those that is stalled: the cause, and what to do." }
     BadRequest:
       description: A name, parameter, header or body is invalid.
       headers:
@@ -1983,7 +1984,7 @@ components:
         dead: { type: integer, description: Dead letters that the subscription has now. }
         lost: { type: integer, description: "Messages, in any of those states, that were found missing from the store, or damaged." }
         oldestWaitingSeconds: { type: integer, description: "The age of the oldest waiting message, or 0 if none waits." }
-        stalled: { type: boolean, description: "No further message is started, because too many are held, delayed or dead. Held messages don't stall it while all workers are busy." }
+        stalled: { type: boolean, description: "No further message is started, because too many are held, delayed or dead, or held ones fill the backlog. Held messages don't stall it while all workers are busy." }
         blockingGroup: { type: string, description: "If held messages stall it: the group with the most." }
         completed: { type: integer }
         redelivered: { type: integer, description: Attempts after a message's first. }

@@ -273,6 +273,7 @@ async fn a_missing_page_is_reported_until_its_jobs_are_given_up() {
         hub_name(),
         DegradedSubscription {
             name: queue(),
+            is_stalled: false,
             blocking_group: None,
         },
     )];

@@ -16,6 +16,7 @@ use crate::hub::features::subscriptions::listing::Backlogs;
 use crate::hub::features::subscriptions::queue::Subscription;
 use crate::hub::features::subscriptions::status::{
     DegradedSubscription, SubscriptionDetails, SubscriptionStatus, blocking_group, is_degraded,
+    is_stalled,
 };
 use crate::hub::features::tombstones::TombstoneLookup;
 use crate::hub::input::SessionHandle;
@@ -204,6 +205,7 @@ impl Hub {
             if is_degraded(subscription, &self.budget, held_max) {
                 degraded.push(DegradedSubscription {
                     name: subscription.name().clone(),
+                    is_stalled: is_stalled(subscription, &self.budget, held_max),
                     blocking_group: blocking_group(subscription, &self.budget, held_max).cloned(),
                 });
             }

@@ -80,6 +80,17 @@ async fn wait_for_health(site: &Site, is_healthy: bool) {
     wait_until(async || read_endpoint(site, "/api/health").await == expected).await;
 }
 
+/// Waits until the health check gives advice that contains `text`, and returns its body.
+async fn wait_for_advice(site: &Site, text: &str) -> Value {
+    wait_until(async || read_endpoint(site, "/api/health").await.contains(text)).await;
+    let health: Value = serde_json::from_str(&read_endpoint(site, "/api/health").await).unwrap();
+    assert_eq!(health["status"], "degraded");
+    assert_eq!(health["degradedSubscriptions"], json!(["chat/jobs"]));
+    let advice = health["advice"]["chat/jobs"].as_str().unwrap();
+    assert!(advice.contains(text));
+    health
+}
+
 fn hub_directory(site: &Site) -> PathBuf {
     site.data_dir().join("hubs").join(HUB)
 }
@@ -578,7 +589,7 @@ async fn with_100_000_failed_jobs_a_subscription_starts_no_further_one_and_healt
     let counts =
         json!({"stalled": true, "dead": 50_000, "delayed": 50_000, "waiting": 1, "skipped": 0});
     api.expect("jobs", counts).await;
-    wait_for_health(&site, false).await;
+    wait_for_advice(&site, "replay or purge the dead letters").await;
     wait_for_gauge(&site, "stalled", 1).await;
 
     assert_eq!(api.purge("jobs", "dead").await, 50_000);
@@ -600,8 +611,8 @@ async fn with_100_000_open_jobs_the_status_and_health_name_the_group_until_it_is
     let _worker = subscribe(&site, Token::user("worker"), 8).await;
     let stopped = json!({"leased": 1, "held": 99_999, "stalled": true, "blockingGroup": "stuck"});
     api.wait_for("jobs", stopped).await;
-    let health = r#"{"status":"degraded","degradedSubscriptions":["chat/jobs"],"blockingGroups":{"chat/jobs":"stuck"}}"#;
-    wait_until(async || read_endpoint(&site, "/api/health").await == health).await;
+    let health = wait_for_advice(&site, "purge the group").await;
+    assert_eq!(health["blockingGroups"], json!({"chat/jobs": "stuck"}));
     for (gauge, value) in [
         ("held_messages", 99_999),
         ("delay_seconds", 1),
@@ -613,6 +624,23 @@ async fn with_100_000_open_jobs_the_status_and_health_name_the_group_until_it_is
     assert_eq!(api.purge("jobs", "waiting&group=stuck").await, 99_999);
     let drained = json!({"leased": 2, "waiting": 0, "skipped": 100_099});
     api.wait_for("jobs", drained).await;
+    wait_for_health(&site, true).await;
+}
+
+#[tokio::test]
+async fn health_says_what_to_do_if_a_group_has_filled_the_backlog_while_no_worker_ran() {
+    let (site, api) = start("").await;
+    let settings =
+        json!({"groups": ["*"], "ordered": true, "ackWaitSeconds": 600, "backlogMax": 100});
+    api.create("jobs", settings).await;
+    api.publish("stuck", &["job"; 100]).await;
+    let _worker = subscribe(&site, Token::user("worker"), 8).await;
+    let health = wait_for_advice(&site, "purge the group").await;
+    assert_eq!(health["blockingGroups"], json!({"chat/jobs": "stuck"}));
+    assert_eq!(api.send("other", "job").await, FULL);
+
+    assert_eq!(api.purge("jobs", "waiting&group=stuck").await, 99);
+    api.publish("other", &["job"]).await;
     wait_for_health(&site, true).await;
 }
 

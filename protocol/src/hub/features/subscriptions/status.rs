@@ -37,8 +37,8 @@ pub struct SubscriptionStatus {
     /// The number of messages, among all those, that are known to be unreadable. It is at least 1 while any
     /// part of the backlog is.
     pub lost: u64,
-    /// True if the subscription starts no further message, because too many are held, delayed or dead. Held messages
-    /// don't stall it while its workers are all busy.
+    /// True if the subscription starts no further message, because too many are held, delayed or dead, or held ones
+    /// fill its backlog. Held messages don't stall it while its workers are all busy.
     pub is_stalled: bool,
     /// The group with the most held messages, if those have stalled the subscription.
     pub blocking_group: Option<GroupName>,
@@ -55,6 +55,8 @@ pub struct SubscriptionStatus {
 pub struct DegradedSubscription {
     /// The subscription's name.
     pub name: SubscriptionName,
+    /// See [`SubscriptionStatus::is_stalled`].
+    pub is_stalled: bool,
     /// See [`SubscriptionStatus::blocking_group`].
     pub blocking_group: Option<GroupName>,
 }
@@ -127,16 +129,24 @@ impl SubscriptionStatus {
     }
 }
 
-/// Returns true if the cursor has stopped at a limit. If most of what fills it is held and all workers are busy,
-/// that is a healthy backlog and no stall. `held_max` is `HubConfig::held_messages_max`.
-fn is_stalled(subscription: &Subscription, budget: &MemoryBudget, held_max: usize) -> bool {
+/// Returns true if a limit stops the cursor, or keeps other groups' messages from it. If most of what fills the limit is
+/// held and all workers are busy, that is a healthy backlog and no stall. `held_max` is `HubConfig::held_messages_max`.
+pub fn is_stalled(subscription: &Subscription, budget: &MemoryBudget, held_max: usize) -> bool {
     if !is_mostly_held(subscription) {
         return subscription.lacks_open_room(budget);
     }
     let is_stopped = subscription.lacks_open_room(budget)
         || subscription.open_room() == 0
-        || subscription.order.held().len() >= held_max;
+        || subscription.order.held().len() >= held_max
+        || is_backlog_full(subscription);
     is_stopped && !are_workers_busy(subscription)
+}
+
+fn is_backlog_full(subscription: &Subscription) -> bool {
+    let settings = subscription.settings();
+    let count_max = settings.backlog_max.unwrap_or(u64::MAX);
+    subscription.unfinished_count() >= count_max
+        || subscription.backlog.bytes() >= settings.backlog_bytes_max
 }
 
 fn is_mostly_held(subscription: &Subscription) -> bool {
