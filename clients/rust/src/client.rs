@@ -113,8 +113,8 @@ impl Client {
     /// The publish first waits until it fits within the limits on outstanding requests and bytes (see
     /// [`Builder::max_outstanding`](crate::Builder::max_outstanding)). Temporary failures are retried, and
     /// publishes keep their order. Such failures include `TooManyRequests`, which says that a subscription's
-    /// backlog is full. If an ordered subscription refuses the group, and may be waiting for this very publisher
-    /// to finish the group's job, the publish fails with the name `BadRequest`.
+    /// backlog is full. If an ordered subscription refuses the group, and one of the group's jobs has blocked
+    /// publishes for 30 s, the publish fails with the name `BadRequest`.
     ///
     /// # Errors
     /// Fails if the content is invalid or too large, the gateway refuses it, or the client stops. Fails with

@@ -27,7 +27,30 @@ onEachDeployment(
   },
 );
 
-test("a handler that publishes to its own flooded group gets an error", async (t) => {
+test("a client that imports jobs into a group that it works on is only slowed down", async (t) => {
+  const { gateways } = await Deployment.start(t, 1, { toml: CONFIG });
+  const { create, status } = subscriptionsOf(gateways[0]);
+  const name = await create({ ordered: true, backlogBytesMax: 2 << 20 });
+  const client = await connect(t, gateways[0]);
+
+  const stop = new AbortController();
+  const handled = [];
+  async function handle(job) {
+    if (handled.length === 0) {
+      await until("held jobs", async () => (await status(name)).held >= 100);
+    }
+    handled.push(parseInt(job.data.json));
+    if (handled.length === 400) stop.abort();
+  }
+  const options = { concurrency: 16, signal: stop.signal };
+  const working = client.work(name, handle, options);
+  const jobs = numbers(400).map((number) => `${number}`.padEnd(10_000));
+  await publishAll(client, name, jobs);
+  await within("the jobs", working);
+  assert.deepEqual(handled, numbers(400));
+});
+
+test("a handler that publishes to its own flooded group gets an error after 30 s", async (t) => {
   const { gateways } = await Deployment.start(t, 1, { toml: CONFIG });
   const { create, status } = subscriptionsOf(gateways[0]);
   const name = await create({ ordered: true, backlogBytesMax: 100_000 });

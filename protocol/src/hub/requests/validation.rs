@@ -285,10 +285,9 @@ fn check_backlogs(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result
         return Ok(());
     };
     let subscription = reached.subscription.name();
-    let publisher = &batch.session.identity.connection_id;
     if reached.limit == BacklogLimit::Group
         && order::is_strict(batch.session)
-        && backlogs.may_be_deadlock(&reached, publisher, batch.now)
+        && backlogs.may_be_deadlock(&reached, batch.now)
     {
         return Err(Refusal::Invalid(deadlock_error(subscription)));
     }

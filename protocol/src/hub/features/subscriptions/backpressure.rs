@@ -18,7 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::crowding::Crowding;
+use super::crowding::{Addition, Crowding};
 use super::order::Total;
 use super::queue::Subscription;
 use super::read::queued_bytes;
@@ -31,7 +31,7 @@ use crate::log::{
     Body, MessageRecord, Offset, PartSet, Proposer, ReserveClass, SubscriptionRecord, Time,
 };
 use crate::session::{Charge, MemoryBudget};
-use crate::wire::{AckError, ConnectionId, ErrorName, GroupName, Outcome, SubscriptionName};
+use crate::wire::{AckError, ErrorName, GroupName, Outcome, SubscriptionName};
 
 /// Stands for the subscriptions whose creation is in flight, which have no id yet.
 const NEW_SUBSCRIPTIONS: Offset = Offset(u64::MAX);
@@ -54,7 +54,7 @@ pub enum BacklogLimit {
     Bytes,
     /// The size of all backlogs in the store, `HubConfig::backlogs_bytes_max`, or the store's room for pages.
     Store,
-    /// The share of the message's group in a crowded, `ordered` subscription.
+    /// The share of the remaining room that the message's group gets in an `ordered` subscription.
     Group,
 }
 
@@ -126,6 +126,16 @@ pub struct LimitReached<'a> {
     pub limit: BacklogLimit,
     /// The group of the message that does not fit.
     pub group: GroupName,
+}
+
+impl<'a> LimitReached<'a> {
+    fn new(subscription: &'a Subscription, limit: BacklogLimit, group: &GroupName) -> Self {
+        Self {
+            subscription,
+            limit,
+            group: group.clone(),
+        }
+    }
 }
 
 impl Backpressure {
@@ -302,30 +312,45 @@ impl<'a> Admission<'a, '_> {
         known: PartSet,
         has_ack_id: bool,
     ) -> Result<(), LimitReached<'a>> {
+        let earlier_count = self.backpressure.admitted.len();
+        let result = self.add_messages(body, known, has_ack_id);
+        match result {
+            Ok(()) => self.backpressure.add_to_totals(earlier_count),
+            Err(_) => self.backpressure.admitted.truncate(earlier_count),
+        }
+        result
+    }
+
+    /// Adds the messages of a record to `admitted`, up to the first limit that is reached.
+    fn add_messages(
+        &mut self,
+        body: &Body,
+        known: PartSet,
+        has_ack_id: bool,
+    ) -> Result<(), LimitReached<'a>> {
         let Some(source) = MessageSource::published_by(body) else {
             return Ok(());
         };
         let earlier_count = self.backpressure.admitted.len();
         let mut last_admitted = None;
-        let mut arrivals = Vec::new();
+        let mut additions = BTreeMap::new();
         for (part, group) in source.queued_parts() {
             if known.contains(part) {
                 continue;
             }
             for subscription in self.subscriptions.matching(group) {
-                if let Some(limit) = self.reached_limit(subscription, group, has_ack_id)
+                let in_flight = self.backpressure.in_flight_to(subscription);
+                if let Some(limit) = self.reached_limit(subscription, in_flight, has_ack_id)
                     && !completes(body, subscription)
                 {
-                    self.backpressure.admitted.truncate(earlier_count);
-                    return Err(LimitReached {
-                        subscription,
-                        limit,
-                        group: group.clone(),
-                    });
+                    return Err(LimitReached::new(subscription, limit, group));
                 }
                 let bytes = queued_bytes(source, part).into();
-                if self.backpressure.crowding.is_crowded(subscription) {
-                    arrivals.push((subscription, group, bytes));
+                if subscription.settings().ordered {
+                    let addition = additions
+                        .entry(subscription.created())
+                        .or_insert_with(|| Addition::new(subscription, in_flight));
+                    addition.push(group, bytes);
                 }
                 self.backpressure.admitted.push(Admitted {
                     subscription: subscription.created(),
@@ -334,45 +359,40 @@ impl<'a> Admission<'a, '_> {
                 last_admitted = Some((subscription, group));
             }
         }
+        for addition in additions.values() {
+            let subscription = addition.subscription;
+            let crowding = &mut self.backpressure.crowding;
+            if let Some(group) = crowding.refused_group(addition, has_ack_id)
+                && !completes(body, subscription)
+            {
+                return Err(LimitReached::new(subscription, BacklogLimit::Group, group));
+            }
+        }
         if let Some((subscription, group)) = last_admitted
             && !self.backpressure.reserve_pages(body, earlier_count)
         {
-            self.backpressure.admitted.truncate(earlier_count);
-            return Err(LimitReached {
-                subscription,
-                limit: BacklogLimit::Store,
-                group: group.clone(),
-            });
+            return Err(LimitReached::new(subscription, BacklogLimit::Store, group));
         }
-        for (subscription, group, bytes) in arrivals {
-            let in_flight = self.backpressure.in_flight_to(subscription);
-            let crowding = &mut self.backpressure.crowding;
-            crowding.add_arrival(subscription, group, bytes, in_flight.count);
+        for addition in additions.values() {
+            self.backpressure.crowding.add_arrivals(addition);
         }
-        self.backpressure.add_to_totals(earlier_count);
         Ok(())
     }
 
-    /// Returns true if the session `publisher` may wait for ever if it retries a record that has just been refused
-    /// with [`BacklogLimit::Group`].
-    pub fn may_be_deadlock(
-        &mut self,
-        reached: &LimitReached,
-        publisher: &ConnectionId,
-        now: Time,
-    ) -> bool {
+    /// Returns true if a publisher may wait for ever if it retries a record that has just been refused with
+    /// [`BacklogLimit::Group`].
+    pub fn may_be_deadlock(&mut self, reached: &LimitReached, now: Time) -> bool {
         let crowding = &mut self.backpressure.crowding;
-        crowding.may_be_deadlock(reached.subscription, &reached.group, publisher, now)
+        crowding.may_be_deadlock(reached.subscription, &reached.group, now)
     }
 
     fn reached_limit(
-        &mut self,
+        &self,
         subscription: &Subscription,
-        group: &GroupName,
+        in_flight: Total,
         has_ack_id: bool,
     ) -> Option<BacklogLimit> {
         let settings = subscription.settings();
-        let in_flight = self.backpressure.in_flight_to(subscription);
         let bytes = subscription.backlog.bytes() + in_flight.bytes;
         if bytes >= settings.backlog_bytes_max {
             return Some(BacklogLimit::Bytes);
@@ -384,9 +404,7 @@ impl<'a> Admission<'a, '_> {
         if has_ack_id && settings.backlog_max.is_some_and(|max| count >= max) {
             return Some(BacklogLimit::Messages);
         }
-        let crowding = &mut self.backpressure.crowding;
-        let is_refused = crowding.refuses(subscription, group, in_flight);
-        is_refused.then_some(BacklogLimit::Group)
+        None
     }
 }
 

@@ -1,11 +1,15 @@
 //! Slows down the groups that fill an `ordered` subscription, so that there stays room for the others.
 //!
-//! A subscription is crowded once nine tenths of one of two limits are used: that on its held, delayed and dead
-//! messages, or `backlog_bytes_max`. The messages that the cursor has not reached count too, because they may all be
-//! held. A crowded subscription refuses publishes to each group that holds its share.
+//! One rule applies to `backlog_max`, `backlog_bytes_max` and the limit on held, delayed and dead messages: **a publish
+//! may take half of the room that is left, and once half of the limit is used, a busy group may hold a twentieth of that
+//! room.** With a `backlog_max` of 1,000, one group gets 500 messages, the next 24, and the tenth 17.
+//!
+//! An empty subscription takes any publish, so that a large one is not refused for ever. And the rule leaves a group
+//! without held messages alone while the cursor stands still, because nothing tells which groups fill the backlog then.
 //!
 //! A flood can be faster than the cursor. So while the cursor moves, a gateway also counts the arrivals of each group:
-//! the messages that it has admitted to a crowded subscription, and that the cursor has not passed.
+//! the messages that it has admitted to a crowded subscription, and that the cursor has not passed. A subscription is
+//! crowded once half of a limit is used.
 //!
 //! All this is local state, and is checked before the append (R4).
 
@@ -17,18 +21,10 @@ use super::queue::{HELD_MESSAGE_BYTES, PARKED_MESSAGES_RESERVED, Subscription};
 use super::state::Subscriptions;
 use crate::log::{MessageRef, Offset, Time};
 use crate::session::{Account, MemoryBudget, Pool};
-use crate::wire::{ConnectionId, GroupName};
+use crate::wire::GroupName;
 
-/// The tenths of a limit whose use makes a subscription crowded.
-const CROWDED_TENTHS: u64 = 9;
-/// The number of held messages that is a group's share.
-const SHARE_MAX: u64 = 1_000;
-/// The share shrinks as the room runs out, but not below this.
-const SHARE_MIN: u64 = 10;
-/// The share is at most the remaining room divided by this, so that several flooding groups still leave some.
-const ROOM_SHARES: u64 = 5;
-/// The ratio of `backlog_bytes_max` to a group's share of it.
-const BYTE_SHARES: u64 = 100;
+/// The ratio of the room that is left to a busy group's share.
+const ROOM_SHARES: u64 = 20;
 /// The maximum number of a subscription's arrivals. Beyond it, the oldest are forgotten.
 const ARRIVALS_MAX: usize = 10_000;
 /// The time for which a publisher is asked to wait for one message of its group to end, in milliseconds.
@@ -39,6 +35,9 @@ pub const GROUP_WAIT_MS: u64 = 30_000;
 pub struct Crowding {
     /// The state of each crowded subscription, by its id.
     crowds: BTreeMap<Offset, Crowd>,
+    /// By subscription, and by the first message of a refused group's line: the time of the first refusal while that
+    /// message was leased.
+    awaited_since: BTreeMap<Offset, BTreeMap<MessageRef, Time>>,
     /// See `HubConfig::held_messages_max`.
     held_max: usize,
     /// The pool for hub-wide state, and the account to which it charges held messages.
@@ -52,22 +51,77 @@ struct Crowd {
     arrivals: VecDeque<Arrival>,
     /// The sum of `arrivals` for each group.
     arrived: BTreeMap<GroupName, Total>,
-    /// For the first message of a refused group's line, the time of the first refusal while it was leased.
-    awaited_since: BTreeMap<MessageRef, Time>,
+    /// The number of messages in `arrivals`.
+    count: u64,
 }
 
+/// The messages of one record for one group.
 #[derive(Debug)]
 struct Arrival {
-    /// The expected value of the subscription's count `received` when this message reaches it.
-    number: u64,
+    /// The expected value of the subscription's count `received` once the record has reached it.
+    received: u64,
     group: GroupName,
-    bytes: u64,
+    total: Total,
+}
+
+/// The messages that one record adds to a subscription.
+pub struct Addition<'a, 'b> {
+    pub subscription: &'a Subscription,
+    /// What this gateway is appending to the subscription before the record.
+    in_flight: Total,
+    total: Total,
+    by_group: BTreeMap<&'b GroupName, Total>,
+}
+
+/// One of a subscription's limits, and its use.
+struct Limit {
+    max: u64,
+    used: u64,
+    /// Selects the unit of `max` and `used`: messages or bytes.
+    measure: fn(Total) -> u64,
+}
+
+impl<'a, 'b> Addition<'a, 'b> {
+    pub fn new(subscription: &'a Subscription, in_flight: Total) -> Self {
+        Self {
+            subscription,
+            in_flight,
+            total: Total::default(),
+            by_group: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a message of `bytes` bytes.
+    pub fn push(&mut self, group: &'b GroupName, bytes: u64) {
+        let message = Total { count: 1, bytes };
+        self.total += message;
+        *self.by_group.entry(group).or_default() += message;
+    }
+}
+
+impl Limit {
+    fn is_crowded(&self) -> bool {
+        self.used >= self.max / 2
+    }
+
+    fn room(&self) -> u64 {
+        self.max.saturating_sub(self.used)
+    }
+
+    fn allows_publish(&self, publish: Total) -> bool {
+        (self.measure)(publish) <= self.room().div_ceil(2)
+    }
+
+    fn allows_busy_group(&self, held: Total) -> bool {
+        !self.is_crowded() || (self.measure)(held) <= self.room() / ROOM_SHARES
+    }
 }
 
 impl Crowding {
     pub fn new(held_max: usize, budget: &MemoryBudget) -> Self {
         Self {
             crowds: BTreeMap::new(),
+            awaited_since: BTreeMap::new(),
             held_max,
             pool: Arc::clone(budget.hub_state()),
             account: budget.application(),
@@ -78,74 +132,75 @@ impl Crowding {
     pub fn remove_deleted(&mut self, subscriptions: &Subscriptions) {
         self.crowds
             .retain(|id, _| subscriptions.by_id(*id).is_some());
+        self.awaited_since
+            .retain(|id, _| subscriptions.by_id(*id).is_some());
     }
 
-    /// Returns true if a publish to `group` must be refused. `in_flight` is what this gateway is appending to the
-    /// subscription.
-    pub fn refuses(
+    /// Returns a group for which `addition` must be refused, if any. `backlog_max` applies only if `has_ack_id` is true.
+    pub fn refused_group<'b>(
         &mut self,
-        subscription: &Subscription,
-        group: &GroupName,
-        in_flight: Total,
-    ) -> bool {
-        let settings = subscription.settings();
-        if !settings.ordered {
-            return false;
+        addition: &Addition<'_, 'b>,
+        has_ack_id: bool,
+    ) -> Option<&'b GroupName> {
+        let subscription = addition.subscription;
+        let id = subscription.created();
+        let parked_max = self.parked_max(subscription);
+        let is_moving = is_cursor_moving(subscription, parked_max);
+        let mut crowd = self.crowds.remove(&id).unwrap_or_default();
+        crowd.forget_passed(addition, is_moving);
+
+        let unfinished = Limit {
+            max: subscription.settings().backlog_max.unwrap_or(u64::MAX),
+            used: subscription.unfinished_count() + addition.in_flight.count,
+            measure: |total| total.count,
+        };
+        let is_empty = unfinished.used == 0;
+        let all = [
+            bytes_limit(addition),
+            parked_limit(addition, parked_max, crowd.count),
+            unfinished,
+        ];
+        let limits = if has_ack_id { &all[..] } else { &all[..2] };
+        let mut refused = None;
+        if !is_empty {
+            refused = crowd.refused_group(addition, limits, is_moving);
         }
-        let limit = self.limit_of(subscription);
-        let has_many = is_crowded_by_count(subscription, in_flight, limit);
-        let is_large = is_crowded_by_bytes(subscription, in_flight);
-        if !has_many && !is_large {
-            self.crowds.remove(&subscription.created());
-            return false;
+        if all.iter().any(Limit::is_crowded) {
+            self.crowds.insert(id, crowd);
         }
-        let crowd = self.crowds.entry(subscription.created()).or_default();
-        crowd.forget_passed(subscription, in_flight, limit);
-        let used = crowd.used_by(subscription, group);
-        let share = crowd.share(subscription, limit);
-        let share_bytes = settings.backlog_bytes_max / BYTE_SHARES;
-        (has_many && used.count >= share) || (is_large && used.bytes > share_bytes)
+        refused
     }
 
-    /// Returns true if the last call of `refuses` has found the subscription crowded.
-    pub fn is_crowded(&self, subscription: &Subscription) -> bool {
-        self.crowds.contains_key(&subscription.created())
-    }
-
-    /// Notes a message of `bytes` bytes that has been admitted, behind `in_flight_count` others in flight.
-    pub fn add_arrival(
-        &mut self,
-        subscription: &Subscription,
-        group: &GroupName,
-        bytes: u64,
-        in_flight_count: u64,
-    ) {
+    /// Notes an addition that has been admitted, if `refused_group` has found its subscription crowded.
+    pub fn add_arrivals(&mut self, addition: &Addition) {
+        let subscription = addition.subscription;
         let Some(crowd) = self.crowds.get_mut(&subscription.created()) else {
             return;
         };
-        if crowd.arrivals.len() == ARRIVALS_MAX {
-            crowd.forget_oldest();
+        let received =
+            subscription.counts().received + addition.in_flight.count + addition.total.count;
+        for (&group, &total) in &addition.by_group {
+            if crowd.arrivals.len() == ARRIVALS_MAX {
+                crowd.forget_oldest();
+            }
+            crowd.count += total.count;
+            *crowd.arrived.entry(group.clone()).or_default() += total;
+            crowd.arrivals.push_back(Arrival {
+                received,
+                group: group.clone(),
+                total,
+            });
         }
-        let total = crowd.arrived.entry(group.clone()).or_default();
-        total.count += 1;
-        total.bytes += bytes;
-        crowd.arrivals.push_back(Arrival {
-            number: subscription.counts().received + in_flight_count,
-            group: group.clone(),
-            bytes,
-        });
     }
 
-    /// Returns true if the session `publisher`, whose publish to `group` was refused, may be waiting for itself.
+    /// Returns true if a publish to `group`, which has just been refused, may be waiting for itself.
     ///
     /// A group only shrinks when its first message ends, and the publish may come from the handler of that message.
-    /// That is assumed if the session has the lease. The handler may also use another session, so it is assumed as well
-    /// once publishers have waited `GROUP_WAIT_MS` for the message.
+    /// That is assumed once publishers have waited `GROUP_WAIT_MS` for the message.
     pub fn may_be_deadlock(
         &mut self,
         subscription: &Subscription,
         group: &GroupName,
-        publisher: &ConnectionId,
         now: Time,
     ) -> bool {
         let order = &subscription.order;
@@ -154,11 +209,10 @@ impl Crowding {
         let Some(lease) = leases.find(|lease| Some(lease.origin) == first) else {
             return false;
         };
-        if lease.connection_id.as_ref() == Some(publisher) {
-            return true;
-        }
-        let crowd = self.crowds.entry(subscription.created()).or_default();
-        let awaited = &mut crowd.awaited_since;
+        let awaited = self
+            .awaited_since
+            .entry(subscription.created())
+            .or_default();
         if let Some(since) = awaited.get(&lease.origin) {
             return since.plus_ms(GROUP_WAIT_MS) <= now;
         }
@@ -168,7 +222,7 @@ impl Crowding {
     }
 
     /// Returns the number of held, delayed and dead messages at which the subscription is expected to stall.
-    fn limit_of(&self, subscription: &Subscription) -> u64 {
+    fn parked_max(&self, subscription: &Subscription) -> u64 {
         let parked = subscription.parked_count();
         let mut limit = self.held_max;
         // A subscription stalls at 6/8 of the pool. Plan with 5/8, because the leader also keeps its buffers in its
@@ -186,67 +240,77 @@ impl Crowding {
     }
 }
 
-/// Returns the use of `limit` from which a subscription is crowded.
-fn crowded_from(limit: u64) -> u64 {
-    limit / 10 * CROWDED_TENTHS
+fn bytes_limit(addition: &Addition) -> Limit {
+    let subscription = addition.subscription;
+    Limit {
+        max: subscription.settings().backlog_bytes_max,
+        used: subscription.backlog.bytes() + addition.in_flight.bytes,
+        measure: |total| total.bytes,
+    }
 }
 
-/// Returns true if the messages that are or may become held, delayed or dead come close to `limit`.
-fn is_crowded_by_count(subscription: &Subscription, in_flight: Total, limit: u64) -> bool {
-    let parked = subscription.parked_count() as u64;
-    parked + subscription.backlog.waiting() + in_flight.count >= crowded_from(limit)
-}
-
-/// Returns true if the backlog comes close to `backlog_bytes_max`.
-fn is_crowded_by_bytes(subscription: &Subscription, in_flight: Total) -> bool {
-    let bytes = subscription.backlog.bytes() + in_flight.bytes;
-    bytes >= crowded_from(subscription.settings().backlog_bytes_max)
+/// Returns the limit on held, delayed and dead messages.
+///
+/// The messages that the cursor has not reached may all be held, so they can make a subscription crowded. But they may
+/// also be millions that never will be, so of the second half of the limit they use only what has arrived since.
+fn parked_limit(addition: &Addition, max: u64, arrived_count: u64) -> Limit {
+    let parked = addition.subscription.parked_count() as u64;
+    let unreached = addition.subscription.backlog.waiting() + addition.in_flight.count;
+    Limit {
+        max,
+        used: (parked + unreached).min(parked.max(max / 2) + arrived_count),
+        measure: |total| total.count,
+    }
 }
 
 /// Returns true if the cursor passes new messages as fast as it can, in search of one for a free worker.
-fn is_cursor_moving(subscription: &Subscription, limit: u64) -> bool {
+fn is_cursor_moving(subscription: &Subscription, parked_max: u64) -> bool {
     let settings = subscription.settings();
     let open_count = subscription.parked_count() + subscription.leases.len();
     let has_free_worker = subscription.lease_room() > 0 && subscription.workers.has_credit();
     has_free_worker
         && !settings.paused
         && settings.delay_seconds == 0
-        && (open_count as u64) < limit
+        && (open_count as u64) < parked_max
 }
 
 impl Crowd {
+    /// Returns a group for which `addition` breaks the rule under one of `limits`, if any.
+    fn refused_group<'b>(
+        &self,
+        addition: &Addition<'_, 'b>,
+        limits: &[Limit],
+        is_cursor_moving: bool,
+    ) -> Option<&'b GroupName> {
+        let order = &addition.subscription.order;
+        for (&group, &added) in &addition.by_group {
+            let mut held = order.total_of(group);
+            held += self.arrived.get(group).copied().unwrap_or_default();
+            if held.count == 0 && !is_cursor_moving {
+                continue;
+            }
+            let is_busy = held.count > 0 || order.first_of(group).is_some();
+            held += added;
+            for limit in limits {
+                let exceeds_share = is_busy && !limit.allows_busy_group(held);
+                if exceeds_share || !limit.allows_publish(addition.total) {
+                    return Some(group);
+                }
+            }
+        }
+        None
+    }
+
     /// Forgets the arrivals that the cursor has passed, or all if it does not move.
-    fn forget_passed(&mut self, subscription: &Subscription, in_flight: Total, limit: u64) {
+    fn forget_passed(&mut self, addition: &Addition, is_cursor_moving: bool) {
+        let subscription = addition.subscription;
         let waiting = subscription.backlog.waiting();
-        let is_all_passed = waiting + in_flight.count == 0;
-        if is_all_passed || !is_cursor_moving(subscription, limit) {
-            self.forget_before(u64::MAX);
-        } else {
-            let received = subscription.counts().received;
-            self.forget_before(received.saturating_sub(waiting));
+        if waiting + addition.in_flight.count == 0 || !is_cursor_moving {
+            *self = Self::default();
         }
-    }
-
-    /// Returns the sum of a group's held messages and its arrivals.
-    fn used_by(&self, subscription: &Subscription, group: &GroupName) -> Total {
-        let held = subscription.order.total_of(group);
-        let arrived = self.arrived.get(group).copied().unwrap_or_default();
-        Total {
-            count: held.count + arrived.count,
-            bytes: held.bytes + arrived.bytes,
-        }
-    }
-
-    /// Returns the number of messages at which a group is refused, given the room that is left below `limit`.
-    fn share(&self, subscription: &Subscription, limit: u64) -> u64 {
-        let parked = subscription.parked_count() as u64;
-        let used = parked.max(crowded_from(limit)) + self.arrivals.len() as u64;
-        (limit.saturating_sub(used) / ROOM_SHARES).clamp(SHARE_MIN, SHARE_MAX)
-    }
-
-    fn forget_before(&mut self, number: u64) {
+        let passed = subscription.counts().received.saturating_sub(waiting);
         while let Some(oldest) = self.arrivals.front()
-            && oldest.number < number
+            && oldest.received <= passed
         {
             self.forget_oldest();
         }
@@ -256,10 +320,11 @@ impl Crowd {
         let Some(oldest) = self.arrivals.pop_front() else {
             return;
         };
+        self.count -= oldest.total.count;
         match self.arrived.get_mut(&oldest.group) {
-            Some(total) if total.count > 1 => {
-                total.count -= 1;
-                total.bytes -= oldest.bytes;
+            Some(total) if total.count > oldest.total.count => {
+                total.count -= oldest.total.count;
+                total.bytes -= oldest.total.bytes;
             }
             Some(_) | None => {
                 self.arrived.remove(&oldest.group);

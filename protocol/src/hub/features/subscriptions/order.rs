@@ -13,6 +13,7 @@
 //! lines.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::AddAssign;
 
 use super::held_pages;
 use crate::log::{AgedMessage, HeldPage, MessageRef, Offset, OpenMessage, OrderCheckpoint};
@@ -28,6 +29,13 @@ pub const ENTRY_BYTES: usize = 96;
 pub struct Total {
     pub count: u64,
     pub bytes: u64,
+}
+
+impl AddAssign for Total {
+    fn add_assign(&mut self, other: Self) {
+        self.count += other.count;
+        self.bytes += other.bytes;
+    }
 }
 
 /// The lines of a subscription's groups.
