@@ -248,7 +248,10 @@ async function openThroughFaults(t) {
     await cy.type(3);
     await editor.agreeWithDatabase([ada, cy], authors);
     await cy.page.close();
-    assert.equal((await hub.getSubscription("save")).dead, 1);
+    assert.equal((await hub.getSubscription("save")).deadLettered, 0);
+    await until("the worker's warning", () =>
+      editor.workerErrors.some((line) => line.includes("not a Yjs update")),
+    );
     for (const warning of errors.splice(0)) assert.match(warning, /TypeError/);
   });
 
