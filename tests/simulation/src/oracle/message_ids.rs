@@ -16,6 +16,8 @@ use crate::rules::MESSAGE_ID_KEY;
 pub struct MessageIds {
     /// Oldest first.
     remembered: Vec<(Identified, Time)>,
+    /// The messages whose ids have expired, each with the time of that.
+    expired: Vec<(Identified, Time)>,
     /// The coverage paths that have been taken, and have not been counted yet.
     pub paths: Vec<Path>,
 }
@@ -55,8 +57,13 @@ impl MessageIds {
         rules: &MessageIdRules,
         time: Time,
     ) -> Result<Checked, Path> {
-        self.remembered
-            .retain(|(_, at)| at.plus_seconds(rules.window_seconds.into()) > time);
+        let expiry = |at: Time| at.plus_seconds(rules.window_seconds.into());
+        for (message, at) in self
+            .remembered
+            .extract_if(.., |(_, at)| expiry(*at) <= time)
+        {
+            self.expired.push((message, expiry(at)));
+        }
         let is_transaction = matches!(record.body, Body::Message(MessageRecord::Transaction(_)));
         let mut checked = Checked::default();
         for (part, message) in (0..).zip(messages_of(record)) {
@@ -90,6 +97,25 @@ impl MessageIds {
             }
         }
         checked.left_out
+    }
+
+    /// Returns the parts of a transaction whose ids were known when it was proposed, and have expired since. Call it
+    /// after `check`.
+    pub fn expired_during_append(&self, record: &Record, rules: &MessageIdRules) -> Vec<u32> {
+        let mut parts = Vec::new();
+        if !matches!(record.body, Body::Message(MessageRecord::Transaction(_))) {
+            return parts;
+        }
+        for (part, message) in (0..).zip(messages_of(record, rules)) {
+            let Some(message) = message else { continue };
+            let was_known = self.expired.iter().any(|(known, expiry)| {
+                record.time < *expiry && known.id == message.id && known.owner == message.owner
+            });
+            if was_known {
+                parts.push(part);
+            }
+        }
+        parts
     }
 
     pub fn clear(&mut self) {

@@ -287,11 +287,16 @@ impl Oracle {
         }
         self.tokens.apply(offset, &record.body)?;
         let path = self.apply_body(offset, record, &left_out)?;
+        let mut with_expired_id = Vec::new();
+        if let Some(rules) = &self.rules.message_ids {
+            with_expired_id = self.message_ids.expired_during_append(record, rules);
+        }
         let applied = Applied {
             offset,
             serial: offset.0 + self.shift,
             record,
             left_out: &left_out,
+            with_expired_id: &with_expired_id,
             time: self.time,
         };
         for (worker, message) in self.subscriptions.apply(applied, &self.rules)? {

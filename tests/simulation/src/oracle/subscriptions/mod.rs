@@ -7,7 +7,7 @@ mod compare;
 mod leader;
 mod queue;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use oncewire_protocol::log::{
     Audience, Body, BootId, ClusterRecord, CommandRecord, DeathCause, DeliveryId, HistoryRecord,
@@ -38,8 +38,6 @@ pub struct Subscriptions {
     page_barrier: Offset,
     /// The messages that a subscription would take, since there has been a log start.
     published: Vec<QueuedMessage>,
-    /// The payloads of all messages that may have had an id.
-    identified: BTreeSet<Vec<u8>>,
     /// The settlements that took effect, by their lease.
     settled: BTreeMap<DeliveryId, Vec<Settlement>>,
     /// The messages that were leased to pulls and have not reached the callers, by delivery id. Each has its
@@ -61,6 +59,8 @@ pub struct Applied<'a> {
     pub record: &'a Record,
     /// The parts of a transaction that are left out, because their ids are known.
     pub left_out: &'a [u32],
+    /// The parts of a transaction whose ids have expired during its append.
+    pub with_expired_id: &'a [u32],
     /// The hub's time.
     pub time: Time,
 }
@@ -298,19 +298,15 @@ impl Subscriptions {
             Body::Cluster(ClusterRecord::Booted { .. }) => self.end_boots(offset, |_| true),
             _ => {}
         }
-        let messages = group_messages(applied);
-        let mut has_retry = false;
-        for message in messages.iter().filter(|it| !it.metadata.is_empty()) {
-            has_retry |= !self.identified.insert(message.payload.bytes.to_vec());
-        }
         if rules.log_retention.is_none() && self.queues.is_empty() {
             self.log_start = None;
             self.published.clear();
             return Ok(leased);
         }
         self.log_start.get_or_insert(Offset(offset.0 + 1));
+        let messages = group_messages(applied);
         for queue in self.queues.values_mut() {
-            queue.receive(record, &messages, has_retry, &mut self.paths)?;
+            queue.receive(applied, &messages, &mut self.paths)?;
         }
         self.published.extend(messages);
         Ok(leased)

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use oncewire_protocol::log::{
     Body, BootId, DeathCause, DeliveryId, MessageRecord, MessageRef, MessageState, Offset, PageId,
-    QueuedMessage, Record, SubscriptionCounts, SubscriptionSettings, Time, Worker,
+    QueuedMessage, SubscriptionCounts, SubscriptionSettings, Time, Worker,
 };
 use oncewire_protocol::wire::GroupName;
 
-use super::{Check, ensure, matches};
+use super::{Applied, Check, ensure, matches};
 use crate::coverage::Path;
 
 /// One subscription.
@@ -214,30 +214,34 @@ impl Queue {
         })
     }
 
-    /// Adds the matching messages of a record. `has_retry` is true if one of them has taken effect before.
+    /// Adds the matching messages of a record.
     pub(super) fn receive(
         &mut self,
-        record: &Record,
+        applied: Applied,
         messages: &[QueuedMessage],
-        has_retry: bool,
         paths: &mut Vec<Path>,
     ) -> Check {
+        let record = applied.record;
         let key = record.key.append;
         let first_counter = *self.first_counters.entry(key.boot).or_insert(key.counter);
         let can_be_refused = match &record.body {
             Body::Message(MessageRecord::Transaction(it)) if !it.settlements.is_empty() => false,
-            // The limits don't apply to a message whose id is known, and the id may expire during the append.
-            Body::Message(MessageRecord::Transaction(_)) if has_retry => false,
             body => record.key.ack.is_some() || body.connection_id().is_none(),
         };
         let was_checked = can_be_refused && first_counter < key.resolved_below;
-        let count_before = self.messages.len();
+        let mut has_checked_message = false;
         for message in messages {
-            if self.takes(&message.group) {
-                self.add(message.clone()).admitted = was_checked.then_some((key.boot, key.counter));
+            if !self.takes(&message.group) {
+                continue;
+            }
+            let stored = self.add(message.clone());
+            // The limits don't apply to a message whose id the gateway knows.
+            if was_checked && !applied.with_expired_id.contains(&message.origin.part) {
+                stored.admitted = Some((key.boot, key.counter));
+                has_checked_message = true;
             }
         }
-        if was_checked && self.messages.len() > count_before {
+        if has_checked_message {
             return self.check_limits(key.boot, paths);
         }
         Ok(())
