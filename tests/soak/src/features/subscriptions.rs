@@ -150,10 +150,12 @@ impl Queue<'_> {
         } = self.kind;
         let variety = u64::from(outstanding_max) ^ lag ^ (groups << 8);
         let mut random = SmallRng::seed_from_u64(self.run.seed ^ variety);
+        // An ordered subscription refuses its busy groups from half of the limit on, and the lag must fit below that.
+        let lag_room = if self.kind.is_ordered() { 2 * lag } else { lag };
         let settings = json!({
             "groups": [self.group("tasks*")], "ordered": self.kind.is_ordered(),
             "deliveriesMax": 5, "ackWaitSeconds": ACK_WAIT.as_secs(),
-            "backoffSeconds": [], "outstandingMax": outstanding_max, "backlogMax": BACKLOG_MAX + lag,
+            "backoffSeconds": [], "outstandingMax": outstanding_max, "backlogMax": BACKLOG_MAX + lag_room,
         });
         let put = self.request("PUT", "").json(&settings);
         let (status, body) = put.send(self.run.address).await;
