@@ -254,8 +254,11 @@
 //! such a token gets a later message. A reliable session is suspended until a resume renews it with a newer token. The
 //! renewal skips the waiting messages that this token does not allow, and loses no other.
 //!
-//! A suspended session gains nothing. It is no worker, and its renewal undoes what filters have given or spared it because
-//! of the groups that it loses. Its socket gets the acks of its stored requests before the close, if that takes at most 1 s.
+//! A suspended session gains nothing. It is no worker. It is flagged if a filter on groups selects it for a send or a change
+//! of groups, or spares it in a removal. A flagged session is not renewed by a token that takes any right away: it ends
+//! with close code 1008 and a tombstone. What filters have sent to it before its suspension is delivered.
+//!
+//! A suspended session's socket gets the acks of its stored requests before the close, if that takes at most 1 s.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 

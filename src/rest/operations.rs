@@ -96,9 +96,9 @@ async fn send(api: &RestApi, request: &Request, body: Body) -> Result<Response, 
         call, query, head, ..
     } = request;
     let selection = Selection {
-        audience: call.audience(),
         excluded: query.excluded(),
         filter: query.filter()?,
+        ..Selection::unfiltered(call.audience())
     };
     let _charge = charge_selection(api, call, &selection)?;
     let ttl_seconds = query.ttl_seconds()?;

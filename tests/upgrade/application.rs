@@ -163,12 +163,17 @@ impl Application {
         self.handshake().resume(&identity(notes, user)).await
     }
 
-    /// Resumes a session with a new token, and returns the groups that it is in.
-    pub async fn renew(&self, notes: &HubNotes, user: &str, token: Token) -> Value {
+    /// Resumes a session with a new token.
+    pub async fn resume_with(&self, notes: &HubNotes, user: &str, token: Token) -> Socket {
         let audience = format!("http://{}/client/hubs/{}", self.address, self.hub);
         let token = self.dated(token).sign(&audience);
         let connector = self.handshake().query("oncewire_token", &token);
-        let mut socket = connector.resume(&identity(notes, user)).await;
+        connector.resume(&identity(notes, user)).await
+    }
+
+    /// Like `resume_with`, but returns the groups that the session is in.
+    pub async fn renew(&self, notes: &HubNotes, user: &str, token: Token) -> Value {
+        let mut socket = self.resume_with(notes, user, token).await;
         skip_to(&mut socket, json!({"event": "renewed"})).await["groups"].take()
     }
 }

@@ -354,15 +354,15 @@ async fn read_tombstones(application: &Application, notes: &HubNotes) {
     }
 }
 
-/// Sue loses the group that she has gained by being in `staff`.
+/// Sue has gained a group by being in `staff`, so a token without `staff` ends her session.
 async fn renew_suspended_session(application: &Application, notes: &HubNotes) {
     let path = "groups/secret/connections";
     let members = json!({"value": [{"userId": "sue"}]});
     assert_contains(&application.get(path).await, &members);
     let token = Token::bare().named("sue");
     let token = token.claim("iat", json!(application.started_at));
-    application.renew(notes, "sue", token).await;
-    assert_eq!(application.get(path).await["value"], json!([]));
+    let mut sue = application.resume_with(notes, "sue", token).await;
+    sue.drain_until_close(1008).await;
 }
 
 async fn use_renewed_state(application: &Application, notes: &HubNotes, handler: &Handler) {

@@ -500,7 +500,7 @@ impl Story {
         handler.wait_for(self.application.hub, call).await;
     }
 
-    /// Sue gains a group through one that her renewal will take away. The later revocations move hers and Dan's into a page.
+    /// Sue is flagged, because she gains a group through one that her next token lacks. The later revocations move hers and Dan's into a page.
     async fn suspend_session(&mut self) {
         let token = Token::user("sue").group("staff");
         let token = token.claim("iat", json!(self.notes.revoked_token_time));

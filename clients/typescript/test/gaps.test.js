@@ -394,6 +394,28 @@ describe("a handle whose join has no ack", { concurrency: true }, () => {
     assert.deepEqual([await handle.got(2), handle.gaps], [[1, 2], 1]);
   });
 
+  test("continues in a new session, if a filter has favoured its revoked one", async (t) => {
+    const group = "lobby.flagged";
+    const scene = await signIn(t, { roles: [JOIN, SEND], groups: ["staff"] });
+    const { client, claims, hub, relay, send } = scene;
+    const handle = await open(client, group);
+    const { connectionId } = client;
+    relay.refusal = "reset";
+    claims.groups = [];
+    await scene.revoke();
+    const published = client.publish(group, { json: 2 });
+    const addition = { groups: ["secret"], filter: "'staff' in groups" };
+    await hub.request("POST", ":addToGroups", addition);
+    await send(group, 1);
+    relay.mend();
+    await within("the publish", published);
+    assert.notEqual(client.connectionId, connectionId);
+    const { value } = await hub.request("GET", "groups/secret/connections");
+    assert.deepEqual(value, []);
+    await send(group, 3);
+    assert.deepEqual([await handle.got(3), handle.gaps], [[1, 2, 3], 0]);
+  });
+
   test("becomes ready, if a later session's token no longer names its group", async (t) => {
     const scene = await signIn(t, { roles: [JOIN], groups: ["unnamed"] });
     scene.relay.up = withoutJoins;

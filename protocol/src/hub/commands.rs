@@ -28,9 +28,11 @@ use super::output::{CommandError, CommandOutcome, CommandResult, Output};
 use super::state::context::{LiveContext, RecordOptions};
 use super::state::session::Session;
 use super::state::table::SessionTable;
+use crate::filter::Filter;
 use crate::log::{
-    Audience, Body, CommandRecord, CommandRefusal, IdempotencyKey, Offset, Permission, Producer,
-    ProducerEpoch, Record, Revocation, RewindError, RewindPlan, Selection, SessionRecord, UserHash,
+    Audience, Body, CommandRecord, CommandRefusal, IdempotencyKey, MessageRecord, Offset,
+    Permission, Producer, ProducerEpoch, Record, Revocation, RewindError, RewindPlan, Selection,
+    Sent, SessionRecord, UserHash,
 };
 use crate::session::{
     Account, Charge, MemoryBudget, PermissionError, Principal, Rejection, group_name_bytes,
@@ -555,24 +557,27 @@ fn check_memberships(
 
 /// Converts an action to the body of its record. `rewind` is used only for `Action::Add`.
 fn into_body(ctx: &LiveContext, action: Action, rewind: Option<Box<RewindPlan>>) -> Body {
-    let wall_time = Some(ctx.shared.clock_offset.to_wall_time(ctx.now));
     match action {
-        Action::Append(Body::Command(CommandRecord::Removed {
-            selection, groups, ..
-        })) => Body::Command(CommandRecord::Removed {
-            selection,
-            groups,
-            wall_time,
-        }),
-        Action::Append(body) => body,
+        Action::Append(mut body) => {
+            if let Body::Message(MessageRecord::Sent(Sent { selection, .. }))
+            | Body::Command(CommandRecord::Removed { selection, .. }) = &mut body
+            {
+                set_groups_tested_at(ctx, selection);
+            }
+            body
+        }
         Action::Add {
-            selection, groups, ..
-        } => Body::Command(CommandRecord::Added {
-            selection,
+            mut selection,
             groups,
-            rewind,
-            wall_time,
-        }),
+            ..
+        } => {
+            set_groups_tested_at(ctx, &mut selection);
+            Body::Command(CommandRecord::Added {
+                selection,
+                groups,
+                rewind,
+            })
+        }
         Action::Close { selection, reason } => {
             let account = account_for(ctx.sessions, ctx.budget, &selection.audience);
             Body::Command(CommandRecord::Closed {
@@ -595,5 +600,11 @@ fn into_body(ctx: &LiveContext, action: Action, rewind: Option<Box<RewindPlan>>)
                 notify_disconnected: ctx.should_notify(account),
             })
         }
+    }
+}
+
+fn set_groups_tested_at(ctx: &LiveContext, selection: &mut Selection) {
+    if selection.filter.as_ref().is_some_and(Filter::tests_groups) {
+        selection.groups_tested_at = Some(ctx.shared.clock_offset.to_wall_time(ctx.now));
     }
 }

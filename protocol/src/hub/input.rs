@@ -363,11 +363,7 @@ impl Action {
 
     /// Removes sessions from `groups`, or from all their groups if that list is empty.
     pub fn remove(selection: Selection, groups: Vec<GroupName>) -> Self {
-        Self::Append(Body::Command(CommandRecord::Removed {
-            selection,
-            groups,
-            wall_time: None,
-        }))
+        Self::Append(Body::Command(CommandRecord::Removed { selection, groups }))
     }
 
     /// Grants a permission for a group, or revokes it if `allow` is false.

@@ -7,14 +7,12 @@
 
 use std::collections::BTreeSet;
 
-use super::recipients::candidates;
-use crate::filter::Filter;
-use crate::hub::base::class::BulkChange;
+use crate::hub::base::class::{BulkChange, classify};
 use crate::hub::base::ids::SessionKey;
 use crate::hub::features::{Features, routes};
 use crate::hub::state::context::{ApplyContext, EndCause};
 use crate::hub::state::table::VISIT_STEPS;
-use crate::log::{Body, CommandRecord, TrailEffect};
+use crate::log::{Audience, Body, CommandRecord};
 use crate::session::Memberships;
 use crate::wire::GroupName;
 
@@ -34,8 +32,8 @@ pub struct BulkProgress {
     next_recipient: usize,
     /// The session that is being changed, and the groups that it has yet to join or leave.
     current: Option<(SessionKey, std::vec::IntoIter<GroupName>)>,
-    /// The sessions that a removal may have spared, and that have yet to be visited. `None` until all are changed.
-    spared: Option<Vec<SessionKey>>,
+    /// The sessions that a removal has left in one of `groups`, and that have yet to be visited.
+    spared: Vec<SessionKey>,
 }
 
 impl BulkChange<'_> {
@@ -75,12 +73,9 @@ impl BulkProgress {
                 let groups = self.groups_to_change(&session.groups);
                 let lookups = groups.len() + session.groups.len().min(self.groups.len());
                 ctx.sessions.add_steps(VISIT_STEPS * lookups);
-                let effect = if self.is_join {
-                    TrailEffect::Added
-                } else {
-                    TrailEffect::Removed
-                };
-                routes::apply_group_change(ctx, key, effect);
+                if let Some(selection) = classify(&ctx.record.body).selection() {
+                    routes::apply_selection(ctx, selection, &[key]);
+                }
                 features.apply_join(ctx, key);
                 self.current = Some((key, groups.into_iter()));
                 continue;
@@ -108,23 +103,25 @@ impl BulkProgress {
         }
     }
 
-    /// Like `advance`, for the sessions that a removal's filter may have spared only because of their groups.
+    /// Like `advance`, for the sessions that a removal's filter on groups has spared. They are the members that `groups`
+    /// still have. Empties `groups`.
     fn visit_spared(&mut self, ctx: &mut ApplyContext) -> bool {
         let Body::Command(CommandRecord::Removed { selection, .. }) = &ctx.record.body else {
             return true;
         };
-        if !selection.filter.as_ref().is_some_and(Filter::tests_groups) {
+        if selection.groups_tested_at.is_none() {
             return true;
         }
-        let spared = self
-            .spared
-            .get_or_insert_with(|| candidates(ctx.sessions.table(), selection));
-        while ctx.sessions.has_steps_left()
-            && let Some(key) = spared.pop()
-        {
-            routes::apply_group_change(ctx, key, TrailEffect::Spared);
+        while ctx.sessions.has_steps_left() {
+            if let Some(key) = self.spared.pop() {
+                routes::apply_selection(ctx, selection, &[key]);
+            } else if let Some(group) = self.groups.pop_first() {
+                self.spared = ctx.sessions.keys_in(&Audience::Group(group));
+            } else {
+                return true;
+            }
         }
-        spared.is_empty()
+        false
     }
 
     /// Returns the groups that a session with these memberships joins or leaves.

@@ -139,6 +139,7 @@ fn apply_body(ctx: &mut ApplyContext, features: &mut Features) {
             sessions::apply_published(ctx, published)
         }
         Body::Message(MessageRecord::Sent(sent)) => {
+            routes::apply_selection(ctx, &sent.selection, ctx.recipients);
             ctx.deliver(MessageSource::Sent(sent), 0, ctx.recipients)
         }
         // This is applied in batches, if it changes sessions: see `classify`.

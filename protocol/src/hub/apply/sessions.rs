@@ -3,9 +3,7 @@
 use crate::hub::base::messages::MessageSource;
 use crate::hub::features::{Features, routes};
 use crate::hub::state::context::{ApplyContext, Change, EndCause};
-use crate::log::{
-    ClusterRecord, Handoff, Opened, Ownership, Published, SessionRecord, TrailEffect,
-};
+use crate::log::{ClusterRecord, Handoff, Opened, Ownership, Published, SessionRecord};
 
 /// Applies a record that starts, changes or ends one session.
 pub fn apply_session_record(
@@ -19,7 +17,6 @@ pub fn apply_session_record(
             groups, metadata, ..
         } => {
             if let Some(key) = ctx.session {
-                routes::apply_group_change(ctx, key, TrailEffect::Added);
                 features.apply_join(ctx, key);
             }
             ctx.update_session(|session| {
@@ -30,9 +27,6 @@ pub fn apply_session_record(
             });
         }
         SessionRecord::Left { groups, .. } => {
-            if let Some(key) = ctx.session {
-                routes::apply_group_change(ctx, key, TrailEffect::Removed);
-            }
             ctx.update_session(|session| {
                 for group in groups {
                     session.leave(group);

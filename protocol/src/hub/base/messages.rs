@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use crate::filter::Filter;
 use crate::log::{
     Assigned, Audience, Body, HandlerReply, MessageRecord, MessageRef, PresenceMessage, Published,
     Selection, Sent, Streamed, Time, Transaction,
@@ -70,29 +69,7 @@ impl<'a> MessageSource<'a> {
         if matches!(&message.sender, Sender::Group { group, .. } if has_history(group)) {
             message.revision = Some(message_ref.offset.0);
         }
-        let filter = self.group_filter(message_ref.part);
-        Some(SharedMessage::with_filter(
-            message_ref,
-            message,
-            expires_at,
-            filter,
-            budget,
-        ))
-    }
-
-    /// Returns the filter of the message at index `part`, if it has one that tests groups.
-    fn group_filter(self, part: u32) -> Option<Box<Filter>> {
-        let sent = match self {
-            Self::Sent(sent) => sent,
-            Self::Transaction(transaction) => &transaction.items.get(part as usize)?.message,
-            Self::Published(_)
-            | Self::Presence(_)
-            | Self::Reply(_)
-            | Self::Streamed(_)
-            | Self::Assigned(_) => return None,
-        };
-        let filter = sent.selection.filter.as_ref()?;
-        filter.tests_groups().then(|| Box::new(filter.clone()))
+        Some(SharedMessage::new(message_ref, message, expires_at, budget))
     }
 
     /// Returns a message of the record with timestamp `time`, and the end of its time-to-live if it has one.
@@ -225,6 +202,7 @@ fn whole_group(sent: &Sent) -> Option<&GroupName> {
         audience: Audience::Group(group),
         filter: None,
         excluded,
+        ..
     } = &sent.selection
     else {
         return None;

@@ -304,13 +304,11 @@ impl NeededMessages {
             let MessageCheckpoint {
                 message,
                 expires_at,
-                filter,
             } = MessageCheckpoint::decode(stored.clone())?;
-            Ok(Some(SharedMessage::with_filter(
+            Ok(Some(SharedMessage::new(
                 *message_ref,
                 message,
                 expires_at,
-                filter,
                 budget,
             )))
         };

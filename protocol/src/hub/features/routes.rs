@@ -21,7 +21,7 @@ use crate::hub::state::context::{ApplyContext, LiveContext, RecordOptions};
 use crate::hub::state::session::Session;
 use crate::log::{
     AckRecord, Body, FailureCertainty, LogEpoch, MessageRecord, Renewal, Rewind, RewindError,
-    RewindPlan, SessionToken, TrailEffect, WebhookRecord,
+    RewindPlan, Selection, SessionToken, WebhookRecord,
 };
 use crate::session::{AckFloorQueue, AppendOutcome, Rejection, Request};
 use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken, UserId};
@@ -31,15 +31,13 @@ use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken, User
 /// Returns the reason why the session that a record names rejects it, if it does.
 #[inline]
 pub fn rejection_by(session: &Session, body: &Body) -> Option<Rejection> {
-    let is_forbidden = tokens::renewal::forbids_join(session, body)
-        || tokens::replay::forbids_renewal(session, body);
-    is_forbidden.then_some(Rejection::RoleLost)
+    tokens::renewal::forbids_join(session, body).then_some(Rejection::RoleLost)
 }
 
-/// Called right before a session joins or leaves groups at its client's or the application's request, and for each
-/// session that a removal's filter may have spared.
-pub fn apply_group_change(ctx: &mut ApplyContext, key: SessionKey, effect: TrailEffect) {
-    tokens::replay::note(ctx, key, effect);
+/// Called for the sessions that a send or a change of groups has selected, and for those that a removal has spared.
+#[inline]
+pub fn apply_selection(ctx: &mut ApplyContext, selection: &Selection, keys: &[SessionKey]) {
+    tokens::flag::flag_suspended(ctx, selection, keys);
 }
 
 /// Applies a revocation to its sessions from index `next` on, as far as the batch's steps allow. Returns true once it
@@ -95,8 +93,14 @@ impl Features {
         rewind::apply(ctx, &mut self.history.cache, key);
     }
 
-    /// Applies the renewal in a session's `Attached` record.
+    /// Applies the renewal in a session's `Attached` record. If the session must end instead, it keeps its old token, and
+    /// the gateway that continues the resume ends it.
     pub fn apply_renewal(&mut self, ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) {
+        if let Some(session) = ctx.sessions.peek(key)
+            && tokens::renewal::must_end(session, &renewal.roles, &renewal.groups)
+        {
+            return;
+        }
         let groups = tokens::renewal::apply(ctx, key, renewal);
         self.apply_join(ctx, key);
         ctx.update_session(|session| {
@@ -294,6 +298,11 @@ pub fn check_token(
         .tokens
         .check_token(user_id, token)
         .map_err(OpenError::Token)
+}
+
+/// Returns true if the session must end, because `new` can't renew it.
+pub fn forbids_renewal(session: &Session, new: &NewToken) -> bool {
+    tokens::renewal::must_end(session, &new.roles, &new.groups)
 }
 
 /// Checks a session's new token. Returns the renewal, and the other fields of its record.

@@ -27,6 +27,7 @@
 
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::proposals::Purpose;
+use crate::hub::base::token_refusal::TokenRefusal;
 use crate::hub::base::verdict::{Condition, ValidatedRecord};
 use crate::hub::features::routes;
 use crate::hub::input::ResumeRequest;
@@ -143,8 +144,8 @@ fn validate_resume(
 }
 
 /// Checks the token that a resume names against the session's. Returns `None` if the session's token stays and is valid,
-/// and otherwise what the socket must wait for. Ends a suspended session whose client names no token, because that
-/// client can't renew it.
+/// and otherwise what the socket must wait for. Ends a suspended session whose client names no token, or one that
+/// can't renew it.
 fn check_token(
     ctx: &mut LiveContext,
     key: SessionKey,
@@ -152,14 +153,21 @@ fn check_token(
     is_caught_up: bool,
 ) -> Result<Option<Attach>, OpenError> {
     let token = &ctx.sessions[key].features.token;
+    let refusal = token.refusal(ctx.now, ctx.shared.clock_offset);
     let named_id = request.options.token_id;
     if named_id.is_some_and(|id| id != token.current().id) {
         // Without `new_token`, the session has been renewed since the driver looked. The client's retry gets further.
         let new_token = request.new_token.as_ref().ok_or(OpenError::Unavailable)?;
+        // A gateway that may lag leaves this to the fold, and gets here again once its record has been applied (R10).
+        if is_caught_up && routes::forbids_renewal(&ctx.sessions[key], new_token) {
+            // Without a refusal here, the token has expired by the clock of another gateway.
+            let refusal = refusal.unwrap_or(TokenRefusal::Expired);
+            return Err(end_suspended(ctx, key, refusal));
+        }
         let renewal = routes::prepare_renewal(ctx, key, new_token)?;
         return Ok(Some(Attach::AfterRenewal(renewal)));
     }
-    let Some(refusal) = token.refusal(ctx.now, ctx.shared.clock_offset) else {
+    let Some(refusal) = refusal else {
         return Ok(None);
     };
     if named_id.is_some() {
@@ -169,9 +177,14 @@ fn check_token(
     if !is_caught_up {
         return Ok(Some(Attach::AfterRecord));
     }
+    Err(end_suspended(ctx, key, refusal))
+}
+
+/// Ends a suspended session once its batch is resolved, and returns the answer to its resume.
+fn end_suspended(ctx: &mut LiveContext, key: SessionKey, refusal: TokenRefusal) -> OpenError {
     ctx.sessions[key].set_phase(Phase::Finishing(refusal.to_end_reason()));
     requests::append_next_batch(ctx, key);
-    Err(OpenError::Refused)
+    OpenError::Refused
 }
 
 /// Fails with `TooEarly` if this resume must back off because the client acknowledged nothing after its

@@ -474,11 +474,6 @@ impl UncoveredSessions<'_> {
             })
     }
 
-    /// Returns all sessions, including the covered ones.
-    pub fn table(&self) -> &SessionTable {
-        self.table
-    }
-
     /// Like `get`, for reading.
     pub fn peek(&self, key: SessionKey) -> Option<&Session> {
         self.table.counters.add_visits(1);

@@ -555,11 +555,7 @@ fn one_request_of_the_application_at_two_gateways_is_executed_once() {
         window_size: 100,
         first_sent_at: None,
     };
-    let all = Selection {
-        audience: Audience::All,
-        excluded: Default::default(),
-        filter: None,
-    };
+    let all = Selection::unfiltered(Audience::All);
     let commands: Vec<_> = (A..=B)
         .map(|node| cluster[node].request(send_action(all.clone(), "once"), Some(request)))
         .collect();

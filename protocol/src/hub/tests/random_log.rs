@@ -130,6 +130,7 @@ impl SelectionSpec {
             audience,
             excluded: self.excluded.map(ConnectionId::new).into_iter().collect(),
             filter,
+            groups_tested_at: None,
         }
     }
 }
@@ -436,12 +437,10 @@ impl LogWriter {
                         selection,
                         groups: groups(names),
                         rewind: None,
-                        wall_time: None,
                     }),
                     CommandKind::Remove(names) => Body::Command(CommandRecord::Removed {
                         selection,
                         groups: groups(names),
-                        wall_time: None,
                     }),
                     CommandKind::Refused => {
                         Body::Command(CommandRecord::Refused(CommandRefusal::UnknownUser))

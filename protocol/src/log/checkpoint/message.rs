@@ -6,7 +6,6 @@ use minicbor::bytes::ByteSlice;
 use minicbor::{Decode, Encode};
 
 use super::{CheckpointError, decode_part, encode_part};
-use crate::filter::Filter;
 use crate::log::Time;
 use crate::wire::Message;
 
@@ -19,9 +18,6 @@ pub struct MessageCheckpoint {
     /// The time at which the message's time-to-live ends, if it has one.
     #[n(1)]
     pub expires_at: Option<Time>,
-    /// The filter that has selected the receivers, if it tests their groups.
-    #[cbor(n(2), decode_with = "crate::cbor::strict")]
-    pub filter: Option<Box<Filter>>,
 }
 
 impl MessageCheckpoint {

@@ -61,8 +61,8 @@ pub use subscriptions::{
     ReasonRef, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint, Worker,
 };
 pub use tokens::{
-    REVOCATIONS_PER_PAGE, RevocationsCheckpoint, TokenCheckpoint, TrailCheckpoint, TrailEffect,
-    TrailEntry, decode_revocations, encode_revocations,
+    REVOCATIONS_PER_PAGE, RevocationsCheckpoint, TokenCheckpoint, decode_revocations,
+    encode_revocations,
 };
 pub use tombstones::{AwaitedHandoff, ExecutedIds, TombstoneCheckpoint};
 

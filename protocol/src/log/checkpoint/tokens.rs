@@ -6,10 +6,8 @@ use bytes::Bytes;
 use minicbor::{Decode, Encode};
 
 use super::{CheckpointError, decode_part, encode_part};
-use crate::cbor;
-use crate::filter::Filter;
 use crate::log::{IssueTime, Revocation, SessionToken};
-use crate::wire::{GroupName, SequenceId};
+use crate::wire::GroupName;
 
 /// The number of revocations in a page. Part of the checkpoint format.
 pub const REVOCATIONS_PER_PAGE: usize = 64;
@@ -89,53 +87,8 @@ pub struct TokenCheckpoint {
     /// The number of renewals that have changed the connection state, if any has.
     #[n(5)]
     pub state_renewals: Option<u32>,
-    /// The changes to the session's groups since it was suspended, if there are any.
-    #[cbor(n(6), decode_with = "cbor::strict")]
-    pub trail: Option<TrailCheckpoint>,
-}
-
-/// The changes to a suspended session's groups.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
-pub struct TrailCheckpoint {
-    /// The session's groups before the first change.
-    #[n(0)]
-    pub groups: Vec<GroupName>,
-    /// The changes, oldest first.
-    #[n(1)]
-    pub entries: Vec<TrailEntry>,
-    /// True if a change did not fit. The session can't be renewed then.
-    #[n(2)]
-    pub is_incomplete: bool,
-}
-
-/// A request of the application or the client that concerns a suspended session's groups.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct TrailEntry {
-    /// The session's last sequence id before the request.
-    #[n(0)]
-    pub after: SequenceId,
-    /// What became of the session.
-    #[n(1)]
-    pub effect: TrailEffect,
-    /// The groups that it was to join or leave.
-    #[n(2)]
-    pub groups: Vec<GroupName>,
-    /// The request's filter, if that tests groups.
-    #[cbor(n(3), decode_with = "cbor::strict")]
-    pub filter: Option<Filter>,
-}
-
-/// The effect of a request on a suspended session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
-#[cbor(index_only)]
-pub enum TrailEffect {
-    /// It was added to the groups.
-    #[n(0)]
-    Added,
-    /// It was removed from the groups.
-    #[n(1)]
-    Removed,
-    /// It stayed in the groups, because the filter of a removal did not select it.
-    #[n(2)]
-    Spared,
+    /// True if a filter on groups may have favoured the session since it was suspended. A token that takes a right away
+    /// can't renew it then.
+    #[n(6)]
+    pub is_flagged: bool,
 }

@@ -6,7 +6,6 @@ use super::ReserveClass::{Essential, Ordinary};
 use super::size::Size;
 use super::{BodyInfo, CommandRefusal, Revocation, RewindPlan, Selection};
 use crate::cbor;
-use crate::log::Time;
 use crate::wire::{GroupName, StreamId};
 
 /// A record with which the application changes the sessions that it selects, or is refused.
@@ -25,10 +24,6 @@ pub enum CommandRecord {
         /// Selects the earlier messages to deliver from the groups' history. `None` if no group keeps any.
         #[cbor(n(2), decode_with = "cbor::strict")]
         rewind: Option<Box<RewindPlan>>,
-        /// The time by the wall clock of the gateway that wrote the record. A session whose token had expired by then
-        /// notes the record in its trail. `None` in the records of older builds, which begin no trail.
-        #[n(3)]
-        wall_time: Option<Time>,
     },
     /// The application removes sessions from groups.
     #[n(1)]
@@ -39,9 +34,6 @@ pub enum CommandRecord {
         /// The groups to leave. Empty means all groups.
         #[n(1)]
         groups: Vec<GroupName>,
-        /// As in `Added`.
-        #[n(2)]
-        wall_time: Option<Time>,
     },
     /// The application ends sessions permanently.
     #[n(2)]

@@ -676,6 +676,7 @@ mod tests {
             audience: Audience::All,
             excluded: vec![ConnectionId::new("c")],
             filter: Some(Filter::parse("true").unwrap()),
+            groups_tested_at: None,
         };
         for (selection, fingerprint) in [
             (

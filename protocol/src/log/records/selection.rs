@@ -5,6 +5,7 @@ use minicbor::{Decode, Encode};
 use super::size::Size;
 use crate::cbor::stored_as_text;
 use crate::filter::Filter;
+use crate::log::Time;
 use crate::wire::{ConnectionId, GroupName, UserId};
 
 /// A set of sessions, evaluated when the record is applied: the members of the audience that match the filter
@@ -20,6 +21,10 @@ pub struct Selection {
     /// The filter that sessions must match. `None` matches all.
     #[n(2)]
     pub filter: Option<Filter>,
+    /// If the filter tests groups, the time by the wall clock of the gateway that wrote the record. It tells the fold which
+    /// sessions were suspended because their token had expired (R16). The hub sets it, so a command needs only `None`.
+    #[n(3)]
+    pub groups_tested_at: Option<Time>,
 }
 
 stored_as_text!(Filter, Filter::parse_stored, "filter");
@@ -49,6 +54,7 @@ impl Selection {
             audience,
             excluded: Vec::new(),
             filter: None,
+            groups_tested_at: None,
         }
     }
 

@@ -153,21 +153,17 @@ impl Entries {
     }
 
     /// Drops the messages that `is_skipped` selects, and keeps their entries. Returns their content, in bytes.
-    pub fn skip(
-        &mut self,
-        mut is_skipped: impl FnMut(SequenceId, &SharedMessage) -> bool,
-    ) -> usize {
+    pub fn skip(&mut self, mut is_skipped: impl FnMut(&SharedMessage) -> bool) -> usize {
         let mut content_bytes = 0;
         for run in std::mem::take(self).runs {
             let messages = run.messages();
-            let mut numbered = (run.first_id..).zip(messages);
-            let Some(first) = numbered.position(|(id, message)| is_skipped(id, message)) else {
+            let Some(first) = messages.iter().position(|message| is_skipped(message)) else {
                 self.push_run(run.first_id, run.content);
                 continue;
             };
             for (index, message) in messages.iter().enumerate() {
                 let id = run.first_id + index as u64;
-                if index == first || (index > first && is_skipped(id, message)) {
+                if index == first || (index > first && is_skipped(message)) {
                     content_bytes += message.content_bytes();
                     self.push_run(id, RunContent::Expired);
                 } else {

@@ -404,7 +404,7 @@ impl Outbox {
     }
 
     /// Treats the queued messages that `is_skipped` selects as expired. It is called once for each, oldest first.
-    pub fn skip(&mut self, is_skipped: impl FnMut(SequenceId, &SharedMessage) -> bool) {
+    pub fn skip(&mut self, is_skipped: impl FnMut(&SharedMessage) -> bool) {
         self.count_walk();
         let content_bytes = self.entries.skip(is_skipped);
         self.on_removed(0, content_bytes);

@@ -4,7 +4,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 
 use super::deflated_bodies::{DeflatedBodies, DeflatedSlot};
-use crate::filter::Filter;
 use crate::log::{CurrentTime, HistoryMessage, MessageCheckpoint, MessageRef, Time};
 use crate::session::MemoryBudget;
 use crate::wire::{
@@ -18,9 +17,6 @@ pub struct SharedMessage {
     message_ref: MessageRef,
     message: Message,
     expires_at: Option<Time>,
-    /// The filter that has selected the receivers, if it tests their groups. A receiver that loses such a group by a
-    /// renewal loses the message too.
-    filter: Option<Box<Filter>>,
     /// The message's memory in bytes, excluding its encodings.
     message_bytes: usize,
     /// The cached JSON body: the part of the frame that is the same for all receivers. `protobuf` and `raw`
@@ -44,27 +40,11 @@ impl SharedMessage {
         expires_at: Option<Time>,
         budget: &Arc<MemoryBudget>,
     ) -> Arc<Self> {
-        Self::with_filter(message_ref, message, expires_at, None, budget)
-    }
-
-    /// Like `new`, with the filter that has selected the receivers by their groups, if one has.
-    pub fn with_filter(
-        message_ref: MessageRef,
-        message: Message,
-        expires_at: Option<Time>,
-        filter: Option<Box<Filter>>,
-        budget: &Arc<MemoryBudget>,
-    ) -> Arc<Self> {
-        let mut message_bytes = memory_bytes(&message);
-        if let Some(filter) = &filter {
-            message_bytes += filter.as_str().len() + filter.compiled_bytes();
-        }
         let shared = Arc::new(Self {
             message_ref,
-            message_bytes,
+            message_bytes: memory_bytes(&message),
             message,
             expires_at,
-            filter,
             json: OnceLock::new(),
             protobuf: OnceLock::new(),
             raw: OnceLock::new(),
@@ -103,17 +83,11 @@ impl SharedMessage {
         &self.message
     }
 
-    /// Returns the filter that has selected the receivers, if it tests their groups.
-    pub fn filter(&self) -> Option<&Filter> {
-        self.filter.as_deref()
-    }
-
-    /// Returns the message, its expiry time and its filter, for a checkpoint.
+    /// Returns the message and its expiry time, for a checkpoint.
     pub fn to_checkpoint(&self) -> MessageCheckpoint {
         MessageCheckpoint {
             message: self.message.clone(),
             expires_at: self.expires_at,
-            filter: self.filter.clone(),
         }
     }
 

@@ -24,6 +24,17 @@ function revoke(gateway) {
   return callRest(gateway, "POST", "chat/users/ann/:revokeTokens");
 }
 
+/** Checks that a renewal with the token of `clientUrl` ends the session, and brings no message. */
+async function expectEnd(client, clientUrl) {
+  const url = new URL(clientUrl);
+  url.searchParams.set("oncewire_token", url.searchParams.get("access_token"));
+  await client.recover(url);
+  const renewed = () => client.frames.find(({ event }) => event === "renewed");
+  const end = await until("the answer", () => renewed() ?? client.closedWith);
+  assert.equal(end, 1008);
+  assert.deepEqual(client.of("message"), []);
+}
+
 function sendEvent(client, ackId) {
   client.send({ type: "event", event: "e", dataType: "text", data: "", ackId });
 }
@@ -34,27 +45,39 @@ for (const [where, count] of Object.entries(DEPLOYMENTS)) {
     const [first, last] = [gateways[0], gateways.at(-1)];
     const service = serviceOf(last);
 
-    await t.test("joins that rest on a lost group are undone", async (t) => {
-      const role = "&role=webpubsub.joinLeaveGroup.staff";
-      const ann = await JsonClient.connect(t, await annsUrl(first, role));
+    const staff = "&role=webpubsub.joinLeaveGroup.staff";
+    const suspendStaff = async (t) => {
+      const ann = await JsonClient.connect(t, await annsUrl(first, staff));
       ann.send({ type: "joinGroup", group: "staff", ackId: 1 });
       await ann.ack(1);
       await revoke(last);
       assert.equal(await ann.closed(), 4001);
-      await service.addConnectionsToGroups(["pay"], "'staff' in groups");
-      await service.addConnectionsToGroups(["audit"], "'pay' in groups");
-      await service.addConnectionsToGroups(["own", "x"], "userId eq 'ann'");
-      await service.removeConnectionsFromGroups(
-        ["x"],
-        "not ('staff' in groups)",
-      );
-      for (const group of ["pay", "audit", "x", "own"])
-        await service.group(group).sendToAll(group, TEXT);
+      return ann;
+    };
 
-      const { groups } = await ann.renew(await annsUrl(last));
-      assert.deepEqual(groups, ["own"]);
+    await t.test("two chained negated filters end the session", async (t) => {
+      const ann = await suspendStaff(t);
+      await service.addConnectionsToGroups(["muted"], "not('staff' in groups)");
+      await service.addConnectionsToGroups(["pay"], "not('muted' in groups)");
+      await service.group("pay").sendToAll("salaries", TEXT);
+      await expectEnd(ann, await annsUrl(last));
+    });
+
+    await t.test("so does a gain by a group that is left since", async (t) => {
+      const ann = await suspendStaff(t);
+      await service.addConnectionsToGroups(["secret"], "'staff' in groups");
+      await service.group("staff").removeUser("ann");
+      await expectEnd(ann, await annsUrl(last));
+    });
+
+    await t.test("a token with the same rights keeps the gain", async (t) => {
+      const ann = await suspendStaff(t);
+      await service.addConnectionsToGroups(["secret"], "'staff' in groups");
+      await service.group("secret").sendToAll("plan", TEXT);
+      const { groups } = await ann.renew(await annsUrl(last, staff));
+      assert.deepEqual(groups, ["secret", "staff"]);
       const [message] = await ann.received("message", 1);
-      assert.equal(message.data, "own");
+      assert.equal(message.data, "plan");
     });
 
     await t.test("a worker that ignores the close gets no job", async (t) => {

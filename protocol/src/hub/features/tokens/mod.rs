@@ -1,7 +1,7 @@
 //! Revocation and renewal of access tokens (R16).
 //!
 //! ```text
-//!                 a revocation, or expiry               a resume without a token, or retention
+//!                 a revocation, or expiry               a resume that can't renew it, or retention
 //! a valid token ---------------------------> suspended ----------------------------------------> ended
 //!       ^                                        |
 //!       '--- renewal: a resume with a new token -'
@@ -12,17 +12,16 @@
 //! * [`revocations`] is the hub-wide state, by which the fold ignores the records of revoked tokens.
 //! * `pages` has the same revocations in the form in which they are stored.
 //! * [`session`] has each session's token, and says whether the session is suspended.
-//! * [`trail`] has the changes to a suspended session's groups, which [`replay`] notes and revises.
+//! * [`flag`] marks the suspended sessions that a filter on groups may have favoured.
 //! * [`renewal`] checks a new token, and applies it with the `Attached` record of its socket.
 //!
 //! `hub::sessions::suspension` closes the sockets.
 
+pub mod flag;
 mod pages;
 pub mod renewal;
-pub mod replay;
 pub mod revocations;
 pub mod session;
-pub mod trail;
 
 pub use pages::RevocationPages;
 pub use revocations::Revocations;

@@ -6,8 +6,6 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
-use super::replay::Replay;
-use crate::filter::Filter;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::features::history::check::RewindCheck;
 use crate::hub::features::streams;
@@ -16,7 +14,6 @@ use crate::hub::output::OpenError;
 use crate::hub::state::context::{ApplyContext, LiveContext, RecordOptions};
 use crate::hub::state::debts::{Caused, STEP_COST};
 use crate::hub::state::session::Session;
-use crate::hub::state::table::VISIT_STEPS;
 use crate::log::{Body, Permission, Renewal, SessionRecord, TokenStamp};
 use crate::session::{Permissions, SharedMessage, group_name_bytes, is_within_group_limits};
 use crate::wire::limits::GROUP_NAMES_BYTES_MAX;
@@ -155,6 +152,17 @@ fn may_lose_rights(session: &Session, named: &[GroupName], permissions: &Permiss
         || !token.groups_by_grant().iter().all(is_still_granted)
 }
 
+/// Returns true if a token with these `roles` and `groups` can't renew the session, because the session is flagged and the
+/// token may take a right away. The session must end instead: see `flag`.
+pub fn must_end(session: &Session, roles: &[String], groups: &[GroupName]) -> bool {
+    if !session.features.token.is_flagged() {
+        return false;
+    }
+    let mut named = groups.to_vec();
+    named.sort_unstable();
+    may_lose_rights(session, &named, &session.permissions.with_roles(roles))
+}
+
 /// Notes a client's join that only a grant allows, so that a renewal does not take it for one by the application.
 #[inline]
 pub fn note_join(session: &mut Session, group: &GroupName) {
@@ -177,11 +185,6 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
     if may_lose_rights(&session, &renewal.groups, &permissions) {
         for group in session.groups.iter() {
             losses.check(&session, group);
-        }
-        if let Some(trail) = session.features.token.trail() {
-            for group in trail.groups() {
-                losses.check(&session, group);
-            }
         }
         losses.skip_messages(&session);
         for group in &losses.lost {
@@ -220,7 +223,7 @@ struct Losses<'a> {
     lost: BTreeSet<GroupName>,
     /// The groups that only a grant keeps.
     by_grant: BTreeSet<GroupName>,
-    /// The cost of checking groups and evaluating filters, in steps of the fold.
+    /// The cost of checking groups, in steps of the fold.
     steps: usize,
 }
 
@@ -253,47 +256,14 @@ impl<'a> Losses<'a> {
         }
     }
 
-    /// Checks the groups that `filter` names.
-    fn check_filter(&mut self, session: &Session, filter: &Filter) {
-        for name in filter.groups() {
-            self.steps += VISIT_STEPS;
-            if !self.checked.contains(name)
-                && let Ok(group) = GroupName::new(name)
-            {
-                self.check(session, &group);
-            }
-        }
-    }
-
-    /// Skips the waiting messages that the session may no longer get, also from groups that it has left before. Adds to
-    /// `lost` the groups that it is in only because of a lost one. Call it before the session leaves any group.
+    /// Skips the waiting messages that the session may no longer get, also from groups that it has left before.
     fn skip_messages(&mut self, session: &Session) {
-        let mut outbox = session.outbox.lock();
-        let mut has_filters = session.features.token.trail().is_some();
-        outbox.skip(|_, message| {
+        session.outbox.lock().skip(|message| {
             if let Sender::Group { group, .. } = &message.message().sender {
                 self.check(session, group);
             }
-            if let Some(filter) = message.filter() {
-                has_filters = true;
-                self.check_filter(session, filter);
-            }
             is_forbidden(message, &self.lost, self.permissions)
         });
-        if !has_filters || self.lost.is_empty() {
-            return;
-        }
-        // A filter can compute a group's name, so it is evaluated only once all lost groups are known.
-        let is_given = |group: &GroupName| {
-            let has_role = self.permissions.has_join_role(group);
-            self.named.binary_search(group).is_ok()
-                || (has_role && self.permissions.allows(Permission::JoinLeaveGroup, group))
-        };
-        let mut replay = Replay::new(session, &self.lost, is_given);
-        outbox.skip(|id, message| replay.is_undeserved(id, message));
-        let (undeserved, steps) = replay.finish();
-        self.lost.extend(undeserved);
-        self.steps += steps;
     }
 }
 

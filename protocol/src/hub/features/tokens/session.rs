@@ -1,6 +1,5 @@
 //! A session's access token.
 
-use super::trail::Trail;
 use crate::hub::base::token_refusal::TokenRefusal;
 use crate::log::{
     IssueTime, Opened, Renewal, SessionIdentity, SessionToken, Time, TokenCheckpoint, TokenStamp,
@@ -50,7 +49,7 @@ struct Details {
     is_revoked: bool,
     is_renewed: bool,
     state_renewals: Option<u32>,
-    trail: Option<Box<Trail>>,
+    is_flagged: bool,
     /// The approximate memory of `other_groups` and `by_grant`, in bytes.
     groups_bytes: usize,
     timer: Option<Time>,
@@ -62,7 +61,7 @@ static NO_DETAILS: Details = Details {
     is_revoked: false,
     is_renewed: false,
     state_renewals: None,
-    trail: None,
+    is_flagged: false,
     groups_bytes: 0,
     timer: None,
 };
@@ -78,7 +77,7 @@ impl TokenState {
             is_renewed: false,
             by_grant: Vec::new(),
             state_renewals: None,
-            trail: None,
+            is_flagged: false,
         };
         Self::restore(&opened.identity, stored)
     }
@@ -97,7 +96,7 @@ impl TokenState {
             is_revoked: stored.is_revoked,
             is_renewed: stored.is_renewed,
             state_renewals: stored.state_renewals,
-            trail: stored.trail.map(Trail::restore).map(Box::new),
+            is_flagged: stored.is_flagged,
             timer: None,
         };
         Self {
@@ -117,7 +116,7 @@ impl TokenState {
             is_renewed: details.is_renewed,
             by_grant: details.by_grant.clone(),
             state_renewals: details.state_renewals,
-            trail: self.trail().map(Trail::stored).cloned(),
+            is_flagged: details.is_flagged,
         }
     }
 
@@ -224,15 +223,13 @@ impl TokenState {
         is_expired || self.details().is_revoked
     }
 
-    #[inline]
-    pub(super) fn trail(&self) -> Option<&Trail> {
-        self.details().trail.as_deref()
+    /// Returns true if a filter on groups may have favoured the session while it was suspended. See `flag`.
+    pub(super) fn is_flagged(&self) -> bool {
+        self.details().is_flagged
     }
 
-    /// Returns the trail, which begins with `groups` if there is none yet.
-    pub(super) fn trail_mut(&mut self, groups: &Memberships) -> &mut Trail {
-        let trail = &mut self.details_mut().trail;
-        trail.get_or_insert_with(|| Box::new(Trail::new(groups)))
+    pub(super) fn flag(&mut self) {
+        self.details_mut().is_flagged = true;
     }
 
     /// Marks the token as revoked if it was issued before this time or has no issue time, and then returns its refusal.
@@ -253,18 +250,16 @@ impl TokenState {
             is_renewed: true,
             by_grant,
             state_renewals: self.details().state_renewals,
-            trail: None,
+            is_flagged: false,
         };
         *self = Self::from_stored(self.user, stored);
         self.set_timer(timer);
     }
 
-    /// Returns the approximate memory of the trail and of the groups that the token names, in bytes.
+    /// Returns the approximate memory of the groups that the token names, in bytes.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
-        named_groups_bytes(self.first_group.as_slice())
-            + self.details().groups_bytes
-            + self.trail().map_or(0, Trail::memory_bytes)
+        named_groups_bytes(self.first_group.as_slice()) + self.details().groups_bytes
     }
 }
 

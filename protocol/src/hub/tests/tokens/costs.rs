@@ -1,7 +1,6 @@
 //! A renewal walks its outbox only if it may lose rights. Its user then pays for that, and nobody else waits.
 
 use super::*;
-use crate::filter::Filter;
 use crate::hub::state::debts::STEP_COST;
 use crate::hub::state::table::VISIT_STEPS;
 use crate::hub::tests::presence::presence_rules;
@@ -110,14 +109,9 @@ fn what_waits_from_a_group_that_was_left_is_skipped_with_its_right() {
     let mut world = World::new();
     let ann = world.open_ann(token(1, &[JOIN_A]));
     world.round_trip(&ann, join(1, "a"));
-    let selection = Selection {
-        filter: Some(Filter::parse("substring(userId, 0, 1) in groups").unwrap()),
-        ..Selection::unfiltered(Audience::All)
-    };
-    world.send_from_app(selection, "computed");
     world.send_each(&["a1"]);
     world.round_trip(&ann, leave(2, "a"));
-    assert_eq!(world.outbox_of("ann"), ["computed", "a1"]);
+    assert_eq!(world.outbox_of("ann"), ["a1"]);
     world.renew(&ann, token(2, &[]));
     assert_eq!(world.outbox_of("ann"), NOTHING);
 }

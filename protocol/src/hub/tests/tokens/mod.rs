@@ -2,9 +2,9 @@
 
 mod costs;
 mod expiry;
+mod flag;
 mod renewals;
 mod revocations;
-mod trail;
 
 use super::cluster::{A, B, Cluster};
 use super::harness::*;

@@ -1,7 +1,6 @@
 //! A renewal takes what the new token does not allow, and nothing else.
 
 use super::*;
-use crate::filter::Filter;
 use crate::hub::HandlerResponse;
 use crate::hub::tests::presence;
 use crate::hub::tests::webhooks::event;
@@ -35,32 +34,6 @@ fn what_waits_from_a_lost_group_is_skipped_and_the_rest_arrives() {
     world.send_each(&["a2", "b2"]);
     assert_eq!(world.read_texts(&ann), ["renewed [b]", "b1", "b2"]);
     assert_eq!(world.round_trip(&ann, join(3, "a")), ["ack 3 Forbidden"]);
-}
-
-#[test]
-fn a_message_that_a_filter_has_sent_to_a_lost_group_is_skipped() {
-    let interruptions: [fn(&mut World); 3] = [|_| {}, RESTARTS[0], RESTARTS[1]];
-    for interrupt in interruptions {
-        let (mut world, ann) = suspended();
-        for (filter, text) in [
-            ("'a' in groups", "lost"),
-            ("substring(userId, 0, 1) in groups", "computed"),
-            ("'a' in groups or 'b' in groups", "either"),
-            ("userId eq 'ann'", "user"),
-        ] {
-            let selection = Selection {
-                filter: Some(Filter::parse(filter).unwrap()),
-                ..Selection::unfiltered(Audience::All)
-            };
-            world.send_from_app(selection, text);
-        }
-        interrupt(&mut world);
-        let ann = world.renew(&ann, token(2, &[JOIN_B]));
-        assert_eq!(
-            world.read_texts(&ann),
-            ["renewed [b]", "b1", "either", "user"]
-        );
-    }
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use super::*;
-use crate::filter::Filter;
 use crate::log::tests::check;
 use crate::log::{
     AckRange, CommandRefusal, DeliveryId, EndedStream, Extent, ExtentId, IssueTime, MemberState,
@@ -39,7 +38,7 @@ fn the_encoding_of_chunks_is_stable() {
         ("full", chunk()),
         ("bare", ChunkCheckpoint::default()),
         ("tombstones", chunk_with_tombstones()),
-        ("trail", chunk_with_trail()),
+        ("flagged", chunk_with_flag()),
     ];
     check(
         "chunks.txt",
@@ -49,25 +48,11 @@ fn the_encoding_of_chunks_is_stable() {
     );
 }
 
-fn chunk_with_trail() -> ChunkCheckpoint {
-    let entry = |after, effect| TrailEntry {
-        after,
-        effect,
-        groups: vec![group("x")],
-        filter: Filter::parse("'g' in groups").ok(),
-    };
+fn chunk_with_flag() -> ChunkCheckpoint {
     let mut chunk = chunk();
     let token = &mut chunk.sessions[0].token;
     token.state_renewals = Some(3);
-    token.trail = Some(TrailCheckpoint {
-        groups: vec![group("g")],
-        entries: vec![
-            entry(4, TrailEffect::Added),
-            entry(5, TrailEffect::Spared),
-            entry(6, TrailEffect::Removed),
-        ],
-        is_incomplete: true,
-    });
+    token.is_flagged = true;
     chunk
 }
 
@@ -95,7 +80,6 @@ fn the_encoding_of_messages_is_stable() {
     let part = |message, expires_at| MessageCheckpoint {
         message,
         expires_at,
-        filter: None,
     };
     let parts = [
         ("from-group", part(message(), Some(Time(0)))),
@@ -506,7 +490,7 @@ fn session() -> SessionCheckpoint {
             is_renewed: false,
             by_grant: vec![group("g")],
             state_renewals: None,
-            trail: None,
+            is_flagged: false,
         },
         sequence_ids: SequenceIdGenerator {
             last: 9,

@@ -434,7 +434,6 @@ fn message() -> impl Strategy<Value = MessageCheckpoint> {
             MessageCheckpoint {
                 message: Message::new(sender, payload, metadata),
                 expires_at,
-                filter: None,
             }
         })
 }

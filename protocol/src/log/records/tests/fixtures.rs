@@ -80,18 +80,19 @@ fn token_records() -> Vec<(&'static str, Record)> {
 
 /// The records with the fields that keep a suspended session from gaining anything.
 fn suspension_records() -> Vec<(&'static str, Record)> {
-    let ada = UserId::new("ada");
-    let selection = Selection::unfiltered(Audience::User(ada.clone()));
+    let by_groups = Selection {
+        filter: Filter::parse("'staff' in groups").ok(),
+        groups_tested_at: Some(Time(6_000)),
+        ..Selection::unfiltered(Audience::All)
+    };
     let added = CommandRecord::Added {
-        selection: selection.clone(),
+        selection: by_groups.clone(),
         groups: vec![group_name("a")],
         rewind: None,
-        wall_time: Some(Time(6_000)),
     };
     let removed = CommandRecord::Removed {
-        selection,
+        selection: by_groups,
         groups: vec![group_name("a")],
-        wall_time: Some(Time(7_000)),
     };
     let handled = WebhookRecord::Handled {
         connection_id: ConnectionId::new("c-1"),
@@ -333,6 +334,7 @@ fn application_records() -> Vec<(&'static str, Record)> {
         audience: Audience::Group(group_name("lobby")),
         excluded: vec![ConnectionId::new("c-1"), ConnectionId::new("c,2")],
         filter: Some(Filter::parse("userId eq null").unwrap()),
+        groups_tested_at: None,
     };
     let sent = Sent {
         selection,
@@ -377,7 +379,6 @@ fn application_records() -> Vec<(&'static str, Record)> {
                 selection: user(),
                 groups: groups.clone(),
                 rewind: None,
-                wall_time: None,
             })),
         ),
         (
@@ -385,7 +386,6 @@ fn application_records() -> Vec<(&'static str, Record)> {
             plain_record(Body::Command(CommandRecord::Removed {
                 selection: connection(),
                 groups,
-                wall_time: None,
             })),
         ),
         (
@@ -393,7 +393,6 @@ fn application_records() -> Vec<(&'static str, Record)> {
             plain_record(Body::Command(CommandRecord::Removed {
                 selection: user(),
                 groups: Vec::new(),
-                wall_time: None,
             })),
         ),
         (

@@ -329,15 +329,10 @@ fn body() -> impl Strategy<Value = Body> {
                 selection,
                 groups,
                 rewind: None,
-                wall_time: None,
             }
         )),
         (selection(), groups()).prop_map(|(selection, groups)| Body::Command(
-            CommandRecord::Removed {
-                selection,
-                groups,
-                wall_time: None
-            }
+            CommandRecord::Removed { selection, groups }
         )),
         (selection(), any::<String>(), any::<bool>()).prop_map(
             |(selection, reason, notify_disconnected)| {
@@ -389,6 +384,7 @@ fn selection() -> impl Strategy<Value = Selection> {
             audience,
             excluded,
             filter,
+            groups_tested_at: None,
         }
     })
 }
