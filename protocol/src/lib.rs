@@ -82,6 +82,7 @@
 //!   takes effect without the messages that repeat a message id, unless one has other content.
 //! * It presents a producer epoch that is not the current one.
 //! * Its token has been revoked, or it is a join that its session's new token does not allow (R16).
+//! * It renews a revoked session, and its `connect` event had the connection state from before the revocation (R16).
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * In a shared log, the gateway that wrote it is gone, or wrote it as the leader and has resigned since.
 //! * It carries a condition that no longer holds, such as the number that a stream expects next, the lease
@@ -252,7 +253,8 @@
 //!
 //! After a revocation's record, no record that an older token of its user has allowed takes effect, and no socket with
 //! such a token gets a later message. A reliable session is suspended until a resume renews it with a newer token. The
-//! renewal skips the waiting messages that this token does not allow, and loses no other.
+//! renewal skips the waiting messages that this token does not allow, and loses no other. It also starts the connection
+//! state anew: its `connect` event has none, and a response to an earlier event sets none.
 //!
 //! A suspended session gains nothing. It is no worker. It is flagged if a filter on groups selects it for a send or a change
 //! of groups, or spares it in a removal. A flagged session is not renewed by a token that takes any right away: it ends

@@ -40,8 +40,8 @@ const handler = new WebPubSubEventHandler(HUB, {
       console.log(`${JSON.stringify(name)} may not come in`);
       return response.fail(403, "choose another name");
     }
-    // A renewal: the session has a new token, and keeps its room and its count.
-    if (queries.awps_connection_id) {
+    // A routine renewal keeps the room and the count. A revocation clears them.
+    if (context.states.room) {
       return response.success({ groups: [context.states.room], roles: [] });
     }
     const room = queries.room?.at(-1) ?? "lobby";

@@ -199,8 +199,11 @@ pub struct NewToken {
     pub roles: Vec<String>,
     /// The groups that the token names.
     pub groups: Vec<GroupName>,
-    /// The new connection state. `None` leaves it as it is.
+    /// The new connection state. `None` leaves it as it is, or clears it if the session's token has been revoked.
     pub state: Option<HandlerState>,
+    /// True if the `connect` event had a connection state. If the session's token has been revoked since, the resume gets
+    /// [`OpenError::Unavailable`](super::OpenError::Unavailable).
+    pub has_seen_state: bool,
     /// The producer epoch under which the session publishes from now on.
     pub producer: Option<ProducerEpoch>,
 }
@@ -473,7 +476,7 @@ pub struct CallId {
     /// For an event, the number of the session's batch that contains it. For an invocation, the call's number
     /// among the session's calls for invocations.
     pub number: u64,
-    /// The number of renewals that had changed the session's connection state when the call began.
+    /// The number of renewals that had replaced the session's connection state when the call began.
     pub state_renewals: u32,
 }
 

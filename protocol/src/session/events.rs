@@ -34,9 +34,9 @@ impl SessionEvents {
         self.state.as_deref()
     }
 
-    /// Replaces the connection state.
-    pub fn set_state(&mut self, state: HandlerState) {
-        self.state = Some(Box::new(state));
+    /// Replaces or clears the connection state.
+    pub fn set_state(&mut self, state: Option<HandlerState>) {
+        self.state = state.map(Box::new);
     }
 
     /// Counts that the session has passed to another boot, which gives it a new range of event numbers.

@@ -57,8 +57,8 @@ pub(super) async fn check(
         Err(_) => return Err(UpgradeError::Unavailable.into()),
     }
 
-    let event = build_renewal_event(head, &params, id.clone(), text);
-    let response = ask_handler(handshake, hub, event).await?;
+    let mut event = build_renewal_event(head, &params, id.clone(), text);
+    let response = ask_handler(handshake, hub, &mut event).await?;
     if response.user_id != user_id {
         return Err(Failure::Token(Close::TOKEN_OF_OTHER_USER));
     }
@@ -69,19 +69,20 @@ pub(super) async fn check(
         roles,
         groups: response.groups,
         state: response.state,
+        has_seen_state: event.state.is_some(),
     })))
 }
 
 /// Sends a renewal's `connect` event with the session's connection state. A response that sets a state would undo the user
-/// events that have changed it meanwhile, so the handler is then asked again.
+/// events that have changed it meanwhile, so the handler is then asked again. `event` keeps the state of the last call.
 async fn ask_handler(
     handshake: &mut Handshake,
     hub: &HubHandle,
-    mut event: ConnectRequest,
+    event: &mut ConnectRequest,
 ) -> Result<ConnectResponse, Failure> {
     let handlers = handshake.shared.edge.engine.event_handlers();
     if !handlers.has_connect_handler(&event.hub) {
-        return Ok(event.into());
+        return Ok(event.clone().into());
     }
     event.state = current_state(handshake, hub, &event.connection_id).await?;
     for _ in 1..CONNECT_CALLS_MAX {
@@ -95,7 +96,7 @@ async fn ask_handler(
         }
         event.state = state;
     }
-    call_handler(handshake, hub, event).await
+    call_handler(handshake, hub, event.clone()).await
 }
 
 async fn current_state(

@@ -207,8 +207,8 @@ impl HubHandle {
         look_up().await
     }
 
-    /// Returns a session's connection state, including every change that any gateway has acknowledged. Returns `None` if
-    /// the session has none or does not exist.
+    /// Returns the connection state for a session's renewal, including every change that any gateway has acknowledged:
+    /// see [`Hub::connection_state`].
     ///
     /// # Errors
     /// Fails if the hub is unavailable.

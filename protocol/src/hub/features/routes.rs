@@ -31,7 +31,9 @@ use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken, User
 /// Returns the reason why the session that a record names rejects it, if it does.
 #[inline]
 pub fn rejection_by(session: &Session, body: &Body) -> Option<Rejection> {
-    tokens::renewal::forbids_join(session, body).then_some(Rejection::RoleLost)
+    let is_forbidden = tokens::renewal::forbids_join(session, body)
+        || tokens::renewal::rests_on_revoked_state(session, body);
+    is_forbidden.then_some(Rejection::RoleLost)
 }
 
 /// Called for the sessions that a send or a change of groups has selected, and for those that a removal has spared.
@@ -270,6 +272,10 @@ pub fn open_error(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<Open
     if validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::TokenRevoked)) {
         let refusal = tokens::revocations::refusal_of(&validated.record.body);
         return Some(OpenError::Token(refusal));
+    }
+    // The renewal rests on a revoked state. The client's retry asks the handler again, without that state.
+    if validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::RoleLost)) {
+        return Some(OpenError::Unavailable);
     }
     rewind::refusal(ctx, validated).map(OpenError::Rewind)
 }

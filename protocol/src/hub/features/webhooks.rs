@@ -35,7 +35,7 @@ pub fn apply_handled(
     ctx: &mut ApplyContext,
     reply: Option<&HandlerReply>,
     state: Option<&HandlerState>,
-    state_renewals: Option<u32>,
+    state_renewals: u32,
 ) {
     if let Some(state) = state {
         ctx.update_session(|session| session.set_state_from_call(state, state_renewals));

@@ -325,9 +325,13 @@ impl Hub {
         Some((session.identity.user_id.clone(), token))
     }
 
-    /// Returns a session's connection state, or `None` if it has none or does not exist.
+    /// Returns the connection state for the `connect` event of a session's renewal. Returns `None` if the session has no
+    /// state, does not exist, or has a revoked token.
     pub fn connection_state(&self, id: &ConnectionId) -> Option<HandlerState> {
         let session = &self.sessions[self.sessions.key_of(id)?];
+        if session.features.token.is_revoked() {
+            return None;
+        }
         session.events.state().cloned()
     }
 

@@ -64,7 +64,7 @@ pub fn on_call_done(
     let handled = WebhookRecord::Handled {
         connection_id: session.identity.connection_id.clone(),
         reply,
-        state_renewals: state.is_some().then_some(call.state_renewals),
+        state_renewals: call.state_renewals,
         state,
     };
     let record = Arc::new(Record {

@@ -455,12 +455,12 @@ impl Session {
         }
     }
 
-    /// Sets the connection state from a handler's response, unless a renewal has changed the state during the call.
+    /// Sets the connection state from a handler's response, unless a renewal has replaced the state during the call.
     /// The response could then bring back rights that the renewal has taken. `state_renewals` is the session's count of
-    /// such changes when the call began, or `None` in the records of older builds.
-    pub fn set_state_from_call(&mut self, state: &HandlerState, state_renewals: Option<u32>) {
-        if state_renewals.is_none_or(|count| count == self.features.token.state_renewals()) {
-            self.events.set_state(state.clone());
+    /// such renewals when the call began.
+    pub fn set_state_from_call(&mut self, state: &HandlerState, state_renewals: u32) {
+        if state_renewals == self.features.token.state_renewals() {
+            self.events.set_state(Some(state.clone()));
         }
     }
 

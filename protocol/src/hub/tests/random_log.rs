@@ -510,7 +510,7 @@ impl LogWriter {
                         connection_id: id(name),
                         reply,
                         state,
-                        state_renewals: None,
+                        state_renewals: 0,
                     }),
                 )
             }
@@ -703,7 +703,7 @@ impl LogWriter {
                     },
                     reply: (has_body && !is_reply_dropped).then_some(reply),
                     is_reply_dropped,
-                    state_renewals: None,
+                    state_renewals: 0,
                     state: n
                         .is_multiple_of(3)
                         .then(|| HandlerState(format!("s{n}").into())),

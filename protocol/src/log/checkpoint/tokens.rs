@@ -84,9 +84,9 @@ pub struct TokenCheckpoint {
     /// some of them.
     #[n(4)]
     pub by_grant: Vec<GroupName>,
-    /// The number of renewals that have changed the connection state, if any has.
+    /// The number of renewals that have replaced the connection state.
     #[n(5)]
-    pub state_renewals: Option<u32>,
+    pub state_renewals: u32,
     /// True if a filter on groups may have favoured the session since it was suspended. A token that takes a right away
     /// can't renew it then.
     #[n(6)]

@@ -120,12 +120,16 @@ pub struct Renewal {
     /// Selects the messages from the history of `new_groups` that the session receives.
     #[cbor(n(4), decode_with = "cbor::strict")]
     pub rewind: Option<Box<RewindPlan>>,
-    /// The connection state that the handler has set. `None` leaves it as it is.
+    /// The connection state that the handler has set. `None` leaves it as it is, or clears it after a revocation.
     #[n(5)]
     pub state: Option<HandlerState>,
     /// True if the session is suspended. It would then be lost without the renewal, so even a full log accepts that.
     #[n(6)]
     pub is_required: bool,
+    /// True if the handler has seen the session's connection state. The record is then ignored if the session's token has
+    /// been revoked.
+    #[n(7)]
+    pub has_seen_state: bool,
 }
 
 impl Renewal {

@@ -28,9 +28,9 @@ pub enum WebhookRecord {
         /// The session's new connection state. `None` leaves it unchanged.
         #[n(2)]
         state: Option<HandlerState>,
-        /// The number of renewals that had changed the state when the call began. `state` is ignored if there are more now.
+        /// The number of renewals that had replaced the state when the call began. `state` is ignored if there are more now.
         #[n(3)]
-        state_renewals: Option<u32>,
+        state_renewals: u32,
     },
     /// An event handler has answered an invocation.
     #[n(1)]
@@ -241,7 +241,7 @@ pub struct Invoked {
     pub state: Option<HandlerState>,
     /// As in [`WebhookRecord::Handled`].
     #[n(5)]
-    pub state_renewals: Option<u32>,
+    pub state_renewals: u32,
 }
 
 /// A `disconnected` event, which notifies the event handler that a session has ended permanently.

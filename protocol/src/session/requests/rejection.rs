@@ -15,7 +15,8 @@ pub enum Rejection {
     Fenced,
     /// The token that allowed the record has been revoked since.
     TokenRevoked,
-    /// The record is a join, which the session's new token does not allow.
+    /// The record is a join, which the session's new token does not allow. Or it is a renewal that rests on the
+    /// connection state from before a revocation.
     RoleLost,
     /// The record's stream has ended, or expects another part number than the one in the record.
     StreamOutOfStep,

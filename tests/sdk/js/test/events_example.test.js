@@ -10,6 +10,7 @@ import { Gateway } from "../support/gateway.js";
 import { JsonClient } from "../support/json_client.js";
 import { freePort } from "../support/ports.js";
 import { repositoryFile, startCommand } from "../support/processes.js";
+import { callRest } from "../support/service.js";
 import { until, within } from "../support/waiting.js";
 
 const folder = "web-demo/event-handler";
@@ -99,6 +100,17 @@ test("two users chat, even across a crash, and an unauthorized user is refused",
   dan.send({ ...hello, ackId: 2 });
   await dan.ack(2);
   assert.deepEqual(dan.of("message").at(-1).data, { said: 2 });
+
+  // After a revocation, the handler sets both again.
+  await callRest(gateway, "POST", "chat/users/dan/:revokeTokens");
+  const path = "chat/:generateToken?userId=dan";
+  const { token } = await callRest(gateway, "POST", path);
+  const newUrl = new URL(dan.url);
+  newUrl.searchParams.set("access_token", token);
+  assert.deepEqual((await dan.renew(newUrl)).groups, ["attic"]);
+  dan.send({ ...hello, ackId: 3 });
+  await dan.ack(3);
+  assert.deepEqual(dan.of("message").at(-1).data, { said: 1 });
 
   ann.child.stdin.end();
   assert.equal((await within("ann's end", ann.ended)).code, 0);

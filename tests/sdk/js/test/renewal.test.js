@@ -127,6 +127,76 @@ for (const [where, count] of Object.entries(DEPLOYMENTS)) {
     });
   });
 
+  test(`a revocation clears the connection state, ${where}`, async (t) => {
+    const app = await Application.start("chat");
+    const toml = app.toml("chat");
+    const { gateways } = await Deployment.start(t, count, { toml });
+    t.after(() => app.stop());
+    const [first, last] = [gateways[0], gateways.at(-1)];
+    const lastStates = (kind) => app.of("chat", kind).at(-1).context.states;
+    let ackId = 0;
+
+    async function connectAdmin(t) {
+      const state = { admin: true };
+      app.answer("chat", "connect", accept(undefined, { state }));
+      app.answer("chat", "user", reply());
+      return JsonClient.connect(t, await annsUrl(first));
+    }
+
+    async function statesOfNextEvent(ann) {
+      sendEvent(ann, ++ackId);
+      await ann.ack(ackId);
+      return lastStates("user");
+    }
+
+    for (const state of [{}, { guest: true }, { admin: true }]) {
+      await t.test(`connect sets ${JSON.stringify(state)}`, async (t) => {
+        const ann = await connectAdmin(t);
+        await revoke(last);
+        app.answer("chat", "connect", accept(undefined, { state }));
+        await ann.renew(await annsUrl(last));
+        assert.deepEqual(lastStates("connect"), {});
+        assert.deepEqual(await statesOfNextEvent(ann), state);
+      });
+    }
+
+    await t.test("a late response to an event sets none", async (t) => {
+      const ann = await connectAdmin(t);
+      const gate = new Gate();
+      app.answer("chat", "user", async () => {
+        await gate.pass();
+        return { state: { clicks: 1 } };
+      });
+      sendEvent(ann, ++ackId);
+      await until("the user event", () => gate.waiting);
+      await revoke(last);
+      app.answer("chat", "connect", accept());
+      await ann.renew(await annsUrl(first));
+      app.answer("chat", "user", reply());
+      gate.open();
+      assert.deepEqual(await statesOfNextEvent(ann), {});
+    });
+
+    await t.test("a connect that has seen it is sent again", async (t) => {
+      const ann = await connectAdmin(t);
+      const gate = new Gate();
+      app.answer("chat", "connect", async ({ context }) => {
+        await gate.pass();
+        return accept({ groups: context.states.admin ? ["admins"] : [] });
+      });
+      // This token is newer than the revocation that overtakes its renewal.
+      const time = Date.now() + 1;
+      await until("the next millisecond", () => Date.now() > time);
+      const query = `issuedBefore=${new Date(time).toISOString()}`;
+      const renewal = ann.renew(await annsUrl(last));
+      await until("the connect event", () => gate.waiting);
+      await callRest(first, "POST", `chat/users/ann/:revokeTokens?${query}`);
+      gate.open();
+      assert.deepEqual((await renewal).groups, []);
+      assert.deepEqual(await statesOfNextEvent(ann), {});
+    });
+  });
+
   test(`a renewal's connect gets the connection state, and replaces it only if it sets one, ${where}`, async (t) => {
     const app = await Application.start("chat");
     const toml = app.toml("chat");

@@ -249,7 +249,7 @@ pub fn on_call_done(
         invocation,
         reply,
         is_reply_dropped,
-        state_renewals: state.is_some().then_some(call.state_renewals),
+        state_renewals: call.state_renewals,
         state,
     };
     ctx.propose(

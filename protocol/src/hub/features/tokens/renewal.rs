@@ -92,6 +92,7 @@ fn build(
         new_groups,
         rewind: rewind.map_err(OpenError::Rewind)?,
         state: new.state.clone(),
+        has_seen_state: new.has_seen_state,
         is_required: refusal.is_some(),
     }))
 }
@@ -200,17 +201,31 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
 
     let mut joined = renewal.groups.clone();
     joined.retain(|group| !session.features.token.names(group));
+    replace_state(&mut session, renewal);
     session.features.token.renew(renewal, by_grant);
     session.permissions = permissions;
     session.producer = producer.map(Box::new);
-    if let Some(state) = &renewal.state
-        && session.events.state() != Some(state)
-    {
-        session.features.token.count_state_renewal();
-        session.events.set_state(state.clone());
-    }
     ctx.sessions.add_steps(steps);
     joined
+}
+
+/// Gives the session the connection state that its renewal sets. After a revocation, the old state goes even if the renewal
+/// sets none, because it may hold rights.
+fn replace_state(session: &mut Session, renewal: &Renewal) {
+    let state = renewal.state.as_ref();
+    let is_changed = state.is_some() && state != session.events.state();
+    if is_changed || session.features.token.is_revoked() {
+        session.features.token.count_state_renewal();
+        session.events.set_state(state.cloned());
+    }
+}
+
+/// Returns true if `body` renews a revoked session, although its `connect` handler has seen the old connection state. The
+/// gateway had not applied the revocation then. The handler may have copied rights from that state into its response.
+#[inline]
+pub fn rests_on_revoked_state(session: &Session, body: &Body) -> bool {
+    let renewal = body.renewal();
+    renewal.is_some_and(|renewal| renewal.has_seen_state) && session.features.token.is_revoked()
 }
 
 /// Sorts the groups that a session is in, or has messages from, by what its renewal does to them.

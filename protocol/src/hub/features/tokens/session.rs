@@ -48,7 +48,7 @@ struct Details {
     by_grant: Vec<GroupName>,
     is_revoked: bool,
     is_renewed: bool,
-    state_renewals: Option<u32>,
+    state_renewals: u32,
     is_flagged: bool,
     /// The approximate memory of `other_groups` and `by_grant`, in bytes.
     groups_bytes: usize,
@@ -60,7 +60,7 @@ static NO_DETAILS: Details = Details {
     by_grant: Vec::new(),
     is_revoked: false,
     is_renewed: false,
-    state_renewals: None,
+    state_renewals: 0,
     is_flagged: false,
     groups_bytes: 0,
     timer: None,
@@ -76,7 +76,7 @@ impl TokenState {
             is_revoked: false,
             is_renewed: false,
             by_grant: Vec::new(),
-            state_renewals: None,
+            state_renewals: 0,
             is_flagged: false,
         };
         Self::restore(&opened.identity, stored)
@@ -159,6 +159,10 @@ impl TokenState {
         self.details().is_renewed
     }
 
+    pub fn is_revoked(&self) -> bool {
+        self.details().is_revoked
+    }
+
     /// Returns the groups that the token names, in sort order.
     pub(super) fn named_groups(&self) -> impl Iterator<Item = &GroupName> {
         self.first_group.iter().chain(&self.details().other_groups)
@@ -169,13 +173,13 @@ impl TokenState {
         &self.details().by_grant
     }
 
-    /// Returns the number of renewals that have changed the connection state.
+    /// Returns the number of renewals that have replaced the connection state.
     pub fn state_renewals(&self) -> u32 {
-        self.details().state_renewals.unwrap_or(0)
+        self.details().state_renewals
     }
 
     pub(super) fn count_state_renewal(&mut self) {
-        self.details_mut().state_renewals = Some(self.state_renewals().wrapping_add(1));
+        self.details_mut().state_renewals = self.state_renewals().wrapping_add(1);
     }
 
     /// Returns true if the token names `group`.
@@ -211,7 +215,7 @@ impl TokenState {
 
     /// Returns the reason why the session is suspended at `now`, if it is.
     pub fn refusal(&self, now: Time, offset: ClockOffset) -> Option<TokenRefusal> {
-        if self.details().is_revoked {
+        if self.is_revoked() {
             return Some(TokenRefusal::of_revoked(&self.token));
         }
         (self.deadline(offset)? <= now).then_some(TokenRefusal::Expired)
@@ -220,7 +224,7 @@ impl TokenState {
     /// Returns true if the session is suspended at this time of the wall clock.
     pub(super) fn is_suspended_at(&self, wall_time: Time) -> bool {
         let is_expired = self.token.expires_at.is_some_and(|at| at <= wall_time);
-        is_expired || self.details().is_revoked
+        is_expired || self.is_revoked()
     }
 
     /// Returns true if a filter on groups may have favoured the session while it was suspended. See `flag`.

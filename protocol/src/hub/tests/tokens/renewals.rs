@@ -6,6 +6,10 @@ use crate::hub::tests::presence;
 use crate::hub::tests::webhooks::event;
 use crate::log::{FailureCertainty, HandlerState, Permission, ReserveClass};
 
+fn state(text: &'static str) -> Option<HandlerState> {
+    Some(HandlerState(text.into()))
+}
+
 fn add_ann(world: &mut World, name: &str) {
     let add = Action::Add {
         selection: Selection::unfiltered(Audience::User(UserId::new("ann"))),
@@ -191,7 +195,6 @@ fn a_token_may_name_as_many_groups_as_a_new_session_has() {
 
 #[test]
 fn an_event_that_a_renewal_overtakes_sets_its_state_only_if_the_renewal_has_set_none() {
-    let state = |text: &'static str| Some(HandlerState(text.into()));
     let interruptions: [fn(&mut World); 3] = [|_| {}, RESTARTS[0], RESTARTS[1]];
     for interrupt in interruptions {
         for (renewed, expected) in [(None, state("old rights")), (state("new"), state("new"))] {
@@ -222,4 +225,82 @@ fn an_event_that_a_renewal_overtakes_sets_its_state_only_if_the_renewal_has_set_
             assert_eq!(world.hub.connection_state(&ann.id), state("later"));
         }
     }
+}
+
+/// Returns a session whose connection state is `admin`.
+fn admin() -> NewSession {
+    NewSession {
+        state: state("admin"),
+        ..session_with("ann", token(1, &[]))
+    }
+}
+
+#[test]
+fn only_the_renewal_after_a_revocation_starts_the_state_anew() {
+    for restart in RESTARTS {
+        for renewed in [None, state("guest"), state("admin")] {
+            let mut world = World::new();
+            let ann = world.open_with(admin());
+            world.renew(&ann, token(2, &[]));
+            assert_eq!(world.hub.connection_state(&ann.id), state("admin"));
+
+            world.revoke_before(3);
+            restart(&mut world);
+            assert_eq!(world.hub.connection_state(&ann.id), None);
+            let new = NewToken {
+                state: renewed.clone(),
+                ..token(3, &[])
+            };
+            world.renew(&ann, new);
+            restart(&mut world);
+            assert_eq!(world.hub.connection_state(&ann.id), renewed);
+        }
+    }
+}
+
+#[test]
+fn a_response_to_an_event_from_before_the_revocation_sets_no_state() {
+    for (first, is_before_renewal) in [(None, false), (state("admin"), false), (None, true)] {
+        let mut world = World::new();
+        let ann = world.open_with(NewSession {
+            state: first,
+            ..admin()
+        });
+        world.send(&ann, [event(Some(1), "e")]);
+        world.revoke_before(2);
+        if !is_before_renewal {
+            world.renew(&ann, token(2, &[]));
+        }
+        world.complete_call(Ok(HandlerResponse {
+            reply: None,
+            state: state("admin"),
+        }));
+        world.commit_all();
+        world.renew(&ann, token(2, &[]));
+        assert_eq!(world.hub.connection_state(&ann.id), None);
+    }
+}
+
+#[test]
+fn a_renewal_whose_handler_has_seen_the_state_from_before_the_revocation_is_ignored() {
+    let mut cluster = Cluster::new(2);
+    let ann = cluster.open_with(A, admin());
+    cluster[A].command(revoke("ann", 2));
+    cluster.store_next_append(A);
+    let from_old_state = NewToken {
+        state: cluster[B].hub.connection_state(&ann.id),
+        has_seen_state: true,
+        ..token(2, &[JOIN_A])
+    };
+    assert_eq!(from_old_state.state, state("admin"));
+    let open_id = cluster[B].request_renewal(&ann, from_old_state);
+    cluster.commit_all();
+    let result = cluster[B].open_results.remove(&open_id).unwrap();
+    assert_eq!(result.err(), Some(OpenError::Unavailable));
+
+    let open_id = cluster[B].request_renewal(&ann, token(2, &[]));
+    cluster.commit_all();
+    cluster.expect_equal_folds();
+    let ann = cluster.take_resumed_client(B, &ann, open_id);
+    assert_eq!(cluster[B].hub.connection_state(&ann.id), None);
 }

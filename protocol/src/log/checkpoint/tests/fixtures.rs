@@ -51,7 +51,7 @@ fn the_encoding_of_chunks_is_stable() {
 fn chunk_with_flag() -> ChunkCheckpoint {
     let mut chunk = chunk();
     let token = &mut chunk.sessions[0].token;
-    token.state_renewals = Some(3);
+    token.state_renewals = 3;
     token.is_flagged = true;
     chunk
 }
@@ -489,7 +489,7 @@ fn session() -> SessionCheckpoint {
             is_revoked: true,
             is_renewed: false,
             by_grant: vec![group("g")],
-            state_renewals: None,
+            state_renewals: 0,
             is_flagged: false,
         },
         sequence_ids: SequenceIdGenerator {

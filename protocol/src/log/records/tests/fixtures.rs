@@ -62,6 +62,7 @@ fn token_records() -> Vec<(&'static str, Record)> {
         rewind: None,
         state: Some(HandlerState(Bytes::from_static(b"state"))),
         is_required: false,
+        has_seen_state: true,
     };
     let renewed = Body::Cluster(ClusterRecord::Attached {
         connection_id: ConnectionId::new("c-1"),
@@ -98,7 +99,7 @@ fn suspension_records() -> Vec<(&'static str, Record)> {
         connection_id: ConnectionId::new("c-1"),
         reply: None,
         state: Some(HandlerState(Bytes::from_static(b"state"))),
-        state_renewals: Some(3),
+        state_renewals: 3,
     };
     let record = |body| fixture_record(2, 1, None, None, body);
     vec![
@@ -439,7 +440,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         connection_id: c1(),
         reply: Some(reply),
         state: state(),
-        state_renewals: None,
+        state_renewals: 0,
     });
     let handled = fixture_record(2, 1, None, Some((7, 0x1122_3344_5566_7788)), handled);
     let empty_state = Some(HandlerState::default());
@@ -490,7 +491,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
                 connection_id: c1(),
                 reply: None,
                 state: empty_state,
-                state_renewals: None,
+                state_renewals: 0,
             })),
         ),
         (

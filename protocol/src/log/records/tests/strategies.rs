@@ -116,7 +116,7 @@ fn extension_body() -> impl Strategy<Value = Body> {
                         reply,
                         is_reply_dropped,
                         state,
-                        state_renewals: None,
+                        state_renewals: 0,
                     }))
                 }
             ),
@@ -299,7 +299,7 @@ fn body() -> impl Strategy<Value = Body> {
                 connection_id,
                 reply,
                 state,
-                state_renewals: None,
+                state_renewals: 0,
             })
         ),
         vec(connection_id(), 0..4)
@@ -417,6 +417,7 @@ fn renewal() -> impl Strategy<Value = Box<Renewal>> {
                 rewind: None,
                 state,
                 is_required: token.id % 2 == 0,
+                has_seen_state: token.id % 3 == 0,
             })
         },
     )
