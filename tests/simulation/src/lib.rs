@@ -17,6 +17,7 @@
 //! - a restart does not redeliver messages that were acknowledged long before,
 //! - every stream ends once, and a job's stream before the next attempt begins,
 //! - a revoked token allows nothing, and a renewal loses nothing that is still allowed,
+//! - no renewal leaves a group or a message that the suspended session has got or kept through a lost right,
 //! - nothing is kept or sent after it expires,
 //! - subscriptions keep all their messages, in the log or in pages, and don't keep the log from being trimmed,
 //! - no job is leased before its delay, during a pause, or before an earlier one of its ordered group has ended,

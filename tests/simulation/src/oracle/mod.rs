@@ -10,6 +10,7 @@ pub mod presence;
 mod session;
 pub mod streams;
 pub mod subscriptions;
+mod suspension;
 pub mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +35,7 @@ use presence::Presence;
 pub use session::{Execution, Session};
 use streams::Streams;
 use subscriptions::{Applied, Subscriptions, matches};
+use suspension::Effect;
 use tokens::Tokens;
 
 /// The coverage path that a record took, or a description of the invariant that it violated.
@@ -141,6 +143,13 @@ impl Delivery {
     /// Returns true if the session must receive it, because it neither expires nor is skipped.
     pub fn is_required(&self) -> bool {
         self.expires_at.is_none() && self.skipped_at.is_none()
+    }
+
+    fn is_job(&self) -> bool {
+        matches!(
+            self.content.detail.as_deref(),
+            Some(MessageDetail::Delivery(_))
+        )
     }
 
     fn with_ttl(self, record: &Record, ttl_seconds: u16) -> Self {
@@ -303,7 +312,7 @@ impl Oracle {
             if let Some(session) = self
                 .sessions
                 .get_mut(&worker)
-                .filter(|session| !session.is_ended())
+                .filter(|session| !session.is_ended() && self.tokens.allows_jobs(&worker))
             {
                 session.deliveries.push(Delivery {
                     content: Content::of(&message),
@@ -479,8 +488,9 @@ impl Oracle {
                 let can_resume = subprotocol.is_reliable() && *subprotocol == session.subprotocol;
                 if can_resume && !session.is_ended() {
                     session.set_holder(offset, Some(boot));
-                    if let Some(renewal) = record.body.renewal() {
-                        let groups = self.tokens.renew(offset, session, renewal)?;
+                    if let Some(renewal) = record.body.renewal()
+                        && let Some(groups) = self.tokens.renew(offset, session, renewal)?
+                    {
                         let id = session.id.clone();
                         self.change_groups(offset, &id, renewal, groups);
                     }
@@ -571,11 +581,7 @@ impl Oracle {
                 }),
                 _,
             ) => {
-                for session in self.sessions.values() {
-                    if session.is_selected_by(selection) {
-                        self.tokens.on_added(offset, session, selection, groups);
-                    }
-                }
+                self.note_selection(selection, &Effect::Add(groups.clone()));
                 for session in self.selected(selection) {
                     session.added_groups.extend(groups.iter().cloned());
                 }
@@ -591,6 +597,7 @@ impl Oracle {
                 }),
                 _,
             ) => {
+                self.note_selection(selection, &Effect::Remove(groups.clone()));
                 let stays = |group: &GroupName| !groups.is_empty() && !groups.contains(group);
                 self.selected(selection)
                     .for_each(|session| session.groups.retain(stays));
@@ -837,6 +844,7 @@ impl Oracle {
                 });
             }
         }
+        self.note_selection(to, &Effect::Send);
         for session in self
             .selected(to)
             .filter(|session| Some(&session.id) != excluded)
@@ -844,6 +852,11 @@ impl Oracle {
             session.deliveries.push(delivery.clone());
         }
         self.published.push(delivery);
+    }
+
+    fn note_selection(&mut self, selection: &Selection, effect: &Effect) {
+        self.tokens
+            .on_selection(self.sessions.values(), selection, effect);
     }
 
     fn selected(&mut self, selection: &Selection) -> impl Iterator<Item = &mut Session> {

@@ -47,9 +47,19 @@ impl Session {
     }
 
     pub(super) fn is_selected_by(&self, selection: &Selection) -> bool {
+        self.would_be_selected_by(selection, &self.groups)
+    }
+
+    /// Like `is_selected_by`, if the session were in exactly these groups.
+    pub(super) fn would_be_selected_by(
+        &self,
+        selection: &Selection,
+        groups: &BTreeSet<GroupName>,
+    ) -> bool {
+        let id = &self.id;
         let is_addressed = || match &selection.audience {
             Audience::All => true,
-            Audience::Group(group) => self.groups.contains(group),
+            Audience::Group(group) => groups.contains(group),
             Audience::Connection(id) => *id == self.id,
             Audience::User(_) => false,
         };
@@ -59,7 +69,7 @@ impl Session {
             && selection
                 .filter
                 .as_ref()
-                .is_none_or(|filter| filter.selects(self))
+                .is_none_or(|filter| filter.selects(&Member { id, groups }))
     }
 
     pub(super) fn is_ended(&self) -> bool {
@@ -91,7 +101,13 @@ pub struct Execution {
     pub original: Option<Offset>,
 }
 
-impl Subject for Session {
+/// A session as a filter sees it.
+struct Member<'a> {
+    id: &'a ConnectionId,
+    groups: &'a BTreeSet<GroupName>,
+}
+
+impl Subject for Member<'_> {
     fn connection_id(&self) -> &str {
         self.id.as_str()
     }

@@ -1,7 +1,7 @@
 //! The oracle's access tokens: revocations, renewals, and what they promise (R16).
 //!
-//! It follows only the sessions whose tokens have an issue time. Their roles name single groups, and the
-//! application changes none of their permissions for those. A filter that adds them to a group tests one of those groups.
+//! It follows only the sessions whose tokens have an issue time. The roles by which they join name single groups,
+//! and the application changes none of their permissions for those.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +11,7 @@ use oncewire_protocol::log::{
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName, UserId};
 
+use super::suspension::{Effect, Suspension};
 use super::{Delivery, Session};
 use crate::coverage::Path;
 
@@ -18,6 +19,8 @@ use crate::coverage::Path;
 pub const JOIN_ROLE: &str = "webpubsub.joinLeaveGroup.";
 /// The role for publishing to a group, without the group's name.
 pub const SEND_ROLE: &str = "webpubsub.sendToGroup.";
+/// The role for working for all subscriptions.
+pub const WORKER_ROLE: &str = "oncewire.subscribe";
 
 /// All revocations, and all tokens that sessions have had.
 #[derive(Default)]
@@ -26,19 +29,10 @@ pub struct Tokens {
     revocations: Vec<(Offset, UserHash, IssueTime)>,
     /// The tokens of each session, in log order.
     sessions: BTreeMap<ConnectionId, Vec<Token>>,
-    /// The additions by a filter since each session's token was revoked, in log order.
-    additions: BTreeMap<ConnectionId, Vec<Addition>>,
+    /// The sessions whose token is revoked, and that a record has concerned since.
+    suspensions: BTreeMap<ConnectionId, Suspension>,
     /// The coverage paths that have been reached since they were last taken.
     pub paths: Vec<Path>,
-}
-
-/// An addition of a suspended session to `group`, because it was in `basis`.
-struct Addition {
-    offset: Offset,
-    group: GroupName,
-    basis: GroupName,
-    /// True if the session was not a member before.
-    is_new: bool,
 }
 
 /// A token that has opened or renewed a session.
@@ -59,6 +53,21 @@ impl Token {
     /// Returns true if it names the group, or allows joining it.
     fn gives(&self, group: &GroupName) -> bool {
         self.groups.contains(group) || self.has_role(JOIN_ROLE, group)
+    }
+
+    fn allows_jobs(&self) -> bool {
+        self.roles.iter().any(|role| role == WORKER_ROLE)
+    }
+
+    /// Returns true if `new` lacks one of its groups, or one of its roles for receiving.
+    fn loses_rights_to(&self, new: &Self) -> bool {
+        for role in &self.roles {
+            let is_for_receiving = role.starts_with(JOIN_ROLE) || role == WORKER_ROLE;
+            if is_for_receiving && !new.roles.contains(role) {
+                return true;
+            }
+        }
+        self.groups.iter().any(|group| !new.groups.contains(group))
     }
 }
 
@@ -120,31 +129,32 @@ impl Tokens {
         Ok(())
     }
 
-    /// Notes that the application is about to add a session to `groups`.
-    pub(super) fn on_added(
+    /// Notes that a record is about to have `effect` on those of `sessions` that it selects.
+    pub(super) fn on_selection<'a>(
         &mut self,
-        offset: Offset,
-        session: &Session,
+        sessions: impl Iterator<Item = &'a Session>,
         selection: &Selection,
-        groups: &[GroupName],
+        effect: &Effect,
     ) {
-        let basis = selection.filter.as_ref().and_then(|it| it.groups().next());
-        let Some(Ok(basis)) = basis.map(GroupName::new) else {
-            return;
-        };
-        let token = self.of(&session.id).last();
-        if token.is_none_or(|token| self.is_valid_at(token, offset)) {
-            return;
+        for session in sessions {
+            if session.is_ended() || !self.is_suspended(&session.id) {
+                continue;
+            }
+            let entry = self.suspensions.entry(session.id.clone());
+            let suspension = entry.or_insert_with(|| Suspension::new(session));
+            suspension.push(session, selection, effect.clone());
         }
-        let additions = self.additions.entry(session.id.clone()).or_default();
-        for group in groups {
-            additions.push(Addition {
-                offset,
-                group: group.clone(),
-                basis: basis.clone(),
-                is_new: !session.groups.contains(group),
-            });
-        }
+    }
+
+    /// Returns true if the session's token is revoked.
+    pub fn is_suspended(&self, id: &ConnectionId) -> bool {
+        let token = self.of(id).last();
+        token.is_some_and(|token| !self.is_valid_at(token, Offset(u64::MAX)))
+    }
+
+    /// Returns true unless the session's token lacks the role for jobs.
+    pub(super) fn allows_jobs(&self, id: &ConnectionId) -> bool {
+        self.of(id).last().is_none_or(Token::allows_jobs)
     }
 
     fn open(&mut self, offset: Offset, opened: &Opened) {
@@ -162,15 +172,14 @@ impl Tokens {
         self.sessions.insert(id, vec![token]);
     }
 
-    /// Gives a session a new token, and skips the messages of the groups that it loses. Returns the groups that it
-    /// is in afterwards.
+    /// Gives a session a new token, and skips the messages that it may no longer get. Returns the groups that it
+    /// is in afterwards, or `None` if it is flagged and keeps its old token.
     pub(super) fn renew(
         &mut self,
         offset: Offset,
         session: &mut Session,
         renewal: &Renewal,
-    ) -> Result<BTreeSet<GroupName>, &'static str> {
-        let additions = self.additions.remove(&session.id).unwrap_or_default();
+    ) -> Result<Option<BTreeSet<GroupName>>, &'static str> {
         let old = self.of(&session.id).last();
         let old = old.ok_or("a session without a token is renewed")?;
         let new = Token {
@@ -180,14 +189,30 @@ impl Tokens {
             roles: renewal.roles.clone(),
             groups: renewal.groups.clone(),
         };
+        let suspension = self.suspensions.get(&session.id);
+        let is_flagged = suspension.is_some_and(|it| it.is_flagged);
+        if is_flagged && old.loses_rights_to(&new) {
+            self.paths.push(Path::FlaggedRefused);
+            return Ok(None);
+        }
         let mut paths = vec![if self.is_valid_at(old, offset) {
             Path::RenewedEarly
         } else {
             Path::RenewedAfterRevocation
         }];
+        if is_flagged {
+            paths.push(Path::FlaggedRenewed);
+        }
+        if old.allows_jobs() && !new.allows_jobs() {
+            paths.push(Path::WorkerRoleLost);
+        }
         let is_lost = |group: &GroupName| old.gives(group) && !new.gives(group);
         for delivery in &mut session.deliveries {
-            if delivery.skipped_at.is_none() && delivery.group.as_ref().is_some_and(is_lost) {
+            let is_forbidden = match &delivery.group {
+                Some(group) => is_lost(group),
+                None => delivery.is_job() && !new.allows_jobs(),
+            };
+            if is_forbidden && delivery.skipped_at.is_none() {
                 delivery.skipped_at = Some(offset);
                 if !self.is_valid_at(old, delivery.offset) {
                     paths.push(Path::MessageWithheld);
@@ -199,23 +224,8 @@ impl Tokens {
         if groups != session.groups {
             paths.push(Path::GroupLost);
         }
-        for first in additions.iter().filter(|it| it.is_new) {
-            let is_sound = |it: &&Addition| it.group == first.group && !is_lost(&it.basis);
-            let end = additions
-                .iter()
-                .find(is_sound)
-                .map_or(offset, |it| it.offset);
-            for delivery in &mut session.deliveries {
-                if delivery.group.as_ref() == Some(&first.group)
-                    && (first.offset..end).contains(&delivery.offset)
-                {
-                    delivery.skipped_at = Some(offset);
-                }
-            }
-            if end == offset {
-                groups.remove(&first.group);
-                paths.push(Path::JoinUndone);
-            }
+        if let Some(suspension) = suspension {
+            suspension.check(session, &groups, is_lost)?;
         }
         for group in &new.groups {
             if !old.groups.contains(group) {
@@ -223,9 +233,10 @@ impl Tokens {
             }
         }
         self.paths.append(&mut paths);
+        self.suspensions.remove(&session.id);
         let tokens = self.sessions.entry(session.id.clone()).or_default();
         tokens.push(new);
-        Ok(groups)
+        Ok(Some(groups))
     }
 
     /// Returns true if the log revokes the user's tokens of this issue time.
@@ -234,7 +245,8 @@ impl Tokens {
     }
 
     /// Returns true if a session may receive a message. That needs a token which the session had then or later,
-    /// and which no earlier record has revoked. It must give the message's group, unless the application has.
+    /// and which no earlier record has revoked. It must give the message's group, unless the application has. For a job,
+    /// it needs the worker's role.
     pub fn allows(&self, session: &Session, delivery: &Delivery) -> bool {
         let group = delivery.group.as_ref();
         let group = group.filter(|it| !session.added_groups.contains(*it));
@@ -242,7 +254,9 @@ impl Tokens {
         let count_before = tokens.partition_point(|token| token.offset <= delivery.offset);
         let candidates = &tokens[count_before.saturating_sub(1)..];
         candidates.iter().any(|token| {
-            self.is_valid_at(token, delivery.offset) && group.is_none_or(|it| token.gives(it))
+            self.is_valid_at(token, delivery.offset)
+                && group.is_none_or(|it| token.gives(it))
+                && (token.allows_jobs() || !delivery.is_job())
         })
     }
 

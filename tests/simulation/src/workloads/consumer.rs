@@ -3,6 +3,7 @@
 //! It answers some jobs with streams, which settle them.
 //! Afterwards it puts off one group of an ordered subscription until the others have ended, so they must not wait for it.
 //! Some run as a producer, and start again with its new epoch when they are told that they are fenced.
+//! Some have access tokens that are revoked, and renew their session.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -19,6 +20,8 @@ use oncewire_protocol::wire::{
 };
 
 use super::operator::{TASKS, WORKERS_NAME_HASH};
+use super::token_user::check_rights;
+use super::worker_tokens::WorkerTokens;
 use super::writer::{Writers, cancel_stream};
 use super::{Check, CommandResult, Link, PullResult, Workload, group, subscription, text};
 use crate::coverage::Path;
@@ -69,6 +72,7 @@ pub struct Consumer {
     /// The probability that it answers a job with a stream, per thousand.
     stream_permille: u64,
     answers: Writers,
+    tokens: Option<WorkerTokens>,
 }
 
 /// A lease that the consumer believes it has.
@@ -96,6 +100,10 @@ impl Consumer {
         names: &[&str],
         absence_ms: Range<u64>,
     ) -> Self {
+        let stream_permille = random.pick(&[0, 150, 600]);
+        // `Writers` expects that a session keeps the right to its streams.
+        let demotion_permille = if stream_permille == 0 { 400 } else { 0 };
+        let has_tokens = transport == Transport::Socket && random.permille(600);
         Self {
             transport,
             names: names.iter().copied().map(subscription).collect(),
@@ -110,8 +118,9 @@ impl Consumer {
             pulls: BTreeMap::new(),
             requests: BTreeMap::new(),
             commands: BTreeMap::new(),
-            stream_permille: random.pick(&[0, 150, 600]),
+            stream_permille,
             answers: Writers::default(),
+            tokens: has_tokens.then(|| WorkerTokens::new(demotion_permille)),
         }
     }
 
@@ -126,6 +135,17 @@ impl Consumer {
             link.abandon_session(world);
             self.on_session_lost();
             link.producer = current;
+        }
+    }
+
+    fn renew_token(&mut self, link: &mut Link, world: &mut World) {
+        let tokens = self.tokens.as_ref();
+        if tokens.is_some_and(|tokens| tokens.wants_role_back(link, world)) {
+            self.on_socket_lost(link, world);
+            link.close_socket(world);
+        }
+        if let Some(tokens) = &mut self.tokens {
+            tokens.act(link, world);
         }
     }
 
@@ -453,6 +473,7 @@ impl Workload for Consumer {
             }
         }
         self.renew_epoch(link, world);
+        self.renew_token(link, world);
         self.work(link, world);
         self.answers.act(link, world);
         if world.stage == Stage::Faulty && self.answers.count() > 0 && world.random.permille(30) {
@@ -462,6 +483,19 @@ impl Workload for Consumer {
             Transport::Pull => self.pull(link, world),
             Transport::Socket | Transport::RetiringSocket => self.update_subscriptions(link, world),
         }
+    }
+
+    fn check_message(&self, link: &Link, world: &World, id: SequenceId) -> Check {
+        match self.tokens {
+            Some(_) => check_rights(link, world, id),
+            None => Ok(()),
+        }
+    }
+
+    fn on_token_refused(&mut self, _: &Link, _: &mut World) -> Check {
+        let tokens = self.tokens.as_mut();
+        tokens.ok_or("it got 4001 without a token")?.is_due = true;
+        Ok(())
     }
 
     fn on_new_message(&mut self, message: &Message) {
@@ -511,7 +545,9 @@ impl Workload for Consumer {
     ) -> Check {
         let ack_id = request.ack_id().unwrap_or_default();
         let change = self.change.take_if(|(pending, _)| *pending == ack_id);
+        let was_demoted = self.tokens.as_ref().is_some_and(|it| it.was_demoted);
         match (&request, error, self.requests.remove(&ack_id)) {
+            (_, Some(ErrorName::Forbidden), _) if was_demoted => Ok(()),
             (_, None | Some(ErrorName::Duplicate), Some(commit)) => {
                 commit.check(link, world, false)
             }

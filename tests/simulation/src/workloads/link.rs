@@ -151,12 +151,18 @@ impl Link {
         })
     }
 
-    fn open(&self) -> Upgrade {
-        let rights = self.access_token.clone().unwrap_or_else(|| NewToken {
+    /// Returns the roles and groups of a session whose workload has no access token of its own.
+    pub fn default_rights(&self) -> NewToken {
+        NewToken {
             roles: ROLES.map(str::to_owned).to_vec(),
             groups: self.groups.clone(),
             ..NewToken::default()
-        });
+        }
+    }
+
+    fn open(&self) -> Upgrade {
+        let rights = self.access_token.clone();
+        let rights = rights.unwrap_or_else(|| self.default_rights());
         Upgrade::Open {
             subprotocol: self.subprotocol,
             user_id: self.user_id.clone(),

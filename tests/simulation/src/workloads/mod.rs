@@ -34,6 +34,7 @@ mod task_publisher;
 mod token_user;
 mod watcher;
 mod worker;
+mod worker_tokens;
 mod writer;
 
 use bytes::Bytes;

@@ -25,8 +25,8 @@ use crate::world::World;
 const GROUPS: [&str; 3] = [ROOMS[0], ROOMS[1], "orders"];
 /// The group that only the application adds sessions to, and that every token may publish to.
 const DESK: &str = "desk";
-/// The group that the application adds the members of one of `GROUPS` to, by a filter.
-const ANNEX: &str = "annex";
+/// The groups that the application changes by filters on groups.
+const ANNEXES: [&str; 2] = ["annex0", "annex1"];
 
 pub struct TokenUser {
     user_id: UserId,
@@ -157,13 +157,17 @@ fn leave(link: &mut Link, world: &mut World) {
 }
 
 fn send_as_application(link: &Link, world: &mut World, group: GroupName) {
-    let sent = Sent {
-        selection: Selection::unfiltered(Audience::Group(group)),
+    let action = message_to(Selection::unfiltered(Audience::Group(group)), world);
+    link.send_command(world, action);
+}
+
+fn message_to(selection: Selection, world: &mut World) -> Action {
+    Action::send(Sent {
+        selection,
         ttl_seconds: 0,
         payload: text(world.fresh_marker()),
         metadata: Metadata::default(),
-    };
-    link.send_command(world, Action::send(sent));
+    })
 }
 
 fn add_to_desk(link: &Link, world: &mut World) {
@@ -176,26 +180,57 @@ fn add_to_desk(link: &Link, world: &mut World) {
     link.send_command(world, action);
 }
 
-fn add_to_annex(link: &Link, world: &mut World) {
-    let (Some(id), Some(session)) = (link.session_id(), link.history(world)) else {
-        return;
-    };
-    // A filter that does not select the session would leave nothing to undo.
-    let mut joined = GROUPS.to_vec();
-    joined.retain(|name| session.groups.contains(*name));
-    if joined.is_empty() {
-        return;
+/// Uses up to three filters, and sends to a group that they may have changed.
+fn use_filters(link: &Link, world: &mut World) {
+    for _ in 0..world.random.below(4) {
+        use_filter(link, world);
     }
-    let filter = format!("'{}' in groups", world.random.pick(&joined));
-    let action = Action::Add {
-        selection: Selection {
-            filter: Filter::parse(&filter).ok(),
-            ..Selection::unfiltered(Audience::Connection(id.clone()))
+    let annex = group(world.random.pick(&ANNEXES));
+    send_as_application(link, world, annex);
+}
+
+/// Sends, adds or removes by a filter that tests one group, and is sometimes negated.
+fn use_filter(link: &Link, world: &mut World) {
+    let Some(id) = link.session_id() else { return };
+    let names = [GROUPS[0], GROUPS[1], GROUPS[2], ANNEXES[0], ANNEXES[1]];
+    let not = world.random.pick(&["", "not "]);
+    let filter = format!("{not}('{}' in groups)", world.random.pick(&names));
+    let selection = Selection {
+        filter: Filter::parse(&filter).ok(),
+        ..Selection::unfiltered(Audience::Connection(id.clone()))
+    };
+    let groups = vec![group(world.random.pick(&ANNEXES))];
+    let action = match world.random.below(3) {
+        0 => Action::Add {
+            selection,
+            groups,
+            rewind: None,
         },
-        groups: vec![group(ANNEX)],
-        rewind: None,
+        1 => Action::remove(selection, groups),
+        _ => message_to(selection, world),
     };
     link.send_command(world, action);
+}
+
+/// Checks that a valid token allows the message with this id, and that no renewal has taken it away.
+pub fn check_rights(link: &Link, world: &World, id: SequenceId) -> Check {
+    let (Some(session_id), Some(session)) = (link.session_id(), link.history(world)) else {
+        return Err("it has no session".to_owned());
+    };
+    let tokens = &world.hubs[link.hub].oracle.tokens;
+    let delivery = &session.deliveries[position_of(id) - 1];
+    if !tokens.allows(session, delivery) {
+        return Err(format!("no valid token allows {delivery:?}"));
+    }
+    // The gateway of this socket has applied at least the record that brought the socket's token.
+    let applied = link
+        .access_token
+        .as_ref()
+        .and_then(|named| tokens.first_offset(session_id, &named.token));
+    if delivery.skipped_at.is_some() && delivery.skipped_at <= applied {
+        return Err(format!("a renewal has not skipped {delivery:?}"));
+    }
+    Ok(())
 }
 
 impl Workload for TokenUser {
@@ -204,8 +239,16 @@ impl Workload for TokenUser {
             link.user_id = Some(self.user_id.clone());
             link.access_token = self.choose_token(link, world);
         }
+        link.is_suspended = false;
         if world.stage != Stage::Faulty {
             return;
+        }
+        let tokens = &world.hubs[link.hub].oracle.tokens;
+        if link.session_id().is_some_and(|id| tokens.is_suspended(id)) && world.random.permille(500)
+        {
+            // It stays away, so that the filter comes before its renewal.
+            link.is_suspended = true;
+            use_filters(link, world);
         }
         if world.random.permille(500) {
             let group = random_group(world);
@@ -214,8 +257,7 @@ impl Workload for TokenUser {
         // The request or the upgrade that follows races with the revocation.
         if world.random.permille(60) {
             self.revoke(link, world);
-            add_to_annex(link, world);
-            send_as_application(link, world, group(ANNEX));
+            use_filters(link, world);
         }
         if !link.accepts_work(world) {
             return;
@@ -241,28 +283,13 @@ impl Workload for TokenUser {
                 self.on_session_lost();
                 link.access_token = self.tokens.last().cloned();
             }
+            81..90 => use_filters(link, world),
             _ => {}
         }
     }
 
     fn check_message(&self, link: &Link, world: &World, id: SequenceId) -> Check {
-        let (Some(session_id), Some(session)) = (link.session_id(), link.history(world)) else {
-            return Err("it has no session".to_owned());
-        };
-        let tokens = &world.hubs[link.hub].oracle.tokens;
-        let delivery = &session.deliveries[position_of(id) - 1];
-        if !tokens.allows(session, delivery) {
-            return Err(format!("no valid token allows {delivery:?}"));
-        }
-        // The gateway of this socket has applied at least the record that brought the socket's token.
-        let applied = link
-            .access_token
-            .as_ref()
-            .and_then(|named| tokens.first_offset(session_id, &named.token));
-        if delivery.skipped_at.is_some() && delivery.skipped_at <= applied {
-            return Err(format!("a renewal has not skipped {delivery:?}"));
-        }
-        Ok(())
+        check_rights(link, world, id)
     }
 
     fn on_outcome(

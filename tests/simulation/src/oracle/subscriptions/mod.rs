@@ -112,6 +112,7 @@ fn group_messages(applied: Applied) -> Vec<QueuedMessage> {
             audience: Audience::Group(group),
             filter: None,
             excluded,
+            ..
         } if excluded.is_empty() => {
             Some(message(part, group, user_id, &sent.payload, &sent.metadata))
         }
@@ -416,9 +417,7 @@ impl Subscriptions {
                 token.user == revocation.user && token.issued_at < Some(revocation.issued_before)
             })
         };
-        for queue in self.queues.values_mut() {
-            queue.workers.retain(|worker| !is_revoked(worker));
-        }
+        self.remove_workers(Path::WorkerRevoked, is_revoked);
     }
 
     /// Applies the settlement at `place`.
