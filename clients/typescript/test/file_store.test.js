@@ -50,7 +50,7 @@ test("at most one of many contenders gets a dead owner's lock", async (t) => {
 test("a write that is torn at any byte is undone as a whole, and earlier damage is an error", async (t) => {
   const directory = await temporaryDirectory(t);
   const file = path.join(directory, "session.log");
-  await use(directory, { a: "1", b: "ä" }, { a: undefined, b: "ö" });
+  await use(directory, {}, { a: "1", b: "ä" }, { a: undefined, b: "ö" });
   const bytes = await readFile(file);
   for (
     let length = bytes.lastIndexOf("\n", -2) + 1;

@@ -5,7 +5,7 @@
  */
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { cp } from "node:fs/promises";
+import { cp, readFile } from "node:fs/promises";
 import { test } from "node:test";
 
 import {
@@ -87,7 +87,8 @@ test("a new store gets the version, and keeps it when its owner changes", async 
 for (const version of [undefined, "1", "3"]) {
   test(`a store of version ${version} is refused, unlocked and left as it was`, async (t) => {
     const { getUrl, queries } = await startPeer(t);
-    const store = fileStore(await temporaryDirectory(t));
+    const directory = await temporaryDirectory(t);
+    const store = fileStore(directory);
     const entries = new Map([
       ["owner", '"somebody else"'],
       ["session", "not JSON"],
@@ -95,8 +96,10 @@ for (const version of [undefined, "1", "3"]) {
     ]);
     if (version) entries.set("version", version);
     await store.open();
-    await store.write(entries);
+    for (const entry of entries) await store.write(new Map([entry]));
     await store.close();
+    const readBytes = () => readFile(`${directory}/session.log`);
+    const bytes = await readBytes();
 
     for (const isClosedAtOnce of [false, true]) {
       const client = clientOf(t, undefined, { store, getUrl });
@@ -107,6 +110,7 @@ for (const version of [undefined, "1", "3"]) {
       assert.ok(error instanceof StoreVersionError, error);
       assert.ok(error instanceof StoreError);
       assert.deepEqual(await entriesOf(store), entries);
+      assert.deepEqual(await readBytes(), bytes);
     }
     assert.deepEqual(queries, []);
   });
@@ -150,9 +154,8 @@ test("a store of version 2 is resumed", async (t) => {
   );
 
   // A new session continues the group from the stored cursor.
-  peer.socket.close(1008);
-  await until("the request for a tombstone", () => peer.queries.length === 2);
   peer.frames.length = 0;
+  peer.say({ type: "system", event: "ended", knownFrom: 2 ** 40 });
   peer.socket.close(1008);
   const rejoin = await until("the rejoin", () =>
     sent("joinGroup").find(({ group }) => group === "courier.1"),

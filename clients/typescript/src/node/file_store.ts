@@ -68,8 +68,10 @@ class FileStore implements Store {
     try {
       this.#entries = await read(this.#path);
       // A killed owner may have written a line without syncing it. The client
-      // is about to act on that line.
-      await this.#writeSnapshot();
+      // is about to act on that line. The file stays as it is until the first
+      // write, because the client may refuse its content.
+      await syncFile(this.#path);
+      await syncDirectory(this.#directory);
     } catch (error) {
       await this.close();
       throw error;
@@ -119,11 +121,7 @@ class FileStore implements Store {
 
 async function read(file: string): Promise<Map<string, string>> {
   const entries = new Map<string, string>();
-  const text = await readFile(file, "utf8").catch(
-    (error: NodeJS.ErrnoException) => {
-      if (error.code !== "ENOENT") throw error;
-    },
-  );
+  const text = await readFile(file, "utf8").catch(ignoreMissing);
   const lines = text?.replace(/\n$/, "").split("\n") ?? [];
   for (const [index, line] of lines.entries()) {
     const json = line.slice(CHECKSUM_LENGTH + 1);
@@ -149,6 +147,15 @@ function checksum(text: string): string {
     .update(text)
     .digest("hex")
     .slice(0, CHECKSUM_LENGTH);
+}
+
+function ignoreMissing(error: NodeJS.ErrnoException): undefined {
+  if (error.code !== "ENOENT") throw error;
+}
+
+async function syncFile(file: string): Promise<void> {
+  const handle = await open(file, "r+").catch(ignoreMissing);
+  await handle?.datasync().finally(() => handle.close());
 }
 
 async function syncDirectory(directory: string): Promise<void> {
