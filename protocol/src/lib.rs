@@ -82,7 +82,7 @@
 //!   takes effect without the messages that repeat a message id, unless one has other content.
 //! * It presents a producer epoch that is not the current one.
 //! * Its token has been revoked, or it is a join that its session's new token does not allow (R16).
-//! * It renews a revoked session, and its `connect` event had the connection state from before the revocation (R16).
+//! * It is a renewal whose `connect` event had a connection state that has been revoked or replaced since (R16).
 //! * It is a join that rewinds from a position which the log has not reached.
 //! * In a shared log, the gateway that wrote it is gone, or wrote it as the leader and has resigned since.
 //! * It carries a condition that no longer holds, such as the number that a stream expects next, the lease

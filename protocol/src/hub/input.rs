@@ -201,9 +201,10 @@ pub struct NewToken {
     pub groups: Vec<GroupName>,
     /// The new connection state. `None` leaves it as it is, or clears it if the session's token has been revoked.
     pub state: Option<HandlerState>,
-    /// True if the `connect` event had a connection state. If the session's token has been revoked since, the resume gets
+    /// Set if the `connect` event had a connection state: the count that [`Hub::connection_state`](super::Hub::connection_state)
+    /// returned with it. If that state has been revoked or replaced since, the resume gets
     /// [`OpenError::Unavailable`](super::OpenError::Unavailable).
-    pub has_seen_state: bool,
+    pub state_renewals: Option<u32>,
     /// The producer epoch under which the session publishes from now on.
     pub producer: Option<ProducerEpoch>,
 }

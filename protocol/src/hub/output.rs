@@ -354,6 +354,7 @@ impl From<Rejection> for CommandResult {
             Rejection::NoMemory
             | Rejection::CompanionGroup
             | Rejection::TokenRevoked
+            | Rejection::StaleState
             | Rejection::RoleLost => Err(CommandError::Unavailable),
             Rejection::Subscription(error) => Err(error.into()),
         }

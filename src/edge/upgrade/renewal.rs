@@ -57,8 +57,8 @@ pub(super) async fn check(
         Err(_) => return Err(UpgradeError::Unavailable.into()),
     }
 
-    let mut event = build_renewal_event(head, &params, id.clone(), text);
-    let response = ask_handler(handshake, hub, &mut event).await?;
+    let event = build_renewal_event(head, &params, id.clone(), text);
+    let (response, state_renewals) = ask_handler(handshake, hub, event).await?;
     if response.user_id != user_id {
         return Err(Failure::Token(Close::TOKEN_OF_OTHER_USER));
     }
@@ -69,41 +69,44 @@ pub(super) async fn check(
         roles,
         groups: response.groups,
         state: response.state,
-        has_seen_state: event.state.is_some(),
+        state_renewals,
     })))
 }
 
 /// Sends a renewal's `connect` event with the session's connection state. A response that sets a state would undo the user
-/// events that have changed it meanwhile, so the handler is then asked again. `event` keeps the state of the last call.
+/// events that have changed it meanwhile, so the handler is then asked again. Also returns [`NewToken::state_renewals`].
 async fn ask_handler(
     handshake: &mut Handshake,
     hub: &HubHandle,
-    event: &mut ConnectRequest,
-) -> Result<ConnectResponse, Failure> {
+    mut event: ConnectRequest,
+) -> Result<(ConnectResponse, Option<u32>), Failure> {
     let handlers = handshake.shared.edge.engine.event_handlers();
     if !handlers.has_connect_handler(&event.hub) {
-        return Ok(event.clone().into());
+        return Ok((event.into(), None));
     }
-    event.state = current_state(handshake, hub, &event.connection_id).await?;
-    for _ in 1..CONNECT_CALLS_MAX {
-        let response = call_handler(handshake, hub, event.clone()).await?;
-        if response.state.is_none() {
-            return Ok(response);
-        }
-        let state = current_state(handshake, hub, &event.connection_id).await?;
-        if state == event.state {
-            return Ok(response);
-        }
+    let mut shown = current_state(handshake, hub, &event.connection_id).await?;
+    let mut calls = 0;
+    loop {
+        let (state, state_renewals) = shown.clone().unzip();
         event.state = state;
+        let response = call_handler(handshake, hub, event.clone()).await?;
+        calls += 1;
+        if response.state.is_none() || calls == CONNECT_CALLS_MAX {
+            return Ok((response, state_renewals));
+        }
+        let current = current_state(handshake, hub, &event.connection_id).await?;
+        if current == shown {
+            return Ok((response, state_renewals));
+        }
+        shown = current;
     }
-    call_handler(handshake, hub, event.clone()).await
 }
 
 async fn current_state(
     handshake: &Handshake,
     hub: &HubHandle,
     id: &ConnectionId,
-) -> Result<Option<HandlerState>, UpgradeError> {
+) -> Result<Option<(HandlerState, u32)>, UpgradeError> {
     let state = async {
         hub.connection_state(id.clone())
             .await

@@ -215,7 +215,7 @@ impl HubHandle {
     pub async fn connection_state(
         &self,
         connection_id: ConnectionId,
-    ) -> Result<Option<HandlerState>, CommandError> {
+    ) -> Result<Option<(HandlerState, u32)>, CommandError> {
         self.catch_up().await?;
         self.query(move |hub| hub.connection_state(&connection_id))
             .await

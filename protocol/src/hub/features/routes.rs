@@ -31,9 +31,10 @@ use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken, User
 /// Returns the reason why the session that a record names rejects it, if it does.
 #[inline]
 pub fn rejection_by(session: &Session, body: &Body) -> Option<Rejection> {
-    let is_forbidden = tokens::renewal::forbids_join(session, body)
-        || tokens::renewal::rests_on_revoked_state(session, body);
-    is_forbidden.then_some(Rejection::RoleLost)
+    if tokens::renewal::rests_on_stale_state(session, body) {
+        return Some(Rejection::StaleState);
+    }
+    tokens::renewal::forbids_join(session, body).then_some(Rejection::RoleLost)
 }
 
 /// Called for the sessions that a send or a change of groups has selected, and for those that a removal has spared.
@@ -273,8 +274,8 @@ pub fn open_error(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<Open
         let refusal = tokens::revocations::refusal_of(&validated.record.body);
         return Some(OpenError::Token(refusal));
     }
-    // The renewal rests on a revoked state. The client's retry asks the handler again, without that state.
-    if validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::RoleLost)) {
+    // The client's retry asks the handler again, with the current state.
+    if validated.verdict == Verdict::Ignored(IgnoreReason::Rejected(Rejection::StaleState)) {
         return Some(OpenError::Unavailable);
     }
     rewind::refusal(ctx, validated).map(OpenError::Rewind)

@@ -325,14 +325,15 @@ impl Hub {
         Some((session.identity.user_id.clone(), token))
     }
 
-    /// Returns the connection state for the `connect` event of a session's renewal. Returns `None` if the session has no
-    /// state, does not exist, or has a revoked token.
-    pub fn connection_state(&self, id: &ConnectionId) -> Option<HandlerState> {
+    /// Returns the connection state for the `connect` event of a session's renewal, and the number of renewals that have
+    /// replaced the state. Returns `None` if the session has no state, does not exist, or has a revoked token.
+    pub fn connection_state(&self, id: &ConnectionId) -> Option<(HandlerState, u32)> {
         let session = &self.sessions[self.sessions.key_of(id)?];
-        if session.features.token.is_revoked() {
+        let token = &session.features.token;
+        if token.is_revoked() {
             return None;
         }
-        session.events.state().cloned()
+        Some((session.events.state()?.clone(), token.state_renewals()))
     }
 
     /// Checks a token for a session of this user against the revocations that this gateway has read.

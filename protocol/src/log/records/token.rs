@@ -126,10 +126,10 @@ pub struct Renewal {
     /// True if the session is suspended. It would then be lost without the renewal, so even a full log accepts that.
     #[n(6)]
     pub is_required: bool,
-    /// True if the handler has seen the session's connection state. The record is then ignored if the session's token has
-    /// been revoked.
+    /// If the handler has seen the connection state, the number of renewals that had replaced the state by then. The record
+    /// is ignored if there are more now, or if the session's token has been revoked.
     #[n(7)]
-    pub has_seen_state: bool,
+    pub state_renewals: Option<u32>,
 }
 
 impl Renewal {

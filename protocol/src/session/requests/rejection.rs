@@ -15,9 +15,10 @@ pub enum Rejection {
     Fenced,
     /// The token that allowed the record has been revoked since.
     TokenRevoked,
-    /// The record is a join, which the session's new token does not allow. Or it is a renewal that rests on the
-    /// connection state from before a revocation.
+    /// The record is a join, which the session's new token does not allow.
     RoleLost,
+    /// The record is a renewal, whose `connect` handler has seen a connection state that has been revoked or replaced since.
+    StaleState,
     /// The record's stream has ended, or expects another part number than the one in the record.
     StreamOutOfStep,
     /// There is no memory for the hub-wide state that the record adds, such as a message id or a stream. This
@@ -91,6 +92,10 @@ impl Rejection {
             Self::TokenRevoked => (
                 ErrorName::InternalServerError,
                 "The access token has been revoked. The request may be sent again with a newer one.",
+            ),
+            Self::StaleState => (
+                ErrorName::InternalServerError,
+                "The connection state has changed. The renewal may be tried again.",
             ),
             Self::RoleLost => (
                 ErrorName::Forbidden,

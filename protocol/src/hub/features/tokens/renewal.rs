@@ -92,7 +92,7 @@ fn build(
         new_groups,
         rewind: rewind.map_err(OpenError::Rewind)?,
         state: new.state.clone(),
-        has_seen_state: new.has_seen_state,
+        state_renewals: new.state_renewals,
         is_required: refusal.is_some(),
     }))
 }
@@ -220,12 +220,15 @@ fn replace_state(session: &mut Session, renewal: &Renewal) {
     }
 }
 
-/// Returns true if `body` renews a revoked session, although its `connect` handler has seen the old connection state. The
-/// gateway had not applied the revocation then. The handler may have copied rights from that state into its response.
+/// Returns true if `body` is a renewal whose `connect` handler has seen a connection state that has been revoked or replaced
+/// since. The handler may have copied rights from that state into its response.
 #[inline]
-pub fn rests_on_revoked_state(session: &Session, body: &Body) -> bool {
-    let renewal = body.renewal();
-    renewal.is_some_and(|renewal| renewal.has_seen_state) && session.features.token.is_revoked()
+pub fn rests_on_stale_state(session: &Session, body: &Body) -> bool {
+    let Some(seen) = body.renewal().and_then(|renewal| renewal.state_renewals) else {
+        return false;
+    };
+    let token = &session.features.token;
+    token.is_revoked() || token.state_renewals() != seen
 }
 
 /// Sorts the groups that a session is in, or has messages from, by what its renewal does to them.

@@ -10,6 +10,11 @@ fn state(text: &'static str) -> Option<HandlerState> {
     Some(HandlerState(text.into()))
 }
 
+fn state_of(world: &World, client: &Client) -> Option<HandlerState> {
+    let (state, _) = world.hub.connection_state(&client.id)?;
+    Some(state)
+}
+
 fn add_ann(world: &mut World, name: &str) {
     let add = Action::Add {
         selection: Selection::unfiltered(Audience::User(UserId::new("ann"))),
@@ -212,7 +217,7 @@ fn an_event_that_a_renewal_overtakes_sets_its_state_only_if_the_renewal_has_set_
             }));
             world.commit_all();
             interrupt(&mut world);
-            assert_eq!(world.hub.connection_state(&ann.id), expected);
+            assert_eq!(state_of(&world, &ann), expected);
 
             let ann = world.resume(&ann);
             world.send(&ann, [event(Some(2), "e")]);
@@ -222,7 +227,7 @@ fn an_event_that_a_renewal_overtakes_sets_its_state_only_if_the_renewal_has_set_
             }));
             world.commit_all();
             world.restart();
-            assert_eq!(world.hub.connection_state(&ann.id), state("later"));
+            assert_eq!(state_of(&world, &ann), state("later"));
         }
     }
 }
@@ -242,18 +247,18 @@ fn only_the_renewal_after_a_revocation_starts_the_state_anew() {
             let mut world = World::new();
             let ann = world.open_with(admin());
             world.renew(&ann, token(2, &[]));
-            assert_eq!(world.hub.connection_state(&ann.id), state("admin"));
+            assert_eq!(state_of(&world, &ann), state("admin"));
 
             world.revoke_before(3);
             restart(&mut world);
-            assert_eq!(world.hub.connection_state(&ann.id), None);
+            assert_eq!(state_of(&world, &ann), None);
             let new = NewToken {
                 state: renewed.clone(),
                 ..token(3, &[])
             };
             world.renew(&ann, new);
             restart(&mut world);
-            assert_eq!(world.hub.connection_state(&ann.id), renewed);
+            assert_eq!(state_of(&world, &ann), renewed);
         }
     }
 }
@@ -277,30 +282,38 @@ fn a_response_to_an_event_from_before_the_revocation_sets_no_state() {
         }));
         world.commit_all();
         world.renew(&ann, token(2, &[]));
-        assert_eq!(world.hub.connection_state(&ann.id), None);
+        assert_eq!(state_of(&world, &ann), None);
     }
 }
 
 #[test]
 fn a_renewal_whose_handler_has_seen_the_state_from_before_the_revocation_is_ignored() {
-    let mut cluster = Cluster::new(2);
-    let ann = cluster.open_with(A, admin());
-    cluster[A].command(revoke("ann", 2));
-    cluster.store_next_append(A);
-    let from_old_state = NewToken {
-        state: cluster[B].hub.connection_state(&ann.id),
-        has_seen_state: true,
-        ..token(2, &[JOIN_A])
-    };
-    assert_eq!(from_old_state.state, state("admin"));
-    let open_id = cluster[B].request_renewal(&ann, from_old_state);
-    cluster.commit_all();
-    let result = cluster[B].open_results.remove(&open_id).unwrap();
-    assert_eq!(result.err(), Some(OpenError::Unavailable));
+    for is_renewed_meanwhile in [false, true] {
+        let mut cluster = Cluster::new(2);
+        let ann = cluster.open_with(A, admin());
+        cluster[A].command(revoke("ann", 2));
+        cluster.store_next_append(A);
+        let (seen, state_renewals) = cluster[B].hub.connection_state(&ann.id).unzip();
+        assert_eq!(seen, state("admin"));
+        if is_renewed_meanwhile {
+            cluster.catch_up(A);
+            cluster[A].request_renewal(&ann, token(3, &[]));
+            cluster.store_next_append(A);
+        }
+        let from_old_state = NewToken {
+            state: seen,
+            state_renewals,
+            ..token(2, &[JOIN_A])
+        };
+        let open_id = cluster[B].request_renewal(&ann, from_old_state);
+        cluster.commit_all();
+        let result = cluster[B].open_results.remove(&open_id).unwrap();
+        assert_eq!(result.err(), Some(OpenError::Unavailable));
 
-    let open_id = cluster[B].request_renewal(&ann, token(2, &[]));
-    cluster.commit_all();
-    cluster.expect_equal_folds();
-    let ann = cluster.take_resumed_client(B, &ann, open_id);
-    assert_eq!(cluster[B].hub.connection_state(&ann.id), None);
+        let open_id = cluster[B].request_renewal(&ann, token(2, &[]));
+        cluster.commit_all();
+        cluster.expect_equal_folds();
+        let ann = cluster.take_resumed_client(B, &ann, open_id);
+        assert_eq!(state_of(&cluster[B], &ann), None);
+    }
 }

@@ -62,7 +62,7 @@ fn token_records() -> Vec<(&'static str, Record)> {
         rewind: None,
         state: Some(HandlerState(Bytes::from_static(b"state"))),
         is_required: false,
-        has_seen_state: true,
+        state_renewals: Some(2),
     };
     let renewed = Body::Cluster(ClusterRecord::Attached {
         connection_id: ConnectionId::new("c-1"),

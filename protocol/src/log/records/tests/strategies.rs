@@ -417,7 +417,7 @@ fn renewal() -> impl Strategy<Value = Box<Renewal>> {
                 rewind: None,
                 state,
                 is_required: token.id % 2 == 0,
-                has_seen_state: token.id % 3 == 0,
+                state_renewals: (token.id % 3 == 0).then_some(1),
             })
         },
     )
