@@ -38,7 +38,8 @@ pub const LIVE_PATH: &str = "/livez";
 /// `damagedHubCount` also counts the hubs that are not named.
 const DAMAGED_NAMED_MAX: usize = 100;
 /// The health check's advice for a subscription that its held messages have stalled.
-const HELD_STALL_ADVICE: &str = "Stalled by the blocking group's backlog, which usually built up while no job could run. \
+const HELD_STALL_ADVICE: &str = "Stalled by the blocking group's backlog, which usually built up while no job could run, \
+    or from publishes without an ackId. \
     Let that group's jobs finish, or purge the group.";
 /// The health check's advice for any other stalled subscription.
 const FAILED_STALL_ADVICE: &str = "Stalled by too many dead letters or delayed jobs. \

@@ -68,5 +68,5 @@ test("a handler that publishes to its own flooded group gets an error after 30 s
   const options = { concurrency: 2, signal: stop.signal };
   await within("the handler", client.work(name, handle, options));
   assert.equal(error.code, "BadRequest");
-  assert.match(error.message, /held messages for this group/);
+  assert.match(error.message, /share of its backlog that this group/);
 });

@@ -180,7 +180,7 @@ impl InflaterTurn {
     ) -> Result<Message, ParseError> {
         let inflating = spawn_blocking(move || message.inflate(bytes_max));
         // If the thread has panicked or the runtime is stopping, the socket ends as lost.
-        inflating.await.unwrap_or(Err(ParseError::Closed))
+        inflating.await.unwrap_or(Err(ParseError::InflaterLost))
     }
 }
 

@@ -449,7 +449,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             ParseError::NotUtf8 => DecodeError::Malformed.close(self.driver.encoding),
             ParseError::BadCompression => Close::BAD_COMPRESSION,
             ParseError::BrokenFraming => Close::BROKEN_FRAMING,
-            ParseError::Closed => return ReadEnd::Lost,
+            ParseError::InflaterLost => return ReadEnd::Lost,
         };
         ReadEnd::Violation(close)
     }

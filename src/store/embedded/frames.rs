@@ -31,7 +31,8 @@ use crate::store::error::{Result, definite, unknown_version};
 use crate::store::{StoreError, StoreErrorCause};
 
 const MAGIC: &[u8; 4] = b"OWFR";
-/// Raise it together with the directory's version, unless the files stay readable. A repair writes a lost `format` file again.
+/// Raise it with the directory's version, unless the files stay readable. Otherwise a repair that replaces a lost `format`
+/// file would accept old files.
 const VERSION: u32 = 3;
 pub const FILE_HEADER_BYTES: usize = 40;
 const FRAME_HEADER_BYTES: usize = 24;

@@ -104,7 +104,7 @@ impl BulkProgress {
     }
 
     /// Like `advance`, for the sessions that a removal's filter on groups has spared. They are the members that `groups`
-    /// still have. Empties `groups`.
+    /// still have, because a removal with a filter always names its groups. Empties `groups`.
     fn visit_spared(&mut self, ctx: &mut ApplyContext) -> bool {
         let Body::Command(CommandRecord::Removed { selection, .. }) = &ctx.record.body else {
             return true;

@@ -160,7 +160,7 @@ fn check_token(
         let new_token = request.new_token.as_ref().ok_or(OpenError::Unavailable)?;
         // A gateway that may lag leaves this to the fold, and gets here again once its record has been applied (R10).
         if is_caught_up && routes::forbids_renewal(&ctx.sessions[key], new_token) {
-            // Without a refusal here, the token has expired by the clock of another gateway.
+            // If there is no refusal, a gateway whose clock is ahead has flagged the session as expired.
             let refusal = refusal.unwrap_or(TokenRefusal::Expired);
             return Err(end_suspended(ctx, key, refusal));
         }

@@ -22,7 +22,7 @@ pub struct Selection {
     #[n(2)]
     pub filter: Option<Filter>,
     /// If the filter tests groups, the time by the wall clock of the gateway that wrote the record. It tells the fold which
-    /// sessions were suspended because their token had expired (R16). The hub sets it, so a command needs only `None`.
+    /// sessions were suspended because their token had expired (R16). Callers pass `None`, and the hub fills it in.
     #[n(3)]
     pub groups_tested_at: Option<Time>,
 }

@@ -72,8 +72,8 @@ pub enum ParseError {
     BadCompression,
     /// A frame violates RFC 6455.
     BrokenFraming,
-    /// The WebSocket has already ended.
-    Closed,
+    /// The thread that was to inflate a message has panicked, or the runtime is stopping.
+    InflaterLost,
 }
 
 /// Parses one client's bytes. Between messages it has no state that matters, so it can be dropped, and a new one
@@ -144,14 +144,14 @@ impl Parser {
                     break;
                 }
                 self.position += count;
-                frame.unmask(payload);
+                frame.consume(payload);
                 return Ok(Some(Parsed::Plain(parse_control(control, payload)?)));
             }
             // This is `None` for a continuation frame that continues nothing.
             let message = self.message.as_mut().ok_or(ParseError::BrokenFraming)?;
             message.reserve(count, &frame, self.settings);
             self.position += count;
-            frame.unmask(payload);
+            frame.consume(payload);
             message.bytes.extend_from_slice(payload);
             if frame.remaining > 0 {
                 self.frame = Some(frame);
@@ -243,7 +243,7 @@ impl Parser {
 
 impl Frame {
     /// Unmasks the next bytes of the payload, and advances over them (RFC 6455, section 5.3).
-    fn unmask(&mut self, bytes: &mut [u8]) {
+    fn consume(&mut self, bytes: &mut [u8]) {
         self.remaining -= bytes.len();
         let [a, b, c, d] = self.mask;
         let word_mask = u64::from_ne_bytes([a, b, c, d, a, b, c, d]);

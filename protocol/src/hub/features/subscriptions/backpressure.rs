@@ -65,7 +65,7 @@ impl BacklogLimit {
             Self::Messages => "its backlogMax",
             Self::Bytes => "its backlogBytesMax",
             Self::Store => "its share of the store",
-            Self::Group => "its limit of held messages for this group",
+            Self::Group => "the share of its backlog that this group may take",
         };
         format!(
             "The subscription '{subscription}' has reached {limit}. Send the message again later."
@@ -81,8 +81,8 @@ impl BacklogLimit {
 /// Returns the error for a publish that must not be retried: see [`Admission::may_be_deadlock`].
 pub(in crate::hub) fn deadlock_error(subscription: &SubscriptionName) -> AckError {
     let message = format!(
-        "The subscription '{subscription}' has reached its limit of held messages for this group, and waits for the \
-         group's running job. A handler can publish to its own group in the transaction that completes its job."
+        "The subscription '{subscription}' has reached the share of its backlog that this group may take, and waits for \
+         the group's running job. A handler can publish to its own group in the transaction that completes its job."
     );
     AckError::new(ErrorName::BadRequest, message)
 }

@@ -1,8 +1,8 @@
 //! Slows down the groups that fill an `ordered` subscription, so that there stays room for the others.
 //!
 //! One rule applies to `backlog_max`, `backlog_bytes_max` and the limit on held, delayed and dead messages: **a publish
-//! may take half of the room that is left, and once half of the limit is used, a busy group may hold a twentieth of that
-//! room.** With a `backlog_max` of 1,000, one group gets 500 messages, the next 24, and the tenth 17.
+//! may take half of the room that is left, and once half of the limit is used, a group with unfinished messages may hold
+//! a twentieth of that room.** With a `backlog_max` of 1,000, one group gets 500 messages, the next 24, and the tenth 17.
 //!
 //! An empty subscription takes any publish, so that a large one is not refused for ever. And the rule leaves a group
 //! without held messages alone while the cursor stands still, because nothing tells which groups fill the backlog then.
@@ -155,17 +155,15 @@ impl Crowding {
             measure: |total| total.count,
         };
         let is_empty = unfinished.used == 0;
-        let all = [
-            bytes_limit(addition),
-            parked_limit(addition, parked_max, crowd.count),
-            unfinished,
-        ];
-        let limits = if has_ack_id { &all[..] } else { &all[..2] };
+        let bytes = bytes_limit(addition);
+        let parked = parked_limit(addition, parked_max, crowd.count);
+        let all = [&bytes, &parked, &unfinished];
+        let limits: &[&Limit] = if has_ack_id { &all } else { &[&bytes, &parked] };
         let mut refused = None;
         if !is_empty {
             refused = crowd.refused_group(addition, limits, is_moving);
         }
-        if all.iter().any(Limit::is_crowded) {
+        if all.into_iter().any(Limit::is_crowded) {
             self.crowds.insert(id, crowd);
         }
         refused
@@ -251,8 +249,8 @@ fn bytes_limit(addition: &Addition) -> Limit {
 
 /// Returns the limit on held, delayed and dead messages.
 ///
-/// The messages that the cursor has not reached may all be held, so they can make a subscription crowded. But they may
-/// also be millions that never will be, so of the second half of the limit they use only what has arrived since.
+/// The messages that the cursor has not reached count only up to half of the limit, because most of them may never be
+/// held. Beyond that, only parked messages and arrivals count.
 fn parked_limit(addition: &Addition, max: u64, arrived_count: u64) -> Limit {
     let parked = addition.subscription.parked_count() as u64;
     let unreached = addition.subscription.backlog.waiting() + addition.in_flight.count;
@@ -279,7 +277,7 @@ impl Crowd {
     fn refused_group<'b>(
         &self,
         addition: &Addition<'_, 'b>,
-        limits: &[Limit],
+        limits: &[&Limit],
         is_cursor_moving: bool,
     ) -> Option<&'b GroupName> {
         let order = &addition.subscription.order;

@@ -129,8 +129,9 @@ impl SubscriptionStatus {
     }
 }
 
-/// Returns true if a limit stops the cursor, or keeps other groups' messages from it. If most of what fills the limit is
-/// held and all workers are busy, that is a healthy backlog and no stall. `held_max` is `HubConfig::held_messages_max`.
+/// Returns true if a limit stops the cursor, or if held messages fill the backlog, so that all publishes are refused.
+/// If most of what fills the limit is held and all workers are busy, that is a healthy backlog and no stall.
+/// `held_max` is `HubConfig::held_messages_max`.
 pub fn is_stalled(subscription: &Subscription, budget: &MemoryBudget, held_max: usize) -> bool {
     if !is_mostly_held(subscription) {
         return subscription.lacks_open_room(budget);
