@@ -39,7 +39,7 @@ pub const LIVE_PATH: &str = "/livez";
 const DAMAGED_NAMED_MAX: usize = 100;
 /// The health check's advice for a subscription that its held messages have stalled.
 const HELD_STALL_ADVICE: &str = "Stalled by the blocking group's backlog, which usually built up while no job could run, \
-    or from publishes without an ackId. \
+    from publishes without an ackId, or from transactions that complete jobs. \
     Let that group's jobs finish, or purge the group.";
 /// The health check's advice for any other stalled subscription.
 const FAILED_STALL_ADVICE: &str = "Stalled by too many dead letters or delayed jobs. \

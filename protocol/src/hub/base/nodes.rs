@@ -45,6 +45,11 @@ impl Nodes {
         self.by_name.is_empty()
     }
 
+    /// Returns the number of live boots.
+    pub fn live_count(&self) -> usize {
+        self.live.len()
+    }
+
     /// Returns true if `boot` has joined and is not gone.
     pub fn is_live(&self, boot: BootId) -> bool {
         self.live.values().any(|live| *live == boot)

@@ -118,6 +118,8 @@ pub struct Admission<'a, 'b> {
     subscriptions: &'a Subscriptions,
     /// The size from which a backlog refuses publishes, if the hub may take no more of the store.
     store_share_bytes: Option<u64>,
+    /// The number of gateways that may append to the hub's log.
+    gateway_count: u64,
 }
 
 /// The error of [`Admission::admit`].
@@ -182,6 +184,7 @@ impl Backpressure {
         self.forget_resolved(proposer);
         Some(Admission {
             store_share_bytes: self.store_share_bytes(subscriptions, config),
+            gateway_count: state.nodes().live_count().max(1) as u64,
             backpressure: self,
             subscriptions,
         })
@@ -347,9 +350,9 @@ impl<'a> Admission<'a, '_> {
                 }
                 let bytes = queued_bytes(source, part).into();
                 if subscription.settings().ordered {
-                    let addition = additions
-                        .entry(subscription.created())
-                        .or_insert_with(|| Addition::new(subscription, in_flight));
+                    let addition = additions.entry(subscription.created()).or_insert_with(|| {
+                        Addition::new(subscription, in_flight, self.gateway_count)
+                    });
                     addition.push(group, bytes);
                 }
                 self.backpressure.admitted.push(Admitted {

@@ -11,7 +11,8 @@
 //! the messages that it has admitted to a crowded subscription, and that the cursor has not passed. A subscription is
 //! crowded once half of a limit is used.
 //!
-//! All this is local state, and is checked before the append (R4).
+//! All this is local state, and is checked before the append (R4). A gateway can't see what the others are appending, so
+//! it assumes that each has as much in flight as it has itself.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -69,6 +70,8 @@ pub struct Addition<'a, 'b> {
     pub subscription: &'a Subscription,
     /// What this gateway is appending to the subscription before the record.
     in_flight: Total,
+    /// The estimate of `in_flight` for all gateways together.
+    all_in_flight: Total,
     total: Total,
     by_group: BTreeMap<&'b GroupName, Total>,
 }
@@ -82,10 +85,14 @@ struct Limit {
 }
 
 impl<'a, 'b> Addition<'a, 'b> {
-    pub fn new(subscription: &'a Subscription, in_flight: Total) -> Self {
+    pub fn new(subscription: &'a Subscription, in_flight: Total, gateway_count: u64) -> Self {
         Self {
             subscription,
             in_flight,
+            all_in_flight: Total {
+                count: in_flight.count * gateway_count,
+                bytes: in_flight.bytes * gateway_count,
+            },
             total: Total::default(),
             by_group: BTreeMap::new(),
         }
@@ -151,7 +158,7 @@ impl Crowding {
 
         let unfinished = Limit {
             max: subscription.settings().backlog_max.unwrap_or(u64::MAX),
-            used: subscription.unfinished_count() + addition.in_flight.count,
+            used: subscription.unfinished_count() + addition.all_in_flight.count,
             measure: |total| total.count,
         };
         let is_empty = unfinished.used == 0;
@@ -242,7 +249,7 @@ fn bytes_limit(addition: &Addition) -> Limit {
     let subscription = addition.subscription;
     Limit {
         max: subscription.settings().backlog_bytes_max,
-        used: subscription.backlog.bytes() + addition.in_flight.bytes,
+        used: subscription.backlog.bytes() + addition.all_in_flight.bytes,
         measure: |total| total.bytes,
     }
 }
@@ -253,7 +260,7 @@ fn bytes_limit(addition: &Addition) -> Limit {
 /// held. Beyond that, only parked messages and arrivals count.
 fn parked_limit(addition: &Addition, max: u64, arrived_count: u64) -> Limit {
     let parked = addition.subscription.parked_count() as u64;
-    let unreached = addition.subscription.backlog.waiting() + addition.in_flight.count;
+    let unreached = addition.subscription.backlog.waiting() + addition.all_in_flight.count;
     Limit {
         max,
         used: (parked + unreached).min(parked.max(max / 2) + arrived_count),

@@ -295,6 +295,27 @@ fn while_memory_is_short_a_group_is_refused_earlier() {
 }
 
 #[test]
+fn bursts_of_one_group_on_all_gateways_at_once_leave_room() {
+    let mut cluster = Cluster::new(3);
+    let create = put("q", with_count_max(100), SubscriptionStart::New);
+    assert_eq!(cluster.execute(A, create), CREATED);
+    cluster.execute(A, send_action(to_group("a"), "a")).unwrap();
+    for _ in 0..2 {
+        cluster[A].start_pull("q", 1);
+        cluster.commit_all();
+    }
+    for node in 0..3 {
+        for _ in 0..100 {
+            cluster[node].command(send_action(to_group("a"), "a"));
+        }
+    }
+    cluster.commit_all();
+    assert!(cluster[A].status("q").counts.received < 60);
+    cluster.execute(B, send_action(to_group("b"), "b")).unwrap();
+    assert_eq!(cluster[A].status("q").leased, 2);
+}
+
+#[test]
 fn a_gateway_that_does_not_lead_refuses_the_group_too() {
     let mut cluster = Cluster::new(2);
     let create = put("q", with_bytes_max(100_000), SubscriptionStart::New);
