@@ -6,8 +6,7 @@ import type { MessageFrame, Metadata } from "./frames.js";
 import type { Groups } from "./groups.js";
 import { ASYNC_ITERATOR } from "./host.js";
 import type { GroupMessage } from "./inbox.js";
-import type { JoinOptions } from "./membership.js";
-import type { JoinResult } from "./options.js";
+import type { JoinOptions, JoinResult } from "./membership.js";
 import { StreamReader, type StreamText } from "./stream_reader.js";
 
 /**

@@ -107,6 +107,21 @@ export interface JoinOptions {
   metadata?: Metadata;
 }
 
+/** The properties are set for a group with history. */
+export interface JoinResult {
+  /** The join's place in the hub's log. */
+  position?: string;
+  /** The number of earlier messages that come first. */
+  rewound?: number;
+  /**
+   * The sequence id after which the rewind starts. From there on, the group's
+   * messages have no gap or repeat.
+   */
+  rewoundAfter?: number;
+  /** False if some of the messages that `rewind` asked for are gone. */
+  complete?: boolean;
+}
+
 /** A join that has no outcome yet. */
 interface Join {
   reader: Reader;

@@ -1,6 +1,6 @@
 /** The options, results and events of `OncewireClient`. */
 import type { Downstream, Metadata, Upstream } from "./frames.js";
-import type { Rejoined } from "./membership.js";
+import type { JoinResult, Rejoined } from "./membership.js";
 import type { Backlog, Message } from "./inbox.js";
 import type {
   AbandonOptions,
@@ -9,10 +9,19 @@ import type {
   ReleaseOptions,
 } from "./lease.js";
 import type { Payload } from "./payload.js";
+import type { MessageOptions, StateOption } from "./request_options.js";
 import type { Store } from "./store.js";
+import type { StreamOptions } from "./stream_pump.js";
 import type { StreamWriter } from "./streams.js";
+import type { UrlResult } from "./token_route.js";
 
-export type UrlResult = string | Response | null;
+export type {
+  JoinResult,
+  MessageOptions,
+  StateOption,
+  StreamOptions,
+  UrlResult,
+};
 
 export interface ClientOptions {
   /**
@@ -64,27 +73,6 @@ export interface ClientOptions {
   responseTimeoutMs?: number;
 }
 
-export interface StateOption {
-  /**
-   * Any JSON value. It is stored in the same write as the request, and the next
-   * `start` returns the latest one.
-   */
-  state?: unknown;
-}
-
-export interface MessageOptions {
-  metadata?: Metadata;
-  /** If true, this session does not get the message. */
-  noEcho?: boolean;
-  /**
-   * How long the message may wait for a member, up to 300. Default: no limit.
-   *
-   * For `publish` without `state`, the time in the client's queue counts. If it
-   * runs out there, the call rejects with the code `Expired`.
-   */
-  ttlSeconds?: number;
-}
-
 export interface PublishOptions extends MessageOptions, StateOption {
   /**
    * A message id. The hub publishes each id of this producer or user once,
@@ -99,22 +87,6 @@ export interface PublishOptions extends MessageOptions, StateOption {
    * it is a `TypeError`.
    */
   latest?: boolean;
-}
-
-export interface StreamOptions extends MessageOptions, StateOption {
-  /** Default: the key of `job`, or else a random id. */
-  id?: string;
-  /**
-   * The gateway ends the stream after this long without a part or a keepalive.
-   * From 1,000 to 3,600,000; default 300,000.
-   */
-  idleTimeoutMs?: number;
-  /**
-   * The job that the stream answers. The stream ends when the job's lease does,
-   * and its own end settles the job. The source of `stream` may instead release,
-   * abandon or dead-letter the job, and then the result is false.
-   */
-  job?: Job;
 }
 
 export interface CloseOptions {
@@ -149,21 +121,6 @@ export interface PublishResult {
    * flight may have arrived all the same, if its session left no tombstone.
    */
   dropped?: boolean;
-}
-
-/** The properties are set for a group with history. */
-export interface JoinResult {
-  /** The join's place in the hub's log. */
-  position?: string;
-  /** The number of earlier messages that come first. */
-  rewound?: number;
-  /**
-   * The sequence id after which the rewind starts. From there on, the group's
-   * messages have no gap or repeat.
-   */
-  rewoundAfter?: number;
-  /** False if some of the messages that `rewind` asked for are gone. */
-  complete?: boolean;
 }
 
 export interface InvokeResult<Json = any> {

@@ -2,8 +2,8 @@
 import { ignore } from "./async.js";
 import { RefusedError } from "./errors.js";
 import { abortWith } from "./host.js";
-import type { Lease } from "./lease.js";
-import type { StreamOptions } from "./options.js";
+import type { Job, Lease } from "./lease.js";
+import type { MessageOptions, StateOption } from "./request_options.js";
 import {
   ABORT_MESSAGE,
   checkSource,
@@ -15,6 +15,22 @@ import type { StreamWriter } from "./streams.js";
 
 const IDLE_TIMEOUT_DEFAULT_MS = 300_000;
 const KEEPALIVES_PER_TIMEOUT = 3;
+
+export interface StreamOptions extends MessageOptions, StateOption {
+  /** Default: the key of `job`, or else a random id. */
+  id?: string;
+  /**
+   * The gateway ends the stream after this long without a part or a keepalive.
+   * From 1,000 to 3,600,000; default 300,000.
+   */
+  idleTimeoutMs?: number;
+  /**
+   * The job that the stream answers. The stream ends when the job's lease does,
+   * and its own end settles the job. The source of `stream` may instead release,
+   * abandon or dead-letter the job, and then the result is false.
+   */
+  job?: Job;
+}
 
 interface Client {
   openStream(group: string, options: StreamOptions): Promise<StreamWriter>;

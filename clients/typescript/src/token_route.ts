@@ -4,7 +4,13 @@
  */
 import { AccessDeniedError } from "./errors.js";
 import { isResponse } from "./host.js";
-import type { ClientOptions, UrlResult } from "./options.js";
+
+export type UrlResult = string | Response | null;
+
+/** See `ClientOptions.getUrl`. */
+export interface UrlSource {
+  getUrl(): UrlResult | Promise<UrlResult>;
+}
 
 /**
  * Firewalls send a 403 with HTML for a while, and frameworks for good. It is a
@@ -31,14 +37,14 @@ export function isDoubtful(error: unknown): boolean {
 }
 
 export class TokenRoute {
-  readonly #options: Pick<ClientOptions, "getUrl">;
+  readonly #options: UrlSource;
   /**
    * The latest 403s with HTML in a row: how long they have lasted, and the
    * `performance.now` of the last one.
    */
   #doubt: { ms: number; at: number } | undefined;
 
-  constructor(options: Pick<ClientOptions, "getUrl">) {
+  constructor(options: UrlSource) {
     this.#options = options;
   }
 

@@ -8,8 +8,7 @@ import { type Target, URL_IS_LATE } from "./connection.js";
 import { withParameters } from "./query.js";
 import type { Renewal } from "./renewal.js";
 import { resumeUrlOf, type Session, type StoredSession } from "./session.js";
-import type { Settings } from "./settings.js";
-import { TokenRoute } from "./token_route.js";
+import { TokenRoute, type UrlSource } from "./token_route.js";
 
 /**
  * How long `start` or a renewal waits for `getUrl` before it asks again, as a
@@ -23,6 +22,10 @@ const URL_TIMEOUTS = 6;
  * from sending all clients to the application at once.
  */
 const ADDRESS_MS = { least: 20_000, spread: 20_000 };
+
+interface Settings extends UrlSource {
+  responseTimeoutMs: number;
+}
 
 export interface UrlsOwner {
   /** True once the client's first session has had a socket. */
