@@ -2,7 +2,7 @@
  * The client: its public methods, and the life of its session from the start to
  * the stop.
  */
-import { checkOptions } from "./arguments.js";
+import { checkOptions } from "./base/arguments.js";
 import {
   cancellable,
   deferred,
@@ -10,64 +10,53 @@ import {
   isThenable,
   optional,
   within,
-} from "./async.js";
-import { type ClientUrl, isPage } from "./client_url.js";
-import {
-  Connection,
-  type ConnectionOwner,
-  isRefusal,
-  type SocketEnd,
-} from "./connection.js";
+} from "./base/async.js";
 import {
   AccessDeniedError,
   ClosedError,
   HandshakeError,
   OutstandingLimitError,
   SessionLostError,
-} from "./errors.js";
+} from "./base/errors.js";
+import { byteLength, randomId } from "./base/host.js";
 import { Events } from "./events.js";
-import type {
-  ConnectedFrame,
-  Downstream,
-  Metadata,
-  Response,
-  Tombstone,
-  Upstream,
-} from "./frames.js";
-import { type Group, openGroup } from "./group.js";
-import { Groups } from "./groups.js";
-import { byteLength, randomId } from "./host.js";
-import { Inbox, isWatermark, type Message, ORPHANS_KEY } from "./inbox.js";
+import { type Group, openGroup } from "./groups/group.js";
+import { Groups } from "./groups/groups.js";
+import {
+  Inbox,
+  isWatermark,
+  type Message,
+  ORPHANS_KEY,
+} from "./groups/inbox.js";
+import { JoinRetries } from "./groups/join_retries.js";
+import type { JoinOptions } from "./groups/membership.js";
+import { type Presence, Watchers } from "./groups/presence.js";
 import { invoke } from "./invocation.js";
-import { JoinRetries } from "./join_retries.js";
-import { Journal } from "./journal.js";
-import { checkGrace } from "./lease.js";
-import { subscriptionOf } from "./loop.js";
-import type { JoinOptions } from "./membership.js";
+import { type ClientUrl, isPage } from "./link/client_url.js";
+import {
+  Connection,
+  type ConnectionOwner,
+  isRefusal,
+  type SocketEnd,
+} from "./link/connection.js";
+import { Renewal } from "./link/renewal.js";
+import { Session } from "./link/session.js";
+import { Urls } from "./link/urls.js";
 import type * as Api from "./options.js";
-import type { Payload } from "./payload.js";
-import { type Presence, Watchers } from "./presence.js";
 import { MESSAGE_OPTIONS, publishRequest } from "./publish.js";
-import { Renewal } from "./renewal.js";
 import { Reporter } from "./reporter.js";
-import { Requests, STATE_KEY, type SubmitOptions } from "./requests.js";
+import {
+  Requests,
+  STATE_KEY,
+  type SubmitOptions,
+} from "./requests/requests.js";
+import { Tombstones } from "./requests/tombstones.js";
 import { Router } from "./router.js";
-import { Session } from "./session.js";
 import { type Settings, settingsOf } from "./settings.js";
-import {
-  CLOSE_NORMAL,
-  CLOSE_SESSION_ENDED,
-  CLOSE_TO_RESUME,
-} from "./socket.js";
-import { pump } from "./stream_pump.js";
-import type { StreamSource } from "./stream_source.js";
-import { Streams, type StreamWriter } from "./streams.js";
-import {
-  type SubscribeOptions,
-  type Subscription,
-  Subscriptions,
-} from "./subscriptions.js";
-import { Tombstones } from "./tombstones.js";
+import { Journal } from "./stores/journal.js";
+import { pump } from "./streams/stream_pump.js";
+import type { StreamSource } from "./streams/stream_source.js";
+import { Streams, type StreamWriter } from "./streams/streams.js";
 import { commit, newDraft } from "./transaction.js";
 import {
   contentOf,
@@ -75,8 +64,28 @@ import {
   publishResult,
   toRequestInfo,
 } from "./translator.js";
-import { Urls } from "./urls.js";
-import { type JobHandler, work, type WorkOptions } from "./work.js";
+import type {
+  ConnectedFrame,
+  Downstream,
+  Metadata,
+  Response,
+  Tombstone,
+  Upstream,
+} from "./wire/frames.js";
+import type { Payload } from "./wire/payload.js";
+import {
+  CLOSE_NORMAL,
+  CLOSE_SESSION_ENDED,
+  CLOSE_TO_RESUME,
+} from "./wire/socket.js";
+import { checkGrace } from "./workers/lease.js";
+import { subscriptionOf } from "./workers/loop.js";
+import {
+  type SubscribeOptions,
+  type Subscription,
+  Subscriptions,
+} from "./workers/subscriptions.js";
+import { type JobHandler, work, type WorkOptions } from "./workers/work.js";
 
 /**
  * A client whose session survives dropped sockets, restarts of the gateway and,

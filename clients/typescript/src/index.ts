@@ -1,23 +1,31 @@
 /** The package's entry point for browsers. */
 export { OncewireClient } from "./client.js";
-export * from "./errors.js";
-export type { Metadata, StreamPosition } from "./frames.js";
-export type { Group } from "./group.js";
-export type { JoinOptions, Rejoined } from "./membership.js";
-export type { Backlog, Envelope, GroupMessage, Message } from "./inbox.js";
+export * from "./base/errors.js";
+export type { Metadata, StreamPosition } from "./wire/frames.js";
+export type { Group } from "./groups/group.js";
+export type { JoinOptions, Rejoined } from "./groups/membership.js";
+export type {
+  Backlog,
+  Envelope,
+  GroupMessage,
+  Message,
+} from "./groups/inbox.js";
 export type {
   AbandonOptions,
   DeadLetterOptions,
   Job,
   ReleaseOptions,
-} from "./lease.js";
+} from "./workers/lease.js";
 export type * from "./options.js";
-export type { Payload } from "./payload.js";
-export type { Member, Presence } from "./presence.js";
-export { sessionStore } from "./session_store.js";
-export { type Changes, memoryStore, type Store } from "./store.js";
-export { StreamReader, type StreamText } from "./stream_reader.js";
-export type { StreamSource } from "./stream_source.js";
-export type { StreamWriter } from "./streams.js";
-export type { SubscribeOptions, Subscription } from "./subscriptions.js";
-export type { JobHandler, WorkOptions } from "./work.js";
+export type { Payload } from "./wire/payload.js";
+export type { Member, Presence } from "./groups/presence.js";
+export { sessionStore } from "./stores/session_store.js";
+export { type Changes, memoryStore, type Store } from "./stores/store.js";
+export { StreamReader, type StreamText } from "./groups/stream_reader.js";
+export type { StreamSource } from "./streams/stream_source.js";
+export type { StreamWriter } from "./streams/streams.js";
+export type {
+  SubscribeOptions,
+  Subscription,
+} from "./workers/subscriptions.js";
+export type { JobHandler, WorkOptions } from "./workers/work.js";

@@ -1,10 +1,10 @@
 /** Calls the hub's event handler. */
-import type { Upstream } from "./frames.js";
-import { randomId, reasonOf } from "./host.js";
+import { randomId, reasonOf } from "./base/host.js";
 import type { InvokeOptions, InvokeResult } from "./options.js";
-import type { Payload } from "./payload.js";
-import type { Requests } from "./requests.js";
+import type { Requests } from "./requests/requests.js";
 import { contentOf, invokeResult } from "./translator.js";
+import type { Upstream } from "./wire/frames.js";
+import type { Payload } from "./wire/payload.js";
 
 /** `sendOnce` sends a frame that is not worth repeating. */
 export async function invoke(

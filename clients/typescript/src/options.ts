@@ -1,19 +1,22 @@
 /** The options, results and events of `OncewireClient`. */
-import type { Downstream, Metadata, Upstream } from "./frames.js";
-import type { JoinResult, Rejoined } from "./membership.js";
-import type { Backlog, Message } from "./inbox.js";
+import type { Backlog, Message } from "./groups/inbox.js";
+import type { JoinResult, Rejoined } from "./groups/membership.js";
+import type { UrlResult } from "./link/token_route.js";
+import type {
+  MessageOptions,
+  StateOption,
+} from "./requests/request_options.js";
+import type { Store } from "./stores/store.js";
+import type { StreamOptions } from "./streams/stream_pump.js";
+import type { StreamWriter } from "./streams/streams.js";
+import type { Downstream, Metadata, Upstream } from "./wire/frames.js";
+import type { Payload } from "./wire/payload.js";
 import type {
   AbandonOptions,
   DeadLetterOptions,
   Job,
   ReleaseOptions,
-} from "./lease.js";
-import type { Payload } from "./payload.js";
-import type { MessageOptions, StateOption } from "./request_options.js";
-import type { Store } from "./store.js";
-import type { StreamOptions } from "./stream_pump.js";
-import type { StreamWriter } from "./streams.js";
-import type { UrlResult } from "./token_route.js";
+} from "./workers/lease.js";
 
 export type {
   JoinResult,

@@ -1,10 +1,10 @@
 /** Turns a call of `publish` into a request. */
-import { checkOptions } from "./arguments.js";
-import type { Upstream } from "./frames.js";
+import { checkOptions } from "./base/arguments.js";
 import type { PublishOptions } from "./options.js";
-import type { Payload } from "./payload.js";
-import type { SubmitOptions } from "./requests.js";
+import type { SubmitOptions } from "./requests/requests.js";
 import { toPublish } from "./translator.js";
+import type { Upstream } from "./wire/frames.js";
+import type { Payload } from "./wire/payload.js";
 
 export const MESSAGE_OPTIONS = [
   "metadata",

@@ -2,10 +2,10 @@
  * Tells the application whether the client has a socket. It keeps a short swap
  * of sockets for a renewal to itself.
  */
-import type { SocketEnd } from "./connection.js";
 import type { Events } from "./events.js";
+import type { SocketEnd } from "./link/connection.js";
 import type { ClientEvents, Status } from "./options.js";
-import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./socket.js";
+import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./wire/socket.js";
 
 const SWAP_MS_MAX = 2_000;
 

@@ -2,15 +2,15 @@
  * Passes the gateway's messages and responses to the parts of the client that
  * they concern.
  */
-import { LONG_AGO, type Moment } from "./clock.js";
-import { revisionOf } from "./cursor.js";
-import type { Downstream, MessageFrame, Response } from "./frames.js";
-import type { Groups } from "./groups.js";
-import type { GroupMessage, Inbox } from "./inbox.js";
-import type { Request, Requests } from "./requests.js";
-import type { Streams } from "./streams.js";
-import type { Subscriptions } from "./subscriptions.js";
+import { LONG_AGO, type Moment } from "./base/clock.js";
+import { revisionOf } from "./groups/cursor.js";
+import type { Groups } from "./groups/groups.js";
+import type { GroupMessage, Inbox } from "./groups/inbox.js";
+import type { Request, Requests } from "./requests/requests.js";
+import type { Streams } from "./streams/streams.js";
 import { toEnvelope } from "./translator.js";
+import type { Downstream, MessageFrame, Response } from "./wire/frames.js";
+import type { Subscriptions } from "./workers/subscriptions.js";
 
 /** The requests that succeed only once their records have been read back. */
 const LOGGED = [

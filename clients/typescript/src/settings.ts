@@ -1,9 +1,9 @@
 /** The client's options, checked and with their defaults. */
-import { checkOptions } from "./arguments.js";
-import { CODECS } from "./connection.js";
+import { checkOptions } from "./base/arguments.js";
+import { CODECS } from "./link/connection.js";
 import type { ClientOptions } from "./options.js";
-import { OUTSTANDING_MAX } from "./requests.js";
-import { memoryStore } from "./store.js";
+import { OUTSTANDING_MAX } from "./requests/requests.js";
+import { memoryStore } from "./stores/store.js";
 
 export type Settings = ClientOptions &
   Required<Omit<ClientOptions, "watermark">>;

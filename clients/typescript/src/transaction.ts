@@ -1,13 +1,13 @@
 /** Collects the parts of a transaction, and commits them. */
-import { checkOptions } from "./arguments.js";
-import { ignore } from "./async.js";
-import type { Response, Upstream } from "./frames.js";
-import type { Inbox, Message } from "./inbox.js";
-import type { AbandonOptions, Job, Lease } from "./lease.js";
+import { checkOptions } from "./base/arguments.js";
+import { ignore } from "./base/async.js";
+import type { Inbox, Message } from "./groups/inbox.js";
 import type { PublishResult, Transaction } from "./options.js";
-import type { SubmitOptions } from "./requests.js";
-import type { Subscriptions } from "./subscriptions.js";
+import type { SubmitOptions } from "./requests/requests.js";
 import { publishResult, toPublish } from "./translator.js";
+import type { Response, Upstream } from "./wire/frames.js";
+import type { AbandonOptions, Job, Lease } from "./workers/lease.js";
+import type { Subscriptions } from "./workers/subscriptions.js";
 
 export interface Draft {
   readonly frame: Upstream & { type: "transaction" };

@@ -2,18 +2,18 @@
  * Translates between frames and the values that the application passes and
  * gets.
  */
+import type { Envelope } from "./groups/inbox.js";
+import type * as Api from "./options.js";
+import { streamIdOf } from "./requests/requests.js";
 import type {
   Content,
   Metadata,
   Publish,
   Response,
   Upstream,
-} from "./frames.js";
-import type { Envelope } from "./inbox.js";
-import type * as Api from "./options.js";
-import { type Payload, toContent, toPayload } from "./payload.js";
-import { streamIdOf } from "./requests.js";
-import { check } from "./validation.js";
+} from "./wire/frames.js";
+import { type Payload, toContent, toPayload } from "./wire/payload.js";
+import { check } from "./wire/validation.js";
 
 /** The key of message ids in metadata. */
 export const MESSAGE_ID_KEY = "oncewire-message-id";

@@ -5,7 +5,7 @@ import { test } from "node:test";
 import { importModule } from "../support/bundle.js";
 
 const { MemberList } = await importModule(
-  "../../clients/typescript/src/presence.ts",
+  "../../clients/typescript/src/groups/presence.ts",
 );
 
 function permutations(items) {

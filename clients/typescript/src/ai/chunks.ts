@@ -1,7 +1,7 @@
 /** Turns the states of a turn into the chunks of a response. It does no I/O. */
 import type { UIMessageChunk } from "ai";
 
-import { newAbortError } from "../host.js";
+import { newAbortError } from "../base/host.js";
 import { GAP } from "../react/entries.js";
 import { AnswerError } from "./errors.js";
 import { isAwaited, type Turn } from "./turns.js";

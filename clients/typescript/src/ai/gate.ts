@@ -4,7 +4,7 @@
  */
 import { useCallback, useEffect, useRef, useState } from "react";
 
-import { type Deferred, deferred } from "../async.js";
+import { type Deferred, deferred } from "../base/async.js";
 
 interface Gate {
   /** True while a call of `wait` is pending. */

@@ -13,7 +13,7 @@ import {
   useSyncExternalStore,
 } from "react";
 
-import { checkOptions } from "../arguments.js";
+import { checkOptions } from "../base/arguments.js";
 import type { OncewireClient } from "../index.js";
 import {
   type MessagesOptions,

@@ -9,7 +9,7 @@ import {
   type UIMessageChunk,
 } from "ai";
 
-import { deferred, ignore, within } from "../async.js";
+import { deferred, ignore, within } from "../base/async.js";
 import { ClosedError, type OncewireClient } from "../index.js";
 import { type Entry, isFinal } from "../react/entries.js";
 import { Source } from "../react/timeline.js";

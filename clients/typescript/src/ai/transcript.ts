@@ -3,7 +3,7 @@
  * builds messages asynchronously. A snapshot waits for that, so that no answer
  * is seen as complete without its last parts.
  */
-import { isThenable } from "../async.js";
+import { isThenable } from "../base/async.js";
 import type { DataPart, Entry } from "../react/entries.js";
 import { LOADING, type Snapshot, type Source } from "../react/timeline.js";
 import { type Answer, Attempt } from "./answer.js";

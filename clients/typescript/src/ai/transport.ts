@@ -1,7 +1,7 @@
 /** The transport for the AI SDK's own `useChat`. */
 import type { ChatTransport, UIMessage, UIMessageChunk } from "ai";
 
-import { checkOptions } from "../arguments.js";
+import { checkOptions } from "../base/arguments.js";
 import type { OncewireClient } from "../index.js";
 import { DEFAULT_REWIND } from "../react/timeline.js";
 import {

@@ -12,8 +12,8 @@ import {
 } from "node:fs/promises";
 import path from "node:path";
 
-import { StoreError } from "../errors.js";
-import { applyChanges, type Changes, type Store } from "../store.js";
+import { StoreError } from "../base/errors.js";
+import { applyChanges, type Changes, type Store } from "../stores/store.js";
 import { lockDirectory } from "./lock.js";
 
 const FILE_NAME = "session.log";

@@ -22,9 +22,9 @@ import net from "node:net";
 import { tmpdir } from "node:os";
 import path from "node:path";
 
-import { backoff, sleep } from "../async.js";
-import { StoreLockedError } from "../errors.js";
-import { randomId } from "../host.js";
+import { backoff, sleep } from "../base/async.js";
+import { StoreLockedError } from "../base/errors.js";
+import { randomId } from "../base/host.js";
 
 const PREFIX = "lock-";
 

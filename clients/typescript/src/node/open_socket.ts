@@ -6,7 +6,7 @@ import type { Socket } from "node:net";
 
 import WebSocket from "ws";
 
-import type { OpenSocket } from "../socket.js";
+import type { OpenSocket } from "../wire/socket.js";
 import { OFFER, useSynchronousZlib } from "./compression.js";
 
 /**

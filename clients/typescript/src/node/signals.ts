@@ -3,7 +3,7 @@
  * process, so this module exits once the workers have stopped, unless the
  * application listens too.
  */
-import type { Stoppable } from "../signals.js";
+import type { Stoppable } from "../base/signals.js";
 
 const EXIT_CODES = { SIGINT: 130, SIGTERM: 143 };
 

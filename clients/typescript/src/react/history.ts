@@ -2,10 +2,10 @@
  * Pages of history, which the application's server reads over REST and passes
  * on.
  */
-import type { Content } from "../frames.js";
-import { isResponse } from "../host.js";
+import { isResponse } from "../base/host.js";
 import type { GroupMessage, Metadata, StreamPosition } from "../index.js";
-import { toPayload } from "../payload.js";
+import type { Content } from "../wire/frames.js";
+import { toPayload } from "../wire/payload.js";
 
 /**
  * The gateway's response to `GET …/messages?last=N&before=POSITION`, with the

@@ -8,7 +8,7 @@ import {
   useSyncExternalStore,
 } from "react";
 
-import { checkOptions } from "../arguments.js";
+import { checkOptions } from "../base/arguments.js";
 import type { Group, Member, Metadata, StreamText } from "../index.js";
 import type { Entry } from "./entries.js";
 import type { FetchHistory } from "./history.js";

@@ -10,7 +10,7 @@ import {
   useState,
 } from "react";
 
-import { checkOptions } from "../arguments.js";
+import { checkOptions } from "../base/arguments.js";
 import { type ClientOptions, OncewireClient, type Status } from "../index.js";
 
 /**

@@ -1,5 +1,5 @@
 /** A gateway's address, and the key that signs its tokens. */
-import { toBase64, toUtf8 } from "../host.js";
+import { toBase64, toUtf8 } from "../base/host.js";
 
 const HMAC = { name: "HMAC", hash: "SHA-256" };
 

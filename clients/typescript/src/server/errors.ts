@@ -1,5 +1,5 @@
 /** The errors of a call. Each tells whether the call may have taken effect. */
-import { RefusedError } from "../errors.js";
+import { RefusedError } from "../base/errors.js";
 
 /**
  * For all of `retrySeconds`, the gateway was unreachable or busy. Nothing was

@@ -1,5 +1,5 @@
 /** Messages as the gateway lists them. */
-import type { Metadata, StreamPosition } from "../frames.js";
+import type { Metadata, StreamPosition } from "../wire/frames.js";
 
 /** The gateway's JSON for a message. Bytes are in base64. */
 export type StoredMessage<Json = any> = {

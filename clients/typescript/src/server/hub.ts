@@ -1,10 +1,10 @@
 /** The operations on a hub, for servers. */
-import { checkOptions } from "../arguments.js";
-import { sleep } from "../async.js";
-import { RefusedError } from "../errors.js";
-import { randomId } from "../host.js";
-import type { Payload } from "../payload.js";
-import type { StreamSource } from "../stream_source.js";
+import { checkOptions } from "../base/arguments.js";
+import { sleep } from "../base/async.js";
+import { RefusedError } from "../base/errors.js";
+import { randomId } from "../base/host.js";
+import type { StreamSource } from "../streams/stream_source.js";
+import type { Payload } from "../wire/payload.js";
 import { parseEndpoint } from "./access.js";
 import type { History, QueuedMessage, StoredMessage } from "./history.js";
 import { publishCall, transactionCall } from "./messages.js";

@@ -1,9 +1,9 @@
 /** The requests that publish messages. */
-import { checkOptions } from "../arguments.js";
-import type { Metadata, Publish } from "../frames.js";
-import { toBytes } from "../payload.js";
+import { checkOptions } from "../base/arguments.js";
 import { MESSAGE_ID_KEY, toPublish } from "../translator.js";
-import { validate } from "../validation.js";
+import type { Metadata, Publish } from "../wire/frames.js";
+import { toBytes } from "../wire/payload.js";
+import { validate } from "../wire/validation.js";
 import type { Message, TransactionOptions } from "./options.js";
 import { type Call, identityOf, segment } from "./rest.js";
 

@@ -1,6 +1,6 @@
 /** The options and results of `Hub`. */
-import type { Metadata } from "../frames.js";
-import type { Payload } from "../payload.js";
+import type { Metadata } from "../wire/frames.js";
+import type { Payload } from "../wire/payload.js";
 
 export interface HubOptions {
   /**

@@ -1,8 +1,8 @@
 /** Signs, sends and retries the requests to one hub. */
-import { backoff, deferred, within } from "../async.js";
-import { OutcomeUnknownError, type RefusedError } from "../errors.js";
-import { byteLength, randomId } from "../host.js";
-import { isText } from "../validation.js";
+import { backoff, deferred, within } from "../base/async.js";
+import { OutcomeUnknownError, type RefusedError } from "../base/errors.js";
+import { byteLength, randomId } from "../base/host.js";
+import { isText } from "../wire/validation.js";
 import { Access } from "./access.js";
 import { NOT_A_GATEWAY, refusalOf, UnavailableError } from "./errors.js";
 

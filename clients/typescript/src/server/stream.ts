@@ -2,10 +2,8 @@
  * Writes a source as a stream. The source is read into a batch, while one
  * request at a time carries all that the batch has by then.
  */
-import { deferred, ignore, within } from "../async.js";
-import { RefusedError } from "../errors.js";
-import type { Content } from "../frames.js";
-import { type Payload, toContent } from "../payload.js";
+import { deferred, ignore, within } from "../base/async.js";
+import { RefusedError } from "../base/errors.js";
 import {
   ABORT_MESSAGE,
   checkSource,
@@ -13,8 +11,10 @@ import {
   partsOf,
   splitHalf,
   type StreamSource,
-} from "../stream_source.js";
-import { checkPayload } from "../validation.js";
+} from "../streams/stream_source.js";
+import type { Content } from "../wire/frames.js";
+import { type Payload, toContent } from "../wire/payload.js";
+import { checkPayload } from "../wire/validation.js";
 import type { StreamOptions } from "./options.js";
 import type { Rest } from "./rest.js";
 

@@ -1,0 +1,434 @@
+/**
+ * The session's groups. It passes each message and response to its group's
+ * `Membership`, which has one `Reader` for each handle and one for
+ * `messages()`.
+ */
+import { ignore } from "../base/async.js";
+import { ClosedError } from "../base/errors.js";
+import type { Request, Requests } from "../requests/requests.js";
+import type { Journal, Stored } from "../stores/journal.js";
+import type {
+  ConnectedFrame,
+  MessageFrame,
+  Metadata,
+  Response,
+} from "../wire/frames.js";
+import { epochOf, revisionOf, REWIND_EPOCH, rewindAfter } from "./cursor.js";
+import {
+  type Context,
+  joinFrame,
+  type JoinOptions,
+  Membership,
+  MEMBERSHIP_KEY_PREFIX,
+  type NewSession,
+  type Rejoined,
+  type StoredMembership,
+} from "./membership.js";
+import { type Listener, NO_MESSAGE, Reader } from "./reader.js";
+
+const EPOCH_KEY = "epoch";
+
+/** Controls a reader that `Groups.open` has added. */
+export interface Handle {
+  setMetadata(metadata: Metadata): Promise<void>;
+  close(): void;
+}
+
+export interface GroupsOwner {
+  /** Takes a message for `messages()`. */
+  onMessage(frame: MessageFrame, bytes: number): void;
+  onRejoined(rejoined: Rejoined): void;
+  /** The highest sequence id that can't come again after a restart. */
+  storedId(): number;
+}
+
+export class Groups {
+  readonly #context: Context;
+  readonly #memberships = new Map<string, Membership>();
+  /** The first half of every position in the hub's log. */
+  #epoch: string | undefined;
+  /** The last message of this session that history keeps. */
+  #latest = NO_MESSAGE;
+  /** The rewind of the token's groups, until all its messages have arrived. */
+  #tokenRewind: { awaited: number; revision: number } | undefined;
+  /**
+   * For each group that was left, the last sequence id before the leave's ack.
+   * Such a message can be routed later, if it waits for the ack of a join.
+   */
+  readonly #leftAfter = new Map<string, number>();
+  #leaveTimer: ReturnType<typeof setTimeout> | undefined;
+  /**
+   * What handles do once the store has been read, which tells whether the
+   * session is a member. Absent from then on.
+   */
+  #postponed: (() => void)[] | undefined = [];
+  #isClosed = false;
+  /** Why the client has stopped, unless the application has stopped it. */
+  #failure: Error | undefined;
+
+  constructor(journal: Journal, requests: Requests, owner: GroupsOwner) {
+    this.#context = {
+      journal,
+      requests,
+      messages: { onMessage: owner.onMessage },
+      storedId: owner.storedId,
+      onRejoined: owner.onRejoined,
+      onHandleClosed: () => this.#leaveUnreadSoon(),
+      onUnused: (name) => this.#memberships.delete(name),
+    };
+  }
+
+  /** The groups that a new session would continue. */
+  get names(): string[] {
+    return [...this.#memberships.values()]
+      .filter(({ isContinued }) => isContinued)
+      .map(({ name }) => name);
+  }
+
+  /**
+   * With `isBehind`, the application has processed messages that the stored
+   * cursors do not know of.
+   */
+  restore(stored: Stored, requests: Request[], isBehind: boolean): void {
+    const records = stored.list<StoredMembership>(MEMBERSHIP_KEY_PREFIX);
+    for (const [name, record] of records) {
+      this.#membership(name).restore(record, stored, isBehind);
+    }
+    for (const request of requests) {
+      if (request.frame.type !== "joinGroup") continue;
+      this.#membership(request.frame.group).restoreJoin(request);
+    }
+    this.#epoch = stored.get(EPOCH_KEY);
+    this.#runPostponed();
+  }
+
+  /** Joins for `messages()`. Throws if the request is invalid. */
+  join(name: string, options: JoinOptions): Promise<Response> {
+    const request = this.#context.requests.submit(joinFrame(name, options));
+    this.#membership(name).joinMessages(request);
+    return request.result.promise;
+  }
+
+  /**
+   * Leaves for `messages()`. The session stays in the group while it has
+   * handles.
+   */
+  async leave(name: string): Promise<void> {
+    const membership = this.#memberships.get(name);
+    if (membership?.hasHandles) return membership.closeMessages();
+    const request = this.#context.requests.submit({
+      type: "leaveGroup",
+      group: name,
+    });
+    await request.result.promise;
+  }
+
+  /** Adds a reader, and joins for it. Throws if the request is invalid. */
+  open(
+    name: string,
+    kind: "handle" | "presence",
+    options: JoinOptions,
+    listener: Listener,
+  ): Handle {
+    const frame = joinFrame(name, options);
+    this.#context.requests.check(frame);
+    if (this.#isClosed) {
+      listener.onEnd?.(this.#failure);
+      const error = this.#failure ?? new ClosedError("the client has stopped");
+      return { setMetadata: () => Promise.reject(error), close: ignore };
+    }
+    const membership = this.#membership(name);
+    const reader = new Reader(kind, listener, frame.rewind);
+    membership.addHandle(reader);
+    this.#afterRestore(() => membership.joinHandle(reader, frame));
+    return {
+      setMetadata: (metadata) => this.#setMetadata(name, reader, metadata),
+      close: () => membership.closeHandle(reader),
+    };
+  }
+
+  positionOf({ revision }: MessageFrame): string | undefined {
+    if (revision === undefined || this.#epoch === undefined) return undefined;
+    return `${this.#epoch}.${revision}`;
+  }
+
+  /**
+   * Whether a message must wait for the ack of a join, which tells whose it is.
+   * After a resume, a rewind can precede its ack.
+   */
+  awaitsAck({ group, revision, delivery }: MessageFrame): boolean {
+    if (group === undefined || revision === undefined || delivery) return false;
+    return this.#memberships.get(group)?.awaitsAck ?? false;
+  }
+
+  /**
+   * Gives a message to its readers. Call the result when the message and all
+   * before it are processed: it stores the cursor as it was after this message.
+   */
+  route(frame: MessageFrame, bytes: number): (() => void) | undefined {
+    const { group, revision, sequenceId } = frame;
+    // Without history, a group that nobody has joined needs no cursor.
+    if (
+      group === undefined ||
+      (revision === undefined && !this.#memberships.has(group))
+    ) {
+      this.#context.messages.onMessage(frame, bytes);
+      return undefined;
+    }
+    const membership = this.#membership(group);
+    const precedesLeave = sequenceId <= (this.#leftAfter.get(group) ?? 0);
+    membership.deliver(frame, bytes, precedesLeave);
+    if (revision === undefined) return undefined;
+
+    this.#latest = { sequenceId, revision };
+    if (membership.isInToken) this.#onTokenMessage(revision);
+    return membership.cursorWriter();
+  }
+
+  /** Learns the epoch from a position in any response. */
+  onPosition(position: string | undefined): void {
+    if (!position || epochOf(position) === this.#epoch) return;
+    this.#setEpoch(epochOf(position));
+  }
+
+  /**
+   * `precedingId` is the sequence id of the last message that is known to precede
+   * the request's effect.
+   */
+  onOutcome(request: Request, response: Response, precedingId: number): void {
+    const { frame } = request;
+    if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
+    const membership = this.#memberships.get(frame.group);
+    if (!membership) return;
+    if (frame.type === "leaveGroup") {
+      membership.onLeaveOutcome(request, response);
+    } else {
+      membership.onJoinOutcome(request, response, precedingId);
+      this.#leaveUnreadSoon();
+    }
+  }
+
+  /** The ack of a leave has arrived behind the message `receivedId`. */
+  onLeft(name: string, receivedId: number): void {
+    const storedId = this.#context.storedId();
+    for (const [other, id] of this.#leftAfter) {
+      if (id <= storedId) this.#leftAfter.delete(other);
+    }
+    this.#leftAfter.set(name, receivedId);
+  }
+
+  /** See `Membership.needsNoRight`. */
+  needsNoRight(name: string, join: Request): boolean {
+    return this.#memberships.get(name)?.needsNoRight(join) ?? false;
+  }
+
+  /**
+   * See `RenewalOwner.onRenewed`. Returns the groups that the application has
+   * lost.
+   */
+  onRenewed(
+    groups: string[],
+    named: string[],
+    interrupted: string[],
+  ): string[] {
+    const present = new Set(groups);
+    for (const name of interrupted) {
+      this.#memberships.get(name)?.onInterrupted();
+    }
+    for (const name of named) {
+      if (present.has(name)) this.#membership(name).onNamed();
+    }
+    const lost = [];
+    for (const [name, membership] of [...this.#memberships]) {
+      if (!present.has(name) && membership.onOutside()) lost.push(name);
+    }
+    return lost;
+  }
+
+  /** See `Membership.disown`. */
+  disown(error: Error): void {
+    for (const membership of this.#memberships.values()) {
+      membership.disown(error);
+    }
+  }
+
+  /**
+   * With `hasDropped`, `messages()` has dropped some that the application has
+   * not had.
+   */
+  onSessionLost(hasDropped: boolean): void {
+    const session = {
+      epoch: this.#epoch,
+      latest: this.#latest,
+      wasRewinding: this.#tokenRewind !== undefined,
+      hasDropped,
+    };
+    for (const membership of this.#memberships.values()) {
+      membership.onSessionLost(session);
+    }
+    this.#latest = NO_MESSAGE;
+    this.#tokenRewind = undefined;
+    this.#leftAfter.clear();
+    this.#setEpoch(undefined);
+  }
+
+  /**
+   * The `oncewire_rewind` that continues the token's groups in a new session. A
+   * browser can't see why a handshake has failed, so the attempts take turns in
+   * asking for the gap, for all that is kept of the epoch, and for nothing.
+   */
+  rewindOfToken(groups: string[], attempt: number): string | undefined {
+    const cursors = groups
+      .flatMap((name) => this.#memberships.get(name)?.tokenReaders ?? [])
+      .map(({ cursor }) => cursor)
+      .filter(({ progress }) => progress);
+    const epoch = cursors[0]?.epoch;
+    if (epoch === undefined) return undefined;
+    const base = Math.min(...cursors.map(({ progress }) => progress!.base));
+    const isEpochStart = cursors.some(({ progress }) => progress!.isEpochStart);
+    const gap = isEpochStart ? REWIND_EPOCH : rewindAfter(epoch, base);
+    const turns = [gap, REWIND_EPOCH, undefined];
+    return turns[attempt % turns.length];
+  }
+
+  /**
+   * Continues the groups of a lost session. `groups` are the token's, and
+   * `rewind` is the result of `rewindOfToken`.
+   */
+  onNewSession(
+    frame: ConnectedFrame,
+    groups: string[],
+    rewind: string | undefined,
+  ): void {
+    const { position, rewound = 0, complete, historyGroups } = frame;
+    this.onPosition(position);
+    const rewindsAll = rewind === REWIND_EPOCH;
+    // All that is kept need not reach back to the lost session.
+    const fillsGap = rewind !== undefined && !rewindsAll && complete;
+    const session: NewSession = {
+      epoch: this.#epoch,
+      position,
+      tokenGroups: new Set(groups),
+      filledGroups: new Set(fillsGap ? historyGroups : []),
+      hasRewind: rewind !== undefined,
+      rewindsAll,
+    };
+    for (const name of groups) this.#membership(name);
+    for (const membership of this.#memberships.values()) {
+      membership.onNewSession(session);
+    }
+
+    this.#tokenRewind = undefined;
+    if (position === undefined) return;
+    const revision = revisionOf(position);
+    if (rewound === 0) this.#onTokenRewound(revision);
+    else this.#tokenRewind = { awaited: rewound, revision };
+  }
+
+  /**
+   * Reports what a new session has decided without a request. With `hasGap`,
+   * the previous client has ended with unprocessed messages.
+   */
+  onAttached(hasGap: boolean): void {
+    for (const membership of [...this.#memberships.values()]) {
+      membership.onAttached(hasGap);
+    }
+    this.#leaveUnreadSoon();
+  }
+
+  /**
+   * Forgets the groups of the previous client. Joins that are under way stay.
+   */
+  clear(): void {
+    for (const membership of this.#memberships.values()) membership.clear();
+  }
+
+  /**
+   * Ends all handles, with `failure` if there is one. With `keep`, the groups
+   * stay in the store for the next client.
+   */
+  close(keep: boolean, failure?: Error): void {
+    this.#isClosed = true;
+    this.#failure = failure;
+    clearTimeout(this.#leaveTimer);
+    for (const membership of this.#memberships.values()) {
+      membership.endHandles(failure);
+    }
+    this.#runPostponed();
+    if (keep) return;
+    this.clear();
+    this.#setEpoch(undefined);
+  }
+
+  async #setMetadata(
+    name: string,
+    reader: Reader,
+    metadata: Metadata,
+  ): Promise<void> {
+    if (this.#postponed) {
+      await new Promise<void>((resolve) => this.#afterRestore(resolve));
+    }
+    if (reader.state === "closed") {
+      throw new ClosedError("the handle is closed");
+    }
+    const frame = joinFrame(name, { metadata: { ...metadata } });
+    const request = this.#context.requests.submit(frame, { scope: "process" });
+    await request.result.promise;
+  }
+
+  #afterRestore(action: () => void): void {
+    if (this.#postponed) this.#postponed.push(action);
+    else action();
+  }
+
+  #runPostponed(): void {
+    for (const action of this.#postponed ?? []) action();
+    this.#postponed = undefined;
+  }
+
+  #onTokenMessage(revision: number): void {
+    const rewind = this.#tokenRewind;
+    if (!rewind) return;
+    rewind.awaited--;
+    if (rewind.awaited > 0 && revision <= rewind.revision) return;
+    this.#tokenRewind = undefined;
+    this.#onTokenRewound(rewind.revision);
+  }
+
+  /** The token's groups have caught up with the start of the session. */
+  #onTokenRewound(revision: number): void {
+    const isEmpty = this.#latest.sequenceId === 0;
+    for (const membership of this.#memberships.values()) {
+      membership.onTokenRewound(revision, isEmpty);
+    }
+  }
+
+  /**
+   * Waits a moment, so that a handle can be replaced by another without
+   * leaving.
+   */
+  #leaveUnreadSoon(): void {
+    if (this.#isClosed) return;
+    this.#leaveTimer ??= setTimeout(() => {
+      this.#leaveTimer = undefined;
+      for (const membership of this.#memberships.values()) {
+        membership.leaveIfUnread();
+      }
+    });
+  }
+
+  #setEpoch(epoch: string | undefined): void {
+    this.#epoch = epoch;
+    this.#context.journal.set(EPOCH_KEY, epoch);
+  }
+
+  /** Returns a group's membership, which it adds if there is none. */
+  #membership(name: string): Membership {
+    let membership = this.#memberships.get(name);
+    if (!membership) {
+      membership = new Membership(name, this.#context);
+      this.#memberships.set(name, membership);
+    }
+    return membership;
+  }
+}

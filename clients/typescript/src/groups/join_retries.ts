@@ -1,0 +1,88 @@
+/**
+ * Looks for new rights when a request is forbidden. A join then gets a second
+ * try. A publish fails at once, since later ones may have passed it.
+ */
+import type { Renewal } from "../link/renewal.js";
+import type { Request, Requests } from "../requests/requests.js";
+import type { Response } from "../wire/frames.js";
+import type { Groups } from "./groups.js";
+
+/** A refusal stands after this many checks for new rights have failed. */
+const CHECKS_MAX = 3;
+
+export class JoinRetries {
+  readonly #requests: Requests;
+  readonly #groups: Groups;
+  readonly #renewal: Renewal;
+  /** The refusals that wait for a check. */
+  readonly #held = new Map<Request, Response>();
+  readonly #retried = new WeakSet<Request>();
+
+  constructor(requests: Requests, groups: Groups, renewal: Renewal) {
+    this.#requests = requests;
+    this.#groups = groups;
+    this.#renewal = renewal;
+  }
+
+  /** Returns true if the ack is not the request's outcome, or not yet. */
+  intercept(request: Request, response: Response): boolean {
+    const { frame } = request;
+    if (frame.type === "leaveGroup") {
+      for (const [join, refusal] of this.#held) {
+        if (undoes(request, join)) this.#requests.finish(join, refusal);
+      }
+    }
+    const isForbidden = response.error?.name === "Forbidden";
+    const isPublish =
+      frame.type === "sendToGroup" || frame.type === "transaction";
+    if (isForbidden && isPublish) void this.#renewal.check(request.id);
+    if (frame.type !== "joinGroup" || this.#isUndone(request)) return false;
+
+    // The join took effect on an earlier socket, and a renewal has undone it.
+    if (response.duplicate && this.#renewal.wasOutside(frame.group)) {
+      this.#requests.repeat(request);
+      return true;
+    }
+    const mayGetRight =
+      isForbidden &&
+      this.#renewal.rights !== undefined &&
+      // A new session has a new token.
+      !request.isRejoin &&
+      !this.#retried.has(request) &&
+      !this.#groups.needsNoRight(frame.group, request);
+    if (mayGetRight) void this.#retry(request, response);
+    return mayGetRight;
+  }
+
+  async #retry(join: Request, refusal: Response): Promise<void> {
+    const { rights } = this.#renewal;
+    this.#retried.add(join);
+    this.#held.set(join, refusal);
+    this.#requests.hold(join);
+    let isChecked = await this.#renewal.check(join.id);
+    for (let count = 1; !isChecked && count < CHECKS_MAX; count++) {
+      if (this.#renewal.rights !== rights) break;
+      isChecked = await this.#renewal.check();
+    }
+    this.#held.delete(join);
+    if (this.#renewal.rights === rights || this.#isUndone(join)) {
+      this.#requests.finish(join, refusal);
+    } else {
+      this.#requests.repeat(join);
+    }
+  }
+
+  /** A second try must not overtake a later leave. */
+  #isUndone(join: Request): boolean {
+    const leaves = this.#requests.filter(({ type }) => type === "leaveGroup");
+    return leaves.some((leave) => undoes(leave, join));
+  }
+}
+
+function undoes(leave: Request, join: Request): boolean {
+  return leave.id > join.id && groupOf(leave) === groupOf(join);
+}
+
+function groupOf({ frame }: Request): string | undefined {
+  return "group" in frame ? frame.group : undefined;
+}

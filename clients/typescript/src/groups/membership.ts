@@ -1,0 +1,841 @@
+/**
+ * The session's membership in one group, which all readers of that group share.
+ *
+ * Each reader joins for itself, with its own rewind. In a new session, it joins
+ * again from its cursor. Only a group of the token, which the session may lack
+ * the right to join, is rewound by the new session's URL instead.
+ */
+import { ClosedError, RefusedError } from "../base/errors.js";
+import {
+  failureOf,
+  type Request,
+  type Requests,
+} from "../requests/requests.js";
+import type { Journal, Stored } from "../stores/journal.js";
+import type {
+  MessageFrame,
+  Metadata,
+  Response,
+  Upstream,
+} from "../wire/frames.js";
+import { check } from "../wire/validation.js";
+import {
+  epochOf,
+  type Progress,
+  revisionOf,
+  REWIND_EPOCH,
+  rewindAfter,
+} from "./cursor.js";
+import {
+  type Listener,
+  type MessageNumbers,
+  Reader,
+  type ReaderKind,
+  type Rewind,
+  type StoredReader,
+} from "./reader.js";
+
+type JoinError = Error & { code?: string; position?: string };
+
+export const MEMBERSHIP_KEY_PREFIX = "membership/";
+const PROGRESS_KEY_PREFIX = "progress/";
+
+export interface Rejoined {
+  group: string;
+  /**
+   * True if history has filled the gap between the two sessions. False means
+   * that messages may be missing.
+   */
+  complete: boolean;
+  /**
+   * Set if the gateway refused the join. The client is no longer in the group.
+   */
+  error?: Error;
+}
+
+/** What the memberships of a client share. */
+export interface Context {
+  readonly journal: Journal;
+  readonly requests: Requests;
+  /** The listener of `messages()`. */
+  readonly messages: Listener;
+  /** The highest sequence id that can't come again after a restart. */
+  storedId(): number;
+  onRejoined(rejoined: Rejoined): void;
+  onHandleClosed(): void;
+  /** Nobody has a use for this group any more. */
+  onUnused(name: string): void;
+}
+
+export interface LostSession {
+  epoch: string | undefined;
+  /** Its last message that history keeps. */
+  latest: MessageNumbers;
+  /** True if the rewind of the token's groups had not all arrived. */
+  wasRewinding: boolean;
+  /**
+   * True if `messages()` has dropped some, so that its cursors are ahead of the
+   * application.
+   */
+  hasDropped: boolean;
+}
+
+export interface NewSession {
+  epoch: string | undefined;
+  /** Absent if no group of the token has history. */
+  position: string | undefined;
+  tokenGroups: Set<string>;
+  /** The token's groups for which the URL's rewind brings the whole gap. */
+  filledGroups: Set<string>;
+  /** True if the URL has asked for earlier messages of the token's groups. */
+  hasRewind: boolean;
+  /** True if the URL has asked for all that history keeps of the epoch. */
+  rewindsAll: boolean;
+}
+
+/** Handles are left out, because they end with their client. */
+export interface StoredMembership {
+  messages?: StoredReader;
+  isInToken: boolean;
+  isForHandles: boolean;
+  hasHistory?: boolean;
+  metadata?: Metadata;
+  rewinds: { after: number; revision: number; isForMessages: boolean }[];
+}
+
+export interface JoinOptions {
+  /**
+   * Asks for earlier messages: a count (`20`), a time (`"15m"`) or a position.
+   * Default: the group's `rewind_on_join`.
+   */
+  rewind?: number | string;
+  /**
+   * The member's state for watchers, up to 1 KiB. A session has one for each
+   * group, and keeps it if a join has none.
+   */
+  metadata?: Metadata;
+}
+
+/** The properties are set for a group with history. */
+export interface JoinResult {
+  /** The join's place in the hub's log. */
+  position?: string;
+  /** The number of earlier messages that come first. */
+  rewound?: number;
+  /**
+   * The sequence id after which the rewind starts. From there on, the group's
+   * messages have no gap or repeat.
+   */
+  rewoundAfter?: number;
+  /** False if some of the messages that `rewind` asked for are gone. */
+  complete?: boolean;
+}
+
+/** A join that has no outcome yet. */
+interface Join {
+  reader: Reader;
+  /** True if the previous client has sent it. */
+  isRestored: boolean;
+}
+
+export class Membership {
+  readonly name: string;
+  readonly #context: Context;
+  /**
+   * `messages()` comes first. The array is replaced, never changed, because a
+   * listener may open or close a handle.
+   */
+  #readers: readonly Reader[] = [];
+  readonly #joins = new Map<Request, Join>();
+  /** Oldest first. */
+  #rewinds: Rewind[] = [];
+  #isInToken = false;
+  /**
+   * True if the session may be in the group on behalf of handles, also those of
+   * an earlier page.
+   */
+  #isForHandles = false;
+  #hasHistory: boolean | undefined;
+  #metadata: Metadata | undefined;
+  /** Set from a new session's start until all readers have continued. */
+  #rejoined: Rejoined | undefined;
+
+  constructor(name: string, context: Context) {
+    this.name = name;
+    this.#context = context;
+  }
+
+  get isInToken(): boolean {
+    return this.#isInToken;
+  }
+
+  get hasHandles(): boolean {
+    return this.#readers.some(({ isHandle }) => isHandle);
+  }
+
+  /** True if a new session would continue the group for the application. */
+  get isContinued(): boolean {
+    return this.#isForMessages || this.#has("handle");
+  }
+
+  /** True if a join that has no ack yet may have taken effect. */
+  get awaitsAck(): boolean {
+    const requests = [...this.#joins.keys()];
+    return requests.some(({ isRejoin, copies }) => isRejoin || copies > 0);
+  }
+
+  /** The readers that only the token keeps in the group. */
+  get tokenReaders(): Reader[] {
+    if (!this.#isInToken) return [];
+    return this.#readers.filter(({ state }) => state !== "joined");
+  }
+
+  get #messages(): Reader | undefined {
+    return this.#readers.find(({ isHandle }) => !isHandle);
+  }
+
+  get #isForMessages(): boolean {
+    return this.#isInToken || this.#messages?.state === "joined";
+  }
+
+  // What the application asks for
+
+  /** Notes a join that was submitted for `messages()`. */
+  joinMessages(request: Request): void {
+    const reader = this.#openMessages();
+    this.#joins.set(request, { reader, isRestored: false });
+  }
+
+  /** Adds a handle, which waits until `joinHandle` is called. */
+  addHandle(reader: Reader): void {
+    this.#readers = [...this.#readers, reader];
+  }
+
+  joinHandle(reader: Reader, frame: Upstream): void {
+    if (reader.state === "closed") return;
+    const isPresence = reader.kind === "presence";
+    // Only a new member gets the list of a presence, or `rewind_on_join`.
+    const wantsRewindOnJoin =
+      !reader.asksForRewind && this.#hasHistory !== false;
+    const mustBeNew = isPresence || (this.#isForHandles && wantsRewindOnJoin);
+    this.#isForHandles = true;
+    if (isPresence) this.closeMessages();
+
+    const isFirst = this.#readers.find(({ isHandle }) => isHandle) === reader;
+    if (mustBeNew && isFirst && !this.#isNeededByMessages()) this.#leave();
+    this.#store();
+    const request = this.#context.requests.submit(frame, { scope: "process" });
+    this.#joins.set(request, { reader, isRestored: false });
+  }
+
+  /** Closes a handle, and withdraws its join if that has not been sent. */
+  closeHandle(reader: Reader): void {
+    if (reader.state === "closed") return;
+    this.#remove(reader);
+    for (const [request, join] of this.#joins) {
+      if (join.reader !== reader) continue;
+      if (request.copies > 0 || request.isRejoin) continue;
+      this.#joins.delete(request);
+      const error = new ClosedError("the handle is closed");
+      this.#context.requests.fail(request, error);
+    }
+    this.#context.onHandleClosed();
+  }
+
+  /** Stops reading for `messages()`, without leaving the group. */
+  closeMessages(): void {
+    const reader = this.#messages;
+    if (reader) this.#remove(reader);
+    this.#isInToken = false;
+    this.#storeProgress();
+    this.#store();
+  }
+
+  /**
+   * Leaves the group if the session is in it only for handles that are closed.
+   */
+  leaveIfUnread(): void {
+    if (!this.#isForHandles || this.hasHandles) return;
+    if (this.#isNeededByMessages() || this.#isLeaving()) return;
+    this.#leave();
+  }
+
+  // Messages
+
+  /**
+   * Offers a message to every reader. With `precedesLeave`, it has arrived
+   * before the ack of a leave that has been handled since.
+   */
+  deliver(frame: MessageFrame, bytes: number, precedesLeave: boolean): void {
+    // The server has added the session to the group.
+    if (!this.#isForHandles && !this.#messages) {
+      this.#openMessages();
+      this.#store();
+    }
+    if (frame.revision !== undefined && !this.#hasHistory) {
+      this.#hasHistory = true;
+      this.#store();
+    }
+    const rewind = this.#rewindOf(frame);
+    // A handle would miss what followed the leave, and count no gap. Its cursor
+    // sees to the messages that history keeps, and a presence gets a new list.
+    const isStale = precedesLeave && frame.revision === undefined;
+    for (const reader of this.#readers) {
+      if (isStale && reader.kind === "handle") continue;
+      reader.read(frame, bytes, rewind);
+    }
+    if (this.#messages?.cursor.hasNoted(frame.sequenceId)) this.#store();
+  }
+
+  /** Returns a function that stores the cursor of `messages()` as it is now. */
+  cursorWriter(): (() => void) | undefined {
+    const reader = this.#messages;
+    const progress = reader?.cursor.progress;
+    if (!reader || !progress) return undefined;
+    const { epoch } = reader.cursor;
+    return () => {
+      if (reader.state === "closed") return;
+      if (epoch !== undefined && epoch !== reader.cursor.epoch) return;
+      this.#context.journal.set(PROGRESS_KEY_PREFIX + this.name, progress);
+    };
+  }
+
+  /**
+   * The rewind of the token's groups has arrived, up to `revision`. With
+   * `isEmpty`, the session has had no message.
+   */
+  onTokenRewound(revision: number, isEmpty: boolean): void {
+    if (!this.#isInToken) return;
+    // Any other progress is stored only when its messages are processed.
+    const hasNoMessages =
+      isEmpty || this.#messages?.cursor.progress?.revision === 0;
+    for (const { cursor } of this.tokenReaders) {
+      if (cursor.progress) cursor.advanceTo(revision);
+    }
+    if (hasNoMessages) this.#storeProgress();
+  }
+
+  /** Returns the rewind that a message is part of, or nothing if it is live. */
+  #rewindOf({ sequenceId, revision }: MessageFrame): Rewind | undefined {
+    if (revision === undefined) return undefined;
+    const latest = this.#rewinds
+      .filter(({ after }) => after < sequenceId)
+      .pop();
+    return latest && revision <= latest.revision ? latest : undefined;
+  }
+
+  #addRewind(rewind: Rewind): void {
+    const rewinds = [...this.#rewinds, rewind];
+    rewinds.sort((one, other) => one.revision - other.revision);
+    const storedId = this.#context.storedId();
+    while (rewinds[1] && rewinds[1].after <= storedId) rewinds.shift();
+    this.#rewinds = rewinds;
+  }
+
+  // The gateway's responses
+
+  /**
+   * `precedingId` is the sequence id of the last message that is known to precede
+   * the request's effect.
+   */
+  onJoinOutcome(
+    request: Request,
+    response: Response,
+    precedingId: number,
+  ): void {
+    const join = this.#joins.get(request);
+    this.#joins.delete(request);
+    if (!response.error) {
+      this.#metadata = optionsOf(request).metadata ?? this.#metadata;
+      if (join) this.#onAccepted(request, join, response, precedingId);
+    } else if (join && join.reader.state !== "closed") {
+      const error = failureOf(response.error, response.position);
+      if (request.isRejoin) this.#onRejoinRefused(request, join.reader, error);
+      else this.#onJoinRefused(request, join.reader, error);
+    }
+    this.#store();
+    this.#reportRejoin();
+  }
+
+  /** True if a `Forbidden` would not end the reader of this join. */
+  needsNoRight(join: Request): boolean {
+    const isHandle = this.#joins.get(join)?.reader.isHandle ?? false;
+    return isHandle && this.#isGivenByToken(join);
+  }
+
+  onLeaveOutcome(request: Request, { error }: Response): void {
+    const wasForHandles = request.scope !== undefined;
+    if (!error) {
+      if (!wasForHandles) this.#resetMessages();
+      this.#metadata = undefined;
+      for (const reader of this.#readers) {
+        if (reader.isHandle) reader.onOutside();
+      }
+    }
+    const isIdle = !this.hasHandles && this.#joins.size === 0;
+    if (isIdle && (!error || wasForHandles)) this.#isForHandles = false;
+    this.#store();
+  }
+
+  #onAccepted(
+    request: Request,
+    { reader, isRestored }: Join,
+    response: Response,
+    precedingId: number,
+  ): void {
+    const { position, rewound, rewoundAfter, complete } = response;
+    this.#isForHandles ||= reader.isHandle;
+    this.#hasHistory = position !== undefined;
+
+    const after = rewoundAfter ?? precedingId;
+    const { rewind } = optionsOf(request);
+    const join = { rewind, response, after, isRestored };
+    const before = reader.cursor.progress;
+    if (request.isRejoin) {
+      if (!complete) this.#noteGap(reader);
+      reader.onRejoined(join);
+    } else {
+      reader.onJoined(join);
+    }
+
+    if (position === undefined) return;
+    if (rewound) {
+      this.#addRewind({ after, revision: revisionOf(position), reader });
+    } else if (!reader.isHandle && reader.cursor.progress !== before) {
+      this.#storeProgress();
+    }
+  }
+
+  #onJoinRefused(request: Request, reader: Reader, error: JoinError): void {
+    if (!reader.isHandle) {
+      const wasMember = this.#isForMessages || reader.cursor.progress;
+      if (!wasMember) this.#resetMessages();
+      return;
+    }
+    if (error.code === "Forbidden" && this.#isGivenByToken(request)) {
+      reader.follow(this.#messages);
+      reader.onReady({});
+      return;
+    }
+    this.#end(reader, error);
+  }
+
+  /** The session needs no right to be in a group of its token. */
+  #isGivenByToken(join: Request): boolean {
+    const { rewind, metadata } = optionsOf(join);
+    return this.#isInToken && rewind === undefined && metadata === undefined;
+  }
+
+  /**
+   * Asks for less: first for what is still kept or what a new epoch has, then
+   * for no earlier messages, and then as for a group without history.
+   */
+  #onRejoinRefused(request: Request, reader: Reader, error: JoinError): void {
+    if (!reader.isHandle && this.#isLeaving()) return;
+    this.#noteGap(reader);
+
+    const { rewind } = optionsOf(request);
+    const { code, position } = error;
+    const isAboutRewind = code === "Compacted" || code === "BadRequest";
+    const isFinal = rewind === undefined || !isAboutRewind;
+    if (isFinal && this.#isInToken && !reader.isHandle) {
+      // The token's rewind may repeat messages, which only this cursor knows.
+      reader.unjoin();
+    } else if (isFinal) {
+      if (this.#rejoined) this.#rejoined.error = error;
+      reader.reportGap();
+      this.#end(reader, error);
+    } else if (position && reader.cursor.isReplacedAt(position)) {
+      reader.cursor.beginEpoch(epochOf(position));
+      if (!reader.isHandle) this.#storeProgress();
+      this.#submitRejoin(reader, REWIND_EPOCH);
+    } else if (position && reader.cursor.precedes(position)) {
+      const kept = rewindAfter(epochOf(position), revisionOf(position));
+      this.#submitRejoin(reader, kept);
+    } else {
+      if (code === "Compacted") reader.cursor.reset();
+      this.#submitRejoin(reader, rewind === "0" ? undefined : "0");
+    }
+  }
+
+  // Renewals
+
+  /** A new token has put the session into the group. */
+  onNamed(): void {
+    if (this.#has("presence")) return;
+    this.#isInToken = true;
+    this.#openMessages();
+    this.#store();
+  }
+
+  /**
+   * The session is in the group, but a token may have taken it out for a while,
+   * and with it the messages that were waiting.
+   */
+  onInterrupted(): void {
+    if (!this.isContinued) return;
+    this.#rejoined ??= { group: this.name, complete: false };
+    this.#rejoined.complete = false;
+    for (const reader of this.#readers) {
+      if (reader.state !== "waiting" || this.awaitsAck) reader.interrupt();
+    }
+    this.#store();
+    this.#reportRejoin();
+  }
+
+  /**
+   * The session is not in the group. Ends its readers, except for those whose
+   * joins have yet to be answered. Returns true if the application had any.
+   */
+  onOutside(): boolean {
+    const lost = this.#readers.filter((reader) => {
+      if (!reader.isHandle) return this.#isForMessages && !this.#isLeaving();
+      return reader.state !== "waiting";
+    });
+    const ended = lost.filter((reader) => !this.#isJoining(reader));
+    const error = new RefusedError(
+      "Forbidden",
+      "the session is no longer in the group",
+    );
+    this.#isInToken = false;
+    for (const reader of ended) this.#end(reader, error);
+    for (const reader of this.#readers) reader.onOutside();
+    this.#isForHandles &&= this.hasHandles || this.#joins.size > 0;
+    if (this.#joins.size === 0) this.#metadata = undefined;
+    this.#store();
+    return ended.length > 0;
+  }
+
+  // From one session to the next
+
+  /** The joins that are under way have failed, because they are another user's. */
+  disown(error: Error): void {
+    const joins = [...this.#joins.values()];
+    this.#joins.clear();
+    this.#metadata = undefined;
+    for (const { reader } of joins) {
+      const isNew = reader.state === "waiting" || reader.state === "following";
+      if (isNew) this.#end(reader, error);
+    }
+    this.#store();
+  }
+
+  onSessionLost(session: LostSession): void {
+    const { latest } = session;
+    // Messages arrive in the order of the log, so a later one shows that
+    // nothing before it is missing.
+    const isCaughtUp =
+      !session.wasRewinding &&
+      !this.#rejoined &&
+      this.#joins.size === 0 &&
+      this.#rewinds.every(({ after }) => after < latest.sequenceId);
+    if (session.hasDropped) this.#messages?.cursor.reset();
+    for (const reader of this.#readers) {
+      const wasMember = reader.state === "joined" || this.#isInToken;
+      if (isCaughtUp && wasMember && reader.cursor.progress) {
+        reader.cursor.advanceTo(latest.revision - 1);
+      }
+      reader.onSessionLost(session.epoch);
+    }
+    for (const request of this.#joins.keys()) {
+      if (request.isRejoin) this.#joins.delete(request);
+    }
+    this.#rewinds = [];
+    this.#store();
+    this.#storeProgress();
+  }
+
+  onNewSession(session: NewSession): void {
+    const wasInToken = this.#isInToken;
+    this.#isInToken =
+      session.tokenGroups.has(this.name) && !this.#has("presence");
+    if (this.#isInToken) this.#openMessages();
+
+    for (const reader of this.#readers) {
+      // `leave` ends the token's part for `messages()` only.
+      const hasFollowed =
+        wasInToken || (reader.isHandle && reader.state === "following");
+      const hasLostToken = hasFollowed && !this.#isInToken;
+      // The token's rewind may reach back to before the reader's first message.
+      if (this.#isInToken) reader.cursor.dropOlder();
+      // A handle that asks for no rewind gets that of the token's group.
+      if (this.#isInToken && !reader.asksForRewind) reader.follow();
+      if (reader.state === "joined") {
+        this.#rejoin(reader);
+      } else if (reader.state === "following") {
+        if (hasLostToken && reader.isHandle) this.#rejoin(reader);
+        else this.#followOn(reader, session, hasFollowed);
+      }
+    }
+    this.#isForHandles = this.hasHandles;
+    this.#store();
+    this.#storeProgress();
+  }
+
+  /** With `hasGap`, the previous client has ended with unprocessed messages. */
+  onAttached(hasGap: boolean): void {
+    if (hasGap && this.#isForMessages) {
+      this.#rejoined = { group: this.name, complete: false };
+    }
+    this.#reportRejoin();
+  }
+
+  #rejoin(reader: Reader): void {
+    this.#rejoined ??= { group: this.name, complete: true };
+    // Each group of a token has a cursor if one of them has history.
+    const continuation =
+      this.#hasHistory === false ? undefined : reader.continuation();
+    if (!continuation?.isExact || !this.#hasHistory) this.#noteGap(reader);
+    // Without a rewind, the group's `rewind_on_join` could repeat messages.
+    const nothing = this.#hasHistory ? "0" : undefined;
+    this.#submitRejoin(reader, continuation?.rewind ?? nothing);
+  }
+
+  #submitRejoin(reader: Reader, rewind: string | undefined): void {
+    const frame = joinFrame(this.name, { rewind, metadata: this.#metadata });
+    const request = this.#context.requests.submit(frame, {
+      isRejoin: true,
+      isUrgent: true,
+      scope: reader.isHandle ? "process" : undefined,
+    });
+    this.#joins.set(request, { reader, isRestored: false });
+  }
+
+  /** Continues a reader that is in its group by the token or the server. */
+  #followOn(reader: Reader, session: NewSession, wasInToken: boolean): void {
+    const { cursor } = reader;
+    const { position } = session;
+    const isSameLog =
+      position !== undefined &&
+      cursor.epoch !== undefined &&
+      cursor.isContinuedAt(position);
+    // A handle that was opened since the last session has nothing to continue.
+    const isNew =
+      reader.isHandle && this.#isJoining(reader) && !cursor.progress;
+    if (wasInToken && this.#isInToken && !isNew) {
+      this.#rejoined ??= { group: this.name, complete: true };
+      const isFilled = isSameLog && session.filledGroups.has(this.name);
+      if (!isFilled || !cursor.progress?.isExact) this.#noteGap(reader);
+    }
+
+    if (this.#isInToken && position && cursor.isReplacedAt(position)) {
+      cursor.beginEpoch(epochOf(position));
+    } else if (!isSameLog) {
+      cursor.reset();
+      // The URL's rewind may be that of an older copy with the same epoch.
+      if (wasInToken && session.rewindsAll && position) {
+        reader.skipTo(revisionOf(position));
+      }
+    }
+    cursor.epoch = session.epoch;
+    const { progress } = cursor;
+    if (!this.#isInToken && !reader.isHandle && !progress) {
+      this.#resetMessages();
+    }
+    if (!this.#isInToken || position === undefined) return;
+    if (session.hasRewind && !wasInToken && !reader.isHandle) {
+      // That rewind is for other groups. In this one, it may bring what
+      // `messages()` has had, or what precedes that.
+      cursor.advanceTo(progress?.revision ?? revisionOf(position));
+      cursor.expectRepeats();
+    } else if (!progress) {
+      cursor.advanceTo(0);
+    }
+  }
+
+  #noteGap(reader: Reader): void {
+    if (this.#rejoined) this.#rejoined.complete = false;
+    reader.noteGap();
+  }
+
+  /** Reports the outcome for the group, once no reader waits for its own. */
+  #reportRejoin(): void {
+    const rejoined = this.#rejoined;
+    if (!rejoined) return;
+    if ([...this.#joins.keys()].some(({ isRejoin }) => isRejoin)) return;
+    this.#rejoined = undefined;
+    for (const reader of this.#readers) reader.reportGap();
+    // A companion group concerns the application only if it is lost.
+    if (rejoined.error || !this.#has("presence")) {
+      this.#context.onRejoined(rejoined);
+    }
+  }
+
+  // From one client to the next
+
+  /**
+   * With `isBehind`, the application has processed messages that the stored
+   * cursor does not know of.
+   */
+  restore(record: StoredMembership, stored: Stored, isBehind: boolean): void {
+    this.#isInToken = record.isInToken;
+    this.#isForHandles = record.isForHandles;
+    this.#hasHistory = record.hasHistory;
+    this.#metadata = record.metadata;
+    if (record.messages) {
+      const progress = stored.get<Progress>(PROGRESS_KEY_PREFIX + this.name);
+      this.#openMessages().restore(
+        record.messages,
+        isBehind ? undefined : progress,
+      );
+    }
+    this.#rewinds = record.rewinds.map(({ after, revision, isForMessages }) => {
+      const reader = isForMessages ? this.#messages : undefined;
+      return { after, revision, reader };
+    });
+    if (isBehind) this.#storeProgress();
+  }
+
+  /** Takes over a join that the previous client has left without an outcome. */
+  restoreJoin(request: Request): void {
+    this.#joins.set(request, {
+      reader: this.#openMessages(),
+      isRestored: true,
+    });
+    if (request.isRejoin) {
+      this.#rejoined = { group: this.name, complete: false };
+    }
+  }
+
+  /**
+   * Forgets the membership of the previous client. Joins that are under way
+   * stay.
+   */
+  clear(): void {
+    this.#resetMessages();
+    this.#isForHandles = this.hasHandles;
+    this.#metadata = undefined;
+    this.#rejoined = undefined;
+    this.#store();
+  }
+
+  /** Ends all handles, because the client has stopped. */
+  endHandles(failure?: Error): void {
+    for (const reader of this.#readers) {
+      if (!reader.isHandle) continue;
+      this.#remove(reader);
+      reader.listener.onEnd?.(failure);
+    }
+    this.#joins.clear();
+  }
+
+  /** Stores the membership, or forgets it if nobody has a use for it. */
+  #store(): void {
+    const key = MEMBERSHIP_KEY_PREFIX + this.name;
+    const isUsed =
+      this.#isForHandles || this.#readers.length > 0 || this.#joins.size > 0;
+    if (!isUsed) {
+      this.#context.onUnused(this.name);
+      this.#context.journal.set(key, undefined);
+      return;
+    }
+    const messages = this.#messages;
+    const record: StoredMembership = {
+      messages: messages?.toStored(),
+      isInToken: this.#isInToken,
+      isForHandles: this.#isForHandles,
+      hasHistory: this.#hasHistory,
+      metadata: this.#metadata,
+      rewinds: this.#rewinds.map(({ after, revision, reader }) => ({
+        after,
+        revision,
+        isForMessages: reader === messages,
+      })),
+    };
+    this.#context.journal.set(key, record);
+  }
+
+  #storeProgress(): void {
+    const progress = this.#messages?.cursor.progress;
+    this.#context.journal.set(PROGRESS_KEY_PREFIX + this.name, progress);
+  }
+
+  // Readers and their requests
+
+  #has(kind: ReaderKind): boolean {
+    return this.#readers.some((reader) => reader.kind === kind);
+  }
+
+  /** Returns the reader of `messages()`, which it adds if there is none. */
+  #openMessages(): Reader {
+    const existing = this.#messages;
+    if (existing) return existing;
+    const reader = new Reader("messages", this.#context.messages);
+    this.#readers = [reader, ...this.#readers];
+    return reader;
+  }
+
+  /**
+   * Takes `messages()` out of the group. If it is about to join, its reader
+   * stays, and starts anew.
+   */
+  #resetMessages(): void {
+    const reader = this.#messages;
+    if (!reader || !this.#isJoining(reader)) return this.closeMessages();
+    reader.reset();
+    this.#isInToken = false;
+    this.#storeProgress();
+  }
+
+  /** Ends a reader that can't be in the group. */
+  #end(reader: Reader, error: Error): void {
+    if (reader.isHandle) this.closeHandle(reader);
+    else this.closeMessages();
+    reader.listener.onEnd?.(error);
+  }
+
+  #remove(reader: Reader): void {
+    reader.close();
+    this.#readers = this.#readers.filter((other) => other !== reader);
+  }
+
+  /**
+   * True if the session must stay in the group after its last handle has
+   * closed.
+   */
+  #isNeededByMessages(): boolean {
+    const reader = this.#messages;
+    if (!reader) return false;
+    return this.#isForMessages || this.#isJoining(reader);
+  }
+
+  #isJoining(reader: Reader): boolean {
+    return [...this.#joins.values()].some((join) => join.reader === reader);
+  }
+
+  #isLeaving(): boolean {
+    const leaves = this.#context.requests.filter(
+      (frame) => frame.type === "leaveGroup" && frame.group === this.name,
+    );
+    return leaves.length > 0;
+  }
+
+  /** Leaves on behalf of handles. */
+  #leave(): void {
+    const frame: Upstream = { type: "leaveGroup", group: this.name };
+    this.#context.requests.submit(frame, { scope: "process" });
+  }
+}
+
+/** Copies the metadata, which the application may change later. */
+export function joinFrame(
+  group: string,
+  { rewind, metadata }: JoinOptions,
+): Upstream & { rewind?: string } {
+  const isCount = typeof rewind === "number";
+  check(
+    !isCount || (Number.isSafeInteger(rewind) && rewind >= 0),
+    "rewind must be a number of messages, a time or a position",
+  );
+  return {
+    type: "joinGroup",
+    group,
+    rewind: isCount ? String(rewind) : rewind,
+    metadata: metadata && { ...metadata },
+  };
+}
+
+/** Returns what a join has asked for. */
+function optionsOf({ frame }: Request): JoinOptions & { rewind?: string } {
+  return frame.type === "joinGroup" ? frame : {};
+}

@@ -1,0 +1,383 @@
+/**
+ * Keeps one working socket to the gateway: it dials, notices a dead socket, and
+ * dials again. For a renewal, it opens a second socket that replaces the first.
+ */
+import { openSocket } from "#open_socket";
+
+import { backoff, deferred, ignore, within } from "../base/async.js";
+import {
+  type Codec,
+  type Downstream,
+  type Encoded,
+  jsonCodec,
+  type Tombstone,
+  type Upstream,
+} from "../wire/frames.js";
+import { protobufCodec } from "../wire/protobuf.js";
+import {
+  CLOSE_ABNORMAL,
+  CLOSE_NORMAL,
+  CLOSE_SESSION_ENDED,
+  CLOSE_TO_RESUME,
+  type Socket,
+} from "../wire/socket.js";
+import { Probe } from "./probe.js";
+import {
+  type Patience,
+  TICKS_PER_TIMEOUT,
+  Watchdog,
+  type WatchedRequests,
+} from "./watchdog.js";
+
+export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
+
+export const URL_IS_LATE = "getUrl did not answer in time";
+export const NOT_ACCEPTED = "the gateway did not accept the connection in time";
+const UNREACHABLE = "the gateway can't be reached";
+
+/**
+ * The time for a new session, which may wait for the application's server and
+ * for a `connect` handler.
+ */
+const CONNECT_TICKS = 6 * TICKS_PER_TIMEOUT;
+/**
+ * The time for the handshake of the first attempt to resume. Later attempts get
+ * longer, up to `CONNECT_TICKS`.
+ */
+const RESUME_TICKS = 2 * TICKS_PER_TIMEOUT;
+
+/** Where to connect. */
+export interface Target {
+  url: Promise<string>;
+  codec: Codec;
+  isResume: boolean;
+}
+
+export interface SocketEnd {
+  code: number;
+  /** From the gateway's `disconnected` message, if there was one. */
+  reason: string;
+  status?: number;
+  /** True if the second socket of a swap takes this one's place. */
+  hasSuccessor?: boolean;
+  /** True if the client has given the socket up, as after a silence. */
+  isDropped?: boolean;
+  /** From the gateway's `ended` message, if there was one. */
+  tombstone?: Tombstone;
+}
+
+export interface ConnectionOwner extends WatchedRequests {
+  /** `failures` counts the attempts since the last socket that worked. */
+  target(failures: number): Target;
+  /**
+   * Called before the first frame of a resumed session, which proves that the
+   * session still exists.
+   */
+  onResumed(): void;
+  onFrame(frame: Downstream, bytes: number): void;
+  onSent(frame: Upstream, isRepeat: boolean): void;
+  /** Called when a socket or an attempt to open one has ended. */
+  onEnd(end: SocketEnd): void;
+  /** Called when the second socket of a swap has ended before the first. */
+  onSwapFailed(end: SocketEnd): void;
+  /** There is no URL for an attempt. */
+  onError(error: Error): void;
+}
+
+/** One socket, from the decision to dial until its end. */
+interface Attempt extends Pick<Target, "codec" | "isResume"> {
+  socket?: Socket;
+  isOpen?: boolean;
+  isConfirmed: boolean;
+  /** The reason in the gateway's `disconnected` message. */
+  farewell?: string;
+  tombstone?: Tombstone;
+  ticks: number;
+  readonly watchdog: Watchdog;
+}
+
+export class Connection {
+  readonly #owner: ConnectionOwner;
+  readonly #timeoutMs: number;
+  readonly #probe: Probe;
+  #attempt: Attempt | undefined;
+  /** The second socket of a swap, until its first frame or the first's end. */
+  #successor: Attempt | undefined;
+  /**
+   * A socket that a browser could not drop. Its close frame waits until the
+   * session is on another socket.
+   */
+  #abandoned: Socket | undefined;
+  /** True while a swap waits for a pong. */
+  #isSwapDue = false;
+  readonly #patience: Patience = { ticks: 0 };
+  #failures = 0;
+  #ticker: ReturnType<typeof setInterval> | undefined;
+  #redialTimer: ReturnType<typeof setTimeout> | undefined;
+  #isRunning = false;
+  #onClosed: (() => void) | undefined;
+
+  constructor(owner: ConnectionOwner, responseTimeoutMs: number) {
+    this.#owner = owner;
+    this.#timeoutMs = responseTimeoutMs;
+    this.#probe = new Probe(responseTimeoutMs);
+  }
+
+  /** True if the gateway may have moved the session to the second socket. */
+  get isSwapping(): boolean {
+    return this.#successor !== undefined;
+  }
+
+  start(): void {
+    this.#isRunning = true;
+    this.#ticker = setInterval(
+      () => this.#tick(),
+      this.#timeoutMs / TICKS_PER_TIMEOUT,
+    );
+    globalThis.addEventListener?.("online", this.#onOnline);
+    this.#probe.start();
+    void this.#dial();
+  }
+
+  /**
+   * Closes the socket with `code`, and waits for the gateway's reply for at
+   * most the response timeout.
+   */
+  async stop(code: number): Promise<void> {
+    this.#isRunning = false;
+    clearInterval(this.#ticker);
+    clearTimeout(this.#redialTimer);
+    globalThis.removeEventListener?.("online", this.#onOnline);
+    this.#probe.stop();
+    this.#closeAbandoned();
+    this.#cancelSwap();
+    const attempt = this.#attempt;
+    if (attempt?.socket) {
+      const closed = deferred();
+      this.#onClosed = closed.resolve;
+      // The gateway may have opened a session for a handshake that is under
+      // way. Only an open socket can end it.
+      if (attempt.isOpen || attempt.isResume) attempt.socket.close(code);
+      await within(this.#timeoutMs, closed.promise);
+      attempt.socket.terminate();
+    }
+    this.#attempt = undefined;
+  }
+
+  /**
+   * Ends the session without stopping. If the page comes back, the client finds
+   * the session lost, and opens another.
+   */
+  hangUp(): void {
+    this.#attempt?.socket?.close(CLOSE_NORMAL);
+    this.#successor?.socket?.close(CLOSE_NORMAL);
+  }
+
+  /**
+   * Resumes the session on a second socket. The working one is used until the
+   * gateway has accepted that. A swap would make a large message start again,
+   * so it waits if one may be under way.
+   */
+  swap(): void {
+    if (this.#attempt?.watchdog.isWaiting) this.#isSwapDue = true;
+    else void this.#dial(true);
+  }
+
+  /** Drops the sockets, so that the next attempt has a new target. */
+  restart(reason: string): void {
+    this.#cancelSwap();
+    if (this.#attempt) this.#drop(this.#attempt, reason);
+  }
+
+  /**
+   * Tries once to end a session that has no socket, so that it does not stay in
+   * its groups. `url` resumes it.
+   */
+  async endSession(url: string, codec: Codec): Promise<void> {
+    const closed = deferred();
+    const onOpen = () => socket.close(CLOSE_NORMAL);
+    const socket = openSocket(url, codec.subprotocol, {
+      onOpen,
+      onMessage: ignore,
+      onClose: () => closed.resolve(),
+    });
+    await within(this.#timeoutMs, closed.promise);
+    socket.terminate();
+  }
+
+  /** Does nothing without an open socket. */
+  send(frame: Upstream, isRepeat = false): void {
+    if (this.#attempt) this.#sendOn(this.#attempt, frame, isRepeat);
+  }
+
+  #sendOn({ socket, codec }: Attempt, frame: Upstream, isRepeat = false): void {
+    if (!socket) return;
+    socket.send(codec.encode(frame));
+    this.#owner.onSent(frame, isRepeat);
+  }
+
+  readonly #onOnline = (): void => {
+    if (!this.#attempt) void this.#dial();
+    else if (this.#attempt.isConfirmed) this.#attempt.watchdog.suspect();
+  };
+
+  async #dial(isSwap = false): Promise<void> {
+    clearTimeout(this.#redialTimer);
+    const failures = isSwap ? 0 : this.#failures;
+    const { url, codec, isResume } = this.#owner.target(failures);
+    const attempt: Attempt = {
+      codec,
+      isResume,
+      isConfirmed: false,
+      ticks: 0,
+      watchdog: new Watchdog(this.#owner, this.#patience, () =>
+        this.#sendOn(attempt, { type: "ping" }),
+      ),
+    };
+    if (isSwap) this.#successor = attempt;
+    else this.#attempt = attempt;
+    const isCurrent = () =>
+      this.#isRunning &&
+      (attempt === this.#attempt || attempt === this.#successor);
+    try {
+      const address = await url;
+      if (!isCurrent()) return;
+      if (!isSwap && this.#probe.isNeeded) {
+        const isAnswered = await this.#probe.ask(address);
+        if (!isCurrent()) return;
+        if (!isAnswered) return this.#drop(attempt, UNREACHABLE);
+      }
+      attempt.socket = openSocket(address, codec.subprotocol, {
+        onOpen: () => {
+          attempt.isOpen = true;
+          this.#probe.onSocketOpened();
+          if (!this.#isRunning && !isResume) {
+            attempt.socket?.close(CLOSE_NORMAL);
+          }
+          // A resumed session gets no greeting, so a pong has to confirm it.
+          if (isCurrent() && isResume) attempt.watchdog.ping();
+        },
+        onMessage: (encoded) =>
+          isCurrent() && this.#onMessage(attempt, encoded),
+        onClose: (code, reason, status) => {
+          if (isCurrent()) this.#end(attempt, { code, reason, status });
+          else if (this.#attempt === attempt) this.#onClosed?.();
+        },
+      });
+    } catch (error) {
+      if (isCurrent()) this.#owner.onError(error as Error);
+      if (isCurrent()) {
+        this.#end(attempt, {
+          code: CLOSE_ABNORMAL,
+          reason: "there is no URL to connect to",
+        });
+      }
+    }
+  }
+
+  #onMessage(attempt: Attempt, encoded: Encoded): void {
+    let frame: Downstream;
+    try {
+      frame = attempt.codec.decode(encoded);
+    } catch {
+      return this.#drop(attempt, "the gateway sent a malformed frame");
+    }
+    if (frame.type === "system" && frame.event === "disconnected") {
+      attempt.farewell = frame.message;
+    } else if (frame.type === "system" && frame.event === "ended") {
+      attempt.tombstone = frame;
+    } else if (!attempt.isConfirmed) {
+      if (attempt === this.#successor) {
+        this.#drop(this.#attempt!, "a renewal has replaced the socket");
+      }
+      attempt.isConfirmed = true;
+      this.#closeAbandoned();
+      if (attempt.isResume) this.#owner.onResumed();
+    }
+    if (this.#isRunning) this.#owner.onFrame(frame, encoded.length);
+    if (!this.#isRunning || attempt !== this.#attempt) return;
+    attempt.watchdog.onFrame(frame);
+    if (this.#isSwapDue && frame.type === "pong") {
+      this.#isSwapDue = false;
+      void this.#dial(true);
+    }
+  }
+
+  #tick(): void {
+    const successor = this.#successor;
+    if (successor && ++successor.ticks > CONNECT_TICKS) {
+      this.#drop(successor, NOT_ACCEPTED);
+    }
+    const attempt = this.#attempt;
+    if (!attempt) return;
+    attempt.ticks++;
+    // The pong that confirms a resume may wait behind a redelivered message.
+    if (attempt.isConfirmed || (attempt.isResume && attempt.isOpen)) {
+      const reason = attempt.watchdog.tick(attempt.socket!);
+      if (!reason) return;
+      return this.#drop(attempt, attempt.isConfirmed ? reason : NOT_ACCEPTED);
+    }
+    const limit = attempt.isResume
+      ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT
+      : CONNECT_TICKS;
+    if (attempt.ticks <= Math.min(limit, CONNECT_TICKS)) return;
+    this.#drop(attempt, attempt.socket ? NOT_ACCEPTED : URL_IS_LATE);
+    if (!attempt.socket) this.#owner.onError(new Error(URL_IS_LATE));
+  }
+
+  #drop(attempt: Attempt, reason: string): void {
+    if (attempt.socket?.terminate() === false) {
+      this.#closeAbandoned();
+      this.#abandoned = attempt.socket;
+    }
+    this.#end(attempt, { code: CLOSE_ABNORMAL, reason, isDropped: true });
+  }
+
+  #closeAbandoned(): void {
+    this.#abandoned?.close(CLOSE_TO_RESUME);
+    this.#abandoned = undefined;
+  }
+
+  #cancelSwap(): void {
+    const socket = this.#successor?.socket;
+    this.#successor = undefined;
+    if (socket?.terminate() === false) socket.close(CLOSE_TO_RESUME);
+  }
+
+  #end(attempt: Attempt, end: SocketEnd): void {
+    end.reason = attempt.farewell || end.reason;
+    end.tombstone = attempt.tombstone;
+    if (attempt.socket && !attempt.isOpen) this.#probe.onSocketFailed();
+    if (end.code === CLOSE_SESSION_ENDED && attempt === this.#attempt) {
+      this.#cancelSwap();
+    }
+    const successor = this.#successor;
+    this.#successor = undefined;
+    if (attempt === successor) return this.#owner.onSwapFailed(end);
+    this.#attempt = successor;
+    this.#isSwapDue = false;
+    if (successor) {
+      this.#failures = 0;
+      return this.#owner.onEnd({ ...end, hasSuccessor: true });
+    }
+    // A session that is ended as soon as it begins counts as a failure, so that
+    // the attempts slow down.
+    const hasWorked =
+      attempt.isConfirmed && (attempt.isResume || attempt.ticks > 0);
+    this.#failures = hasWorked ? 0 : this.#failures + 1;
+    this.#redialTimer = setTimeout(
+      () => void this.#dial(),
+      backoff(this.#failures),
+    );
+    this.#owner.onEnd(end);
+  }
+}
+
+/**
+ * Whether the HTTP status of a handshake says that the same URL would fail
+ * again.
+ */
+export function isRefusal(status: number | undefined): status is number {
+  if (status === undefined || status === 408 || status === 429) return false;
+  return status >= 400 && status < 500;
+}

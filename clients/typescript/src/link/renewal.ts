@@ -1,0 +1,248 @@
+/**
+ * Keeps the session's access token current. A renewal is a resume that names a
+ * new token, so this decides which token a resume names, and whether a working
+ * socket is swapped for that. `RenewalSchedule` says when to ask for one.
+ */
+import { type Deferred, deferred } from "../base/async.js";
+import type { Downstream } from "../wire/frames.js";
+import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "../wire/socket.js";
+import type { ClientUrl } from "./client_url.js";
+import { NOT_ACCEPTED, type SocketEnd } from "./connection.js";
+import { RenewalSchedule } from "./renewal_schedule.js";
+import { StrayTokens } from "./stray_tokens.js";
+import { isDoubtful } from "./token_route.js";
+
+export interface RenewalOwner {
+  /** Calls `getUrl`, and passes its result to `offer`. */
+  askForUrl(): Promise<unknown>;
+  /** Resumes the session on a second socket. */
+  swap(): void;
+  /** The id that the next request will get. */
+  nextRequestId(): number;
+  /**
+   * The session has the token of `url`, and is in `groups`. `named` are the
+   * groups that this token names and the previous one did not. It may have been
+   * out of the `interrupted` ones since the last `renewed`.
+   */
+  onRenewed(
+    url: ClientUrl,
+    groups: string[],
+    named: string[],
+    interrupted: string[],
+  ): void;
+  /** The gateway keeps refusing the tokens that `getUrl` returns. */
+  onRefused(reason: string): void;
+  onError(error: Error): void;
+}
+
+export class Renewal {
+  readonly #owner: RenewalOwner;
+  readonly #schedule: RenewalSchedule;
+  /** `resuming` lasts from a socket's first frame until its `renewed`. */
+  #socket: "none" | "resuming" | "ready" = "none";
+  /** The URL whose token the session has. A restored session's is unknown. */
+  #accepted: ClientUrl | undefined;
+  /** False once that token is revoked, or has expired. */
+  #isUsable = false;
+  /** A newer URL, whose token the gateway has yet to accept or refuse. */
+  #offered: ClientUrl | undefined;
+  /** The URL whose token the latest resume has named. */
+  #named: ClientUrl | undefined;
+  #strays = new StrayTokens();
+  /** The groups of the latest `renewed`. */
+  #groups: string[] | undefined;
+  /** True if a resume got no `renewed`, as from Azure's service. */
+  #isIgnored = false;
+  /** True if the latest resume has followed a failed one. */
+  #followsOutage = false;
+  /** The offers that the gateway has refused in a row. */
+  #refusals = 0;
+  #swapped: Deferred<boolean> | undefined;
+
+  constructor(owner: RenewalOwner) {
+    this.#owner = owner;
+    this.#schedule = new RenewalSchedule({
+      isReady: () => this.#socket === "ready",
+      canRenew: () => this.rights !== undefined,
+      nextRequestId: () => owner.nextRequestId(),
+      attempt: () => this.#attempt(),
+    });
+  }
+
+  /** See `ClientUrl.rights`. Absent if they can't change in this session. */
+  get rights(): string | undefined {
+    return this.#isIgnored ? undefined : this.#accepted?.rights;
+  }
+
+  /** True if a resume must wait for `getUrl`. */
+  get needsUrl(): boolean {
+    return !this.#offered && !this.#isUsable;
+  }
+
+  start(): void {
+    this.#schedule.start();
+  }
+
+  stop(): void {
+    this.#socket = "none";
+    this.#schedule.stop();
+  }
+
+  /**
+   * Takes a result of `getUrl` that is for the session's hub and user, if the
+   * session needs its token. Each new one costs a call of the `connect` handler.
+   */
+  offer(url: ClientUrl): void {
+    if (!this.#isUsable) {
+      this.#offered = url;
+    } else if (url.token && url.token !== this.#accepted?.token) {
+      this.#offered = this.#wants(url) ? url : undefined;
+    }
+  }
+
+  /**
+   * Returns the token for a resume that follows this many failed ones. A new
+   * token needs the `connect` handler, which may be down, so every second
+   * attempt makes do with the session's own.
+   */
+  nameToken(failures: number): string | undefined {
+    this.#followsOutage = failures > 0;
+    const keepsToken = this.#isUsable && failures % 2 === 1;
+    const offered = keepsToken ? undefined : this.#offered;
+    this.#named = offered ?? this.#accepted;
+    if (this.#named) this.#strays.onNamed(this.#named);
+    return this.#named?.token;
+  }
+
+  /**
+   * Asks `getUrl`, and renews if the rights differ. An attempt that began after
+   * the request `id` will do. Resolves to false if it has failed.
+   */
+  check(id = Infinity): Promise<boolean> {
+    return this.#schedule.check(id);
+  }
+
+  /** True if the session was not in the group when this socket got it. */
+  wasOutside(group: string): boolean {
+    return this.#groups?.includes(group) === false;
+  }
+
+  /** `url` has opened a new session. */
+  onSession(url: ClientUrl): void {
+    this.#offered = undefined;
+    this.#strays = new StrayTokens();
+    this.#accept(url, undefined);
+  }
+
+  onResumed(): void {
+    this.#socket = "resuming";
+  }
+
+  onFrame(frame: Downstream): void {
+    const url = this.#named;
+    if (this.#socket !== "resuming" || !url) return;
+    if (frame.type === "pong") {
+      this.#accept(url, undefined, true);
+    } else if (frame.type === "system" && frame.event === "renewed") {
+      const { groups = [] } = frame;
+      const before = this.#accepted?.groups ?? [];
+      const named = url.groups.filter((group) => !before.includes(group));
+      const interrupted = this.#strays.onRenewed(
+        this.#accepted,
+        url,
+        groups,
+        !this.#isUsable,
+      );
+      this.#accept(url, groups);
+      this.#owner.onRenewed(url, groups, named, interrupted);
+    }
+  }
+
+  /** The session's socket, or an attempt to open one, has ended. */
+  onEnd(end: SocketEnd): void {
+    const wasReady = this.#socket === "ready";
+    this.#socket = "none";
+    if (wasReady) this.#strays.onSocketEnd();
+    else this.#onUnanswered(end);
+    if (!end.hasSuccessor) this.#swapped?.resolve(false);
+    if (end.code !== CLOSE_TOKEN_REFUSED) return;
+    if (wasReady) this.#isUsable = false;
+    else this.#onNamedRefused(end.reason);
+  }
+
+  /** The second socket has ended, and the first still has the session. */
+  onSwapFailed(end: SocketEnd): void {
+    const { code, reason } = end;
+    this.#onUnanswered(end);
+    this.#swapped?.resolve(false);
+    if (code === CLOSE_TOKEN_REFUSED) {
+      this.#onNamedRefused(reason);
+    } else if (code !== CLOSE_SESSION_ENDED) {
+      const cause = reason || `close code ${code}`;
+      this.#owner.onError(new Error(`a renewal has failed: ${cause}`));
+    }
+  }
+
+  /** From now on, a refusal is about the URL of a new session. */
+  onSessionLost(): void {
+    this.#named = undefined;
+  }
+
+  /** Whether `url` should replace a token that is still usable. */
+  #wants(url: ClientUrl): boolean {
+    if (this.#schedule.wantsToken) return true;
+    // A resume that asks for the address is not looking for other rights.
+    return this.#schedule.isAttempting && url.rights !== this.rights;
+  }
+
+  #accept(url: ClientUrl, groups?: string[], isIgnored = false): void {
+    if (url === this.#offered) this.#offered = undefined;
+    this.#socket = "ready";
+    this.#accepted = url;
+    this.#isUsable = true;
+    this.#groups = groups;
+    this.#isIgnored = isIgnored;
+    this.#refusals = 0;
+    this.#swapped?.resolve(true);
+    this.#schedule.onReady(url, this.#followsOutage);
+    this.#followsOutage = false;
+  }
+
+  /** A resume has ended without `renewed`. */
+  #onUnanswered({ code, reason }: SocketEnd): void {
+    if (!this.#named) return;
+    if (code === CLOSE_TOKEN_REFUSED) this.#strays.onRefused(this.#named);
+    if (reason === NOT_ACCEPTED) this.#strays.onGivenUp(this.#named);
+  }
+
+  #onNamedRefused(reason: string): void {
+    const url = this.#named;
+    if (!url) return;
+    if (url.token === this.#accepted?.token) this.#isUsable = false;
+    if (url !== this.#offered) return;
+    this.#offered = undefined;
+    // One refusal is normal: a revocation can overtake a new token.
+    this.#refusals++;
+    if (this.#refusals > 1) this.#owner.onRefused(reason);
+  }
+
+  async #attempt(): Promise<boolean> {
+    try {
+      return await this.#renew();
+    } catch (error) {
+      // The retries of a renewal that is due can be a minute apart.
+      if (isDoubtful(error)) void this.check();
+      this.#owner.onError(error as Error);
+      return false;
+    }
+  }
+
+  async #renew(): Promise<boolean> {
+    await this.#owner.askForUrl();
+    if (this.#socket !== "ready") return false;
+    if (!this.#offered) return true;
+    this.#swapped = deferred();
+    this.#owner.swap();
+    return this.#swapped.promise;
+  }
+}

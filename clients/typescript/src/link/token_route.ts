@@ -1,0 +1,103 @@
+/**
+ * Calls `getUrl`, and tells a denial by the application from a failure that
+ * may pass.
+ */
+import { AccessDeniedError } from "../base/errors.js";
+import { isResponse } from "../base/host.js";
+
+export type UrlResult = string | Response | null;
+
+/** See `ClientOptions.getUrl`. */
+export interface UrlSource {
+  getUrl(): UrlResult | Promise<UrlResult>;
+}
+
+/**
+ * Firewalls send a 403 with HTML for a while, and frameworks for good. It is a
+ * denial once such answers in a row have lasted this long.
+ */
+const DENIAL_MS = 60_000;
+
+/**
+ * The most that the time between two of those answers counts, so that one
+ * before a machine sleeps and one after it don't make a denial.
+ */
+const GAP_MS_MAX = 10_000;
+
+/** Something has answered with a page, perhaps in the application's place. */
+class HtmlError extends Error {
+  constructor(readonly status: number) {
+    super(`getUrl got an HTML page with the status ${status}`);
+  }
+}
+
+/** True for a 403 with HTML, which is a denial only if it lasts. */
+export function isDoubtful(error: unknown): boolean {
+  return error instanceof HtmlError && error.status === 403;
+}
+
+export class TokenRoute {
+  readonly #options: UrlSource;
+  /**
+   * The latest 403s with HTML in a row: how long they have lasted, and the
+   * `performance.now` of the last one.
+   */
+  #doubt: { ms: number; at: number } | undefined;
+
+  constructor(options: UrlSource) {
+    this.#options = options;
+  }
+
+  /**
+   * Returns the text of the result. Throws an `AccessDeniedError` if access is
+   * denied, and another error if the next call may succeed.
+   */
+  async call(): Promise<string> {
+    try {
+      const text = await textOf(await this.#options.getUrl());
+      this.#doubt = undefined;
+      return text;
+    } catch (error) {
+      if (isDoubtful(error)) this.#addDoubt();
+      else this.#doubt = undefined;
+      throw error;
+    }
+  }
+
+  /** Throws an `AccessDeniedError` once the 403s have lasted `DENIAL_MS`. */
+  #addDoubt(): void {
+    const now = performance.now();
+    const { ms, at } = this.#doubt ?? { ms: 0, at: now };
+    this.#doubt = { ms: ms + Math.min(now - at, GAP_MS_MAX), at: now };
+    if (this.#doubt.ms >= DENIAL_MS) throw new AccessDeniedError();
+  }
+}
+
+async function textOf(result: UrlResult): Promise<string> {
+  if (result === null) throw new AccessDeniedError();
+  if (isResponse(result)) return textOfResponse(result);
+  if (/^\s*</.test(result)) throw new Error("getUrl has returned HTML");
+  return result;
+}
+
+async function textOfResponse(response: Response): Promise<string> {
+  const { ok, status } = response;
+  // The status of a failure counts even if its body can't be read.
+  const reading = ok ? response.text() : response.text().catch(() => "");
+  const body = (await reading).trim();
+  // Express and Flask label any string as HTML, so the body comes first.
+  if (ok && /^(ws|http)s?:\/\//i.test(body)) return body;
+  // Some frameworks send a route's result as JSON.
+  if (ok && /^(".*"|null)$/.test(body)) return textOf(JSON.parse(body));
+  if (isHtml(response, body)) throw new HtmlError(status);
+  if (status === 403) throw new AccessDeniedError();
+  if (!ok) throw new Error(`getUrl got the status ${status}`);
+  return body;
+}
+
+/** Some proxies give their pages no type, or the wrong one. */
+function isHtml(response: Response, body: string): boolean {
+  const type = response.headers?.get("content-type") ?? "";
+  if (/html/i.test(type)) return true;
+  return body.startsWith("<") && !/xml/i.test(type);
+}

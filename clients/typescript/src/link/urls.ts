@@ -1,0 +1,250 @@
+/**
+ * Chooses the URL of each attempt to connect, and decides when to call
+ * `getUrl`.
+ */
+import { backoff, deferred, within } from "../base/async.js";
+import { withParameters } from "../base/query.js";
+import { type ClientUrl, isPage, parseClientUrl } from "./client_url.js";
+import { type Target, URL_IS_LATE } from "./connection.js";
+import type { Renewal } from "./renewal.js";
+import { resumeUrlOf, type Session, type StoredSession } from "./session.js";
+import { TokenRoute, type UrlSource } from "./token_route.js";
+
+/**
+ * How long `start` or a renewal waits for `getUrl` before it asks again, as a
+ * multiple of `responseTimeoutMs`.
+ */
+const URL_TIMEOUTS = 6;
+
+/**
+ * How long resumes fail before one asks `getUrl` for the address, in case the
+ * gateway has moved. Most outages are shorter, and the spread keeps a longer one
+ * from sending all clients to the application at once.
+ */
+const ADDRESS_MS = { least: 20_000, spread: 20_000 };
+
+interface Settings extends UrlSource {
+  responseTimeoutMs: number;
+}
+
+export interface UrlsOwner {
+  /** True once the client's first session has had a socket. */
+  hasStarted(): boolean;
+  /**
+   * The highest sequence ids that are stored as processed, and that were
+   * received.
+   */
+  sequenceIds(): { storedId: number; receivedId: number };
+  /** See `Groups.rewindOfToken`. */
+  rewindOfToken(groups: string[], attempt: number): string | undefined;
+  /** `getUrl` has returned something that is no client URL. */
+  onInvalid(error: unknown): void;
+  /** `getUrl` names another hub or user than the session has. */
+  onForeign(): void;
+  onError(error: Error): void;
+}
+
+export class Urls {
+  readonly #settings: Settings;
+  readonly #route: TokenRoute;
+  readonly #session: Session;
+  readonly #renewal: Renewal;
+  readonly #owner: UrlsOwner;
+  /** Rejects the latest `ask`. */
+  #abort: ((error: Error) => void) | undefined;
+  #latest: ClientUrl | undefined;
+  /** The number of calls of `getUrl`, and that of the call behind `#latest`. */
+  readonly #calls = { count: 0, latest: 0 };
+  /**
+   * True if `prefetch` has called `getUrl`, and no attempt has used the result.
+   */
+  #isPrefetched = false;
+  /** Counts the attempts, so that one which was given up can tell. */
+  #attempts = 0;
+  /** True if `getUrl` was called for the current attempt's address. */
+  #isFresh = false;
+  /** When a resume next asks for the address, by `performance.now`. */
+  #addressAt: number | undefined;
+  /**
+   * The current attempt's URL, the rewind that it has added to that, and the
+   * number of attempts since the session was lost.
+   */
+  #opening: { url?: ClientUrl; rewind?: string; attempts: number } = {
+    attempts: 0,
+  };
+
+  constructor(
+    settings: Settings,
+    session: Session,
+    renewal: Renewal,
+    owner: UrlsOwner,
+  ) {
+    this.#settings = settings;
+    this.#route = new TokenRoute(settings);
+    this.#session = session;
+    this.#renewal = renewal;
+    this.#owner = owner;
+  }
+
+  /** The latest result of `getUrl`. */
+  get latest(): ClientUrl | undefined {
+    return this.#latest;
+  }
+
+  /**
+   * True if the next attempt would have nothing better to offer than the
+   * current one.
+   */
+  get isRefusalFinal(): boolean {
+    return this.#isFresh && this.#opening.rewind === undefined;
+  }
+
+  /**
+   * Calls `getUrl` until it answers, and keeps the result for the first
+   * attempt. Rejects when `failed` does.
+   */
+  async prefetch(failed: Promise<unknown>): Promise<void> {
+    for (let failures = 0; ; failures++) {
+      const asked = this.ask().catch((error: Error) => error);
+      const error = await Promise.race([asked, failed]);
+      if (this.#latest) break;
+      this.#owner.onError(error as Error);
+      await within(backoff(failures), failed);
+    }
+    this.#isPrefetched = true;
+  }
+
+  /** Calls `getUrl` once. Rejects if that fails or hangs. */
+  async ask(): Promise<void> {
+    const timeoutMs = URL_TIMEOUTS * this.#settings.responseTimeoutMs;
+    const aborted = deferred<never>();
+    this.#abort = aborted.reject;
+    const fetched = Promise.race([this.#fetch(), aborted.promise]);
+    if (!(await within(timeoutMs, fetched))) throw new Error(URL_IS_LATE);
+  }
+
+  /** Ends the wait for `getUrl`, whose timer would keep a process alive. */
+  stop(error: Error): void {
+    this.#abort?.(error);
+  }
+
+  /**
+   * Begins an attempt. `failures` counts those since the last socket that
+   * worked.
+   */
+  target(failures: number): Target {
+    const { current, codec } = this.#session;
+    this.#attempts++;
+    if (!current || failures === 0) this.#addressAt = undefined;
+    const needsAddress = !current || this.#isAddressDue();
+    this.#isFresh = needsAddress || this.#isPrefetched;
+    const url = current
+      ? this.#resumeUrl(current, failures, needsAddress)
+      : this.#openingUrl(failures);
+    this.#isPrefetched = false;
+    return { url, codec, isResume: current !== undefined };
+  }
+
+  /**
+   * The current attempt has opened a session. Returns its URL, and the rewind
+   * that was added to it.
+   */
+  onOpened(): { url: ClientUrl; rewind: string | undefined } {
+    const { url, rewind } = this.#opening;
+    this.#opening = { attempts: 0 };
+    return { url: url!, rewind };
+  }
+
+  /**
+   * True once in each `ADDRESS_MS`. The first call starts that wait, and a
+   * result of true starts the next.
+   */
+  #isAddressDue(): boolean {
+    const now = performance.now();
+    const { least, spread } = ADDRESS_MS;
+    const next = now + least + spread * Math.random();
+    this.#addressAt ??= next;
+    if (now < this.#addressAt) return false;
+    this.#addressAt = next;
+    return true;
+  }
+
+  async #openingUrl(failures: number): Promise<string> {
+    const attempt = this.#attempts;
+    this.#opening = { attempts: this.#opening.attempts };
+    const opening = this.#opening;
+    const prefetched = this.#isPrefetched ? this.#latest : undefined;
+    const clientUrl = prefetched ?? (await this.#fetch());
+    const { url, groups, isExpired } = clientUrl;
+    if (attempt !== this.#attempts) throw new Error(URL_IS_LATE);
+    opening.url = clientUrl;
+    // A browser hides the gateway's refusal. The token is tried all the same,
+    // because the clock may be wrong.
+    if (isExpired && failures > 0 && isPage()) {
+      const error = new Error("getUrl has returned a token that has expired");
+      this.#owner.onError(error);
+    }
+    this.#session.claim(clientUrl);
+    if (this.#owner.hasStarted()) {
+      opening.rewind = this.#owner.rewindOfToken(groups, opening.attempts);
+      opening.attempts++;
+    }
+    const asking = withParameters(url, {
+      oncewire_tombstone: "on",
+      oncewire_limits: "on",
+    });
+    if (!opening.rewind) return asking;
+    return withParameters(asking, { oncewire_rewind: opening.rewind });
+  }
+
+  async #resumeUrl(
+    session: StoredSession,
+    failures: number,
+    needsAddress: boolean,
+  ): Promise<string> {
+    const attempt = this.#attempts;
+    if (this.#renewal.needsUrl) {
+      await this.#fetch();
+    } else if (needsAddress) {
+      // This resume needs no new token, so the session must not expire while
+      // the application's server hangs.
+      await within(this.#settings.responseTimeoutMs, this.#fetch());
+    }
+    if (attempt !== this.#attempts) throw new Error(URL_IS_LATE);
+    const { storedId, receivedId } = this.#owner.sequenceIds();
+    return withParameters(resumeUrlOf(session), {
+      oncewire_token: this.#renewal.nameToken(failures),
+      oncewire_sequence: storedId,
+      // It lets the gateway notice that its log was rolled back. New messages
+      // would otherwise be dropped here as redeliveries.
+      oncewire_received: receivedId,
+      // This client keeps its ack ids, so the retry guard could only mistake a
+      // new message for a retry.
+      oncewire_guard: "off",
+    });
+  }
+
+  async #fetch(): Promise<ClientUrl> {
+    const call = ++this.#calls.count;
+    const text = await this.#route.call();
+    let url;
+    try {
+      url = parseClientUrl(text);
+    } catch (error) {
+      this.#owner.onInvalid(error);
+      throw error;
+    }
+    // A slow answer must not replace a newer one.
+    if (call < this.#calls.latest) return url;
+    this.#calls.latest = call;
+    this.#latest = url;
+    if (!this.#session.current) return url;
+    if (this.#session.isForeign(url)) {
+      this.#owner.onForeign();
+    } else {
+      this.#session.move(url);
+      this.#renewal.offer(url);
+    }
+    return url;
+  }
+}

@@ -1,0 +1,871 @@
+/**
+ * The requests that have no outcome yet. Each is stored, then sent, and after
+ * every resume sent again: in the same order, and under the same id, so that
+ * the gateway executes it once.
+ */
+import { backoff, type Deferred, deferred, ignore } from "../base/async.js";
+import { type Moment, now } from "../base/clock.js";
+import {
+  OutcomeUnknownError,
+  RefusedError,
+  SessionLostError,
+} from "../base/errors.js";
+import type { Journal, Stored } from "../stores/journal.js";
+import type { Response, Upstream } from "../wire/frames.js";
+import { copyJson } from "../wire/payload.js";
+import { validate } from "../wire/validation.js";
+import { Expiry } from "./expiry.js";
+import { latestByGroup, LatestGate, publishesTo } from "./latest.js";
+import { Suspects } from "./suspects.js";
+
+/**
+ * The largest `maxOutstanding`. The gateway stops reading from a session that
+ * has many more.
+ */
+export const OUTSTANDING_MAX = 512;
+
+/**
+ * The total size of the outstanding requests. It fits the quota of
+ * `sessionStorage`.
+ */
+export const OUTSTANDING_BYTES_MAX = 2 * 1024 * 1024;
+
+/**
+ * A transaction's ack id is this plus the sequence id of its input, so that a
+ * second attempt at an input is a duplicate.
+ */
+const INPUT_ACK_ID_BASE = 2 ** 52;
+
+/**
+ * The ids that a restart skips. A browser that crashes can lose its last
+ * writes, and an id must never be used twice.
+ */
+const RESTART_ID_GAP = 1_000_000;
+
+const KEY_PREFIX = "request/";
+const NEXT_ID_KEY = "nextId";
+export const STATE_KEY = "state";
+
+export interface SubmitOptions {
+  /**
+   * The application's state, to be stored with the request. For a transaction
+   * with an input, it is stored with its success.
+   */
+  state?: unknown;
+  /**
+   * Exempt from the limits. A worker must be able to settle while its publishes
+   * are held back by the queue that it drains.
+   */
+  isUrgent?: boolean;
+  /**
+   * Goes before all other requests, because it restores a group of a lost
+   * session.
+   */
+  isRejoin?: boolean;
+  /**
+   * How long the request is worth sending, if not for as long as the session.
+   * Such a request is not stored.
+   */
+  scope?: "socket" | "process";
+  /** The group, if this is a publish with `latest`. */
+  latestOf?: string;
+  /** The frame's time to live, if the time until it is sent counts. */
+  ttlSeconds?: number;
+  /**
+   * Called when the request gets its place. Changes to the journal are stored
+   * in the same write as the request.
+   */
+  onAdmit?(): void;
+  /** Called with the successful response, before the next frame is handled. */
+  onSuccess?(): void;
+}
+
+/** The part of a request that is stored. */
+interface StoredRequest extends Pick<
+  SubmitOptions,
+  "state" | "isUrgent" | "isRejoin" | "latestOf" | "ttlSeconds"
+> {
+  frame: Upstream;
+  /** See `Expiry.endsAt`. */
+  endsAt?: number;
+  /** True if the frame's time to live may still change: it was not sent. */
+  isCounting?: boolean;
+  isOvertaken?: boolean;
+}
+
+export interface Request extends SubmitOptions {
+  frame: Upstream;
+  expiry?: Expiry;
+  /**
+   * Set until a request with an expiry is sent in this session. The gateway
+   * takes a resend with another time to live for another request. So the time
+   * that is left is `fixed` in the stored frame, before that is sent.
+   */
+  countdown?: "running" | "fixed";
+  id: number;
+  /** An ack id from the counter, until the request is first sent. */
+  unsentAckId?: number;
+  bytes: number;
+  result: Deferred<Response>;
+  phase: "waiting" | "storing" | "ready" | "sent" | "refused" | "held";
+  /** The copies that were written to a socket and may have taken effect. */
+  copies: number;
+  /** When the first of them was written, unless an earlier client did that. */
+  sentAt?: Moment;
+  /** True for a plain publish once a later one has taken effect. */
+  isOvertaken?: boolean;
+  /** The ticks since it was sent on this socket. */
+  age: number;
+}
+
+export interface RequestsOwner {
+  send(frame: Upstream, isRepeat: boolean): void;
+  /** Returns the size of the frame on the wire, in bytes. */
+  measure(frame: Upstream): number;
+  /** See `Session.messageBytesMax`. */
+  messageBytesMax(): number;
+  /** Returns true if an ack is not the outcome. See `hold` and `repeat`. */
+  intercept(request: Request, response: Response): boolean;
+  /**
+   * Called with the final response. Changes to the journal are stored in the
+   * same write as the request's removal.
+   */
+  onOutcome(request: Request, response: Response): void;
+}
+
+export class Requests {
+  readonly #journal: Journal;
+  readonly #owner: RequestsOwner;
+  readonly #maxOutstanding: number;
+  /** The requests that have a place, in sending order. */
+  #outstanding: Request[] = [];
+  /**
+   * The requests that wait for a place. Each belongs to a call that has not
+   * returned.
+   */
+  #waiting: Request[] = [];
+  #capacityWaiters: Deferred<void>[] = [];
+  /**
+   * The number and size of the outstanding requests that count against the
+   * limits.
+   */
+  #used = { count: 0, bytes: 0 };
+  /** It is 0 until the store has been read. */
+  #nextId = 0;
+  /**
+   * Counts only the requests that need it, because a gap in the ack ids costs
+   * the gateway memory. It is not stored: a restart continues at `#nextId`,
+   * which is never lower.
+   */
+  #nextAckId = 0;
+  /** The ack ids of requests that were given up before they were sent. */
+  #freeAckIds: number[] = [];
+  readonly #suspects = new Suspects<Request>();
+  #isAttached = false;
+  #retryTimer: ReturnType<typeof setTimeout> | undefined;
+  #retries = 0;
+  #closedBy: Error | undefined;
+
+  constructor(journal: Journal, owner: RequestsOwner, maxOutstanding: number) {
+    this.#journal = journal;
+    this.#owner = owner;
+    this.#maxOutstanding = maxOutstanding;
+  }
+
+  /** The requests that have a place, in sending order. */
+  get outstanding(): readonly Request[] {
+    return this.#outstanding;
+  }
+
+  /** True while a request that was sent again has no answer. */
+  get isRepeating(): boolean {
+    return this.#outstanding.some((one) => isInFlight(one) && one.copies > 1);
+  }
+
+  /** See `WatchedRequests.largestBytes`. */
+  get largestBytes(): number {
+    const sent = this.#outstanding.filter(isInFlight);
+    return sent.reduce((most, { bytes }) => Math.max(most, bytes), 0);
+  }
+
+  get nextId(): number {
+    return this.#nextId;
+  }
+
+  /**
+   * Takes over the stored requests, and returns them. If there is a session,
+   * each may have been sent.
+   */
+  restore(stored: Stored, hasSession: boolean): Request[] {
+    const restored = stored
+      .list<StoredRequest>(KEY_PREFIX)
+      .map(([id, { endsAt, isCounting, ...record }]): Request => {
+        const { frame, ttlSeconds } = record;
+        const bytes = this.#owner.measure(frame);
+        return {
+          ...record,
+          expiry: ttlSeconds ? new Expiry(ttlSeconds, endsAt) : undefined,
+          countdown: isCounting ? "running" : undefined,
+          id: Number(id),
+          bytes,
+          result: deferred(),
+          phase: "ready",
+          copies: hasSession && !isCounting ? 1 : 0,
+          age: 0,
+        };
+      });
+    for (const request of restored.sort((one, other) => one.id - other.id)) {
+      this.#place(request);
+      if (request.copies === 0) this.#startCountdown(request);
+    }
+    // The application may have published while the store was being read.
+    for (const values of this.#latest().values()) {
+      this.#drop(values.slice(1, -1));
+    }
+    const nextId = stored.get<number>(NEXT_ID_KEY);
+    this.#nextId = nextId === undefined ? 1 : nextId + RESTART_ID_GAP;
+    this.#nextAckId = this.#nextId;
+    this.#admitWaiting();
+    return restored;
+  }
+
+  /**
+   * Checks a request and queues it. Throws if it is invalid. Its result rejects
+   * if the gateway refuses it.
+   */
+  submit(frame: Upstream, options: SubmitOptions = {}): Request {
+    if (this.#closedBy) throw this.#closedBy;
+    const bytes = this.check(frame);
+    const state = copyJson(options.state);
+    const request: Request = {
+      // V8 gives each object that begins with a spread a shape of its own,
+      // which makes searching the queue slow.
+      frame,
+      ...options,
+      state,
+      expiry: options.ttlSeconds ? new Expiry(options.ttlSeconds) : undefined,
+      id: 0,
+      bytes,
+      result: deferred(),
+      phase: "waiting",
+      copies: 0,
+      age: 0,
+    };
+    this.#startCountdown(request);
+    if (request.isUrgent && this.#nextId > 0) {
+      this.#dropOvertaken(request);
+      this.#admit(request);
+    } else if (request.latestOf !== undefined) {
+      this.#queueLatest(request, request.latestOf);
+    } else {
+      this.#waiting.push(request);
+      if (this.#waiting.length === 1) this.#admitWaiting();
+    }
+    return request;
+  }
+
+  /**
+   * Throws if a request is invalid, and otherwise returns its size in bytes.
+   */
+  check(frame: Upstream): number {
+    validate(frame);
+    const bytes = this.#owner.measure({
+      ...frame,
+      ackId: Number.MAX_SAFE_INTEGER,
+    });
+    const max = this.#owner.messageBytesMax();
+    if (bytes > max) throw new RefusedError("BadRequest", tooLarge(bytes, max));
+    return bytes;
+  }
+
+  /**
+   * Returns true if a request would have to wait for a place. Throws if it is
+   * invalid.
+   */
+  wouldWait(frame: Upstream, { latestOf }: SubmitOptions): boolean {
+    const bytes = this.check(frame);
+    if (latestOf === undefined) return !this.#hasCapacity(bytes);
+    const replaced = this.#replaceable(latestOf);
+    if (!replaced) return !this.#hasCapacity(bytes);
+    return (
+      replaced.phase === "waiting" ||
+      this.#used.bytes - replaced.bytes + bytes > OUTSTANDING_BYTES_MAX ||
+      this.#waiting.some((other) => publishesTo(other, latestOf))
+    );
+  }
+
+  async capacity(): Promise<void> {
+    if (this.#closedBy) throw this.#closedBy;
+    if (this.#hasCapacity(1)) return;
+    const waiter = deferred();
+    this.#capacityWaiters.push(waiter);
+    return waiter.promise;
+  }
+
+  /** Returns the outstanding requests that match. */
+  filter(matches: (frame: Upstream) => boolean): Request[] {
+    return this.#outstanding.filter(({ frame }) => matches(frame));
+  }
+
+  /** Starts sending, because the session has a socket. */
+  attach(): void {
+    this.#isAttached = true;
+    this.#sendReady();
+  }
+
+  /** Stops sending, because the socket has closed with `code`. */
+  detach(code: number): void {
+    this.#isAttached = false;
+    this.#suspects.onSocketEnd(code, this.#outstanding.filter(isInFlight));
+    clearTimeout(this.#retryTimer);
+    this.#retryTimer = undefined;
+    for (const request of [...this.#outstanding]) {
+      if (request.scope === "socket") {
+        this.fail(request, new SessionLostError());
+      } else if (request.phase !== "storing" && request.phase !== "held") {
+        request.phase = "ready";
+      }
+    }
+  }
+
+  onAck(ackId: number, response: Response): void {
+    const request = this.#outstanding.find(
+      ({ frame, phase }) => frame.ackId === ackId && phase === "sent",
+    );
+    if (!request) return;
+    const name = response.error?.name;
+    // For an event, `InternalServerError` is the failure of the application's
+    // own handler, which has been retried already.
+    const isTemporary =
+      name === "TooManyRequests" ||
+      (name === "InternalServerError" && request.frame.type !== "event");
+    // The refusal of a stream's start comes with its `streamClosed`.
+    if (isTemporary && startedStreamOf(request.frame) === undefined) {
+      if (name === "TooManyRequests") request.copies--;
+      return this.retry(request);
+    }
+    // An earlier attempt at the same input has succeeded, whatever its outputs.
+    const isUsed = name === "PayloadMismatch" || name === "AlreadyUsed";
+    const isDuplicate =
+      name === "Duplicate" || (isUsed && ackId >= INPUT_ACK_ID_BASE);
+    const outcome = isDuplicate
+      ? { ...response, error: undefined, duplicate: true }
+      : response;
+    if (!this.#owner.intercept(request, outcome)) this.finish(request, outcome);
+  }
+
+  /** Keeps a refused request outstanding, until `repeat` or `finish`. */
+  hold(request: Request): void {
+    request.phase = "held";
+    request.copies = 0;
+    this.#passTurn();
+  }
+
+  /** Sends a request again as a new one, unless it has ended. */
+  repeat(request: Request): void {
+    if (!this.#remove(request)) return;
+    request.copies = 0;
+    this.#admit(request);
+  }
+
+  /**
+   * Sends a request again after a delay, in order with the others that were
+   * refused.
+   */
+  retry(request: Request): void {
+    request.phase = "refused";
+    this.#retryTimer ??= setTimeout(() => {
+      this.#retryTimer = undefined;
+      for (const one of this.#outstanding) {
+        if (one.phase === "refused") one.phase = "ready";
+      }
+      this.#sendReady();
+    }, backoff(this.#retries++));
+    // Only publishes wait behind a refusal, so others need not wait any more.
+    if (request.latestOf !== undefined) this.#sendReady();
+    this.#passTurn();
+  }
+
+  /** Ends a request with the gateway's final response. */
+  finish(request: Request, response: Response): void {
+    const { error } = response;
+    if (!error && isPlainPublish(request)) this.#markOvertaken(request);
+    if (!this.#remove(request)) return;
+    if (!this.#retryTimer && !request.isUrgent) this.#retries = 0;
+    if (error) {
+      request.result.reject(failureOf(error, response.position));
+    } else {
+      if (request.state !== undefined) {
+        this.#journal.set(STATE_KEY, request.state);
+      }
+      request.onSuccess?.();
+      request.result.resolve(response);
+    }
+    this.#owner.onOutcome(request, response);
+    const isAwaited =
+      request.latestOf !== undefined ||
+      startedStreamOf(request.frame) !== undefined;
+    if (isAwaited) this.#sendReady();
+    this.#admitWaiting();
+  }
+
+  /**
+   * Ends a request without a response, whether it is outstanding or waiting.
+   */
+  fail(request: Request, error: unknown): void {
+    this.#withdraw(request);
+    request.result.reject(error);
+    this.#admitWaiting();
+  }
+
+  /**
+   * Ends the outstanding and the waiting requests that match, and returns the
+   * outstanding ones.
+   */
+  failAll(matches: (request: Request) => boolean, error: unknown): Request[] {
+    const outstanding = this.#outstanding.filter(matches);
+    const waiting = this.#waiting.filter(matches);
+    this.#waiting = this.#waiting.filter((request) => !matches(request));
+    for (const request of outstanding) this.#remove(request);
+    for (const request of [...outstanding, ...waiting]) {
+      request.expiry?.unwatch();
+      request.result.reject(error);
+    }
+    this.#admitWaiting();
+    return outstanding;
+  }
+
+  /**
+   * Fails the requests that may have taken effect in the lost session, and
+   * returns them. The others go to the next session, and so do those that are
+   * safe to repeat: joins, leaves, and each group's newest publish with
+   * `latest`. Streams end with their session, and a request that ends sessions
+   * is refused.
+   */
+  onSessionLost(): Request[] {
+    for (const values of this.#latest().values()) {
+      this.#drop(values.slice(0, -1));
+    }
+    const isRepeatable = ({ frame, latestOf }: Request) =>
+      frame.type === "joinGroup" ||
+      frame.type === "leaveGroup" ||
+      latestOf !== undefined;
+    const isUnknown = (request: Request) =>
+      request.copies > 0 && !isRepeatable(request);
+    const isOver = (request: Request) =>
+      isUnknown(request) ||
+      request.isRejoin ||
+      streamIdOf(request.frame) !== undefined;
+    const failed = this.failAll(isOver, new SessionLostError());
+    const { culprit } = this.#suspects;
+    if (culprit) this.#refuse(culprit, "the gateway can't read the request");
+    for (const request of [...this.#outstanding, ...this.#waiting]) {
+      request.copies = 0;
+      // The next session has seen no frame that this one would have to match.
+      if (request.expiry && !request.countdown) {
+        this.#startCountdown(request);
+        this.#store(request);
+      }
+      if (
+        request.frame.type !== "transaction" ||
+        request.frame.sequenceId === undefined
+      ) {
+        continue;
+      }
+      // The new session numbers its messages anew.
+      delete request.frame.sequenceId;
+      if (request.phase === "waiting") continue;
+      request.frame.ackId = this.#nextAckId++;
+      this.#nextId++;
+      this.#journal.set(NEXT_ID_KEY, this.#nextId);
+      this.#store(request);
+    }
+    return failed.filter((request) => isUnknown(request) && !request.scope);
+  }
+
+  /**
+   * Closes the gaps between the ack ids that a new session inherits. Its
+   * tombstone keeps only a few ranges, and would lose the oldest requests.
+   */
+  onSession(): void {
+    this.#expireOverdue();
+    const numbered = this.#outstanding.filter(
+      ({ frame }) => frame.ackId !== undefined,
+    );
+    let ackId = this.#nextAckId - numbered.length;
+    this.#freeAckIds = [];
+    for (const request of numbered) {
+      if (request.frame.ackId !== ackId) {
+        request.frame.ackId = ackId;
+        this.#store(request);
+      }
+      request.unsentAckId = ackId++;
+    }
+  }
+
+  /** Fails all requests and forgets the state, which are another user's. */
+  disown(error: Error): void {
+    for (const values of this.#latest().values()) this.#drop(values);
+    this.failAll(() => true, error);
+    this.#journal.set(STATE_KEY, undefined);
+  }
+
+  /**
+   * See `WatchedRequests.ageRequests`. An event waits for its handler, and so
+   * do the requests behind it.
+   */
+  age(): { any: number; prompt: number } {
+    const oldest = { any: 0, prompt: 0 };
+    let isBehindEvent = false;
+    for (const request of this.#outstanding) {
+      if (request.phase !== "sent") continue;
+      isBehindEvent ||= request.frame.type === "event";
+      // The wait for the handler must not count once the event has been
+      // answered.
+      request.age = isBehindEvent ? 0 : request.age + 1;
+      oldest.any = isBehindEvent ? Infinity : Math.max(oldest.any, request.age);
+      if (request.frame.type !== "invoke") {
+        oldest.prompt = Math.max(oldest.prompt, request.age);
+      }
+    }
+    return oldest;
+  }
+
+  /**
+   * Rejects all requests. With `keep`, they stay in the store for the next
+   * client.
+   */
+  close(error: Error, keep: boolean): void {
+    this.#closedBy = error;
+    clearTimeout(this.#retryTimer);
+    for (const waiter of this.#capacityWaiters.splice(0)) waiter.reject(error);
+    if (keep) {
+      for (const request of this.#outstanding.splice(0)) {
+        this.#resumeCountdown(request);
+        request.expiry?.unwatch();
+        request.result.reject(error);
+      }
+    }
+    this.failAll(() => true, error);
+  }
+
+  #latest(): Map<string, Request[]> {
+    return latestByGroup([...this.#outstanding, ...this.#waiting]);
+  }
+
+  /** Returns the value that waits behind the group's one in flight. */
+  #replaceable(group: string): Request | undefined {
+    const isOfGroup = ({ latestOf }: Request) => latestOf === group;
+    const outstanding = this.#outstanding.filter(isOfGroup);
+    const [, second] = [...outstanding, ...this.#waiting.filter(isOfGroup)];
+    return second;
+  }
+
+  /**
+   * A value inherits the turn of the one that it replaces. At the end of a long
+   * queue, each would be replaced before it got a place.
+   */
+  #queueLatest(request: Request, group: string): void {
+    const replaced = this.#replaceable(group);
+    let turn = this.#waiting.length;
+    if (replaced) {
+      turn = 0;
+      for (const [index, other] of this.#waiting.entries()) {
+        if (publishesTo(other, group)) turn = index + 1;
+      }
+    }
+    this.#waiting.splice(turn, 0, request);
+    if (replaced) this.#drop([replaced]);
+    this.#admitWaiting();
+  }
+
+  /**
+   * An urgent request passes the values that wait for a place. Those of its own
+   * groups would arrive after it, although they are older.
+   */
+  #dropOvertaken(urgent: Request): void {
+    const overtaken = this.#waiting.filter(
+      ({ latestOf }) => latestOf !== undefined && publishesTo(urgent, latestOf),
+    );
+    if (overtaken.length === 0) return;
+    this.#drop(overtaken);
+    this.#admitWaiting();
+  }
+
+  /** Notes that `later` has taken effect before the publishes ahead of it. */
+  #markOvertaken(later: Request): void {
+    const index = this.#outstanding.indexOf(later);
+    for (const request of this.#outstanding.slice(0, Math.max(index, 0))) {
+      if (!isPlainPublish(request) || request.isOvertaken) continue;
+      request.isOvertaken = true;
+      this.#store(request);
+    }
+  }
+
+  /** Ends a request as if the gateway had found it invalid. */
+  #refuse(request: Request, message: string): void {
+    this.finish(request, { error: { name: "BadRequest", message } });
+  }
+
+  /** Gives up publishes with `latest`. */
+  #drop(requests: Request[]): void {
+    for (const request of requests) {
+      this.#withdraw(request);
+      request.result.resolve({ dropped: true });
+    }
+  }
+
+  #startCountdown(request: Request): void {
+    if (!request.expiry) return;
+    request.countdown = "running";
+    request.expiry.watch(() => {
+      this.#expire(request);
+      if (request.latestOf !== undefined) this.#sendReady();
+    });
+  }
+
+  /** Takes back a fixed time to live, because the frame can't be sent now. */
+  #resumeCountdown(request: Request): void {
+    if (request.countdown !== "fixed") return;
+    request.countdown = "running";
+    this.#store(request);
+  }
+
+  #fixCountdown(request: Request, ttlSeconds: number): void {
+    Object.assign(request.frame, { ttlSeconds });
+    request.countdown = "fixed";
+    this.#store(request);
+    this.#sendWhenStored(request);
+  }
+
+  /** After a sleep, the timers are late. */
+  #expireOverdue(): void {
+    for (const request of this.#outstanding.filter(isExpired)) {
+      this.#expire(request);
+    }
+  }
+
+  /** A request that was made without a session has not met the limit yet. */
+  #refuseOversized(): void {
+    const max = this.#owner.messageBytesMax();
+    const oversized = this.#outstanding.filter(
+      ({ bytes, copies }) => bytes > max && copies === 0,
+    );
+    for (const request of oversized) {
+      this.#refuse(request, tooLarge(request.bytes, max));
+    }
+  }
+
+  #expire(request: Request): void {
+    if (request.latestOf === undefined) {
+      const reason = "ttlSeconds ran out before the message could be sent";
+      return this.fail(request, new RefusedError("Expired", reason));
+    }
+    this.#drop([request]);
+    this.#admitWaiting();
+  }
+
+  #hasCapacity(bytes: number): boolean {
+    return this.#waiting.length === 0 && this.#fits(bytes);
+  }
+
+  #fits(bytes: number): boolean {
+    if (this.#nextId === 0) return false;
+    const { count, bytes: used } = this.#used;
+    if (count === 0) return true;
+    return (
+      count < this.#maxOutstanding && used + bytes <= OUTSTANDING_BYTES_MAX
+    );
+  }
+
+  #admitWaiting(): void {
+    while (this.#waiting[0] && this.#fits(this.#waiting[0].bytes)) {
+      this.#admit(this.#waiting.shift()!);
+    }
+    if (this.#hasCapacity(1)) {
+      for (const waiter of this.#capacityWaiters.splice(0)) waiter.resolve();
+    }
+  }
+
+  #admit(request: Request): void {
+    const { frame } = request;
+    const input = frame.type === "transaction" ? frame.sequenceId : undefined;
+    request.id = this.#nextId++;
+    if (frame.type !== "invoke" && !("streamId" in frame)) {
+      if (input === undefined) {
+        frame.ackId = this.#freeAckIds.shift() ?? this.#nextAckId++;
+        request.unsentAckId = frame.ackId;
+      } else {
+        frame.ackId = INPUT_ACK_ID_BASE + input;
+      }
+    }
+    if (request.state !== undefined && input === undefined) {
+      this.#journal.set(STATE_KEY, request.state);
+      request.state = undefined;
+    }
+    this.#journal.set(NEXT_ID_KEY, this.#nextId);
+    this.#store(request);
+    this.#place(request);
+    request.onAdmit?.();
+    this.#sendWhenStored(request);
+  }
+
+  #sendWhenStored(request: Request): void {
+    request.phase = "storing";
+    this.#journal.flush().then(() => {
+      request.phase = "ready";
+      this.#sendReady();
+    }, ignore);
+  }
+
+  #store(request: Request): void {
+    if (request.scope) return;
+    const { frame, state, isUrgent, isRejoin, latestOf, ttlSeconds } = request;
+    this.#journal.set(KEY_PREFIX + request.id, {
+      frame,
+      state,
+      isUrgent,
+      isRejoin,
+      latestOf,
+      ttlSeconds,
+      endsAt: request.expiry?.endsAt,
+      isCounting: request.countdown === "running" || undefined,
+      isOvertaken: request.isOvertaken,
+    } satisfies StoredRequest);
+  }
+
+  #place(request: Request): void {
+    if (request.isRejoin) this.#outstanding.unshift(request);
+    else this.#outstanding.push(request);
+    this.#charge(request, 1);
+  }
+
+  /** Removes a request, whether it is outstanding or waiting. */
+  #withdraw(request: Request): void {
+    request.expiry?.unwatch();
+    if (this.#remove(request)) return;
+    const index = this.#waiting.indexOf(request);
+    if (index >= 0) this.#waiting.splice(index, 1);
+  }
+
+  #remove(request: Request): boolean {
+    const index = this.#outstanding.indexOf(request);
+    if (index < 0) return false;
+    this.#outstanding.splice(index, 1);
+    this.#charge(request, -1);
+    if (request.unsentAckId) this.#freeAckIds.push(request.unsentAckId);
+    if (!request.scope) this.#journal.set(KEY_PREFIX + request.id, undefined);
+    this.#passTurn();
+    this.#suspects.delete(request);
+    return true;
+  }
+
+  /**
+   * While requests go one at a time, sends the next, once the caller has
+   * finished with the one that was in flight.
+   */
+  #passTurn(): void {
+    if (this.#suspects.isEmpty) return;
+    void Promise.resolve().then(() => this.#sendReady());
+  }
+
+  #charge({ isUrgent, bytes }: Request, sign: 1 | -1): void {
+    if (isUrgent) return;
+    this.#used.count += sign;
+    this.#used.bytes += sign * bytes;
+  }
+
+  /**
+   * The gateway keeps a refused publish's place only for a few seconds, so
+   * later ones must not rely on that. A stream's parts and end wait for the ack
+   * of its start, because their responses could not be told from those of an
+   * earlier stream with that id.
+   */
+  #sendReady(): void {
+    this.#expireOverdue();
+    if (this.#isAttached) this.#refuseOversized();
+    let isBehindRefusal = false;
+    let isBehindWrite = false;
+    const starting = new Set<string | undefined>();
+    const gate = new LatestGate();
+    for (const request of [...this.#outstanding]) {
+      if ("streamId" in request.frame && starting.has(request.frame.streamId)) {
+        continue;
+      }
+      starting.add(startedStreamOf(request.frame));
+      const isOrdered = isOrderedPublish(request);
+      isBehindRefusal ||= isOrdered && request.phase === "refused";
+      // A refusal may last until an urgent request has drained a backlog.
+      const isHeld = isBehindRefusal ? isOrdered : gate.holds(request);
+      const awaitsTurn =
+        !this.#suspects.isEmpty && this.#outstanding.some(isInFlight);
+      if (isHeld || awaitsTurn || !this.#isAttached) {
+        this.#resumeCountdown(request);
+        continue;
+      }
+      if (request.phase === "ready" && request.countdown === "running") {
+        this.#fixCountdown(request, request.expiry!.secondsLeft || 1);
+      }
+      isBehindWrite ||= request.phase === "storing" && !!request.countdown;
+      if (request.phase === "ready" && !isBehindWrite) this.#send(request);
+    }
+  }
+
+  #send(request: Request): void {
+    request.expiry?.unwatch();
+    request.countdown = undefined;
+    request.unsentAckId = undefined;
+    request.phase = "sent";
+    request.age = 0;
+    const isRepeat = request.copies > 0;
+    if (!isRepeat) request.sentAt = now();
+    request.copies++;
+    this.#owner.send(request.frame, isRepeat);
+  }
+}
+
+/** Returns the error for a response that is not a success. */
+export function failureOf(
+  { name, message = "" }: NonNullable<Response["error"]>,
+  position?: string,
+): RefusedError | OutcomeUnknownError {
+  if (name !== "AlreadyUsed") return new RefusedError(name, message, position);
+  const error = new OutcomeUnknownError(`${name}: ${message}`);
+  return Object.assign(error, { code: name });
+}
+
+function tooLarge(bytes: number, max: number): string {
+  return `the request has ${bytes} bytes, and the gateway's message_bytes_max allows ${max}`;
+}
+
+function isInFlight({ phase }: Request): boolean {
+  return phase === "sent";
+}
+
+/** Whether a request waits behind a refused publish. */
+function isOrderedPublish({ frame, isUrgent }: Request): boolean {
+  if (isUrgent) return false;
+  return frame.type === "sendToGroup" || frame.type === "transaction";
+}
+
+function isPlainPublish(request: Request): boolean {
+  return (
+    isOrderedPublish(request) &&
+    request.latestOf === undefined &&
+    startedStreamOf(request.frame) === undefined
+  );
+}
+
+function isExpired({ countdown, expiry }: Request): boolean {
+  return countdown !== undefined && expiry?.secondsLeft === 0;
+}
+
+/** Returns the id of the stream that a frame starts, continues or ends. */
+export function streamIdOf(frame: Upstream): string | undefined {
+  return "streamId" in frame ? frame.streamId : startedStreamOf(frame);
+}
+
+/** Returns the id of the stream that a frame starts. */
+export function startedStreamOf(frame: Upstream): string | undefined {
+  return frame.type === "sendToGroup" ? frame.stream?.streamId : undefined;
+}

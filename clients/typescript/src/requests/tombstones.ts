@@ -1,0 +1,97 @@
+/**
+ * Learns what became of a lost session's unanswered requests. The session has
+ * left a tombstone with the ack ids that it executed, and the gateway shows that
+ * to each resume. So to ask is to resume, with the usual retries.
+ */
+import type { SocketEnd } from "../link/connection.js";
+import type { Session } from "../link/session.js";
+import type { Tombstone } from "../wire/frames.js";
+import { type Request, type Requests, startedStreamOf } from "./requests.js";
+
+/** After `Stale`, a worker leaves the job to its next attempt. */
+const NOT_EXECUTED = {
+  name: "Stale",
+  message: "the session ended before the job was settled",
+};
+
+export class Tombstones {
+  readonly #session: Session;
+  readonly #requests: Requests;
+  /** True after a 1008 without a tombstone, until a socket has a session. */
+  #isAsking = false;
+
+  constructor(session: Session, requests: Requests) {
+    this.#session = session;
+    this.#requests = requests;
+  }
+
+  /**
+   * Takes the end of a socket with 1008. Returns true if the client must resume
+   * before it gives the session up. The socket that had the session gets no
+   * tombstone, and if that ends before its first frame, it looks like a refused
+   * resume. So only the second 1008 in a row shows that there is none.
+   */
+  mustAsk({ tombstone }: SocketEnd): boolean {
+    if (tombstone || this.#isAsking) return false;
+    if (!this.#session.current) return false;
+    this.#isAsking = this.#covered().some(({ copies }) => copies > 0);
+    return this.#isAsking;
+  }
+
+  onAttached(): void {
+    this.#isAsking = false;
+  }
+
+  /**
+   * Ends the requests whose outcome the tombstone has, and leaves `copies` at 0
+   * in those that the next session can send. Call it in the step that forgets
+   * the session, so that one write stores both.
+   */
+  apply({ knownFrom, executed = [] }: Tombstone): void {
+    const known = this.#covered().filter(
+      ({ frame }) => frame.ackId! >= knownFrom,
+    );
+    const unexecuted = [];
+    for (const request of known) {
+      const ackId = request.frame.ackId!;
+      if (executed.some(([first, last]) => first <= ackId && ackId <= last)) {
+        this.#requests.finish(request, { duplicate: true });
+      } else {
+        unexecuted.push(request);
+      }
+    }
+
+    // Only now is it known which of these were overtaken.
+    for (const request of unexecuted) {
+      if (settlesJob(request) && request.copies > 0) {
+        this.#requests.finish(request, { error: NOT_EXECUTED });
+      } else if (request.isOvertaken) {
+        // A resend would reorder, so it fails with those that may have taken
+        // effect.
+        request.copies = 1;
+      } else {
+        request.copies = 0;
+      }
+    }
+  }
+
+  #covered(): Request[] {
+    return this.#requests.outstanding.filter(isCovered);
+  }
+}
+
+/**
+ * Whether a tombstone decides a request. The ack id of a transaction with an
+ * input is too high for one, and a request with a scope has an owner that
+ * repeats it.
+ */
+function isCovered({ frame, scope }: Request): boolean {
+  if (frame.type === "transaction") return frame.sequenceId === undefined;
+  if (frame.type === "settle") return !scope;
+  return frame.type === "sendToGroup" && startedStreamOf(frame) === undefined;
+}
+
+function settlesJob({ frame }: Request): boolean {
+  if (frame.type === "transaction") return frame.settle.length > 0;
+  return frame.type === "settle";
+}

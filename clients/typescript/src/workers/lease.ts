@@ -1,0 +1,659 @@
+/** A job, and the lease that keeps it from going to other workers. */
+import { checkOptions } from "../base/arguments.js";
+import { deferred, ignore, within } from "../base/async.js";
+import { type Moment, msSince } from "../base/clock.js";
+import {
+  ClosedError,
+  OutcomeUnknownError,
+  RefusedError,
+} from "../base/errors.js";
+import { abortWith, fromUtf8, toUtf8 } from "../base/host.js";
+import type { Envelope } from "../groups/inbox.js";
+import type { Request, Requests } from "../requests/requests.js";
+import type { MessageFrame, Response, Settlement } from "../wire/frames.js";
+import { LATE_SHARE } from "./credit.js";
+
+/**
+ * A lease is renewed this often within its duration, so that one late renewal
+ * does not lose it.
+ */
+const RENEWALS_PER_LEASE = 3;
+
+/**
+ * A renewal does not wait for the ack of the one before, which may be behind
+ * other jobs on a slow link. This many keep a lease for four times its length.
+ */
+const UNANSWERED_RENEWALS_MAX = 9;
+
+/** A job begins only while less than this share of its lease may be gone. */
+const BEGIN_SHARE = 1 / 2;
+
+/**
+ * After this many slow renewals in a row, a job begins with less than half of
+ * its lease. On a slow link, it would otherwise be kept and never begin.
+ */
+const SLOW_RENEWALS_MAX = 2;
+
+const REASON_BYTES_MAX = 1_024;
+
+/** How long running jobs may go on once their worker is told to stop. */
+export const GRACE_SECONDS = 25;
+
+/**
+ * How long a worker that stops waits for a cancelled handler, or for the
+ * gateway. Twice this and the default grace time fit into the 30 s after which
+ * Kubernetes kills a process.
+ */
+export const STOP_MS = 2_000;
+
+/** A job that is abandoned as the process exits waits this long. */
+const EXIT_SECONDS = 1;
+
+/**
+ * A lease looks at the clocks at least this often, because timers stand still
+ * while the machine sleeps. That also shows if the event loop is blocked.
+ */
+const TICK_MS = 250;
+
+const UNRENEWED = "the lease may have run out before it could be renewed";
+
+const MISSED =
+  "lost its lease before it began; if that keeps happening on a slow link, raise ackWaitSeconds";
+
+const OVERDUE = "the job has run for longer than renewForSeconds";
+
+const BLOCKED = "the event loop was blocked";
+
+const ABANDONED =
+  "the job was abandoned when its stream failed; to keep the attempt, release it inside the stream's source";
+
+export interface DeadLetterOptions {
+  /**
+   * Why the job failed: a text, or a caught error. Operators see the last
+   * reason with the message. It is cut to 1,024 bytes.
+   */
+  reason?: unknown;
+}
+
+export interface AbandonOptions extends DeadLetterOptions {
+  /**
+   * The time until the message is delivered again. Default: the subscription's
+   * backoff.
+   */
+  delaySeconds?: number;
+}
+
+export interface ReleaseOptions extends DeadLetterOptions {
+  /** The time until the message is delivered again, up to 12 hours. Default: 1. */
+  delaySeconds?: number;
+}
+
+/**
+ * A message of a subscription, leased to this client. Settle it with one of its
+ * methods, or in a transaction. They reject with the code `Stale` if the lease
+ * has ended, or the session was lost before it executed them. In a loop, any
+ * attempt to settle ends the renewals. A handler whose settlement is refused for
+ * another reason still has the job.
+ */
+export interface Job<Json = any> extends Envelope<Json> {
+  readonly subscription: string;
+  /** The number of this attempt, from 1. After a release, it is the same. */
+  readonly attempt: number;
+  /**
+   * The same for every attempt at this message. Store it with effects outside
+   * the hub, to make them happen once.
+   */
+  readonly key: string;
+  /**
+   * The message's place in the hub's log, as `EPOCH.REVISION.PART`. A rewind
+   * from it gives the group's later messages. Absent if the job was replayed, or
+   * is from an earlier epoch.
+   */
+  readonly position?: string;
+  /**
+   * Aborted when the lease has ended, or may have run out while the gateway was
+   * silent, and when the grace time of a worker that stops is over.
+   */
+  readonly signal: AbortSignal;
+  complete(): Promise<void>;
+  /**
+   * Gives the message back for another attempt. After its last attempt, it
+   * becomes a dead letter.
+   */
+  abandon(options?: AbandonOptions): Promise<void>;
+  /**
+   * Gives the message back without using up an attempt, such as when a provider
+   * answers 429. Only the subscription's retention ends repeated releases.
+   */
+  release(options?: ReleaseOptions): Promise<void>;
+  /**
+   * Makes the message a dead letter. It stays in its subscription, where an
+   * operator can look at it, replay it or purge it.
+   */
+  deadLetter(options?: DeadLetterOptions): Promise<void>;
+}
+
+export type Delivery = NonNullable<MessageFrame["delivery"]>;
+
+interface LeaseOwner {
+  onError(error: unknown): void;
+  onEnd(): void;
+  /** Called repeatedly once a renewal has had no answer for `lateMs`. */
+  onLate(lateMs: number): void;
+  onRenewed(): void;
+}
+
+export class Lease {
+  readonly job: Job;
+  /** What the job was given to. Absent while it has not begun. */
+  holder: "loop" | "handler" | undefined;
+  /** True while a handler runs, after which `work` settles the job if need be. */
+  isInHandler = false;
+  /** The time from `#unhinderedSince` to the last renewal's ack, in leases. */
+  unhinderedShare = 0;
+  readonly #delivery: Delivery;
+  readonly #requests: Requests;
+  readonly #owner: LeaseOwner;
+  readonly #abort = new AbortController();
+  readonly #cancelled = deferred();
+  readonly #ended = deferred();
+  #finished = deferred();
+  #timer: ReturnType<typeof setTimeout> | undefined;
+  /** A moment that precedes the grant, or the last renewal that has succeeded. */
+  #countedFrom: Moment;
+  /**
+   * When the job arrived, or a late renewal was answered. Until then, it may
+   * only have waited for the link.
+   */
+  #unhinderedSince = performance.now();
+  #unansweredRenewals = 0;
+  /** When their number was last 0. */
+  #renewingSince = 0;
+  #latestRenewal: Request | undefined;
+  #nextAnswer = deferred();
+  /** How many renewals in a row have taken half of the lease or more. */
+  #slowRenewals = 0;
+  /** See `onOutage`. It lasts until a renewal is prompt. */
+  #mayBeExtended = false;
+  #tickedAt = Infinity;
+  /** The longest time between two ticks since the last prompt renewal. */
+  #blockedMs = 0;
+  #graceSeconds = 0;
+  #renewForMs = Infinity;
+  #renewUntil = 0;
+  #settling: Promise<void> | undefined;
+  #hasEnded = false;
+  #hasReported = false;
+  #isGivenBack = false;
+  #isStreamAborted = false;
+  #hasReason = false;
+
+  constructor(
+    envelope: Envelope,
+    delivery: Delivery,
+    grantedAfter: Moment,
+    requests: Requests,
+    owner: LeaseOwner,
+  ) {
+    this.#delivery = delivery;
+    this.#countedFrom = grantedAfter;
+    this.#requests = requests;
+    this.#owner = owner;
+    const settle = async (
+      outcome: Settlement["outcome"],
+      options?: AbandonOptions,
+    ) => {
+      const { result } = requests.submit(
+        { type: "settle", ...this.settlement(outcome, options) },
+        { isUrgent: true },
+      );
+      await this.settleBy(result.promise, outcome);
+    };
+    this.job = {
+      ...envelope,
+      subscription: delivery.subscription,
+      attempt: delivery.attempt,
+      // The last segment of a delivery id names the lease.
+      key: delivery.id.slice(0, delivery.id.lastIndexOf(".")),
+      position: delivery.position,
+      signal: this.#abort.signal,
+      complete: () => settle("complete"),
+      abandon: (options) => settle("abandon", options),
+      release: (options) => settle("release", options),
+      deadLetter: (options) => settle("deadLetter", options),
+    };
+  }
+
+  /** The properties that name this lease in a request. */
+  get names(): Pick<Settlement, "subscription" | "delivery"> {
+    return {
+      subscription: this.#delivery.subscription,
+      delivery: this.#delivery.id,
+    };
+  }
+
+  /** True until the job is being settled, or the lease is no longer renewed. */
+  get isOpen(): boolean {
+    return !this.#settling && !this.#hasEnded;
+  }
+
+  /**
+   * True if the job must not begin before a renewal, because another worker may
+   * have it, or may get it soon.
+   */
+  get isInDoubt(): boolean {
+    const share = this.#slowRenewals < SLOW_RENEWALS_MAX ? BEGIN_SHARE : 1;
+    return this.isOpen && this.#msUntil(share) <= 0;
+  }
+
+  /** The share of the lease that may be gone. */
+  get spentShare(): number {
+    return msSince(this.#countedFrom) / this.#lengthMs;
+  }
+
+  /** True if it was settled, other than as complete, before any cancellation. */
+  get isGivenBack(): boolean {
+    return this.#isGivenBack;
+  }
+
+  /** Resolves when `isOpen` becomes false. */
+  get finished(): Promise<void> {
+    return this.#finished.promise;
+  }
+
+  /** Resolves when the lease is no longer renewed. */
+  get ended(): Promise<void> {
+    return this.#ended.promise;
+  }
+
+  settlement(
+    outcome: Settlement["outcome"],
+    options: AbandonOptions = {},
+  ): Settlement {
+    if (outcome === "deadLetter") {
+      checkOptions(options as DeadLetterOptions, ["reason"]);
+    }
+    checkOptions(options, ["reason", "delaySeconds"]);
+    const { reason } = options;
+    let { delaySeconds } = options;
+    // The gateway takes whole seconds, and a backoff with jitter has fractions.
+    if (typeof delaySeconds === "number" && delaySeconds > 0) {
+      delaySeconds = Math.ceil(delaySeconds);
+    }
+    return { ...this.names, outcome, delaySeconds, reason: reasonText(reason) };
+  }
+
+  /** Starts renewing. */
+  keep(renewForSeconds: number): void {
+    this.#renewForMs = renewForSeconds * 1_000;
+    this.#renewUntil = performance.now() + this.#renewForMs;
+    // `renewForSeconds` does not limit a renewal that is due on arrival.
+    if (this.#msUntil(1 / RENEWALS_PER_LEASE) <= 0) void this.renew();
+    this.#tick();
+  }
+
+  /**
+   * Starts a renewal, unless one is under way. Resolves when one is answered,
+   * or the job is no longer open.
+   */
+  renew(): Promise<void> {
+    if (this.#unansweredRenewals === 0) void this.#addRenewal();
+    return Promise.race([this.#nextAnswer.promise, this.finished]);
+  }
+
+  /**
+   * Notes that the gateway may be down. Its leases are then extended, so a
+   * running job goes on until a renewal is refused.
+   */
+  onOutage(): void {
+    this.#mayBeExtended = true;
+  }
+
+  /** Gives the job out. The time for which it has waited does not count. */
+  begin(holder: Lease["holder"], graceSeconds: number): void {
+    this.holder = holder;
+    this.#graceSeconds = graceSeconds;
+    this.#renewUntil = performance.now() + this.#renewForMs;
+  }
+
+  /**
+   * Follows the request that settles this lease. Renewals go on meanwhile,
+   * because backpressure can hold up a transaction.
+   */
+  settleBy(
+    response: Promise<Response>,
+    outcome: Settlement["outcome"],
+  ): Promise<void> {
+    if (outcome !== "complete" && !this.job.signal.aborted) {
+      this.#isGivenBack = true;
+    }
+    this.#finished.resolve();
+    this.#settling = response.then(
+      () => this.end(),
+      (error) => {
+        const isRefused = error instanceof RefusedError && !isStale(error);
+        if (isRefused && this.isInHandler && !this.#hasEnded) {
+          this.#settling = undefined;
+          this.#finished = deferred();
+          throw error;
+        }
+        this.#explain(error);
+        if (!this.#hasEnded && isStale(error)) this.end(error);
+        else this.end();
+        throw error;
+      },
+    );
+    return this.#settling;
+  }
+
+  /**
+   * Tells the gateway why the attempt fails, if that will end without a
+   * settlement to say so: with its stream, or by running out. A renewal carries
+   * the reason, which only operators see. Later reasons are consequences.
+   */
+  leaveReason(reason: unknown): void {
+    if (!this.isOpen || this.#hasReason) return;
+    this.#hasReason = true;
+    this.#submitRenewal(reason);
+  }
+
+  /** Follows the opening of a stream, whose end settles this lease. */
+  streamBy(opening: Promise<{ closed: Promise<void> }>): void {
+    opening.then(
+      ({ closed }) =>
+        closed.then(
+          () => this.end(),
+          (error) => {
+            this.#isStreamAborted = error.code === "UserError";
+            this.end(error);
+          },
+        ),
+      (error) => {
+        // After any other refusal, the job can still be settled.
+        if (isStale(error) || error.code === "Cancelled") this.end(error);
+      },
+    );
+  }
+
+  /**
+   * Abandons a job that has begun, and releases any other, unless it is being
+   * settled. It never rejects.
+   */
+  async giveBack(delaySeconds = 0): Promise<void> {
+    if (this.#settling) return this.#settling.then(ignore, ignore);
+    const settling = this.holder
+      ? this.job.abandon({ delaySeconds, reason: stoppedError() })
+      : this.job.release({ delaySeconds });
+    await settling.catch(ignore);
+  }
+
+  /**
+   * Waits for the answer to the job's settlement. Without a gateway none comes,
+   * so it waits only briefly once the job is cancelled.
+   */
+  async settled(): Promise<void> {
+    await Promise.race([this.ended, this.#cancelled.promise]);
+    await within(STOP_MS, this.ended);
+  }
+
+  /**
+   * Gives the job a grace time, by default its worker's, and then cancels it.
+   * Resolves shortly after that at the latest.
+   */
+  async windDown(graceSeconds = this.#graceSeconds): Promise<void> {
+    const over = Promise.race([this.ended, this.#cancelled.promise]);
+    await within(graceSeconds * 1_000, over);
+    if (!this.#hasEnded) this.cancel(stoppedError());
+    await this.settled();
+  }
+
+  /** Emits the job's first error, of which later ones are consequences. */
+  report(error: unknown): void {
+    if (!this.#hasReported) this.#owner.onError(error);
+    this.#hasReported = true;
+  }
+
+  /** Tells the application to stop working on the job. */
+  cancel(reason: unknown): void {
+    abortWith(this.#abort, reason);
+    this.#cancelled.resolve();
+  }
+
+  /**
+   * Stops renewing. The lease is remembered while it may last, so that the
+   * client can abandon it when it closes.
+   */
+  letRunOut(): void {
+    if (this.#hasEnded) return;
+    this.#stopRenewing();
+    this.#timer = setTimeout(
+      () => this.end(),
+      Math.min(this.#lengthMs, 2 ** 31 - 1),
+    );
+  }
+
+  /** Stops renewing. With a reason, it also cancels the job. */
+  end(reason?: unknown): void {
+    this.#stopRenewing();
+    this.#owner.onEnd();
+    this.#explain(reason);
+    if (reason) this.cancel(reason);
+  }
+
+  #stopRenewing(): void {
+    this.#measureBlock();
+    this.#hasEnded = true;
+    clearTimeout(this.#timer);
+    this.#finished.resolve();
+    this.#ended.resolve();
+  }
+
+  /**
+   * Adds the cause to a `Stale` that follows a failed stream or a blocked event
+   * loop.
+   */
+  #explain(error: unknown): void {
+    if (!isStale(error)) return;
+    if (this.#isStreamAborted) return addCause(error, ABANDONED);
+    const { waitSeconds } = this.#delivery;
+    this.#measureBlock();
+    // A shorter block leaves time for the next renewal.
+    if (this.#blockedMs < this.#lengthMs / 2) return;
+    if (error.message.includes(BLOCKED)) return;
+    const seconds = this.#blockedMs / 1_000;
+    addCause(
+      error,
+      `${BLOCKED} for ${seconds.toFixed(1)} s, so the lease of ${waitSeconds} s could not be renewed; move that work to a worker thread, or raise ackWaitSeconds`,
+    );
+    this.report(error);
+  }
+
+  get #lengthMs(): number {
+    return this.#delivery.waitSeconds * 1_000;
+  }
+
+  get #lateMs(): number {
+    return LATE_SHARE * this.#lengthMs;
+  }
+
+  /** The time until this share of the lease may be gone. */
+  #msUntil(share: number): number {
+    return share * this.#lengthMs - msSince(this.#countedFrom);
+  }
+
+  #measureBlock(): void {
+    if (this.#hasEnded) return;
+    const now = performance.now();
+    this.#blockedMs = Math.max(this.#blockedMs, now - this.#tickedAt);
+    this.#tickedAt = now;
+  }
+
+  #tick(): void {
+    if (this.#hasEnded) return;
+    this.#measureBlock();
+    const renewalMs = this.#msUntil(1 / RENEWALS_PER_LEASE);
+    const endMs = this.#msUntil(1);
+    const delays = [TICK_MS, renewalMs, endMs].filter((ms) => ms > 0);
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(() => this.#tick(), Math.min(...delays));
+    if (endMs <= 0) this.#onTimeUp();
+    if (renewalMs <= 0 && this.#mayAddRenewal()) this.#onRenewalDue();
+    if (this.#isRenewalLate()) this.#owner.onLate(this.#lateMs);
+  }
+
+  #isRenewalLate(): boolean {
+    if (this.#unansweredRenewals === 0) return false;
+    return performance.now() - this.#renewingSince >= this.#lateMs;
+  }
+
+  #mayAddRenewal(): boolean {
+    if (this.#unansweredRenewals === 0) return true;
+    if (this.#unansweredRenewals >= UNANSWERED_RENEWALS_MAX) return false;
+    const sentAt = this.#latestRenewal?.sentAt?.monotonic ?? Infinity;
+    return performance.now() - sentAt >= this.#lengthMs / RENEWALS_PER_LEASE;
+  }
+
+  /** Renewals go on, because the lease may have lasted, and the job still runs. */
+  #onTimeUp(): void {
+    if (!this.holder || !this.isOpen || this.#mayBeExtended) return;
+    if (this.job.signal.aborted) return;
+    const error = new RefusedError("Stale", UNRENEWED);
+    this.#explain(error);
+    this.cancel(error);
+  }
+
+  #onRenewalDue(): void {
+    if (performance.now() < this.#renewUntil) {
+      void this.#addRenewal();
+    } else if (!this.holder) {
+      // No handler has started this job, because an earlier one hangs. Give it
+      // back, so that it loses no attempt.
+      void this.giveBack();
+    } else {
+      this.leaveReason(OVERDUE);
+      this.end(new RefusedError("Stale", OVERDUE));
+    }
+  }
+
+  #submitRenewal(reason?: unknown): Request {
+    return this.#requests.submit(
+      { type: "settle", ...this.settlement("renew", { reason }) },
+      { isUrgent: true, scope: "process" },
+    );
+  }
+
+  async #addRenewal(): Promise<void> {
+    if (this.#unansweredRenewals === 0) this.#renewingSince = performance.now();
+    this.#unansweredRenewals++;
+    await this.#sendRenewal();
+    this.#unansweredRenewals--;
+    this.#nextAnswer.resolve();
+    this.#nextAnswer = deferred();
+  }
+
+  async #sendRenewal(): Promise<void> {
+    while (!this.#hasEnded) {
+      try {
+        const request = this.#submitRenewal();
+        this.#latestRenewal = request;
+        await request.result.promise;
+        return this.#onRenewed(request.sentAt!);
+      } catch (error) {
+        // A lease outlives its session. A renewal that follows the job's own
+        // settlement is refused, which means nothing.
+        if (error instanceof OutcomeUnknownError) continue;
+        if (!this.#settling) this.#onRenewalRefused(error);
+        return;
+      }
+    }
+  }
+
+  #onRenewalRefused(error: unknown): void {
+    // No handler sees such a job, which may become a dead letter this way.
+    const isMissed = this.isOpen && !this.holder && isStale(error);
+    this.end(error);
+    if (!isMissed) return;
+    const { key, subscription } = this.job;
+    const message = `job ${key} of ${subscription} ${MISSED}`;
+    this.report(new RefusedError("Stale", message));
+  }
+
+  #measureUnhindered(): void {
+    const now = performance.now();
+    if (this.#isRenewalLate()) this.#unhinderedSince = now;
+    this.unhinderedShare = (now - this.#unhinderedSince) / this.#lengthMs;
+  }
+
+  #onRenewed(sentAt: Moment): void {
+    this.#countedFrom = sentAt;
+    this.#measureUnhindered();
+    this.#owner.onRenewed();
+    if (this.#msUntil(BEGIN_SHARE) <= 0) {
+      this.#slowRenewals++;
+      return;
+    }
+    this.#slowRenewals = 0;
+    this.#mayBeExtended = false;
+    this.#blockedMs = 0;
+  }
+}
+
+/**
+ * Gives jobs their grace time, and then cancels them. Returns false if
+ * `stopped` has not resolved shortly after that.
+ */
+export async function drain(
+  leases: Iterable<Lease>,
+  stopped: Promise<unknown>,
+  graceSeconds: number,
+): Promise<boolean> {
+  const hasStopped = stopped.then(() => true);
+  if (await within(graceSeconds * 1_000, hasStopped)) return true;
+  for (const lease of leases) lease.cancel(stoppedError());
+  return (await within(STOP_MS, hasStopped)) ?? false;
+}
+
+/** Gives jobs back although they still run, because the process is about to exit. */
+export function abandonAtExit(leases: Iterable<Lease>): Promise<unknown> {
+  const settled = [...leases].map((lease) => lease.giveBack(EXIT_SECONDS));
+  return within(STOP_MS, Promise.all(settled));
+}
+
+/** Throws a `TypeError` unless `seconds` can be a grace time. */
+export function checkGrace(seconds: number): void {
+  if (typeof seconds !== "number" || !(seconds >= 0)) {
+    throw new TypeError("graceSeconds must be a number, 0 or more");
+  }
+}
+
+function stoppedError(): Error {
+  return new ClosedError("the worker has stopped");
+}
+
+/**
+ * Changes the error itself, which also reaches the application through streams
+ * and transactions.
+ */
+function addCause(error: Error, cause: string): void {
+  const { message } = error;
+  if (message.includes(cause)) return;
+  error.message = `${message} (${cause})`;
+  error.stack = error.stack?.replace(message, error.message);
+}
+
+function isStale(error: unknown): error is RefusedError {
+  return error instanceof RefusedError && error.code === "Stale";
+}
+
+/**
+ * Cuts a reason between two characters, because the gateway would refuse the
+ * whole settlement for a longer one.
+ */
+function reasonText(reason: unknown): string | undefined {
+  if (reason === undefined) return undefined;
+  const bytes = toUtf8(String(reason).slice(0, REASON_BYTES_MAX));
+  let end = REASON_BYTES_MAX;
+  // A byte of the form 10xxxxxx continues a character.
+  while ((bytes[end] ?? 0) >> 6 === 0b10) end--;
+  return fromUtf8(bytes.subarray(0, end));
+}
