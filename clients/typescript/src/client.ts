@@ -290,7 +290,8 @@ export class OncewireClient {
    * Opens a handle that has a group's messages. It may be called before
    * `start`, and any number of times for a group. A handle lives in memory:
    * after a restart, ask for a `rewind`. Throws a `RefusedError` if an argument
-   * is invalid.
+   * is invalid, and a `TypeError` if you have called `join` for the group and
+   * have not left it.
    */
   group<Json = any>(name: string, options: JoinOptions = {}): Group<Json> {
     checkOptions(options, ["rewind", "metadata"]);
@@ -307,7 +308,8 @@ export class OncewireClient {
 
   /**
    * Joins a group for `messages()`. A member that asks for a `rewind` gets
-   * those messages again.
+   * those messages again. Rejects with a `TypeError` while the group has an open
+   * handle.
    */
   async join(
     group: string,
@@ -321,7 +323,7 @@ export class OncewireClient {
   }
 
   /**
-   * Undoes `join`. The session stays in the group while that has open handles.
+   * Undoes `join`. Rejects with a `TypeError` while the group has an open handle.
    */
   async leave(group: string): Promise<void> {
     this.#checkRunning();

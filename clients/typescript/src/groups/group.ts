@@ -44,7 +44,7 @@ export interface Group<Json = any> extends AsyncIterable<GroupMessage<Json>> {
   setMetadata(metadata: Metadata): Promise<void>;
   /**
    * Ends the iteration. The last handle to close leaves the group, unless
-   * `join` or the token has put the session into it.
+   * the token has put the session into it.
    */
   close(): void;
 }

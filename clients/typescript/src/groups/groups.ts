@@ -102,20 +102,22 @@ export class Groups {
     this.#runPostponed();
   }
 
-  /** Joins for `messages()`. Throws if the request is invalid. */
+  /**
+   * Joins for `messages()`. Throws if the request is invalid, or the group has
+   * a handle.
+   */
   join(name: string, options: JoinOptions): Promise<Response> {
+    if (this.#memberships.get(name)?.hasHandles) throw mixedUseOf(name);
     const request = this.#context.requests.submit(joinFrame(name, options));
     this.#membership(name).joinMessages(request);
     return request.result.promise;
   }
 
-  /**
-   * Leaves for `messages()`. The session stays in the group while it has
-   * handles.
-   */
+  /** Undoes `join`. Rejects if the group has a handle. */
   async leave(name: string): Promise<void> {
     const membership = this.#memberships.get(name);
-    if (membership?.hasHandles) return membership.closeMessages();
+    if (membership?.hasHandles) throw mixedUseOf(name);
+    membership?.onLeaveCalled();
     const request = this.#context.requests.submit({
       type: "leaveGroup",
       group: name,
@@ -123,7 +125,10 @@ export class Groups {
     await request.result.promise;
   }
 
-  /** Adds a reader, and joins for it. Throws if the request is invalid. */
+  /**
+   * Adds a handle's reader, and joins for it. Throws if the request is invalid,
+   * or `join` has joined the group.
+   */
   open(
     name: string,
     kind: "handle" | "presence",
@@ -138,6 +143,7 @@ export class Groups {
       return { setMetadata: () => Promise.reject(error), close: ignore };
     }
     const membership = this.#membership(name);
+    if (membership.isJoinCalled) throw mixedUseOf(name);
     const reader = new Reader(kind, listener, frame.rewind);
     membership.addHandle(reader);
     this.#afterRestore(() => membership.joinHandle(reader, frame));
@@ -431,4 +437,10 @@ export class Groups {
     }
     return membership;
   }
+}
+
+function mixedUseOf(group: string): TypeError {
+  return new TypeError(
+    `read the group ${JSON.stringify(group)} either through handles from group(), or through join() and leave(), but not both at once`,
+  );
 }

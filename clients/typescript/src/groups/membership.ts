@@ -1,5 +1,7 @@
 /**
  * The session's membership in one group, which all readers of that group share.
+ * The application either opens handles for it, or calls `join`. In a group of
+ * the token, `messages()` reads in both cases.
  *
  * Each reader joins for itself, with its own rewind. In a new session, it joins
  * again from its cursor. Only a group of the token, which the session may lack
@@ -155,6 +157,8 @@ export class Membership {
    * an earlier page.
    */
   #isForHandles = false;
+  /** True from a call of `join` until it fails, or until a call of `leave`. */
+  #isJoinCalled = false;
   #hasHistory: boolean | undefined;
   #metadata: Metadata | undefined;
   /** Set from a new session's start until all readers have continued. */
@@ -167,6 +171,10 @@ export class Membership {
 
   get isInToken(): boolean {
     return this.#isInToken;
+  }
+
+  get isJoinCalled(): boolean {
+    return this.#isJoinCalled;
   }
 
   get hasHandles(): boolean {
@@ -204,6 +212,11 @@ export class Membership {
   joinMessages(request: Request): void {
     const reader = this.#openMessages();
     this.#joins.set(request, { reader, isRestored: false });
+    this.#isJoinCalled = true;
+  }
+
+  onLeaveCalled(): void {
+    this.#isJoinCalled = false;
   }
 
   /** Adds a handle, which waits until `joinHandle` is called. */
@@ -219,10 +232,15 @@ export class Membership {
       !reader.asksForRewind && this.#hasHistory !== false;
     const mustBeNew = isPresence || (this.#isForHandles && wantsRewindOnJoin);
     this.#isForHandles = true;
-    if (isPresence) this.closeMessages();
+    // The previous client may have called `join`, or a leave may have no ack yet.
+    for (const [request, join] of this.#joins) {
+      if (!join.reader.isHandle) this.#joins.delete(request);
+    }
+    if (isPresence || !this.#isInToken) this.#closeMessages();
+    else this.#messages?.unjoin();
 
     const isFirst = this.#readers.find(({ isHandle }) => isHandle) === reader;
-    if (mustBeNew && isFirst && !this.#isNeededByMessages()) this.#leave();
+    if (mustBeNew && isFirst && !this.#isInToken) this.#leave();
     this.#store();
     const request = this.#context.requests.submit(frame, { scope: "process" });
     this.#joins.set(request, { reader, isRestored: false });
@@ -242,21 +260,12 @@ export class Membership {
     this.#context.onHandleClosed();
   }
 
-  /** Stops reading for `messages()`, without leaving the group. */
-  closeMessages(): void {
-    const reader = this.#messages;
-    if (reader) this.#remove(reader);
-    this.#isInToken = false;
-    this.#storeProgress();
-    this.#store();
-  }
-
   /**
    * Leaves the group if the session is in it only for handles that are closed.
    */
   leaveIfUnread(): void {
     if (!this.#isForHandles || this.hasHandles) return;
-    if (this.#isNeededByMessages() || this.#isLeaving()) return;
+    if (this.#isForMessages || this.#isJoinCalled || this.#isLeaving()) return;
     this.#leave();
   }
 
@@ -410,6 +419,8 @@ export class Membership {
     if (!reader.isHandle) {
       const wasMember = this.#isForMessages || reader.cursor.progress;
       if (!wasMember) this.#resetMessages();
+      this.#isJoinCalled &&=
+        reader.state === "joined" || this.#isJoining(reader);
       return;
     }
     if (error.code === "Forbidden" && this.#isGivenByToken(request)) {
@@ -552,10 +563,6 @@ export class Membership {
     if (this.#isInToken) this.#openMessages();
 
     for (const reader of this.#readers) {
-      // `leave` ends the token's part for `messages()` only.
-      const hasFollowed =
-        wasInToken || (reader.isHandle && reader.state === "following");
-      const hasLostToken = hasFollowed && !this.#isInToken;
       // The token's rewind may reach back to before the reader's first message.
       if (this.#isInToken) reader.cursor.dropOlder();
       // A handle that asks for no rewind gets that of the token's group.
@@ -563,8 +570,9 @@ export class Membership {
       if (reader.state === "joined") {
         this.#rejoin(reader);
       } else if (reader.state === "following") {
-        if (hasLostToken && reader.isHandle) this.#rejoin(reader);
-        else this.#followOn(reader, session, hasFollowed);
+        // Only the token has let a handle follow, so now it needs a join.
+        if (reader.isHandle && !this.#isInToken) this.#rejoin(reader);
+        else this.#followOn(reader, session, wasInToken);
       }
     }
     this.#isForHandles = this.hasHandles;
@@ -765,13 +773,23 @@ export class Membership {
     return reader;
   }
 
+  /** Stops reading for `messages()`, without leaving the group. */
+  #closeMessages(): void {
+    const reader = this.#messages;
+    if (reader) this.#remove(reader);
+    this.#isInToken = false;
+    this.#isJoinCalled = false;
+    this.#storeProgress();
+    this.#store();
+  }
+
   /**
    * Takes `messages()` out of the group. If it is about to join, its reader
    * stays, and starts anew.
    */
   #resetMessages(): void {
     const reader = this.#messages;
-    if (!reader || !this.#isJoining(reader)) return this.closeMessages();
+    if (!reader || !this.#isJoining(reader)) return this.#closeMessages();
     reader.reset();
     this.#isInToken = false;
     this.#storeProgress();
@@ -780,23 +798,13 @@ export class Membership {
   /** Ends a reader that can't be in the group. */
   #end(reader: Reader, error: Error): void {
     if (reader.isHandle) this.closeHandle(reader);
-    else this.closeMessages();
+    else this.#closeMessages();
     reader.listener.onEnd?.(error);
   }
 
   #remove(reader: Reader): void {
     reader.close();
     this.#readers = this.#readers.filter((other) => other !== reader);
-  }
-
-  /**
-   * True if the session must stay in the group after its last handle has
-   * closed.
-   */
-  #isNeededByMessages(): boolean {
-    const reader = this.#messages;
-    if (!reader) return false;
-    return this.#isForMessages || this.#isJoining(reader);
   }
 
   #isJoining(reader: Reader): boolean {
