@@ -887,8 +887,7 @@ export class OncewireClient {
     return new Urls(this.#settings, this.#session, this.#renewal, {
       hasStarted: () => this.#hasStarted,
       sequenceIds: () => this.#inbox,
-      rewindOfToken: (groups, attempt) =>
-        this.#groups.rewindOfToken(groups, attempt),
+      rewindOfToken: (groups) => this.#groups.rewindOfToken(groups),
       onInvalid: (error) => this.#started.reject(error),
       onForeign: () => this.#onForeignUrl(),
       onError: (error) => this.#onUrlError(error),

@@ -14,12 +14,6 @@ import { toPayload } from "../wire/payload.js";
 const EMPTY_CHECKSUM = 0x811c9dc5;
 
 /**
- * The rewind that asks for the messages of the log's current epoch, without
- * those that a restore has brought back.
- */
-export const REWIND_EPOCH = "epoch";
-
-/**
  * What a reader has received of a group. It is never changed, so an old one can
  * be stored when its message is processed.
  */
@@ -32,6 +26,8 @@ export interface Progress {
    */
   readonly base: number;
   readonly revision: number;
+  /** A later revision that the session has had, in another group. */
+  readonly seen?: number;
   /**
    * False if a part of `revision` may be missing although `base` covers it,
    * because its first message is not known.
@@ -75,14 +71,15 @@ export class Cursor {
   progress: Progress | undefined;
   overlap: Overlap | undefined;
 
-  /** Takes everything up to `revision` as read. */
-  advanceTo(revision: number): void {
+  /** Takes everything up to `revision` as read. See `Progress.seen`. */
+  advanceTo(revision: number, seen?: number): void {
     if (this.progress && this.progress.revision > revision) return;
     this.progress = {
       ...(this.progress ?? progressAt(revision)),
       first: 0,
       base: revision,
       revision,
+      seen,
       isExact: true,
       isEpochStart: undefined,
       checksums: [],
@@ -110,16 +107,6 @@ export class Cursor {
       !this.isReplacedAt(position) &&
       revisionOf(position) > (this.progress?.revision ?? 0)
     );
-  }
-
-  /**
-   * Whether `position` is later in the same log. A log with another epoch, or
-   * with fewer records, may be a restored copy, whose messages the reader has
-   * had.
-   */
-  precedes(position: string): boolean {
-    if (!this.progress || epochOf(position) !== this.epoch) return false;
-    return revisionOf(position) > this.progress.base;
   }
 
   /** Whether accepting this message has changed `overlap`. */
@@ -172,11 +159,27 @@ export function revisionOf(position: string): number {
 }
 
 /**
- * The rewind that follows a revision. Only this form, with the number of a
- * message, may bring more than 1,000.
+ * Returns a rewind that continues a reader which has had the messages up to the
+ * revision `seen`. The gateway never refuses it, leaves out what this client has
+ * published with `noEcho`, and says whether anything is missing.
  */
-export function rewindAfter(epoch: string, revision: number): string {
-  return `${epoch}.${revision}.${2 ** 32 - 1}`;
+export function continuationOf(
+  rewind: string,
+  epoch: string,
+  seen: number,
+): string {
+  return `${rewind}~${epoch}.${seen}`;
+}
+
+/** Returns the one continuation that brings all that these readers lack. */
+export function continuationAfter(epoch: string, all: Progress[]): string {
+  const base = Math.min(...all.map(({ base }) => base));
+  const seen = Math.min(...all.map(({ seen, revision }) => seen ?? revision));
+  // This rewind leaves out the messages that a restore has brought back.
+  if (all.some(({ isEpochStart }) => isEpochStart)) {
+    return continuationOf("epoch", epoch, seen);
+  }
+  return continuationOf(`${epoch}.${base}`, epoch, seen);
 }
 
 function progressAt(revision: number): Progress {

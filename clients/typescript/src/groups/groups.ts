@@ -13,7 +13,7 @@ import type {
   Metadata,
   Response,
 } from "../wire/frames.js";
-import { epochOf, revisionOf, REWIND_EPOCH, rewindAfter } from "./cursor.js";
+import { continuationAfter, epochOf, revisionOf } from "./cursor.js";
 import {
   type Context,
   joinFrame,
@@ -278,23 +278,18 @@ export class Groups {
     this.#setEpoch(undefined);
   }
 
-  /**
-   * The `oncewire_rewind` that continues the token's groups in a new session. A
-   * browser can't see why a handshake has failed, so the attempts take turns in
-   * asking for the gap, for all that is kept of the epoch, and for nothing.
-   */
-  rewindOfToken(groups: string[], attempt: number): string | undefined {
+  /** The `oncewire_rewind` that continues the token's groups in a new session. */
+  rewindOfToken(groups: string[]): string | undefined {
     const cursors = groups
       .flatMap((name) => this.#memberships.get(name)?.tokenReaders ?? [])
       .map(({ cursor }) => cursor)
       .filter(({ progress }) => progress);
     const epoch = cursors[0]?.epoch;
     if (epoch === undefined) return undefined;
-    const base = Math.min(...cursors.map(({ progress }) => progress!.base));
-    const isEpochStart = cursors.some(({ progress }) => progress!.isEpochStart);
-    const gap = isEpochStart ? REWIND_EPOCH : rewindAfter(epoch, base);
-    const turns = [gap, REWIND_EPOCH, undefined];
-    return turns[attempt % turns.length];
+    return continuationAfter(
+      epoch,
+      cursors.map(({ progress }) => progress!),
+    );
   }
 
   /**
@@ -308,16 +303,13 @@ export class Groups {
   ): void {
     const { position, rewound = 0, complete, historyGroups } = frame;
     this.onPosition(position);
-    const rewindsAll = rewind === REWIND_EPOCH;
-    // All that is kept need not reach back to the lost session.
-    const fillsGap = rewind !== undefined && !rewindsAll && complete;
+    const fillsGap = rewind !== undefined && complete;
     const session: NewSession = {
       epoch: this.#epoch,
       position,
       tokenGroups: new Set(groups),
       filledGroups: new Set(fillsGap ? historyGroups : []),
       hasRewind: rewind !== undefined,
-      rewindsAll,
     };
     for (const name of groups) this.#membership(name);
     for (const membership of this.#memberships.values()) {

@@ -21,13 +21,7 @@ import type {
   Upstream,
 } from "../wire/frames.js";
 import { check } from "../wire/validation.js";
-import {
-  epochOf,
-  type Progress,
-  revisionOf,
-  REWIND_EPOCH,
-  rewindAfter,
-} from "./cursor.js";
+import { epochOf, type Progress, revisionOf } from "./cursor.js";
 import {
   type Listener,
   type MessageNumbers,
@@ -37,7 +31,7 @@ import {
   type StoredReader,
 } from "./reader.js";
 
-type JoinError = Error & { code?: string; position?: string };
+type JoinError = Error & { code?: string };
 
 export const MEMBERSHIP_KEY_PREFIX = "membership/";
 const PROGRESS_KEY_PREFIX = "progress/";
@@ -91,8 +85,6 @@ export interface NewSession {
   filledGroups: Set<string>;
   /** True if the URL has asked for earlier messages of the token's groups. */
   hasRewind: boolean;
-  /** True if the URL has asked for all that history keeps of the epoch. */
-  rewindsAll: boolean;
 }
 
 /** Handles are left out, because they end with their client. */
@@ -437,35 +429,20 @@ export class Membership {
     return this.#isInToken && rewind === undefined && metadata === undefined;
   }
 
-  /**
-   * Asks for less: first for what is still kept or what a new epoch has, then
-   * for no earlier messages, and then as for a group without history.
-   */
   #onRejoinRefused(request: Request, reader: Reader, error: JoinError): void {
     if (!reader.isHandle && this.#isLeaving()) return;
     this.#noteGap(reader);
 
-    const { rewind } = optionsOf(request);
-    const { code, position } = error;
-    const isAboutRewind = code === "Compacted" || code === "BadRequest";
-    const isFinal = rewind === undefined || !isAboutRewind;
-    if (isFinal && this.#isInToken && !reader.isHandle) {
+    if (error.code === "BadRequest" && optionsOf(request).rewind === "0") {
+      // The group has lost its history rule.
+      this.#submitRejoin(reader, undefined);
+    } else if (this.#isInToken && !reader.isHandle) {
       // The token's rewind may repeat messages, which only this cursor knows.
       reader.unjoin();
-    } else if (isFinal) {
+    } else {
       if (this.#rejoined) this.#rejoined.error = error;
       reader.reportGap();
       this.#end(reader, error);
-    } else if (position && reader.cursor.isReplacedAt(position)) {
-      reader.cursor.beginEpoch(epochOf(position));
-      if (!reader.isHandle) this.#storeProgress();
-      this.#submitRejoin(reader, REWIND_EPOCH);
-    } else if (position && reader.cursor.precedes(position)) {
-      const kept = rewindAfter(epochOf(position), revisionOf(position));
-      this.#submitRejoin(reader, kept);
-    } else {
-      if (code === "Compacted") reader.cursor.reset();
-      this.#submitRejoin(reader, rewind === "0" ? undefined : "0");
     }
   }
 
@@ -544,7 +521,7 @@ export class Membership {
     for (const reader of this.#readers) {
       const wasMember = reader.state === "joined" || this.#isInToken;
       if (isCaughtUp && wasMember && reader.cursor.progress) {
-        reader.cursor.advanceTo(latest.revision - 1);
+        reader.cursor.advanceTo(latest.revision - 1, latest.revision);
       }
       reader.onSessionLost(session.epoch);
     }
@@ -630,8 +607,8 @@ export class Membership {
       cursor.beginEpoch(epochOf(position));
     } else if (!isSameLog) {
       cursor.reset();
-      // The URL's rewind may be that of an older copy with the same epoch.
-      if (wasInToken && session.rewindsAll && position) {
+      // Without a cursor, nothing tells which of the rewind's messages repeat.
+      if (wasInToken && session.hasRewind && position) {
         reader.skipTo(revisionOf(position));
       }
     }

@@ -1,13 +1,13 @@
 /** One reader of a group: which of the session's messages are news to it. */
 import type { MessageFrame, Response } from "../wire/frames.js";
 import {
+  continuationAfter,
+  continuationOf,
   Cursor,
   epochOf,
   type Overlap,
   type Progress,
   revisionOf,
-  REWIND_EPOCH,
-  rewindAfter,
 } from "./cursor.js";
 
 /**
@@ -239,7 +239,11 @@ export class Reader {
     const { position, rewound = 0 } = join.response;
     if (position === undefined) return;
     const revision = revisionOf(position);
-    if (!this.cursor.isContinuedAt(position)) this.cursor.reset();
+    if (this.cursor.isReplacedAt(position)) {
+      this.cursor.beginEpoch(epochOf(position));
+    } else if (!this.cursor.isContinuedAt(position)) {
+      this.cursor.reset();
+    }
     this.cursor.epoch = epochOf(position);
     if (join.rewind !== "0") this.#skipBefore(join, revision);
     if (rewound > 0) this.#awaited += rewound;
@@ -264,14 +268,14 @@ export class Reader {
   continuation(): { rewind: string; isExact: boolean } | undefined {
     const { epoch, progress } = this.cursor;
     if (epoch === undefined) return undefined;
-    if (progress?.isEpochStart) return { rewind: REWIND_EPOCH, isExact: false };
     if (progress) {
-      const rewind = rewindAfter(epoch, progress.base);
+      const rewind = continuationAfter(epoch, [progress]);
       return { rewind, isExact: progress.isExact };
     }
     // None of the handle's own rewind has arrived.
-    if (this.isHandle && this.#rewind !== undefined) {
-      return { rewind: this.#rewind, isExact: true };
+    if (this.isHandle && this.#rewind && this.#joinedAt < Infinity) {
+      const rewind = continuationOf(this.#rewind, epoch, this.#joinedAt);
+      return { rewind, isExact: true };
     }
     return undefined;
   }

@@ -1,5 +1,6 @@
 /** The client's session as the store keeps it, and whose that store is. */
 import { ignore } from "../base/async.js";
+import { randomId } from "../base/host.js";
 import { withParameters } from "../base/query.js";
 import { type Journal, Stored } from "../stores/journal.js";
 import type { Codec, ConnectedFrame } from "../wire/frames.js";
@@ -10,6 +11,7 @@ const SESSION_KEY = "session";
 /** Set between two sessions: the user of the first. */
 const LOST_KEY = "lost";
 const OWNER_KEY = "owner";
+const CLIENT_ID_KEY = "clientId";
 /** An owner that no URL names. */
 const NOBODY = "";
 
@@ -35,6 +37,7 @@ export class Session {
   /** The protocol of a new session. */
   readonly #protocol: Protocol;
   #current: StoredSession | undefined;
+  #clientId = randomId();
   #writing: Promise<void> | undefined;
   /** The hub and user whose requests the client has, as a URL names them. */
   #subject: string | undefined;
@@ -50,6 +53,14 @@ export class Session {
   /** Absent before the first session, and between two. */
   get current(): StoredSession | undefined {
     return this.#current;
+  }
+
+  /**
+   * The same for all sessions of a store. It tells the gateway whose `noEcho`
+   * messages a continuation must leave out.
+   */
+  get clientId(): string {
+    return this.#clientId;
   }
 
   /** A session keeps its protocol, even if the next client prefers another. */
@@ -95,6 +106,7 @@ export class Session {
    */
   restore(stored: Stored, url: ClientUrl | undefined): void {
     this.#current = stored.get(SESSION_KEY);
+    this.#clientId = stored.get(CLIENT_ID_KEY) ?? this.#clientId;
     this.#latest = this.#current ?? stored.get(LOST_KEY);
     this.#subject = url?.subject;
     if (this.#current && url) this.move(url);
@@ -136,6 +148,7 @@ export class Session {
       protocol: this.#protocol,
       messageBytesMax: frame.messageBytesMax,
     });
+    this.#journal.set(CLIENT_ID_KEY, this.#clientId);
     this.#latest = this.#current;
     this.#subject = url.subject;
     this.claim(url);

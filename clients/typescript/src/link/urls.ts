@@ -36,7 +36,7 @@ export interface UrlsOwner {
    */
   sequenceIds(): { storedId: number; receivedId: number };
   /** See `Groups.rewindOfToken`. */
-  rewindOfToken(groups: string[], attempt: number): string | undefined;
+  rewindOfToken(groups: string[]): string | undefined;
   /** `getUrl` has returned something that is no client URL. */
   onInvalid(error: unknown): void;
   /** `getUrl` names another hub or user than the session has. */
@@ -65,13 +65,8 @@ export class Urls {
   #isFresh = false;
   /** When a resume next asks for the address, by `performance.now`. */
   #addressAt: number | undefined;
-  /**
-   * The current attempt's URL, the rewind that it has added to that, and the
-   * number of attempts since the session was lost.
-   */
-  #opening: { url?: ClientUrl; rewind?: string; attempts: number } = {
-    attempts: 0,
-  };
+  /** The current attempt's URL, and the rewind that it has added to that. */
+  #opening: { url?: ClientUrl; rewind?: string } = {};
 
   constructor(
     settings: Settings,
@@ -96,7 +91,7 @@ export class Urls {
    * current one.
    */
   get isRefusalFinal(): boolean {
-    return this.#isFresh && this.#opening.rewind === undefined;
+    return this.#isFresh;
   }
 
   /**
@@ -151,7 +146,7 @@ export class Urls {
    */
   onOpened(): { url: ClientUrl; rewind: string | undefined } {
     const { url, rewind } = this.#opening;
-    this.#opening = { attempts: 0 };
+    this.#opening = {};
     return { url: url!, rewind };
   }
 
@@ -171,7 +166,7 @@ export class Urls {
 
   async #openingUrl(failures: number): Promise<string> {
     const attempt = this.#attempts;
-    this.#opening = { attempts: this.#opening.attempts };
+    this.#opening = {};
     const opening = this.#opening;
     const prefetched = this.#isPrefetched ? this.#latest : undefined;
     const clientUrl = prefetched ?? (await this.#fetch());
@@ -186,10 +181,10 @@ export class Urls {
     }
     this.#session.claim(clientUrl);
     if (this.#owner.hasStarted()) {
-      opening.rewind = this.#owner.rewindOfToken(groups, opening.attempts);
-      opening.attempts++;
+      opening.rewind = this.#owner.rewindOfToken(groups);
     }
     const asking = withParameters(url, {
+      oncewire_client: this.#session.clientId,
       oncewire_tombstone: "on",
       oncewire_limits: "on",
     });
