@@ -21,16 +21,12 @@ import {
 import { byteLength, randomId } from "./base/host.js";
 import { Events } from "./events.js";
 import { type Group, openGroup } from "./groups/group.js";
-import { Groups } from "./groups/groups.js";
-import {
-  Inbox,
-  isWatermark,
-  type Message,
-  ORPHANS_KEY,
-} from "./groups/inbox.js";
+import { Groups, type GroupsOwner } from "./groups/groups.js";
+import { Inbox, type Message, ORPHANS_KEY } from "./groups/inbox.js";
 import { JoinRetries } from "./groups/join_retries.js";
 import type { JoinOptions } from "./groups/membership.js";
 import { type Presence, Watchers } from "./groups/presence.js";
+import { parseWatermark } from "./groups/watermark.js";
 import { invoke } from "./invocation.js";
 import { type ClientUrl, isPage } from "./link/client_url.js";
 import {
@@ -131,11 +127,6 @@ export class OncewireClient {
   /** Set until the application has been told of a new session. */
   #greeting: Api.JoinResult | undefined;
   /**
-   * True until the application has been told that the previous client has ended
-   * with the only copies of messages.
-   */
-  #hasLostOrphans = false;
-  /**
    * Counts the sockets that have ended, so that a late callback can tell
    * whether its socket is still the current one.
    */
@@ -170,13 +161,10 @@ export class OncewireClient {
     this.#inbox = new Inbox(journal, {
       acknowledge: (sequenceId) => this.#acknowledge(sequenceId),
       onBacklog: (backlog) => this.#events.emit("backlog", backlog),
+      clientId: () => this.#session.clientId,
+      onSkipped: (places, mayRepeat) => this.#groups.skipTo(places, mayRepeat),
     });
-    this.#groups = new Groups(journal, this.#requests, {
-      onMessage: (frame, bytes) =>
-        this.#inbox.push(frame, bytes, this.#router.toGroupMessage(frame)),
-      onRejoined: (rejoined) => this.#events.emit("rejoined", rejoined),
-      storedId: () => this.#inbox.storedId,
-    });
+    this.#groups = this.#newGroups();
     this.#joinRetries = new JoinRetries(
       this.#requests,
       this.#groups,
@@ -547,6 +535,14 @@ export class OncewireClient {
     if (this.#denial && !signal.aborted) throw this.#denial;
   }
 
+  /**
+   * Whether a new session continues the groups of the lost one. If `start` finds
+   * it lost, only a consumer does. Others join as at the first start.
+   */
+  get #continuesGroups(): boolean {
+    return this.#hasStarted || this.#settings.acknowledge === "processed";
+  }
+
   #checkRunning(): void {
     if (!this.#restored) {
       throw new ClosedError("the client has not been started");
@@ -577,32 +573,28 @@ export class OncewireClient {
     // It is read only now, because until the store was locked, another process
     // could have advanced it.
     const watermark = await this.#settings.watermark?.();
-    // If it were ignored, as that of another session is, messages would be
-    // processed twice.
-    if (watermark && !isWatermark(watermark)) {
-      throw new TypeError(
-        "watermark must return a message's watermark, or nothing",
-      );
-    }
+    // An invalid one must throw before anything has changed.
+    if (watermark) parseWatermark(watermark);
 
     const url = this.#urls.latest;
     this.#session.restore(stored, url);
     if (url) this.#renewal.offer(url);
-    const session = this.#session.current;
-    const isAhead =
-      session !== undefined &&
-      this.#inbox.restore(session.connectionId, stored, watermark);
-    const requests = this.#requests.restore(stored, session !== undefined);
-    const withInput = requests.find(
-      ({ frame }) =>
-        frame.type === "transaction" && frame.sequenceId !== undefined,
-    );
-    const streams = this.#streams.restore(stored, requests);
-    this.#groups.restore(stored, requests, isAhead || withInput !== undefined);
+    const hasSession = this.#session.current !== undefined;
+    this.#inbox.restore(stored, hasSession);
+    const restored = this.#requests.restore(stored, hasSession);
+    const streams = this.#streams.restore(stored, restored);
+    this.#groups.restore(stored, restored);
     this.#subscriptions.restore(stored);
-    this.#hasLostOrphans = stored.get(ORPHANS_KEY) === true;
-    if (withInput) this.#inbox.holdUntil(withInput.result.promise);
+    if (watermark) this.#inbox.onCommitted(watermark);
+    if (!hasSession) this.#groups.onSessionLost(false);
+    else if (stored.get(ORPHANS_KEY)) this.#groups.rejoinMessages();
+    this.#journal.set(ORPHANS_KEY, undefined);
 
+    const requests = restored.filter(({ isRejoin }) => !isRejoin);
+    for (const { input, result } of requests) {
+      // Its outcome tells whether its input must be given out again.
+      if (input) this.#router.holdUntil(result.promise);
+    }
     const pending = requests.map(({ frame, result }) => {
       const outcome = result.promise.then((response) => ({
         ...publishResult(response),
@@ -721,7 +713,7 @@ export class OncewireClient {
   #onConnected(frame: ConnectedFrame): void {
     // A resumed session that publishes streams is greeted again.
     if (this.#session.current) return;
-    const { connectionId, position, rewound, complete } = frame;
+    const { position, rewound, complete } = frame;
     const { url, rewind } = this.#urls.onOpened();
     if (this.#session.changesUser(frame, url)) {
       const error = new SessionLostError();
@@ -731,9 +723,10 @@ export class OncewireClient {
     }
     this.#session.begin(frame, url);
     this.#requests.onSession();
-    this.#inbox.onSession(connectionId);
-    // After `start`, the application joins its groups itself.
-    if (!this.#hasStarted) this.#groups.clear();
+    this.#inbox.onSession();
+    // A watermark must name a session that the store knows.
+    this.#router.holdUntil(this.#journal.flush());
+    if (!this.#continuesGroups) this.#groups.clear();
     this.#groups.onNewSession(frame, url.groups, rewind);
     this.#greeting = { position, rewound, complete };
     this.#renewal.onSession(url);
@@ -769,9 +762,7 @@ export class OncewireClient {
     this.#tombstones.onAttached();
     this.#subscriptions.attach();
     this.#reporter.onConnected(event);
-    this.#groups.onAttached(this.#hasLostOrphans && event.resumed);
-    if (this.#hasLostOrphans) this.#journal.set(ORPHANS_KEY, undefined);
-    this.#hasLostOrphans = false;
+    this.#groups.onAttached();
     this.#acknowledge(this.#inbox.storedId);
     this.#requests.attach();
     this.#streams.attach();
@@ -829,11 +820,16 @@ export class OncewireClient {
     this.#session.lose();
     this.#renewal.onSessionLost();
     if (tombstone) this.#tombstones.apply(tombstone);
-    const unknown = this.#requests
-      .onSessionLost()
-      .map(({ frame }) => toRequestInfo(frame));
+    const failed = this.#requests.onSessionLost();
+    const unknown = failed.map(({ frame }) => toRequestInfo(frame));
+    const inputs = failed.flatMap(({ input }) => input ?? []);
+    // An input that came again could have its effect twice.
+    for (const { watermark } of inputs) this.#inbox.onCommitted(watermark);
     const dropped = this.#inbox.onSessionLost();
     const groups = this.#groups.names;
+    for (const { group } of inputs) {
+      if (group !== undefined) this.#groups.onInputUnknown(group);
+    }
     this.#groups.onSessionLost(dropped > 0);
     this.#streams.closeAll(new SessionLostError());
     this.#watchers.onSessionLost();
@@ -868,6 +864,18 @@ export class OncewireClient {
     return new Connection(owner, this.#settings.responseTimeoutMs);
   }
 
+  #newGroups(): Groups {
+    const owner: GroupsOwner = {
+      onMessage: (frame) =>
+        this.#inbox.push(this.#router.toGroupMessage(frame)),
+      onRejoined: (rejoined) => this.#events.emit("rejoined", rejoined),
+      storePlace: (name, place) => this.#inbox.storePlace(name, place),
+      storedId: () => this.#inbox.storedId,
+    };
+    const outlastsClient = this.#settings.acknowledge === "processed";
+    return new Groups(this.#journal, this.#requests, owner, outlastsClient);
+  }
+
   #newRenewal(): Renewal {
     return new Renewal({
       askForUrl: () => this.#urls.ask(),
@@ -885,9 +893,9 @@ export class OncewireClient {
 
   #newUrls(): Urls {
     return new Urls(this.#settings, this.#session, this.#renewal, {
-      hasStarted: () => this.#hasStarted,
       sequenceIds: () => this.#inbox,
-      rewindOfToken: (groups) => this.#groups.rewindOfToken(groups),
+      rewindOfToken: (groups) =>
+        this.#continuesGroups ? this.#groups.rewindOfToken(groups) : undefined,
       onInvalid: (error) => this.#started.reject(error),
       onForeign: () => this.#onForeignUrl(),
       onError: (error) => this.#onUrlError(error),

@@ -182,7 +182,8 @@ export interface RequestSummary {
 export interface StartResult {
   /**
    * True if the stored session continues. Otherwise the session is new, and
-   * only in the groups of its token.
+   * only in the groups of its token. With `acknowledge: "processed"`, it also
+   * continues those that `join` had joined.
    */
   resumed: boolean;
   /** The last `state` that was stored. It outlives sessions. */
@@ -209,8 +210,9 @@ export interface SessionLost {
    */
   unknown: RequestSummary[];
   /**
-   * The groups that the session had joined, and those of its token. Unless
-   * `start` found the session lost, the client continues them.
+   * The groups that the session had joined, and those of its token. The
+   * client continues them. If `start` found the session lost, it does so only
+   * with `acknowledge: "processed"`.
    */
   groups: string[];
   /**
@@ -260,7 +262,7 @@ export interface ClientEvents {
   sessionLost: SessionLost;
   /**
    * The new session continues one of the lost session's groups. After a
-   * restart, it is repeated if messages of that session were unprocessed. It also
+   * restart, it may be repeated. It also
    * comes if a renewal may have taken a group away, and another has given it
    * back.
    */

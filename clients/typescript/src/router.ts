@@ -2,6 +2,7 @@
  * Passes the gateway's messages and responses to the parts of the client that
  * they concern.
  */
+import { ignore } from "./base/async.js";
 import { LONG_AGO, type Moment } from "./base/clock.js";
 import { revisionOf } from "./groups/cursor.js";
 import type { Groups } from "./groups/groups.js";
@@ -43,6 +44,8 @@ export class Router {
    * unacknowledged, so the gateway's outbox limits them.
    */
   #waiting: Arrival[] = [];
+  /** The number of promises for which all messages wait. */
+  #holds = 0;
   /**
    * A moment that precedes the record of each further message on this socket:
    * when the last `LOGGED` request that has succeeded was sent. The gateway
@@ -89,9 +92,7 @@ export class Router {
         this.#loggedAfter = request.sentAt ?? LONG_AGO;
       }
       groups.onPosition(response.position);
-      if (frame.type === "transaction" && frame.sequenceId !== undefined) {
-        inbox.onCommitted(frame.sequenceId);
-      }
+      if (request.input) inbox.onCommitted(request.input.watermark);
     }
     const lastWaiting = this.#waiting.at(-1)?.frame;
     const receivedId = lastWaiting?.sequenceId ?? inbox.receivedId;
@@ -104,6 +105,15 @@ export class Router {
       : receivedId;
     groups.onOutcome(request, response, after);
     streams.onOutcome(request, response);
+  }
+
+  /** Routes no message until `promise` has settled. */
+  holdUntil(promise: Promise<unknown>): void {
+    this.#holds++;
+    void promise.catch(ignore).then(() => {
+      this.#holds--;
+      this.#routeWaiting();
+    });
   }
 
   /** Drops the messages that wait. A resumed session sends them again. */
@@ -147,7 +157,7 @@ export class Router {
 
   #routeWaiting(): void {
     const { groups, inbox } = this.#parts;
-    while (this.#waiting[0]) {
+    while (this.#waiting[0] && this.#holds === 0) {
       if (groups.awaitsAck(this.#waiting[0].frame)) return;
       const arrival = this.#waiting.shift()!;
       if (!inbox.isRedelivery(arrival.frame)) this.#onMessage(arrival);
@@ -156,14 +166,10 @@ export class Router {
 
   #onMessage({ frame, bytes, loggedAfter }: Arrival): void {
     const { groups, inbox, subscriptions } = this.#parts;
-    if (frame.delivery) {
-      inbox.onRouted(frame, bytes);
-      const envelope = toEnvelope(frame);
-      subscriptions.onDelivery(envelope, frame.delivery, loggedAfter);
-    } else {
-      const storeCursor = groups.route(frame, bytes);
-      inbox.onRouted(frame, bytes, storeCursor);
-    }
+    inbox.route(frame, bytes, () => {
+      if (!frame.delivery) return groups.route(frame, bytes);
+      subscriptions.onDelivery(toEnvelope(frame), frame.delivery, loggedAfter);
+    });
     inbox.passUnread();
   }
 

@@ -1,6 +1,7 @@
 /** Collects the parts of a transaction, and commits them. */
 import { checkOptions } from "./base/arguments.js";
 import { ignore } from "./base/async.js";
+import { OutcomeUnknownError } from "./base/errors.js";
 import type { Inbox, Message } from "./groups/inbox.js";
 import type { PublishResult, Transaction } from "./options.js";
 import type { SubmitOptions } from "./requests/requests.js";
@@ -70,16 +71,25 @@ export async function commit(
   try {
     const turn = input && inbox.waitForTurn(input);
     if (turn) await turn;
-    // The input of a lost session can't be acknowledged, and won't come again
-    // either.
+    // The gateway can't acknowledge the input of a lost session. The store then
+    // does, because it has the input's watermark with the request.
     if (input && inbox.isCurrent(input)) frame.sequenceId = input.sequenceId;
-    const response = request(frame, { state, isUrgent: leases.length > 0 });
+    const response = request(frame, {
+      state,
+      input: message && { group: message.group, watermark: message.watermark },
+      isUrgent: leases.length > 0,
+    });
     for (const [index, { outcome }] of frame.settle.entries()) {
       leases[index]?.settleBy(response, outcome).catch(ignore);
     }
     return publishResult(await response);
+  } catch (error) {
+    // A second attempt could double the effect.
+    if (message && error instanceof OutcomeUnknownError) {
+      inbox.onCommitted(message.watermark);
+    }
+    throw error;
   } finally {
     if (input) input.isInTransaction = false;
-    if (input && !inbox.isCurrent(input)) void message?.processed();
   }
 }

@@ -65,11 +65,32 @@ export interface Overlap {
   lastId?: number;
 }
 
+/** A first join: its revision, and the rewind that it has asked for. */
+export interface Start {
+  readonly revision: number;
+  readonly rewind?: string;
+}
+
+/** Where a reader continues in a new session. */
+export type Place = Pick<Cursor, "epoch" | "start" | "progress">;
+
 export class Cursor {
   /** The log in which the revisions count. */
   epoch: string | undefined;
+  start: Start | undefined;
   progress: Progress | undefined;
   overlap: Overlap | undefined;
+
+  get place(): Place {
+    const { epoch, progress } = this;
+    return { epoch, start: progress ? undefined : this.start, progress };
+  }
+
+  set place({ epoch, start, progress }: Place) {
+    this.epoch = epoch;
+    this.start = start;
+    this.progress = progress;
+  }
 
   /** Takes everything up to `revision` as read. See `Progress.seen`. */
   advanceTo(revision: number, seen?: number): void {
@@ -118,6 +139,7 @@ export class Cursor {
 
   reset(): void {
     this.epoch = undefined;
+    this.start = undefined;
     this.progress = undefined;
     this.overlap = undefined;
   }

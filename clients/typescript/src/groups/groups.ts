@@ -4,7 +4,7 @@
  * `messages()`.
  */
 import { ignore } from "../base/async.js";
-import { ClosedError } from "../base/errors.js";
+import { ClosedError, SessionLostError } from "../base/errors.js";
 import type { Request, Requests } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type {
@@ -13,7 +13,13 @@ import type {
   Metadata,
   Response,
 } from "../wire/frames.js";
-import { continuationAfter, epochOf, revisionOf } from "./cursor.js";
+import {
+  continuationAfter,
+  epochOf,
+  type Place,
+  revisionOf,
+} from "./cursor.js";
+import { PLACE_KEY_PREFIX } from "./inbox.js";
 import {
   type Context,
   joinFrame,
@@ -28,6 +34,12 @@ import { type Listener, NO_MESSAGE, Reader } from "./reader.js";
 
 const EPOCH_KEY = "epoch";
 
+/**
+ * How soon after a message the stored places of the token's quiet groups follow
+ * it. All of a token's groups share one rewind, from the oldest of their places.
+ */
+const CATCH_UP_MS = 100;
+
 /** Controls a reader that `Groups.open` has added. */
 export interface Handle {
   setMetadata(metadata: Metadata): Promise<void>;
@@ -38,6 +50,8 @@ export interface GroupsOwner {
   /** Takes a message for `messages()`. */
   onMessage(frame: MessageFrame, bytes: number): void;
   onRejoined(rejoined: Rejoined): void;
+  /** See `Inbox.storePlace`. */
+  storePlace(name: string, place: Place | undefined): void;
   /** The highest sequence id that can't come again after a restart. */
   storedId(): number;
 }
@@ -57,6 +71,9 @@ export class Groups {
    */
   readonly #leftAfter = new Map<string, number>();
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
+  #catchUpTimer: ReturnType<typeof setTimeout> | undefined;
+  /** See the constructor. */
+  readonly #outlastsClient: boolean;
   /**
    * What handles do once the store has been read, which tells whether the
    * session is a member. Absent from then on.
@@ -66,12 +83,23 @@ export class Groups {
   /** Why the client has stopped, unless the application has stopped it. */
   #failure: Error | undefined;
 
-  constructor(journal: Journal, requests: Requests, owner: GroupsOwner) {
+  /**
+   * With `outlastsClient`, the next client of the store continues the groups of
+   * `messages()` even if the session has ended.
+   */
+  constructor(
+    journal: Journal,
+    requests: Requests,
+    owner: GroupsOwner,
+    outlastsClient: boolean,
+  ) {
+    this.#outlastsClient = outlastsClient;
     this.#context = {
       journal,
       requests,
       messages: { onMessage: owner.onMessage },
       storedId: owner.storedId,
+      storePlace: owner.storePlace,
       onRejoined: owner.onRejoined,
       onHandleClosed: () => this.#leaveUnreadSoon(),
       onUnused: (name) => this.#memberships.delete(name),
@@ -85,14 +113,13 @@ export class Groups {
       .map(({ name }) => name);
   }
 
-  /**
-   * With `isBehind`, the application has processed messages that the stored
-   * cursors do not know of.
-   */
-  restore(stored: Stored, requests: Request[], isBehind: boolean): void {
+  restore(stored: Stored, requests: Request[]): void {
     const records = stored.list<StoredMembership>(MEMBERSHIP_KEY_PREFIX);
     for (const [name, record] of records) {
-      this.#membership(name).restore(record, stored, isBehind);
+      this.#membership(name).restore(
+        record,
+        stored.get(PLACE_KEY_PREFIX + name),
+      );
     }
     for (const request of requests) {
       if (request.frame.type !== "joinGroup") continue;
@@ -102,15 +129,39 @@ export class Groups {
     this.#runPostponed();
   }
 
+  /** See `InboxOwner.onSkipped`. */
+  skipTo(places: [string, unknown][], mayRepeat: boolean): void {
+    for (const [name, place] of places) {
+      if (place) this.#memberships.get(name)?.skipTo(place as Place, mayRepeat);
+    }
+  }
+
+  /** See `Membership.rejoinMessages`. */
+  rejoinMessages(): void {
+    const { requests } = this.#context;
+    // These would bring their rewinds after the new ones.
+    requests.failAll(({ isRejoin }) => !!isRejoin, new SessionLostError());
+    for (const membership of this.#memberships.values()) {
+      membership.onSessionLost(this.#epoch, false);
+      membership.rejoinMessages();
+    }
+  }
+
+  /** See `Membership.onInputUnknown`. */
+  onInputUnknown(name: string): void {
+    this.#memberships.get(name)?.onInputUnknown();
+  }
+
   /**
-   * Joins for `messages()`. Throws if the request is invalid, or the group has
+   * Joins for `messages()`. Rejects if the request is invalid, or the group has
    * a handle.
    */
-  join(name: string, options: JoinOptions): Promise<Response> {
+  async join(name: string, options: JoinOptions): Promise<Response> {
     if (this.#memberships.get(name)?.hasHandles) throw mixedUseOf(name);
     const request = this.#context.requests.submit(joinFrame(name, options));
-    this.#membership(name).joinMessages(request);
-    return request.result.promise;
+    const membership = this.#membership(name);
+    membership.joinMessages(request);
+    return membership.resultOfJoin(await request.result.promise);
   }
 
   /** Undoes `join`. Rejects if the group has a handle. */
@@ -167,28 +218,24 @@ export class Groups {
     return this.#memberships.get(group)?.awaitsAck ?? false;
   }
 
-  /**
-   * Gives a message to its readers. Call the result when the message and all
-   * before it are processed: it stores the cursor as it was after this message.
-   */
-  route(frame: MessageFrame, bytes: number): (() => void) | undefined {
+  /** Gives a message to its readers. */
+  route(frame: MessageFrame, bytes: number): void {
     const { group, revision, sequenceId } = frame;
     // Without history, a group that nobody has joined needs no cursor.
     if (
       group === undefined ||
       (revision === undefined && !this.#memberships.has(group))
     ) {
-      this.#context.messages.onMessage(frame, bytes);
-      return undefined;
+      return this.#context.messages.onMessage(frame, bytes);
     }
     const membership = this.#membership(group);
     const precedesLeave = sequenceId <= (this.#leftAfter.get(group) ?? 0);
     membership.deliver(frame, bytes, precedesLeave);
-    if (revision === undefined) return undefined;
+    if (revision === undefined) return;
 
     this.#latest = { sequenceId, revision };
     if (membership.isInToken) this.#onTokenMessage(revision);
-    return membership.cursorWriter();
+    if (this.#outlastsClient) this.#catchUpSoon();
   }
 
   /** Learns the epoch from a position in any response. */
@@ -263,14 +310,9 @@ export class Groups {
    * not had.
    */
   onSessionLost(hasDropped: boolean): void {
-    const session = {
-      epoch: this.#epoch,
-      latest: this.#latest,
-      wasRewinding: this.#tokenRewind !== undefined,
-      hasDropped,
-    };
     for (const membership of this.#memberships.values()) {
-      membership.onSessionLost(session);
+      if (!this.#tokenRewind) membership.catchUp(this.#latest);
+      membership.onSessionLost(this.#epoch, hasDropped);
     }
     this.#latest = NO_MESSAGE;
     this.#tokenRewind = undefined;
@@ -323,13 +365,10 @@ export class Groups {
     else this.#tokenRewind = { awaited: rewound, revision };
   }
 
-  /**
-   * Reports what a new session has decided without a request. With `hasGap`,
-   * the previous client has ended with unprocessed messages.
-   */
-  onAttached(hasGap: boolean): void {
+  /** Reports what a new session has decided without a request. */
+  onAttached(): void {
     for (const membership of [...this.#memberships.values()]) {
-      membership.onAttached(hasGap);
+      membership.reportRejoin();
     }
     this.#leaveUnreadSoon();
   }
@@ -349,10 +388,12 @@ export class Groups {
     this.#isClosed = true;
     this.#failure = failure;
     clearTimeout(this.#leaveTimer);
+    clearTimeout(this.#catchUpTimer);
     for (const membership of this.#memberships.values()) {
       membership.endHandles(failure);
     }
     this.#runPostponed();
+    if (this.#outlastsClient) return this.#catchUp();
     if (keep) return;
     this.clear();
     this.#setEpoch(undefined);
@@ -395,9 +436,22 @@ export class Groups {
 
   /** The token's groups have caught up with the start of the session. */
   #onTokenRewound(revision: number): void {
-    const isEmpty = this.#latest.sequenceId === 0;
     for (const membership of this.#memberships.values()) {
-      membership.onTokenRewound(revision, isEmpty);
+      membership.onTokenRewound(revision);
+    }
+  }
+
+  #catchUpSoon(): void {
+    this.#catchUpTimer ??= setTimeout(() => {
+      this.#catchUpTimer = undefined;
+      this.#catchUp();
+    }, CATCH_UP_MS);
+  }
+
+  #catchUp(): void {
+    if (this.#tokenRewind) return;
+    for (const membership of this.#memberships.values()) {
+      if (membership.isInToken) membership.catchUp(this.#latest);
     }
   }
 

@@ -1,7 +1,8 @@
 /**
  * The messages that have arrived and are not yet processed. Sequence acks are
  * cumulative, so the inbox stores, and only then acknowledges, the highest
- * sequence id up to which everything is processed.
+ * sequence id up to which everything is processed. It stores each group's place
+ * in the same write, so a restart never continues behind an unprocessed message.
  */
 import { checkOptions } from "../base/arguments.js";
 import { type Deferred, deferred, ignore } from "../base/async.js";
@@ -11,6 +12,13 @@ import { STATE_KEY } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type { Metadata, MessageFrame, StreamPosition } from "../wire/frames.js";
 import { copyJson, type Payload } from "../wire/payload.js";
+import {
+  formatWatermark,
+  isAfter,
+  type MessageId,
+  parseWatermark,
+  type Watermark,
+} from "./watermark.js";
 
 /**
  * The share of an outbox that may wait behind an unread message, for an
@@ -21,10 +29,12 @@ const UNREAD_SHARE_MAX = 1 / 32;
 /** Messages that are processed within this time share a sequence ack. */
 const ACK_DELAY_MS = 25;
 
+export const PLACE_KEY_PREFIX = "place/";
 const WATERMARK_KEY = "watermark";
+const SESSION_NUMBER_KEY = "sessionNumber";
 /**
- * It is set while there are orphans: unprocessed messages that the gateway no
- * longer has, and that exist only in this process.
+ * It is set while there are orphans: unprocessed messages of a lost session,
+ * which the current session does not have.
  */
 export const ORPHANS_KEY = "orphans";
 /**
@@ -71,8 +81,9 @@ export interface Message<Json = any> extends GroupMessage<Json> {
   /** Increases within a session. Gaps are normal. */
   readonly sequenceId: number;
   /**
-   * An opaque text that stands for this message and all before it. See the
-   * option `watermark`.
+   * An opaque text that stands for this message and all before it. It has a few
+   * hundred characters for each group with history whose messages are under way.
+   * See the option `watermark`.
    */
   readonly watermark: string;
   /**
@@ -88,17 +99,18 @@ export interface Backlog {
   bytes: number;
 }
 
-export interface Entry {
-  readonly connectionId: string;
-  readonly sequenceId: number;
+export interface Entry extends MessageId {
   readonly bytes: number;
   isProcessed: boolean;
-  isOrphan?: boolean;
+  /** True if it is for `messages()`. */
+  isPushed?: boolean;
+  /** True once it has left the window, which it can also do unread. */
+  isPassed?: boolean;
   /** True while a transaction that will acknowledge this message is open. */
   isInTransaction?: boolean;
   state?: unknown;
-  /** Called when the message leaves the window. */
-  onPassed?(): void;
+  /** By group, the places to store when the message leaves the window. */
+  places?: Map<string, unknown>;
   /** Resolves when all earlier messages are processed. */
   turn?: Deferred<void>;
 }
@@ -106,11 +118,13 @@ export interface Entry {
 export interface InboxOwner {
   acknowledge(sequenceId: number): void;
   onBacklog(backlog: Backlog): void;
-}
-
-/** Whether `value` has the form of `Message.watermark`. */
-export function isWatermark(value: unknown): boolean {
-  return typeof value === "string" && /.:\d+$/.test(value);
+  /** See `Session.clientId`. */
+  clientId(): string;
+  /**
+   * The previous client has processed more than the store knows. With
+   * `mayRepeat`, the current session may bring those messages again.
+   */
+  onSkipped(places: Watermark["places"], mayRepeat: boolean): void;
 }
 
 export class Inbox {
@@ -126,24 +140,31 @@ export class Inbox {
   readonly #iterations = new Set<Feed<Message>>();
   /** Wakes the iterations. */
   #change: Deferred<void> | undefined;
-  /** The current session's messages from the oldest unprocessed one on. */
+  /** The messages from the oldest unprocessed one on, also of lost sessions. */
   #window: Entry[] = [];
-  #connectionId = "";
+  /** The messages that have left the window, until the store knows that. */
+  readonly #storing: Entry[] = [];
+  /** For each group, the last entry in the window that has its place. */
+  readonly #placeEntries = new Map<string, Entry>();
+  /** The message that `route` is giving to its readers. */
+  #routing: Entry | undefined;
   /**
-   * The highest sequence ids that were received, processed, and stored as
-   * processed.
+   * The number of the current session, or else of the next one, and its highest
+   * sequence ids that were received and stored as processed.
    */
-  #ids = { received: 0, processed: 0, stored: 0 };
+  #ids = { session: 1, received: 0, stored: 0 };
+  /** The last message that has left the window. */
+  #passed: MessageId = { session: 0, sequenceId: 0 };
   /** The messages that are unread or in the window. */
   readonly #backlog: Backlog = { messages: 0, bytes: 0 };
   /** The number of unprocessed messages that have left the window. */
-  #orphans = 0;
+  #passedUnread = 0;
+  #hasOrphans = false;
   #allowsUnread = false;
   /** True if the next read must report that messages are gone. */
   #hasDropped = false;
   #hasWarned = false;
   #ackTimer: ReturnType<typeof setTimeout> | undefined;
-  #hold: Promise<unknown> | undefined;
   #isClosed = false;
 
   constructor(journal: Journal, owner: InboxOwner) {
@@ -160,50 +181,29 @@ export class Inbox {
     return this.#ids.received;
   }
 
-  /**
-   * Continues a stored session, after the later of the store's and the
-   * application's watermark. Returns true if that is the latter.
-   */
-  restore(
-    connectionId: string,
-    stored: Stored,
-    watermark: string | null | undefined,
-  ): boolean {
-    const prefix = `${connectionId}:`;
-    const sequenceIdOf = (text?: string | null) => {
-      if (!text?.startsWith(prefix)) return 0;
-      return Number(text.slice(prefix.length)) || 0;
-    };
-    const storedId = sequenceIdOf(stored.get(WATERMARK_KEY));
-    const id = Math.max(storedId, sequenceIdOf(watermark));
-    this.#connectionId = connectionId;
-    this.#ids = { received: id, processed: id, stored: id };
-    this.#hasDropped = stored.get(PASSED_KEY) === true;
-    return id > storedId;
+  /** Continues after the store's watermark. */
+  restore(stored: Stored, hasSession: boolean): void {
+    const last = stored.get<number>(SESSION_NUMBER_KEY) ?? 0;
+    const session = hasSession ? last : last + 1;
+    this.#passed = stored.get(WATERMARK_KEY) ?? this.#passed;
+    const id = this.#passed.session === session ? this.#passed.sequenceId : 0;
+    this.#ids = { session, received: id, stored: id };
+    this.#hasDropped = hasSession && stored.get(PASSED_KEY) === true;
   }
 
-  /**
-   * Gives out no message until `outcome` is known: a transaction from before
-   * the restart may still cover the first one.
-   */
-  holdUntil(outcome: Promise<unknown>): void {
-    this.#hold = outcome.catch(ignore);
-  }
-
-  onSession(connectionId: string): void {
-    this.#connectionId = connectionId;
+  onSession(): void {
+    this.#journal.set(SESSION_NUMBER_KEY, this.#ids.session);
     this.#journal.set(PASSED_KEY, undefined);
   }
 
   /**
-   * Keeps the unread messages, which nobody else has any more. If they would
+   * Keeps the unread messages, which the next session won't bring. If they would
    * fill an outbox, it drops them instead, so that session after session can't
    * exhaust the memory. Returns the number dropped.
    */
   onSessionLost(): number {
-    this.#orphanWindow();
-    this.#connectionId = "";
-    this.#ids = { received: 0, processed: 0, stored: 0 };
+    this.#ids = { session: this.#ids.session + 1, received: 0, stored: 0 };
+    this.#setHasOrphans(this.#window.length > 0);
     return this.#dropIfFull();
   }
 
@@ -222,19 +222,33 @@ export class Inbox {
   passUnread(): void {
     if (!this.#allowsUnread || this.#iterations.size > 0) return;
     if (this.#window.length === 0 || !this.#isAbove(UNREAD_SHARE_MAX)) return;
-    this.#orphanWindow();
+    void this.#pass(this.#window.length);
     if (this.#dropIfFull() > 0) this.#hasDropped = true;
     this.#journal.set(PASSED_KEY, true);
-    void this.#advance(this.#ids.received);
   }
 
   isRedelivery({ sequenceId }: MessageFrame): boolean {
     return sequenceId <= this.#ids.received;
   }
 
-  /** Queues a message for the application. */
-  push(frame: MessageFrame, bytes: number, fields: GroupMessage): void {
-    const entry = this.#track(frame, bytes);
+  /**
+   * Takes a message, and calls `deliver` to give it to its readers. Unless that
+   * calls `push`, the message is for others, and counts as processed.
+   */
+  route(
+    { sequenceId }: MessageFrame,
+    bytes: number,
+    deliver: () => void,
+  ): void {
+    const { session } = this.#ids;
+    this.#add({ session, sequenceId, bytes, isProcessed: false }, deliver);
+  }
+
+  /** Queues the message that is being routed for the application. */
+  push(fields: GroupMessage): void {
+    const entry = this.#routing!;
+    entry.isPushed = true;
+    const watermark = () => this.#watermarkOf(entry);
     const processed = (options: { state?: unknown } = {}) => {
       checkOptions(options, ["state"]);
       if (entry.isInTransaction) {
@@ -245,7 +259,9 @@ export class Inbox {
     const message = {
       ...fields,
       sequenceId: entry.sequenceId,
-      watermark: `${entry.connectionId}:${entry.sequenceId}`,
+      get watermark() {
+        return watermark();
+      },
       processed,
     };
     this.#entries.set(message, entry);
@@ -254,19 +270,15 @@ export class Inbox {
   }
 
   /**
-   * Call it for each message, after `push` if there is one. A message that was
-   * not pushed is for others, and counts as processed. `onPassed` is called in
-   * the same step as the watermark passes the message.
+   * Stores a group's place, or deletes it, as soon as the group's messages so
+   * far have left the window.
    */
-  onRouted(frame: MessageFrame, bytes: number, onPassed?: () => void): void {
-    const pushed = this.#window.at(-1);
-    if (pushed?.sequenceId === frame.sequenceId) {
-      pushed.onPassed = onPassed;
-      return;
-    }
-    const entry = this.#track(frame, bytes);
-    entry.onPassed = onPassed;
-    void this.#markProcessed(entry, undefined);
+  storePlace(group: string, place: unknown): void {
+    const entry = this.#routing ?? this.#placeEntries.get(group);
+    if (!entry) return this.#journal.set(PLACE_KEY_PREFIX + group, place);
+    entry.places ??= new Map();
+    entry.places.set(group, place);
+    this.#placeEntries.set(group, entry);
   }
 
   /**
@@ -284,7 +296,6 @@ export class Inbox {
     signal.addEventListener("abort", () => this.#wake());
     try {
       for (;;) {
-        await this.#hold;
         if (this.#isClosed || signal.aborted) return;
         if (feed.isIdle && this.#unread.length === 0) {
           this.#change ??= deferred();
@@ -313,7 +324,7 @@ export class Inbox {
 
   /** Returns a promise if earlier messages are still unprocessed. */
   waitForTurn(entry: Entry): Promise<void> | undefined {
-    if (!this.isCurrent(entry) || this.#window[0] === entry || this.#isClosed) {
+    if (entry.isPassed || this.#window[0] === entry || this.#isClosed) {
       return undefined;
     }
     entry.turn ??= deferred();
@@ -325,20 +336,29 @@ export class Inbox {
    * unread.
    */
   isCurrent(entry: Entry): boolean {
-    return entry.connectionId === this.#connectionId && !entry.isOrphan;
+    return entry.session === this.#ids.session && !entry.isPassed;
   }
 
   /**
-   * Records that a transaction has acknowledged this sequence id, whose message
-   * need not have arrived in this process.
+   * Takes the messages up to a watermark as processed, because a transaction or
+   * the application has committed it. They may be those of the previous client.
+   * Throws a `TypeError` if `text` is no watermark.
    */
-  onCommitted(sequenceId: number): void {
-    this.#ids.received = Math.max(this.#ids.received, sequenceId);
+  onCommitted(text: string): void {
+    const watermark = parseWatermark(text);
+    if (watermark.clientId !== this.#owner.clientId()) return;
+    if (!isAfter(watermark, this.#passed)) return;
+    if (this.#window.length === 0) {
+      const { session, sequenceId, places } = watermark;
+      const mayRepeat = session !== this.#ids.session;
+      const entry = { session, sequenceId, bytes: 0, isProcessed: false };
+      return this.#add(entry, () => this.#owner.onSkipped(places, mayRepeat));
+    }
     for (const entry of this.#window) {
-      if (entry.sequenceId > sequenceId) break;
+      if (isAfter(entry, watermark)) break;
       entry.isProcessed = true;
     }
-    void this.#advance(sequenceId);
+    void this.#advance();
   }
 
   close(): void {
@@ -362,20 +382,34 @@ export class Inbox {
     return !isProcessed;
   }
 
+  #watermarkOf(last: Entry): string {
+    const places = new Map<string, unknown>();
+    for (const entries of [this.#storing, this.#window]) {
+      for (const entry of entries) {
+        if (isAfter(entry, last)) break;
+        for (const [group, place] of entry.places ?? [])
+          places.set(group, place);
+      }
+    }
+    const { session, sequenceId } = last;
+    const clientId = this.#owner.clientId();
+    return formatWatermark({
+      clientId,
+      session,
+      sequenceId,
+      places: [...places],
+    });
+  }
+
   #wake(): void {
     this.#change?.resolve();
     this.#change = undefined;
   }
 
-  #orphanWindow(): void {
-    for (const entry of this.#window.splice(0)) {
-      entry.turn?.resolve();
-      entry.onPassed?.();
-      entry.isOrphan = true;
-      if (entry.isProcessed) this.#count(entry, -1);
-      else this.#orphans++;
-    }
-    if (this.#orphans > 0) this.#journal.set(ORPHANS_KEY, true);
+  #setHasOrphans(hasOrphans: boolean): void {
+    if (hasOrphans === this.#hasOrphans) return;
+    this.#hasOrphans = hasOrphans;
+    this.#journal.set(ORPHANS_KEY, hasOrphans || undefined);
   }
 
   #dropIfFull(): number {
@@ -387,17 +421,20 @@ export class Inbox {
     return dropped.length;
   }
 
-  #track({ sequenceId }: MessageFrame, bytes: number): Entry {
-    const entry = {
-      connectionId: this.#connectionId,
-      sequenceId,
-      bytes,
-      isProcessed: false,
-    };
-    this.#ids.received = sequenceId;
+  /** Adds an entry to the window. It gets the places that `deliver` stores. */
+  #add(entry: Entry, deliver: () => void): void {
+    if (this.isCurrent(entry)) this.#ids.received = entry.sequenceId;
     this.#window.push(entry);
     this.#count(entry, 1);
-    return entry;
+    this.#routing = entry;
+    try {
+      deliver();
+    } finally {
+      this.#routing = undefined;
+    }
+    if (entry.isPushed) return;
+    entry.isProcessed = true;
+    void this.#advance();
   }
 
   #markProcessed(entry: Entry, state: unknown): Promise<void> {
@@ -420,42 +457,60 @@ export class Inbox {
     }
     entry.isProcessed = true;
     entry.state = state;
-    if (this.isCurrent(entry)) return this.#advance(0);
-    this.#orphans--;
-    if (this.#orphans === 0) {
-      this.#journal.set(ORPHANS_KEY, undefined);
-      this.#journal.set(PASSED_KEY, undefined);
-    }
+    if (!entry.isPassed) return this.#advance();
+    this.#passedUnread--;
+    if (this.#passedUnread === 0) this.#journal.set(PASSED_KEY, undefined);
     this.#release(entry);
     return this.#journal.flush();
   }
 
-  /**
-   * Moves the watermark over the processed messages at the start of the window,
-   * and at least to `sequenceId`.
-   */
-  #advance(sequenceId: number): Promise<void> {
-    while (this.#window[0]?.isProcessed) {
+  /** Moves the watermark over the processed messages at the start of the window. */
+  #advance(): Promise<void> {
+    let count = 0;
+    while (this.#window[count]?.isProcessed) count++;
+    return count === 0 ? this.#journal.flush() : this.#pass(count);
+  }
+
+  /** Takes at least one message from the window, and stores that. */
+  #pass(count: number): Promise<void> {
+    for (let index = 0; index < count; index++) {
       const entry = this.#window.shift()!;
-      sequenceId = Math.max(sequenceId, entry.sequenceId);
-      entry.onPassed?.();
-      this.#release(entry);
+      entry.isPassed = true;
+      this.#storePlacesOf(entry);
+      if (entry.isProcessed) this.#release(entry);
+      else this.#passedUnread++;
+      this.#storing.push(entry);
     }
-    this.#window[0]?.turn?.resolve();
-    const ids = this.#ids;
-    if (sequenceId <= ids.processed) return this.#journal.flush();
-    ids.processed = sequenceId;
-    this.#journal.set(WATERMARK_KEY, `${this.#connectionId}:${sequenceId}`);
+    const [next] = this.#window;
+    next?.turn?.resolve();
+    this.#setHasOrphans(next !== undefined && !this.isCurrent(next));
+
+    const { session, sequenceId } = this.#storing.at(-1)!;
+    this.#passed = { session, sequenceId };
+    this.#journal.set(WATERMARK_KEY, this.#passed);
     const written = this.#journal.flush();
     written.then(() => {
-      ids.stored = sequenceId;
-      if (this.#isClosed) return;
-      this.#ackTimer ??= setTimeout(() => {
-        this.#ackTimer = undefined;
-        this.#owner.acknowledge(this.#ids.stored);
-      }, ACK_DELAY_MS);
+      for (let index = 0; index < count; index++) this.#storing.shift();
+      if (session === this.#ids.session) this.#ids.stored = sequenceId;
+      this.#acknowledgeSoon();
     }, ignore);
     return written;
+  }
+
+  #storePlacesOf(entry: Entry): void {
+    for (const [group, place] of entry.places ?? []) {
+      this.#journal.set(PLACE_KEY_PREFIX + group, place);
+      if (this.#placeEntries.get(group) === entry)
+        this.#placeEntries.delete(group);
+    }
+  }
+
+  #acknowledgeSoon(): void {
+    if (this.#isClosed) return;
+    this.#ackTimer ??= setTimeout(() => {
+      this.#ackTimer = undefined;
+      this.#owner.acknowledge(this.#ids.stored);
+    }, ACK_DELAY_MS);
   }
 
   #release(entry: Entry): void {

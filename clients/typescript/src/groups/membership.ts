@@ -13,7 +13,7 @@ import {
   type Request,
   type Requests,
 } from "../requests/requests.js";
-import type { Journal, Stored } from "../stores/journal.js";
+import type { Journal } from "../stores/journal.js";
 import type {
   MessageFrame,
   Metadata,
@@ -21,7 +21,7 @@ import type {
   Upstream,
 } from "../wire/frames.js";
 import { check } from "../wire/validation.js";
-import { epochOf, type Progress, revisionOf } from "./cursor.js";
+import { epochOf, type Place, revisionOf } from "./cursor.js";
 import {
   type Listener,
   type MessageNumbers,
@@ -34,7 +34,6 @@ import {
 type JoinError = Error & { code?: string };
 
 export const MEMBERSHIP_KEY_PREFIX = "membership/";
-const PROGRESS_KEY_PREFIX = "progress/";
 
 export interface Rejoined {
   group: string;
@@ -57,23 +56,12 @@ export interface Context {
   readonly messages: Listener;
   /** The highest sequence id that can't come again after a restart. */
   storedId(): number;
+  /** See `Inbox.storePlace`. */
+  storePlace(name: string, place: Place | undefined): void;
   onRejoined(rejoined: Rejoined): void;
   onHandleClosed(): void;
   /** Nobody has a use for this group any more. */
   onUnused(name: string): void;
-}
-
-export interface LostSession {
-  epoch: string | undefined;
-  /** Its last message that history keeps. */
-  latest: MessageNumbers;
-  /** True if the rewind of the token's groups had not all arrived. */
-  wasRewinding: boolean;
-  /**
-   * True if `messages()` has dropped some, so that its cursors are ahead of the
-   * application.
-   */
-  hasDropped: boolean;
 }
 
 export interface NewSession {
@@ -94,6 +82,8 @@ export interface StoredMembership {
   isForHandles: boolean;
   hasHistory?: boolean;
   metadata?: Metadata;
+  /** Set until the application has been told. */
+  rejoined?: Rejoined;
   rewinds: { after: number; revision: number; isForMessages: boolean }[];
 }
 
@@ -155,6 +145,8 @@ export class Membership {
   #metadata: Metadata | undefined;
   /** Set from a new session's start until all readers have continued. */
   #rejoined: Rejoined | undefined;
+  /** From a restart until a `join` returns: false if a rejoin was incomplete. */
+  #isCompleteSinceRestart: boolean | undefined;
 
   constructor(name: string, context: Context) {
     this.name = name;
@@ -211,6 +203,16 @@ export class Membership {
     this.#isJoinCalled = false;
   }
 
+  /**
+   * Returns the result of a `join`. After a restart, the rejoin precedes the
+   * application's own, which must not hide its gap.
+   */
+  resultOfJoin(response: Response): Response {
+    const isComplete = this.#isCompleteSinceRestart ?? true;
+    this.#isCompleteSinceRestart = undefined;
+    return isComplete ? response : { ...response, complete: false };
+  }
+
   /** Adds a handle, which waits until `joinHandle` is called. */
   addHandle(reader: Reader): void {
     this.#readers = [...this.#readers, reader];
@@ -225,9 +227,6 @@ export class Membership {
     const mustBeNew = isPresence || (this.#isForHandles && wantsRewindOnJoin);
     this.#isForHandles = true;
     // The previous client may have called `join`, or a leave may have no ack yet.
-    for (const [request, join] of this.#joins) {
-      if (!join.reader.isHandle) this.#joins.delete(request);
-    }
     if (isPresence || !this.#isInToken) this.#closeMessages();
     else this.#messages?.unjoin();
 
@@ -285,35 +284,34 @@ export class Membership {
       if (isStale && reader.kind === "handle") continue;
       reader.read(frame, bytes, rewind);
     }
-    if (this.#messages?.cursor.hasNoted(frame.sequenceId)) this.#store();
+    if (frame.revision === undefined || !this.#messages) return;
+    if (this.#messages.cursor.hasNoted(frame.sequenceId)) this.#store();
+    else this.#storePlace();
   }
 
-  /** Returns a function that stores the cursor of `messages()` as it is now. */
-  cursorWriter(): (() => void) | undefined {
-    const reader = this.#messages;
-    const progress = reader?.cursor.progress;
-    if (!reader || !progress) return undefined;
-    const { epoch } = reader.cursor;
-    return () => {
-      if (reader.state === "closed") return;
-      if (epoch !== undefined && epoch !== reader.cursor.epoch) return;
-      this.#context.journal.set(PROGRESS_KEY_PREFIX + this.name, progress);
-    };
-  }
-
-  /**
-   * The rewind of the token's groups has arrived, up to `revision`. With
-   * `isEmpty`, the session has had no message.
-   */
-  onTokenRewound(revision: number, isEmpty: boolean): void {
+  /** The rewind of the token's groups has arrived, up to `revision`. */
+  onTokenRewound(revision: number): void {
     if (!this.#isInToken) return;
-    // Any other progress is stored only when its messages are processed.
-    const hasNoMessages =
-      isEmpty || this.#messages?.cursor.progress?.revision === 0;
     for (const { cursor } of this.tokenReaders) {
       if (cursor.progress) cursor.advanceTo(revision);
     }
-    if (hasNoMessages) this.#storeProgress();
+    this.#storePlace();
+  }
+
+  /**
+   * Moves the cursors up to the session's `latest` message. Messages arrive in
+   * the order of the log, so a later one shows that nothing before it is missing.
+   */
+  catchUp(latest: MessageNumbers): void {
+    if (this.#rejoined || this.#joins.size > 0) return;
+    if (this.#rewinds.some(({ after }) => after >= latest.sequenceId)) return;
+    for (const { state, cursor } of this.#readers) {
+      const isMember = state === "joined" || this.#isInToken;
+      if (isMember && cursor.progress) {
+        cursor.advanceTo(latest.revision - 1, latest.revision);
+      }
+    }
+    this.#storePlace();
   }
 
   /** Returns the rewind that a message is part of, or nothing if it is live. */
@@ -355,7 +353,7 @@ export class Membership {
       else this.#onJoinRefused(request, join.reader, error);
     }
     this.#store();
-    this.#reportRejoin();
+    this.reportRejoin();
   }
 
   /** True if a `Forbidden` would not end the reader of this join. */
@@ -391,7 +389,6 @@ export class Membership {
     const after = rewoundAfter ?? precedingId;
     const { rewind } = optionsOf(request);
     const join = { rewind, response, after, isRestored };
-    const before = reader.cursor.progress;
     if (request.isRejoin) {
       if (!complete) this.#noteGap(reader);
       reader.onRejoined(join);
@@ -399,11 +396,8 @@ export class Membership {
       reader.onJoined(join);
     }
 
-    if (position === undefined) return;
-    if (rewound) {
+    if (position !== undefined && rewound) {
       this.#addRewind({ after, revision: revisionOf(position), reader });
-    } else if (!reader.isHandle && reader.cursor.progress !== before) {
-      this.#storeProgress();
     }
   }
 
@@ -468,7 +462,7 @@ export class Membership {
       if (reader.state !== "waiting" || this.awaitsAck) reader.interrupt();
     }
     this.#store();
-    this.#reportRejoin();
+    this.reportRejoin();
   }
 
   /**
@@ -508,29 +502,18 @@ export class Membership {
     this.#store();
   }
 
-  onSessionLost(session: LostSession): void {
-    const { latest } = session;
-    // Messages arrive in the order of the log, so a later one shows that
-    // nothing before it is missing.
-    const isCaughtUp =
-      !session.wasRewinding &&
-      !this.#rejoined &&
-      this.#joins.size === 0 &&
-      this.#rewinds.every(({ after }) => after < latest.sequenceId);
-    if (session.hasDropped) this.#messages?.cursor.reset();
-    for (const reader of this.#readers) {
-      const wasMember = reader.state === "joined" || this.#isInToken;
-      if (isCaughtUp && wasMember && reader.cursor.progress) {
-        reader.cursor.advanceTo(latest.revision - 1, latest.revision);
-      }
-      reader.onSessionLost(session.epoch);
-    }
+  /**
+   * `epoch` is that of the session's log. With `hasDropped`, `messages()` has
+   * dropped some, so that its cursor is ahead of the application.
+   */
+  onSessionLost(epoch: string | undefined, hasDropped: boolean): void {
+    if (hasDropped) this.#messages?.cursor.reset();
+    for (const reader of this.#readers) reader.onSessionLost(epoch);
     for (const request of this.#joins.keys()) {
       if (request.isRejoin) this.#joins.delete(request);
     }
     this.#rewinds = [];
     this.#store();
-    this.#storeProgress();
   }
 
   onNewSession(session: NewSession): void {
@@ -554,15 +537,23 @@ export class Membership {
     }
     this.#isForHandles = this.hasHandles;
     this.#store();
-    this.#storeProgress();
   }
 
-  /** With `hasGap`, the previous client has ended with unprocessed messages. */
-  onAttached(hasGap: boolean): void {
-    if (hasGap && this.#isForMessages) {
+  /**
+   * Continues `messages()` from its stored place once more. The session has
+   * continued from a later one, and the messages in between have ended with the
+   * previous client.
+   */
+  rejoinMessages(): void {
+    const reader = this.#messages;
+    if (reader && this.#isForMessages) this.#rejoin(reader);
+    this.#store();
+  }
+
+  /** The input of a transaction may or may not have had its effect. */
+  onInputUnknown(): void {
+    if (this.#isForMessages)
       this.#rejoined = { group: this.name, complete: false };
-    }
-    this.#reportRejoin();
   }
 
   #rejoin(reader: Reader): void {
@@ -634,11 +625,15 @@ export class Membership {
   }
 
   /** Reports the outcome for the group, once no reader waits for its own. */
-  #reportRejoin(): void {
+  reportRejoin(): void {
     const rejoined = this.#rejoined;
     if (!rejoined) return;
     if ([...this.#joins.keys()].some(({ isRejoin }) => isRejoin)) return;
     this.#rejoined = undefined;
+    this.#isCompleteSinceRestart &&= rejoined.complete;
+    // The store is written only after this function, so a crash can repeat the
+    // event but can't suppress it.
+    this.#store();
     for (const reader of this.#readers) reader.reportGap();
     // A companion group concerns the application only if it is lost.
     if (rejoined.error || !this.#has("presence")) {
@@ -648,27 +643,31 @@ export class Membership {
 
   // From one client to the next
 
-  /**
-   * With `isBehind`, the application has processed messages that the stored
-   * cursor does not know of.
-   */
-  restore(record: StoredMembership, stored: Stored, isBehind: boolean): void {
+  restore(record: StoredMembership, place: Place | undefined): void {
     this.#isInToken = record.isInToken;
     this.#isForHandles = record.isForHandles;
     this.#hasHistory = record.hasHistory;
     this.#metadata = record.metadata;
+    this.#rejoined = record.rejoined;
+    this.#isCompleteSinceRestart = true;
     if (record.messages) {
-      const progress = stored.get<Progress>(PROGRESS_KEY_PREFIX + this.name);
-      this.#openMessages().restore(
-        record.messages,
-        isBehind ? undefined : progress,
-      );
+      const reader = this.#openMessages();
+      reader.restore(record.messages);
+      if (place) reader.cursor.place = place;
     }
     this.#rewinds = record.rewinds.map(({ after, revision, isForMessages }) => {
       const reader = isForMessages ? this.#messages : undefined;
       return { after, revision, reader };
     });
-    if (isBehind) this.#storeProgress();
+  }
+
+  /** See `InboxOwner.onSkipped`. */
+  skipTo(place: Place, mayRepeat: boolean): void {
+    const cursor = this.#messages?.cursor;
+    if (!cursor) return;
+    cursor.place = place;
+    if (mayRepeat) cursor.expectRepeats();
+    this.#store();
   }
 
   /** Takes over a join that the previous client has left without an outcome. */
@@ -677,9 +676,6 @@ export class Membership {
       reader: this.#openMessages(),
       isRestored: true,
     });
-    if (request.isRejoin) {
-      this.#rejoined = { group: this.name, complete: false };
-    }
   }
 
   /**
@@ -706,6 +702,7 @@ export class Membership {
 
   /** Stores the membership, or forgets it if nobody has a use for it. */
   #store(): void {
+    this.#storePlace();
     const key = MEMBERSHIP_KEY_PREFIX + this.name;
     const isUsed =
       this.#isForHandles || this.#readers.length > 0 || this.#joins.size > 0;
@@ -721,6 +718,7 @@ export class Membership {
       isForHandles: this.#isForHandles,
       hasHistory: this.#hasHistory,
       metadata: this.#metadata,
+      rejoined: this.#rejoined && { ...this.#rejoined, error: undefined },
       rewinds: this.#rewinds.map(({ after, revision, reader }) => ({
         after,
         revision,
@@ -730,9 +728,8 @@ export class Membership {
     this.#context.journal.set(key, record);
   }
 
-  #storeProgress(): void {
-    const progress = this.#messages?.cursor.progress;
-    this.#context.journal.set(PROGRESS_KEY_PREFIX + this.name, progress);
+  #storePlace(): void {
+    this.#context.storePlace(this.name, this.#messages?.cursor.place);
   }
 
   // Readers and their requests
@@ -756,7 +753,6 @@ export class Membership {
     if (reader) this.#remove(reader);
     this.#isInToken = false;
     this.#isJoinCalled = false;
-    this.#storeProgress();
     this.#store();
   }
 
@@ -769,7 +765,7 @@ export class Membership {
     if (!reader || !this.#isJoining(reader)) return this.#closeMessages();
     reader.reset();
     this.#isInToken = false;
-    this.#storeProgress();
+    this.#store();
   }
 
   /** Ends a reader that can't be in the group. */

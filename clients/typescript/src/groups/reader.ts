@@ -6,7 +6,6 @@ import {
   Cursor,
   epochOf,
   type Overlap,
-  type Progress,
   revisionOf,
 } from "./cursor.js";
 
@@ -75,11 +74,10 @@ export interface MessageNumbers {
   revision: number;
 }
 
-/** The cursor's progress is stored apart, when its message is processed. */
+/** The cursor's place is stored apart, when its message is processed. */
 export interface StoredReader {
   state: ReaderState;
   skipped: MessageNumbers;
-  epoch?: string;
   overlap?: Overlap;
 }
 
@@ -88,12 +86,10 @@ export const NO_MESSAGE: MessageNumbers = { sequenceId: 0, revision: 0 };
 export class Reader {
   readonly kind: ReaderKind;
   readonly listener: Listener;
+  /** True for a handle that the application has opened with a rewind. */
+  readonly asksForRewind: boolean;
   readonly cursor = new Cursor();
   #state: ReaderState;
-  /** The rewind that the application has asked for. */
-  #rewind: string | undefined;
-  /** The revision of the first join. */
-  #joinedAt = Infinity;
   /** It gets no message up to this sequence id, nor up to this revision. */
   #skipped = NO_MESSAGE;
   /** The number of messages that its rewinds have yet to bring. */
@@ -106,7 +102,7 @@ export class Reader {
   constructor(kind: ReaderKind, listener: Listener, rewind?: string) {
     this.kind = kind;
     this.listener = listener;
-    this.#rewind = rewind;
+    this.asksForRewind = rewind !== undefined;
     this.#state = kind === "messages" ? "following" : "waiting";
   }
 
@@ -120,10 +116,6 @@ export class Reader {
    */
   get isHandle(): boolean {
     return this.kind !== "messages";
-  }
-
-  get asksForRewind(): boolean {
-    return this.#rewind !== undefined;
   }
 
   /**
@@ -142,7 +134,8 @@ export class Reader {
 
     // A count or a time that is asked for again in a new session may no longer
     // reach back to the first join.
-    if (!this.cursor.progress && revision > this.#joinedAt) this.noteGap();
+    const { progress, start } = this.cursor;
+    if (!progress && start && revision > start.revision) this.noteGap();
     const news = this.cursor.accept(frame, revision);
     if (rewind) {
       this.#awaited--;
@@ -201,13 +194,12 @@ export class Reader {
     if (previous === "closed") return;
     this.#state = "joined";
     const isFirst = previous !== "joined";
-    if (isFirst) this.#rewind = join.rewind;
 
     const { position, rewound = 0 } = join.response;
     if (position !== undefined) {
       const revision = revisionOf(position);
       this.cursor.epoch = epochOf(position);
-      if (isFirst) this.#joinedAt = revision;
+      if (isFirst) this.cursor.start = { revision, rewind: join.rewind };
       if (previous === "waiting") this.#skipBefore(join, revision);
       if (previous === "following" && this.isHandle && rewound > 0) {
         // The join's rewind takes the place of what the token has brought.
@@ -234,7 +226,7 @@ export class Reader {
   /** Takes the ack of the join that continues this reader in a new session. */
   onRejoined(join: AcceptedJoin): void {
     if (this.#state === "closed") return;
-    this.#state = "joined";
+    if (this.isHandle) this.#state = "joined";
 
     const { position, rewound = 0 } = join.response;
     if (position === undefined) return;
@@ -266,18 +258,18 @@ export class Reader {
    * one.
    */
   continuation(): { rewind: string; isExact: boolean } | undefined {
-    const { epoch, progress } = this.cursor;
+    const { epoch, start, progress } = this.cursor;
     if (epoch === undefined) return undefined;
     if (progress) {
       const rewind = continuationAfter(epoch, [progress]);
       return { rewind, isExact: progress.isExact };
     }
-    // None of the handle's own rewind has arrived.
-    if (this.isHandle && this.#rewind && this.#joinedAt < Infinity) {
-      const rewind = continuationOf(this.#rewind, epoch, this.#joinedAt);
-      return { rewind, isExact: true };
-    }
-    return undefined;
+    if (!start) return undefined;
+    // None of the first join's rewind has arrived. Only the gateway knows how
+    // far a `rewind_on_join` has reached.
+    const { revision, rewind = `${epoch}.${revision}` } = start;
+    const isExact = start.rewind !== undefined;
+    return { rewind: continuationOf(rewind, epoch, revision), isExact };
   }
 
   /** Ignores this session's messages up to a revision. */
@@ -288,7 +280,6 @@ export class Reader {
   /** Forgets all that was read, because the session has left the group. */
   reset(): void {
     this.#state = "following";
-    this.#rewind = undefined;
     this.#skipped = NO_MESSAGE;
     this.#awaited = 0;
     this.cursor.reset();
@@ -299,16 +290,14 @@ export class Reader {
   }
 
   toStored(): StoredReader {
-    const { epoch, overlap } = this.cursor;
-    return { state: this.#state, skipped: this.#skipped, epoch, overlap };
+    const { overlap } = this.cursor;
+    return { state: this.#state, skipped: this.#skipped, overlap };
   }
 
-  restore(stored: StoredReader, progress: Progress | undefined): void {
+  restore(stored: StoredReader): void {
     this.#state = stored.state;
     this.#skipped = stored.skipped;
-    this.cursor.epoch = stored.epoch;
     this.cursor.overlap = stored.overlap;
-    this.cursor.progress = progress;
   }
 
   /** The server may yet rewind `messages()` further, when it adds the session. */

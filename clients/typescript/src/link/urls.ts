@@ -28,8 +28,6 @@ interface Settings extends UrlSource {
 }
 
 export interface UrlsOwner {
-  /** True once the client's first session has had a socket. */
-  hasStarted(): boolean;
   /**
    * The highest sequence ids that are stored as processed, and that were
    * received.
@@ -180,9 +178,7 @@ export class Urls {
       this.#owner.onError(error);
     }
     this.#session.claim(clientUrl);
-    if (this.#owner.hasStarted()) {
-      opening.rewind = this.#owner.rewindOfToken(groups);
-    }
+    opening.rewind = this.#owner.rewindOfToken(groups);
     const asking = withParameters(url, {
       oncewire_client: this.#session.clientId,
       oncewire_tombstone: "on",

@@ -46,12 +46,20 @@ const KEY_PREFIX = "request/";
 const NEXT_ID_KEY = "nextId";
 export const STATE_KEY = "state";
 
+/** The message that a transaction acknowledges. */
+export interface Input {
+  readonly group?: string;
+  /** See `Message.watermark`. */
+  readonly watermark: string;
+}
+
 export interface SubmitOptions {
   /**
    * The application's state, to be stored with the request. For a transaction
    * with an input, it is stored with its success.
    */
   state?: unknown;
+  input?: Input;
   /**
    * Exempt from the limits. A worker must be able to settle while its publishes
    * are held back by the queue that it drains.
@@ -83,7 +91,7 @@ export interface SubmitOptions {
 /** The part of a request that is stored. */
 interface StoredRequest extends Pick<
   SubmitOptions,
-  "state" | "isUrgent" | "isRejoin" | "latestOf" | "ttlSeconds"
+  "state" | "input" | "isUrgent" | "isRejoin" | "latestOf" | "ttlSeconds"
 > {
   frame: Upstream;
   /** See `Expiry.endsAt`. */
@@ -699,7 +707,7 @@ export class Requests {
         frame.ackId = INPUT_ACK_ID_BASE + input;
       }
     }
-    if (request.state !== undefined && input === undefined) {
+    if (request.state !== undefined && !request.input) {
       this.#journal.set(STATE_KEY, request.state);
       request.state = undefined;
     }
@@ -720,10 +728,12 @@ export class Requests {
 
   #store(request: Request): void {
     if (request.scope) return;
-    const { frame, state, isUrgent, isRejoin, latestOf, ttlSeconds } = request;
+    const { frame, state, input, isUrgent, isRejoin, latestOf, ttlSeconds } =
+      request;
     this.#journal.set(KEY_PREFIX + request.id, {
       frame,
       state,
+      input,
       isUrgent,
       isRejoin,
       latestOf,
