@@ -826,7 +826,7 @@ export class OncewireClient {
     // An input that came again could have its effect twice.
     for (const { watermark } of inputs) this.#inbox.onCommitted(watermark);
     const dropped = this.#inbox.onSessionLost();
-    const groups = this.#groups.names;
+    const { names: groups, notRejoined } = this.#groups;
     for (const { group } of inputs) {
       if (group !== undefined) this.#groups.onInputUnknown(group);
     }
@@ -840,6 +840,7 @@ export class OncewireClient {
       reason,
       unknown,
       groups,
+      notRejoined,
       dropped,
     });
   }

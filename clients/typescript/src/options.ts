@@ -216,6 +216,11 @@ export interface SessionLost {
    */
   groups: string[];
   /**
+   * The other groups that have delivered messages, because your server had added
+   * the session to them. It must add the new session again. Up to 1,000.
+   */
+  notRejoined: string[];
+  /**
    * The number of unread messages that were dropped, because there were as many
    * as an outbox holds.
    */

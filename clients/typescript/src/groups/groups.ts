@@ -13,6 +13,7 @@ import type {
   Metadata,
   Response,
 } from "../wire/frames.js";
+import { AddedGroups } from "./added.js";
 import {
   continuationAfter,
   epochOf,
@@ -59,6 +60,7 @@ export interface GroupsOwner {
 export class Groups {
   readonly #context: Context;
   readonly #memberships = new Map<string, Membership>();
+  readonly #added: AddedGroups;
   /** The first half of every position in the hub's log. */
   #epoch: string | undefined;
   /** The last message of this session that history keeps. */
@@ -94,6 +96,7 @@ export class Groups {
     outlastsClient: boolean,
   ) {
     this.#outlastsClient = outlastsClient;
+    this.#added = new AddedGroups(journal);
     this.#context = {
       journal,
       requests,
@@ -113,7 +116,13 @@ export class Groups {
       .map(({ name }) => name);
   }
 
+  /** The groups that have delivered messages, and that no new session joins. */
+  get notRejoined(): string[] {
+    return this.#added.names.filter((name) => !this.#isAskedFor(name));
+  }
+
   restore(stored: Stored, requests: Request[]): void {
+    this.#added.restore(stored);
     const records = stored.list<StoredMembership>(MEMBERSHIP_KEY_PREFIX);
     for (const [name, record] of records) {
       this.#membership(name).restore(
@@ -221,15 +230,15 @@ export class Groups {
   /** Gives a message to its readers. */
   route(frame: MessageFrame, bytes: number): void {
     const { group, revision, sequenceId } = frame;
+    const { messages } = this.#context;
+    if (group === undefined) return messages.onMessage(frame, bytes);
+    const precedesLeave = sequenceId <= (this.#leftAfter.get(group) ?? 0);
+    if (!precedesLeave && !this.#isAskedFor(group)) this.#added.add(group);
     // Without history, a group that nobody has joined needs no cursor.
-    if (
-      group === undefined ||
-      (revision === undefined && !this.#memberships.has(group))
-    ) {
-      return this.#context.messages.onMessage(frame, bytes);
+    if (revision === undefined && !this.#memberships.has(group)) {
+      return messages.onMessage(frame, bytes);
     }
     const membership = this.#membership(group);
-    const precedesLeave = sequenceId <= (this.#leftAfter.get(group) ?? 0);
     membership.deliver(frame, bytes, precedesLeave);
     if (revision === undefined) return;
 
@@ -268,6 +277,7 @@ export class Groups {
       if (id <= storedId) this.#leftAfter.delete(other);
     }
     this.#leftAfter.set(name, receivedId);
+    this.#added.delete(name);
   }
 
   /** See `Membership.needsNoRight`. */
@@ -290,6 +300,9 @@ export class Groups {
     }
     for (const name of named) {
       if (present.has(name)) this.#membership(name).onNamed();
+    }
+    for (const name of this.#added.names) {
+      if (!present.has(name)) this.#added.delete(name);
     }
     const lost = [];
     for (const [name, membership] of [...this.#memberships]) {
@@ -317,6 +330,7 @@ export class Groups {
     this.#latest = NO_MESSAGE;
     this.#tokenRewind = undefined;
     this.#leftAfter.clear();
+    this.#added.clear();
     this.#setEpoch(undefined);
   }
 
@@ -467,6 +481,10 @@ export class Groups {
         membership.leaveIfUnread();
       }
     });
+  }
+
+  #isAskedFor(name: string): boolean {
+    return this.#memberships.get(name)?.isAskedFor ?? false;
   }
 
   #setEpoch(epoch: string | undefined): void {

@@ -170,6 +170,11 @@ export class Membership {
     return this.#isForMessages || this.#has("handle");
   }
 
+  /** True if the application or its token has asked for the group. */
+  get isAskedFor(): boolean {
+    return this.#isForHandles || this.#isForMessages || this.#joins.size > 0;
+  }
+
   /** True if a join that has no ack yet may have taken effect. */
   get awaitsAck(): boolean {
     const requests = [...this.#joins.keys()];
