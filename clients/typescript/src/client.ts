@@ -265,7 +265,8 @@ export class OncewireClient {
   /**
    * Lets running jobs end within their grace time, releases the others, stops
    * the client and ends the session. Outstanding requests are rejected and
-   * forgotten, so wait for them first.
+   * forgotten, so wait for them first. But if one has a `state`, this acts like
+   * `suspend`, and the next client of the store finishes them.
    *
    * If a handler of `work` ignores its job's signal, this resolves after 2 s
    * more. The client then keeps the lease, and stops when the handler does.
@@ -635,7 +636,7 @@ export class OncewireClient {
     });
   }
 
-  #stop(keep: boolean): Promise<void> {
+  #stop(isSuspend: boolean): Promise<void> {
     if (this.#stopped) return this.#stopped;
     const error = this.#denial ?? new ClosedError("the client has stopped");
     const ready = deferred();
@@ -649,6 +650,8 @@ export class OncewireClient {
       // While the store is being read, its content is not known. Without jobs,
       // all happens at once, since a page may be unloading.
       if (!this.#hasStarted) await this.#restored;
+      // The stored state says that its request will take effect.
+      const keep = isSuspend || this.#requests.hasState;
       const canAbandon =
         !keep && this.#isAttached && this.#subscriptions.isWorking;
       if (canAbandon) {

@@ -98,6 +98,7 @@ interface StoredRequest extends Pick<
   endsAt?: number;
   /** True if the frame's time to live may still change: it was not sent. */
   isCounting?: boolean;
+  hasState?: boolean;
   isOvertaken?: boolean;
 }
 
@@ -120,6 +121,8 @@ export interface Request extends SubmitOptions {
   copies: number;
   /** When the first of them was written, unless an earlier client did that. */
   sentAt?: Moment;
+  /** True if it was made with a `state`, which the store may have already. */
+  hasState?: boolean;
   /** True for a plain publish once a later one has taken effect. */
   isOvertaken?: boolean;
   /** The ticks since it was sent on this socket. */
@@ -196,6 +199,11 @@ export class Requests {
     return sent.reduce((most, { bytes }) => Math.max(most, bytes), 0);
   }
 
+  /** True while a request with a `state` is stored, and has no outcome. */
+  get hasState(): boolean {
+    return this.#outstanding.some(({ hasState }) => hasState);
+  }
+
   get nextId(): number {
     return this.#nextId;
   }
@@ -251,6 +259,7 @@ export class Requests {
       frame,
       ...options,
       state,
+      hasState: state !== undefined || undefined,
       expiry: options.ttlSeconds ? new Expiry(options.ttlSeconds) : undefined,
       id: 0,
       bytes,
@@ -740,6 +749,7 @@ export class Requests {
       ttlSeconds,
       endsAt: request.expiry?.endsAt,
       isCounting: request.countdown === "running" || undefined,
+      hasState: request.hasState,
       isOvertaken: request.isOvertaken,
     } satisfies StoredRequest);
   }
