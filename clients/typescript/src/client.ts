@@ -724,7 +724,7 @@ export class OncewireClient {
       this.#requests.disown(error);
       this.#streams.closeAll(error);
     }
-    this.#session.begin(frame, url);
+    this.#session.begin(frame, url, this.#tombstones.coversAny);
     this.#requests.onSession();
     this.#inbox.onSession();
     // A watermark must name a session that the store knows.
@@ -767,6 +767,16 @@ export class OncewireClient {
     this.#reporter.onConnected(event);
     this.#groups.onAttached();
     this.#acknowledge(this.#inbox.storedId);
+    void this.#startSending();
+  }
+
+  async #startSending(): Promise<void> {
+    const socketCount = this.#socketCount;
+    const isCurrent = () => socketCount === this.#socketCount && !this.#isOver;
+    if (this.#session.current?.predecessors.length) {
+      await this.#session.forgetPredecessors(isCurrent);
+      if (!isCurrent()) return;
+    }
     this.#requests.attach();
     this.#streams.attach();
   }

@@ -190,19 +190,27 @@ export class Connection {
   }
 
   /**
-   * Tries once to end a session that has no socket, so that it does not stay in
-   * its groups. `url` resumes it.
+   * Opens a socket of its own, and with `closeCode` closes it at once. Returns
+   * the code with which it has ended, or nothing if it has failed or timed out.
    */
-  async endSession(url: string, codec: Codec): Promise<void> {
-    const closed = deferred();
-    const onOpen = () => socket.close(CLOSE_NORMAL);
-    const socket = openSocket(url, codec.subprotocol, {
-      onOpen,
-      onMessage: ignore,
-      onClose: () => closed.resolve(),
-    });
-    await within(this.#timeoutMs, closed.promise);
-    socket.terminate();
+  async visit(
+    url: string,
+    codec: Codec,
+    closeCode?: number,
+  ): Promise<number | undefined> {
+    const closed = deferred<number>();
+    try {
+      const socket = openSocket(url, codec.subprotocol, {
+        onOpen: () => closeCode && socket.close(closeCode),
+        onMessage: ignore,
+        onClose: closed.resolve,
+      });
+      const code = await within(this.#timeoutMs, closed.promise);
+      socket.terminate();
+      return code;
+    } catch {
+      return undefined;
+    }
   }
 
   /** Does nothing without an open socket. */

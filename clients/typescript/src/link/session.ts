@@ -1,15 +1,14 @@
 /** The client's session as the store keeps it, and whose that store is. */
-import { ignore } from "../base/async.js";
+import { backoff, ignore, sleep } from "../base/async.js";
 import { randomId } from "../base/host.js";
 import { withParameters } from "../base/query.js";
 import { type Journal, Stored } from "../stores/journal.js";
 import type { Codec, ConnectedFrame } from "../wire/frames.js";
+import { CLOSE_NORMAL, CLOSE_SESSION_ENDED } from "../wire/socket.js";
 import { type ClientUrl, isPage } from "./client_url.js";
 import { CODECS, type Connection } from "./connection.js";
 
 const SESSION_KEY = "session";
-/** Set between two sessions: the user of the first. */
-const LOST_KEY = "lost";
 const OWNER_KEY = "owner";
 const CLIENT_ID_KEY = "clientId";
 /** An owner that no URL names. */
@@ -20,15 +19,24 @@ const MESSAGE_BYTES_MAX = 1024 * 1024;
 
 type Protocol = keyof typeof CODECS;
 
-/** What it takes to resume a session. */
-export interface StoredSession {
+/** The secrets that resume a session, or ask for its tombstone. */
+interface SessionKeys {
   readonly connectionId: string;
   readonly reconnectionToken: string;
+}
+
+/** What it takes to resume a session. */
+export interface StoredSession extends SessionKeys {
   readonly userId?: string;
   /** The client URL without its access token. */
   endpoint: string;
   readonly protocol: Protocol;
   readonly messageBytesMax?: number;
+  /**
+   * The lost sessions whose requests this one has taken over, until the gateway
+   * has forgotten their tombstones. See `forgetPredecessors`.
+   */
+  predecessors: SessionKeys[];
 }
 
 export class Session {
@@ -41,8 +49,8 @@ export class Session {
   #writing: Promise<void> | undefined;
   /** The hub and user whose requests the client has, as a URL names them. */
   #subject: string | undefined;
-  /** The user of the current session, or else of the last one. */
-  #latest: Pick<StoredSession, "userId"> | undefined;
+  /** The current session, or else the last one. The store names this one. */
+  #latest: StoredSession | undefined;
 
   constructor(journal: Journal, connection: Connection, protocol: Protocol) {
     this.#journal = journal;
@@ -107,7 +115,7 @@ export class Session {
   restore(stored: Stored, url: ClientUrl | undefined): void {
     this.#current = stored.get(SESSION_KEY);
     this.#clientId = stored.get(CLIENT_ID_KEY) ?? this.#clientId;
-    this.#latest = this.#current ?? stored.get(LOST_KEY);
+    this.#latest = this.#current;
     this.#subject = url?.subject;
     if (this.#current && url) this.move(url);
   }
@@ -136,10 +144,17 @@ export class Session {
 
   /**
    * Takes the session that `url` has opened. Changes that are made in the same
-   * step are stored with it.
+   * step are stored with it. With `takesOver`, it will send requests that were
+   * stored for the lost session.
    */
-  begin(frame: ConnectedFrame, url: ClientUrl): void {
+  begin(frame: ConnectedFrame, url: ClientUrl, takesOver: boolean): void {
     const userId = frame.userId || undefined;
+    const predecessors = [];
+    if (takesOver && this.#latest) {
+      const { connectionId, reconnectionToken } = this.#latest;
+      predecessors.push(...this.#latest.predecessors);
+      predecessors.push({ connectionId, reconnectionToken });
+    }
     this.#set({
       connectionId: frame.connectionId,
       reconnectionToken: frame.reconnectionToken,
@@ -147,6 +162,7 @@ export class Session {
       endpoint: url.endpoint,
       protocol: this.#protocol,
       messageBytesMax: frame.messageBytesMax,
+      predecessors,
     });
     this.#journal.set(CLIENT_ID_KEY, this.#clientId);
     this.#latest = this.#current;
@@ -158,6 +174,32 @@ export class Session {
     writing.then(() => {
       if (this.#writing === writing) this.#writing = undefined;
     }, ignore);
+  }
+
+  /**
+   * Makes the gateway forget the tombstones of the current session's
+   * predecessors. Send no request before that. A browser that has crashed may
+   * restore an older copy of the store, which still names such a session. Its
+   * tombstone would tell that copy to send the requests once more.
+   *
+   * It keeps trying while `isWanted` returns true.
+   */
+  async forgetPredecessors(isWanted: () => boolean): Promise<void> {
+    const session = this.#current;
+    let failures = 0;
+    while (session?.predecessors[0] && isWanted()) {
+      const [first] = session.predecessors;
+      const url = withParameters(resumeUrlOf({ ...session, ...first }), {
+        oncewire_tombstone: "forget",
+      });
+      const code = await this.#connection.visit(url, CODECS[session.protocol]);
+      if (code !== CLOSE_SESSION_ENDED) {
+        await sleep(backoff(failures++));
+      } else if (isWanted()) {
+        session.predecessors.shift();
+        this.#set(session);
+      }
+    }
   }
 
   /** Follows a gateway to a new address. */
@@ -178,26 +220,22 @@ export class Session {
   }
 
   /**
-   * Forgets a session whose requests stay in the store. It keeps the user,
-   * because a `connect` handler may choose another for the same URL.
+   * Goes on without a session. The store names the lost one until `begin`, so a
+   * restart asks its tombstone again.
    */
   lose(): void {
-    this.forget();
-    this.#journal.set(LOST_KEY, { userId: this.#latest?.userId });
+    this.#current = undefined;
   }
 
   async #end(session: StoredSession | undefined): Promise<void> {
     if (!session) return;
     const url = resumeUrlOf(session);
-    await this.#connection
-      .endSession(url, CODECS[session.protocol])
-      .catch(ignore);
+    await this.#connection.visit(url, CODECS[session.protocol], CLOSE_NORMAL);
   }
 
   #set(session: StoredSession | undefined): void {
     this.#current = session;
     this.#journal.set(SESSION_KEY, session);
-    this.#journal.set(LOST_KEY, undefined);
   }
 }
 

@@ -210,7 +210,7 @@ export class Requests {
 
   /**
    * Takes over the stored requests, and returns them. If there is a session,
-   * each may have been sent.
+   * each may have been sent, because the store may be an older copy.
    */
   restore(stored: Stored, hasSession: boolean): Request[] {
     const restored = stored
@@ -226,13 +226,14 @@ export class Requests {
           bytes,
           result: deferred(),
           phase: "ready",
-          copies: hasSession && !isCounting ? 1 : 0,
+          copies: hasSession ? 1 : 0,
           age: 0,
         };
       });
     for (const request of restored.sort((one, other) => one.id - other.id)) {
       this.#place(request);
-      if (request.copies === 0) this.#startCountdown(request);
+      if (request.copies === 0 || request.countdown)
+        this.#startCountdown(request);
     }
     // The application may have published while the store was being read.
     for (const values of this.#latest().values()) {

@@ -38,14 +38,19 @@ export class Tombstones {
     return this.#isAsking;
   }
 
+  /** True if a tombstone would decide any of the outstanding requests. */
+  get coversAny(): boolean {
+    return this.#covered().length > 0;
+  }
+
   onAttached(): void {
     this.#isAsking = false;
   }
 
   /**
    * Ends the requests whose outcome the tombstone has, and leaves `copies` at 0
-   * in those that the next session can send. Call it in the step that forgets
-   * the session, so that one write stores both.
+   * in those that the next session can send. Call it in the step that gives
+   * the session up.
    */
   apply({ knownFrom, executed = [] }: Tombstone): void {
     const known = this.#covered().filter(
