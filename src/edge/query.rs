@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use oncewire_protocol::hub::ResumeOptions;
-use oncewire_protocol::log::{Rewind, RewindError};
+use oncewire_protocol::log::{ClientKey, Rewind, RewindError};
 use oncewire_protocol::wire::GroupName;
 use oncewire_protocol::wire::raw::RawTarget;
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,6 +13,8 @@ use crate::query::{Parameter, parameters};
 
 /// The most parameters that an upgrade's query may have. Each is passed on to the `connect` handler.
 const PARAMETERS_MAX: usize = 256;
+/// The minimum length of `oncewire_client`. Whoever guesses that id can hide messages from the client's continuations.
+const CLIENT_ID_BYTES_MIN: usize = 16;
 
 /// Returns the hash by which a session recognises its access token. It need not resist an attacker: a resume with the
 /// same token gains nothing over one without any.
@@ -60,6 +62,8 @@ pub(super) struct Query<'a> {
     order: Option<Cow<'a, str>>,
     /// The `oncewire_tombstone` of a new session: `on` or `off`.
     tombstone: Option<Cow<'a, str>>,
+    /// The `oncewire_client` of a new session: a random id that the client keeps across its sessions.
+    client: Option<Cow<'a, str>>,
 }
 
 impl<'a> Query<'a> {
@@ -107,6 +111,7 @@ impl<'a> Query<'a> {
             ("oncewire_guard", &mut self.guard),
             ("oncewire_order", &mut self.order),
             ("oncewire_tombstone", &mut self.tombstone),
+            ("oncewire_client", &mut self.client),
         ];
         let (_, field) = fields
             .into_iter()
@@ -139,6 +144,16 @@ impl<'a> Query<'a> {
     /// Returns true for `oncewire_tombstone=on`.
     pub(super) fn wants_tombstone(&self) -> Result<bool, UpgradeError> {
         Ok(switch(self.tombstone.as_deref(), "oncewire_tombstone")? == Some(true))
+    }
+
+    /// Returns the key of the id in `oncewire_client`, if there is one.
+    pub(super) fn client(&self) -> Result<Option<ClientKey>, UpgradeError> {
+        match self.client.as_deref() {
+            Some(id) if id.len() < CLIENT_ID_BYTES_MIN => {
+                Err(UpgradeError::BadParameter("oncewire_client"))
+            }
+            id => Ok(id.map(ClientKey::of)),
+        }
     }
 
     /// Parses the optional parameters of a resume: `oncewire_sequence`, `oncewire_received`,

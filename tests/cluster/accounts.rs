@@ -118,6 +118,7 @@ fn published(bytes: usize) -> Arc<Record> {
             bytes: vec![7; bytes].into(),
         },
         metadata: Metadata::default(),
+        client: None,
     })))
 }
 

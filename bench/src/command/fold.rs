@@ -320,6 +320,7 @@ impl Log {
             rewind: None,
             token: Box::default(),
             wants_tombstone: false,
+            client: None,
         };
         self.sessions[number].opened = self.end;
         let body = Body::Session(SessionRecord::Opened(opened));
@@ -342,6 +343,7 @@ impl Log {
                 bytes: vec![b'x'; PAYLOAD_BYTES].into(),
             },
             metadata: Metadata::default(),
+            client: None,
         };
         let body = Body::Message(MessageRecord::Published(published));
         self.append(self.sessions[publisher].gateway, body);

@@ -257,6 +257,7 @@ fn record(number: u32, payload_bytes: u32) -> Result<Record> {
                 bytes: vec![b'x'; payload_bytes as usize].into(),
             },
             metadata: Metadata::default(),
+            client: None,
         })),
         producer: None,
         token: None,

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use super::base::ids::{AppendId, CommandId, OpenId, SessionKey};
 use super::features::exports::{BacklogRead, ClockOffset};
 use crate::log::{
-    Body, BootId, CommandRecord, FailureCertainty, HandlerReply, HandlerState, IdempotencyKey,
-    IssueTime, LogEpoch, MessageRecord, NotificationKey, Offset, PageId, Permission, ProducerEpoch,
-    PurgeTarget, Purged, Record, Rewind, Selection, Sent, SessionIdentity, SessionRecord,
-    SessionToken, Settlement, SubscriptionChange, SubscriptionRecord, SubscriptionSettings,
-    SubscriptionStart, Transaction, TransactionItem,
+    Body, BootId, ClientKey, CommandRecord, FailureCertainty, HandlerReply, HandlerState,
+    IdempotencyKey, IssueTime, LogEpoch, MessageRecord, NotificationKey, Offset, PageId,
+    Permission, ProducerEpoch, PurgeTarget, Purged, Record, Rewind, Selection, Sent,
+    SessionIdentity, SessionRecord, SessionToken, Settlement, SubscriptionChange,
+    SubscriptionRecord, SubscriptionSettings, SubscriptionStart, Transaction, TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
 use crate::wire::{
@@ -187,6 +187,8 @@ pub struct NewSession {
     /// True if the client asks for a tombstone: see [`Hub::tombstone`](super::Hub::tombstone). Only on reliable
     /// subprotocols.
     pub wants_tombstone: bool,
+    /// The client, if it names itself.
+    pub client: Option<ClientKey>,
 }
 
 /// The token with which a resume renews its session. It has been verified, and is for the session's user. The fields are

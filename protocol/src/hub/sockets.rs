@@ -42,6 +42,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         producer,
         token: access_token,
         wants_tombstone,
+        client,
     } = session;
     if !ctx.role.is_live() {
         return ctx.refuse_open(open_id, OpenError::Unavailable);
@@ -86,6 +87,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         rewind,
         token: Box::new(access_token),
         wants_tombstone: wants_tombstone && routes::can_leave_tombstone(ctx),
+        client,
     };
     let user_id = &opened.identity.user_id;
     if let Some(user_id) = user_id

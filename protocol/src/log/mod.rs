@@ -47,13 +47,13 @@ pub use checkpoint::{
     DeathCause, DefinitionsCheckpoint, DeliveryCounts, EarlierRetention, ExecutedIds, HeldPage,
     HistoryCheckpoint, HistoryItem, HistoryMessage, HubCheckpoint, Lease, LogSpan, Mark,
     MessageCheckpoint, MessageRef, NodeCheckpoint, OffsetRange, OlderAcks, OpenMessage,
-    OrderCheckpoint, PublishCounts, REQUESTS_PER_PAGE, REVOCATIONS_PER_PAGE, ReasonRef, Receipt,
-    ReceiptsCheckpoint, RememberedRequest, RequestKind, RequestPage, RequestRange,
-    RequestsCheckpoint, Resignation, RetainedLogCheckpoint, RevocationsCheckpoint, RulesCheckpoint,
-    SequenceIdGenerator, SessionCheckpoint, Start, SubscriptionCheckpoint, SubscriptionCounts,
-    SubscriptionDefinition, SubscriptionsCheckpoint, TokenCheckpoint, TombstoneCheckpoint, Worker,
-    chunk_of, decode_history_page, decode_requests, decode_revocations, encode_history_page,
-    encode_requests, encode_revocations,
+    OrderCheckpoint, PartialSendsCheckpoint, PublishCounts, REQUESTS_PER_PAGE,
+    REVOCATIONS_PER_PAGE, ReasonRef, Receipt, ReceiptsCheckpoint, RememberedRequest, RequestKind,
+    RequestPage, RequestRange, RequestsCheckpoint, Resignation, RetainedLogCheckpoint,
+    RevocationsCheckpoint, RulesCheckpoint, SequenceIdGenerator, SessionCheckpoint, Start,
+    SubscriptionCheckpoint, SubscriptionCounts, SubscriptionDefinition, SubscriptionsCheckpoint,
+    TokenCheckpoint, TombstoneCheckpoint, Worker, chunk_of, decode_history_page, decode_requests,
+    decode_revocations, encode_history_page, encode_requests, encode_revocations,
 };
 pub(crate) use counter_set::CounterSet;
 pub use hub_time::HubTime;
@@ -64,24 +64,25 @@ pub use proposer::Proposer;
 pub(crate) use records::strong_hash;
 pub use records::{
     AckFloor, AckKey, AckRecord, Advanced, AgedMessage, AppendKey, Assigned, Audience, Body,
-    BodyInfo, Checked, ClusterRecord, CommandRecord, CommandRefusal, Configured, Confirmation,
-    DELAY_SECONDS_MAX, DeliveryId, Disconnected, ENCODED_EXTENT_BYTES, EndReason, EndedStream,
-    EventId, EventSubject, FIRST_RECORD_VERSION, Fingerprint, FingerprintExpiry, HandlerReply,
-    HandlerState, Handoff, HealthStatus, Heartbeat, HeldMessage, HistoryRecord, HistoryRule,
-    IdempotencyKey, IdentifiedMessage, Import, Invoked, IssueTime, Key, LogRetention, Loss,
-    MESSAGE_ID_KEY, MemberState, MessageIdRules, MessageKey, MessageRecord, MessageState, NewPage,
-    NodeGone, NodeName, NodeNameError, NodeStarted, NodeStatus, NotificationKey, NotificationsSent,
-    OPEN_MESSAGES_MAX, OpenStream, OpenStreamsById, Opened, PRESENCE_SUFFIX, Paged, PartSet,
-    Permission, PresenceEventRule, PresenceKind, PresenceMessage, PresenceNotification,
-    PresenceRule, Producer, ProducerEpoch, ProducerName, Published, Publisher, PurgeTarget, Purged,
-    QueuedMessage, RECORD_VERSION, Record, RecordError, RememberedStream, Renewal, Replayed,
-    Report, RequestDigest, RequestParts, ReserveClass, Revocation, RewindPlan, RewindStart, Rules,
-    Selection, Sent, SessionIdentity, SessionRecord, SessionToken, Settlement, SettlementError,
-    Stream, StreamChange, StreamMark, StreamOwner, Streamed, SubscriptionChange, SubscriptionError,
-    SubscriptionRecord, SubscriptionSettings, SubscriptionStart, TokenStamp, Transaction,
-    TransactionItem, UserHash, WebhookRecord, WorkerChange,
+    BodyInfo, Checked, ClientKey, ClusterRecord, CommandRecord, CommandRefusal, Configured,
+    Confirmation, DELAY_SECONDS_MAX, DeliveryId, Disconnected, ENCODED_EXTENT_BYTES, EndReason,
+    EndedStream, EventId, EventSubject, FIRST_RECORD_VERSION, Fingerprint, FingerprintExpiry,
+    HandlerReply, HandlerState, Handoff, HealthStatus, Heartbeat, HeldMessage, HistoryRecord,
+    HistoryRule, IdempotencyKey, IdentifiedMessage, Import, Invoked, IssueTime, Key, LogRetention,
+    Loss, MESSAGE_ID_KEY, MemberState, MessageIdRules, MessageKey, MessageRecord, MessageState,
+    NewPage, NodeGone, NodeName, NodeNameError, NodeStarted, NodeStatus, NotificationKey,
+    NotificationsSent, OPEN_MESSAGES_MAX, OpenStream, OpenStreamsById, Opened, PRESENCE_SUFFIX,
+    Paged, PartSet, Permission, PresenceEventRule, PresenceKind, PresenceMessage,
+    PresenceNotification, PresenceRule, Producer, ProducerEpoch, ProducerName, Published,
+    Publisher, PurgeTarget, Purged, QueuedMessage, RECORD_VERSION, Record, RecordError,
+    RememberedStream, Renewal, Replayed, Report, RequestDigest, RequestParts, ReserveClass,
+    Revocation, RewindPlan, RewindStart, Rules, Seen, Selection, Sent, SessionIdentity,
+    SessionRecord, SessionToken, Settlement, SettlementError, Stream, StreamChange, StreamMark,
+    StreamOwner, Streamed, SubscriptionChange, SubscriptionError, SubscriptionRecord,
+    SubscriptionSettings, SubscriptionStart, TokenStamp, Transaction, TransactionItem, UserHash,
+    WebhookRecord, WorkerChange,
 };
-pub use rewind::{REWIND_MESSAGES_MAX, Rewind, RewindError};
+pub use rewind::{Continuation, REWIND_MESSAGES_MAX, Rewind, RewindError};
 
 use std::cell::LazyCell;
 use std::fmt;

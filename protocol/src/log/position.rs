@@ -40,6 +40,11 @@ impl Position {
         .filter(|position| position.to_string() == text)
     }
 
+    /// Returns the position of the record at `offset` in the same log.
+    pub(super) fn with_offset(self, offset: Offset) -> Self {
+        Self { offset, ..self }
+    }
+
     /// Returns the offset, whatever the epoch.
     pub(crate) fn revision(self) -> Offset {
         self.offset

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::Position;
+use super::{MessageRef, Position, RewindStart};
 
 /// The maximum number of messages that a rewind delivers from one group, where a stream counts as one. All
 /// gateways must deliver the same messages, so changing this number needs a new record version.
@@ -24,6 +24,58 @@ pub enum Rewind {
     /// The newest messages that were published in the log's current epoch, and so none that a restore has brought
     /// back. Written as `epoch`.
     Epoch,
+    /// What a reader has missed since its session was lost. Written as `REWIND~EPOCH.REVISION`.
+    Continued(Continuation),
+}
+
+/// A rewind that continues a reader in a new session. It differs from the rewind before its `~` in these ways:
+///
+/// * It is never refused. It brings what history still has, after a restore only the new epoch's, and is incomplete if
+///   anything may be missing.
+/// * It is also incomplete if a later send to the group had a filter or exclusions, which history does not keep.
+/// * It leaves out what the session's client has published with `noEcho`.
+/// * [`REWIND_MESSAGES_MAX`] does not apply to a position or the epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Continuation {
+    /// Where the rewind starts, in the epoch of `seen`. `None` stands for the start of the epoch.
+    pub start: Option<RewindStart>,
+    /// The position up to which the reader has been in the group.
+    pub seen: Position,
+}
+
+impl Continuation {
+    /// Returns `None` if `rewind` is a continuation itself, or has a position of another epoch than `seen`.
+    fn new(rewind: Rewind, seen: Position) -> Option<Self> {
+        let offset_of = |position: Position| {
+            let offset = position.revision();
+            (seen.with_offset(offset) == position).then_some(offset)
+        };
+        let start = match rewind {
+            Rewind::Last(count) => Some(RewindStart::Last(count)),
+            Rewind::Since(seconds) => Some(RewindStart::Since(seconds)),
+            Rewind::After(position) => Some(RewindStart::After(offset_of(position)?)),
+            Rewind::AfterMessage(position, part) => {
+                let offset = offset_of(position)?;
+                Some(RewindStart::AfterMessage(MessageRef { offset, part }))
+            }
+            Rewind::Epoch => None,
+            Rewind::Continued(_) => return None,
+        };
+        Some(Self { start, seen })
+    }
+
+    /// Returns the rewind before the `~`.
+    fn rewind(self) -> Rewind {
+        match self.start {
+            Some(RewindStart::Last(count)) => Rewind::Last(count),
+            Some(RewindStart::Since(seconds)) => Rewind::Since(seconds),
+            Some(RewindStart::After(offset)) => Rewind::After(self.seen.with_offset(offset)),
+            Some(RewindStart::AfterMessage(place)) => {
+                Rewind::AfterMessage(self.seen.with_offset(place.offset), place.part)
+            }
+            None => Rewind::Epoch,
+        }
+    }
 }
 
 impl Rewind {
@@ -32,6 +84,13 @@ impl Rewind {
     /// # Errors
     /// Returns [`RewindError::Invalid`] if the text has none of these forms.
     pub fn parse(text: &str) -> Result<Self, RewindError> {
+        if let Some((rewind, seen)) = text.split_once('~') {
+            let seen = Position::parse(seen).ok_or(RewindError::Invalid)?;
+            let continuation = Continuation::new(Self::parse(rewind)?, seen);
+            return continuation
+                .map(Self::Continued)
+                .ok_or(RewindError::Invalid);
+        }
         let (digits, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
         let number = (!digits.is_empty()).then(|| digits.parse().unwrap_or(u32::MAX));
         match (number, unit) {
@@ -62,6 +121,9 @@ impl fmt::Display for Rewind {
             Self::After(position) => position.fmt(f),
             Self::AfterMessage(position, index) => write!(f, "{position}.{index}"),
             Self::Epoch => f.write_str("epoch"),
+            Self::Continued(continuation) => {
+                write!(f, "{}~{}", continuation.rewind(), continuation.seen)
+            }
         }
     }
 }
@@ -114,6 +176,26 @@ mod tests {
             assert_eq!(Rewind::parse(text), Ok(rewind), "{text}");
             assert_eq!(Rewind::parse(&rewind.to_string()), Ok(rewind), "{text}");
         }
+    }
+
+    #[test]
+    fn a_continuation_may_start_in_each_way() {
+        let seen = "0000000000000012.9";
+        for start in [
+            "20",
+            "90s",
+            "0000000000000012.7",
+            "0000000000000012.7.3",
+            "epoch",
+        ] {
+            let text = format!("{start}~{seen}");
+            assert_eq!(Rewind::parse(&text).unwrap().to_string(), text);
+        }
+        for start in ["", "all", "0000000000000013.7", "20~0000000000000012.9"] {
+            let text = format!("{start}~{seen}");
+            assert_eq!(Rewind::parse(&text), Err(RewindError::Invalid), "{text}");
+        }
+        assert_eq!(Rewind::parse("20~9"), Err(RewindError::Invalid));
     }
 
     #[test]

@@ -66,6 +66,7 @@ impl Fixture {
                 producer: None,
                 token: Default::default(),
                 wants_tombstone: false,
+                client: None,
             };
             sockets.push(hub.open(session).await.unwrap());
         }

@@ -147,6 +147,7 @@ mod tests {
             producer: None,
             token: Default::default(),
             wants_tombstone: false,
+            client: None,
         }
     }
 

@@ -287,6 +287,7 @@ mod tests {
             producer: None,
             token: Default::default(),
             wants_tombstone: false,
+            client: None,
         };
         let socket = engine
             .get_or_create_hub(&hub)

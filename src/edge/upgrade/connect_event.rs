@@ -183,6 +183,7 @@ mod tests {
             raw_target: None,
             token: Default::default(),
             wants_tombstone: false,
+            client: None,
         };
         build_connect_event(
             &request.body(()).unwrap().into_parts().0,

@@ -399,6 +399,7 @@ impl PendingSession {
             producer: ProducerEpoch::from_roles(roles, handle.epoch()),
             token: *token,
             wants_tombstone: *wants_tombstone,
+            client: self.params.client,
         })
     }
 

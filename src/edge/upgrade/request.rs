@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, HeaderName, Method, Version, request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use oncewire_protocol::hub::ResumeOptions;
-use oncewire_protocol::log::{Rewind, SessionToken, UserHash};
+use oncewire_protocol::log::{ClientKey, Rewind, SessionToken, UserHash};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId, negotiate};
 
@@ -87,6 +87,8 @@ pub(super) struct NewSessionParams {
     pub token: SessionToken,
     /// True if the URL has `oncewire_tombstone=on`.
     pub wants_tombstone: bool,
+    /// The client that the URL names with `oncewire_client`.
+    pub client: Option<ClientKey>,
 }
 
 /// The parameters of a resume. The reconnection token has yet to be verified against the epoch of the hub's
@@ -266,11 +268,13 @@ pub(super) async fn authenticate(
                 ..SessionToken::default()
             },
             wants_tombstone: false,
+            client: None,
         },
     };
     params.raw_target = query.raw_target()?;
     params.rewind = query.rewind()?;
     params.wants_tombstone = query.wants_tombstone()?;
+    params.client = query.client()?;
     Ok(params)
 }
 
@@ -325,6 +329,7 @@ pub(super) async fn verify(
         raw_target: None,
         token,
         wants_tombstone: false,
+        client: None,
     })
 }
 

@@ -205,6 +205,7 @@ fn session(id: &str, groups: &[&str]) -> NewSession {
         producer: None,
         token: Default::default(),
         wants_tombstone: false,
+        client: None,
     }
 }
 

@@ -104,6 +104,7 @@ impl World {
                     producer,
                     token: access_token,
                     wants_tombstone: parameters.wants_tombstone,
+                    client: None,
                 };
                 self.send(
                     at,

@@ -106,6 +106,7 @@ impl Fixture {
             producer: None,
             token: Default::default(),
             wants_tombstone: false,
+            client: None,
         };
         self.driver.handle(
             NOW,

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use crate::log::{
-    Assigned, Audience, Body, HandlerReply, MessageRecord, MessageRef, PresenceMessage, Published,
-    Selection, Sent, Streamed, Time, Transaction,
+    Assigned, Audience, Body, ClientKey, HandlerReply, MessageRecord, MessageRef, PresenceMessage,
+    Published, Selection, Sent, Streamed, Time, Transaction,
 };
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::{GroupName, Message, MessageDetail, Payload, Sender, StreamPart, UserId};
@@ -153,6 +153,30 @@ impl<'a> MessageSource<'a> {
             };
             Some((part as u32, group?))
         })
+    }
+
+    /// Returns the group of a send that has a filter or exclusions.
+    pub fn partly_addressed_group(self) -> Option<&'a GroupName> {
+        if let Self::Sent(sent) = self
+            && let Audience::Group(group) = &sent.selection.audience
+            && whole_group(sent).is_none()
+        {
+            return Some(group);
+        }
+        None
+    }
+
+    /// Returns the client that has published the message at index `part` with `noEcho`, if it has named itself.
+    pub fn unechoed_by(self, part: u32) -> Option<ClientKey> {
+        match self {
+            Self::Published(published) => published.client,
+            Self::Transaction(transaction) => {
+                let item = transaction.items.get(part as usize)?;
+                transaction.client.filter(|_| item.no_echo)
+            }
+            Self::Streamed(streamed) => streamed.stream.client,
+            Self::Sent(_) | Self::Reply(_) | Self::Presence(_) | Self::Assigned(_) => None,
+        }
     }
 
     /// Like `group_parts`, for the messages that subscriptions take. The parts of a stream are left out,

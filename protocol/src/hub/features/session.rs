@@ -13,7 +13,7 @@ use super::subscriptions::backpressure::Admission;
 use super::tokens::session::{TokenState, named_groups_bytes};
 use super::{HubRules, HubState, Shared};
 use crate::hub::base::config::HubConfig;
-use crate::log::{MessageRef, Opened, Proposer, SessionCheckpoint, Time};
+use crate::log::{ClientKey, MessageRef, Opened, Proposer, SessionCheckpoint, Time};
 use crate::session::{AckWindow, Arrival, SharedMessage};
 use crate::wire::{ConnectionId, ReconnectionToken, Upstream};
 
@@ -48,6 +48,8 @@ pub struct SessionFeatures {
     pub has_workers: bool,
     /// True if the session's client has asked for a tombstone.
     pub wants_tombstone: bool,
+    /// The session's client, if it has named itself.
+    pub client: Option<ClientKey>,
 }
 
 impl SessionFeatures {
@@ -55,6 +57,7 @@ impl SessionFeatures {
         let mut features = Self::default();
         *features.token = TokenState::new(opened);
         features.wants_tombstone = opened.wants_tombstone;
+        features.client = opened.client;
         features
     }
 
@@ -85,6 +88,7 @@ impl SessionFeatures {
             retry_guard: RetryGuard::restore(std::mem::take(&mut stored.unconfirmed)),
             streams: SessionStreams::restore(std::mem::take(&mut stored.ended_streams)),
             wants_tombstone: stored.wants_tombstone,
+            client: stored.client,
             ..Self::default()
         }
     }
@@ -101,6 +105,7 @@ impl SessionFeatures {
             (checkpoint.invocations, checkpoint.responses) = invocations.to_checkpoint();
         }
         checkpoint.wants_tombstone = self.wants_tombstone;
+        checkpoint.client = self.client;
         checkpoint.token = self.token.to_checkpoint();
         checkpoint.unconfirmed = self.retry_guard.to_checkpoint();
         if let Some(streams) = &self.streams {

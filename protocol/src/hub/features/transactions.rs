@@ -42,12 +42,14 @@ pub fn validate(
         batch.check_sequence_id(id)?;
     }
     let identity = &batch.session.identity;
+    let has_no_echo = messages.iter().any(|message| message.no_echo);
     Ok(Body::Message(MessageRecord::Transaction(Transaction {
         publisher: Some(identity.connection_id.clone()),
         user_id: identity.user_id.clone(),
         items: messages.iter().cloned().map(into_item).collect(),
         sequence_id,
         settlements,
+        client: batch.session.features.client.filter(|_| has_no_echo),
     })))
 }
 

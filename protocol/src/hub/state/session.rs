@@ -317,6 +317,7 @@ impl Session {
             receipts: Default::default(),
             ended_streams: Vec::new(),
             wants_tombstone: false,
+            client: None,
         };
         self.features.save(&self.ack_window, &mut checkpoint);
         checkpoint

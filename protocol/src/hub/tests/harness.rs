@@ -728,6 +728,7 @@ pub(super) fn new_session(id: &str) -> NewSession {
         producer: None,
         token: Default::default(),
         wants_tombstone: false,
+        client: None,
     }
 }
 

@@ -234,6 +234,7 @@ fn stream_body(name: &str, step: &StreamStep, n: u64) -> Body {
         id,
         options: StreamOptions::new(group(name)),
         remember_seconds: ID_WINDOW_SECONDS,
+        client: None,
     });
     Body::Message(MessageRecord::Streamed(Streamed {
         stream,
@@ -364,6 +365,7 @@ impl LogWriter {
                         rewind: None,
                         token: Default::default(),
                         wants_tombstone: true,
+                        client: None,
                     })),
                 )
             }
@@ -396,6 +398,7 @@ impl LogWriter {
                         bytes: format!("m{n}").into(),
                     },
                     metadata: Metadata::default(),
+                    client: None,
                 })),
             ),
             Step::ChangePermission(name, allow) => {
@@ -656,6 +659,7 @@ impl LogWriter {
                     ttl_seconds: 0,
                     payload: sent.payload,
                     metadata: sent.metadata,
+                    client: None,
                 }))
             }
             ExactlyOnceStep::Transaction {
@@ -688,6 +692,7 @@ impl LogWriter {
                     user_id: None,
                     items: items.collect(),
                     sequence_id,
+                    client: None,
                 }))
             }
             &ExactlyOnceStep::Invoked(name, id, has_body, is_reply_dropped) => {

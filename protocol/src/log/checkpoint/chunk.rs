@@ -9,8 +9,8 @@ use super::{
 };
 use crate::cbor;
 use crate::log::{
-    AckKey, Disconnected, EndReason, EndedStream, EventId, HandlerState, Offset, Ownership,
-    PresenceNotification, ProducerEpoch, SessionIdentity,
+    AckKey, ClientKey, Disconnected, EndReason, EndedStream, EventId, HandlerState, Offset,
+    Ownership, PresenceNotification, ProducerEpoch, SessionIdentity,
 };
 use crate::wire::{GroupName, Metadata, SequenceId};
 
@@ -134,6 +134,9 @@ pub struct SessionCheckpoint {
     /// True if the session's client has asked for a tombstone.
     #[cbor(n(27), skip_if = "cbor::is_false")]
     pub wants_tombstone: bool,
+    /// The session's client, if it has named itself.
+    #[n(28)]
+    pub client: Option<ClientKey>,
 }
 
 impl SessionCheckpoint {

@@ -12,7 +12,7 @@ use minicbor::{Decode, Encode};
 
 use super::{CheckpointError, MessageRef, decode_part, encode_part};
 use crate::cbor;
-use crate::log::{Offset, Time};
+use crate::log::{ClientKey, Offset, Time};
 use crate::wire::{GroupName, Message};
 
 /// The place of a message in the log, and the fold's time at its record. A group's history buffer keeps the
@@ -68,6 +68,9 @@ pub struct HistoryMessage {
     /// For a message of a stream, the offset of the stream's first message.
     #[n(7)]
     pub stream: Option<Offset>,
+    /// The client that has published the message with `noEcho`, if it has named itself.
+    #[n(8)]
+    pub unechoed_by: Option<ClientKey>,
 }
 
 impl HistoryMessage {
@@ -123,6 +126,20 @@ pub struct HistoryCheckpoint {
     /// For the pattern of each history rule, the hub's last message before the rule's groups were kept.
     #[n(5)]
     pub kept_after: BTreeMap<String, Mark>,
+    /// The sends that history has not kept because they were for only some members.
+    #[n(6)]
+    pub partial_sends: PartialSendsCheckpoint,
+}
+
+/// The last send with a filter or exclusions to each group that has history.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Encode, Decode)]
+pub struct PartialSendsCheckpoint {
+    /// The offset of that send, by the XXH3 hash of the group's name.
+    #[n(0)]
+    pub by_group: BTreeMap<u64, Offset>,
+    /// Any other group may have had such a send up to this offset.
+    #[n(1)]
+    pub forgotten_through: Offset,
 }
 
 /// Encodes a history page. `None` holds the place of an item that has been removed.

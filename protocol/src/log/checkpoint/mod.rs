@@ -44,7 +44,8 @@ pub use audit::{DeliveryCounts, PublishCounts};
 pub use chunk::{AccessListCheckpoint, ChunkCheckpoint, SequenceIdGenerator, SessionCheckpoint};
 pub use definitions::{DefinitionsCheckpoint, SubscriptionDefinition};
 pub use history::{
-    HistoryCheckpoint, HistoryItem, HistoryMessage, Mark, decode_history_page, encode_history_page,
+    HistoryCheckpoint, HistoryItem, HistoryMessage, Mark, PartialSendsCheckpoint,
+    decode_history_page, encode_history_page,
 };
 pub use hub::{AppliedAppends, HubCheckpoint, NodeCheckpoint, Resignation, RulesCheckpoint};
 pub use message::MessageCheckpoint;

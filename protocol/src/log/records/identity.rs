@@ -1,6 +1,9 @@
 //! The identity of a session.
 
+use std::num::NonZeroU64;
+
 use minicbor::{Decode, Encode};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::wire::{ConnectionId, Subprotocol, UserId};
 
@@ -20,4 +23,17 @@ pub struct SessionIdentity {
     /// is then treated as a raw client.
     #[n(3)]
     pub custom_subprotocol: Option<String>,
+}
+
+/// The hash of the random id by which a client names itself in all of its sessions, with `oncewire_client`. History keeps
+/// it with the client's `noEcho` messages, so that a continuation can leave them out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
+#[cbor(transparent)]
+pub struct ClientKey(NonZeroU64);
+
+impl ClientKey {
+    /// Returns the key of a client's id.
+    pub fn of(id: &str) -> Self {
+        Self(NonZeroU64::MIN | xxh3_64(id.as_bytes()))
+    }
 }

@@ -54,7 +54,7 @@ pub(crate) use fingerprint::strong_hash;
 pub use fingerprint::{Fingerprint, IdentifiedMessage};
 pub use history::HistoryRecord;
 pub use idempotency_key::{CommandRefusal, IdempotencyKey, RequestDigest, RequestParts};
-pub use identity::SessionIdentity;
+pub use identity::{ClientKey, SessionIdentity};
 pub use key::{AckKey, AppendKey, Key};
 pub use message::{MessageRecord, Publisher};
 pub use presence::{
@@ -65,7 +65,7 @@ pub use producer::{Producer, ProducerEpoch, ProducerName};
 pub(super) use queued_message::ITEM_BYTES;
 pub use queued_message::{MessageKey, QueuedMessage};
 pub use report::{Confirmation, FingerprintExpiry, Report};
-pub use rewind::{RewindPlan, RewindStart};
+pub use rewind::{RewindPlan, RewindStart, Seen};
 pub use rules::{
     Configured, HistoryRule, LogRetention, MESSAGE_ID_KEY, MessageIdRules, PRESENCE_SUFFIX,
     PresenceEventRule, PresenceRule, Rules,

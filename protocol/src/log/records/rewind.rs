@@ -30,6 +30,21 @@ pub struct RewindPlan {
     /// The maximum total size of the payloads and metadata of the messages for one session, in bytes.
     #[n(3)]
     pub bytes_max: u64,
+    /// Set if the rewind is a [`Continuation`](crate::log::Continuation).
+    #[cbor(n(4), decode_with = "cbor::strict")]
+    pub seen: Option<Seen>,
+}
+
+/// How far the reader of a continuation has been in its groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(flat)]
+pub enum Seen {
+    /// Up to this offset of the log's epoch.
+    #[n(0)]
+    Through(#[n(0)] Offset),
+    /// Up to a position of another epoch.
+    #[n(1)]
+    OtherEpoch,
 }
 
 impl RewindPlan {
@@ -54,7 +69,7 @@ pub enum RewindStart {
     #[n(1)]
     Since(#[n(0)] u32),
     /// The messages after this offset. The join's record is ignored if it is itself at or before this offset,
-    /// because the client then asked for a position that the log had not reached.
+    /// because the client then asked for a position that the log had not reached. A continuation gets nothing instead.
     #[n(2)]
     After(#[n(0)] Offset),
     /// Like `After`, but from within a record: the messages after this one.
@@ -81,7 +96,9 @@ impl RewindStart {
         match Rewind::parse(text).ok()? {
             Rewind::Last(count) => Some(Self::Last(count.min(REWIND_MESSAGES_MAX))),
             Rewind::Since(seconds) => Some(Self::Since(seconds)),
-            Rewind::After(_) | Rewind::AfterMessage(..) | Rewind::Epoch => None,
+            Rewind::After(_) | Rewind::AfterMessage(..) | Rewind::Epoch | Rewind::Continued(_) => {
+                None
+            }
         }
     }
 }

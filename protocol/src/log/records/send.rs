@@ -2,8 +2,8 @@
 
 use minicbor::{Decode, Encode};
 
-use super::Selection;
 use super::size::Size;
+use super::{ClientKey, Selection};
 use crate::wire::{ConnectionId, GroupName, Metadata, Payload, UserId};
 
 /// A message that a client publishes to groups.
@@ -30,6 +30,9 @@ pub struct Published {
     /// The metadata sent with the payload.
     #[n(6)]
     pub metadata: Metadata,
+    /// The publisher's client, if it has named itself and `no_echo` is set.
+    #[n(7)]
+    pub client: Option<ClientKey>,
 }
 
 impl Published {

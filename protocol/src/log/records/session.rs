@@ -4,7 +4,9 @@ use minicbor::{Decode, Encode};
 
 use super::ReserveClass::{Essential, Ordinary, Worker};
 use super::size::Size;
-use super::{BodyInfo, HandlerState, ReserveClass, RewindPlan, SessionIdentity, SessionToken};
+use super::{
+    BodyInfo, ClientKey, HandlerState, ReserveClass, RewindPlan, SessionIdentity, SessionToken,
+};
 use crate::cbor;
 use crate::log::Offset;
 use crate::wire::{ConnectionId, GroupName, Metadata, UserId};
@@ -209,6 +211,9 @@ pub struct Opened {
     /// True if the session's client has asked for a tombstone.
     #[cbor(n(8), skip_if = "cbor::is_false")]
     pub wants_tombstone: bool,
+    /// The session's client, if it has named itself.
+    #[n(9)]
+    pub client: Option<ClientKey>,
 }
 
 /// An operation that a session may be allowed to perform on a group.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use minicbor::{Decode, Encode};
 
-use super::DeliveryId;
 use super::size::Size;
+use super::{ClientKey, DeliveryId};
 use crate::cbor;
 use crate::log::{Offset, Time};
 use crate::wire::{
@@ -34,6 +34,9 @@ pub struct Stream {
     /// session's stream, which the session remembers.
     #[n(4)]
     pub remember_seconds: u32,
+    /// The publisher's client, if it has named itself and the stream has `no_echo`.
+    #[n(5)]
+    pub client: Option<ClientKey>,
 }
 
 /// The scope within which a stream's id is unique.

@@ -5,7 +5,7 @@
 use minicbor::{Decode, Encode};
 
 use super::size::{ENCODED_NUMBERS_BYTES, Size};
-use super::{Audience, Selection, Sent, Settlement};
+use super::{Audience, ClientKey, Selection, Sent, Settlement};
 use crate::wire::limits::TRANSACTION_MESSAGES_MAX;
 use crate::wire::{ConnectionId, Metadata, Payload, SequenceId, UserId};
 
@@ -30,6 +30,9 @@ pub struct Transaction {
     /// The outcomes of deliveries. The transaction is ignored unless all of their leases are current.
     #[n(4)]
     pub settlements: Vec<Settlement>,
+    /// The publisher's client, if it has named itself and an item has `no_echo`.
+    #[n(5)]
+    pub client: Option<ClientKey>,
 }
 
 /// One message of a transaction.

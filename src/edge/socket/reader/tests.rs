@@ -138,6 +138,7 @@ async fn open_session(
         producer: None,
         token: Default::default(),
         wants_tombstone: false,
+        client: None,
     };
     let handle = engine.get_or_create_hub(hub).await.unwrap();
     handle.open(new_session).await.unwrap()

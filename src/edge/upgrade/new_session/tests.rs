@@ -426,6 +426,7 @@ async fn pending_session(shared: &Arc<Shared>) -> PendingSession {
         raw_target: None,
         token: Default::default(),
         wants_tombstone: false,
+        client: None,
     };
     let selected = SubprotocolSelection {
         subprotocol: Subprotocol::JsonReliable,

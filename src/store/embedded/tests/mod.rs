@@ -194,6 +194,7 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
                 bytes: payload.into(),
             },
             metadata: Metadata::default(),
+            client: None,
         })),
         producer: None,
         token: None,

@@ -103,6 +103,7 @@ fn record(number: u64, bytes: usize) -> Arc<Record> {
             bytes: vec![7; bytes].into(),
         },
         metadata: Metadata::default(),
+        client: None,
     }));
     Arc::new(Record {
         key: Proposer::first_key(BootId(1)),

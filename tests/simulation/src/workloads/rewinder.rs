@@ -89,7 +89,7 @@ impl Rewinder {
             Rewind::AfterMessage(position, part) => position
                 .offset_in(EPOCH)
                 .map(|offset| RewindStart::AfterMessage(MessageRef { offset, part })),
-            Rewind::Epoch => unreachable!("no join asks for the epoch"),
+            Rewind::Epoch | Rewind::Continued(_) => unreachable!("no join asks for these"),
         });
         match ack {
             (None | Some(ErrorName::Duplicate), fields) => {

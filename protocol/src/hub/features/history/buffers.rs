@@ -22,6 +22,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::pages::{BufferPage, Pages};
+use super::partial_sends::PartialSends;
 use crate::hub::base::messages::MessageSource;
 use crate::hub::features::pages::StoredHistoryPages;
 use crate::hub::features::rules::HubRules;
@@ -71,6 +72,7 @@ pub struct History {
     kept_after: BTreeMap<String, Mark>,
     /// See [`HistoryCheckpoint::holes`].
     holes: BTreeMap<GroupName, Mark>,
+    pub(super) partial_sends: PartialSends,
     /// The mark of the hub's last message, whether or not history has kept it.
     last_message: Mark,
     /// The highest offset of a message that was pruned to stay within `history_bytes_max`.
@@ -204,6 +206,7 @@ impl History {
             evicted_through,
             kept_after: stored.kept_after.clone(),
             holes: stored.holes.clone(),
+            partial_sends: PartialSends::restore(&stored.partial_sends),
             ..Self::default()
         };
         for (id, removed) in &stored.pages {
@@ -248,6 +251,7 @@ impl History {
             pages: self.pages.to_checkpoint(),
             holes: self.holes.clone(),
             kept_after: self.kept_after.clone(),
+            partial_sends: self.partial_sends.to_checkpoint(),
         }
     }
 
@@ -261,6 +265,7 @@ impl History {
     pub fn digest(&self) -> u64 {
         let mut hasher = Xxh3::new();
         self.holes.hash(&mut hasher);
+        self.partial_sends.hash(&mut hasher);
         for (group, (_, mark)) in &self.empty {
             (group, mark).hash(&mut hasher);
         }
@@ -290,7 +295,8 @@ impl History {
 
     /// Returns the approximate memory of all buffers, in bytes.
     pub fn memory_bytes(&self) -> usize {
-        self.usage.bytes + self.empty_bytes + self.buffers.len() * HISTORY_MESSAGE_BYTES
+        let buffer_bytes = self.empty_bytes + self.buffers.len() * HISTORY_MESSAGE_BYTES;
+        self.usage.bytes + buffer_bytes + self.partial_sends.memory_bytes()
     }
 
     /// Returns true if a message of the record at `offset` was added to a history buffer. `offset` must be
@@ -406,6 +412,12 @@ impl History {
         if rules.current().history.is_empty() {
             return;
         }
+        if let Some(group) = source.partly_addressed_group()
+            && rules.history_rule(group.as_str()).is_some()
+        {
+            self.steps_used += MESSAGE_STEPS + rules.history_rule_steps(group.as_str());
+            self.partial_sends.insert(group, mark.offset);
+        }
         let published_at = record.time;
         let Principal(holder) = publisher;
         for (part, group) in source.group_parts() {
@@ -435,6 +447,7 @@ impl History {
                     previous: Mark::default(),
                     holder,
                     stream,
+                    unechoed_by: source.unechoed_by(part),
                 },
                 rule,
             );

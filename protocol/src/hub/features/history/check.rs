@@ -9,7 +9,7 @@ use crate::hub::features::HubState;
 use crate::hub::state::context::LiveContext;
 use crate::log::{
     LogEpoch, MessageRef, Offset, Position, REWIND_MESSAGES_MAX, Rewind, RewindError, RewindPlan,
-    RewindStart, Time,
+    RewindStart, Seen, Time,
 };
 use crate::session::OutboxLimits;
 use crate::wire::GroupName;
@@ -46,9 +46,9 @@ impl<'a> RewindCheck<'a> {
     /// * `free` returns the free space in the session's outbox.
     /// * `cost` is increased by `VISIT_COST` for each message that the rewind looks at, even if it is refused.
     ///
-    /// Returns `None` if `asked` is `None` and none of `groups` has a history rule.
+    /// Returns `None` if none of `groups` has a history rule, and `asked` is `None` or a continuation.
     ///
-    /// Only a join that requests a rewind can fail. The errors are:
+    /// Only a join that requests another rewind can fail. The errors are:
     ///
     /// * `NoHistory`: none of `groups` has a history rule. If `groups` is empty, the join fails only if the
     ///   hub has no history rule at all.
@@ -71,7 +71,8 @@ impl<'a> RewindCheck<'a> {
     ) -> Result<Option<Box<RewindPlan>>, RewindError> {
         let time = self.now.max(self.state.time());
         let views = views(self.state, groups, time, is_rewound);
-        if views.is_empty() && asked.is_none() {
+        let seen = self.seen_by(asked);
+        if views.is_empty() && (asked.is_none() || seen.is_some()) {
             return Ok(None);
         }
         if views.is_empty() && (!groups.is_empty() || self.state.rules.current().history.is_empty())
@@ -97,11 +98,12 @@ impl<'a> RewindCheck<'a> {
             group_count: views.len() as u32,
             messages_max: u32::try_from(free.messages_max / 2).unwrap_or(u32::MAX),
             bytes_max: free.bytes_max as u64 / 2,
+            seen,
         };
         if !is_wanted {
             return Ok(Some(Box::new(plan)));
         }
-        let selected = select(&plan, &views, time);
+        let selected = select(&plan, &views, time, None);
         cost.set(cost.get() + selected.visited * VISIT_COST);
         // A client that continues from a position must not get a gap.
         let is_from_position = matches!(asked, Some(Rewind::After(_) | Rewind::AfterMessage(..)));
@@ -109,6 +111,15 @@ impl<'a> RewindCheck<'a> {
             return Err(RewindError::TooLarge);
         }
         Ok(Some(Box::new(plan)))
+    }
+
+    /// Returns how far the reader has come, if `asked` is a continuation.
+    fn seen_by(self, asked: Option<Rewind>) -> Option<Seen> {
+        let Some(Rewind::Continued(continuation)) = asked else {
+            return None;
+        };
+        let offset = continuation.seen.offset_in(*self.epoch);
+        Some(offset.map_or(Seen::OtherEpoch, Seen::Through))
     }
 
     /// Returns the start of the rewind `asked`. Fails with `TooMany` or `Compacted`. `views` are those of `groups`.
@@ -122,11 +133,18 @@ impl<'a> RewindCheck<'a> {
             let offset = position.offset_in(*self.epoch);
             offset.ok_or_else(|| self.compacted(groups))
         };
+        let epoch_start = RewindStart::After(self.state.starts.epoch_offset());
         let start = match asked {
             Rewind::Last(count) if count > REWIND_MESSAGES_MAX => return Err(RewindError::TooMany),
             Rewind::Last(count) => RewindStart::Last(count),
             Rewind::Since(seconds) => RewindStart::Since(seconds),
-            Rewind::Epoch => return Ok(RewindStart::After(self.state.starts.epoch_offset())),
+            Rewind::Epoch => return Ok(epoch_start),
+            Rewind::Continued(continuation) => {
+                if continuation.seen.offset_in(*self.epoch).is_none() {
+                    return Ok(epoch_start);
+                }
+                return Ok(continuation.start.unwrap_or(epoch_start));
+            }
             Rewind::After(position) => RewindStart::After(offset_of(position)?),
             Rewind::AfterMessage(position, part) => {
                 let offset = offset_of(position)?;

@@ -6,6 +6,7 @@
 //!   and `state` applies records to them.
 //! * `check` and `rewind`: check and deliver a rewind. `selection` chooses its messages, and `cache` lets
 //!   sessions share one copy of each message.
+//! * `partial_sends`: remembers the sends that history can't keep, so that a continuation reports its gap.
 //! * `listing`: reads pages of a group's messages for the application, from its buffer and the retained log.
 //! * `reader`: tells a reader of events where its messages begin.
 //! * `whole_streams`: the rules on streams that rewinds and listings share.
@@ -16,6 +17,7 @@ pub mod cache;
 pub mod check;
 pub mod listing;
 pub mod pages;
+mod partial_sends;
 pub mod positions;
 pub mod reader;
 pub mod receipts;

@@ -8,8 +8,11 @@ use super::check::{RewindCheck, views};
 use super::selection::select;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::verdict::{IgnoreReason, ValidatedRecord, Verdict};
+use crate::hub::features::HubState;
 use crate::hub::state::context::{ApplyContext, Change, LiveContext};
-use crate::log::{Audience, Body, CommandRecord, Receipt, RewindError, RewindPlan, SessionRecord};
+use crate::log::{
+    Audience, Body, CommandRecord, Offset, Receipt, RewindError, RewindPlan, Seen, SessionRecord,
+};
 use crate::wire::{GroupName, RewindOutcome};
 
 /// The cost of finding a group's history or of selecting one message, in steps.
@@ -55,7 +58,17 @@ fn deliver(
     let views = views(state, groups, time, |group| {
         is_opened || is_asked || !session.groups.contains(group)
     });
-    let selected = select(plan, &views, time);
+    let mut selected = select(plan, &views, time, session.features.client);
+    match plan.seen {
+        // The log has been rolled back, so the reader's place says nothing about its messages (R12).
+        Some(Seen::Through(seen)) if seen >= offset => {
+            selected.runs.clear();
+            selected.is_complete = false;
+        }
+        Some(Seen::Through(seen)) => selected.is_complete &= !has_partial_send(state, groups, seen),
+        Some(Seen::OtherEpoch) => selected.is_complete = false,
+        None => {}
+    }
     let has_after = is_asked && session.identity.subprotocol.is_reliable();
     let outcome = RewindOutcome {
         after: has_after.then(|| session.outbox.lock().sequence_ids().last),
@@ -107,4 +120,10 @@ fn deliver(
             is_by_client: !matches!(record.body, Body::Command(CommandRecord::Added { .. })),
         });
     }
+}
+
+/// Returns true if one of `groups` may have got a send with a filter or exclusions after the offset `seen`.
+fn has_partial_send(state: &HubState, groups: &[GroupName], seen: Offset) -> bool {
+    let sends = &state.history.partial_sends;
+    groups.iter().any(|group| sends.last_to(group) > seen)
 }

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use super::buffers::HistoryView;
 use super::whole_streams::{Counter, Filter, Found};
 use crate::log::{
-    HistoryMessage, MessageRef, Offset, REWIND_MESSAGES_MAX, RewindPlan, RewindStart, Time,
+    ClientKey, HistoryMessage, MessageRef, Offset, REWIND_MESSAGES_MAX, RewindPlan, RewindStart,
+    Time,
 };
 use crate::wire::limits::JOINED_BYTES_MAX;
 
@@ -46,7 +47,7 @@ impl Run<'_> {
 /// without any stream that this would cut. Messages past their time-to-live are skipped.
 ///
 /// `views` has the history at `time` of each group of the join, paired with true if the group is to be rewound.
-/// Only those groups contribute messages.
+/// Only those groups contribute messages. A continuation leaves out the `noEcho` messages of `client`.
 ///
 /// The result is incomplete in these cases:
 ///
@@ -60,6 +61,7 @@ pub fn select<'a>(
     plan: &RewindPlan,
     views: &[(HistoryView<'a>, bool)],
     time: Time,
+    client: Option<ClientKey>,
 ) -> Selected<'a> {
     let mut selected = Selected {
         runs: Vec::new(),
@@ -72,8 +74,13 @@ pub fn select<'a>(
         let Some(start) = plan.start.or_else(of_rule) else {
             continue;
         };
-        let (messages, is_complete) = select_in_group(view, start, time, &mut selected.visited);
+        let count_max = count_max_of(plan, start);
+        let (mut messages, is_complete) =
+            select_in_group(view, start, count_max, time, &mut selected.visited);
         selected.is_complete &= is_complete;
+        if plan.seen.is_some() && client.is_some() {
+            messages.retain(|kept| kept.unechoed_by != client);
+        }
         if *is_rewound {
             add_runs(&mut selected.runs, messages);
         }
@@ -99,7 +106,18 @@ pub fn select<'a>(
     selected
 }
 
-/// Returns a group's messages from `start` on, oldest first, and whether none is missing. Adds the number
+/// Returns the maximum number of messages from one group.
+fn count_max_of(plan: &RewindPlan, start: RewindStart) -> u32 {
+    // Neither a browser with an event id nor a reader that continues can ask for the rest later.
+    let is_event_id = matches!(start, RewindStart::AfterMessage(_));
+    let continues_from_position = plan.seen.is_some() && start.position().is_some();
+    if is_event_id || continues_from_position {
+        return u32::MAX;
+    }
+    REWIND_MESSAGES_MAX
+}
+
+/// Returns up to `count_max` of a group's messages from `start` on, oldest first, and whether none is missing. Adds the number
 /// of messages that it looks at to `visited`.
 ///
 /// A stream counts as one message. A count or a time never splits a stream: the result reaches back to its first
@@ -108,6 +126,7 @@ pub fn select<'a>(
 fn select_in_group<'a>(
     view: &HistoryView<'a>,
     start: RewindStart,
+    count_max: u32,
     time: Time,
     visited: &mut usize,
 ) -> (Vec<&'a HistoryMessage>, bool) {
@@ -137,8 +156,7 @@ fn select_in_group<'a>(
             *visited += kept.message.payload.bytes.len() / JOINED_BYTES_PER_VISIT;
         }
         counter.add(&Found::for_rewind(kept, time));
-        // A browser that reconnects can't ask for the rest later, so only the plan's limits apply to its event id.
-        if counter.count() > REWIND_MESSAGES_MAX && !matches!(start, RewindStart::AfterMessage(_)) {
+        if counter.count() > count_max {
             is_complete = false;
             break;
         }

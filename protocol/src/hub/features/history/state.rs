@@ -37,6 +37,7 @@ impl State for History {
     #[inline]
     fn check(_: &HubState, entry: &LogEntry) -> Result<(), IgnoreReason> {
         if let Some((plan, _)) = entry.record.body.rewind()
+            && plan.seen.is_none()
             && let Some(after) = plan.start.and_then(RewindStart::position)
             && after.offset >= entry.offset
         {

@@ -199,6 +199,7 @@ impl StreamAppend {
             id: self.id.clone(),
             options,
             remember_seconds: self.remember_seconds,
+            client: None,
         }
     }
 }

@@ -210,6 +210,7 @@ fn stream_in(name: &str, number: usize) -> Stream {
         id: StreamId::new(&number.to_string()),
         options: StreamOptions::new(group(name)),
         remember_seconds: 60,
+        client: None,
     }
 }
 

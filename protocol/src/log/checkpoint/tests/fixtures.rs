@@ -116,6 +116,7 @@ fn the_encoding_of_history_pages_is_stable() {
         previous: mark(5),
         holder: 11,
         stream: Some(Offset(4)),
+        unechoed_by: None,
     };
     let page = vec![
         Some(HistoryItem::Message(Arc::new(message))),
@@ -144,6 +145,7 @@ pub(super) fn hub() -> HubCheckpoint {
         id: StreamId::new("s"),
         options: StreamOptions::new(group("g")),
         remember_seconds: 2,
+        client: None,
     };
     HubCheckpoint {
         time: Time(5),
@@ -216,6 +218,7 @@ pub(super) fn hub() -> HubCheckpoint {
             pages: vec![(6, vec![0b101])],
             holes: [(group("h"), mark(7))].into(),
             kept_after: [("g*".to_owned(), mark(10))].into(),
+            partial_sends: Default::default(),
         },
         open_streams: vec![OpenStream {
             stream: Arc::new(stream),
@@ -538,6 +541,7 @@ fn session() -> SessionCheckpoint {
             delivery: DeliveryId::parse("0000000000000001.2.3.4"),
         }],
         wants_tombstone: false,
+        client: None,
     }
 }
 

@@ -211,6 +211,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     is_away: false,
                     token: Default::default(),
                     wants_tombstone: false,
+                    client: None,
                 }
             },
         )

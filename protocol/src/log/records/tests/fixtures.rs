@@ -134,6 +134,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         rewind: None,
         token: Box::new(session_token()),
         wants_tombstone: false,
+        client: None,
     };
     let opened_with_tombstone = Opened {
         wants_tombstone: true,
@@ -161,6 +162,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         rewind: None,
         token: Default::default(),
         wants_tombstone: false,
+        client: None,
     };
     let published = Published {
         publisher: Some(c1()),
@@ -173,6 +175,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
             bytes: Bytes::from_static(b"{\"n\": 1.0}"),
         },
         metadata,
+        client: None,
     };
     let published_bare = Published {
         publisher: None,
@@ -185,6 +188,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
             bytes: Bytes::new(),
         },
         metadata: Metadata::default(),
+        client: None,
     };
     let several_groups = vec![group_name("a"), group_name("b"), group_name("c.d")];
     vec![
@@ -428,6 +432,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         rewind: None,
         token: Default::default(),
         wants_tombstone: false,
+        client: None,
     };
     let reply = HandlerReply {
         payload: Payload {

@@ -411,6 +411,7 @@ fn size_estimates_include_names_and_metadata() {
             bytes: Bytes::new(),
         },
         metadata: Metadata::new(keys.iter().map(|key| (key, ""))).unwrap(),
+        client: None,
     };
     let joined = Body::Session(SessionRecord::Joined {
         connection_id: ConnectionId::new(&long),

@@ -450,6 +450,7 @@ fn opened() -> impl Strategy<Value = Opened> {
             rewind: None,
             token: Box::new(token),
             wants_tombstone: false,
+            client: None,
         },
     )
 }
@@ -487,6 +488,7 @@ pub(super) fn published() -> impl Strategy<Value = Published> {
                         bytes: bytes.into(),
                     },
                     metadata,
+                    client: None,
                 }
             },
         )
