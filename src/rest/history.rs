@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use oncewire_protocol::hub::{Cursor, PageError, PageStart};
-use oncewire_protocol::log::{Position, Time};
+use oncewire_protocol::log::{Position, Rewind, Time};
 use oncewire_protocol::wire::{Message, encode_rest_message};
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -109,13 +109,13 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
 /// comes without `last`, or if a value is invalid.
 fn parse_start(query: &Query) -> Result<PageStart, RestError> {
     let last = query.number("last", 1..=i32::MAX as u32)?;
-    let before = parse_position(query, "before")?;
+    let before = parse_before(query)?;
     if before.is_some() && last.is_none() {
         return Err(RestError::bad_request("before", "before needs last."));
     }
-    match (parse_position(query, "from")?, query.get("since")?, last) {
+    match (parse_from(query)?, query.get("since")?, last) {
         (None, None, None) => Ok(PageStart::Since(Time(0))),
-        (Some(from), None, None) => Ok(PageStart::After(from)),
+        (Some(from), None, None) => Ok(from),
         (None, Some(since), None) => parse_time(since).map(PageStart::Since).ok_or_else(|| {
             RestError::bad_request(
                 "since",
@@ -133,14 +133,33 @@ fn parse_start(query: &Query) -> Result<PageStart, RestError> {
     }
 }
 
-/// Returns the position in the query parameter `name`, if that is given.
-fn parse_position(query: &Query, name: &'static str) -> Result<Option<Position>, RestError> {
-    let Some(text) = query.get(name)? else {
+/// Returns the start in the query parameter `from`, if that is given.
+fn parse_from(query: &Query) -> Result<Option<PageStart>, RestError> {
+    let Some(text) = query.get("from")? else {
+        return Ok(None);
+    };
+    match Rewind::parse(text) {
+        Ok(Rewind::After(position)) => Ok(Some(PageStart::After(position))),
+        Ok(Rewind::AfterMessage(position, part)) => {
+            Ok(Some(PageStart::AfterMessage(position, part)))
+        }
+        _ => Err(RestError::bad_request(
+            "from",
+            "from must be a position of the form EPOCH.REVISION or EPOCH.REVISION.PART.",
+        )),
+    }
+}
+
+/// Returns the position in the query parameter `before`, if that is given.
+fn parse_before(query: &Query) -> Result<Option<Position>, RestError> {
+    let Some(text) = query.get("before")? else {
         return Ok(None);
     };
     Position::parse(text).map(Some).ok_or_else(|| {
-        let message = format!("{name} must be a position of the form EPOCH.REVISION.");
-        RestError::bad_request(name, message)
+        RestError::bad_request(
+            "before",
+            "before must be a position of the form EPOCH.REVISION.",
+        )
     })
 }
 

@@ -190,7 +190,10 @@ impl Listing {
         }
         let wanted = match self.start {
             PageStart::Last(count) | PageStart::Before(_, count) => count as usize,
-            PageStart::After(_) | PageStart::Since(_) | PageStart::Continue(_) => usize::MAX,
+            PageStart::After(_)
+            | PageStart::AfterMessage(..)
+            | PageStart::Since(_)
+            | PageStart::Continue(_) => usize::MAX,
         };
         let tally = Tally::of(&all, &listed, wanted);
         // One of the last messages may expire before its page is read.
@@ -218,7 +221,7 @@ impl Listing {
                     PageStart::Last(_) | PageStart::Before(..) => {
                         is_kept && end.is_some() && is_among_last(index)
                     }
-                    PageStart::Continue(_) => false,
+                    PageStart::AfterMessage(..) | PageStart::Continue(_) => false,
                 }
         };
         let is_due = |index: &usize| {
@@ -246,7 +249,7 @@ impl Listing {
                     oldest.is_some_and(|index| Some(all[index].delivery.offset) < self.before);
                 is_below_before || (tally.has_surplus && in_range.count() == listed.len())
             }
-            PageStart::Continue(_) => false,
+            PageStart::AfterMessage(..) | PageStart::Continue(_) => false,
         };
         if has_too_many {
             Err("a message is before the start")

@@ -29,7 +29,7 @@ pub(super) struct Progress {
     pub(super) next: MessageRef,
     /// `Some` while the listing is looking for its first message: the earliest time at which that message may
     /// have been published, or 0 for `PageStart::Last`. `None` once the listing has a message, and always for
-    /// `PageStart::After`.
+    /// `PageStart::After` and `PageStart::AfterMessage`.
     ///
     /// This also decides what happens if the messages at `next` are no longer kept. With `Some`, the listing
     /// skips ahead to the oldest kept message. With `None`, that would leave a hole in the listing, so it

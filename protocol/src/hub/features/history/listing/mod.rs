@@ -49,6 +49,8 @@ pub const PAGE_BYTES_MAX: usize = 4 << 20;
 pub enum PageStart {
     /// After the record at this position.
     After(Position),
+    /// After the message with this index in the record at this position.
+    AfterMessage(Position, u32),
     /// At the oldest kept message that was published at or after this time.
     Since(Time),
     /// `Last(n)` lists the group's newest `n` messages, oldest first. Messages that are published later are
@@ -192,16 +194,25 @@ impl PageReader {
             until: Offset(u64::MAX),
             buffered: None,
         };
+        let exactly_from = |next| Progress {
+            next,
+            since: None,
+            filter: None,
+            ..all.clone()
+        };
         let (required_offset, progress) = match start {
-            PageStart::After(position) => (
-                offset_of(position),
-                Progress {
-                    next: MessageRef::after(offset_of(position)),
-                    since: None,
-                    filter: None,
-                    ..all
-                },
-            ),
+            PageStart::After(position) => {
+                let offset = offset_of(position);
+                (offset, exactly_from(MessageRef::after(offset)))
+            }
+            PageStart::AfterMessage(position, part) => {
+                let offset = offset_of(position);
+                let next = match part.checked_add(1) {
+                    Some(part) => MessageRef { offset, part },
+                    None => MessageRef::after(offset),
+                };
+                (offset, exactly_from(next))
+            }
             PageStart::Since(time) => (
                 Offset(0),
                 Progress {
@@ -290,6 +301,9 @@ impl PageReader {
         }
 
         self.skip_to_first_message(&sources);
+        if sources.has_pruned_only_before(self.progress.next) {
+            self.progress.next = self.progress.next.max(sources.oldest);
+        }
         let next = self.progress.next;
         if next < sources.oldest && self.messages.is_empty() {
             return Err(compacted);

@@ -74,6 +74,13 @@ impl<'a> Sources<'a> {
         }
     }
 
+    /// Returns true if the buffer has all of the group's messages from `place` on. `oldest` does not show that for a place
+    /// within a record.
+    pub fn has_pruned_only_before(&self, place: MessageRef) -> bool {
+        let buffer = self.buffer.as_ref();
+        place.part > 0 && buffer.is_some_and(|buffer| buffer.pruned.place() < place)
+    }
+
     /// Returns true if the buffer may lack messages after `place`.
     pub fn has_holes_after(&self, place: MessageRef) -> bool {
         Some(place) < self.buffer.as_ref().map(start_after_holes)
