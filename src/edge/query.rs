@@ -60,7 +60,7 @@ pub(super) struct Query<'a> {
     guard: Option<Cow<'a, str>>,
     /// The `oncewire_order` parameter, whose only valid value is `strict`. See `is_order_strict`.
     order: Option<Cow<'a, str>>,
-    /// The `oncewire_tombstone` of a new session: `on` or `off`.
+    /// The `oncewire_tombstone` of a new session, `on` or `off`, or of a resume, `forget`.
     tombstone: Option<Cow<'a, str>>,
     /// The `oncewire_client` of a new session: a random id that the client keeps across its sessions.
     client: Option<Cow<'a, str>>,
@@ -144,6 +144,12 @@ impl<'a> Query<'a> {
     /// Returns true for `oncewire_tombstone=on`.
     pub(super) fn wants_tombstone(&self) -> Result<bool, UpgradeError> {
         Ok(switch(self.tombstone.as_deref(), "oncewire_tombstone")? == Some(true))
+    }
+
+    /// Returns true for `oncewire_tombstone=forget`.
+    pub(super) fn forgets_tombstone(&self) -> bool {
+        let value = self.tombstone.as_deref();
+        value.is_some_and(|text| text.eq_ignore_ascii_case("forget"))
     }
 
     /// Returns the key of the id in `oncewire_client`, if there is one.

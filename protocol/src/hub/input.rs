@@ -5,9 +5,9 @@ use std::sync::Arc;
 use super::base::ids::{AppendId, CommandId, OpenId, SessionKey};
 use super::features::exports::{BacklogRead, ClockOffset};
 use crate::log::{
-    Body, BootId, ClientKey, CommandRecord, FailureCertainty, HandlerReply, HandlerState,
-    IdempotencyKey, IssueTime, LogEpoch, MessageRecord, NotificationKey, Offset, PageId,
-    Permission, ProducerEpoch, PurgeTarget, Purged, Record, Rewind, Selection, Sent,
+    Body, BootId, ClientKey, CommandRecord, EndReason, FailureCertainty, HandlerReply,
+    HandlerState, IdempotencyKey, IssueTime, LogEpoch, MessageRecord, NotificationKey, Offset,
+    PageId, Permission, ProducerEpoch, PurgeTarget, Purged, Record, Rewind, Selection, Sent,
     SessionIdentity, SessionRecord, SessionToken, Settlement, SubscriptionChange,
     SubscriptionRecord, SubscriptionSettings, SubscriptionStart, Transaction, TransactionItem,
 };
@@ -364,6 +364,18 @@ impl Action {
             group,
             id,
             pending_seconds,
+        }))
+    }
+
+    /// Drops the tombstone of a session, which must have ended.
+    pub fn forget_tombstone(connection_id: ConnectionId) -> Self {
+        Self::Append(Body::Session(SessionRecord::Ended {
+            connection_id,
+            reason: EndReason::ClientClosed,
+            disconnected_number: None,
+            attach_offset: None,
+            close_reason: None,
+            may_show_rollback: false,
         }))
     }
 

@@ -100,6 +100,8 @@ pub(super) struct ResumeParams {
     /// The access token in `oncewire_token`, which has not been verified.
     pub access_token: Option<String>,
     pub options: ResumeOptions,
+    /// True if the client only wants the session's tombstone to be dropped.
+    pub forgets_tombstone: bool,
 }
 
 /// Validates an upgrade request. `path_hub` is the decoded hub name from the path, and takes precedence over
@@ -222,6 +224,7 @@ fn parse_resume(
             reconnection_token: token.clone().into_owned(),
             access_token: query.oncewire_token.as_deref().map(str::to_owned),
             options: query.resume_options()?,
+            forgets_tombstone: query.forgets_tombstone(),
         }));
     }
     Ok(UpgradeKind::MalformedResume)

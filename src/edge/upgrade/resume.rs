@@ -33,6 +33,15 @@ pub(super) async fn resume(
     params: &ResumeParams,
     selection: &SubprotocolSelection,
 ) -> Result<Outcome, UpgradeError> {
+    if params.forgets_tombstone {
+        let forgetting = forget_tombstone(handshake, params, selection);
+        if let Err(Failure::Undecided(refusal)) = handshake.with_deadline(forgetting).await {
+            return Err(refusal);
+        }
+        return Ok(Outcome::ResumeRefused(frames::close(
+            &Close::RECOVERY_REFUSED,
+        )));
+    }
     let result = decide(handshake, head, params, selection).await;
     let Handshake {
         shared,
@@ -66,6 +75,19 @@ pub(super) async fn resume(
         .report_refused_resume(cause, id, request_info);
     last_frames.extend(frames::close(&close));
     Ok(Outcome::ResumeRefused(last_frames.freeze()))
+}
+
+/// Drops the tombstone of a resume's session. Any failure but `Undecided` means that no resume can get one.
+async fn forget_tombstone(
+    handshake: &Handshake,
+    params: &ResumeParams,
+    selection: &SubprotocolSelection,
+) -> Result<(), Failure> {
+    let hub = find_hub(handshake, params).await?;
+    let forgetting = hub.forget_tombstone(params.connection_id.clone(), selection.subprotocol);
+    forgetting
+        .await
+        .map_err(|_| UpgradeError::Unavailable.into())
 }
 
 /// Attaches a resume's socket, or else looks for the session's tombstone.

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use oncewire_protocol::hub::{
-    Hub, Input, NewToken, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
+    Action, Hub, Input, NewToken, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
     TombstoneLookup,
 };
 use oncewire_protocol::log::{BootId, HandlerState, LogEpoch, Offset, Rewind, SessionToken, Time};
@@ -233,6 +233,31 @@ impl HubHandle {
         self.query(move |hub| hub.tombstone(&connection_id, subprotocol, last_seen, now))
             .await
             .unwrap_or(TombstoneLookup::Pending)
+    }
+
+    /// Makes sure that no gateway shows the tombstone of a lost session any more.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable, or the tombstone is not final yet.
+    pub async fn forget_tombstone(
+        &self,
+        connection_id: ConnectionId,
+        subprotocol: Subprotocol,
+    ) -> Result<(), CommandError> {
+        self.catch_up().await?;
+        let options = ResumeOptions::default();
+        match self
+            .tombstone(connection_id.clone(), subprotocol, options)
+            .await
+        {
+            TombstoneLookup::Absent => Ok(()),
+            TombstoneLookup::Pending => Err(CommandError::Unavailable),
+            TombstoneLookup::Found(_) => {
+                self.execute(Action::forget_tombstone(connection_id), None)
+                    .await?;
+                Ok(())
+            }
+        }
     }
 
     /// Checks a token for a session of this user against the revocations that this gateway has read.

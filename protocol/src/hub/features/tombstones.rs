@@ -10,7 +10,9 @@
 //! too. That record's `AppendKey::resolved_below` makes the fold ignore whatever arrives of the batch afterwards
 //! (R8).
 //!
-//! A client takes a missing tombstone for an unknown outcome, so dropping one is always safe.
+//! A client takes a missing tombstone for an unknown outcome, so dropping one is always safe. A client has a tombstone
+//! dropped before it sends the unexecuted requests again, by closing the ended session once more. An older copy of its store
+//! would otherwise be told to send them too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,8 +21,8 @@ use super::hooks::Feature;
 use crate::hub::state::context::{ApplyContext, Change, EndCause, EndedSession, LiveContext};
 use crate::hub::state::table::INDEXING_STEPS;
 use crate::log::{
-    AwaitedHandoff, Body, BootId, ChunkCheckpoint, ClusterRecord, EndReason, Handoff, Time,
-    TombstoneCheckpoint, chunk_of,
+    AwaitedHandoff, Body, BootId, ChunkCheckpoint, ClusterRecord, EndReason, Handoff,
+    SessionRecord, Time, TombstoneCheckpoint, chunk_of,
 };
 use crate::session::{Charge, MemoryBudget, Principal};
 use crate::wire::{AckId, ConnectionId, SequenceId, Tombstone, allocation_bytes};
@@ -97,6 +99,13 @@ impl Feature for Tombstones {
         }
         if let Body::Cluster(record) = &ctx.record.body {
             self.apply_cluster_record(ctx, record);
+        } else if let Body::Session(SessionRecord::Ended {
+            connection_id,
+            reason: EndReason::ClientClosed,
+            ..
+        }) = &ctx.record.body
+        {
+            self.remove(ctx, connection_id);
         } else if let Some(ack) = ctx.record.key.ack {
             self.apply_late_request(ctx, ack.ack_id);
         }
@@ -182,6 +191,16 @@ impl Tombstones {
                 tombstones.remove(oldest_of_largest_holder(tombstones));
             }
         });
+    }
+
+    /// Drops a session's tombstone, if its chunk lacks the record that is being applied.
+    fn remove(&mut self, ctx: &ApplyContext, id: &ConnectionId) {
+        let chunk = chunk_of(id);
+        if ctx.sessions.contains_chunk(chunk) {
+            self.change_chunk(chunk, |tombstones| {
+                tombstones.retain(|tombstone| tombstone.connection_id != *id);
+            });
+        }
     }
 
     /// Adds the ack id of a record that has taken effect after its session ended.

@@ -70,7 +70,7 @@ pub enum SessionRecord {
         #[n(2)]
         group: GroupName,
     },
-    /// A session ends permanently.
+    /// A session ends permanently. If it has ended already, the reason `ClientClosed` drops its tombstone.
     #[n(5)]
     Ended {
         /// The session.
