@@ -34,6 +34,11 @@ pub fn is_false(flag: &bool) -> bool {
     !flag
 }
 
+/// Like [`is_false`], for a list.
+pub fn is_empty<T>(list: &[T]) -> bool {
+    list.is_empty()
+}
+
 /// Stores a `u128` as a string of 16 bytes, big-endian.
 pub mod wide {
     use super::{Decoder, EncodeResult, Encoder, Error, Write, invalid};

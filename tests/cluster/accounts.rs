@@ -103,6 +103,7 @@ fn record(body: Body) -> Arc<Record> {
         body,
         producer: None,
         token: None,
+        overtaken: Box::default(),
     })
 }
 

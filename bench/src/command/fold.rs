@@ -392,6 +392,7 @@ impl Log {
             producer: None,
             body,
             token: None,
+            overtaken: Box::default(),
         });
     }
 

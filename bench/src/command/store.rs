@@ -261,5 +261,6 @@ fn record(number: u32, payload_bytes: u32) -> Result<Record> {
         })),
         producer: None,
         token: None,
+        overtaken: Box::default(),
     })
 }

@@ -548,5 +548,6 @@ fn start_record(boot: BootId, time: Time, body: Body) -> Record {
         producer: None,
         body,
         token: None,
+        overtaken: Box::default(),
     }
 }

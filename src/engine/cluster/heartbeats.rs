@@ -131,6 +131,7 @@ impl ClusterTask<'_> {
             body,
             producer: None,
             token: None,
+            overtaken: Box::default(),
         }
     }
 

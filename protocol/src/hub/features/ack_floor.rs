@@ -288,6 +288,7 @@ impl AckFloors {
             producer: None,
             body: Body::Ack(AckRecord::Acked { ack_floors }),
             token: None,
+            overtaken: Box::default(),
         };
         let counter = key.append.counter;
         self.in_flight = Some(InFlight { counter, sessions });

@@ -23,6 +23,7 @@ pub mod history;
 pub mod hooks;
 pub mod invocations;
 pub mod message_ids;
+pub mod overtaken;
 pub mod pages;
 pub mod presence;
 pub mod producers;
@@ -170,6 +171,7 @@ features! {
     history { state: History, live: HistoryUpkeep, }
     producers { state: Producers, }
     retry_guard { live: GuardUpkeep, }
+    overtaken { live: OvertakenUpkeep, }
     fingerprints { live: FingerprintUpkeep, }
     streams { state: OpenStreams, live: StreamEnds, }
     invocations {}

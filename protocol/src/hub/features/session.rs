@@ -6,6 +6,7 @@ use std::sync::Arc;
 use super::fingerprints::session::FingerprintAges;
 use super::history::receipts::Receipts;
 use super::invocations::session::Invocations;
+use super::overtaken::Refusals;
 use super::retry_guard::session::RetryGuard;
 use super::streams::pending::PendingStreams;
 use super::streams::session::SessionStreams;
@@ -50,6 +51,8 @@ pub struct SessionFeatures {
     pub wants_tombstone: bool,
     /// The session's client, if it has named itself.
     pub client: Option<ClientKey>,
+    /// The session's refused publishes. Created by the first one.
+    pub refusals: Option<Box<Refusals>>,
 }
 
 impl SessionFeatures {
@@ -89,6 +92,7 @@ impl SessionFeatures {
             streams: SessionStreams::restore(std::mem::take(&mut stored.ended_streams)),
             wants_tombstone: stored.wants_tombstone,
             client: stored.client,
+            refusals: Refusals::restore(&stored.overtaken),
             ..Self::default()
         }
     }
@@ -106,6 +110,9 @@ impl SessionFeatures {
         }
         checkpoint.wants_tombstone = self.wants_tombstone;
         checkpoint.client = self.client;
+        if let Some(refusals) = &self.refusals {
+            checkpoint.overtaken = refusals.to_checkpoint();
+        }
         checkpoint.token = self.token.to_checkpoint();
         checkpoint.unconfirmed = self.retry_guard.to_checkpoint();
         if let Some(streams) = &self.streams {
@@ -128,6 +135,9 @@ impl SessionFeatures {
         }
         if let Some(streams) = &self.streams {
             bytes += streams.memory_bytes();
+        }
+        if let Some(refusals) = &self.refusals {
+            bytes += refusals.memory_bytes();
         }
         bytes
     }

@@ -331,6 +331,7 @@ mod tests {
             body,
             producer: None,
             token: None,
+            overtaken: Box::default(),
         })
     }
 

@@ -322,6 +322,7 @@ impl Repair {
             producer: None,
             body: Body::Subscription(SubscriptionRecord::Sealed),
             token: None,
+            overtaken: Box::default(),
         };
         let has_new_boot = next_record.is_some_and(|next| {
             let is_start = matches!(next.body, Body::Cluster(ClusterRecord::Booted { .. }));

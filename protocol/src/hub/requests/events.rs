@@ -74,6 +74,7 @@ pub fn on_call_done(
         producer: None,
         body: Body::Webhook(handled),
         token: None,
+        overtaken: Box::default(),
     });
     *slot = Slot::Append {
         record: Arc::clone(&record),

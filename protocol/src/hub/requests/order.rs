@@ -5,7 +5,7 @@ use crate::hub::state::batch::{Batch, Refusal};
 use crate::hub::state::session::Session;
 use crate::log::{AckKey, Body, Time};
 use crate::session::AttachId;
-use crate::wire::{AckError, AckId};
+use crate::wire::{AckError, AckId, Upstream};
 
 /// Forgets the session's expected retries, if they no longer hold back the requests of `batch`.
 #[inline]
@@ -15,9 +15,17 @@ pub fn forget_if_finished(batch: &mut Batch) {
     order.take_if(|order| order.is_finished(batch.now, socket));
 }
 
-/// Refuses a publish that would overtake an expected retry.
+/// Refuses a publish that has been overtaken, or would overtake an expected retry.
 #[inline]
 pub fn check(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result<(), Refusal> {
+    if let Some(refusals) = &batch.session.features.refusals
+        && let Some(ack) = ack
+    {
+        let socket = batch.slots.socket();
+        refusals
+            .check(socket, ack.ack_id)
+            .map_err(Refusal::Invalid)?;
+    }
     if batch.session.local.retry_order.is_some()
         && let Some(attempt) = attempt(batch.session, ack, body)
         && let Some(order) = &mut batch.session.local.retry_order
@@ -34,6 +42,22 @@ pub fn forget(session: &mut Session, ack_id: Option<AckId>) {
         && let Some(ack_id) = ack_id
     {
         order.forget(ack_id);
+    }
+}
+
+/// Remembers a publish that has been refused for good, in case its client sends it again without knowing that.
+pub fn remember_refusal(batch: &mut Batch, request: &Upstream) {
+    let is_publish = matches!(
+        request,
+        Upstream::SendToGroup { .. } | Upstream::Transaction { .. }
+    );
+    if let Some(ack_id) = request.ack_id()
+        && is_publish
+        && is_strict(batch.session)
+    {
+        let refusals = batch.session.features.refusals.get_or_insert_default();
+        refusals.insert(batch.slots.socket(), ack_id);
+        batch.session.charge_state();
     }
 }
 

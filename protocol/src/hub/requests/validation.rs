@@ -20,7 +20,7 @@ use crate::hub::state::batch::{Batch, Refusal};
 use crate::log::{
     AckKey, Body, Fingerprint, MessageRecord, Permission, Published, SessionRecord, Time,
 };
-use crate::session::{AckIdStatus, Slot, reused_ack_id_error, rewind_refusal};
+use crate::session::{AckIdStatus, Rejection, Slot, reused_ack_id_error, rewind_refusal};
 use crate::wire::limits::MEMBER_METADATA_BYTES_MAX;
 use crate::wire::{AckError, Close, Downstream, Encoding, GroupName, Metadata, Payload, Upstream};
 
@@ -308,12 +308,17 @@ fn refuse(batch: &mut Batch, request: &Upstream, refusal: Refusal) -> Slot {
     let response = match refusal {
         Refusal::Invalid(error) => {
             order::forget(batch.session, ack_id);
+            order::remember_refusal(batch, request);
             batch.close = is_raw.then_some(Close::RAW_SEND_FORBIDDEN);
             error_ack(error)
         }
         Refusal::CannotJoin(error) | Refusal::OutOfOrder(error) => error_ack(error),
         Refusal::Rewind(error) => ack_id.map(|ack_id| rewind_refusal(ack_id, error)),
         Refusal::Rejected(rejection, response) => {
+            // A known message counts as published.
+            if !rejection.expects_retry() && rejection != Rejection::DuplicateMessage {
+                order::remember_refusal(batch, request);
+            }
             if is_raw && rejection.closes_raw_socket() {
                 batch.close = Some(Close::RAW_SEND_REFUSED);
             }

@@ -217,6 +217,10 @@ impl<'a> Batch<'a> {
         } else {
             self.session.features.token.stamp()
         };
+        let overtaken = match (&self.session.features.refusals, &body) {
+            (Some(refusals), Body::Message(_)) => refusals.overtaken_by_next(self.slots.socket()),
+            _ => Box::default(),
+        };
         let fan_out = self.fan_out_of(&body);
         self.cost
             .add_record(&fan_out, &mut self.session.local.fold_cost);
@@ -227,6 +231,7 @@ impl<'a> Batch<'a> {
             producer,
             body,
             token,
+            overtaken,
         });
         Slot::Append {
             record,

@@ -464,6 +464,7 @@ impl LiveContext<'_> {
             producer,
             body,
             token,
+            overtaken: Box::default(),
         });
         if matches!(purpose, Purpose::Background) {
             self.charge_to_session(&record);

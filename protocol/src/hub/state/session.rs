@@ -318,6 +318,7 @@ impl Session {
             ended_streams: Vec::new(),
             wants_tombstone: false,
             client: None,
+            overtaken: Vec::new(),
         };
         self.features.save(&self.ack_window, &mut checkpoint);
         checkpoint

@@ -298,6 +298,7 @@ fn damaged_counts_do_not_overflow() {
         producer: None,
         body,
         token: None,
+        overtaken: Box::default(),
     }));
     world.send(
         &alice,

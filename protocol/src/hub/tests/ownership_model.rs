@@ -411,6 +411,7 @@ fn record(kind: RecordKind, node: u8, key: u8) -> Record {
         body,
         producer: None,
         token: None,
+        overtaken: Box::default(),
     }
 }
 

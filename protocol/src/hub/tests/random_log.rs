@@ -589,6 +589,7 @@ impl LogWriter {
             body,
             producer,
             token: None,
+            overtaken: Box::default(),
         }));
     }
 

@@ -12,7 +12,7 @@ use crate::log::{
     AckKey, ClientKey, Disconnected, EndReason, EndedStream, EventId, HandlerState, Offset,
     Ownership, PresenceNotification, ProducerEpoch, SessionIdentity,
 };
-use crate::wire::{GroupName, Metadata, SequenceId};
+use crate::wire::{AckId, GroupName, Metadata, SequenceId};
 
 /// The sessions of a chunk.
 #[derive(Debug, Clone, Default, PartialEq, Encode, Decode)]
@@ -137,6 +137,9 @@ pub struct SessionCheckpoint {
     /// The session's client, if it has named itself.
     #[n(28)]
     pub client: Option<ClientKey>,
+    /// The ack ids in the [`Record::overtaken`](crate::log::Record::overtaken) of the session's latest records, oldest first.
+    #[cbor(n(29), skip_if = "cbor::is_empty")]
+    pub overtaken: Vec<AckId>,
 }
 
 impl SessionCheckpoint {

@@ -95,7 +95,7 @@ use minicbor::{Decode, Encode};
 
 use super::Time;
 use crate::cbor;
-use crate::wire::{ConnectionId, GroupName, SequenceId, allocation_bytes};
+use crate::wire::{AckId, ConnectionId, GroupName, SequenceId, allocation_bytes};
 use size::Size;
 
 /// The version of the records that this build reads and writes.
@@ -130,6 +130,9 @@ pub struct Record {
     /// that token has been revoked.
     #[n(5)]
     pub token: Option<TokenStamp>,
+    /// On a client's publish: the ack ids of its earlier publishes that were refused, and must now stay so (R7).
+    #[cbor(n(6), skip_if = "cbor::is_empty")]
+    pub overtaken: Box<[AckId]>,
 }
 
 impl Record {
@@ -170,12 +173,14 @@ impl Record {
 
     /// Returns the approximate encoded size in bytes, without encoding the record.
     pub fn encoded_bytes(&self) -> usize {
-        size::ENCODED_RECORD_BYTES + self.body.size().encoded
+        size::ENCODED_RECORD_BYTES + self.body.size().encoded + size_of_val(&*self.overtaken)
     }
 
     /// Returns the approximate size in memory, in bytes. Shared data is counted in full.
     pub fn memory_bytes(&self) -> usize {
-        allocation_bytes(size_of::<Self>()) + self.body.size().memory
+        allocation_bytes(size_of::<Self>())
+            + self.body.size().memory
+            + size_of_val(&*self.overtaken)
     }
 }
 

@@ -240,6 +240,7 @@ fn append_all() -> impl FnMut(&Upstream, &BatchBuilder) -> Slot {
             body,
             producer: None,
             token: None,
+            overtaken: Box::default(),
         };
         Slot::Append {
             record: Arc::new(record),

@@ -198,6 +198,7 @@ fn publish_record(number: u64, bytes: usize) -> Arc<Record> {
         })),
         producer: None,
         token: None,
+        overtaken: Box::default(),
     })
 }
 

@@ -112,6 +112,7 @@ fn record(number: u64, bytes: usize) -> Arc<Record> {
         body,
         producer: None,
         token: None,
+        overtaken: Box::default(),
     })
 }
 

@@ -441,6 +441,7 @@ impl World {
             producer: None,
             body,
             token: None,
+            overtaken: Box::default(),
         }));
     }
 

@@ -542,6 +542,7 @@ fn session() -> SessionCheckpoint {
         }],
         wants_tombstone: false,
         client: None,
+        overtaken: Vec::new(),
     }
 }
 

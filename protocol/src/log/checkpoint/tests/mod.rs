@@ -212,6 +212,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     token: Default::default(),
                     wants_tombstone: false,
                     client: None,
+                    overtaken: Vec::new(),
                 }
             },
         )

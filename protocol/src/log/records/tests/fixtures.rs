@@ -670,5 +670,6 @@ pub(super) fn fixture_record(
         body,
         producer: None,
         token: None,
+        overtaken: Box::default(),
     }
 }

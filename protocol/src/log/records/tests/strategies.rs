@@ -25,6 +25,7 @@ pub(super) fn record() -> impl Strategy<Value = Record> {
             producer,
             token: token.and_then(|token| TokenStamp::new(Some(&UserId::new("ada")), &token)),
             body,
+            overtaken: Box::default(),
         })
 }
 

@@ -1,0 +1,124 @@
+//! Keeps a refused publish refused once a later one has *overtaken* it (R7).
+//!
+//! Say that "first" is forbidden, the right is granted, "second" succeeds, and both acks are lost with the socket. The client
+//! sends both again, and "first" would now follow "second". So the record of "second" lists the ack id of "first", and the
+//! session refuses the next copy of that on each later socket.
+//!
+//! A client that has seen the refusal may try again as usual. All this applies only with `oncewire_order=strict`.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::hooks::Feature;
+use crate::hub::state::context::ApplyContext;
+use crate::session::{AttachId, MemoryBudget};
+use crate::wire::{AckError, AckId, ErrorName};
+
+/// The number of refusals that a session remembers, which is at least the number of requests that our clients have
+/// outstanding. All gateways must keep the same ones, so changing this number needs a new record version.
+pub const REFUSALS_MAX: usize = 512;
+/// The cost of looking for an ack id in the lists, in steps.
+const ACK_ID_STEPS: usize = 4;
+
+/// The refused publishes of one session. Each list has the oldest first.
+#[derive(Debug, Default)]
+pub struct Refusals {
+    /// Those that a publish in the log has overtaken. Only this field is stored.
+    overtaken: VecDeque<AckId>,
+    /// The socket to which the following fields apply.
+    socket: AttachId,
+    /// Those that the socket has been told of.
+    reported: VecDeque<AckId>,
+    /// Those of them that no applied record has listed.
+    unlogged: VecDeque<AckId>,
+}
+
+impl Refusals {
+    pub fn restore(overtaken: &[AckId]) -> Option<Box<Self>> {
+        if overtaken.is_empty() {
+            return None;
+        }
+        Some(Box::new(Self {
+            overtaken: overtaken.iter().copied().collect(),
+            ..Self::default()
+        }))
+    }
+
+    pub fn to_checkpoint(&self) -> Vec<AckId> {
+        self.overtaken.iter().copied().collect()
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        let count = self.overtaken.capacity() + self.reported.capacity() + self.unlogged.capacity();
+        size_of::<Self>() + count * size_of::<AckId>()
+    }
+
+    /// Notes that a publish from `socket` has been refused for good.
+    pub fn insert(&mut self, socket: AttachId, ack_id: AckId) {
+        if socket != self.socket {
+            self.socket = socket;
+            self.reported.clear();
+            self.unlogged.clear();
+        }
+        push(&mut self.reported, ack_id);
+        push(&mut self.unlogged, ack_id);
+    }
+
+    /// Fails if a publish from `socket` has been overtaken, and the client may not know of its refusal.
+    pub fn check(&self, socket: AttachId, ack_id: AckId) -> Result<(), AckError> {
+        let is_reported = socket == self.socket && self.reported.contains(&ack_id);
+        if is_reported || !self.overtaken.contains(&ack_id) {
+            return Ok(());
+        }
+        let message = "This message was refused on an earlier socket, and later ones have been published since.";
+        Err(AckError::new(ErrorName::Forbidden, message))
+    }
+
+    /// Returns the ack ids that the record of the next publish from `socket` must list.
+    pub fn overtaken_by_next(&self, socket: AttachId) -> Box<[AckId]> {
+        if socket != self.socket {
+            return Box::default();
+        }
+        self.unlogged.iter().copied().collect()
+    }
+}
+
+/// Applies the lists in records.
+#[derive(Debug)]
+pub struct OvertakenUpkeep;
+
+impl Feature for OvertakenUpkeep {
+    fn new(_: &Arc<MemoryBudget>) -> Self {
+        Self
+    }
+
+    #[inline]
+    fn finish_record(&mut self, ctx: &mut ApplyContext) {
+        let record = ctx.record;
+        if record.overtaken.is_empty() {
+            return;
+        }
+        ctx.update_session(|session| {
+            let refusals = session.features.refusals.get_or_insert_default();
+            refusals
+                .unlogged
+                .retain(|ack_id| !record.overtaken.contains(ack_id));
+            for ack_id in &record.overtaken {
+                push(&mut refusals.overtaken, *ack_id);
+            }
+        });
+        ctx.sessions
+            .add_steps(record.overtaken.len() * ACK_ID_STEPS);
+    }
+}
+
+/// Appends an ack id that a list lacks, and keeps the newest `REFUSALS_MAX`.
+fn push(list: &mut VecDeque<AckId>, ack_id: AckId) {
+    if list.contains(&ack_id) {
+        return;
+    }
+    if list.len() == REFUSALS_MAX {
+        list.pop_front();
+    }
+    list.push_back(ack_id);
+}
