@@ -420,6 +420,9 @@ impl Client {
     /// Stops the client and ends its session. Outstanding requests fail, so call [`Client::flush`] first.
     /// Without a socket, the session is left to expire.
     ///
+    /// While a request with a [state](Content::state) is outstanding, this is [`Client::suspend`]. The next process
+    /// continues after that state, so it must send the request.
+    ///
     /// # Errors
     /// Fails if the store can't be written, or the client had stopped already.
     pub async fn close(&self) -> Result<(), Error> {

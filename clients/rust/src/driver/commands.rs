@@ -102,6 +102,7 @@ impl Driver {
         };
         self.has_raw_subscription |= matches!(request, Upstream::Subscribe { .. });
         self.groups.on_request(&request);
+        let has_state = state.is_some();
         self.inbox.set_state(&mut self.session, state);
         let origin = Origin::Application {
             reply: Some(reply),
@@ -109,6 +110,7 @@ impl Driver {
             _capacity: capacity,
         };
         self.session.submit_as(ack_id, is_chosen, request, origin);
+        self.session.outstanding[&ack_id].has_state = has_state;
     }
 
     /// Returns the ack id for a new request. Fails if that id is outstanding, or if the request is a

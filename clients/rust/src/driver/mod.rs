@@ -146,7 +146,13 @@ impl Driver {
     ) -> Self {
         let settings = setup.settings;
         let processed = snapshot.session.acknowledged;
-        let mut session = Session::new(&settings, snapshot.session, setup.on_event, capacity_for);
+        let mut session = Session::new(
+            &settings,
+            snapshot.session,
+            &snapshot.state_ack_ids,
+            setup.on_event,
+            capacity_for,
+        );
         Self {
             terms: setup.terms,
             commands: setup.commands,
@@ -305,6 +311,7 @@ impl Driver {
             jobs: self.workers.stored(),
             last_job: self.workers.last_job,
             state: self.inbox.state.clone(),
+            state_ack_ids: self.session.state_ack_ids(),
             has_passed_messages: self.inbox.has_passed_messages(&self.session),
         };
         effects.append(&mut self.session.effects);
@@ -353,7 +360,9 @@ impl Driver {
     ) {
         let _ = self.stop_reason.set(reason.clone());
         self.commands.close();
-        let is_session_kept = should_keep_session && self.store.is_some();
+        // The next process would continue after the state, and never make such a request again.
+        let has_unanswered_state = !self.session.state_ack_ids().is_empty();
+        let is_session_kept = (should_keep_session || has_unanswered_state) && self.store.is_some();
         if !is_session_kept {
             self.give_up_session(&reason);
         }

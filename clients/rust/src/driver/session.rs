@@ -1,5 +1,6 @@
 //! The protocol's state machine with its outstanding requests, and the effects that wait for the store.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use indexmap::IndexMap;
@@ -55,6 +56,8 @@ pub(super) struct Outstanding {
     pub submitted_at: Option<Moment>,
     /// The position and the rewind outcome in the request's latest ack.
     pub position: Option<Box<PositionFields>>,
+    /// True if the application's state was saved with the request, and so counts on its being sent.
+    pub has_state: bool,
 }
 
 impl Outstanding {
@@ -87,6 +90,7 @@ impl Session {
     pub fn new(
         settings: &Settings,
         saved: SavedState,
+        state_ack_ids: &BTreeSet<AckId>,
         on_event: Option<EventCallback>,
         mut capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
     ) -> Self {
@@ -107,6 +111,7 @@ impl Session {
                     origin,
                     submitted_at: None,
                     position: None,
+                    has_state: state_ack_ids.contains(&ack_id),
                 };
                 outstanding.insert(ack_id, restored);
             }
@@ -179,6 +184,7 @@ impl Session {
                 origin,
                 submitted_at: Some(Moment::now()),
                 position: None,
+                has_state: false,
             },
         );
     }
@@ -213,6 +219,17 @@ impl Session {
             None if event.is_warning() => tracing::warn!(?event, "oncewire client"),
             None => tracing::debug!(?event, "oncewire client"),
         }
+    }
+
+    /// Returns the ack ids of the saved requests that were made with a state.
+    pub fn state_ack_ids(&self) -> BTreeSet<AckId> {
+        let mut ack_ids = BTreeSet::new();
+        for (ack_id, outstanding) in &self.outstanding {
+            if outstanding.has_state && outstanding.is_durable() {
+                ack_ids.insert(*ack_id);
+            }
+        }
+        ack_ids
     }
 
     /// Returns the session's part of the snapshot. `acknowledged` is the sequence id up to which all messages

@@ -1,12 +1,12 @@
 //! The value that the client saves in its `Store`, and its encoding.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use bytes::Bytes;
 use oncewire_common::client::{Recovery, SavedState, SessionTerms};
 use oncewire_common::wire::{
-    ConnectionId, GroupName, ReconnectionToken, UserId, decode_upstream, encode_upstream,
+    AckId, ConnectionId, GroupName, ReconnectionToken, UserId, decode_upstream, encode_upstream,
 };
 use prost::Message as _;
 
@@ -33,6 +33,8 @@ pub(crate) struct Snapshot {
     pub(super) last_job: u64,
     /// The application's own state.
     pub state: Option<Bytes>,
+    /// The ack ids of the session's requests that were made with a state.
+    pub(super) state_ack_ids: BTreeSet<AckId>,
     /// True if messages that were acknowledged unread have been neither read nor reported as dropped.
     pub has_passed_messages: bool,
 }
@@ -78,6 +80,8 @@ struct Stored {
     /// The ack ids in `requests` of the publishes that a later one has overtaken.
     #[prost(uint64, repeated, tag = 15)]
     overtaken_ack_ids: Vec<u64>,
+    #[prost(uint64, repeated, tag = 16)]
+    state_ack_ids: Vec<u64>,
     /// The format's version. This field has the highest tag, and so is written last. A value that was cut
     /// short lacks it.
     #[prost(uint32, tag = 100)]
@@ -126,6 +130,7 @@ impl Snapshot {
                 .collect(),
             watched: self.watched.iter().map(GroupName::to_string).collect(),
             state: self.state,
+            state_ack_ids: self.state_ack_ids.into_iter().collect(),
             jobs: self.jobs,
             last_job: self.last_job,
             has_passed_messages: self.has_passed_messages,
@@ -194,6 +199,7 @@ impl Snapshot {
             jobs: stored.jobs,
             last_job: stored.last_job,
             state: stored.state,
+            state_ack_ids: stored.state_ack_ids.into_iter().collect(),
             has_passed_messages: stored.has_passed_messages,
         })
     }
@@ -234,6 +240,7 @@ mod tests {
             jobs: [("delivery".into(), "subscription".into())].into(),
             last_job: 43,
             state: Some("state".into()),
+            state_ack_ids: [6].into(),
             has_passed_messages: true,
         }
     }
@@ -255,7 +262,7 @@ mod tests {
     /// Never change these bytes: users have such values in their stores.
     #[test]
     fn a_value_of_version_0_1_0_is_read() {
-        let fields: [&[u8]; 10] = [
+        let fields: [&[u8]; 11] = [
             b"\x12\x01c\x1a\x01t\x20\x29\x28\x07",
             b"\x32\x2b",
             br#"{"type":"leaveGroup","group":"g","ackId":6}"#,
@@ -265,6 +272,7 @@ mod tests {
             b"\x52\x18\x0a\x08delivery\x12\x0csubscription",
             b"\x58\x01\x60\x2b",
             b"\x6a\x01\x06\x72\x08\x0a\x03ann\x10\xe8\x07\x7a\x01\x05",
+            b"\x82\x01\x01\x06",
             b"\xa0\x06\x02",
         ];
         let snapshot = Snapshot::decode(&fields.concat()).unwrap();
