@@ -35,6 +35,9 @@ use crate::settings::Protocol;
 
 /// The timeout for the gateway's reply to a close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for an attempt to have a tombstone forgotten, and the pause before the next.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(10);
+const FORGET_PAUSE: Duration = Duration::from_millis(500);
 /// The size of the largest message that the client receives. It is above anything that a gateway sends: the highest
 /// `message_bytes_max` is 64 MiB, and JSON can take six bytes for one of text.
 const RECEIVED_BYTES_MAX: usize = 400 << 20;
@@ -107,6 +110,35 @@ impl Dialer {
             dialer.handshake(Self::with_parameters(url, resume)).await
         };
         Socket::Connecting(connect.boxed())
+    }
+
+    /// Makes the gateway forget the tombstones of lost sessions. Tries until it succeeds.
+    pub async fn forget_tombstones(self: Arc<Self>, sessions: Vec<Recovery>) {
+        for session in sessions {
+            while tokio::time::timeout(FORGET_TIMEOUT, self.try_to_forget(&session)).await
+                != Ok(Some(()))
+            {
+                tokio::time::sleep(FORGET_PAUSE).await;
+            }
+        }
+    }
+
+    async fn try_to_forget(&self, session: &Recovery) -> Option<()> {
+        let resume = Resume {
+            recovery: session.clone(),
+            processed: 0,
+            received: 0,
+        };
+        let url = self.client_url(true, true).await.ok()?;
+        let mut url = Self::with_parameters(url, Some(resume));
+        url.query_pairs_mut()
+            .append_pair("oncewire_tombstone", "forget");
+        let mut stream = self.handshake(url).await.ok()?;
+        loop {
+            if let Message::Close(frame) = stream.next().await?.ok()? {
+                return (frame?.code == CloseCode::Policy).then_some(());
+            }
+        }
     }
 
     /// Returns the previous client URL, or asks the application for one.

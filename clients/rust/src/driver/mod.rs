@@ -17,6 +17,7 @@ mod groups;
 mod inbox;
 mod invocations;
 mod outputs;
+mod predecessors;
 mod repeats;
 mod session;
 mod snapshot;
@@ -54,6 +55,7 @@ use connection::Connection;
 use groups::Groups;
 use inbox::Inbox;
 use invocations::Invocations;
+use predecessors::Predecessors;
 use session::{Effect, Session};
 use streams::Streams;
 use watchers::Watchers;
@@ -106,6 +108,7 @@ pub(crate) struct Driver {
     commands: mpsc::UnboundedReceiver<Command>,
     connection: Connection,
     session: Session,
+    predecessors: Predecessors,
     inbox: Inbox,
     groups: Groups,
     watchers: Watchers,
@@ -141,11 +144,15 @@ impl Driver {
     /// or returns `None` if the limits on outstanding requests are reached.
     pub fn new(
         setup: Setup,
-        snapshot: Snapshot,
+        mut snapshot: Snapshot,
         capacity_for: impl FnMut(&Upstream) -> Option<Capacity>,
     ) -> Self {
         let settings = setup.settings;
         let processed = snapshot.session.acknowledged;
+        if snapshot.session.recovery.is_none() && !snapshot.session.requests.is_empty() {
+            snapshot.session.recovery = snapshot.predecessors.last().cloned();
+        }
+        let predecessors = Predecessors::new(Arc::clone(&setup.dialer), snapshot.predecessors);
         let mut session = Session::new(
             &settings,
             snapshot.session,
@@ -170,6 +177,7 @@ impl Driver {
             streams: Streams::default(),
             workers: Workers::restore(&mut session, snapshot.jobs, snapshot.last_job),
             session,
+            predecessors,
             store: setup.store,
             write: None,
             timer: Box::pin(tokio::time::sleep_until(Instant::now())),
@@ -238,6 +246,13 @@ impl Driver {
         // Outputs count as work, so that another iteration follows: a new socket or a queued ping makes no
         // progress until the connection is polled again.
         has_worked |= self.process_outputs(None);
+        if let Some(held) = self.predecessors.poll(context) {
+            for (socket, frame) in held {
+                self.connection.send(socket, frame);
+            }
+            self.session.is_dirty = true;
+            has_worked = true;
+        }
         if self.stop.is_some() || self.poll_store(context) || self.poll_timer(context) {
             return Poll::Ready(());
         }
@@ -306,6 +321,9 @@ impl Driver {
         let snapshot = Snapshot {
             protocol: self.settings.protocol,
             session: self.session.saved_state(self.inbox.processed),
+            predecessors: self
+                .predecessors
+                .stored(self.session.protocol.recovery().as_ref()),
             groups: self.groups.stored(self.inbox.has_unprocessed_messages()),
             watched: self.watchers.stored(),
             jobs: self.workers.stored(),
@@ -331,6 +349,10 @@ impl Driver {
     fn carry_out(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
+                Effect::Send(socket, _) if self.connection.id() != Some(socket) => {}
+                Effect::Send(socket, frame) if !self.predecessors.is_empty() => {
+                    self.predecessors.hold(socket, frame)
+                }
                 Effect::Send(socket, frame) => self.connection.send(socket, frame),
                 Effect::Notify(action) => action(),
                 Effect::ConfirmSave(reply) => drop(reply.send(Ok(()))),

@@ -10,6 +10,7 @@ use oncewire_common::wire::{
     AckId, ConnectionId, Downstream, ErrorName, Message, Sender, SequenceId, ServerMessage,
     Upstream, decode_downstream,
 };
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
 use super::Driver;
 use super::connection::Connection;
@@ -34,6 +35,12 @@ impl Driver {
                 self.session.handle(Input::ConnectFailed { socket });
             }
             SocketEvent::Closed(frame) => {
+                if frame
+                    .as_ref()
+                    .is_some_and(|frame| frame.code == CloseCode::Policy)
+                {
+                    self.on_session_ended();
+                }
                 let was_established = self.connection.is_established();
                 self.lose_socket(|connection| connection.on_closed(frame.as_ref()));
                 if !was_established && self.session.protocol.connection_id().is_none() {
@@ -85,6 +92,7 @@ impl Driver {
                     outstanding.position.clone_from(position);
                 }
             }
+            ServerMessage::Control(Downstream::Ended(_)) => self.on_session_ended(),
             _ => {}
         }
         self.connection.report_frame(&data, token.as_ref());
@@ -230,6 +238,9 @@ impl Driver {
     /// `subscribe` requests, stream requests and invocations that need to be sent on a new socket.
     fn on_established(&mut self, is_resumed: bool) {
         self.connection.on_established();
+        if !is_resumed && self.session.outstanding.is_empty() {
+            self.predecessors.clear();
+        }
         if let Some(ready) = self.ready.take() {
             self.session.reply(ready, Ok(is_resumed));
         }
@@ -237,6 +248,15 @@ impl Driver {
         self.workers.resubscribe(&mut self.session);
         self.streams.resend(&mut self.session);
         self.invocations.resend(&mut self.session);
+    }
+
+    /// Notes that the gateway has ended the session, which the client may yet resume to ask for its tombstone.
+    fn on_session_ended(&mut self) {
+        if self.store.is_some()
+            && let Some(ended) = self.session.protocol.recovery()
+        {
+            self.predecessors.insert(ended);
+        }
     }
 
     fn on_session_lost(&mut self, connection_id: ConnectionId) {
@@ -252,6 +272,9 @@ impl Driver {
         self.watchers.on_session_lost();
         self.workers.on_session_lost();
         session.is_dirty = true;
+        if self.predecessors.was_reported(&connection_id) {
+            return;
+        }
         session.emit(Event::SessionLost {
             connection_id,
             reason,

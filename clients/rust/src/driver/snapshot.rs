@@ -21,6 +21,8 @@ const FORMAT_VERSION: u32 = 2;
 pub(crate) struct Snapshot {
     pub protocol: Protocol,
     pub session: SavedState,
+    /// The lost sessions whose tombstones the gateway has yet to forget, oldest first.
+    pub(super) predecessors: Vec<Recovery>,
     pub(super) groups: BTreeMap<GroupName, Group>,
     /// All companion groups that the client has joined, or is joining, to keep a roster (`Client::watch`),
     /// and has not left yet. These names end in `!presence`, unlike those of the watched groups. They are
@@ -82,10 +84,39 @@ struct Stored {
     overtaken_ack_ids: Vec<u64>,
     #[prost(uint64, repeated, tag = 16)]
     state_ack_ids: Vec<u64>,
+    #[prost(message, repeated, tag = 17)]
+    predecessors: Vec<StoredRecovery>,
     /// The format's version. This field has the highest tag, and so is written last. A value that was cut
     /// short lacks it.
     #[prost(uint32, tag = 100)]
     version: u32,
+}
+
+/// The protobuf form of `Recovery`.
+#[derive(prost::Message)]
+struct StoredRecovery {
+    #[prost(string, tag = 1)]
+    connection_id: String,
+    #[prost(string, tag = 2)]
+    reconnection_token: String,
+}
+
+impl From<Recovery> for StoredRecovery {
+    fn from(recovery: Recovery) -> Self {
+        Self {
+            connection_id: recovery.connection_id.to_string(),
+            reconnection_token: recovery.reconnection_token.0,
+        }
+    }
+}
+
+impl From<StoredRecovery> for Recovery {
+    fn from(stored: StoredRecovery) -> Self {
+        Self {
+            connection_id: ConnectionId::new(&stored.connection_id),
+            reconnection_token: ReconnectionToken(stored.reconnection_token),
+        }
+    }
 }
 
 /// The protobuf form of `SessionTerms`.
@@ -129,6 +160,7 @@ impl Snapshot {
                 .map(|(name, group)| (name.to_string(), group))
                 .collect(),
             watched: self.watched.iter().map(GroupName::to_string).collect(),
+            predecessors: self.predecessors.into_iter().map(Into::into).collect(),
             state: self.state,
             state_ack_ids: self.state_ack_ids.into_iter().collect(),
             jobs: self.jobs,
@@ -198,6 +230,7 @@ impl Snapshot {
                 .collect::<Option<_>>()?,
             jobs: stored.jobs,
             last_job: stored.last_job,
+            predecessors: stored.predecessors.into_iter().map(Into::into).collect(),
             state: stored.state,
             state_ack_ids: stored.state_ack_ids.into_iter().collect(),
             has_passed_messages: stored.has_passed_messages,
@@ -223,6 +256,7 @@ mod tests {
         }];
         Snapshot {
             protocol,
+            predecessors: vec![recovery.clone()],
             session: SavedState {
                 recovery: Some(recovery),
                 acknowledged: 41,
@@ -272,7 +306,7 @@ mod tests {
             b"\x52\x18\x0a\x08delivery\x12\x0csubscription",
             b"\x58\x01\x60\x2b",
             b"\x6a\x01\x06\x72\x08\x0a\x03ann\x10\xe8\x07\x7a\x01\x05",
-            b"\x82\x01\x01\x06",
+            b"\x82\x01\x01\x06\x8a\x01\x06\x0a\x01c\x12\x01t",
             b"\xa0\x06\x02",
         ];
         let snapshot = Snapshot::decode(&fields.concat()).unwrap();
