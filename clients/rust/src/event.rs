@@ -44,7 +44,8 @@ pub enum Event {
         /// The group.
         group: GroupName,
         /// True if the group's history has supplied all messages that were published between the loss of the
-        /// session and the rejoin. False means that some may be missing. It is also false if the history has
+        /// session and the rejoin. False means that some may be missing, such as a send with a filter, which
+        /// history does not keep. It is also false if the history has
         /// supplied no message at all, because the client then can't tell whether a rewind took place.
         ///
         /// If the process ends before it has processed the lost session's messages, those are gone. The next

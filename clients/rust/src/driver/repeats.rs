@@ -165,6 +165,11 @@ impl Replay {
         }
     }
 
+    /// Returns true if the gateway has carried out the rewind.
+    pub fn has_begun(&self) -> bool {
+        self.after.is_some()
+    }
+
     /// Takes the ack's `rewoundAfter`. Returns true if the whole rewind will be kept.
     pub fn on_ack(&mut self, after: SequenceId) -> bool {
         self.after = Some(after);

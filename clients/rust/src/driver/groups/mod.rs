@@ -28,6 +28,10 @@ const NO_MESSAGES: &str = "0";
 /// The rewind that asks for the messages of the log's current epoch, without those that a restore has brought back.
 const WHOLE_EPOCH: &str = "epoch";
 
+/// Followed by a position, the rewind that brings no messages, and is incomplete if the group has had a send with a filter
+/// or exclusions since.
+const GAP_CHECK: &str = "0~";
+
 /// How far the client has read a group: the revision of the last message received, or of the join if no
 /// message has arrived yet. It is 0 at the start of a new epoch.
 struct GroupCursor {
@@ -171,9 +175,10 @@ impl Group {
             Some(WHOLE_EPOCH) => Some(0),
             _ => rewind.and_then(parse_position).map(|(_, base)| base),
         };
-        if let Some(base) = base {
-            self.replay = Some(earlier.unwrap_or_else(|| Replay::new(base)));
-        }
+        self.replay = match base {
+            Some(base) => Some(earlier.unwrap_or_else(|| Replay::new(base))),
+            None => earlier.filter(Replay::has_begun),
+        };
         let join = Upstream::JoinGroup {
             group: name.clone(),
             ack_id: None,
@@ -214,8 +219,9 @@ pub(super) struct Groups {
     /// the range only if its first message is within it.
     received: BTreeMap<GroupName, Range<u64>>,
     /// The groups whose next rejoin can be reported as complete (`Event::Rejoined`): it rewinds to exactly
-    /// where the lost session stopped, and no earlier rejoin may have left a gap unreported.
-    exact_rejoins: BTreeSet<GroupName>,
+    /// where the lost session stopped, and no earlier rejoin may have left a gap unreported. Each has the
+    /// last revision that the lost session has had.
+    exact_rejoins: BTreeMap<GroupName, u64>,
     /// The groups whose first join an earlier process has submitted, without saving its outcome.
     restored_joins: BTreeSet<GroupName>,
     /// The log's epoch, if the current session began with a rewind of its initial groups.
@@ -233,7 +239,7 @@ impl Groups {
             groups,
             cursors: BTreeMap::new(),
             received: BTreeMap::new(),
-            exact_rejoins: BTreeSet::new(),
+            exact_rejoins: BTreeMap::new(),
             restored_joins,
             initial_epoch: None,
         }
@@ -440,7 +446,7 @@ impl Groups {
                 // That rejoin's rewind may have skipped messages and still advanced the cursor. The next
                 // rejoin would not bring those, so it must not be reported as complete.
                 if group.is_joined && !group.needs_rejoin && group.epoch.is_some() {
-                    self.exact_rejoins.insert(name.clone());
+                    self.exact_rejoins.insert(name.clone(), *revision);
                 }
             }
             group.needs_rejoin = group.is_joined;
@@ -478,7 +484,7 @@ impl Groups {
 
     /// Handles the outcome of a rejoin:
     ///
-    /// * A success is reported as `Event::Rejoined`.
+    /// * A success is reported as `Event::Rejoined`. If it seems complete, a `GAP_CHECK` decides that.
     /// * If the rewind was refused because the log has a new epoch, the rejoin asks for that epoch's messages.
     /// * If the rewind was refused, because its position is no longer in the history (`Compacted`) or it is
     ///   invalid or too large (`BadRequest`), the rejoin is submitted again with a shorter rewind or none.
@@ -501,8 +507,19 @@ impl Groups {
         let Some(group) = self.groups.get_mut(name).filter(|group| group.needs_rejoin) else {
             return;
         };
-        let is_exact = self.exact_rejoins.remove(name);
+        let seen = self.exact_rejoins.remove(name);
         match result {
+            Ok(ack)
+                if rewind
+                    .as_deref()
+                    .is_some_and(|text| text.starts_with(GAP_CHECK)) =>
+            {
+                group.needs_rejoin = false;
+                session.emit(Event::Rejoined {
+                    group: name.clone(),
+                    is_complete: ack.rewind.is_some_and(|rewind| rewind.is_complete),
+                });
+            }
             Ok(ack) => {
                 let mut has_all = false;
                 if let Some(replay) = &mut group.replay
@@ -513,10 +530,13 @@ impl Groups {
                 }
                 has_all &= ack.position.as_deref().map(epoch_of) == group.epoch.as_deref();
                 self.on_join_ack(name, &ack);
-                session.emit(Event::Rejoined {
-                    group: name.clone(),
-                    is_complete: is_exact && has_all,
-                });
+                match seen {
+                    Some(seen) if has_all => self.check_for_gap(session, name, seen),
+                    _ => session.emit(Event::Rejoined {
+                        group: name.clone(),
+                        is_complete: false,
+                    }),
+                }
             }
             Err(Error::Refused {
                 name: ErrorName::Compacted,
@@ -540,12 +560,12 @@ impl Groups {
                 // Choose the next rewind. The first of these that applies is used:
                 //
                 // * The oldest position that the history still has, which a `Compacted` refusal names. This
-                //   needs `is_exact`, which is true only for the first try, because the group was removed
+                //   needs `seen`, which is set only for the first try, because the group was removed
                 //   from `exact_rejoins` above. More tries might never end: a busy group may prune its oldest
                 //   message before each rejoin arrives.
                 // * `NO_MESSAGES`, unless that is what was refused.
                 // * No rewind.
-                let oldest = position.as_deref().filter(|_| is_exact);
+                let oldest = position.as_deref().filter(|_| seen.is_some());
                 let empty = (rewind.as_deref() != Some(NO_MESSAGES)).then_some(NO_MESSAGES);
                 group.submit_rejoin(session, name, oldest.or(empty));
             }
@@ -559,6 +579,17 @@ impl Groups {
             // The session was lost or the outcome is unknown. `needs_rejoin` stays set, so the rejoin is sent
             // again when the next socket is established.
             Err(_) => {}
+        }
+    }
+
+    /// Asks whether the group has had a send that history does not keep, after the revision `seen`.
+    fn check_for_gap(&mut self, session: &mut Session, name: &GroupName, seen: u64) {
+        if let Some(group) = self.groups.get_mut(name)
+            && let Some(epoch) = &group.epoch
+        {
+            let rewind = format!("{GAP_CHECK}{epoch}.{seen}");
+            group.needs_rejoin = true;
+            group.submit_rejoin(session, name, Some(&rewind));
         }
     }
 
