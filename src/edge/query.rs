@@ -222,6 +222,18 @@ mod tests {
     }
 
     #[test]
+    fn a_client_id_must_be_too_long_to_guess() {
+        let id = "x".repeat(CLIENT_ID_BYTES_MIN);
+        let client = |id: &str| parsed(&format!("oncewire_client={id}")).client();
+        assert_eq!(client(&id), Ok(Some(ClientKey::of(&id))));
+        assert_eq!(
+            client(&id[1..]),
+            Err(UpgradeError::BadParameter("oncewire_client"))
+        );
+        assert_eq!(client(""), Ok(None));
+    }
+
+    #[test]
     fn names_are_case_insensitive_and_the_last_value_wins() {
         let query = parsed("ACCESS_token=a&hub=x&Access_Token=b&HUB=y&awps_connection_ID=c");
         assert_eq!(query.access_token.as_deref(), Some("b"));

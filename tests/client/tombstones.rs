@@ -355,3 +355,108 @@ fn the_limit_comes_with_the_session_and_a_publish_above_a_lowered_one_fails_alon
         assert_rest(hub, &observer, 0..4).await;
     });
 }
+
+/// Keeps each value that is saved.
+#[derive(Clone, Default)]
+struct CopyingStore(Arc<Mutex<Vec<Vec<u8>>>>);
+
+impl Store for CopyingStore {
+    fn load(&mut self) -> io::Result<Option<Vec<u8>>> {
+        Ok(self.0.lock().last().cloned())
+    }
+
+    fn save(&mut self, value: &[u8]) -> io::Result<()> {
+        self.0.lock().push(value.to_vec());
+        Ok(())
+    }
+}
+
+#[test]
+fn no_older_copy_of_the_store_publishes_anything_again() {
+    run(Setup::Json, async |hub| {
+        let observer = hub.bystander(&["g"]).await;
+        let store = CopyingStore::default();
+        let (client, mut events) = Events::connect(hub.builder().store(store.clone())).await;
+        let mut acks = publish_into_silence(hub, &client, &observer, 0).await;
+        hub.end_session(&events.connection_id().await).await;
+        hub.cut().await;
+        acks.extend(enqueue(&client, 10..12).await);
+        assert_all_succeed(acks).await;
+        with_timeout(client.suspend()).await.unwrap();
+        assert_rest(hub, &observer, 5..12).await;
+
+        let copies = store.0.lock().clone();
+        for copy in copies {
+            let older = CopyingStore(Arc::new(Mutex::new(vec![copy])));
+            let client = with_timeout(hub.builder().store(older).connect())
+                .await
+                .unwrap();
+            with_timeout(client.flush()).await.unwrap();
+            with_timeout(client.suspend()).await.unwrap();
+            assert_rest(hub, &observer, 0..0).await;
+        }
+    });
+}
+
+#[test]
+fn close_keeps_the_unanswered_publishes_that_have_a_state() {
+    run(Setup::Json, async |hub| {
+        let observer = hub.bystander(&["g"]).await;
+        let store = CopyingStore::default();
+        let connect = || with_timeout(hub.builder().store(store.clone()).connect());
+        let client = connect().await.unwrap();
+        publish_into_silence(hub, &client, &observer, 0).await;
+        with_timeout(client.close()).await.unwrap();
+        hub.cut().await;
+
+        let client = connect().await.unwrap();
+        assert_eq!(client.restored_state(), Some(&"10".into()));
+        with_timeout(client.flush()).await.unwrap();
+        assert_rest(hub, &observer, 5..10).await;
+    });
+}
+
+#[test]
+fn a_forbidden_publish_does_not_follow_a_later_one_after_a_grant() {
+    run(Setup::Json, async |hub| {
+        let observer = hub.bystander(&["g"]).await;
+        let token = Token::bare().role("webpubsub.sendToGroup.signal");
+        let signals = hub.bystander(&["signal"]).await;
+        let (client, mut events) = Events::connect(hub.builder_for(&token)).await;
+        let connection_id = events.connection_id().await;
+
+        hub.stall(Direction::ServerToClient);
+        let first = client.try_publish("g", "first").unwrap();
+        let _signal = client.try_publish("signal", "refused").unwrap();
+        with_timeout(signals.next_message()).await.unwrap();
+        let path = format!("permissions/sendToGroup/connections/{connection_id}?targetName=g");
+        hub.rest("PUT", &path, "").await;
+        let second = enqueue(&client, 0..1).await;
+        expect_texts(&observer, 0..1).await;
+        hub.cut().await;
+
+        let refusal = with_timeout(first).await.unwrap_err();
+        assert_eq!(refusal.name(), Some(ErrorName::Forbidden), "{refusal}");
+        assert_all_succeed(second).await;
+        assert_rest(hub, &observer, 0..0).await;
+    });
+}
+
+#[test]
+fn a_rejoin_is_incomplete_after_a_send_that_history_does_not_keep() {
+    run(Setup::Json, async |hub| {
+        let (client, mut events) = Events::connect(hub.builder()).await;
+        with_timeout(client.join("kept.a")).await.unwrap();
+        hub.set_refusing(true);
+        hub.end_session(&events.connection_id().await).await;
+        hub.rest("POST", "groups/kept.a/:send?excluded=nobody", "1")
+            .await;
+        hub.cut().await;
+
+        let is_complete = events.find(|event| match event {
+            Event::Rejoined { is_complete, .. } => Some(is_complete),
+            _ => None,
+        });
+        assert!(!is_complete.await);
+    });
+}

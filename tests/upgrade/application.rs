@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 use super::release::HubNotes;
 use crate::support::*;
 
+pub const UNAS_CLIENT: &str = "0123456789abcdef";
+
 pub struct Application {
     address: SocketAddr,
     pub hub: &'static str,

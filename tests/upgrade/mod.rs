@@ -17,6 +17,7 @@
 //! | will, wes | workers' leases. Wes has let one run out, and has the job's last attempt |
 //! | kim, lee, pat, ray | ended sessions. The events of Pat and Ray are still pending |
 //! | ida, joe | a tombstone, and a session that has asked for one |
+//! | una | a named client, an overtaken publish, and a send that history has not kept |
 //! | sue | a suspended session that a filter has added to a group |
 
 mod application;

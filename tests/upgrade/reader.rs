@@ -29,6 +29,7 @@ pub async fn read(application: &Application, notes: &HubNotes, handler: &Handler
     give_up_lost_job(application, notes).await;
     expect_pending_events(application, handler).await;
     read_tombstones(application, notes).await;
+    find_gaps(application, notes).await;
     renew_suspended_session(application, notes).await;
     use_renewed_state(application, notes, handler).await;
     continue_lines(application, notes).await;
@@ -352,6 +353,20 @@ async fn read_tombstones(application: &Application, notes: &HubNotes) {
         let tombstone = json!({"event": "ended", "knownFrom": 1, "executed": [[1, 2], [4, 4]]});
         assert_contains(&ended.read().await, &tombstone);
     }
+}
+
+async fn find_gaps(application: &Application, notes: &HubNotes) {
+    let mut una = application
+        .resume_with(notes, "una", Token::user("una"))
+        .await;
+    assert_eq!(outcome(&mut una, courier_publish(1)).await, "Forbidden");
+
+    let page = application.get("groups/diary.una/messages").await;
+    let start = page["first"].as_str().unwrap();
+    let rewind = format!("{start}~{start}");
+    let join = json!({"type": "joinGroup", "group": "diary.una", "rewind": rewind, "ackId": 3});
+    let expected = json!({"rewound": 1, "complete": false});
+    assert_contains(&ack_of(&mut una, join).await, &expected);
 }
 
 /// Sue has gained a group by being in `staff`, so a token without `staff` ends her session.

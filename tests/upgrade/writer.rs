@@ -102,6 +102,7 @@ impl Story {
         self.import_question().await;
         self.end_sessions(handler).await;
         self.ask_for_tombstones(handler).await;
+        self.leave_gaps().await;
         self.suspend_session().await;
         self.hold_and_purge_jobs().await;
     }
@@ -498,6 +499,32 @@ impl Story {
         self.call("POST", "users/ida/:closeConnections").await;
         let call = json!({"name": "ida disconnected"});
         handler.wait_for(self.application.hub, call).await;
+    }
+
+    /// Una names her client, and overtakes a refused publish with one that has no echo. Then her group gets a send that
+    /// history does not keep.
+    async fn leave_gaps(&mut self) {
+        let token = Token::bare()
+            .named("una")
+            .role("webpubsub.sendToGroup.diary.una");
+        let connector = self.application.connector(token);
+        let connector = connector.query("oncewire_client", UNAS_CLIENT);
+        let mut una = connector
+            .query("oncewire_order", "strict")
+            .open()
+            .await
+            .unwrap();
+        una.read_connected().await;
+        self.note_session("una", &una);
+        assert_eq!(outcome(&mut una, courier_publish(1)).await, "Forbidden");
+        una.request_ok(json!({
+            "type": "sendToGroup", "group": "diary.una", "noEcho": true, "ackId": 2, "dataType": "text", "data": "own",
+        }))
+        .await;
+        una.cut();
+        self.application.send("groups/diary.una", "other").await;
+        let path = "groups/diary.una/:send?excluded=nobody";
+        self.application.call("POST", path, json!("some")).await;
     }
 
     /// Sue is flagged, because she gains a group through one that her next token lacks. The later revocations move hers and Dan's into a page.

@@ -44,6 +44,13 @@ impl Deployment {
         asker.expect_close(1008).await;
     }
 
+    async fn forget_tombstone(&self, identity: &Identity) {
+        let asker = self
+            .resume_with(identity, &[("oncewire_tombstone", "forget")])
+            .await;
+        asker.unwrap().expect_close(1008).await;
+    }
+
     /// Waits until no gateway has the session.
     async fn wait_until_ended(&self, identity: &Identity) {
         let hub = self.encoding.hub();
@@ -81,9 +88,21 @@ async fn ask_after_a_close_by_the_server(deployment: &mut Deployment) {
 
     let forged = Identity {
         reconnection_token: deployment.open_asking(&[]).await.cut().reconnection_token,
-        ..ann
+        ..ann.clone()
     };
     deployment.resume(&forged).await.expect_close(1008).await;
+
+    deployment.forget_tombstone(&forged).await;
+    deployment
+        .expect_tombstone(&ann, &[], json!([[1, 3], [5, 5]]))
+        .await;
+    deployment.forget_tombstone(&ann).await;
+    for _ in 0..2 {
+        for _ in 0..3 {
+            deployment.resume(&ann).await.expect_close(1008).await;
+        }
+        deployment.site.crash().await;
+    }
 }
 
 async fn end_in_other_ways(deployment: &mut Deployment) {

@@ -432,6 +432,30 @@ async fn a_link_works_with_as_many_listed_and_expired_streams_as_a_listing_follo
 }
 
 #[tokio::test]
+async fn from_may_name_one_message_of_a_transaction() {
+    let site = Site::start(Store::Memory, &format!("{RETENTION}{BUFFER}")).await;
+    let item = |data: &str| json!({"group": "g", "dataType": "text", "data": data});
+    let body = json!({"messages": [item("0"), item("1"), item("2")]});
+    transaction_request(site.address(), &body).send().await;
+    let page = site.page("").await;
+    let position = page["end"].as_str().unwrap();
+    site.send("3").await;
+
+    for part in 0..3 {
+        let listed = site
+            .list(&format!("from={position}.{part}&maxpagesize=1"))
+            .await;
+        assert_eq!(listed, numbers(part + 1..4));
+    }
+    for query in [
+        format!("from={position}.x"),
+        format!("last=1&before={position}.0"),
+    ] {
+        assert_eq!(site.get(&query).await.status, 400, "{query}");
+    }
+}
+
+#[tokio::test]
 async fn scrolling_back_gives_each_message_once_and_splits_no_transaction() {
     let site = Site::start(Store::Memory, &format!("{RETENTION}{BUFFER}")).await;
     site.send("0").await;

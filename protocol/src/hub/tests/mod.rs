@@ -21,6 +21,7 @@ mod list;
 mod message_ids;
 mod mutation_gaps;
 mod nodes;
+mod overtaken;
 mod ownership_model;
 mod pools;
 mod presence;

@@ -94,6 +94,25 @@ fn an_expired_session_leaves_its_executed_ids_through_restarts() {
 }
 
 #[test]
+fn a_forgotten_tombstone_stays_away_through_restarts() {
+    let mut world = World::new();
+    world.leave_tombstone("ann", "user");
+    world.leave_tombstone("bob", "user");
+    world.write_checkpoint();
+    let forget = Action::forget_tombstone(ConnectionId::new("ann"));
+    world.execute(forget).unwrap();
+    for interrupt in [
+        |_: &mut World| {},
+        World::restart_from_stored_checkpoint,
+        World::restart,
+    ] {
+        interrupt(&mut world);
+        assert_eq!(world.tombstone("ann"), Absent);
+        assert_eq!(world.tombstone("bob"), found(1, []));
+    }
+}
+
+#[test]
 fn a_session_that_did_not_ask_costs_no_record_and_leaves_none() {
     let mut world = World::new();
     let ann = world.open("ann");

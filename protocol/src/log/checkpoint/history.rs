@@ -127,7 +127,7 @@ pub struct HistoryCheckpoint {
     #[n(5)]
     pub kept_after: BTreeMap<String, Mark>,
     /// The sends that history has not kept because they were for only some members.
-    #[n(6)]
+    #[cbor(n(6), skip_if = "PartialSendsCheckpoint::is_empty")]
     pub partial_sends: PartialSendsCheckpoint,
 }
 
@@ -140,6 +140,12 @@ pub struct PartialSendsCheckpoint {
     /// Any other group may have had such a send up to this offset.
     #[n(1)]
     pub forgotten_through: Offset,
+}
+
+impl PartialSendsCheckpoint {
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// Encodes a history page. `None` holds the place of an item that has been removed.

@@ -54,6 +54,7 @@ impl Fixture {
         let session = Session::new(
             &Settings::default(),
             SavedState::default(),
+            &BTreeSet::new(),
             Some(on_event),
             |_| None,
         );
@@ -132,6 +133,11 @@ impl Fixture {
         rewind.as_deref().map(str::to_owned)
     }
 
+    fn pass_gap_check(&mut self) {
+        let rewind = self.answer(Ok(joined_at("e.21", 0))).unwrap();
+        assert!(rewind.starts_with("0~e."), "{rewind}");
+    }
+
     /// Loses the session, and checks the rejoin's rewind and its report.
     #[track_caller]
     fn assert_rejoin(&mut self, rewind: &str, rewound: u32, expected: bool) {
@@ -140,6 +146,9 @@ impl Fixture {
             self.answer(Ok(joined_at("e.20", rewound))).as_deref(),
             Some(rewind)
         );
+        if expected {
+            self.pass_gap_check();
+        }
         let event = self.events.try_recv().unwrap();
         assert!(matches!(event, Event::Rejoined { is_complete, .. } if is_complete == expected));
     }

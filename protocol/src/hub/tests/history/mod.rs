@@ -2,6 +2,7 @@
 
 mod buffers;
 mod checkpoints;
+mod continuations;
 mod debts;
 mod gateways;
 mod rewind;

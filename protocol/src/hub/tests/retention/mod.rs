@@ -723,3 +723,28 @@ fn a_page_does_not_report_messages_as_kept_that_it_passed_over_before_the_retent
     assert_eq!(texts(&page), ["b"]);
     assert!(page.first.offset_in(EPOCH) >= expired.offset_in(EPOCH));
 }
+
+#[test]
+fn a_listing_continues_inside_a_transaction_from_the_log_or_the_buffer() {
+    for (seconds, buffered) in [(60, 0), (60, 1), (0, 10), (0, 2)] {
+        let mut world = world(rules(seconds, MIB, buffered));
+        let ann = world.open("ann");
+        let position = Position::new(EPOCH, Offset(world.log.len() as u64));
+        let messages = [("g", "a"), ("g", "b"), ("other", "x"), ("g", "c")];
+        world.round_trip(&ann, transaction(1, &messages, None));
+        send(&mut world, "g", "d");
+
+        let after = |part| PageStart::AfterMessage(position, part);
+        if buffered == 2 {
+            assert!(matches!(
+                read(&world, after(0), 1),
+                Err(PageError::Compacted(_))
+            ));
+        } else {
+            assert_eq!(list(&world, after(0)), ["b", "c", "d"]);
+        }
+        assert_eq!(list(&world, after(1)), ["c", "d"]);
+        assert_eq!(list(&world, after(3)), ["d"]);
+        assert_eq!(list(&world, after(u32::MAX)), ["d"]);
+    }
+}

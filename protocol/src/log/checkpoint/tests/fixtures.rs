@@ -7,10 +7,10 @@ use std::sync::Arc;
 use super::*;
 use crate::log::tests::check;
 use crate::log::{
-    AckRange, CommandRefusal, DeliveryId, EndedStream, Extent, ExtentId, IssueTime, MemberState,
-    MessageKey, OlderAcks, OpenStream, PageId, PartSet, PresenceKind, PresenceNotification,
-    ProducerEpoch, RememberedStream, RequestDigest, Revocation, Rules, SessionToken, Stream,
-    StreamMark, SubscriptionSettings, UserHash,
+    AckRange, ClientKey, CommandRefusal, DeliveryId, EndedStream, Extent, ExtentId, IssueTime,
+    MemberState, MessageKey, OlderAcks, OpenStream, PageId, PartSet, PresenceKind,
+    PresenceNotification, ProducerEpoch, RememberedStream, RequestDigest, Revocation, Rules,
+    SessionToken, Stream, StreamMark, SubscriptionSettings, UserHash,
 };
 use crate::wire::{
     ConnectionId, Delivery, ErrorName, MessageDetail, Metadata, RewindOutcome, StreamError,
@@ -116,7 +116,7 @@ fn the_encoding_of_history_pages_is_stable() {
         previous: mark(5),
         holder: 11,
         stream: Some(Offset(4)),
-        unechoed_by: None,
+        unechoed_by: Some(ClientKey::of("client")),
     };
     let page = vec![
         Some(HistoryItem::Message(Arc::new(message))),
@@ -218,7 +218,10 @@ pub(super) fn hub() -> HubCheckpoint {
             pages: vec![(6, vec![0b101])],
             holes: [(group("h"), mark(7))].into(),
             kept_after: [("g*".to_owned(), mark(10))].into(),
-            partial_sends: Default::default(),
+            partial_sends: PartialSendsCheckpoint {
+                by_group: [(12, Offset(9))].into(),
+                forgotten_through: Offset(3),
+            },
         },
         open_streams: vec![OpenStream {
             stream: Arc::new(stream),
@@ -541,8 +544,8 @@ fn session() -> SessionCheckpoint {
             delivery: DeliveryId::parse("0000000000000001.2.3.4"),
         }],
         wants_tombstone: false,
-        client: None,
-        overtaken: Vec::new(),
+        client: Some(ClientKey::of("client")),
+        overtaken: vec![3, 1],
     }
 }
 

@@ -138,6 +138,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
     };
     let opened_with_tombstone = Opened {
         wants_tombstone: true,
+        client: Some(ClientKey::of("client")),
         ..opened.clone()
     };
     let opened = fixture_record(
@@ -175,7 +176,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
             bytes: Bytes::from_static(b"{\"n\": 1.0}"),
         },
         metadata,
-        client: None,
+        client: Some(ClientKey::of("client")),
     };
     let published_bare = Published {
         publisher: None,
