@@ -42,13 +42,22 @@ const common = {
   target: ["es2022", ...BROWSERS],
   minifySyntax: true,
 };
-await build({
+/**
+ * Keeps the client within its size limits. Stack traces have the names of public
+ * methods, and the source map has the rest.
+ */
+const minified = {
   ...common,
+  minify: true,
+  sourcemap: true,
+  sourcesContent: false,
+  lineLimit: 200,
+};
+await build({
+  ...minified,
   entryPoints: ["src/index.ts"],
   outfile: path.join(out, "browser.js"),
   platform: "browser",
-  minifyWhitespace: true,
-  lineLimit: 200,
 });
 await build({
   ...common,
@@ -78,18 +87,11 @@ await build({
   ],
 });
 await build({
-  ...common,
+  ...minified,
   entryPoints: ["src/node/index.ts"],
   outfile: path.join(out, "node.js"),
   platform: "node",
   target: "node20",
-  // This keeps the build within its size limit, together with `ws`. Stack traces
-  // have the names of functions and methods, and the map has the rest.
-  minify: true,
-  keepNames: true,
-  sourcemap: true,
-  sourcesContent: false,
-  lineLimit: 200,
   plugins: [
     {
       name: "ws",

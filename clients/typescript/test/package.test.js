@@ -8,6 +8,8 @@ import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
 import { gzipSync } from "node:zlib";
 
+import * as exported from "oncewire-client";
+
 import { temporaryDirectory } from "./support/scene.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
@@ -26,6 +28,12 @@ test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 55
       ),
     );
     assert.ok(length <= bytesMax, `${names} have ${length} bytes`);
+  }
+});
+
+test("the minified build for Node.js keeps the names of its classes", () => {
+  for (const [name, value] of Object.entries(exported)) {
+    if (/^[A-Z]/.test(name)) assert.equal(value.name, name);
   }
 });
 

@@ -1,3 +1,10 @@
 /** The package's entry point for Node.js. */
+import * as core from "../index.js";
+
 export * from "../index.js";
 export { fileStore } from "./file_store.js";
+
+// This build is minified, and Node.js prints an error with its class's name.
+for (const [name, exported] of Object.entries(core)) {
+  Object.defineProperty(exported, "name", { value: name });
+}
