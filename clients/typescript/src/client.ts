@@ -94,6 +94,8 @@ import { type JobHandler, work, type WorkOptions } from "./workers/work.js";
  * unknown option is a `TypeError`.
  */
 export class OncewireClient {
+  /** Keeps Vue from making a proxy, which would lack the private members. */
+  readonly [Symbol.toStringTag] = "OncewireClient";
   readonly #settings: Settings;
   readonly #events = new Events();
   readonly #reporter = new Reporter(this.#events);

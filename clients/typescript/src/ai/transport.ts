@@ -35,6 +35,8 @@ export interface TransportOptions extends RequestOptions, TrustOptions {
 export class OncewireChatTransport<
   Message extends UIMessage = UIMessage,
 > implements ChatTransport<Message> {
+  /** Keeps Vue from making a proxy, which would lack the private members. */
+  readonly [Symbol.toStringTag] = "OncewireChatTransport";
   /** Tells `useChat` that a resumed answer starts again from its beginning. */
   readonly resumeStreamIsReplay = true;
   readonly #options: TransportOptions;

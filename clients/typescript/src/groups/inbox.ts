@@ -130,7 +130,8 @@ export interface InboxOwner {
 export class Inbox {
   readonly #journal: Journal;
   readonly #owner: InboxOwner;
-  readonly #entries = new WeakMap<Message, Entry>();
+  /** The key is a function, because the message may come back as a proxy. */
+  readonly #entries = new WeakMap<Message["processed"], Entry>();
   /**
    * The messages that no iteration has taken yet, including those of lost
    * sessions.
@@ -264,7 +265,7 @@ export class Inbox {
       },
       processed,
     };
-    this.#entries.set(message, entry);
+    this.#entries.set(processed, entry);
     this.#unread.push(message);
     this.#wake();
   }
@@ -311,7 +312,7 @@ export class Inbox {
 
   /** Reserves a message as the input of a transaction. */
   reserve(message: Message): Entry {
-    const entry = this.#entries.get(message);
+    const entry = this.#entries.get(message.processed);
     if (!entry) throw new TypeError("the message is not from this client");
     if (entry.isProcessed || entry.isInTransaction) {
       throw new TypeError(
@@ -375,7 +376,7 @@ export class Inbox {
    */
   #shareNext(): boolean {
     const message = this.#unread.shift()!;
-    const { isProcessed, bytes } = this.#entries.get(message)!;
+    const { isProcessed, bytes } = this.#entries.get(message.processed)!;
     if (!isProcessed) {
       for (const feed of this.#iterations) feed.push(message, bytes);
     }
@@ -416,7 +417,10 @@ export class Inbox {
     if (!this.#isAbove(1)) return 0;
     const dropped = this.#unread.splice(0);
     for (const message of dropped) {
-      void this.#markProcessed(this.#entries.get(message)!, undefined);
+      void this.#markProcessed(
+        this.#entries.get(message.processed)!,
+        undefined,
+      );
     }
     return dropped.length;
   }

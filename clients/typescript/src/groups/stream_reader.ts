@@ -38,6 +38,8 @@ export interface StreamText {
  * stream that it has forgotten continues as `truncated`.
  */
 export class StreamReader {
+  /** Keeps Vue from making a proxy, which would lack the private members. */
+  readonly [Symbol.toStringTag] = "StreamReader";
   /**
    * The open ones by group, id and writer, in the order of their last messages.
    * Two users can use one id at the same time.

@@ -35,6 +35,8 @@ const SETTINGS = [
  * string is invalid.
  */
 export class Hub {
+  /** Keeps Vue from making a proxy, which would lack the private members. */
+  readonly [Symbol.toStringTag] = "Hub";
   readonly #rest: Rest;
   /** The calls that are under way. */
   readonly #calls = new Set<Promise<unknown>>();

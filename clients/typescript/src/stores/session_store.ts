@@ -2,6 +2,7 @@
 import { deferred } from "../base/async.js";
 import { StoreError, StoreLockedError } from "../base/errors.js";
 import { randomId } from "../base/host.js";
+import { unproxied } from "../base/reactive.js";
 import { applyChanges, type Changes, type Store } from "./store.js";
 
 /**
@@ -36,7 +37,7 @@ const stores = new Map<string, Store>();
  * becomes full, the client emits one `error`, and keeps its session in memory.
  */
 export function sessionStore(name: string): Store {
-  if (!stores.has(name)) stores.set(name, newSessionStore(name));
+  if (!stores.has(name)) stores.set(name, unproxied(newSessionStore(name)));
   return stores.get(name)!;
 }
 

@@ -1,5 +1,6 @@
 /** The interface of stores, and the one that keeps everything in memory. */
 import { StoreLockedError } from "../base/errors.js";
+import { unproxied } from "../base/reactive.js";
 
 /** New values by key. `undefined` deletes the key. */
 export type Changes = ReadonlyMap<string, string | undefined>;
@@ -48,7 +49,7 @@ export function applyChanges(
 export function memoryStore(): Store {
   const entries = new Map<string, string>();
   let isOpen = false;
-  return {
+  return unproxied<Store>({
     isVolatile: true,
     async open() {
       if (isOpen) {
@@ -61,5 +62,5 @@ export function memoryStore(): Store {
     async close() {
       isOpen = false;
     },
-  };
+  });
 }

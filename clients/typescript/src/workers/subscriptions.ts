@@ -289,7 +289,8 @@ export class Subscriptions {
   readonly #left = new Set<string>();
   /** The leases that have not ended. The credit limits their number. */
   readonly #leases = new Set<Lease>();
-  readonly #leaseOf = new WeakMap<Job, Lease>();
+  /** The key is a function, because the job may come back as a proxy. */
+  readonly #leaseOf = new WeakMap<Job["complete"], Lease>();
   /**
    * The deliveries that a resumed session brought before the application
    * subscribed again.
@@ -394,7 +395,7 @@ export class Subscriptions {
     );
     this.#store(lease, false);
     this.#leases.add(lease);
-    this.#leaseOf.set(lease.job, lease);
+    this.#leaseOf.set(lease.job.complete, lease);
     this.#route(lease);
   }
 
@@ -409,7 +410,7 @@ export class Subscriptions {
   }
 
   leaseOf(job: Job): Lease {
-    const lease = this.#leaseOf.get(job);
+    const lease = this.#leaseOf.get(job.complete);
     if (!lease) throw new TypeError("the job is not from this client");
     return lease;
   }
