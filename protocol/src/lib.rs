@@ -128,6 +128,9 @@
 //! Later publishes are refused until the failed publishes have been retried or have timed out. A duplicate
 //! request waits for the outcome of the original. The set of pending requests outlives the socket.
 //!
+//! With `oncewire_order=strict`, a refused publish stays refused once a later one has overtaken it, until the client has been
+//! told on its current socket. The later publish's record lists the refused ack ids, so this holds on every gateway.
+//!
 //! An executed ack id is not executed again while the session's ack window has it. A repeat gets `Duplicate` only if the
 //! id's fingerprint shows the same content, and `AlreadyUsed` once that is gone. The holder decides when fingerprints
 //! expire, and logs it. That never changes whether an id counts as executed.
@@ -138,6 +141,7 @@
 //!
 //! A tombstone lists exactly the ack ids that its session has executed, from some id on. It takes in the records that follow
 //! the session's end, and no client gets it until the last owner has handed off the session, is gone, or has restarted.
+//! A tombstone may be dropped at any time, also at its client's request. The outcomes are then unknown.
 //!
 //! ## R8: Every record has a key and a version
 //!

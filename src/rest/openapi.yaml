@@ -1217,7 +1217,7 @@ components:
         The earlier messages that the connection gets first: the last so many (at most 1000), those of a time such as `90s`,
         `15m` or `2h`, those after a position, or with `epoch` those since the last restore.
         The group must have history. Without it, the default of the group's rule applies.
-      schema: { type: string, pattern: '^([0-9]+[smh]?|epoch|[0-9a-f]{16}\.(0|[1-9][0-9]{0,18}))$' }
+      schema: { type: string, pattern: '^([0-9]+[smh]?|epoch|[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})(\.(0|[1-9][0-9]{0,9}))?)$' }
     reason:
       name: reason
       in: query
@@ -1242,8 +1242,8 @@ components:
     historyFrom:
       name: from
       in: query
-      description: Reads the messages after this position.
-      schema: { $ref: "#/components/schemas/Position" }
+      description: Reads the messages after this position. `EPOCH.REVISION.PART`, as a job has it, continues after that one message.
+      schema: { type: string, pattern: '^[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})(\.(0|[1-9][0-9]{0,9}))?$' }
     historySince:
       name: since
       in: query

@@ -362,8 +362,8 @@ class AsyncHub(Operations):
     async def history_after(
         self, group: str, position: str | None = None
     ) -> AsyncIterator[dict[str, Any]]:
-        """Yields a group's messages after a position, such as the `end` of `history`,
-        or else all that are kept.
+        """Yields a group's messages after a position, such as the `end` of `history`
+        or a job's `position`, or else all that are kept.
 
         They are the gateway's JSON, oldest first. Raises Compacted if some may be gone.
         """

@@ -858,6 +858,39 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
   await start("worker").printed(/^attempt 1: water the plants$/);
 });
 
+for (const [outcome, kept] of [
+  ["gets every order", 2_000],
+  ["is told of a gap", 10],
+]) {
+  test(`after a lost session, the guide's consumer ${outcome} if history keeps ${kept}`, async (t) => {
+    const { reader, env } = await withOurClients(
+      t,
+      `[[hubs."chat".history]]\ngroups = "orders"\nmessages_max = ${kept}`,
+    );
+    const guide = page("docs/clients/oncewire-typescript.md");
+    for (const name of ["producer", "consumer"])
+      await reader.paste(`${name}.mjs`, guide.block("js", `${name}-session`));
+    const start = (name) => reader.run(`exec node ${name}.mjs`, { env });
+    const service = new WebPubSubServiceClient(env.ONCEWIRE_CONNECT, "chat", {
+      allowInsecureConnection: true,
+    });
+
+    const consumer = start("consumer");
+    await consumer.printed(/^waiting for orders$/);
+    const producer = start("producer");
+    await consumer.printed(/^1 orders/);
+    for (const { child } of [producer, consumer]) child.kill("SIGKILL");
+    await Promise.all([producer.ended, consumer.ended]);
+    await service.closeAllConnections();
+
+    await start("producer").done();
+    const restarted = start("consumer");
+    const gap = "some orders may be missing";
+    const last = await restarted.printed(new RegExp(`^(1000 orders|${gap})`));
+    assert.equal(last, kept < 1_000 ? gap : "1000 orders, sum 500500");
+  });
+}
+
 test("the operator's guide to subscriptions lists, replays and purges a dead letter", async (t) => {
   const [reader, guide] = [
     await Reader.start(t),
