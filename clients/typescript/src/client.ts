@@ -652,7 +652,8 @@ export class OncewireClient {
       // While the store is being read, its content is not known. Without jobs,
       // all happens at once, since a page may be unloading.
       if (!this.#hasStarted) await this.#restored;
-      // The stored state says that its request will take effect.
+      // The next client continues after the stored state, so it must find the
+      // request that the state was given with.
       const keep = isSuspend || this.#requests.hasState;
       const canAbandon =
         !keep && this.#isAttached && this.#subscriptions.isWorking;

@@ -267,9 +267,8 @@ export interface ClientEvents {
   sessionLost: SessionLost;
   /**
    * The new session continues one of the lost session's groups. After a
-   * restart, it may be repeated. It also
-   * comes if a renewal may have taken a group away, and another has given it
-   * back.
+   * restart, it may be repeated. It also comes if a renewal may have taken a
+   * group away, and another has given it back.
    */
   rejoined: Rejoined;
   /**

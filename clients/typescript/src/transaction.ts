@@ -71,8 +71,8 @@ export async function commit(
   try {
     const turn = input && inbox.waitForTurn(input);
     if (turn) await turn;
-    // The gateway can't acknowledge the input of a lost session. The store then
-    // does, because it has the input's watermark with the request.
+    // The gateway can't acknowledge the input of a lost session. The request is
+    // stored with the input's watermark, so the client skips the input instead.
     if (input && inbox.isCurrent(input)) frame.sequenceId = input.sequenceId;
     const response = request(frame, {
       state,

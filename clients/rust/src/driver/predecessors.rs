@@ -39,7 +39,8 @@ impl Predecessors {
         }
     }
 
-    /// Returns the predecessors to store. `current` may have ended, but its loss has not been reported.
+    /// Returns the predecessors to store. It leaves out `current`: even if that has ended, the next process must still
+    /// report its loss.
     pub fn stored(&self, current: Option<&Recovery>) -> Vec<Recovery> {
         let mut sessions = self.sessions.clone();
         sessions.retain(|session| Some(session) != current);
@@ -63,7 +64,7 @@ impl Predecessors {
         }
     }
 
-    /// Call it if a new session has taken over no requests.
+    /// Stops caring about the tombstones, because they are forgotten, or the new session has taken over no requests.
     pub fn clear(&mut self) {
         self.forgetting = None;
         self.sessions.clear();

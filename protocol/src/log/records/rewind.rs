@@ -35,7 +35,7 @@ pub struct RewindPlan {
     pub seen: Option<Seen>,
 }
 
-/// How far the reader of a continuation has been in its groups.
+/// The position after the `~` of a continuation: its reader has missed nothing up to there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(flat)]
 pub enum Seen {

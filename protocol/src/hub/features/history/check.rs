@@ -48,7 +48,7 @@ impl<'a> RewindCheck<'a> {
     ///
     /// Returns `None` if none of `groups` has a history rule, and `asked` is `None` or a continuation.
     ///
-    /// Only a join that requests another rewind can fail. The errors are:
+    /// Only a join that requests a rewind other than a continuation can fail. The errors are:
     ///
     /// * `NoHistory`: none of `groups` has a history rule. If `groups` is empty, the join fails only if the
     ///   hub has no history rule at all.
