@@ -23,8 +23,8 @@ import {
   until,
 } from "./support/scene.js";
 
-/** What a client sends for `store-2`: its requests, and the job that it held. */
-const REQUESTS_OF_2 = [
+/** What a client sends for `store-3`: its requests, and the job that it held. */
+const REQUESTS_OF_3 = [
   '{"type":"sendToGroup","group":"orders","dataType":"json","data":{"order":7},"metadata":{"oncewire-message-id":"order-7"},"ackId":4}',
   '{"type":"sendToGroup","group":"files","dataType":"binary","data":"AQID","ackId":5}',
   '{"type":"sendToGroup","group":"places","dataType":"text","data":"here","ackId":6}',
@@ -33,7 +33,7 @@ const REQUESTS_OF_2 = [
   '{"type":"invoke","target":"event","event":"checkout","invocationId":"call-1","dataType":"text","data":"tea"}',
   '{"type":"joinGroup","group":"news","ackId":10}',
   '{"type":"streamData","streamId":"answer-1","streamSequenceId":2,"dataType":"text","data":"two"}',
-  '{"type":"settle","subscription":"tasks","delivery":"ef84d666bc45172c.1798589257171003.0.1798589257171010","outcome":"abandon","ackId":1000014}',
+  '{"type":"settle","subscription":"tasks","delivery":"6e29dfbcc61296d9.1798777472373007.0.1798777472373009","outcome":"abandon","ackId":1000014}',
 ];
 
 /** A server that greets and answers pings, and records all else. */
@@ -48,8 +48,10 @@ async function startPeer(t) {
     say: (frame) => peer.socket.send(JSON.stringify(frame)),
   };
   server.on("connection", (socket, { url }) => {
-    peer.socket = socket.on("error", () => {});
+    socket.on("error", () => {});
     const query = new URL(url, "ws://peer").searchParams;
+    if (query.get("oncewire_tombstone") === "forget") return socket.close(1008);
+    peer.socket = socket;
     peer.queries.push(query);
     socket.on("message", (text) => {
       const frame = JSON.parse(text);
@@ -80,11 +82,11 @@ test("a new store gets the version, and keeps it when its owner changes", async 
     const client = await connect(t, undefined, { store, getUrl: () => url });
     assert.equal(client.started.resumed, false);
     await client.suspend();
-    assert.equal((await entriesOf(store)).get("version"), "2");
+    assert.equal((await entriesOf(store)).get("version"), "3");
   }
 });
 
-for (const version of [undefined, "1", "3"]) {
+for (const version of [undefined, "2", "4"]) {
   test(`a store of version ${version} is refused, unlocked and left as it was`, async (t) => {
     const { getUrl, queries } = await startPeer(t);
     const directory = await temporaryDirectory(t);
@@ -116,13 +118,13 @@ for (const version of [undefined, "1", "3"]) {
   });
 }
 
-test("a store of version 2 is resumed", async (t) => {
+test("a store of version 3 is resumed", async (t) => {
   // The request with a time to live has expired by then, whatever today's date.
   const now = Date.now;
-  const shift = Date.parse("2027-01-01") - now();
+  const shift = Date.parse("2027-01-02") - now();
   t.mock.method(Date, "now", () => now() + shift);
   const directory = await temporaryDirectory(t);
-  const fixture = new URL("fixtures/store-2", import.meta.url);
+  const fixture = new URL("fixtures/store-3", import.meta.url);
   await cp(fixture, directory, { recursive: true });
   const peer = await startPeer(t);
   const client = await connect(t, undefined, {
@@ -141,8 +143,8 @@ test("a store of version 2 is resumed", async (t) => {
   const offer = pending.find(({ group }) => group === "offers");
   await assert.rejects(offer.result, { code: "Expired" });
   const query = Object.fromEntries(peer.queries[0]);
-  assert.equal(query.awps_connection_id, "50e7ebc05d1b4ef190b0df310717143c");
-  assert.match(query.awps_reconnection_token, /^Ad1AEZie9Pmf/);
+  assert.equal(query.awps_connection_id, "43f46a64e8654bfcb58a4d79b265c714");
+  assert.match(query.awps_reconnection_token, /^AfuiMkEkVJDC/);
   assert.equal(query.oncewire_sequence, "3");
 
   const sent = (type) => peer.frames.filter((frame) => frame.type === type);
@@ -150,7 +152,7 @@ test("a store of version 2 is resumed", async (t) => {
   const requests = peer.frames.filter(({ type }) => type !== "sequenceAck");
   assert.deepEqual(
     requests,
-    REQUESTS_OF_2.map((text) => JSON.parse(text)),
+    REQUESTS_OF_3.map((text) => JSON.parse(text)),
   );
 
   // A new session continues the group from the stored cursor.
@@ -160,6 +162,6 @@ test("a store of version 2 is resumed", async (t) => {
   const rejoin = await until("the rejoin", () =>
     sent("joinGroup").find(({ group }) => group === "courier.1"),
   );
-  assert.equal(rejoin.rewind, "ef84d666bc45172c.7.4294967295");
+  assert.equal(rejoin.rewind, "6e29dfbcc61296d9.5~6e29dfbcc61296d9.6");
   assert.deepEqual(rejoin.metadata, { name: "Ada" });
 });
