@@ -124,12 +124,12 @@ for (const protocol of PROTOCOLS) {
     const client = await connect(t, gateway, { protocol });
     await publishAll(client, "lobby.a", [1, 2, 3]);
     const rewound = async (joining) => (await joining).rewound;
-    assert.equal(
-      await rewound(client.group("lobby.a", { rewind: 0 }).ready),
-      0,
-    );
+    const live = client.group("lobby.a", { rewind: 0 });
+    assert.equal(await rewound(live.ready), 0);
     const handle = client.group("lobby.a", { rewind: 2 });
     assert.equal((await next(handle[Symbol.asyncIterator]())).data.json, 2);
+    live.close();
+    handle.close();
     assert.equal(await rewound(client.join("lobby.a", { rewind: 1 })), 1);
     for (const rewind of [-1, 1.5, NaN, Infinity]) {
       assert.throws(() => client.group("lobby.a", { rewind }), {

@@ -78,7 +78,7 @@ async function signIn(t, claims, { hubName = "chat", ...options } = {}) {
   return { ...scene, renewAfter, loseRenewedAfter, loseSession };
 }
 
-/** The handshake after a lost one asks for all that is kept. */
+/** Cuts the next socket in place of its greeting. */
 function loseNextHandshake(relay) {
   relay.down = (frame) => {
     if (frame.event !== "connected") return frame;
@@ -427,15 +427,14 @@ describe("a handle whose join has no ack", { concurrency: true }, () => {
   });
 });
 
-test("a handle of a token's group counts a lost session after leave", async (t) => {
+test("a handle of a token's group counts a lost session, and ends if the next token lacks the group", async (t) => {
   const { client, claims, loseSession } = await signIn(t, { groups: ["own"] });
   const handle = client.group("own");
   await within("the join", handle.ready);
-  await client.leave("own");
+  await assert.rejects(client.leave("own"), TypeError);
   await loseSession();
   await until("the gap", () => handle.gaps === 1);
 
-  await client.leave("own");
   claims.groups = [];
   await loseSession();
   const end = handle[Symbol.asyncIterator]().next();

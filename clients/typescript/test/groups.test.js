@@ -98,8 +98,9 @@ test("group handles", async (t) => {
         const early = read(client.group(group, { rewind: "1" }));
         await client.start();
         await assertValues(early, [3]);
-        await client.join(group);
-        const joined = collect(client);
+        const live = client.group(group);
+        await live.ready;
+        const joined = read(live);
 
         await route.proxy.stall(DOWN);
         await publishAll(producer, group, [4]);

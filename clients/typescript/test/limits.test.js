@@ -542,17 +542,17 @@ test("a rejoin keeps the metadata, and a joined message loses the parts that hav
   const messages = collect(client);
   deliver(1, 6, 1, "a");
   deliver(2, 7, 2, "é");
-  for (const [revision, text] of [
-    [9, "écd"],
-    [9, "écd"],
-    [10, "écde"],
+  for (const [seen, revision, text] of [
+    [7, 9, "écd"],
+    [9, 9, "écd"],
+    [9, 10, "écde"],
   ]) {
     peer.socket.close(1008);
     const { rewind, metadata } = await acceptJoin(peer, {
       position: "e.11",
       rewound: 2,
     });
-    assert.deepEqual([rewind, metadata], ["e.6.4294967295", { name: "Ann" }]);
+    assert.deepEqual([rewind, metadata], [`e.6~e.${seen}`, { name: "Ann" }]);
     deliver(1, revision, 2, text);
   }
   // Another attempt under the same id.

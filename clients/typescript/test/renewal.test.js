@@ -536,8 +536,9 @@ describe("a renewal", { concurrency: true }, () => {
 
     for (const userId of ["ann", "bob"]) {
       client.answer = () => Promise.reject(new Error("signed out"));
+      const losses = client.events.sessionLost.length;
       await hub.request("DELETE", `connections/${client.connectionId}`);
-      await until("the loss", () => client.events.sessionLost.length > 0);
+      await until("the loss", () => client.events.sessionLost.length > losses);
       client.publish("private", { text: "secret" }).catch(() => {});
       await client.suspend();
 

@@ -282,7 +282,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
   );
 
   await t.test(
-    "a rejoin tells the messages of a transaction apart",
+    "a rejoin brings neither the echoed nor the unechoed message of a transaction",
     async (t) => {
       const [route, group] = [await deployment.route(), "kept.echo"];
       const [client, producer] = [
@@ -301,7 +301,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
       await until("the last message", () => messages.at(-1).data.json === 3);
       assert.deepEqual(
         messages.map(({ data }) => data.json),
-        [2, 1, 3],
+        [2, 3],
       );
     },
   );
@@ -345,7 +345,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
 
   for (const isProcessed of [false, true]) {
     await t.test(
-      `a restart after a rejoin ${isProcessed ? "reports no gap" : "reports the lost session's unprocessed message"}`,
+      `a restart after a rejoin ${isProcessed ? "repeats nothing" : "brings the lost session's unprocessed message again"}`,
       async (t) => {
         const [route, group, options] = [
           await deployment.route(),
@@ -372,7 +372,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
         );
         assert.deepEqual(
           [messages.map(({ data }) => data.json), client.events.rejoined],
-          [[2, 3], isProcessed ? [] : [{ group, complete: false }]],
+          isProcessed ? [[2, 3], []] : [[1, 2, 3], [{ group, complete: true }]],
         );
       },
     );

@@ -280,7 +280,7 @@ describe("the client asks for the tombstone", { concurrency: true }, () => {
     assert.equal(client.events.disconnected[0].code, 4001);
   });
 
-  test("in start, and stores the outcomes in the write that forgets the session", async (t) => {
+  test("in start, and stores the outcomes no later than the new session", async (t) => {
     const store = memoryStore();
     const scene = await Scene.start(t, { gateways: [brief], store });
     const { connectionId } = scene.client;
@@ -297,10 +297,12 @@ describe("the client asks for the tombstone", { concurrency: true }, () => {
     scene.calls = started.pending.map(({ result }) => outcomeOf(result));
     await scene.assertRecovered();
     assert.equal(started.resumed, false);
-    const loss = writes.find((changes) => changes.has("session"));
-    const forgotten = [...loss.keys()].filter(
-      (key) => key.startsWith("request/") && loss.get(key) === undefined,
-    );
+    const last = writes.findIndex((changes) => changes.has("session"));
+    const forgotten = writes
+      .slice(0, last + 1)
+      .flatMap((changes) => [...changes])
+      .filter(([key, value]) => key.startsWith("request/") && !value)
+      .map(([key]) => key);
     assert.deepEqual(forgotten, ["request/1", "request/2"]);
   });
 
@@ -689,9 +691,9 @@ test("a producer that is killed at each step of the recovery, and outstays the r
   const steps = [
     "sent ping",
     "received system ended",
-    "before forgetting the session",
-    "after forgetting the session",
     "received system connected",
+    "before storing the session with a predecessor",
+    "after storing the session with a predecessor",
     "before storing the session",
     "after storing the session",
     `sent sendToGroup ${PER_STEP * 8 + 10}`, // One of this step's resent publishes.

@@ -48,9 +48,10 @@ const roles = {
     const write = store.write.bind(store);
     store.write = async (changes) => {
       const steps = [`storing ${changes.get("state")}`];
-      if (changes.has("session")) {
-        const verb = changes.get("session") ? "storing" : "forgetting";
-        steps.push(`${verb} the session`);
+      if (changes.get("session")) {
+        const { predecessors } = JSON.parse(changes.get("session"));
+        const detail = predecessors.length > 0 ? " with a predecessor" : "";
+        steps.push(`storing the session${detail}`);
       }
       for (const step of steps) reach(`before ${step}`);
       await write(changes);
@@ -75,7 +76,8 @@ const roles = {
     const { client } = await start({
       watermark: () => watermark() || undefined,
     });
-    await client.join(group);
+    const { complete } = await client.join(group);
+    if (complete === false) console.log("gap");
     console.log("joined");
     for await (const message of client.messages()) {
       const number = message.data.json;
