@@ -296,6 +296,8 @@ export class Inbox {
     this.#iterations.add(feed);
     signal.addEventListener("abort", () => this.#wake());
     try {
+      // An iteration that starts in the same step must get the first message too.
+      await Promise.resolve();
       for (;;) {
         if (this.#isClosed || signal.aborted) return;
         if (feed.isIdle && this.#unread.length === 0) {
