@@ -267,8 +267,9 @@ export class OncewireClient {
   /**
    * Lets running jobs end within their grace time, releases the others, stops
    * the client and ends the session. Outstanding requests are rejected and
-   * forgotten, so wait for them first. But if one has a `state`, this acts like
-   * `suspend`, and the next client of the store finishes them.
+   * forgotten, so wait for them first. But if one has a `state`, or is a
+   * transaction with `processed`, this acts like `suspend`, and the next client of
+   * the store finishes them.
    *
    * If a handler of `work` ignores its job's signal, this resolves after 2 s
    * more. The client then keeps the lease, and stops when the handler does.
@@ -652,9 +653,7 @@ export class OncewireClient {
       // While the store is being read, its content is not known. Without jobs,
       // all happens at once, since a page may be unloading.
       if (!this.#hasStarted) await this.#restored;
-      // The next client continues after the stored state, so it must find the
-      // request that the state was given with.
-      const keep = isSuspend || this.#requests.hasState;
+      const keep = isSuspend || this.#requests.mustBeKept;
       const canAbandon =
         !keep && this.#isAttached && this.#subscriptions.isWorking;
       if (canAbandon) {

@@ -223,6 +223,22 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
     acknowledge: "processed",
   });
 
+  /** Commits a transaction for the first message, and loses its ack. */
+  async function transformUnanswered(scene, { client, messages }) {
+    const output = `${scene.group}.output`;
+    scene.relay.down = exceptAcks;
+    const result = client.transaction((transaction) => {
+      transaction.publish(output, messages[0].data);
+      transaction.processed(messages[0]);
+    });
+    result.catch(() => {});
+    await until(
+      "the output",
+      async () => (await dataIn(scene.hub, output)).length === 1,
+    );
+    return { result };
+  }
+
   for (const crash of ["before persistence 10", "after persistence 10"]) {
     test(`gets each order once, if it was killed ${crash}`, async (t) => {
       const scene = await Scene.start(t);
@@ -305,24 +321,30 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
     });
   }
 
+  test("does not get the input of a transaction again that close() has left unanswered", async (t) => {
+    const scene = await Scene.start(t);
+    const options = consumerOptions();
+    const first = await READERS["a join"](scene, options);
+    await scene.send(1);
+    await assertValues(first.messages, [1]);
+    const { result } = await transformUnanswered(scene, first);
+    await first.client.close();
+    await assert.rejects(result, { name: "ClosedError" });
+    scene.relay.mend();
+
+    const { messages } = await READERS["a join"](scene, options);
+    await scene.send(2);
+    await assertValues(messages, [2]);
+  });
+
   for (const isRestarted of [true, false]) {
     test(`is told of a gap, and does not get the input of a transaction with an unknown outcome again, ${isRestarted ? "after" : "without"} a restart`, async (t) => {
       const scene = await Scene.start(t);
       const options = consumerOptions();
-      const output = `${scene.group}.output`;
       let { client, messages } = await READERS["a join"](scene, options);
       await scene.send(1, 2);
       await assertValues(messages, [1, 2]);
-      scene.relay.down = exceptAcks;
-      let result = client.transaction((transaction) => {
-        transaction.publish(output, { json: 1 });
-        transaction.processed(messages[0]);
-      });
-      result.catch(() => {});
-      await until(
-        "the output",
-        async () => (await dataIn(scene.hub, output)).length === 1,
-      );
+      let { result } = await transformUnanswered(scene, { client, messages });
 
       if (isRestarted) {
         await scene.suspendTooLong(client);

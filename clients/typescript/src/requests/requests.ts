@@ -199,9 +199,13 @@ export class Requests {
     return sent.reduce((most, { bytes }) => Math.max(most, bytes), 0);
   }
 
-  /** True while a request with a `state` is stored, and has no outcome. */
-  get hasState(): boolean {
-    return this.#outstanding.some(({ hasState }) => hasState);
+  /**
+   * True if the next client needs the outcome of a stored request. A `state` says
+   * that its request will take effect, and an input must come again only if its
+   * transaction has failed.
+   */
+  get mustBeKept(): boolean {
+    return this.#outstanding.some(({ hasState, input }) => hasState || input);
   }
 
   get nextId(): number {
