@@ -75,7 +75,8 @@ export class StrayTokens {
       if (!lateUntil || (isBefore && wasRevoked)) this.#strays.delete(token);
       if (isBefore || token === after.token) continue;
       const isInDoubt = wasRevoked && unanswered > 0;
-      if (url.rights === before?.rights && !isInDoubt) continue;
+      // After a restart, the session's earlier token is not known.
+      if (url.rights === (before ?? after).rights && !isInDoubt) continue;
       kept = kept.filter((group) => url.groups.includes(group));
     }
     return groups.filter((group) => !kept.includes(group));
