@@ -1,5 +1,5 @@
 /**
- * Clients under random faults of their links, their token routes, their rights and their sessions. `ONCEWIRE_SEED`
+ * Clients under random faults of their links, their token routes, their rights, their sessions and their processes. `ONCEWIRE_SEED`
  * selects other worlds, and `ONCEWIRE_FULL_SIZE=1` more of them. A seed repeats the steps, but not their timing.
  */
 import { after, describe, test } from "node:test";
@@ -9,13 +9,12 @@ import { Hub } from "oncewire-client/server";
 
 import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
 import { KINDS } from "./random/steps.js";
-import { World } from "./random/world.js";
 import { CONFIG, IS_FULL_SIZE, numbers } from "./support/scene.js";
 
 const SEED = process.env.ONCEWIRE_SEED ?? 1;
-const WORLDS = IS_FULL_SIZE ? 320 : 32;
+const WORLDS = IS_FULL_SIZE ? 480 : 36;
 /** A world mostly waits. */
-const WORLDS_AT_ONCE = 32;
+const WORLDS_AT_ONCE = 36;
 const ROUNDS = 4;
 const STEPS_PER_ROUND = 10;
 const PAUSES_MS = [0, 0, 10, 50, 200, 1_200];
@@ -45,10 +44,10 @@ async function run(t, world, steps) {
 describe(`seed ${SEED}`, { concurrency: WORLDS_AT_ONCE }, () => {
   const kinds = Object.entries(KINDS);
   for (const number of numbers(WORLDS)) {
-    const [kind, steps] = kinds[number % kinds.length];
+    const [kind, [World, steps]] = kinds[number % kinds.length];
     test(`world ${number}, with ${kind}`, async (t) => {
       const seed = `${SEED} ${number}`;
-      const world = new World(hub, gateway.address, `w${number}`, seed);
+      const world = new World(hub, gateway, `w${number}`, seed);
       try {
         await run(t, world, steps);
       } catch (error) {

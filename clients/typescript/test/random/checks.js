@@ -1,47 +1,5 @@
-/**
- * What the client promises. A message is `{ id, sentAt }`, and a log has a group's messages in the hub's order. Times
- * are those of a world's counter.
- */
+/** What the client promises to publishers and workers. A log has a group's messages in the hub's order. */
 import assert from "node:assert/strict";
-
-/** Returns the places in the log of the messages that a reader has had, which must ascend. */
-export function checkOrder(who, messages, log) {
-  const placeOf = new Map(log.map(({ id }, place) => [id, place]));
-  const places = [];
-  for (const { id } of messages) {
-    const place = placeOf.get(id);
-    assert.ok(place !== undefined, `${who} has ${id}, which nobody else has`);
-    assert.ok(!places.includes(place), `${who} has ${id} twice`);
-    assert.ok(place > (places.at(-1) ?? -1), `${who} has ${id} too late`);
-    places.push(place);
-  }
-  return places;
-}
-
-/**
- * A handle is owed all that follows its first message, and all that is sent after `ready`. For each of these that it
- * has missed, `gaps` must have grown: after the message was sent, so that a reload would have it, and no later than
- * the next message or `ready`.
- */
-export function checkHandle({ name, messages, readyAt, gapTimes }, log) {
-  const places = checkOrder(name, messages, log);
-  for (const [index, next] of messages.entries()) {
-    const isFirst = index === 0;
-    const skipped = log.slice(
-      isFirst ? 0 : places[index - 1] + 1,
-      places[index],
-    );
-    const deadline = Math.max(next.receivedAt, readyAt);
-    for (const { id, sentAt } of skipped) {
-      if (isFirst && sentAt < readyAt) continue;
-      if (deadline === Infinity) continue;
-      assert.ok(
-        gapTimes.some((time) => sentAt < time && time <= deadline),
-        `${name} has missed ${id}, and its gaps have not grown`,
-      );
-    }
-  }
-}
 
 /** `calls` are the client's publishes to one group, in order, each with its `outcome`. */
 export function checkPublishes(calls, log, mayBeRefused) {
@@ -59,7 +17,9 @@ export function checkPublishes(calls, log, mayBeRefused) {
       `the publish of ${call.id} is ${call.outcome}, and has ${copies} copies`,
     );
   }
-  checkOrder("the publisher", calls.filter(copiesOf), log);
+  const ids = calls.filter(copiesOf).map(({ id }) => id);
+  const logged = log.map(({ id }) => id).filter((id) => ids.includes(id));
+  assert.deepEqual(logged, ids, "the publishes are in order");
 }
 
 /** `events` are the `began` and `completed` of the jobs of an ordered subscription, which has completed all of `log`. */

@@ -2,8 +2,9 @@
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { until } from "../support/scene.js";
+import { ConsumerWorld } from "./consumer.js";
 import { ROUTE_FAILURES } from "./token_route.js";
-import { ACCESS } from "./world.js";
+import { ACCESS, World } from "./world.js";
 
 function openHandle(world) {
   const { dice, groups } = world;
@@ -22,10 +23,7 @@ function closeHandle(world) {
 /** Closes all handles of a group, and opens another once the leave is under way. */
 async function reopenGroup(world) {
   const group = world.dice.pick(world.groups);
-  world.note(`the handles of ${group} close`);
-  for (const record of world.openHandles) {
-    if (record.group === group) record.handle.close();
-  }
+  world.closeHandles(group);
   await sleep(2);
   world.open(group, {});
 }
@@ -33,18 +31,56 @@ async function reopenGroup(world) {
 function joinOrLeave(world) {
   // Each join of the last group would repeat its `rewind_on_join`.
   const group = world.dice.pick(world.groups.slice(0, -1));
-  world.call(world.dice.pick(["join", "leave"]), group);
+  world.call(world.dice.pick(["join", "join", "leave"]), group);
 }
 
 function publish(world) {
   const { dice, groups } = world;
   for (let count = dice.pick([1, 4]); count > 0; count--) {
-    world.publish(dice.pick(groups), dice.pick([0, 0, 0, 8_000]));
+    const noEcho = dice.pick([false, true]);
+    world.publish(dice.pick(groups), dice.pick([0, 0, 0, 8_000]), noEcho);
   }
 }
 
 function sendLarge(world) {
   return world.send([world.dice.pick(world.groups)], 30_000);
+}
+
+/** Sends about as many messages as the short history keeps. */
+function sendMany(world) {
+  const count = world.dice.pick([12, 18, 22]);
+  return world.send(Array(count).fill(world.groups[1]));
+}
+
+function sendExpiring(world) {
+  return world.send(world.groups, 0, 1);
+}
+
+function sendToSome(world) {
+  const { dice, groups, client, user } = world;
+  const [selection, optional] = dice.pick([
+    [{ filter: "userId ne 'nobody'" }, false],
+    [{ excludedConnections: ["nobody"] }, false],
+    [{ filter: `userId ne '${user}'` }, true],
+    [{ excludedConnections: [client.connectionId ?? "nobody"] }, true],
+  ]);
+  return world.sendToSome(dice.pick(groups), selection, optional);
+}
+
+/** Stops a consumer. It may stay down for the next steps. */
+async function stop(world) {
+  const { dice } = world;
+  const way = dice.pick(["close", "suspend", "kill", "kill"]);
+  const staysDown = dice.pick([false, false, true]);
+  // The consumer is then in the middle of these messages.
+  await world.send([...world.groups, ...world.groups]);
+  await sleep(dice.pick([0, 5, 40]));
+  await world.stop(way);
+  if (!staysDown) world.restart();
+}
+
+function restart(world) {
+  world.restart();
 }
 
 function sendJob(world) {
@@ -96,24 +132,20 @@ async function loseSession(world) {
   if (!connectionId) return;
   world.note("the server ends the session");
   world.endedSessions.add(connectionId);
+  world.record({ event: "sessionEnd" });
   await world.hub.request("DELETE", `connections/${connectionId}`);
 }
 
 async function revoke(world) {
   world.note("the tokens are revoked");
   world.hasChangedRights = true;
+  world.record({ event: "rights" });
   await world.hub.revokeTokens(world.user);
-}
-
-function setAccess(world, group, access) {
-  world.note(`the access to ${group} is now ${access}`);
-  world.hasChangedRights = true;
-  world.rights[group] = access;
 }
 
 async function changeRights(world) {
   const { dice, groups } = world;
-  setAccess(world, dice.pick(groups), dice.pick([...ACCESS, "none"]));
+  world.setAccess(dice.pick(groups), dice.pick([...ACCESS, "none"]));
   if (dice.pick([true, true, false])) await revoke(world);
 }
 
@@ -126,28 +158,27 @@ async function flickerRights(world) {
     world.note("the link stalls: down");
     link.down.isStalled = true;
   };
-  setAccess(world, group, "none");
+  world.setAccess(group, "none");
   await revoke(world);
   // The client may be in no state to ask for a token.
   let polls = 0;
   await until("the new token", () => !route.beforeAnswer || ++polls > 20);
   await world.send([group]);
   await world.send([group]);
-  setAccess(world, group, access);
+  world.setAccess(group, access);
   await revoke(world);
   cut(world);
 }
 
+const SENDS = [publish, publish, sendLarge, sendMany, sendExpiring, sendToSome];
 const USES = [
   openHandle,
   openHandle,
   closeHandle,
   reopenGroup,
   joinOrLeave,
-  publish,
-  publish,
-  sendLarge,
   sendJob,
+  ...SENDS,
 ];
 const FAULTS = [
   cut,
@@ -161,12 +192,18 @@ const FAULTS = [
   failRoute,
 ];
 const LOSSES = [loseSession, loseSession, loseSession];
+const RESTARTS = [stop, stop, stop, stop, stop, restart, restart];
 const CHANGES = [revoke, changeRights, changeRights, flickerRights];
 
-/** The steps of each kind of world. In the first, nothing excuses a gap. */
+/** The class and the steps of each kind of world. In the first, nothing excuses a gap. */
 export const KINDS = {
-  "bad links": [...USES, ...FAULTS],
-  "lost sessions": [...USES, ...FAULTS, ...LOSSES],
-  "changing rights": [...USES, ...FAULTS, ...CHANGES],
-  everything: [...USES, ...FAULTS, ...LOSSES, ...CHANGES],
+  "bad links": [World, [...USES, ...FAULTS]],
+  "lost sessions": [World, [...USES, ...FAULTS, ...LOSSES]],
+  "changing rights": [World, [...USES, ...FAULTS, ...CHANGES]],
+  everything: [World, [...USES, ...FAULTS, ...LOSSES, ...CHANGES]],
+  restarts: [ConsumerWorld, [...SENDS, ...RESTARTS, ...LOSSES]],
+  "restarts on bad links": [
+    ConsumerWorld,
+    [...SENDS, ...RESTARTS, ...FAULTS, ...LOSSES],
+  ],
 };

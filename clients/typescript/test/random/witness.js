@@ -7,14 +7,17 @@ import WebSocket from "ws";
 import { until } from "../support/scene.js";
 
 export class Witness {
-  /** By group, the `{ id, sentAt }` of its messages, in the hub's order. */
+  /** By group, the JSON of its messages, in the hub's order. */
   logs = new Map();
   #socket;
   #ackId = 0;
   #acks = [];
+  #onMessage;
 
-  static async start(t, hub, groups) {
+  /** It calls `onMessage(json)` for each message. */
+  static async start(t, hub, groups, onMessage) {
     const witness = new Witness();
+    witness.#onMessage = onMessage;
     for (const group of groups) witness.logs.set(group, []);
     const roles = ["webpubsub.sendToGroup"];
     const url = await hub.clientUrl({ roles, groups });
@@ -26,11 +29,11 @@ export class Witness {
     return witness;
   }
 
-  /** Publishes to each group, and waits for the acks. `dataFor()` returns the JSON of one message. */
-  async publish(groups, dataFor) {
+  /** Publishes to each group, and waits for the acks. `dataFor(group)` returns the JSON of one message. */
+  async publish(groups, dataFor, options) {
     for (const group of groups) {
       const request = { type: "sendToGroup", group, ackId: ++this.#ackId };
-      const content = { dataType: "json", data: dataFor() };
+      const content = { dataType: "json", data: dataFor(group), ...options };
       this.#socket.send(JSON.stringify({ ...request, ...content }));
     }
     await until("the witness's acks", () => this.#acks.length === this.#ackId);
@@ -39,8 +42,15 @@ export class Witness {
     }
   }
 
+  /** Waits until it has all that the hub has stored so far. An ack follows the messages of earlier records. */
+  catchUp() {
+    return this.publish(["unread"], () => 0);
+  }
+
   #onFrame(frame) {
     if (frame.type === "ack") this.#acks.push(frame);
-    if (frame.type === "message") this.logs.get(frame.group).push(frame.data);
+    if (frame.type !== "message") return;
+    this.logs.get(frame.group).push(frame.data);
+    this.#onMessage(frame.data);
   }
 }

@@ -4,14 +4,10 @@ import assert from "node:assert/strict";
 import { OncewireClient } from "oncewire-client";
 
 import { Link } from "../../../../tests/sdk/js/support/link.js";
-import { PROTOCOLS, until, within } from "../support/scene.js";
-import {
-  checkHandle,
-  checkJobs,
-  checkOrder,
-  checkPublishes,
-} from "./checks.js";
+import { PROTOCOLS, serviceOf, until, within } from "../support/scene.js";
+import { checkJobs, checkPublishes } from "./checks.js";
 import { Dice } from "./dice.js";
+import { judge } from "./promise.js";
 import { TokenRoute } from "./token_route.js";
 import { Witness } from "./witness.js";
 
@@ -20,8 +16,19 @@ const RESPONSE_TIMEOUT_MS = 500;
 /** The ways in which a token gives a group. */
 export const ACCESS = ["named", "role", "both"];
 
+/** By the first part of a group's name, what `CONFIG` says about it. */
+const HISTORIES = {
+  plain: { historyMax: 0 },
+  kept: { historyMax: 20 },
+  lobby: { historyMax: 100, rewindOnJoin: true },
+};
+
 export class World {
   trace = [];
+  /** See `promise.js`. */
+  events = [];
+  /** By group, the record of what `messages()` reads. */
+  inboxes = new Map();
   /** The records of the handles, also of those that have ended. */
   handles = [];
   /** By group, one of `ACCESS`, or `"none"`. */
@@ -29,23 +36,21 @@ export class World {
   /** These say what the test has done so far, and so what the client may blame. */
   hasChangedRights = false;
   endedSessions = new Set();
-  #clock = 0;
+  #options;
   #startedAt = performance.now();
   #messageCount = 0;
   #pending = new Set();
   #publishes = [];
-  #inbox = [];
   #jobEvents = [];
   #violations = [];
 
-  constructor(hub, upstream, name, seed) {
-    this.upstream = upstream;
+  constructor(hub, gateway, name, seed) {
+    this.gateway = gateway;
     this.hub = hub;
     this.user = name;
     this.seed = seed;
     this.dice = new Dice(seed);
-    // See `CONFIG`: no history, a short one, and one with `rewind_on_join`.
-    this.groups = ["plain", "kept", "lobby"].map((kind) => `${kind}.${name}`);
+    this.groups = Object.keys(HISTORIES).map((kind) => `${kind}.${name}`);
     this.queue = `jobs-${name}`;
   }
 
@@ -53,33 +58,103 @@ export class World {
     const { dice, hub, groups, queue } = this;
     for (const group of groups) this.rights[group] = dice.pick(ACCESS);
     const minutes = dice.pick([60, 60, 4 / 60]);
-    const options = {
+    this.#options = {
       protocol: dice.pick(PROTOCOLS),
       maxOutstanding: dice.pick([100, 100, 2]),
       responseTimeoutMs: RESPONSE_TIMEOUT_MS,
     };
-    this.note(JSON.stringify({ ...options, minutes, ...this.rights }));
+    this.note(JSON.stringify({ ...this.#options, minutes, ...this.rights }));
 
-    this.link = await Link.start(t, this.upstream);
+    this.link = await Link.start(t, this.gateway.address);
     this.route = await TokenRoute.start(t, {
       sign: (more) => hub.clientUrl({ ...this.#claims(), minutes, ...more }),
       dice: new Dice(`${this.seed} route`),
       note: (text) => this.note(text),
     });
-    this.witness = await Witness.start(t, hub, [...groups, queue]);
+    this.witness = await Witness.start(t, hub, [...groups, queue], ({ id }) =>
+      this.record({ event: "logged", id }),
+    );
+    this.record({ event: "group", group: queue, historyMax: 0 });
+    for (const group of groups) {
+      const history = HISTORIES[group.split(".")[0]];
+      const inToken = this.rights[group] !== "role";
+      this.record({ event: "group", group, ...history, inToken });
+      const name = `messages() of ${group}`;
+      this.inboxes.set(group, { name, group, calls: 0 });
+      this.record({ event: "open", reader: name, group });
+    }
+    await this.startApplication(t);
+  }
+
+  async startApplication(t) {
+    const { hub, groups, queue } = this;
     await hub.putSubscription(queue, [queue], {
       ordered: true,
       ackWaitSeconds: 5,
       backoffSeconds: [0],
       deliveriesMax: 100,
     });
-    this.client = new OncewireClient({ getUrl: this.route.getUrl, ...options });
+    this.newClient();
     t.after(() => this.client.close({ graceSeconds: 0 }));
-    this.#listen();
     for (const group of groups) this.open(group, {});
     await within("the start", this.client.start());
+    for (const group of groups) {
+      if (this.rights[group] !== "role") this.onReady(this.inboxes.get(group));
+    }
     this.#work();
-    this.#track("messages()", this.#readInbox(), { isLasting: true });
+    this.track("messages()", this.#readInbox(), { isLasting: true });
+  }
+
+  /** The events of the client count while `isAlive` returns true. */
+  newClient({ isAlive = () => true, ...options } = {}) {
+    const { getUrl } = this.route;
+    this.client = new OncewireClient({ getUrl, ...this.#options, ...options });
+    this.#listen(isAlive);
+    return this.client;
+  }
+
+  get isRunning() {
+    return true;
+  }
+
+  record(event) {
+    this.events.push(event);
+  }
+
+  onReady(reader) {
+    // A token can take `messages()` out of a group and put it back, which is no gap.
+    if (reader.hasChangedRights) return;
+    reader.isOwed = true;
+    this.record({ event: "ready", reader: reader.name });
+    this.note(`  ${reader.name} is ready`);
+  }
+
+  onMessage({ group, data }, reader = this.inboxes.get(group)) {
+    const { id } = data.json;
+    reader.lastId = id;
+    this.record({ event: "message", reader: reader.name, id });
+    this.note(`  ${reader.name} gets ${id}`);
+  }
+
+  onGap(reader) {
+    reader.gapCount = (reader.gapCount ?? 0) + 1;
+    this.record({ event: "gap", reader: reader.name });
+    this.note(`  ${reader.name} has a gap, in event ${this.events.length}`);
+  }
+
+  onEnd(reader) {
+    reader.isOwed = false;
+    this.record({ event: "end", reader: reader.name });
+  }
+
+  setAccess(group, access) {
+    this.note(`the access to ${group} is now ${access}`);
+    this.record({ event: "rights", group });
+    this.hasChangedRights = true;
+    this.rights[group] = access;
+    const inbox = this.inboxes.get(group);
+    inbox.hasChangedRights = true;
+    this.onEnd(inbox);
   }
 
   note(text) {
@@ -92,57 +167,85 @@ export class World {
   }
 
   open(group, options) {
+    if (this.inboxes.get(group).isJoinCalled) this.call("leave", group);
     const handle = this.client.group(group, options);
     const name = `handle ${this.handles.length + 1}`;
-    const record = { name, group, handle, messages: [], gaps: 0, gapTimes: [] };
-    record.readyAt = Infinity;
+    const record = { name, group, handle, gaps: 0 };
     this.handles.push(record);
     this.note(`${name} opens ${group} with ${JSON.stringify(options)}`);
+    const rewind = options.rewind > 0;
+    this.record({ event: "open", reader: name, group, handle: true, rewind });
     const onReady = () => {
       this.#noteGaps(record);
-      record.readyAt = ++this.#clock;
-      this.note(`  ${name} is ready`);
+      this.onReady(record);
     };
     // The iteration gets the same error.
-    this.#track(
+    this.track(
       `ready of ${name}`,
       handle.ready.then(onReady, () => {}),
     );
-    this.#track(name, this.#read(record), { isLasting: true });
+    this.track(name, this.#read(record), { isLasting: true });
   }
 
-  /** Calls the client's `join` or `leave`, which must not disturb the handles. */
+  closeHandles(group) {
+    this.note(`the handles of ${group} close`);
+    for (const record of this.openHandles) {
+      if (record.group === group) record.handle.close();
+    }
+  }
+
+  /** Calls the client's `join` or `leave`, in place of the group's handles. */
   call(method, group) {
+    this.closeHandles(group);
     const what = `the client's ${method} of ${group}`;
     this.note(what);
-    const outcome = this.client[method](group).catch((error) => {
+    const inbox = this.inboxes.get(group);
+    const call = ++inbox.calls;
+    inbox.isJoinCalled = method === "join";
+    if (method === "leave") this.onEnd(inbox);
+    const onSuccess = () => {
+      if (method === "join" && call === inbox.calls) this.onReady(inbox);
+    };
+    const outcome = this.client[method](group).then(onSuccess, (error) => {
       this.note(`  ${what} fails with ${error}`);
       if (error.code === "Forbidden" || error.name === "ClosedError") return;
       throw error;
     });
-    this.#track(what, outcome);
+    this.track(what, outcome);
   }
 
   /** Publishes through the client. */
-  publish(group, bytes) {
-    const json = this.#newMessage(bytes);
-    const call = { id: json.id, group };
+  publish(group, bytes, noEcho) {
+    if (!this.isRunning) return;
+    const json = this.#newMessage(group, bytes, { noEcho });
+    const call = { id: json.id, group, client: this.client };
     this.#publishes.push(call);
-    this.note(`the client publishes ${call.id} to ${group}, ${bytes} bytes`);
-    const outcome = this.client.publish(group, { json }).then(
+    this.note(
+      `the client publishes ${call.id} to ${group}, ${bytes} bytes, noEcho ${noEcho}`,
+    );
+    const outcome = this.client.publish(group, { json }, { noEcho }).then(
       () => "acknowledged",
       (error) => error.code ?? error.name,
     );
     const noted = outcome.then((result) => (call.outcome = result));
-    this.#track(`the publish of ${call.id}`, noted);
+    this.track(`the publish of ${call.id}`, noted);
   }
 
   /** Publishes to each of `groups` from elsewhere, and returns the first id. */
-  async send(groups, bytes = 0) {
+  async send(groups, bytes = 0, ttlSeconds) {
     const first = this.#messageCount + 1;
     this.note(`messages from ${first} go to ${groups.join(", ")}`);
-    await this.witness.publish(groups, () => this.#newMessage(bytes));
+    const optional = ttlSeconds !== undefined;
+    const dataFor = (group) => this.#newMessage(group, bytes, { optional });
+    await this.witness.publish(groups, dataFor, { ttlSeconds });
     return first;
+  }
+
+  /** Sends from the server with a filter or exclusions. With `optional`, they may leave out the client. */
+  async sendToSome(group, selection, optional) {
+    const json = this.#newMessage(group, 0, { partial: true, optional });
+    this.note(`${json.id} goes to ${group}, ${JSON.stringify(selection)}`);
+    await serviceOf(this.gateway).group(group).sendToAll(json, selection);
   }
 
   /** Ends the faults, waits until the client has caught up, and checks everything so far. */
@@ -152,11 +255,16 @@ export class World {
     this.route.mend();
     await this.#awaitPromises(({ isLasting }) => !isLasting);
     await this.#awaitMarkers();
-    await until("the jobs", async () => {
-      const { completed } = await this.hub.getSubscription(this.queue);
-      return completed === this.witness.logs.get(this.queue).length;
-    });
-    this.#check();
+    this.record({ event: "settled" });
+    const jobs = this.witness.logs.get(this.queue);
+    if (jobs.length > 0) {
+      await until("the jobs", async () => {
+        const { completed } = await this.hub.getSubscription(this.queue);
+        return completed === jobs.length;
+      });
+    }
+    await this.#checkGroups();
+    checkJobs(this.#jobEvents, jobs);
   }
 
   /** Closes the client, whatever is under way. */
@@ -165,7 +273,7 @@ export class World {
     await within("the close", this.client.close({ graceSeconds: 0 }));
     await this.#awaitPromises(() => true);
     await this.send(this.groups);
-    this.#checkGroups();
+    await this.#checkGroups();
   }
 
   #claims() {
@@ -180,12 +288,13 @@ export class World {
     return { user: this.user, roles, groups, endpoint: this.link.endpoint };
   }
 
-  #newMessage(bytes) {
-    const padding = "x".repeat(bytes);
-    return { id: ++this.#messageCount, sentAt: ++this.#clock, padding };
+  #newMessage(group, bytes, fields) {
+    const id = ++this.#messageCount;
+    this.record({ event: "send", id, group, ...fields });
+    return { id, padding: "x".repeat(bytes) };
   }
 
-  #listen() {
+  #listen(isAlive) {
     const { client } = this;
     for (const name of ["connected", "disconnected", "renewed", "rejoined"]) {
       client.on(name, (event) =>
@@ -195,7 +304,8 @@ export class World {
     client.on("error", (error) =>
       this.note(`  error: ${JSON.stringify(String(error))}`),
     );
-    client.on("rejoined", () => {
+    client.on("rejoined", ({ group, complete }) => {
+      if (!complete && isAlive()) this.onGap(this.inboxes.get(group));
       for (const record of this.openHandles) this.#noteGaps(record);
     });
     client.on("sessionLost", ({ connectionId, reason }) => {
@@ -210,37 +320,30 @@ export class World {
   }
 
   async #read(record) {
-    const { name, handle, messages } = record;
+    const { name, handle } = record;
     try {
-      for await (const { data } of handle) {
+      for await (const message of handle) {
         this.#noteGaps(record);
-        messages.push({ id: data.json.id, receivedAt: ++this.#clock });
-        this.note(`  ${name} gets ${data.json.id}`);
+        this.onMessage(message, record);
       }
     } catch (error) {
       this.note(`  ${name} ends with ${error}`);
-      const mayBeRefused = this.hasChangedRights || record.readyAt === Infinity;
+      const mayBeRefused = this.hasChangedRights || !record.isOwed;
       if (error.code !== "Forbidden" || !mayBeRefused) throw error;
     } finally {
       record.hasEnded = true;
+      this.onEnd(record);
     }
   }
 
   async #readInbox() {
-    for await (const { group, data } of this.client.messages()) {
-      this.#inbox.push({ group, id: data.json.id });
-    }
+    for await (const message of this.client.messages()) this.onMessage(message);
   }
 
   #noteGaps(record) {
-    const { name, handle, gapTimes, readyAt } = record;
-    if (handle.gaps === record.gaps) return;
-    record.gaps = handle.gaps;
-    gapTimes.push(++this.#clock);
-    this.note(`  ${name} has ${handle.gaps} gaps`);
-    const hasCause = this.hasChangedRights || this.endedSessions.size > 0;
-    if (hasCause || readyAt === Infinity) return;
-    this.#violations.push(`${name} has counted a gap for no reason`);
+    if (record.handle.gaps === record.gaps) return;
+    record.gaps = record.handle.gaps;
+    this.onGap(record);
   }
 
   #work() {
@@ -252,11 +355,11 @@ export class World {
       this.#jobEvents.push({ id, kind: "completed" });
     };
     const working = this.client.work(this.queue, handler);
-    this.#track("the worker", working, { isLasting: true });
+    this.track("the worker", working, { isLasting: true });
   }
 
   /** Notes a promise that must settle: when the faults end, or with `isLasting`, when the client is closed. */
-  #track(what, promise, { isLasting = false } = {}) {
+  track(what, promise, { isLasting = false } = {}) {
     const entry = { what, isLasting };
     this.#pending.add(entry);
     promise
@@ -270,38 +373,44 @@ export class World {
     }
   }
 
-  /** Waits until each open handle has a new message. One that counts a gap meanwhile needs another. */
+  /** The readers that must get a message which is sent now. */
+  async awaitedReaders() {
+    const inboxes = [...this.inboxes.values()].filter(({ isOwed }) => isOwed);
+    return [...this.openHandles, ...inboxes];
+  }
+
+  /** Waits until each reader has a new message. One that is told of a gap meanwhile needs another. */
   async #awaitMarkers() {
-    const gapsOf = new Map(this.openHandles.map((one) => [one, one.gaps]));
+    const readers = await this.awaitedReaders();
+    const gapsOf = new Map(readers.map((one) => [one, one.gapCount]));
     const first = await this.send(this.groups);
-    for (let [record, gaps] of gapsOf) {
-      await until(`a new message for ${record.name}`, async () => {
-        if (record.hasEnded || record.messages.at(-1)?.id >= first) return true;
-        if (record.gaps === gaps) return false;
-        gaps = record.gaps;
-        await this.send([record.group]);
+    for (let [reader, gapCount] of gapsOf) {
+      await until(`a new message for ${reader.name}`, async () => {
+        if (reader.hasEnded || reader.lastId >= first) return true;
+        if (reader.gapCount === gapCount) return false;
+        gapCount = reader.gapCount;
+        await this.send([reader.group]);
       });
     }
   }
 
-  #check() {
-    this.#checkGroups();
-    checkJobs(this.#jobEvents, this.witness.logs.get(this.queue));
-  }
-
-  #checkGroups() {
+  async #checkGroups() {
+    const before = [...this.events];
+    await this.witness.catchUp();
+    const later = this.events.slice(before.length);
+    const logged = later.filter(({ event }) => event === "logged");
+    assert.deepEqual(judge([...before, ...logged]), []);
     assert.deepEqual(this.#violations, []);
-    for (const group of this.groups) {
-      const log = this.witness.logs.get(group);
-      const isOfGroup = (one) => one.group === group;
-      for (const record of this.handles.filter(isOfGroup)) {
-        checkHandle(record, log);
+    // A client that was closed on a bad link can be overtaken by the next one.
+    const clients = new Set(this.#publishes.map(({ client }) => client));
+    for (const client of clients) {
+      for (const group of this.groups) {
+        const publishes = this.#publishes.filter(
+          (one) => one.client === client && one.group === group,
+        );
+        const log = this.witness.logs.get(group);
+        checkPublishes(publishes, log, this.hasChangedRights);
       }
-      const publishes = this.#publishes.filter(isOfGroup);
-      checkPublishes(publishes, log, this.hasChangedRights);
-      // Each token that names this group anew is a new join, with its own rewind.
-      if (group.startsWith("lobby.") && this.hasChangedRights) continue;
-      checkOrder("messages()", this.#inbox.filter(isOfGroup), log);
     }
   }
 }
