@@ -8,6 +8,7 @@ import { World } from "./world.js";
 /** Before a commit, after it, and around a write to the store. */
 const DELAYS_MS = [0, 0, 0, 3, 30];
 const RESTART_DELAY_MS = 100;
+const POLL_MS = 50;
 
 const pause = async (ms) => ms > 0 && sleep(ms);
 const never = () => new Promise(() => {});
@@ -18,6 +19,8 @@ export class ConsumerWorld extends World {
   #watermark;
   /** One run of the application. Once it `isDead`, nothing that it does has an effect. */
   #process;
+  /** True from a lost session until the world has settled. */
+  #mayBeBehind = false;
   /** How many delays are drawn depends on the timing, so they must not change the steps. */
   #delays = new Dice(`${this.seed} delays`);
 
@@ -37,6 +40,12 @@ export class ConsumerWorld extends World {
     this.#kill();
   }
 
+  /** Makes the process stop `"before"` or `"after"` its next commit, until it ends or the world settles. */
+  hang(where) {
+    this.note(`the consumer hangs ${where} its next commit`);
+    this.#process.hangsAt = where;
+  }
+
   /** Starts the next process, unless one is running. */
   restart() {
     if (this.#process.isStopping) this.#launch();
@@ -48,7 +57,9 @@ export class ConsumerWorld extends World {
 
   async settle() {
     this.restart();
+    this.#process.hangsAt = undefined;
     await super.settle();
+    this.#mayBeBehind = false;
   }
 
   async awaitedReaders() {
@@ -63,6 +74,7 @@ export class ConsumerWorld extends World {
   }
 
   #kill() {
+    if (this.#mayBeBehind) this.record({ event: "stopBehind" });
     this.#process.isDead = true;
     this.#process.isStopping = true;
     this.#process.onKilled();
@@ -91,6 +103,7 @@ export class ConsumerWorld extends World {
     });
     client.on("renewed", () => (isRenewed = true));
     client.on("connected", ({ resumed }) => (isRenewed ||= !resumed));
+    client.on("sessionLost", () => (this.#mayBeBehind = true));
     process.started = client.start();
     const killed = new Promise((resolve) => (process.onKilled = resolve));
     const ended = Promise.race([this.#run(client, process), killed]);
@@ -112,16 +125,23 @@ export class ConsumerWorld extends World {
       for (const group of this.groups) await this.#join(client, group);
       process.hasJoined = true;
       for await (const message of client.messages()) {
-        await pause(this.#delays.pick(DELAYS_MS));
+        await this.#dawdle(process, "before");
         if (process.isStopping) return;
         this.#watermark = message.watermark;
         this.onMessage(message);
-        await pause(this.#delays.pick(DELAYS_MS));
-        if (process.isDead) return;
+        await this.#dawdle(process, "after");
+        if (process.isStopping) return;
         void message.processed();
       }
     } catch (error) {
       if (!process.isStopping) throw error;
+    }
+  }
+
+  async #dawdle(process, where) {
+    await pause(this.#delays.pick(DELAYS_MS));
+    while (process.hangsAt === where && !process.isStopping) {
+      await sleep(POLL_MS);
     }
   }
 

@@ -79,6 +79,19 @@ async function stop(world) {
   if (!staysDown) world.restart();
 }
 
+function hang(world) {
+  world.hang(world.dice.pick(["before", "after"]));
+}
+
+/** Stops a consumer that has not processed the messages of a lost session. Chance alone seldom does that. */
+async function stopBehind(world) {
+  hang(world);
+  await world.send([...world.groups, ...world.groups]);
+  await loseSession(world);
+  await sleep(world.dice.pick([50, 1_200]));
+  await stop(world);
+}
+
 function restart(world) {
   world.restart();
 }
@@ -192,7 +205,16 @@ const FAULTS = [
   failRoute,
 ];
 const LOSSES = [loseSession, loseSession, loseSession];
-const RESTARTS = [stop, stop, stop, stop, stop, restart, restart];
+const RESTARTS = [
+  stop,
+  stop,
+  stop,
+  stopBehind,
+  hang,
+  restart,
+  restart,
+  restart,
+];
 const CHANGES = [revoke, changeRights, changeRights, flickerRights];
 
 /** The class and the steps of each kind of world. In the first, nothing excuses a gap. */
