@@ -6,6 +6,7 @@ import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
 import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
+import { Link } from "../../../tests/sdk/js/support/link.js";
 import { Relay } from "./support/relay.js";
 import {
   clientOf,
@@ -15,6 +16,7 @@ import {
   next,
   serviceOf,
   until,
+  within,
 } from "./support/scene.js";
 
 const gateway = await Gateway.start({ after }, { toml: CONFIG });
@@ -99,4 +101,50 @@ test("a token that is refused after a restart causes no gap", async (t) => {
   await second.start();
   await until("the renewal", () => isRenewed);
   assert.deepEqual(second.events.rejoined, []);
+});
+
+for (const way of ["join", "token"]) {
+  test(`a reader by ${way} continues before its first message, and again without a new one`, async (t) => {
+    const group = `kept.idle-${way}`;
+    const relay = await Relay.start(t, [gateway]);
+    const { endpoint } = relay;
+    const claims =
+      way === "join"
+        ? { roles: ["webpubsub.joinLeaveGroup"] }
+        : { groups: [group] };
+    await send(group, "too early");
+    const getUrl = () => hub.clientUrl({ ...claims, endpoint });
+    const client = await connect(t, undefined, { getUrl });
+    const messages = collect(client);
+    if (way === "join") await client.join(group);
+
+    const { rejoined } = client.events;
+    for (const [index, texts] of [["missed"], [], ["last"]].entries()) {
+      relay.refusal = "reset";
+      await endSession(client.connectionId);
+      for (const text of texts) await send(group, text);
+      relay.mend();
+      await until("the rejoin", () => rejoined.length > index);
+    }
+    await until("the last message", () => textsOf(messages).includes("last"));
+    assert.deepEqual(textsOf(messages), ["missed", "last"]);
+    assert.deepEqual(rejoined, Array(3).fill({ group, complete: true }));
+  });
+}
+
+test("a publish outlasts a lost session on a link that is slower than responseTimeoutMs", async (t) => {
+  const link = await Link.start(t, gateway.address);
+  const roles = ["webpubsub.sendToGroup"];
+  const getUrl = () => hub.clientUrl({ roles, endpoint: link.endpoint });
+  const client = await connect(t, undefined, {
+    getUrl,
+    responseTimeoutMs: 500,
+  });
+  link.set({ delayMs: 300 });
+  link.isRefusing = true;
+  link.cut();
+  await endSession(client.connectionId);
+  const published = client.publish("slow", { text: "first" });
+  link.isRefusing = false;
+  await within("the ack", published);
 });

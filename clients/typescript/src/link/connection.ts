@@ -192,11 +192,12 @@ export class Connection {
   /**
    * Opens a socket of its own, and with `closeCode` closes it at once. Returns
    * the code with which it has ended, or nothing if it has failed or timed out.
+   * It waits for `timeouts` times `responseTimeoutMs`.
    */
   async visit(
     url: string,
     codec: Codec,
-    closeCode?: number,
+    { closeCode, timeouts = 1 }: { closeCode?: number; timeouts?: number },
   ): Promise<number | undefined> {
     const closed = deferred<number>();
     try {
@@ -205,7 +206,7 @@ export class Connection {
         onMessage: ignore,
         onClose: closed.resolve,
       });
-      const code = await within(this.#timeoutMs, closed.promise);
+      const code = await within(timeouts * this.#timeoutMs, closed.promise);
       socket.terminate();
       return code;
     } catch {

@@ -17,6 +17,13 @@ const NOBODY = "";
 /** The default of `message_bytes_max`, for a session that was told no limit. */
 const MESSAGE_BYTES_MAX = 1024 * 1024;
 
+/**
+ * How long one attempt to have a tombstone forgotten may take, as a multiple of
+ * `responseTimeoutMs`. All requests wait for it, so it must succeed on any link
+ * that can carry a session. It takes more round trips than a handshake.
+ */
+const FORGET_TIMEOUTS = 12;
+
 type Protocol = keyof typeof CODECS;
 
 /** The secrets that resume a session, or ask for its tombstone. */
@@ -192,10 +199,15 @@ export class Session {
       const url = withParameters(resumeUrlOf({ ...session, ...first }), {
         oncewire_tombstone: "forget",
       });
-      const code = await this.#connection.visit(url, CODECS[session.protocol]);
+      const code = await this.#connection.visit(url, CODECS[session.protocol], {
+        timeouts: FORGET_TIMEOUTS,
+      });
       if (code !== CLOSE_SESSION_ENDED) {
         await sleep(backoff(failures++));
-      } else if (isWanted()) {
+      } else if (
+        session === this.#current &&
+        first === session.predecessors[0]
+      ) {
         session.predecessors.shift();
         this.#set(session);
       }
@@ -230,7 +242,9 @@ export class Session {
   async #end(session: StoredSession | undefined): Promise<void> {
     if (!session) return;
     const url = resumeUrlOf(session);
-    await this.#connection.visit(url, CODECS[session.protocol], CLOSE_NORMAL);
+    await this.#connection.visit(url, CODECS[session.protocol], {
+      closeCode: CLOSE_NORMAL,
+    });
   }
 
   #set(session: StoredSession | undefined): void {
