@@ -308,7 +308,9 @@ export class Membership {
    * the order of the log, so a later one shows that nothing before it is missing.
    */
   catchUp(latest: MessageNumbers): void {
-    if (this.#rejoined || this.#joins.size > 0) return;
+    if (this.#rejoined) return;
+    // Until a join has its ack, only the token is known to keep the session in.
+    if (this.#joins.size > 0 && !this.#isInToken) return;
     if (this.#rewinds.some(({ after }) => after >= latest.sequenceId)) return;
     for (const { state, cursor } of this.#readers) {
       const isMember = state === "joined" || this.#isInToken;
