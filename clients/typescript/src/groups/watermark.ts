@@ -35,7 +35,9 @@ export function formatWatermark(watermark: Watermark): string {
 export function parseWatermark(text: string): Watermark {
   try {
     const [clientId, session, sequenceId, places] = JSON.parse(text);
-    if (Array.isArray(places)) return { clientId, session, sequenceId, places };
+    if (typeof clientId === "string" && Array.isArray(places)) {
+      return { clientId, session, sequenceId, places };
+    }
   } catch {
     // The error below says more.
   }
