@@ -39,8 +39,9 @@ export class AddedGroups {
   }
 
   delete(name: string): void {
-    if (this.#names.delete(name))
+    if (this.#names.delete(name)) {
       this.#journal.set(KEY_PREFIX + name, undefined);
+    }
   }
 
   clear(): void {

@@ -390,8 +390,9 @@ export class Inbox {
     for (const entries of [this.#storing, this.#window]) {
       for (const entry of entries) {
         if (isAfter(entry, last)) break;
-        for (const [group, place] of entry.places ?? [])
+        for (const [group, place] of entry.places ?? []) {
           places.set(group, place);
+        }
       }
     }
     const { session, sequenceId } = last;
@@ -506,8 +507,9 @@ export class Inbox {
   #storePlacesOf(entry: Entry): void {
     for (const [group, place] of entry.places ?? []) {
       this.#journal.set(PLACE_KEY_PREFIX + group, place);
-      if (this.#placeEntries.get(group) === entry)
+      if (this.#placeEntries.get(group) === entry) {
         this.#placeEntries.delete(group);
+      }
     }
   }
 

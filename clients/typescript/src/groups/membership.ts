@@ -559,8 +559,9 @@ export class Membership {
 
   /** The input of a transaction may or may not have had its effect. */
   onInputUnknown(): void {
-    if (this.#isForMessages)
+    if (this.#isForMessages) {
       this.#rejoined = { group: this.name, complete: false };
+    }
   }
 
   #rejoin(reader: Reader): void {

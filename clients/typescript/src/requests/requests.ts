@@ -236,8 +236,9 @@ export class Requests {
       });
     for (const request of restored.sort((one, other) => one.id - other.id)) {
       this.#place(request);
-      if (request.copies === 0 || request.countdown)
+      if (request.copies === 0 || request.countdown) {
         this.#startCountdown(request);
+      }
     }
     // The application may have published while the store was being read.
     for (const values of this.#latest().values()) {
