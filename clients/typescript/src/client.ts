@@ -653,7 +653,8 @@ export class OncewireClient {
       // While the store is being read, its content is not known. Without jobs,
       // all happens at once, since a page may be unloading.
       if (!this.#hasStarted) await this.#restored;
-      const keep = isSuspend || this.#requests.mustBeKept;
+      const { isStoreGiven } = this.#settings;
+      const keep = isSuspend || (isStoreGiven && this.#requests.mustBeKept);
       const canAbandon =
         !keep && this.#isAttached && this.#subscriptions.isWorking;
       if (canAbandon) {

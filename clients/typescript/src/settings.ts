@@ -6,7 +6,10 @@ import { OUTSTANDING_MAX } from "./requests/requests.js";
 import { memoryStore } from "./stores/store.js";
 
 export type Settings = ClientOptions &
-  Required<Omit<ClientOptions, "watermark">>;
+  Required<Omit<ClientOptions, "watermark">> & {
+    /** False for the default store, which no other client can open. */
+    isStoreGiven: boolean;
+  };
 
 /** Throws a `TypeError` if an option is invalid. */
 export function settingsOf(options: ClientOptions): Settings {
@@ -57,6 +60,7 @@ export function settingsOf(options: ClientOptions): Settings {
   return {
     ...options,
     store,
+    isStoreGiven: options.store !== undefined,
     acknowledge,
     maxOutstanding,
     protocol,

@@ -570,6 +570,22 @@ describe("a producer's store", CONCURRENT, () => {
     });
   }
 
+  test("is not kept by close() if it is the default, which nobody else can open", async (t) => {
+    const scene = await Scene.start(t);
+    const client = await scene.connect({ store: undefined });
+    const { connectionId } = client;
+    const closed = assert.rejects(
+      client.publish(scene.group, { json: 1 }, { state: 1 }),
+    );
+    await client.close();
+    await closed;
+    const service = serviceOf(shared);
+    await until(
+      "the end of the session",
+      async () => !(await service.connectionExists(connectionId)),
+    );
+  });
+
   test("is emptied by a start as another user", async (t) => {
     const scene = await Scene.start(t);
     const store = memoryStore();
