@@ -25,6 +25,7 @@ fn strict(client: Client) -> Client {
 fn after_refusals(count: u64) -> (World, Client) {
     let mut world = World::new();
     let ann = strict(world.open_with(without_roles()));
+    assert_eq!(world.read_frames(&ann), ["connected"]);
     for ack_id in 1..=count {
         let frames = world.round_trip(&ann, publish(ack_id, "g", "first"));
         assert_eq!(frames, [format!("ack {ack_id} Forbidden")]);

@@ -103,7 +103,7 @@ fn a_forgotten_tombstone_stays_away_through_restarts() {
     world.execute(forget).unwrap();
     for interrupt in [
         |_: &mut World| {},
-        World::restart_from_stored_checkpoint,
+        World::restart_from_checkpoint,
         World::restart,
     ] {
         interrupt(&mut world);

@@ -195,6 +195,9 @@ fn a_member_gets_each_message_once_and_in_order_wherever_the_ack_arrives() {
                 let mut ack = joined_at("e.9", 3);
                 ack.rewind.as_mut().unwrap().after = Some(2);
                 fixture.answer(Ok(ack));
+                if !fixture.session.outstanding.is_empty() {
+                    fixture.pass_gap_check();
+                }
             }
             if fixture.receive(revision, index as u64 + 1, "a") {
                 received.push(revision);

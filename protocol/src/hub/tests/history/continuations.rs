@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::filter::Filter;
-use crate::hub::HubConfig;
 use crate::hub::tests::streams::{exchange, part, start_with};
+use crate::hub::{HubConfig, Input};
 use crate::log::{ClientKey, REWIND_MESSAGES_MAX};
 use crate::session::OutboxLimits;
 
@@ -44,7 +44,8 @@ fn a_group_without_history_is_joined_without_a_position() {
 fn after_a_restore_it_brings_only_the_new_epoch() {
     let mut world = hub(keep(10));
     world.say("g", "a b");
-    world.restart_after(0, Some(LogEpoch(1 << 64)));
+    world.restart_after(0, Some(LogEpoch(0)));
+    world.handle(Input::SetEpoch(LogEpoch(1 << 64)));
     world.say("g", "c");
     for offset in [1, 1_000] {
         assert_eq!(world.rewind_outcome("g", after(offset)), "1 incomplete");
@@ -125,6 +126,7 @@ fn it_leaves_out_what_its_own_client_has_published_without_an_echo() {
 
     let mut rewound = |id, client, text: String| {
         let session = world.open_with(of_client(id, client));
+        assert_eq!(world.read_frames(&session), ["connected"]);
         let frames = world.round_trip(&session, rewind(1, "g", text));
         let words = frames[1..]
             .iter()

@@ -337,6 +337,7 @@ fn unknown_fields_are_ignored() {
         none,
         &record.body,
         none,
+        [0_u64; 0],
         ["new"],
     ));
     assert_eq!(Record::decode(&newer), Ok(record));
