@@ -163,7 +163,7 @@ pub fn after_apply(ctx: &mut LiveContext, validated: &ValidatedRecord) {
             let is_own_attachment =
                 ownership.is_held_by(author) && ownership.attach_offset == attach_offset;
             if is_own_attachment && validated.takes_effect() {
-                ctx.sessions[key].local.lost_attachment = Some(attach_offset);
+                ctx.sessions[key].local.lost_attachment = Some(Box::new(attach_offset));
             }
             if validated.resolves_append_of(ctx.proposer) {
                 ctx.handoffs.resolve_handoff(key, attach_offset);

@@ -203,6 +203,7 @@ fn check_backoff(ctx: &mut LiveContext, key: SessionKey) -> Result<(), OpenError
     let deadline = session
         .local
         .expires_at
+        .as_deref()
         .map(|deadline| deadline.plus_ms(delay_ms));
     expiry::set_deadline(ctx, key, deadline);
     Err(OpenError::TooEarly {

@@ -218,7 +218,7 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
         })));
     }
     ctx.handoffs.on_session_removed(key);
-    if let Some(deadline) = session.local.expires_at {
+    if let Some(&deadline) = session.local.expires_at.as_deref() {
         ctx.timers.cancel(deadline, Timer::Expire(key));
     }
     if let Some(deadline) = session.features.token.timer() {

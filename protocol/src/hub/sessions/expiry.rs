@@ -118,15 +118,16 @@ pub fn shorten_retention(ctx: &mut LiveContext, key: SessionKey) {
     let deadline = ctx.sessions[key]
         .local
         .expires_at
-        .map(|deadline| deadline.min(short));
+        .as_deref()
+        .map(|&deadline| deadline.min(short));
     set_deadline(ctx, key, deadline);
 }
 
 /// Replaces the session's retention timer, or cancels it if `deadline` is `None`.
 pub fn set_deadline(ctx: &mut LiveContext, key: SessionKey, deadline: Option<Time>) {
-    if let Some(old_deadline) = std::mem::replace(&mut ctx.sessions[key].local.expires_at, deadline)
-    {
-        ctx.timers.cancel(old_deadline, Timer::Expire(key));
+    let expires_at = &mut ctx.sessions[key].local.expires_at;
+    if let Some(old_deadline) = std::mem::replace(expires_at, deadline.map(Box::new)) {
+        ctx.timers.cancel(*old_deadline, Timer::Expire(key));
     }
     if let Some(deadline) = deadline {
         ctx.timers.set(deadline, Timer::Expire(key));
@@ -172,7 +173,9 @@ pub fn expire_early(ctx: &mut LiveContext, connection_id: &ConnectionId) {
 pub fn is_evictable(session: &Session, own_boot: BootId, handoffs: &PendingHandoffs) -> bool {
     let has_socket = match session.ownership.holder {
         Some(holder) if holder == own_boot => session.outbox.lock().is_attached(),
-        Some(_) => session.local.lost_attachment != Some(session.ownership.attach_offset),
+        Some(_) => {
+            session.local.lost_attachment.as_deref() != Some(&session.ownership.attach_offset)
+        }
         None => false,
     };
     !has_socket
@@ -195,7 +198,7 @@ pub fn report_lost_socket(ctx: &mut LiveContext, key: SessionKey) {
         return;
     };
     if session.ownership.is_held_by(ctx.boot)
-        && session.local.lost_attachment != Some(session.ownership.attach_offset)
+        && session.local.lost_attachment.as_deref() != Some(&session.ownership.attach_offset)
         && is_evictable(session, ctx.boot, ctx.handoffs)
     {
         ctx.handoffs

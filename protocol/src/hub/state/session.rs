@@ -77,7 +77,7 @@ pub struct Session {
 pub struct LocalState {
     /// The time at which the session ends unless its client resumes. Set while the session has no socket and
     /// this boot is responsible for ending it (R5).
-    pub expires_at: Option<Time>,
+    pub expires_at: Option<Box<Time>>,
     /// True if this gateway tried to end the session for a reason other than expiry, and the `Ended` record
     /// was ignored because the client had resumed on another gateway first. From then on, a resume can cancel
     /// only an end that is due to expiry. Otherwise a client that keeps moving between gateways could escape
@@ -99,7 +99,7 @@ pub struct LocalState {
     /// The offset of the record that attached the last socket which the session's holder has reported as
     /// lost. `ownership.attach_offset` is the offset of the record that attached the newest socket. So if the
     /// two are equal, the session has no socket on any gateway.
-    pub lost_attachment: Option<Offset>,
+    pub lost_attachment: Option<Box<Offset>>,
     /// The expected retries: the failed publishes that the client is expected to send again, in their
     /// original order. Later publishes are refused until it has done so or a timeout passes, so that they
     /// can't overtake the failed ones. `None` if no retry is expected.

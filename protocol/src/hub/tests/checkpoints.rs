@@ -419,12 +419,13 @@ fn state(hub: &Hub) -> SessionStates {
             session
                 .local
                 .expires_at
-                .is_none_or(|at| hub.timers.contains(at, Timer::Expire(key)))
+                .as_deref()
+                .is_none_or(|at| hub.timers.contains(*at, Timer::Expire(key)))
         );
         let entry = (
             session.to_checkpoint(hub.sessions.owed_to(session)),
             messages,
-            session.local.expires_at,
+            session.local.expires_at.as_deref().copied(),
         );
         assert_eq!(
             state.insert(session.identity.connection_id.to_string(), entry),

@@ -5,6 +5,7 @@
 //! page never changes. The hub part lists the pages in use, and the items that have been removed from each.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -52,9 +53,9 @@ pub struct HistoryMessage {
     /// The timestamp of the message's record.
     #[n(2)]
     pub published_at: Time,
-    /// The time at which the message's time-to-live ends, if it has one.
+    /// [`HistoryMessage::expires_at`], in a form that takes half of the memory.
     #[n(3)]
-    pub expires_at: Option<Time>,
+    pub expires_at_ms: Option<NonZeroU64>,
     /// The fold's time at the message's record. Unlike `published_at`, it never decreases along the log.
     #[n(4)]
     pub time: Time,
@@ -74,6 +75,11 @@ pub struct HistoryMessage {
 }
 
 impl HistoryMessage {
+    /// Returns the time at which the message's time-to-live ends, if it has one.
+    pub fn expires_at(&self) -> Option<Time> {
+        self.expires_at_ms.map(|ms| Time(ms.get()))
+    }
+
     /// Returns true if the message counts towards a number of messages. Of a stream, only the first does.
     pub fn is_counted(&self) -> bool {
         self.message.stream().is_none_or(|part| part.number == 1)

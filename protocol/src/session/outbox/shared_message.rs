@@ -61,7 +61,7 @@ impl SharedMessage {
         Self::new(
             kept.message_ref,
             kept.message.clone(),
-            kept.expires_at,
+            kept.expires_at(),
             budget,
         )
     }

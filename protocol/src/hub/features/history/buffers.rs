@@ -16,6 +16,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque, vec_deque};
 use std::hash::{Hash, Hasher};
+use std::num::NonZeroU64;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -276,7 +277,7 @@ impl History {
                     kept.message_ref,
                     kept.time,
                     kept.previous,
-                    kept.expires_at,
+                    kept.expires_at(),
                 )
                     .hash(&mut hasher);
                 (&kept.message.payload.bytes, kept.message.revision).hash(&mut hasher);
@@ -442,7 +443,7 @@ impl History {
                     message_ref,
                     message,
                     published_at,
-                    expires_at,
+                    expires_at_ms: expires_at.and_then(|time| NonZeroU64::new(time.0)),
                     time,
                     previous: Mark::default(),
                     holder,

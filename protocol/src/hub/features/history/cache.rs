@@ -38,7 +38,7 @@ impl RewindCache {
         let all = run.earlier.iter().chain([&run.last]);
         let parts: Vec<&Message> = all.map(|kept| &kept.message).collect();
         let joined = Message::join(&parts)?;
-        let message = SharedMessage::new(run.message_ref(), joined, run.last.expires_at, budget);
+        let message = SharedMessage::new(run.message_ref(), joined, run.last.expires_at(), budget);
         *entry = Arc::downgrade(&message);
         Some(message)
     }

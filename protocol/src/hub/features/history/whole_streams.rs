@@ -35,7 +35,7 @@ pub struct Found {
 impl Found {
     /// Describes a message for a rewind. No two parts have the same key.
     pub fn for_rewind(kept: &HistoryMessage, now: Time) -> Self {
-        let mut found = Self::outside_stream(kept.message_ref, kept.expires_at, now);
+        let mut found = Self::outside_stream(kept.message_ref, kept.expires_at(), now);
         if let Some(part) = kept.message.stream()
             && let Some(first) = kept.stream
         {

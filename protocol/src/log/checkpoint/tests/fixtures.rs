@@ -1,7 +1,7 @@
 //! The checkpoint parts in `protocol/tests/fixtures`. Neighbouring fields have different values, so
 //! that a swap shows.
 
-use std::num::NonZeroU16;
+use std::num::{NonZeroU16, NonZeroU64};
 use std::sync::Arc;
 
 use super::*;
@@ -111,7 +111,7 @@ fn the_encoding_of_history_pages_is_stable() {
         message_ref: place(7),
         message: message(),
         published_at: Time(8),
-        expires_at: Some(Time(9)),
+        expires_at_ms: NonZeroU64::new(9),
         time: Time(10),
         previous: mark(5),
         holder: 11,

@@ -562,5 +562,11 @@ impl PageReader {
 }
 
 fn found_in_buffer(kept: &HistoryMessage, now: Time, seed: u64) -> Found {
-    Found::for_listing(kept.message_ref, &kept.message, kept.expires_at, now, seed)
+    Found::for_listing(
+        kept.message_ref,
+        &kept.message,
+        kept.expires_at(),
+        now,
+        seed,
+    )
 }
