@@ -101,12 +101,12 @@ impl MessageIds {
 
     /// Returns the parts of a transaction whose ids were known when it was proposed, and have expired since. Call it
     /// after `check`.
-    pub fn expired_during_append(&self, record: &Record, rules: &MessageIdRules) -> Vec<u32> {
+    pub fn expired_during_append(&self, record: &Record) -> Vec<u32> {
         let mut parts = Vec::new();
         if !matches!(record.body, Body::Message(MessageRecord::Transaction(_))) {
             return parts;
         }
-        for (part, message) in (0..).zip(messages_of(record, rules)) {
+        for (part, message) in (0..).zip(messages_of(record)) {
             let Some(message) = message else { continue };
             let was_known = self.expired.iter().any(|(known, expiry)| {
                 record.time < *expiry && known.id == message.id && known.owner == message.owner

@@ -297,8 +297,8 @@ impl Oracle {
         self.tokens.apply(offset, &record.body)?;
         let path = self.apply_body(offset, record, &left_out)?;
         let mut with_expired_id = Vec::new();
-        if let Some(rules) = &self.rules.message_ids {
-            with_expired_id = self.message_ids.expired_during_append(record, rules);
+        if self.rules.message_ids.is_some() {
+            with_expired_id = self.message_ids.expired_during_append(record);
         }
         let applied = Applied {
             offset,
