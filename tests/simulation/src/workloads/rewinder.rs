@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use oncewire_protocol::filter::Filter;
 use oncewire_protocol::hub::{Action, CommandOutcome};
 use oncewire_protocol::log::{
     Audience, Body, HistoryRecord, LogEpoch, MessageRef, Offset, Position, Rewind, RewindStart,
@@ -265,10 +266,13 @@ impl Workload for Rewinder {
             ),
             82..92 => {
                 let own = link.session_id().filter(|_| world.random.permille(600));
-                let selection = Selection::unfiltered(
-                    own.cloned()
-                        .map_or(Audience::Group(room), Audience::Connection),
-                );
+                let selection = match own {
+                    Some(id) => Selection::unfiltered(Audience::Connection(id.clone())),
+                    None => Selection {
+                        filter: Filter::parse(&format!("'{room}' in groups")).ok(),
+                        ..Selection::unfiltered(Audience::All)
+                    },
+                };
                 let groups = ROOMS.map(group).to_vec();
                 let rewind = self.draw_rewind(link, world);
                 link.send_command(
