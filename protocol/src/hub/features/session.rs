@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::fingerprints::session::FingerprintAges;
 use super::history::receipts::Receipts;
 use super::invocations::session::Invocations;
-use super::overtaken::Refusals;
+use super::overtaken::session::Refusals;
 use super::retry_guard::session::RetryGuard;
 use super::streams::pending::PendingStreams;
 use super::streams::session::SessionStreams;

@@ -2,7 +2,7 @@
 
 use super::cluster::{A, B, Cluster};
 use super::harness::*;
-use crate::hub::features::overtaken::REFUSALS_MAX;
+use crate::hub::features::overtaken::session::REFUSALS_MAX;
 use crate::hub::{Action, NewSession};
 use crate::log::{FailureCertainty, Permission};
 use crate::wire::ConnectionId;

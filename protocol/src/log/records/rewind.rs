@@ -4,7 +4,7 @@
 use minicbor::{Decode, Encode};
 
 use crate::cbor;
-use crate::log::{MessageRef, Offset, REWIND_MESSAGES_MAX, Rewind};
+use crate::log::{MessageRef, Offset};
 
 /// A rewind that has passed the checks before the append, with limits on how much it may deliver.
 ///
@@ -58,11 +58,11 @@ impl RewindPlan {
     }
 }
 
-/// A [`Rewind`] whose position, if it has one, is known to have the log's epoch.
+/// A [`Rewind`](crate::log::Rewind) whose position, if it has one, is known to have the log's epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(flat)]
 pub enum RewindStart {
-    /// This many of the newest messages. At most [`REWIND_MESSAGES_MAX`] of them are delivered.
+    /// This many of the newest messages. At most `REWIND_MESSAGES_MAX` of them are delivered.
     #[n(0)]
     Last(#[n(0)] u32),
     /// The messages that are less than this many seconds old at the join, by the fold's time.
@@ -87,18 +87,6 @@ impl RewindStart {
                 part: u32::MAX,
             }),
             Self::AfterMessage(place) => Some(place),
-        }
-    }
-
-    /// Parses the `rewind_on_join` of a history rule. Returns `None` unless it is a count or a duration. A
-    /// count is capped at `REWIND_MESSAGES_MAX`.
-    pub fn of_rule(text: &str) -> Option<Self> {
-        match Rewind::parse(text).ok()? {
-            Rewind::Last(count) => Some(Self::Last(count.min(REWIND_MESSAGES_MAX))),
-            Rewind::Since(seconds) => Some(Self::Since(seconds)),
-            Rewind::After(_) | Rewind::AfterMessage(..) | Rewind::Epoch | Rewind::Continued(_) => {
-                None
-            }
         }
     }
 }

@@ -1,24 +1,13 @@
-//! Keeps a refused publish refused once a later one has *overtaken* it (R7).
-//!
-//! Say that "first" is forbidden, the right is granted, "second" succeeds, and both acks are lost with the socket. The client
-//! sends both again, and "first" would now follow "second". So the record of "second" lists the ack id of "first", and the
-//! session refuses the next copy of that on each later socket.
-//!
-//! A client that has seen the refusal may try again as usual. All this applies only with `oncewire_order=strict`.
+//! The refused publishes that one session remembers.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
-use super::hooks::Feature;
-use crate::hub::state::context::ApplyContext;
-use crate::session::{AttachId, MemoryBudget};
+use crate::session::AttachId;
 use crate::wire::{AckError, AckId, ErrorName};
 
 /// The number of refusals that a session remembers, which is at least the number of requests that our clients have
 /// outstanding. All gateways must keep the same ones, so changing this number needs a new record version.
 pub const REFUSALS_MAX: usize = 512;
-/// The cost of looking for an ack id in the lists, in steps.
-const ACK_ID_STEPS: usize = 4;
 
 /// The refused publishes of one session. Each list has the oldest first.
 #[derive(Debug, Default)]
@@ -81,34 +70,13 @@ impl Refusals {
         }
         self.unlogged.iter().copied().collect()
     }
-}
 
-/// Applies the lists in records.
-#[derive(Debug)]
-pub struct OvertakenUpkeep;
-
-impl Feature for OvertakenUpkeep {
-    fn new(_: &Arc<MemoryBudget>) -> Self {
-        Self
-    }
-
-    #[inline]
-    fn finish_record(&mut self, ctx: &mut ApplyContext) {
-        let record = ctx.record;
-        if record.overtaken.is_empty() {
-            return;
+    /// Applies the list in a record.
+    pub fn on_overtaken(&mut self, ack_ids: &[AckId]) {
+        self.unlogged.retain(|ack_id| !ack_ids.contains(ack_id));
+        for ack_id in ack_ids {
+            push(&mut self.overtaken, *ack_id);
         }
-        ctx.update_session(|session| {
-            let refusals = session.features.refusals.get_or_insert_default();
-            refusals
-                .unlogged
-                .retain(|ack_id| !record.overtaken.contains(ack_id));
-            for ack_id in &record.overtaken {
-                push(&mut refusals.overtaken, *ack_id);
-            }
-        });
-        ctx.sessions
-            .add_steps(record.overtaken.len() * ACK_ID_STEPS);
     }
 }
 
