@@ -35,8 +35,10 @@ use crate::settings::Protocol;
 
 /// The timeout for the gateway's reply to a close frame.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The timeout for an attempt to have a tombstone forgotten, and the pause before the next.
-const FORGET_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for an attempt to have a tombstone forgotten. All requests wait for that, so it must be enough on the
+/// slowest link.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pause before the next attempt.
 const FORGET_PAUSE: Duration = Duration::from_millis(500);
 /// The size of the largest message that the client receives. It is above anything that a gateway sends: the highest
 /// `message_bytes_max` is 64 MiB, and JSON can take six bytes for one of text.
