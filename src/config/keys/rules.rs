@@ -25,7 +25,7 @@ impl Config {
     /// Returns the general rules with the hub's overrides applied. `hub` is case-insensitive.
     pub fn rules(&self, hub: &str) -> Rules {
         let settings = self.hub(hub);
-        let message_ids = settings.message_ids.then(|| MessageIdRules {
+        let message_ids = settings.message_ids.then_some(MessageIdRules {
             window_seconds: settings.message_id_window_seconds,
             messages_max: settings.message_id_messages_max,
         });
