@@ -97,7 +97,7 @@ fn a_filter_on_groups_flags_the_session_that_it_selects() {
         (NOT_IN_A, false),
         (ANN, false),
     ] {
-        let send = |world: &mut World| _ = world.send_from_app(filtered(filter), "text");
+        let send = |world: &mut World| world.send_from_app(filtered(filter), "text");
         assert_eq!(is_flagged_by(send), expected, "a send to {filter}");
         let add = |world: &mut World| world.add_where(filter, "y");
         assert_eq!(is_flagged_by(add), expected, "an addition of {filter}");
@@ -210,7 +210,7 @@ fn a_token_expires_by_the_wall_clock_of_the_gateway_that_writes_the_record() {
     let steps: [fn(&mut World); 3] = [
         |world| world.add_where(IN_A, "x"),
         |world| world.remove_where(NOT_IN_A, "b"),
-        |world| _ = world.send_from_app(filtered(IN_A), "filtered"),
+        |world| world.send_from_app(filtered(IN_A), "filtered"),
     ];
     for step in steps {
         for (wait_ms, is_flagged) in [(4999, false), (5000, true)] {
@@ -310,7 +310,7 @@ proptest! {
                     1 => world.remove_where(&filter, NAMES[target]),
                     2 => world.add_where(ANN, NAMES[target]),
                     3 => world.send_each(&[&format!("{}{index}", NAMES[tested])]),
-                    _ => _ = world.send_from_app(filtered(&filter), &format!("f{index}")),
+                    _ => world.send_from_app(filtered(&filter), &format!("f{index}")),
                 }
             }
             let frames = world.renewed_with(&ann, &[JOIN_B])?.join(" ");
