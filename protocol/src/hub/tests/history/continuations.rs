@@ -133,7 +133,7 @@ fn it_leaves_out_what_its_own_client_has_published_without_an_echo() {
             .map(|frame| frame.split('@').next().unwrap());
         words.collect::<Vec<_>>().join(", ")
     };
-    let all = "1 a, 2 b, 3 c, 4 d, 5 s#1 e, 6 s#2 end";
+    let all = "1 a, 2 b, 3 c, 4 d, 5 s#1 e, 6 s#2 end Cancelled";
     assert_eq!(rewound("second", "ann", after(1)), "1 b, 2 d");
     assert_eq!(rewound("asking", "ann", at(1).to_string()), all);
     assert_eq!(rewound("other", "bob", after(1)), all);
