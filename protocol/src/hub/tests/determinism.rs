@@ -329,8 +329,10 @@ impl ModelHub {
     /// Judges a record by its message ids and producer epoch. If it takes effect, returns the indexes of the
     /// messages that are left out.
     fn admit(&mut self, record: &Record) -> Option<Vec<usize>> {
+        let rules = self.rules.message_ids.as_ref();
+        let window_seconds = rules.map_or(0, |rules| rules.window_seconds);
         self.ids
-            .retain(|known| known.time.plus_seconds(ID_WINDOW_SECONDS.into()) > self.time);
+            .retain(|known| known.time.plus_seconds(window_seconds.into()) > self.time);
         let mut new = Vec::new();
         let mut left_out = Vec::new();
         for (part, message) in self.messages_with_ids(record) {
