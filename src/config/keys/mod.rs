@@ -509,7 +509,7 @@ config_tables! {
         /// Cost: one small write per socket and interval.
         ///
         /// Danger: proxies close idle connections, often after 60 seconds. A longer interval also detects
-        /// dead clients later, and delays `away` in presence.
+        /// dead clients later: dead workers get jobs for longer, and `away` in presence is delayed.
         websocket_ping_seconds: u64 = 20, range: 1..=120;
 
         /// Compresses WebSocket messages of at least 1 KiB for the clients that offer `permessage-deflate`, as

@@ -31,8 +31,8 @@ use crate::edge::admission::SocketSlot;
 use crate::engine::{HubClock, Lane, QueuedSocket, WriteQueue};
 use crate::telemetry::Direction;
 
-/// The time after a ping from which a client that has not answered counts as silent. Its socket stays open, and
-/// presence reports it as away `AWAY_AFTER_MS` later.
+/// The time after a ping from which a client that has not answered counts as silent. Its socket stays open. Its workers
+/// get no new jobs, and presence reports it as away `AWAY_AFTER_MS` later.
 const PONG_WAIT: Duration = Duration::from_secs(2);
 
 thread_local! {

@@ -154,7 +154,7 @@ impl World {
         self.stall_pipe(conn, is_upstream, (100, 6_000));
     }
 
-    fn stall_pipe(&mut self, conn: u64, is_upstream: bool, range_ms: (u64, u64)) {
+    pub(crate) fn stall_pipe(&mut self, conn: u64, is_upstream: bool, range_ms: (u64, u64)) {
         let until = self.now_us + self.random.within(range_ms) * 1000;
         if let Some(state) = self.conns.get_mut(&conn) {
             let pipe = if is_upstream {

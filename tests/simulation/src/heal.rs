@@ -166,6 +166,7 @@ impl World {
             .or_else(|| self.pending_cluster_work())
             .or_else(|| self.pending_rules_work())
             .or_else(|| self.pending_presence_work())
+            .or_else(|| self.pending_silence())
             .or_else(|| self.pending_subscription_work())
             .or_else(|| self.pending_page_work())
             .or_else(|| self.pending_stream_work())

@@ -43,6 +43,8 @@ pub struct AttachedSocket {
     unwritten: BytesMut,
     /// True once the gateway's operating system has detected that the connection is dead.
     is_broken: bool,
+    /// True from `begin_silence` until the next bytes are read.
+    is_silent: bool,
 }
 
 /// The state of a socket's reader.
@@ -96,6 +98,7 @@ impl AttachedSocket {
             write_timeout: None,
             unwritten: BytesMut::new(),
             is_broken: false,
+            is_silent: false,
             link,
         }
     }
@@ -103,6 +106,16 @@ impl AttachedSocket {
     /// Returns the socket's subprotocol.
     pub fn subprotocol(&self) -> Subprotocol {
         self.subprotocol
+    }
+
+    /// Notes that the client is silent or has been heard. Returns the input that tells the hub, if that is a change.
+    fn set_silent(&mut self, is_silent: bool) -> Option<Input> {
+        if std::mem::replace(&mut self.is_silent, is_silent) == is_silent {
+            return None;
+        }
+        let Attachment { session, outbox } = &self.attachment;
+        outbox.lock().set_silent(session.attach_id, is_silent);
+        Some(Input::SilenceChanged(session.key))
     }
 
     /// Returns true if there is nothing to write, and every request has been resolved.
@@ -279,6 +292,14 @@ impl World {
         }
     }
 
+    /// Lets the gateway find that the answer to a ping is late.
+    pub(crate) fn begin_silence(&mut self, conn: u64) {
+        let serving = self.attached_socket_mut(conn);
+        if let Some(input) = serving.and_then(|serving| serving.set_silent(true)) {
+            self.send(self.conns[&conn].at, input, None);
+        }
+    }
+
     pub(crate) fn run_reader(&mut self, conn: u64) {
         let most = self.random.pick(&[1, 100, 5_000, usize::MAX]);
         let Some(Conn {
@@ -317,8 +338,10 @@ impl World {
             return;
         }
         let bytes = up.read(most);
+        let mut heard = None;
         if !bytes.is_empty() {
             serving.link.record_activity();
+            heard = serving.set_silent(false);
         }
         serving.partial.unsplit(bytes);
         let mut batch = ReadBatch::default();
@@ -362,7 +385,9 @@ impl World {
             let input = submit(&serving.attachment, requests);
             self.send(at, input, Some(outbox));
         }
-        pong.into_iter().for_each(|pong| self.send(at, pong, None));
+        for input in heard.into_iter().chain(pong) {
+            self.send(at, input, None);
+        }
         self.refill(conn);
         match end {
             Some(end) => self.end_reading(conn, end),

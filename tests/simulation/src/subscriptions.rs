@@ -118,6 +118,14 @@ impl World {
             .find_map(|hub| hub.oracle.subscriptions.describe_backlog(UNREAD))
     }
 
+    /// Describes a worker that counts as silent, if any. In a healed world, every client is heard again.
+    pub(crate) fn pending_silence(&self) -> Option<String> {
+        let hubs = self.hubs.iter();
+        let mut workers = hubs.flat_map(|hub| hub.oracle.subscriptions.workers());
+        let silent = workers.find(|worker| worker.is_silent)?;
+        Some(format!("{silent:?} has not been heard again"))
+    }
+
     /// Checks that the running gateways have handed all leases of their pulls to the callers, and that no
     /// pull has left its worker behind. Call it once the world is idle.
     pub(crate) fn check_pulls_answered(&mut self) {

@@ -174,6 +174,7 @@ impl Features {
             Input::SilenceChanged(key) => {
                 presence::away::review(ctx, key);
                 fingerprints::review(ctx, key);
+                self.subscriptions.silence.on_changed(ctx, key);
             }
             Input::Pull(request) => self.subscriptions.pulls.start(ctx, *request),
             Input::CancelPull(id) => self.subscriptions.pulls.end_wait(ctx, id),

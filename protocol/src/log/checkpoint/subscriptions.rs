@@ -299,6 +299,9 @@ pub struct Worker {
     /// The token with which the session has subscribed. The worker is removed when that is revoked.
     #[n(8)]
     pub token: Option<TokenStamp>,
+    /// True while the session's client is late with the answer to a ping. The worker then gets no new lease.
+    #[cbor(n(9), skip_if = "cbor::is_false")]
+    pub is_silent: bool,
 }
 
 /// The totals of a subscription since its creation.

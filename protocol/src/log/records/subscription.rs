@@ -26,7 +26,7 @@ pub enum SubscriptionRecord {
     /// The application creates, changes or deletes a subscription.
     #[n(0)]
     Changed(#[n(0)] Box<SubscriptionChange>),
-    /// A worker joins or leaves a subscription.
+    /// A worker joins or leaves a subscription, falls silent, or is heard again.
     #[n(1)]
     Worker(#[n(0)] WorkerChange),
     /// The leader offers messages to a subscription's workers.
@@ -63,6 +63,7 @@ impl SubscriptionRecord {
                     WorkerChange::Unsubscribe { .. } | WorkerChange::Leave { .. } => {
                         BodyInfo::new("workers left", Essential)
                     }
+                    WorkerChange::Silence { .. } => BodyInfo::new("silences of workers", Essential),
                 };
                 info.of(change.connection_id())
             }
@@ -198,7 +199,7 @@ pub struct SubscriptionChange {
     pub keeps_paused: bool,
 }
 
-/// A worker joins or leaves a subscription. A worker is identified by the offset of its `Join` record.
+/// A worker joins or leaves a subscription, falls silent, or is heard again. A worker is identified by the offset of its `Join` record.
 #[derive(Debug, Clone, PartialEq, Encode, Decode)]
 #[cbor(flat)]
 pub enum WorkerChange {
@@ -244,6 +245,19 @@ pub enum WorkerChange {
         /// The offset of the worker's `Join` record.
         #[n(1)]
         worker: Offset,
+    },
+    /// A worker's client is late with the answer to a ping, or has been heard again. Its leases remain valid.
+    #[n(3)]
+    Silence {
+        /// The subscription.
+        #[n(0)]
+        subscription: SubscriptionName,
+        /// The offset of the worker's `Join` record.
+        #[n(1)]
+        worker: Offset,
+        /// True if the worker gets no new lease from now on, and false if it may again.
+        #[n(2)]
+        is_silent: bool,
     },
 }
 
@@ -488,16 +502,17 @@ impl WorkerChange {
     pub fn subscription(&self) -> &SubscriptionName {
         let (Self::Join { subscription, .. }
         | Self::Unsubscribe { subscription, .. }
-        | Self::Leave { subscription, .. }) = self;
+        | Self::Leave { subscription, .. }
+        | Self::Silence { subscription, .. }) = self;
         subscription
     }
 
-    /// Returns the session that subscribes or unsubscribes. Returns `None` for a pull, and for `Leave`.
+    /// Returns the session that subscribes or unsubscribes. Returns `None` for a pull, and for `Leave` and `Silence`.
     pub fn connection_id(&self) -> Option<&ConnectionId> {
         match self {
             Self::Join { connection_id, .. } => connection_id.as_ref(),
             Self::Unsubscribe { connection_id, .. } => Some(connection_id),
-            Self::Leave { .. } => None,
+            Self::Leave { .. } | Self::Silence { .. } => None,
         }
     }
 
@@ -506,7 +521,7 @@ impl WorkerChange {
             .add_text(self.connection_id().map_or("", ConnectionId::as_str));
         match self {
             Self::Join { name, .. } => size.add_text(name.as_ref().map_or("", WorkerName::as_str)),
-            Self::Unsubscribe { .. } | Self::Leave { .. } => size,
+            Self::Unsubscribe { .. } | Self::Leave { .. } | Self::Silence { .. } => size,
         }
     }
 }

@@ -683,3 +683,24 @@ async fn a_job_that_kills_its_worker_dies_alone() {
     }
     assert_eq!(data_of(&api.list("jobs", "dead").await), ["poison"]);
 }
+
+#[tokio::test]
+async fn a_worker_that_answers_no_ping_gets_no_job_until_it_is_heard_and_keeps_its_leases() {
+    let (site, api) = start("websocket_ping_seconds = 10").await;
+    api.create("jobs", json!({"groups": ["in"]})).await;
+    // A socket answers pings only while the test reads it.
+    let mut worker = subscribe(&site, Token::user("worker"), 100).await;
+    // Until its ping is late, the worker takes each job before a pull can.
+    wait_until(async || {
+        api.publish("in", &["early"]).await;
+        !api.pull("jobs", 1).await.is_empty()
+    })
+    .await;
+    api.publish("in", &["late"]).await;
+    api.expect("jobs", json!({"workers": 1, "delayed": 0}))
+        .await;
+
+    worker.send(json!({"type": "ping"})).await;
+    api.wait_for("jobs", json!({"waiting": 0})).await;
+    api.expect("jobs", json!({"redelivered": 0})).await;
+}

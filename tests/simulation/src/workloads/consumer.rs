@@ -472,6 +472,10 @@ impl Workload for Consumer {
                 self.jobs.clear();
             }
         }
+        let is_subscriber = self.transport != Transport::Pull;
+        if is_subscriber && world.stage == Stage::Faulty && world.random.permille(30) {
+            link.fall_silent(world);
+        }
         self.renew_epoch(link, world);
         self.renew_token(link, world);
         self.work(link, world);

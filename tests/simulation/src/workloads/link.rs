@@ -237,6 +237,15 @@ impl Link {
         }
     }
 
+    /// Answers a ping late. The gateway hears nothing until then.
+    pub fn fall_silent(&self, world: &mut World) {
+        if let Some(conn) = self.conn.filter(|_| self.is_ready()) {
+            world.stall_pipe(conn, true, (1, 1_500));
+            world.begin_silence(conn);
+            world.client_write(conn, &frame_bytes(Opcode::Pong, &[]));
+        }
+    }
+
     /// Sends a request, and resends it until it has a final ack or the session ends.
     pub fn submit(&mut self, world: &mut World, request: Upstream) {
         self.pending

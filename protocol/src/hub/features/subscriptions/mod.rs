@@ -23,6 +23,7 @@
 //! * [`paging`]: copies messages into pages, and starts the [`sweep`]s that delete them.
 //! * [`pulls`]: answers the application's pulls.
 //! * [`requests`]: validates a worker's requests. [`sockets`] removes a session's workers when its socket ends.
+//!   [`silence`] reports those whose clients answer no ping.
 //! * [`backpressure`]: refuses publishes while a backlog is full. `base::space` keeps room in the store for pages.
 //!   [`crowding`] refuses only the groups that fill an ordered subscription.
 //! * [`status`] and [`listing`]: answer queries.
@@ -53,6 +54,7 @@ pub mod rebuild;
 mod releases;
 pub mod requests;
 pub mod settings;
+pub mod silence;
 pub mod sockets;
 pub mod state;
 pub mod status;
@@ -77,6 +79,7 @@ use crate::session::{Charge, MemoryBudget};
 use leader::Leader;
 use pulls::Pulls;
 use read::BacklogRead;
+use silence::SilenceReporter;
 
 /// Delivers the messages of an `Assigned` record to the sessions that the fold has leased them to.
 pub fn deliver(ctx: &mut ApplyContext, record: &SubscriptionRecord) {
@@ -111,6 +114,7 @@ pub fn on_ownership_changed(ctx: &mut LiveContext, key: SessionKey) {
 #[derive(Debug)]
 pub struct SubscriptionUpkeep {
     pub pulls: Pulls,
+    pub silence: SilenceReporter,
     /// The leader's state. It exists only on the gateway that leads the hub, once that has had a subscription.
     /// After a resignation it stays until it has nothing in flight, so that a later term gets none of its results.
     leader: Option<Box<Leader>>,
@@ -127,6 +131,7 @@ impl Feature for SubscriptionUpkeep {
         let charge = budget.hub_state().charge(budget.application(), 0);
         Self {
             pulls: Pulls::default(),
+            silence: SilenceReporter::default(),
             leader: None,
             is_isolated: false,
             has_epoch: false,
@@ -163,6 +168,7 @@ impl Feature for SubscriptionUpkeep {
     #[inline]
     fn on_resolved(&mut self, ctx: &mut LiveContext, validated: &ValidatedRecord) {
         sockets::on_resolved(ctx, validated);
+        self.silence.on_resolved(ctx, validated);
         let deaths = &ctx.state.subscriptions.last_record().deaths;
         ctx.stats.deaths.extend(deaths.iter().cloned());
     }

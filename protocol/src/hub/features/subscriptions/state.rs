@@ -761,7 +761,7 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Applies a `Worker` record, which adds or removes a worker.
+    /// Applies a `Worker` record, which adds, changes or removes a worker.
     fn change_worker(&mut self, entry: &LogEntry, change: &WorkerChange) {
         match change {
             WorkerChange::Join {
@@ -781,6 +781,7 @@ impl Subscriptions {
                     producer: entry.record.producer,
                     unresponsive_since: None,
                     token: entry.record.token,
+                    is_silent: false,
                 };
                 self.update(subscription, |found| found.add_worker(worker));
             }
@@ -798,6 +799,15 @@ impl Subscriptions {
             } => {
                 self.update(subscription, |found| {
                     found.workers.remove_where(|other| other.joined == *worker)
+                });
+            }
+            WorkerChange::Silence {
+                subscription,
+                worker,
+                is_silent,
+            } => {
+                self.update(subscription, |found| {
+                    found.workers.set_silent(*worker, *is_silent)
                 });
             }
         }

@@ -88,6 +88,16 @@ impl Workers {
         self.queue.iter()
     }
 
+    /// Iterates over the workers that are not silent. Only those may get messages.
+    fn heard(&self) -> impl Iterator<Item = &Worker> {
+        self.iter().filter(|worker| !worker.is_silent)
+    }
+
+    /// Returns the worker whose `Join` record is at the offset `joined`.
+    pub fn get(&self, joined: Offset) -> Option<&Worker> {
+        self.iter().find(|worker| worker.joined == joined)
+    }
+
     pub fn has_session(&self, id: &ConnectionId) -> bool {
         self.sessions.contains(id)
     }
@@ -142,6 +152,13 @@ impl Workers {
             let worker = index.and_then(|index| self.queue.remove(index));
             self.queue
                 .extend(worker.filter(|worker| worker.connection_id.is_some()));
+        }
+    }
+
+    /// Sets `Worker::is_silent`, unless that worker has left. The worker keeps its place in the queue.
+    pub fn set_silent(&mut self, joined: Offset, is_silent: bool) {
+        if let Some(worker) = self.queue.iter_mut().find(|worker| worker.joined == joined) {
+            worker.is_silent = is_silent;
         }
     }
 
@@ -206,19 +223,19 @@ impl Workers {
 
     /// Returns true if any worker may get another message.
     pub fn has_credit(&self) -> bool {
-        self.iter()
+        self.heard()
             .any(|worker| self.load_of(worker).allows(worker, 0))
     }
 
     /// Returns the number of further leases that the workers' credit allows.
     pub fn free_credit(&self) -> usize {
         let free = |worker: &Worker| worker.credit.saturating_sub(self.load_of(worker).leases);
-        self.iter().map(|worker| free(worker) as usize).sum()
+        self.heard().map(|worker| free(worker) as usize).sum()
     }
 
-    /// Returns the number of workers without a lease.
+    /// Returns the number of workers that may get an exclusive lease: they have no other, and are not silent.
     pub fn idle_count(&self) -> usize {
-        self.iter()
+        self.heard()
             .filter(|worker| self.load_of(worker).leases == 0)
             .count()
     }
@@ -228,7 +245,7 @@ impl Workers {
     pub fn picker(&self, spares_worker: bool) -> Picker<'_> {
         let mut spared = None;
         if spares_worker {
-            let sessions = self.iter().filter(|worker| worker.connection_id.is_some());
+            let sessions = self.heard().filter(|worker| worker.connection_id.is_some());
             spared = sessions.min_by_key(|worker| (self.load_of(worker).leases, worker.joined));
         }
         Picker {
@@ -299,7 +316,7 @@ impl<'a> Picker<'a> {
         let unserved = unserved.map(|worker| (worker, self.workers.load_of(worker)));
         let mut chosen = None;
         for (worker, load) in self.passed_over.iter().copied().chain(unserved) {
-            if load.leases > 0 || self.exclusive.contains(&worker.joined) {
+            if worker.is_silent || load.leases > 0 || self.exclusive.contains(&worker.joined) {
                 continue;
             }
             if worker.unresponsive_since.is_none() {
@@ -323,7 +340,7 @@ impl<'a> Picker<'a> {
     fn try_serve(&mut self, worker: &'a Worker, load: Load, bytes: u32) -> bool {
         let id = worker.joined;
         let is_taken = self.spared == Some(id) || self.exclusive.contains(&id);
-        if is_taken || !load.allows(worker, bytes) {
+        if worker.is_silent || is_taken || !load.allows(worker, bytes) {
             return false;
         }
         self.served.push_back((worker, load.plus(bytes)));

@@ -24,6 +24,7 @@ mod repair;
 mod restarts;
 mod rights;
 mod saved;
+mod silence;
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -105,6 +106,9 @@ pub(super) fn subscription_summary(record: &SubscriptionRecord) -> String {
     match record {
         SubscriptionRecord::Changed(change) => format!("subscription {}", change.name),
         SubscriptionRecord::Worker(WorkerChange::Join { .. }) => "worker joined".to_owned(),
+        SubscriptionRecord::Worker(WorkerChange::Silence { is_silent, .. }) => {
+            format!("worker silent {is_silent}")
+        }
         SubscriptionRecord::Worker(_) => "worker left".to_owned(),
         SubscriptionRecord::Assigned(assigned) => format!("assigned {}", assigned.messages.len()),
         SubscriptionRecord::Advanced(_) => "advanced".to_owned(),

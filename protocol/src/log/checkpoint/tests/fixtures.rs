@@ -23,13 +23,24 @@ fn the_encoding_of_the_hub_part_is_stable() {
         chunk_offsets: hub().chunk_offsets,
         ..HubCheckpoint::default()
     };
-    let parts = [("full", hub()), ("bare", bare)];
+    let parts = [
+        ("full", hub()),
+        ("bare", bare),
+        ("silent-worker", hub_with_silent_worker()),
+    ];
     check(
         "hub-parts.txt",
         &parts,
         HubCheckpoint::encode,
         HubCheckpoint::decode,
     );
+}
+
+fn hub_with_silent_worker() -> HubCheckpoint {
+    let mut hub = hub();
+    let subscription = &mut hub.subscriptions.as_mut().unwrap().all[0];
+    subscription.workers[0].is_silent = true;
+    hub
 }
 
 #[test]
@@ -350,6 +361,7 @@ pub(super) fn subscription() -> SubscriptionCheckpoint {
             }),
             unresponsive_since: None,
             token: None,
+            is_silent: false,
         }],
     }
 }

@@ -174,6 +174,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "sessions attached",
         "sessions ended",
         "sessions handed off",
+        "silences of workers",
         "stream ends",
         "upkeep of backlogs",
         "workers left",

@@ -132,6 +132,11 @@ fn changes() -> Vec<(&'static str, SubscriptionRecord)> {
         subscription: name(),
         worker: Offset(300),
     };
+    let silence = WorkerChange::Silence {
+        subscription: name(),
+        worker: Offset(300),
+        is_silent: true,
+    };
     let old = Some(SubscriptionSettings::default());
     vec![
         (
@@ -155,6 +160,7 @@ fn changes() -> Vec<(&'static str, SubscriptionRecord)> {
             "worker-unsubscribe",
             SubscriptionRecord::Worker(unsubscribe),
         ),
+        ("worker-silence", SubscriptionRecord::Worker(silence)),
         ("worker-leave", SubscriptionRecord::Worker(leave)),
     ]
 }

@@ -67,6 +67,9 @@ impl Subscriptions {
                 _ if is_exclusive => Path::LeasedExclusively,
                 _ => Path::LeasedAgain,
             });
+            if queue.workers.first().is_some_and(|next| next.is_silent) {
+                self.paths.push(Path::SilentWorkerPassedOver);
+            }
             if stored.page.is_some() {
                 self.paths.push(Path::LeasedFromPage);
             }
@@ -222,7 +225,7 @@ fn delivery(assigned: &Assigned, queued: &QueuedMessage, number: u64) -> (String
 
 /// The round robin over the workers, for one record.
 struct Turns {
-    /// A worker that can't take its turn gets no further one.
+    /// A worker that can't take its turn gets no further one. A silent worker has none.
     workers: VecDeque<Worker>,
     /// The worker that may get only an exclusive lease.
     spared: Option<Offset>,
@@ -230,17 +233,18 @@ struct Turns {
 
 impl Turns {
     fn new(queue: &Queue, spares_worker: bool) -> Self {
+        let mut workers = VecDeque::from(queue.workers.clone());
+        workers.retain(|worker| !worker.is_silent);
         let mut spared = None;
         if spares_worker {
-            let sessions = queue
-                .workers
+            let sessions = workers
                 .iter()
                 .filter(|worker| worker.connection_id.is_some());
             spared = sessions.min_by_key(|worker| (queue.leases_of(worker).count(), worker.joined));
         }
         Self {
-            workers: queue.workers.iter().cloned().collect(),
             spared: spared.map(|worker| worker.joined),
+            workers,
         }
     }
 

@@ -389,9 +389,24 @@ impl Subscriptions {
                 producer: applied.record.producer,
                 unresponsive_since: None,
                 token: applied.record.token,
+                is_silent: false,
             }),
             WorkerChange::Leave { worker: joined, .. } => {
                 workers.retain(|worker| worker.joined != *joined)
+            }
+            WorkerChange::Silence {
+                worker: joined,
+                is_silent,
+                ..
+            } => {
+                if let Some(worker) = workers.iter_mut().find(|worker| worker.joined == *joined) {
+                    worker.is_silent = *is_silent;
+                    self.paths.push(if *is_silent {
+                        Path::WorkerSilent
+                    } else {
+                        Path::WorkerHeard
+                    });
+                }
             }
             WorkerChange::Unsubscribe { .. } => {}
         }
