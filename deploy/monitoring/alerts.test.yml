@@ -121,17 +121,13 @@ tests:
         expr: *firing
         exp_samples: []
 
-  - name: a message that has waited for 15 minutes fires until a worker takes it
+  - name: a message or a retry that has been due for 15 minutes fires until a worker takes it
     interval: 1m
     input_series:
-      - series: oncewire_subscription_oldest_waiting_seconds{hub="shop",subscription="mailer",instance="a"}
+      - series: oncewire_subscription_oldest_due_seconds{hub="shop",subscription="mailer",instance="a"}
         values: 0+60x30 0x10
-      - series: oncewire_subscription_oldest_waiting_seconds{hub="shop",subscription="mailer",instance="b"}
+      - series: oncewire_subscription_oldest_due_seconds{hub="shop",subscription="mailer",instance="b"}
         values: 0+60x30 0x10
-      - series: oncewire_subscription_delay_seconds{hub="shop",subscription="mailer",instance="a"}
-        values: 0x40
-      - series: oncewire_subscription_delay_seconds{hub="shop",subscription="mailer",instance="b"}
-        values: 0x40
     promql_expr_test:
       - eval_time: 15m
         expr: *firing
@@ -149,8 +145,8 @@ tests:
     input_series:
       - series: oncewire_subscription_oldest_waiting_seconds{hub="shop",subscription="mailer",instance="a"}
         values: 0+60x90
-      - series: oncewire_subscription_delay_seconds{hub="shop",subscription="mailer",instance="a"}
-        values: 3600x90
+      - series: oncewire_subscription_oldest_due_seconds{hub="shop",subscription="mailer",instance="a"}
+        values: 0x60 60+60x29
       - series: oncewire_subscription_paused{hub="shop",subscription="mailer",instance="a"}
         values: 0x90
     promql_expr_test:
@@ -165,10 +161,8 @@ tests:
   - name: a pause fires after an hour, and its messages only once it has ended
     interval: 1m
     input_series:
-      - series: oncewire_subscription_oldest_waiting_seconds{hub="shop",subscription="mailer",instance="a"}
+      - series: oncewire_subscription_oldest_due_seconds{hub="shop",subscription="mailer",instance="a"}
         values: 0+60x90
-      - series: oncewire_subscription_delay_seconds{hub="shop",subscription="mailer",instance="a"}
-        values: 0x90
       - series: oncewire_subscription_paused{hub="shop",subscription="mailer",instance="a"}
         values: 1x70 0x20
     promql_expr_test:

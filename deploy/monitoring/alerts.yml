@@ -157,9 +157,9 @@ groups:
           description: They were dead letters for retentionSeconds, or someone purged them. The audit log has each purge.
 
       - alert: OncewireSubscriptionMessagesWaiting
-        # Set this to the longest time that your jobs may wait once they are due. A pause has its own alert.
+        # Set this to the longest time that your jobs and their retries may wait once they are due. A pause has its own alert.
         expr: |
-          max without (instance) (oncewire_subscription_oldest_waiting_seconds - oncewire_subscription_delay_seconds) > 900
+          max without (instance) (oncewire_subscription_oldest_due_seconds) > 900
             unless max without (instance) (oncewire_subscription_paused) == 1
         for: 1m
         labels: { severity: warning }

@@ -60,8 +60,8 @@ pub fn log(data: &[u8]) {
     assert_eq!(at_once.applied_offset(), in_portions.applied_offset());
     assert_eq!(at_once.rules_status(), in_portions.rules_status());
     assert_eq!(
-        at_once.subscriptions(None, usize::MAX),
-        in_portions.subscriptions(None, usize::MAX)
+        at_once.subscriptions(None, usize::MAX, at_once.time()),
+        in_portions.subscriptions(None, usize::MAX, at_once.time())
     );
     assert_eq!(at_once.audit_sessions(0), in_portions.audit_sessions(0));
     assert_eq!(

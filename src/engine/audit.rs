@@ -102,7 +102,7 @@ pub async fn find_losses(
     log: &dyn LogReader,
 ) -> Result<Vec<(SubscriptionName, Loss)>, ScanError> {
     let mut losses = Vec::new();
-    for SubscriptionStatus { name, .. } in hub.subscriptions(None, usize::MAX) {
+    for SubscriptionStatus { name, .. } in hub.subscriptions(None, usize::MAX, hub.time()) {
         let mut next = Some(MessageRef::default());
         while let Some(from) = next
             && let Ok((mut read, after)) = hub.backlogs().check_backlog(&name, from)
@@ -128,7 +128,7 @@ pub async fn read_backlog(log: &dyn LogReader, read: &mut BacklogRead) -> Result
 
 /// Adds up the imbalances of a hub's subscriptions.
 fn subscription_imbalance(hub: &Hub) -> u64 {
-    hub.subscriptions(None, usize::MAX)
+    hub.subscriptions(None, usize::MAX, hub.time())
         .iter()
         .map(SubscriptionStatus::imbalance)
         .sum()

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use oncewire_protocol::hub::{
-    Action, CommandId, Hub, Input, PullRequest, PullResult, StoreSpace, SubscriptionStatus,
+    Action, CommandId, Input, PullRequest, PullResult, StoreSpace, SubscriptionStatus,
 };
 use oncewire_protocol::log::{
     DeliveryId, LogEpoch, ProducerEpoch, Settlement, SubscriptionError, Time,
@@ -88,7 +88,7 @@ impl Engine {
         // Check that the subscription exists: first in the records applied so far, and if it is not there,
         // again after catching up with the log. The fold would refuse the pull too, but a worker that
         // misspells the subscription's name would then append a record with each retry.
-        if hub.local_subscription(&subscription).await?.is_none()
+        if !hub.knows_subscription(&subscription).await?
             && hub.subscription(&subscription).await?.is_none()
         {
             return Err(CommandError::Subscription(SubscriptionError::NotFound).into());
@@ -184,7 +184,7 @@ impl Engine {
             if !hub.has_subscriptions() {
                 return None;
             }
-            let subscriptions = hub.query(all_subscriptions).await.ok()?;
+            let subscriptions = hub.local_subscriptions().await.ok()?;
             Some((name, hub.epoch(), subscriptions))
         };
         join_all(self.hub_names().into_iter().map(of_hub))
@@ -206,7 +206,9 @@ impl HubHandle {
         name: &SubscriptionName,
     ) -> Result<Option<SubscriptionStatus>, CommandError> {
         self.catch_up().await?;
-        self.local_subscription(name).await
+        let name = name.clone();
+        let now = self.now();
+        self.query(move |hub| hub.subscription(&name, now)).await
     }
 
     /// Like [`HubHandle::subscription`], for all subscriptions of the hub, sorted by name.
@@ -215,26 +217,26 @@ impl HubHandle {
     /// Fails if the hub is unavailable.
     pub async fn subscriptions(&self) -> Result<Vec<SubscriptionStatus>, CommandError> {
         self.catch_up().await?;
-        self.query(all_subscriptions).await
+        self.local_subscriptions().await
     }
 
-    /// Like `subscription`, but does not wait for records that the hub has yet to apply.
-    async fn local_subscription(
-        &self,
-        name: &SubscriptionName,
-    ) -> Result<Option<SubscriptionStatus>, CommandError> {
+    /// Like `subscriptions`, but does not wait for records that the hub has yet to apply.
+    async fn local_subscriptions(&self) -> Result<Vec<SubscriptionStatus>, CommandError> {
+        let now = self.now();
+        self.query(move |hub| hub.subscriptions(None, usize::MAX, now))
+            .await
+    }
+
+    /// Returns true if a subscription exists after the records that the hub has applied so far.
+    async fn knows_subscription(&self, name: &SubscriptionName) -> Result<bool, CommandError> {
         let name = name.clone();
-        self.query(move |hub| hub.subscription(&name)).await
+        self.query(move |hub| hub.has_subscription(&name)).await
     }
 
     /// Returns true if the hub had subscriptions at the end of its last iteration.
     pub(super) fn has_subscriptions(&self) -> bool {
         self.0.counts.has_subscriptions.load(Ordering::Relaxed)
     }
-}
-
-fn all_subscriptions(hub: &Hub) -> Vec<SubscriptionStatus> {
-    hub.subscriptions(None, usize::MAX)
 }
 
 /// A pull that was sent to the hub. Dropping it before the answer cancels the pull, and releases its messages.

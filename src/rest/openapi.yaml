@@ -1961,7 +1961,7 @@ components:
       required:
         [name, groups, ackWaitSeconds, deliveriesMax, backoffSeconds, outstandingMax, retentionSeconds, backlogBytesMax, delaySeconds,
          paused, ordered, position, waiting, held, outstanding, leased, delayed, dead, lost, oldestWaitingSeconds, stalled,
-         completed, redelivered, released, deadLettered, replayed, skipped, workers, backlogBytes]
+         dueRetries, oldestDueSeconds, completed, redelivered, released, deadLettered, replayed, skipped, workers, backlogBytes]
       properties:
         name: { type: string }
         groups: { type: array, items: { type: string } }
@@ -1984,6 +1984,8 @@ components:
         dead: { type: integer, description: Dead letters that the subscription has now. }
         lost: { type: integer, description: "Messages, in any of those states, that were found missing from the store, or damaged." }
         oldestWaitingSeconds: { type: integer, description: "The age of the oldest waiting message, or 0 if none waits." }
+        dueRetries: { type: integer, description: The delayed messages whose backoff or release delay is over. }
+        oldestDueSeconds: { type: integer, description: "The longest time for which a waiting or delayed message has been due, or 0 if none is." }
         stalled: { type: boolean, description: "No further message is started, because too many are held, delayed or dead, or held ones fill the backlog. Held messages don't stall it while all workers are busy." }
         blockingGroup: { type: string, description: "If held messages stall it: the group with the most." }
         completed: { type: integer }

@@ -36,6 +36,8 @@ pub struct SubscriptionReport {
     pub lost: u64,
     /// The age of the oldest waiting message, or 0 if none waits.
     pub oldest_waiting_seconds: u64,
+    pub due_retries: u64,
+    pub oldest_due_seconds: u64,
     pub stalled: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blocking_group: Option<String>,
@@ -76,6 +78,8 @@ impl SubscriptionReport {
             dead: status.dead,
             lost: status.lost,
             oldest_waiting_seconds: now.0.saturating_sub(oldest_waiting.0) / 1000,
+            due_retries: status.due_retries,
+            oldest_due_seconds: status.oldest_due_seconds,
             stalled: status.is_stalled,
             blocking_group: status.blocking_group.map(|group| group.to_string()),
             completed: status.counts.completed,

@@ -643,7 +643,12 @@ impl Story {
         }
         for subscription in ["jobs", "spare", "imported", "questions", "damaged", "lines"] {
             let path = format!("subscriptions/{subscription}");
-            let changing = ["oldestWaitingSeconds", "workers"];
+            let changing = [
+                "oldestWaitingSeconds",
+                "dueRetries",
+                "oldestDueSeconds",
+                "workers",
+            ];
             let response = without(self.application.get(&path).await, &changing);
             self.notes.responses.insert(path, response);
         }

@@ -51,14 +51,12 @@ impl SubscriptionMetrics {
         let total = labelled.len();
         labelled.sort_by_cached_key(|(_, status)| {
             let twentieths = (backlog_fill_ratio(status) * 20.0) as u64;
-            let delay_seconds = status.settings.delay_seconds.into();
-            let overdue_seconds = oldest_waiting_seconds(status).saturating_sub(delay_seconds);
             Reverse((
                 status.lost > 0 || status.is_stalled,
                 twentieths,
                 status.settings.paused,
                 status.dead > 0,
-                overdue_seconds / 600,
+                status.oldest_due_seconds / 600,
                 status.counts.skipped > 0,
             ))
         });
@@ -102,6 +100,16 @@ impl SubscriptionMetrics {
             "oldest_waiting_seconds",
             "Age of the oldest message that has not been delivered yet, or 0",
             |status| oldest_waiting_seconds(status) as f64,
+        );
+        gauge(
+            "due_retries",
+            "Retries and released messages that are due, and have not been delivered again yet",
+            |status| status.due_retries as f64,
+        );
+        gauge(
+            "oldest_due_seconds",
+            "Longest time for which a message has been due for its first or next attempt, or 0",
+            |status| status.oldest_due_seconds as f64,
         );
         gauge(
             "delay_seconds",
@@ -196,7 +204,7 @@ fn oldest_waiting_seconds(status: &SubscriptionStatus) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::log::{LogEpoch, Offset, Position, SubscriptionSettings, Time};
+    use oncewire_protocol::log::{LogEpoch, Offset, Position, SubscriptionSettings};
     use oncewire_protocol::wire::SubscriptionName;
     use prometheus_client::encoding::text::encode;
 
@@ -217,6 +225,8 @@ mod tests {
             oldest_waiting: None,
             leased: 0,
             delayed: 0,
+            due_retries: 0,
+            oldest_due_seconds: 0,
             dead: 0,
             lost: 0,
             is_stalled: false,
@@ -234,7 +244,7 @@ mod tests {
         all[1003].1.backlog_bytes = 60;
         all[1004].1.lost = 4;
         all[1005].1.is_stalled = true;
-        all[1006].1.oldest_waiting = Some(Time(0));
+        all[1006].1.oldest_due_seconds = 600;
         let mut registry = Registry::default();
         let mut text = String::new();
         SubscriptionMetrics::select(all).register(&mut registry);

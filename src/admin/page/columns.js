@@ -119,7 +119,7 @@ export const SUBSCRIPTIONS = [
 
 /** Highlights a subscription that has messages and nobody to work on them. */
 function workers(row) {
-  return row.workers + row.leased === 0 && row.waiting > 0
+  return row.workers + row.leased === 0 && row.waiting + row.dueRetries > 0
     ? badge("none", "warn")
     : count(row.workers);
 }

@@ -27,6 +27,9 @@ const FIELDS = {
       .join(", "),
   "Oldest waiting": ({ waiting, oldestWaitingSeconds }) =>
     waiting > 0 && duration(oldestWaitingSeconds),
+  "Due retries": ({ dueRetries }) => dueRetries > 0 && count(dueRetries),
+  "Oldest due": ({ oldestDueSeconds }) =>
+    oldestDueSeconds > 0 && duration(oldestDueSeconds),
   Held: ({ held }) =>
     held > 0 &&
     `${plural(held, "waiting message")} behind an earlier one of the same group.`,

@@ -192,9 +192,14 @@ impl Hub {
         }
     }
 
-    /// Returns a subscription's settings and counts.
-    pub fn subscription(&self, name: &SubscriptionName) -> Option<SubscriptionStatus> {
-        Some(self.status_of(self.state.subscriptions()?.get(name)?))
+    /// Returns true if a subscription with this name exists.
+    pub fn has_subscription(&self, name: &SubscriptionName) -> bool {
+        self.state.subscriptions.get(name).is_some()
+    }
+
+    /// Returns a subscription's settings and counts. `now` is the hub's time, which decides what is due.
+    pub fn subscription(&self, name: &SubscriptionName, now: Time) -> Option<SubscriptionStatus> {
+        Some(self.status_of(self.state.subscriptions()?.get(name)?, now))
     }
 
     /// Returns the subscriptions that need an operator.
@@ -223,31 +228,37 @@ impl Hub {
         &self,
         after: Option<&SubscriptionName>,
         count_max: usize,
+        now: Time,
     ) -> Vec<SubscriptionStatus> {
         self.state
             .subscriptions
             .named_after(after)
             .take(count_max)
-            .map(|subscription| self.status_of(subscription))
+            .map(|subscription| self.status_of(subscription, now))
             .collect()
     }
 
     /// Returns the same as [`Hub::subscription`], together with the leases and the workers.
-    pub fn subscription_details(&self, name: &SubscriptionName) -> Option<SubscriptionDetails> {
+    pub fn subscription_details(
+        &self,
+        name: &SubscriptionName,
+        now: Time,
+    ) -> Option<SubscriptionDetails> {
         let subscription = self.state.subscriptions()?.get(name)?;
         Some(SubscriptionDetails::new(
             subscription,
-            self.status_of(subscription),
+            self.status_of(subscription, now),
         ))
     }
 
-    fn status_of(&self, subscription: &Subscription) -> SubscriptionStatus {
+    fn status_of(&self, subscription: &Subscription, now: Time) -> SubscriptionStatus {
         SubscriptionStatus::new(
             subscription,
             &self.state,
             self.epoch,
             &self.budget,
             self.config.held_messages_max,
+            now,
         )
     }
 

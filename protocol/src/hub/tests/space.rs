@@ -189,7 +189,14 @@ fn a_subscription_starts_in_the_past_only_if_its_import_fits() {
     world.commit_all();
     let refusal = Err(CommandError::NoRoomForImport);
     assert_eq!(world.command_results[&second], refusal);
-    assert_eq!(world.hub.subscription(&name("first")).unwrap().waiting, 10);
+    assert_eq!(
+        world
+            .hub
+            .subscription(&name("first"), world.now)
+            .unwrap()
+            .waiting,
+        10
+    );
     assert_eq!(space.owed_bytes(), 0);
 
     set_free(&space, RESERVE_BYTES);
@@ -209,7 +216,14 @@ fn an_import_is_owed_its_space_and_finishes_on_a_store_that_has_filled_since() {
     set_free(&space, RESERVE_BYTES / 8 * 5 + owed_bytes);
     world.restart_from_checkpoint();
     world.commit_all();
-    assert_eq!(world.hub.subscription(&name("first")).unwrap().waiting, 10);
+    assert_eq!(
+        world
+            .hub
+            .subscription(&name("first"), world.now)
+            .unwrap()
+            .waiting,
+        10
+    );
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn cluster() -> (Cluster, Client) {
 }
 
 pub(super) fn status(world: &World) -> SubscriptionStatus {
-    world.hub.subscription(&jobs()).unwrap()
+    world.hub.subscription(&jobs(), world.now).unwrap()
 }
 
 pub(super) fn subscribe(ack_id: u64, credit: u32) -> Upstream {
@@ -67,7 +67,11 @@ pub(super) fn subscribe(ack_id: u64, credit: u32) -> Upstream {
 
 /// Returns the settlement of the subscription's oldest lease.
 fn settlement(world: &World, outcome: Outcome) -> Settle {
-    let delivery = world.hub.subscription_details(&jobs()).unwrap().leases[0]
+    let delivery = world
+        .hub
+        .subscription_details(&jobs(), world.now)
+        .unwrap()
+        .leases[0]
         .0
         .to_string();
     Settle {
@@ -441,7 +445,7 @@ fn a_workers_name_and_a_reason_are_accepted_up_to_their_limits() {
         );
     }
     assert_eq!(world.round_trip(&worker, named(128))[0], "ack 1");
-    let details = world.hub.subscription_details(&jobs()).unwrap();
+    let details = world.hub.subscription_details(&jobs(), world.now).unwrap();
     let name = details.leases[0].1.worker.as_ref().unwrap();
     assert_eq!(name.as_str(), "w".repeat(128));
 

@@ -704,3 +704,19 @@ async fn a_worker_that_answers_no_ping_gets_no_job_until_it_is_heard_and_keeps_i
     api.wait_for("jobs", json!({"waiting": 0})).await;
     api.expect("jobs", json!({"redelivered": 0})).await;
 }
+
+#[tokio::test]
+async fn the_retry_of_a_job_whose_only_worker_has_died_shows_as_due() {
+    let (site, api) = start("").await;
+    let settings = json!({"groups": ["in"], "ackWaitSeconds": 1});
+    api.create("jobs", settings).await;
+    api.publish("in", &["job"]).await;
+    api.take_one("jobs").await;
+    wait_for_gauge(&site, "due_retries", 1).await;
+    let series =
+        format!(r#"oncewire_subscription_oldest_due_seconds{{hub="{HUB}",subscription="jobs"}}"#);
+    wait_until(async || metric(&site, &series).await >= Some(1)).await;
+    api.expect("jobs", json!({"waiting": 0, "dueRetries": 1}))
+        .await;
+    assert!(api.get("jobs").await["oldestDueSeconds"].as_u64() >= Some(1));
+}

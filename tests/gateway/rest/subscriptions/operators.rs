@@ -307,6 +307,7 @@ async fn invalid_requests_get_an_error_that_names_their_fault_and_change_nothing
     let unchanging_status = async || {
         let mut status = api.get("jobs").await;
         status["oldestWaitingSeconds"].take();
+        status["oldestDueSeconds"].take();
         status
     };
     let before = unchanging_status().await;

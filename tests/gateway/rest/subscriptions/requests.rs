@@ -16,6 +16,7 @@ async fn a_subscription_is_created_changed_listed_and_deleted() {
         "backoffSeconds": [1, 5, 30], "outstandingMax": 100, "retentionSeconds": 604_800,
         "backlogBytesMax": created["backlogBytesMax"], "position": created["position"], "waiting": 0,
         "outstanding": 0, "leased": 0, "delayed": 0, "dead": 0, "lost": 0, "oldestWaitingSeconds": 0,
+        "dueRetries": 0, "oldestDueSeconds": 0,
         "stalled": false, "completed": 0, "redelivered": 0, "released": 0, "deadLettered": 0, "replayed": 0,
         "skipped": 0, "workers": 0, "backlogBytes": 0, "delaySeconds": 0, "paused": false, "ordered": false, "held": 0});
     assert_eq!(created, defaults);

@@ -261,7 +261,8 @@ fn settings_at(
     at: HubLocation,
     name: &SubscriptionName,
 ) -> Option<SubscriptionSettings> {
-    Some(world.nodes[at].hub()?.subscription(name)?.settings)
+    let hub = world.nodes[at].hub()?;
+    Some(hub.subscription(name, hub.time())?.settings)
 }
 
 fn toggle_pause(name: SubscriptionName, old: SubscriptionSettings) -> Action {

@@ -38,6 +38,11 @@ impl Parked {
         self.by_time.range(start..).next().map(|(time, _)| *time)
     }
 
+    /// Returns the number of messages whose `time` is `now` or earlier. It visits each of those.
+    pub fn count_through(&self, now: Time) -> usize {
+        self.by_time().take_while(|(time, _)| *time <= now).count()
+    }
+
     /// Returns the messages' reasons.
     pub fn reasons_mut(&mut self) -> impl Iterator<Item = &mut Option<ReasonRef>> {
         self.by_place

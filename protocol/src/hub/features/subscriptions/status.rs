@@ -32,6 +32,10 @@ pub struct SubscriptionStatus {
     pub leased: u64,
     /// The number of messages that wait for their next attempt.
     pub delayed: u64,
+    /// The number of delayed messages whose backoff or release delay is over.
+    pub due_retries: u64,
+    /// The longest time for which a waiting or delayed message has been due, in seconds, or 0 if none is.
+    pub oldest_due_seconds: u64,
     /// The number of dead letters.
     pub dead: u64,
     /// The number of messages, among all those, that are known to be unreadable. It is at least 1 while any
@@ -79,6 +83,7 @@ impl SubscriptionStatus {
         epoch: LogEpoch,
         budget: &MemoryBudget,
         held_max: usize,
+        now: Time,
     ) -> Self {
         let backlog = &subscription.backlog;
         let mut lost = 0;
@@ -93,6 +98,8 @@ impl SubscriptionStatus {
         };
         let held = subscription.order.held();
         let oldest_held = held.values().next().map(|message| message.published_at);
+        let oldest_waiting = oldest_held.or(backlog.first_published_at());
+        let first_due_at = first_due_at(subscription, oldest_waiting).unwrap_or(now);
         Self {
             name: subscription.name().clone(),
             settings: subscription.settings().clone(),
@@ -100,9 +107,11 @@ impl SubscriptionStatus {
             position: Position::new(epoch, ended_through),
             waiting: subscription.waiting_count(),
             held: held.len() as u64,
-            oldest_waiting: oldest_held.or(backlog.first_published_at()),
+            oldest_waiting,
             leased: subscription.leases.len() as u64,
             delayed: subscription.delayed.len() as u64,
+            due_retries: subscription.delayed.count_through(now) as u64,
+            oldest_due_seconds: now.0.saturating_sub(first_due_at.0) / 1_000,
             dead: subscription.dead.len() as u64,
             lost,
             is_stalled: is_stalled(subscription, budget, held_max),
@@ -183,6 +192,14 @@ pub fn blocking_group<'a>(
         return subscription.order.longest_group();
     }
     None
+}
+
+/// Returns the earliest time, past or future, at which a waiting or delayed message is due.
+fn first_due_at(subscription: &Subscription, oldest_waiting: Option<Time>) -> Option<Time> {
+    let delay_seconds = subscription.settings().delay_seconds.into();
+    let first_attempt = oldest_waiting.map(|time| time.plus_seconds(delay_seconds));
+    let retry = subscription.delayed.by_time().next().map(|(time, _)| time);
+    [first_attempt, retry].into_iter().flatten().min()
 }
 
 /// Returns an offset before which no message is waiting, held, leased or delayed, or `None` if none is.

@@ -109,3 +109,31 @@ fn the_leader_sleeps_until_the_first_job_is_due() {
 fn manual_a_million_jobs_that_are_not_due_take_at_most_10_mib() {
     expect_idle_with_jobs_that_are_not_due(1_000_000, 10_240 * KIB);
 }
+
+#[test]
+fn the_status_counts_each_kind_of_job_from_the_time_at_which_it_is_due() {
+    let mut world = world_with(SubscriptionSettings {
+        backoff_seconds: vec![5],
+        ..delayed_by(3)
+    });
+    let due_after = |world: &mut World, ms| {
+        world.pass_ms(ms);
+        let status = world.status("q");
+        (status.due_retries, status.oldest_due_seconds)
+    };
+    world.publish_numbers(0..2, 0);
+    assert_eq!(due_after(&mut world, 2_000), (0, 0));
+    assert_eq!(due_after(&mut world, 3_000), (0, 2));
+
+    let jobs = world.pull("q", 2);
+    world.execute(jobs[0].settle(Outcome::Abandon)).unwrap();
+    world.execute(jobs[1].settle(Outcome::Release)).unwrap();
+    world.publish_to("g", "new");
+    assert_eq!(due_after(&mut world, 999), (0, 0));
+    assert_eq!(due_after(&mut world, 1), (1, 0));
+    assert_eq!(due_after(&mut world, 5_000), (2, 5), "the released job");
+    world.pull_one("q");
+    assert_eq!(due_after(&mut world, 0), (1, 3), "the new job");
+    world.pull("q", 2);
+    assert_eq!(due_after(&mut world, 0), (0, 0));
+}

@@ -428,7 +428,7 @@ impl World {
     fn status(&self, subscription: &str) -> SubscriptionStatus {
         let status = self
             .hub
-            .subscription(&name(subscription))
+            .subscription(&name(subscription), self.now)
             .expect("a subscription");
         assert_eq!(status.imbalance(), 0, "{status:?}");
         status
@@ -695,7 +695,7 @@ fn a_hub_has_a_limited_number_of_subscriptions_and_lists_them_by_name() {
         world.execute(put("q0000", over("g"), SubscriptionStart::New)),
         Ok(CommandOutcome::Executed)
     );
-    let page = world.hub.subscriptions(Some(&name("q0007")), 2);
+    let page = world.hub.subscriptions(Some(&name("q0007")), 2, world.now);
     assert_eq!(
         page.into_iter()
             .map(|status| status.name)
@@ -715,7 +715,11 @@ fn a_subscription_has_a_limited_number_of_workers() {
         Err(SubscriptionError::TooManyWorkers.into())
     );
     world.add_worker("c0", 5, 0);
-    let workers = world.hub.subscription_details(&name("q")).unwrap().workers;
+    let workers = world
+        .hub
+        .subscription_details(&name("q"), world.now)
+        .unwrap()
+        .workers;
     assert_eq!(
         (workers.len(), workers[WORKERS_MAX - 1].credit),
         (WORKERS_MAX, 5),

@@ -53,7 +53,12 @@ impl World {
     /// Returns the action that completes all leases.
     pub(super) fn complete_leases(&self) -> Action {
         let mut settlements = Vec::new();
-        for (delivery, _) in self.hub.subscription_details(&name("q")).unwrap().leases {
+        for (delivery, _) in self
+            .hub
+            .subscription_details(&name("q"), self.now)
+            .unwrap()
+            .leases
+        {
             settlements.push(Settlement {
                 subscription: name("q"),
                 delivery,

@@ -191,7 +191,7 @@ fn the_log_decides_between_a_trim_and_a_subscription_from_the_first_message() {
         world.commit_all();
         assert_eq!(world.pull("first", 9).len(), usize::from(!is_trim_first));
         assert_eq!(
-            world.hub.subscription(&name("after")).is_some(),
+            world.hub.subscription(&name("after"), world.now).is_some(),
             !is_trim_first
         );
     }

@@ -40,7 +40,7 @@ fn set_silent(world: &mut World, client: &Client, is_silent: bool) {
 
 /// Returns `is_silent` of each worker of `q`.
 fn silences(hub: &Hub) -> Vec<bool> {
-    let details = hub.subscription_details(&name("q")).unwrap();
+    let details = hub.subscription_details(&name("q"), hub.time()).unwrap();
     Vec::from_iter(details.workers.iter().map(|worker| worker.is_silent))
 }
 

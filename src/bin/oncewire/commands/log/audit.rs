@@ -73,7 +73,7 @@ fn print_audit(hub: &HubName, folded: anyhow::Result<Hub>) -> Result<bool, Failu
                 imbalance => format!("NOT balanced, by {imbalance}"),
             };
             let sums = audit.sums().map(|(name, sum)| format!("\n  {name}: {sum}"));
-            let subscriptions = folded.subscriptions(None, usize::MAX);
+            let subscriptions = folded.subscriptions(None, usize::MAX, folded.time());
             let subscriptions: String = subscriptions.iter().map(format_subscription).collect();
             (
                 audit.is_balanced(),

@@ -378,6 +378,8 @@ fn format_details(subscription: &SubscriptionReport) -> String {
         ("workers", count(subscription.workers)),
         ("waiting", count(subscription.waiting)),
         ("oldest-waiting", format_oldest_waiting(subscription)),
+        ("due-retries", count(subscription.due_retries)),
+        ("oldest-due", format_age(subscription.oldest_due_seconds)),
         ("held", count(subscription.held)),
         ("blocking-group", list(subscription.blocking_group.as_ref())),
         ("leased", count(subscription.leased)),

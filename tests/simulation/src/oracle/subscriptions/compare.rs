@@ -100,10 +100,10 @@ impl Subscriptions {
             ));
         }
         for (name, queue) in &self.queues {
-            let Some(details) = hub.subscription_details(name) else {
+            let Some(details) = hub.subscription_details(name, hub.time()) else {
                 return Err(format!("{name} does not exist"));
             };
-            if let Err(what) = queue.compare(&details) {
+            if let Err(what) = queue.compare(&details, hub.time()) {
                 return Err(format!("{name} must have {what},\nbut is {details:?}"));
             }
         }
@@ -112,7 +112,7 @@ impl Subscriptions {
 }
 
 impl Queue {
-    fn compare(&self, details: &SubscriptionDetails) -> Result<(), String> {
+    fn compare(&self, details: &SubscriptionDetails, now: Time) -> Result<(), String> {
         let status = &details.status;
         expect("the settings", &status.settings, &self.settings)?;
         expect("the id", status.created, self.created)?;
@@ -123,6 +123,9 @@ impl Queue {
         let own_counts = [status.waiting, status.leased, status.delayed, status.dead];
         expect("the numbers of messages", own_counts, counts)?;
         expect("the held messages", status.held, self.held_count() as u64)?;
+        let is_due = |it: &&Stored| matches!(it.state, State::Delayed { until } if until <= now);
+        let due_retries = self.messages.values().filter(is_due).count() as u64;
+        expect("the due retries", status.due_retries, due_retries)?;
         expect("the imbalance", status.imbalance(), 0)?;
         expect(
             "an oldest waiting message",

@@ -440,7 +440,11 @@ impl Run {
     }
 
     fn toggle(&mut self, subscription: &str) {
-        let Some(status) = self.world.hub.subscription(&name(subscription)) else {
+        let Some(status) = self
+            .world
+            .hub
+            .subscription(&name(subscription), self.world.now)
+        else {
             return;
         };
         let mut new = status.settings.clone();
