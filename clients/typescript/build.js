@@ -51,7 +51,7 @@ const minified = {
   minify: true,
   sourcemap: true,
   sourcesContent: false,
-  lineLimit: 200,
+  lineLimit: 500,
 };
 await build({
   ...minified,
