@@ -496,7 +496,8 @@ export class OncewireClient {
   /**
    * Runs `handler` for the jobs of a durable subscription, until SIGTERM,
    * SIGINT, `options.signal` or `close` stops it. Resolves when all handlers
-   * have stopped, and rejects as the iteration of `subscribe` does.
+   * have stopped or are stuck. Rejects as the iteration of `subscribe` does, and
+   * with a `WorkerStuckError` if stuck handlers leave no room for a job.
    */
   async work<Json = any>(
     name: string,

@@ -283,10 +283,10 @@ export interface ClientEvents {
    */
   backlog: Backlog;
   /**
-   * The store, `getUrl`, a renewal, a listener or a job's handler has failed, or
-   * a blocked event loop or a slow link has cost a lease. The client carries on,
-   * except after an `AccessDeniedError`. Without a listener, it goes to the
-   * console.
+   * The store, `getUrl`, a renewal, a listener or a job's handler has failed, a
+   * blocked event loop or a slow link has cost a lease, or a handler has
+   * outlived its lease. The client carries on, except after an
+   * `AccessDeniedError`. Without a listener, it goes to the console.
    */
   error: Error;
   /** For debugging and visualisation. Tokens are left out. */

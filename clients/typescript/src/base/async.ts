@@ -113,6 +113,11 @@ export class Queue<T> {
     });
   }
 
+  /** Removes and returns the items that no reader has taken. */
+  takeAll(): T[] {
+    return this.#items.splice(0);
+  }
+
   end(): void {
     this.#isEnded = true;
     for (const reader of this.#readers.splice(0)) reader(undefined);

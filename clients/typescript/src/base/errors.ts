@@ -96,6 +96,24 @@ export class ClosedError extends Error {
 }
 
 /**
+ * `work` can run no more jobs, because all of its handlers still run
+ * `graceSeconds` after `renewForSeconds`. Only the end of the process stops them.
+ */
+export class WorkerStuckError extends Error {
+  override readonly name = "WorkerStuckError";
+
+  constructor(
+    readonly subscription: string,
+    /** The key of each handler's job. */
+    readonly keys: string[],
+  ) {
+    super(
+      `all handlers of ${subscription} still run after renewForSeconds and graceSeconds, with the jobs ${keys.join(", ")}`,
+    );
+  }
+}
+
+/**
  * Messages are gone, because too many were left unread. A new call of
  * `messages()` continues after them.
  */

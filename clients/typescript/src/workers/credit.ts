@@ -8,6 +8,9 @@
  * one at a time.
  */
 
+/** The gateway's limit for a worker's credit. */
+export const CREDIT_MAX = 1_000;
+
 /** A renewal is late once it has taken this share of its lease. */
 export const LATE_SHARE = 1 / 4;
 
@@ -27,6 +30,8 @@ const LONG_SHARE_MAX = 16;
 const LONG_SHARE_GROWTH = 4;
 
 export class Credit {
+  /** The part that the application can't use at present. See `overrun.ts`. */
+  withheld = 0;
   /** What the application has asked for. */
   readonly #max: number;
   /** The limit on the jobs that are on the way, or are not long yet. */
@@ -48,9 +53,10 @@ export class Credit {
     countJobsFrom: (unhinderedShare: number) => number,
   ): number | undefined {
     if (this.#pause) return undefined;
-    if (this.#window >= this.#max) return this.#max;
+    const usable = Math.max(this.#max - this.withheld, 0);
+    if (this.#window >= usable) return usable;
     const longJobs = countJobsFrom(this.#longShare);
-    return Math.min(this.#window + longJobs, this.#max);
+    return Math.min(this.#window + longJobs, usable);
   }
 
   pause(): void {

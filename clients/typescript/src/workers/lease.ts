@@ -62,6 +62,9 @@ const MISSED =
 
 const OVERDUE = "the job has run for longer than renewForSeconds";
 
+const OVERRUN =
+  "still runs although its lease has ended; no job takes its place until it returns";
+
 const BLOCKED = "the event loop was blocked";
 
 const ABANDONED =
@@ -149,6 +152,8 @@ export class Lease {
   holder: "loop" | "handler" | undefined;
   /** True while a handler runs, after which `work` settles the job if need be. */
   isInHandler = false;
+  /** True once `renewForSeconds` has cancelled the job. */
+  isOverdue = false;
   /** The time from `#unhinderedSince` to the last renewal's ack, in leases. */
   unhinderedShare = 0;
   readonly #delivery: Delivery;
@@ -246,9 +251,18 @@ export class Lease {
     return this.isOpen && this.#msUntil(share) <= 0;
   }
 
+  get lengthMs(): number {
+    return this.#delivery.waitSeconds * 1_000;
+  }
+
+  /** What is left of `renewForSeconds`. */
+  get msUntilLimit(): number {
+    return Math.max(this.#renewUntil - performance.now(), 0);
+  }
+
   /** The share of the lease that may be gone. */
   get spentShare(): number {
-    return msSince(this.#countedFrom) / this.#lengthMs;
+    return msSince(this.#countedFrom) / this.lengthMs;
   }
 
   /** True if it was settled, other than as complete, before any cancellation. */
@@ -413,6 +427,13 @@ export class Lease {
     this.#hasReported = true;
   }
 
+  /** Emits that the job's code has outlived this lease. */
+  reportOverrun(): void {
+    const { key, subscription } = this.job;
+    const message = `job ${key} of ${subscription} ${OVERRUN}`;
+    this.#owner.onError(new RefusedError("Stale", message));
+  }
+
   /** Tells the application to stop working on the job. */
   cancel(reason: unknown): void {
     abortWith(this.#abort, reason);
@@ -428,7 +449,7 @@ export class Lease {
     this.#stopRenewing();
     this.#timer = setTimeout(
       () => this.end(),
-      Math.min(this.#lengthMs, 2 ** 31 - 1),
+      Math.min(this.lengthMs, 2 ** 31 - 1),
     );
   }
 
@@ -458,7 +479,7 @@ export class Lease {
     const { waitSeconds } = this.#delivery;
     this.#measureBlock();
     // A shorter block leaves time for the next renewal.
-    if (this.#blockedMs < this.#lengthMs / 2) return;
+    if (this.#blockedMs < this.lengthMs / 2) return;
     if (error.message.includes(BLOCKED)) return;
     const seconds = this.#blockedMs / 1_000;
     addCause(
@@ -468,17 +489,13 @@ export class Lease {
     this.report(error);
   }
 
-  get #lengthMs(): number {
-    return this.#delivery.waitSeconds * 1_000;
-  }
-
   get #lateMs(): number {
-    return LATE_SHARE * this.#lengthMs;
+    return LATE_SHARE * this.lengthMs;
   }
 
   /** The time until this share of the lease may be gone. */
   #msUntil(share: number): number {
-    return share * this.#lengthMs - msSince(this.#countedFrom);
+    return share * this.lengthMs - msSince(this.#countedFrom);
   }
 
   #measureBlock(): void {
@@ -510,7 +527,7 @@ export class Lease {
     if (this.#unansweredRenewals === 0) return true;
     if (this.#unansweredRenewals >= UNANSWERED_RENEWALS_MAX) return false;
     const sentAt = this.#latestRenewal?.sentAt?.monotonic ?? Infinity;
-    return performance.now() - sentAt >= this.#lengthMs / RENEWALS_PER_LEASE;
+    return performance.now() - sentAt >= this.lengthMs / RENEWALS_PER_LEASE;
   }
 
   /** Renewals go on, because the lease may have lasted, and the job still runs. */
@@ -530,6 +547,7 @@ export class Lease {
       // back, so that it loses no attempt.
       void this.giveBack();
     } else {
+      this.isOverdue = true;
       this.leaveReason(OVERDUE);
       this.end(new RefusedError("Stale", OVERDUE));
     }
@@ -581,7 +599,7 @@ export class Lease {
   #measureUnhindered(): void {
     const now = performance.now();
     if (this.#isRenewalLate()) this.#unhinderedSince = now;
-    this.unhinderedShare = (now - this.#unhinderedSince) / this.#lengthMs;
+    this.unhinderedShare = (now - this.#unhinderedSince) / this.lengthMs;
   }
 
   #onRenewed(sentAt: Moment): void {

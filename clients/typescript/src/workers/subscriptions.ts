@@ -32,9 +32,9 @@ export interface SubscribeOptions {
   /** How many unsettled jobs this client may have. Default: 1. */
   credit?: number;
   /**
-   * How long a job's lease is renewed, in seconds. A job that hangs goes to
-   * another worker after that, and one that has waited for as long is released.
-   * Default: no limit.
+   * The time limit for a job, in seconds. At the first renewal after it,
+   * `job.signal` is aborted, and the lease is left to run out. A job that has
+   * waited for as long is released. Default: no limit.
    */
   renewForSeconds?: number;
   /**
@@ -145,6 +145,12 @@ export class Worker {
     this.updateCredit();
   }
 
+  /** Lowers the credit by `credit`. A negative number undoes that. */
+  withhold(credit: number): void {
+    this.#credit.withheld += credit;
+    this.updateCredit();
+  }
+
   /**
    * Tells the gateway the credit, if that has changed. Only a pause does not
    * wait for the previous request.
@@ -161,7 +167,7 @@ export class Worker {
 
     const asked = { credit, isAnswered: false };
     this.#asked = asked;
-    const answer = isPause ? this.#leave() : this.#subscribe(credit);
+    const answer = credit ? this.#subscribe(credit) : this.#leave();
     void answer.then(() => {
       if (this.#asked !== asked) return;
       asked.isAnswered = true;
@@ -170,6 +176,7 @@ export class Worker {
         this.#clearAt = performance.now();
       }
       this.updateCredit();
+      if (this.#credit.withheld > 0) this.#releaseWaiting();
     });
   }
 
@@ -227,6 +234,13 @@ export class Worker {
     this.#wakers.add(resolve);
     await Promise.race([lease.renew(), promise]);
     this.#wakers.delete(resolve);
+  }
+
+  /** Releases the jobs that were granted before the credit was lowered. */
+  #releaseWaiting(): void {
+    for (const lease of this.#leases.takeAll()) {
+      if (lease.isOpen) void lease.giveBack();
+    }
   }
 
   #stop(): void {

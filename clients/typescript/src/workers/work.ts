@@ -3,7 +3,9 @@ import { stopOnSignals } from "#signals";
 
 import { checkOptions } from "../base/arguments.js";
 import { deferred, within } from "../base/async.js";
+import { WorkerStuckError } from "../base/errors.js";
 import type { Stoppable } from "../base/signals.js";
+import { CREDIT_MAX } from "./credit.js";
 import {
   abandonAtExit,
   checkGrace,
@@ -13,14 +15,12 @@ import {
   type Lease,
   STOP_MS,
 } from "./lease.js";
+import { Overrun } from "./overrun.js";
 import type {
   SubscribeOptions,
   Subscriptions,
   Worker,
 } from "./subscriptions.js";
-
-/** The gateway's limit for a worker's credit. */
-const CONCURRENCY_MAX = 1_000;
 
 /**
  * Unless it settles the job itself, the job is completed when it returns. It is
@@ -34,7 +34,8 @@ export interface WorkOptions extends Omit<SubscribeOptions, "credit"> {
   /**
    * How long running jobs may go on once the worker is told to stop. Then
    * `job.signal` is aborted. A second SIGTERM or SIGINT ends this time.
-   * Default: 25.
+   * It is also how long a handler may outlast `renewForSeconds` before it
+   * counts as stuck. Default: 25.
    */
   graceSeconds?: number;
   /**
@@ -68,8 +69,8 @@ export async function work(
   if (typeof handler !== "function") {
     throw new TypeError("the handler must be a function that takes a job");
   }
-  if (!(concurrency >= 1 && concurrency <= CONCURRENCY_MAX)) {
-    throw new TypeError(`concurrency must be from 1 to ${CONCURRENCY_MAX}`);
+  if (!(concurrency >= 1 && concurrency <= CREDIT_MAX)) {
+    throw new TypeError(`concurrency must be from 1 to ${CREDIT_MAX}`);
   }
   if (signal?.aborted) return;
 
@@ -82,7 +83,7 @@ export async function work(
   signal?.addEventListener("abort", stop);
   const stopListening = signal ? undefined : stopOnSignals(runner);
   try {
-    await runner.run(concurrency);
+    await runner.run(name, concurrency);
   } finally {
     signal?.removeEventListener("abort", stop);
     stopListening?.();
@@ -95,7 +96,15 @@ class Runner implements Stoppable {
   readonly #handler: JobHandler;
   readonly #running = new Set<Lease>();
   readonly #stopped = deferred();
-  #graceSeconds: number;
+  /** The jobs whose handlers have outlasted the time limit and the grace time. */
+  readonly #stuck = new Set<Job>();
+  /** Resolves when each lane has ended or is stuck. */
+  readonly #halted = deferred();
+  /** The number of lanes that have not ended. */
+  #lanes = 0;
+  #failure: unknown;
+  #isToldToStop = false;
+  readonly #graceSeconds: number;
 
   constructor(worker: Worker, handler: JobHandler, graceSeconds: number) {
     this.#worker = worker;
@@ -103,19 +112,21 @@ class Runner implements Stoppable {
     this.#graceSeconds = graceSeconds;
   }
 
-  async run(concurrency: number): Promise<void> {
-    const lanes = Array.from({ length: concurrency }, () => this.#runLane());
-    const results = await Promise.allSettled(lanes);
+  async run(name: string, concurrency: number): Promise<void> {
+    for (let lane = 0; lane < concurrency; lane++) void this.#runLane();
+    await this.#halted.promise;
+    if (this.#stuck.size === concurrency && !this.#isToldToStop) {
+      const keys = [...this.#stuck].map((job) => job.key);
+      this.#failure = new WorkerStuckError(name, keys);
+    }
     await within(STOP_MS, this.#worker.close());
     this.#stopped.resolve();
-    for (const result of results) {
-      if (result.status === "rejected") throw result.reason;
-    }
+    if (this.#failure) throw this.#failure;
   }
 
   stop(): Promise<boolean> {
-    const seconds = this.#graceSeconds;
-    this.#graceSeconds = 0;
+    const seconds = this.#isToldToStop ? 0 : this.#graceSeconds;
+    this.#isToldToStop = true;
     void this.#worker.close();
     return drain(this.#running, this.#stopped.promise, seconds);
   }
@@ -126,10 +137,23 @@ class Runner implements Stoppable {
   }
 
   async #runLane(): Promise<void> {
+    this.#lanes++;
+    try {
+      await this.#runJobs();
+    } catch (error) {
+      this.#failure ??= error;
+    }
+    this.#lanes--;
+    this.#checkHalted();
+  }
+
+  async #runJobs(): Promise<void> {
     const begin = async (lease: Lease) => {
       lease.begin("handler", this.#graceSeconds);
       this.#running.add(lease);
-      await this.#runJob(lease);
+      const returned = this.#runJob(lease);
+      await Promise.race([returned, lease.ended]);
+      if (lease.isInHandler) await this.#waitForOverrun(lease, returned);
     };
     for (;;) {
       const lease = await this.#worker.next(begin);
@@ -137,6 +161,23 @@ class Runner implements Stoppable {
       await lease.settled();
       this.#running.delete(lease);
     }
+  }
+
+  /** Waits for a handler that has outlived its lease. */
+  async #waitForOverrun(lease: Lease, returned: Promise<void>): Promise<void> {
+    const overrun = new Overrun(lease, returned);
+    void overrun.withhold(this.#worker, 1);
+    void overrun.report();
+    if (await overrun.outlastsLimitBy(this.#graceSeconds)) {
+      this.#stuck.add(lease.job);
+      this.#checkHalted();
+    }
+    await returned;
+    this.#stuck.delete(lease.job);
+  }
+
+  #checkHalted(): void {
+    if (this.#stuck.size === this.#lanes) this.#halted.resolve();
   }
 
   /** Calls the handler, and begins to settle the job if that has not. */
