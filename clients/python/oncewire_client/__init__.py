@@ -14,6 +14,7 @@ from ._errors import (
     StreamEnded,
     Unauthorized,
     Unavailable,
+    WorkerStuck,
 )
 from ._hub import AsyncHub, SubscriptionSettings
 from ._job import AsyncJob, Job
@@ -36,5 +37,6 @@ __all__ = [
     "SubscriptionSettings",
     "Unauthorized",
     "Unavailable",
+    "WorkerStuck",
     "stream_texts",
 ]

@@ -8,7 +8,7 @@ STALE_CODE = "Error.Delivery.Stale"
 
 
 class OncewireError(Exception):
-    """The base of all errors that come from the gateway or the network."""
+    """The base of all errors that come from the gateway, the network or a worker."""
 
 
 class Unavailable(OncewireError):
@@ -21,6 +21,24 @@ class OutcomeUnknown(OncewireError):
     """The request was sent, but no retry got a response. It may have taken effect, or
     may still. Repeat it only with a message id.
     """
+
+
+class WorkerStuck(OncewireError):
+    """`work` can run no more jobs, because all of its handlers still run `grace_seconds`
+    after `renew_for_seconds`. Only the end of the process stops them.
+    """
+
+    def __init__(self, subscription: str, keys: list[str]) -> None:
+        super().__init__(subscription, keys)
+        self.subscription = subscription
+        self.keys = keys
+        """The key of each handler's job."""
+
+    def __str__(self) -> str:
+        return (
+            f"All handlers of {self.subscription} still run after renew_for_seconds and"
+            f" grace_seconds, with the jobs {', '.join(self.keys)}."
+        )
 
 
 class Refused(OncewireError):

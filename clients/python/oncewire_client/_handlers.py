@@ -6,6 +6,7 @@ import inspect
 import logging
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -13,7 +14,7 @@ from typing import NoReturn
 
 from ._job import AsyncJob, Job
 from ._rest import Rest
-from ._threads import Pool
+from ._threads import Pool, in_thread
 from ._worker import STOPPED, TICK_SECONDS, Attempt, Options, Worker
 
 Handler = Callable[[Job], object]
@@ -106,6 +107,8 @@ class TaskWorker(Worker):
         self._tasks: set[asyncio.Task[None]] = set()
         self._loop_has_run = True
         self._has_reported_block = False
+        # A task that ends only when `asyncio.run` cancels all tasks.
+        self._sentinel: asyncio.Task[object] | None = None
 
     def _launch(self, attempt: Attempt) -> None:
         def create_task() -> None:
@@ -121,6 +124,26 @@ class TaskWorker(Worker):
         self._loop.call_soon(sys.exit)
         while True:
             await asyncio.sleep(TICK_SECONDS)
+
+    def _leave_handlers(self) -> None:
+        # At its end, `asyncio.run` waits for each registered task, so WorkerStuck would
+        # never get out of it. "Extending asyncio" documents this function.
+        for task in self._tasks:
+            asyncio._unregister_task(task)
+        self._sentinel = self._loop.create_task(asyncio.Event().wait())
+        # Python closes the coroutines that it collects at the exit, and a handler that
+        # catches everything would then spin. It collects nothing that a thread holds.
+        in_thread(self._hold_tasks)
+        super()._leave_handlers()
+
+    def _hold_tasks(self) -> None:
+        while self._tasks:
+            time.sleep(TICK_SECONDS)
+
+    def _is_exiting(self) -> bool:
+        if self._sentinel and self._sentinel.done() and not self._loop.is_closed():
+            return True
+        return super()._is_exiting()
 
     def _tick(self) -> None:
         self._watch_loop()

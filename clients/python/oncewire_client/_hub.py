@@ -404,6 +404,10 @@ class AsyncHub(Operations):
         `renew_for_seconds`. The worker outlasts outages, but raises a refusal, such as
         NotFound.
 
+        A handler counts towards `concurrency` until it returns. If all of them still
+        run `grace_seconds` after that time limit, this raises WorkerStuck. If they then
+        keep the main thread from exiting, the process is ended with the status 1.
+
         Cancelling this call or closing the hub stops the worker. So does SIGTERM, which
         then raises SystemExit, unless the program has its own handler. The worker
         releases the jobs that it has not begun, and gives the others `grace_seconds`. A

@@ -61,6 +61,15 @@ class Process:
         self._is_terminating = False
         return must_exit
 
+    def force_exit(self) -> NoReturn:
+        """Gives all jobs back, and exits without waiting for any thread or task."""
+        try:
+            self._on_exit()
+            sys.stdout.flush()
+            sys.stderr.flush()
+        finally:
+            os._exit(1)
+
     def install_hooks(self) -> None:
         atexit.register(self._on_exit)
         if hasattr(os, "register_at_fork"):

@@ -9,6 +9,9 @@ to pools.
 
 A worker has ended once its jobs are settled, or the cleanup time is over. If a handler
 still runs then, the supervisor keeps its lease until it stops or the process exits.
+
+A worker also ends if all of its handlers are *stuck*: they still run a grace time after
+their time limit. The supervisor then makes sure that they can't hold up the exit.
 """
 
 import abc
@@ -26,7 +29,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from ._errors import LeaseLost, OncewireError, Refused, Unavailable
+from ._errors import LeaseLost, OncewireError, Refused, Unavailable, WorkerStuck
 from ._lease import Lease, Moment, State, reason_of
 from ._message import from_json
 from ._process import exit_child, process
@@ -53,6 +56,8 @@ GRACE_SECONDS = 25
 CLEANUP_SECONDS = 3.0
 # A job that a stop has interrupted has not failed, so it skips the backoff.
 STOPPED_DELAY_SECONDS = 1
+# A handler may outlive its lease for this long unnoticed, for example to clean up.
+OVERRUN_SECONDS = 1.0
 REQUEST_THREADS_MAX = 32
 # A worker takes no jobs while its event loop is blocked for longer.
 BLOCKED_SECONDS_MAX = 1.0
@@ -106,6 +111,10 @@ class Attempt:
         self.message = message
         self.lease = Lease(message["delivery"], pulled_at)
         self.renew_until = time.monotonic() + renew_for_seconds
+        self.key: str = message["delivery"]["id"].rpartition(".")[0]
+        # Since when the handler has been running without its job.
+        self.overrun_since = math.inf
+        self.is_overrun_reported = False
         self.phase = Phase.WAITING
         # True if it was launched too late, and waits for a renewal to be launched again.
         self.is_late = False
@@ -123,12 +132,16 @@ class Attempt:
             self.phase = new
             return True
 
+    def has_overrun(self, seconds: float) -> bool:
+        """True if the handler still runs this long after both the end of its lease and
+        its time limit.
+        """
+        since = max(self.overrun_since, self.renew_until)
+        return self.phase is Phase.RUNNING and time.monotonic() >= since + seconds
+
     def __str__(self) -> str:
         delivery = self.message["delivery"]
-        key = delivery["id"].rpartition(".")[0]
-        return (
-            f"Attempt {delivery['attempt']} of job {key} in {delivery['subscription']}"
-        )
+        return f"Attempt {delivery['attempt']} of job {self.key} in {delivery['subscription']}"
 
 
 class Worker(abc.ABC):
@@ -154,6 +167,9 @@ class Worker(abc.ABC):
         self._interruptions = 0
         self._failure: BaseException | None = None
         self._has_ended = False
+        # True once WorkerStuck has been raised in the main thread.
+        self._guards_exit = False
+        self._exit_wait_seconds = 0.0
         # How long the event loop of the handlers, if they have one, has not run.
         self._blocked_seconds = 0.0
 
@@ -169,6 +185,8 @@ class Worker(abc.ABC):
         finally:
             self.stop()
             must_exit = is_listening and process.unlisten()
+        if isinstance(self._failure, WorkerStuck):
+            self._leave_handlers()
         if self._failure is not None:
             raise self._failure
         if must_exit:
@@ -237,6 +255,15 @@ class Worker(abc.ABC):
     @abc.abstractmethod
     async def _exit(self) -> NoReturn:
         """Unwinds the program after SIGTERM."""
+
+    def _leave_handlers(self) -> None:
+        """Lets the program exit although its handlers still run."""
+        self._guards_exit = threading.current_thread() is threading.main_thread()
+
+    def _is_exiting(self) -> bool:
+        """True if the program is over, apart from waiting for threads or tasks."""
+        # Python joins an executor's threads before there is any public sign of the exit.
+        return getattr(threading, "_SHUTTING_DOWN", False)
 
     def _begin(self, attempt: Attempt) -> bool:
         """Returns False if the handler must not be called."""
@@ -315,8 +342,31 @@ class Worker(abc.ABC):
             self._check(attempt)
         if self._is_stopping():
             self._has_room.set()
+        else:
+            self._check_overruns()
         if self._is_past_grace(CLEANUP_SECONDS):
             self._has_ended = True
+        if self._guards_exit and self._is_exiting():
+            self._limit_exit_wait()
+
+    def _check_overruns(self) -> None:
+        """Ends the worker if all of its handlers are stuck."""
+        grace_seconds = self._options.grace_seconds
+        stuck = []
+        for attempt in self._attempts.copy():
+            _note_overrun(attempt)
+            if attempt.is_overrun_reported and attempt.has_overrun(grace_seconds):
+                stuck.append(attempt.key)
+        if len(stuck) == self._options.concurrency:
+            self.stop(WorkerStuck(self._options.subscription, stuck))
+            self._has_ended = True
+
+    def _limit_exit_wait(self) -> None:
+        """Python would wait for ever for a thread or task in which a handler is stuck."""
+        self._exit_wait_seconds += TICK_SECONDS
+        if self._exit_wait_seconds >= self._options.grace_seconds + CLEANUP_SECONDS:
+            log.error("The exit is held up, and is now forced", exc_info=self._failure)
+            process.force_exit()
 
     def _close(self) -> None:
         self._renewals.close()
@@ -461,6 +511,26 @@ class Worker(abc.ABC):
     def _remove(self, attempt: Attempt) -> None:
         self._attempts.discard(attempt)
         self._has_room.set()
+
+
+def _note_overrun(attempt: Attempt) -> None:
+    """Notes when a handler outlives its lease, and warns once if that lasts."""
+    lease = attempt.lease
+    if attempt.phase is not Phase.RUNNING or attempt.is_overrun_reported:
+        return
+    if not lease.has_ended and not lease.is_taken:
+        return
+    now = time.monotonic()
+    attempt.overrun_since = min(attempt.overrun_since, now)
+    # A handler that has settled its job may go on until the time limit.
+    is_allowed = not lease.is_taken and now < attempt.renew_until
+    if is_allowed or now < attempt.overrun_since + OVERRUN_SECONDS:
+        return
+    attempt.is_overrun_reported = True
+    log.warning(
+        "%s still runs although its lease has ended. No job takes its place until it returns",
+        attempt,
+    )
 
 
 def _log_failure(attempt: Attempt, error: BaseException | None) -> None:
