@@ -465,6 +465,35 @@ test("the samples for ordered and delayed jobs do what the page says", async (t)
   assert.deepEqual([delaySeconds, waiting], [900, 6]);
 });
 
+test("two replicas of the sample for a repeated job queue each tick once", async (t) => {
+  const { reader, env } = await withOurClients(t);
+  const guide = page("docs/guides/subscriptions.md");
+  await reader.paste("ticks.py", guide.block("python", "PERIOD_SECONDS"));
+  const replicas = [1, 2].map(() => reader.run("python ticks.py", { env }));
+  const duplicates = () =>
+    replicas
+      .flatMap(({ lines }) => lines)
+      .filter((line) => line.endsWith("duplicate"));
+  await until("two ticks from both replicas", () => duplicates().length >= 2);
+  const shared = duplicates().map((line) => parseInt(line));
+  const waiting = await reader
+    .run("oncewire subscription messages cleanup --state waiting")
+    .done();
+  for (const tick of shared) {
+    const jobs = waiting.filter((line) => line.includes(`${tick}}`));
+    assert.equal(jobs.length, 1, waiting.join("\n"));
+  }
+});
+
+test("the sample's trace continues in its worker", async (t) => {
+  const { reader, env } = await withOurClients(t);
+  const guide = page("docs/operations/traces.md");
+  await reader.paste("shop.py", guide.block("python"));
+  const shop = reader.run("python shop.py", { env });
+  await shop.printed(/^worker/);
+  assert.match(shop.lines.join(), /^publisher (?!0{32})(\w{32}),worker \1$/);
+});
+
 test("the samples for history do what the page says", async (t) => {
   const [{ reader, env }, guide] = [
     await withOurClients(t),
