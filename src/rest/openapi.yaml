@@ -1424,6 +1424,7 @@ components:
               deliveriesMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/deliveriesMax" }
               backoffSeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/backoffSeconds" }
               outstandingMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/outstandingMax" }
+              deliveriesPerSecond: { $ref: "#/components/schemas/SubscriptionSettings/properties/deliveriesPerSecond" }
               retentionSeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/retentionSeconds" }
               backlogMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/backlogMax" }
               backlogBytesMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/backlogBytesMax" }
@@ -1922,6 +1923,14 @@ components:
           minimum: 1
           maximum: 1000
           default: 100
+        deliveriesPerSecond:
+          description: >
+            The limit on new leases for all workers together, retries included. They are spread evenly: a quiet time saves up at most
+            a tenth of a second's worth, or one lease. `null`, the default, means no limit.
+          type: number
+          nullable: true
+          minimum: 0
+          exclusiveMinimum: true
         retentionSeconds:
           description: The age at which a message dies, and how long a dead letter is kept. A lower value holds only for later messages.
           type: integer
@@ -1969,6 +1978,7 @@ components:
         deliveriesMax: { type: integer }
         backoffSeconds: { type: array, items: { type: integer } }
         outstandingMax: { type: integer }
+        deliveriesPerSecond: { type: number }
         retentionSeconds: { type: integer }
         backlogMax: { type: integer }
         backlogBytesMax: { type: integer }
@@ -1986,7 +1996,7 @@ components:
         oldestWaitingSeconds: { type: integer, description: "The age of the oldest waiting message, or 0 if none waits." }
         dueRetries: { type: integer, description: The delayed messages whose backoff or release delay is over. }
         oldestDueSeconds: { type: integer, description: "The longest time for which a waiting or delayed message has been due, or 0 if none is." }
-        stalled: { type: boolean, description: "No further message is started, because too many are held, delayed or dead, or held ones fill the backlog. Held messages don't stall it while all workers are busy." }
+        stalled: { type: boolean, description: "No further message is started, because too many are held, delayed or dead, or held ones fill the backlog. Held messages don't stall it while all workers are busy, or wait for `deliveriesPerSecond`." }
         blockingGroup: { type: string, description: "If held messages stall it: the group with the most." }
         completed: { type: integer }
         redelivered: { type: integer, description: Attempts after a message's first. }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use oncewire_protocol::hub::{SettingsError, SubscriptionStatus};
-use oncewire_protocol::log::{MessageKey, SubscriptionSettings, Time};
+use oncewire_protocol::log::{DeliveryRate, MessageKey, SubscriptionSettings, Time};
 use serde::{Deserialize, Deserializer, Serialize};
 use url::Url;
 
@@ -19,6 +19,8 @@ pub struct SubscriptionReport {
     pub deliveries_max: u32,
     pub backoff_seconds: Vec<u32>,
     pub outstanding_max: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deliveries_per_second: Option<f64>,
     pub retention_seconds: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backlog_max: Option<u64>,
@@ -63,6 +65,7 @@ impl SubscriptionReport {
             deliveries_max: settings.deliveries_max,
             backoff_seconds: settings.backoff_seconds,
             outstanding_max: settings.outstanding_max,
+            deliveries_per_second: settings.deliveries_per_second.map(DeliveryRate::per_second),
             retention_seconds: settings.retention_seconds,
             backlog_max: settings.backlog_max,
             backlog_bytes_max: settings.backlog_bytes_max,
@@ -147,6 +150,8 @@ pub(super) struct NamedSettings {
     #[serde(skip_serializing_if = "Given::is_absent")]
     outstanding_max: Given<u32>,
     #[serde(skip_serializing_if = "Given::is_absent")]
+    deliveries_per_second: Given<Option<f64>>,
+    #[serde(skip_serializing_if = "Given::is_absent")]
     retention_seconds: Given<u32>,
     #[serde(skip_serializing_if = "Given::is_absent")]
     backlog_max: Given<Option<u64>>,
@@ -180,6 +185,8 @@ impl NamedSettings {
         if self.backlog_bytes_max.or(0) > bytes_max {
             return Err(InvalidSettings::BacklogTooLarge(bytes_max));
         }
+        let old_rate = old.deliveries_per_second.map(DeliveryRate::per_second);
+        let rate = self.deliveries_per_second.or(old_rate);
         let settings = SubscriptionSettings {
             groups: self.groups.or(old.groups),
             ack_wait_seconds: self.ack_wait_seconds.or(old.ack_wait_seconds),
@@ -192,6 +199,7 @@ impl NamedSettings {
             delay_seconds: self.delay_seconds.or(old.delay_seconds),
             paused: self.paused.or(old.paused),
             ordered: self.ordered.or(old.ordered),
+            deliveries_per_second: rate.map(DeliveryRate::new),
         };
         settings.validate()?;
         Ok(settings)

@@ -154,6 +154,7 @@ fn a_subscription_is_created_changed_listed_and_deleted() {
         "backoff-seconds",
         "outstanding-max",
         "retention-seconds",
+        "deliveries-per-second",
         "delay-seconds",
     ] {
         let value = created
@@ -228,6 +229,16 @@ fn errors_say_what_is_wrong() {
         ("create mailer --group mail --ordered", 1, "ordered"),
         ("update mailer --ordered", 2, "--ordered"),
         ("update mailer --delay-seconds 604800", 2, "delaySeconds"),
+        (
+            "update mailer --deliveries-per-second 0",
+            2,
+            "deliveriesPerSecond",
+        ),
+        (
+            "update mailer --deliveries-per-second nan",
+            2,
+            "--deliveries-per-second",
+        ),
         ("pause nobody", 1, "not found"),
         ("show nobody", 1, "not found"),
         ("delete mailer --hub other", 1, "hub other"),
@@ -302,10 +313,20 @@ fn an_update_changes_only_the_given_settings() {
     for (flags, name, value) in [
         ("--deliveries-max 2", "deliveriesMax", json!(2)),
         ("--backlog-bytes-max 70000", "backlogBytesMax", json!(70000)),
+        (
+            "--deliveries-per-second 0.5",
+            "deliveriesPerSecond",
+            json!(0.5),
+        ),
         ("--paused", "paused", json!(true)),
         ("--delay-seconds 60", "delaySeconds", json!(60)),
         ("--paused false", "paused", json!(false)),
         ("--backlog-max none", "backlogMax", Value::Null),
+        (
+            "--deliveries-per-second none",
+            "deliveriesPerSecond",
+            Value::Null,
+        ),
     ] {
         let output = dev.subscription_ok(&format!("update mailer {flags}"));
         assert!(

@@ -39,6 +39,7 @@ class SubscriptionSettings(TypedDict, total=False):
     deliveries_max: int
     backoff_seconds: Sequence[int]
     outstanding_max: int
+    deliveries_per_second: float | None
     retention_seconds: int
     backlog_max: int | None
     backlog_bytes_max: int
@@ -250,7 +251,7 @@ class Operations:
         self, name: str, **settings: Unpack[SubscriptionSettings]
     ) -> dict[str, Any]:
         """Changes only the given settings, such as `paused=True`. `backlog_max=None`
-        removes that limit.
+        or `deliveries_per_second=None` removes that limit.
         """
         return await self._object(
             "PATCH", _subscription_path(name), _encode_settings(settings)

@@ -151,6 +151,13 @@ def test_a_retry_that_the_gateway_may_have_forgotten_is_not_executed(hub):
     assert data_in(hub, "room.1") == ["recent"]
 
 
+def test_a_rate_of_deliveries_is_set_and_removed(admin):
+    created = admin.put_subscription("jobs", ["room.1"], deliveries_per_second=0.5)
+    assert created["deliveriesPerSecond"] == 0.5
+    updated = admin.update_subscription("jobs", deliveries_per_second=None)
+    assert "deliveriesPerSecond" not in updated
+
+
 def test_a_full_backlog_makes_a_publish_wait(connect, proxy, admin):
     admin.put_subscription("jobs", ["room.1"], backlog_max=1)
     admin.publish("room.1", 1)

@@ -323,6 +323,23 @@ test("a retry that the gateway may have forgotten is not executed", async (t) =>
   assert.deepEqual(await dataIn(hub, ROOM), ["recent"]);
 });
 
+test("deliveriesPerSecond holds back a job until null removes it, which NaN does not", async (t) => {
+  const { hub } = await setUp(t);
+  const update = (deliveriesPerSecond) =>
+    hub.updateSubscription("jobs", { deliveriesPerSecond });
+  const pull = (seconds) =>
+    hub.request("POST", `subscriptions/jobs/:pull?waitSeconds=${seconds}`);
+  await hub.putSubscription("jobs", [ROOM], { deliveriesPerSecond: 0.00001 });
+  await hub.publish(ROOM, { json: 1 });
+  await assert.rejects(update(NaN), TypeError);
+  assert.deepEqual((await pull(0)).value, []);
+  const { deliveriesPerSecond, stalled } = await hub.getSubscription("jobs");
+  assert.deepEqual([deliveriesPerSecond, stalled], [0.00001, false]);
+
+  assert.equal((await update(null)).deliveriesPerSecond, undefined);
+  await until("the job", async () => (await pull(1)).value.length === 1);
+});
+
 test("a full backlog makes a publish wait, and close waits for that", async (t) => {
   const { proxy, hub, behindProxy } = await setUp(t);
   await hub.putSubscription("jobs", [ROOM], { backlogMax: 1 });

@@ -14,6 +14,9 @@ const FIELDS = {
   Delay: ({ delaySeconds }) =>
     delaySeconds > 0 &&
     `A message is due ${count(delaySeconds)} s after its publish.`,
+  Rate: ({ deliveriesPerSecond }) =>
+    deliveriesPerSecond > 0 &&
+    `New leases are limited to ${deliveriesPerSecond} a second, for all workers together.`,
   Paused: ({ paused }) =>
     paused && [
       badge("paused", "warn"),
@@ -64,14 +67,20 @@ const SETTINGS = {
     parse: (text) => (text ? text.split(",").map(Number) : []),
   },
   outstandingMax: NUMBER,
-  retentionSeconds: NUMBER,
-  backlogMax: {
-    pattern: "\\d+",
-    parse: (text) => (text ? Number(text) : null),
+  deliveriesPerSecond: {
+    pattern: "\\d*\\.?\\d+(e-\\d+|e\\+?\\d\\d?)?",
+    parse: parseLimit,
   },
+  retentionSeconds: NUMBER,
+  backlogMax: { pattern: "\\d+", parse: parseLimit },
   backlogBytesMax: NUMBER,
   delaySeconds: NUMBER,
 };
+
+/** An empty field removes the limit. */
+function parseLimit(text) {
+  return text ? Number(text) : null;
+}
 
 export function openSubscription(subscription) {
   const path = `hubs/${encodeURIComponent(subscription.hub)}/subscriptions/${encodeURIComponent(subscription.name)}`;

@@ -415,8 +415,10 @@ test("an operator replays one dead letter and then all, purges, and changes a se
   );
   await page.getByLabel("deliveriesMax").fill("3");
   await page.getByLabel("backlogMax").fill("");
+  await page.getByLabel("deliveriesPerSecond").fill("0.5");
   await click(page, "Save");
   await page.getByText("The settings are saved.").waitFor();
+  await page.getByText("limited to 0.5 a second").waitFor();
   const { deliveriesMax, backlogMax, outstandingMax, ackWaitSeconds, leased } =
     await show();
   assert.deepEqual(

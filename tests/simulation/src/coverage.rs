@@ -330,6 +330,7 @@ paths! {
     ReplayedBehindGroup = "dead letter replayed behind messages of its ordered group",
     GroupPutOff = "ordered group put off until the others have ended",
     LeasedAfterDelay = "message leased after its subscription's delay",
+    LeasedAtRate = "message leased under its subscription's rate",
     ResumedWithBacklog = "paused subscription with messages resumed",
     PauseKept = "pause kept by a change of the settings",
     SubscriptionsCompared = "subscriptions equal to the oracle's",

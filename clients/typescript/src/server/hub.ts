@@ -17,6 +17,7 @@ const SETTINGS = [
   "deliveriesMax",
   "backoffSeconds",
   "outstandingMax",
+  "deliveriesPerSecond",
   "retentionSeconds",
   "backlogMax",
   "backlogBytesMax",
@@ -238,6 +239,7 @@ export class Hub {
     checkOptions(options, [...SETTINGS, "start", "signal"]);
     checkStrings("groups", groups);
     const { start, signal, ...settings } = options;
+    checkFinite(settings);
     const body = { groups, from: start, ...settings };
     return this.request("PUT", subscriptionPath(name), body, { signal });
   }
@@ -249,6 +251,7 @@ export class Hub {
   ): Promise<Api.Subscription> {
     checkOptions(options, [...SETTINGS, "signal"]);
     const { signal, ...settings } = options;
+    checkFinite(settings);
     return this.request("PATCH", subscriptionPath(name), settings, { signal });
   }
 
@@ -396,6 +399,15 @@ function checkUser(user: string): void {
 function checkDate(name: string, date: Date): void {
   if (!Number.isFinite(date?.getTime?.())) {
     throw new TypeError(`${name} must be a valid Date`);
+  }
+}
+
+/** JSON would turn `NaN` and `Infinity` into `null`, which removes a limit. */
+function checkFinite(settings: Api.SubscriptionSettings): void {
+  for (const [name, value] of Object.entries(settings)) {
+    if (typeof value === "number" && !Number.isFinite(value)) {
+      throw new TypeError(`${name} must be a finite number`);
+    }
   }
 }
 

@@ -117,6 +117,11 @@ export interface SubscriptionSettings {
   deliveriesMax?: number;
   backoffSeconds?: readonly number[];
   outstandingMax?: number;
+  /**
+   * Limits new leases for all workers together, retries included. It may be a
+   * fraction. `null` removes the limit.
+   */
+  deliveriesPerSecond?: number | null;
   retentionSeconds?: number;
   /** `null` removes the limit. */
   backlogMax?: number | null;

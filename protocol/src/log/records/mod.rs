@@ -78,9 +78,9 @@ pub use stream::{
     StreamOwner, Streamed,
 };
 pub use subscription::{
-    Advanced, AgedMessage, Assigned, DELAY_SECONDS_MAX, DeliveryId, HeldMessage, OPEN_MESSAGES_MAX,
-    Settlement, SettlementError, SubscriptionChange, SubscriptionError, SubscriptionRecord,
-    SubscriptionSettings, SubscriptionStart, WorkerChange,
+    Advanced, AgedMessage, Assigned, DELAY_SECONDS_MAX, DeliveryId, DeliveryRate, HeldMessage,
+    OPEN_MESSAGES_MAX, Settlement, SettlementError, SubscriptionChange, SubscriptionError,
+    SubscriptionRecord, SubscriptionSettings, SubscriptionStart, WorkerChange,
 };
 pub use token::{IssueTime, Renewal, Revocation, SessionToken, TokenStamp, UserHash};
 pub use transaction::{PartSet, Transaction, TransactionItem};

@@ -143,6 +143,9 @@ pub struct SubscriptionSettings {
     /// If true, a message is leased only when all earlier ones of its group are completed, dead or dropped.
     #[n(10)]
     pub ordered: bool,
+    /// The limit on new leases for all workers together, retries included. `None` means no limit.
+    #[n(11)]
+    pub deliveries_per_second: Option<DeliveryRate>,
 }
 
 impl Default for SubscriptionSettings {
@@ -159,7 +162,32 @@ impl Default for SubscriptionSettings {
             delay_seconds: 0,
             paused: false,
             ordered: false,
+            deliveries_per_second: None,
         }
+    }
+}
+
+/// A number of leases per second, which may be a fraction. It is stored as the bits of an `f64`, so that settings can
+/// be compared exactly.
+#[derive(Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct DeliveryRate(#[n(0)] u64);
+
+impl DeliveryRate {
+    /// Takes any number. [`SubscriptionSettings::validate`] checks that it is positive and finite.
+    pub fn new(per_second: f64) -> Self {
+        Self(per_second.to_bits())
+    }
+
+    /// Returns the number of leases per second.
+    pub fn per_second(self) -> f64 {
+        f64::from_bits(self.0)
+    }
+}
+
+impl fmt::Debug for DeliveryRate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}/s", self.per_second())
     }
 }
 

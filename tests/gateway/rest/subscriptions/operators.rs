@@ -264,10 +264,12 @@ async fn a_patch_changes_only_the_named_settings() {
         ("deliveriesMax", json!(4)),
         ("backoffSeconds", json!([])),
         ("outstandingMax", json!(6)),
+        ("deliveriesPerSecond", json!(2.5)),
         ("retentionSeconds", json!(888)),
         ("backlogBytesMax", json!(8888)),
         ("backlogMax", json!(10)),
         ("backlogMax", Value::Null),
+        ("deliveriesPerSecond", Value::Null),
     ] {
         settings[name] = value.clone();
         let patched = json_of(&api.patch("jobs", json!({name: value})).await, 200);

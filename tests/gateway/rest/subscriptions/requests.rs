@@ -134,6 +134,7 @@ async fn invalid_settings_get_an_error_that_names_them_and_create_no_hub() {
         ("delaySeconds", json!([-1, 604_800, 1.5, "1", null])),
         ("paused", json!([1, "true", null])),
         ("ordered", json!([1, "true", null])),
+        ("deliveriesPerSecond", json!([0, -0.5, "1", true])),
         ("backlogMax", json!([0, -1])),
         ("maxDeliveries", json!([3])),
         ("backlogBytesMax", json!([0, -1, "1"])),

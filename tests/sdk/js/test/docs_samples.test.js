@@ -439,7 +439,7 @@ test("the samples for durable subscriptions do what the page says", async (t) =>
   );
 });
 
-test("the samples for ordered and delayed jobs do what the page says", async (t) => {
+test("the samples for ordered, delayed and rate-limited jobs do what the page says", async (t) => {
   const [{ reader, env }, guide] = [
     await withOurClients(t),
     page("docs/guides/subscriptions.md"),
@@ -448,6 +448,8 @@ test("the samples for ordered and delayed jobs do what the page says", async (t)
     JSON.parse(
       await reader.run(`oncewire subscription show ${name} --json`).done(),
     );
+  await reader.run(guide.block("sh", "create summarize")).done();
+  assert.equal((await show("summarize")).deliveriesPerSecond, 9);
   await reader.run(guide.block("sh", "create unpaid")).done();
   await reader.paste("events.py", guide.block("python", "ordered"));
   const worker = reader.run("python events.py", { env });

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use oncewire_protocol::hub::{Action, CommandError, CommandOutcome};
 use oncewire_protocol::log::{
-    Body, HistoryRecord, MessageKey, MessageRef, MessageState, Offset, Producer, PurgeTarget,
-    SubscriptionSettings, SubscriptionStart,
+    Body, DeliveryRate, HistoryRecord, MessageKey, MessageRef, MessageState, Offset, Producer,
+    PurgeTarget, SubscriptionSettings, SubscriptionStart,
 };
 use oncewire_protocol::wire::SubscriptionName;
 
@@ -34,12 +34,14 @@ pub struct Operator {
     timing: Timing,
 }
 
-/// Chooses when jobs are due: in order, after a delay, or after a pause. Probabilities are per thousand.
+/// Chooses when jobs are due: in order, after a delay, after a pause, or at a rate. Probabilities are per thousand.
 struct Timing {
     random: Random,
     ordered_permille: u64,
     delay_permille: u64,
     pause_permille: u64,
+    rate_random: Random,
+    rate_permille: u64,
 }
 
 impl Timing {
@@ -53,11 +55,15 @@ impl Timing {
             (1_000, 0, 0),
             (800, 400, 60),
         ]);
+        let mut rate_random = random.fork();
+        let rate_permille = rate_random.pick(&[0, 0, 0, 0, 700]);
         Self {
             random,
             ordered_permille,
             delay_permille,
             pause_permille,
+            rate_random,
+            rate_permille,
         }
     }
 
@@ -66,6 +72,14 @@ impl Timing {
             return self.random.pick(&[1, 1, 3]);
         }
         0
+    }
+
+    fn draw_rate(&mut self) -> Option<DeliveryRate> {
+        if !self.rate_random.permille(self.rate_permille) {
+            return None;
+        }
+        let per_second = self.rate_random.pick(&[0.7, 2.5, 9.0, 35.0]);
+        Some(DeliveryRate::new(per_second))
     }
 
     /// Returns true if a subscription is to be paused, or resumed if it `is_paused`.
@@ -83,6 +97,7 @@ impl Timing {
     ) -> Action {
         settings.ordered = self.random.permille(self.ordered_permille);
         settings.delay_seconds = self.draw_delay_seconds();
+        settings.deliveries_per_second = self.draw_rate();
         if self.random.permille(700) {
             return Action::put_subscription_keeping_pause(name, settings, start);
         }
@@ -273,7 +288,8 @@ fn toggle_pause(name: SubscriptionName, old: SubscriptionSettings) -> Action {
     Action::update_subscription(name, old, new)
 }
 
-/// Resumes the subscriptions that the first gateway knows to be paused.
+/// Resumes the subscriptions that the first gateway knows to be paused. Also removes their rates, because a large
+/// backlog would not end in the time that a world has to settle.
 fn resume_all(link: &Link, world: &mut World) {
     let at = HubLocation {
         node: 0,
@@ -281,9 +297,14 @@ fn resume_all(link: &Link, world: &mut World) {
     };
     for name in [TASKS, MIXED, UNREAD, BULK].map(subscription) {
         if let Some(old) = settings_at(world, at, &name)
-            && old.paused
+            && (old.paused || old.deliveries_per_second.is_some())
         {
-            link.send_command_to(world, at, toggle_pause(name, old));
+            let new = SubscriptionSettings {
+                paused: false,
+                deliveries_per_second: None,
+                ..old.clone()
+            };
+            link.send_command_to(world, at, Action::update_subscription(name, old, new));
         }
     }
 }
@@ -301,6 +322,7 @@ fn update(
         ordered: old.ordered,
         paused: old.paused,
         delay_seconds: timing.draw_delay_seconds(),
+        deliveries_per_second: timing.draw_rate(),
         ..draw_settings(&mut world.random, name.as_str())
     };
     Some(Action::update_subscription(name, old, new))

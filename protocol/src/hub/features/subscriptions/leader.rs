@@ -7,6 +7,7 @@ use super::buffer::{Buffer, has_spare_memory};
 use super::forecast;
 use super::forecast::Forecast;
 use super::held::HeldCopies;
+use super::pacer::Pacer;
 use super::paging::Paging;
 use super::plan::{Plan, Planner, record_bytes_max};
 use super::queue::Subscription;
@@ -85,6 +86,7 @@ struct LeaderEntry {
     counted_bytes: usize,
     forecast: Forecast,
     release_debt: ReleaseDebt,
+    pacer: Pacer,
     /// The start of the grace period: the time at which this entry was created, or the last time at which
     /// workers may have been unable to renew their leases.
     available_since: Time,
@@ -129,6 +131,7 @@ impl LeaderEntry {
             counted_bytes: 0,
             forecast: Forecast::default(),
             release_debt: ReleaseDebt::default(),
+            pacer: Pacer::default(),
             available_since: now,
             is_queued: false,
             read: None,
@@ -351,6 +354,7 @@ impl Leader {
             && let Some(entry) = self.entries.get_mut(id)
         {
             entry.on_record(own, record.time, ctx.now);
+            entry.pacer.on_leased(effects.lessees.len());
             if let Some(subscription) = subscriptions.by_id(*id) {
                 entry.held.on_record(subscription, own);
             }
@@ -564,11 +568,14 @@ impl Leader {
         } else {
             entry.available_since.plus_seconds(grace.into())
         };
+        let rate = subscription.settings().deliveries_per_second;
+        entry.pacer.refill(ctx.now, rate);
         let planner = Planner {
             ctx,
             subscription,
             buffer: &entry.buffer,
             held: &entry.held,
+            pacer: &entry.pacer,
             expected: entry.forecast.total(),
             completing: entry.forecast.completing(),
             grace_end,

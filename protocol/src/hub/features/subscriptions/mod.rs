@@ -20,6 +20,7 @@
 //! * [`leader`]: appends the records that `plan` chooses: deliveries and expiries. It keeps messages in a
 //!   `buffer`, which a [`read`] fills. `forecast` lets a settlement and the next delivery share one write.
 //!   `releases` paces the deliveries that releases cause. `offer` fills a record, and `held` has copies of held messages.
+//!   `pacer` keeps to the setting `deliveries_per_second`.
 //! * [`paging`]: copies messages into pages, and starts the [`sweep`]s that delete them.
 //! * [`pulls`]: answers the application's pulls.
 //! * [`requests`]: validates a worker's requests. [`sockets`] removes a session's workers when its socket ends.
@@ -42,6 +43,7 @@ pub mod leader;
 pub mod listing;
 mod offer;
 pub mod order;
+mod pacer;
 pub mod page_out;
 pub mod paging;
 mod parked;

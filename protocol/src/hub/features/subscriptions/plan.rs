@@ -7,6 +7,7 @@ use super::buffer::{Buffer, has_spare_memory};
 use super::forecast::Capacity;
 use super::held::HeldCopies;
 use super::offer::{Offer, Room};
+use super::pacer::Pacer;
 use super::queue::Subscription;
 use super::settings::OUTSTANDING_MAX;
 use crate::hub::base::config::HubConfig;
@@ -37,6 +38,7 @@ pub struct Planner<'a> {
     pub subscription: &'a Subscription,
     pub buffer: &'a Buffer,
     pub held: &'a HeldCopies,
+    pub pacer: &'a Pacer,
     /// The further leases that this gateway's records in flight are expected to make possible.
     pub expected: Capacity,
     /// The messages that those records complete, if the subscription is `ordered`.
@@ -59,8 +61,8 @@ pub struct Plan {
     /// True if the buffer should be filled with more waiting messages, because they are being delivered or
     /// are dying.
     pub needs_refill: bool,
-    /// The next time at which a lease, a delay or a message's retention ends. If `record` is set, it may
-    /// be later or missing, because the subscription is planned again after that record.
+    /// The next time at which a lease, a delay, a message's retention or a wait for the pacer ends. If `record` is set,
+    /// it may be later or missing, because the subscription is planned again after that record.
     pub deadline: Option<Time>,
 }
 
@@ -92,6 +94,9 @@ impl Planner<'_> {
         plan.record = self.advance();
         if plan.record.is_none() && may_lease {
             plan.record = self.assign(&mut plan);
+            if let Some(time) = self.pacer.blocked_until() {
+                plan.wake_at(time);
+            }
         }
         let has_purges = !self.subscription.purged_groups.is_empty();
         if plan.record.is_none() && has_purges {
@@ -354,7 +359,7 @@ impl Planner<'_> {
             Some(_) => 0,
             None => self.expected.credit,
         };
-        let mut leases = self.lease_room();
+        let mut leases = self.lease_room().min(self.pacer.allowed_leases());
         // Messages are held only to reach one that a worker can take.
         if self.subscription.settings().ordered {
             leases = leases.min(self.subscription.workers.free_credit() + expected_credit);

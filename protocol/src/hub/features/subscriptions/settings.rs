@@ -42,6 +42,9 @@ pub enum SettingsError {
     /// Every message would die before it is due.
     #[error("'delaySeconds' must be below 'retentionSeconds'.")]
     DelayTooLong,
+    /// `deliveries_per_second` is not positive, or not finite.
+    #[error("'deliveriesPerSecond' must be a positive number.")]
+    Rate,
 }
 
 impl SubscriptionSettings {
@@ -89,6 +92,11 @@ impl SubscriptionSettings {
         }
         if self.delay_seconds >= self.retention_seconds {
             return Err(SettingsError::DelayTooLong);
+        }
+        if let Some(rate) = self.deliveries_per_second
+            && (rate.per_second() <= 0.0 || !rate.per_second().is_finite())
+        {
+            return Err(SettingsError::Rate);
         }
         Ok(())
     }

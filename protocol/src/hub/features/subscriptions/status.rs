@@ -42,7 +42,7 @@ pub struct SubscriptionStatus {
     /// part of the backlog is.
     pub lost: u64,
     /// True if the subscription starts no further message, because too many are held, delayed or dead, or held ones
-    /// fill its backlog. Held messages don't stall it while its workers are all busy.
+    /// fill its backlog. Held messages don't stall it while its workers are all busy, or wait for its rate.
     pub is_stalled: bool,
     /// The group with the most held messages, if those have stalled the subscription.
     pub blocking_group: Option<GroupName>,
@@ -139,17 +139,32 @@ impl SubscriptionStatus {
 }
 
 /// Returns true if a limit stops the cursor, or if held messages fill the backlog, so that all publishes are refused.
-/// If most of what fills the limit is held and all workers are busy, that is a healthy backlog and no stall.
-/// `held_max` is `HubConfig::held_messages_max`.
+/// If most of what fills the limit is held and all workers are busy or wait for the rate, that is a healthy backlog
+/// and no stall. `held_max` is `HubConfig::held_messages_max`.
 pub fn is_stalled(subscription: &Subscription, budget: &MemoryBudget, held_max: usize) -> bool {
     if !is_mostly_held(subscription) {
         return subscription.lacks_open_room(budget);
     }
-    let is_stopped = subscription.lacks_open_room(budget)
+    let is_cursor_stopped = subscription.lacks_open_room(budget)
         || subscription.open_room() == 0
-        || subscription.order.held().len() >= held_max
-        || is_backlog_full(subscription);
-    is_stopped && !are_workers_busy(subscription)
+        || subscription.order.held().len() >= held_max;
+    let is_stopped = is_cursor_stopped || is_backlog_full(subscription);
+    is_stopped
+        && !are_workers_busy(subscription)
+        && !waits_for_rate(subscription, is_cursor_stopped)
+}
+
+/// Returns true if the subscription has a rate, workers, and a message to go on with. Only the leader knows when the
+/// next lease is allowed, but nothing else keeps such a message from a free worker.
+fn waits_for_rate(subscription: &Subscription, is_cursor_stopped: bool) -> bool {
+    if subscription.settings().deliveries_per_second.is_none() {
+        return false;
+    }
+    // A worker that pulls is only known by its leases while it works.
+    let has_workers = subscription.workers.len() > 0 || !subscription.leases.is_empty();
+    let has_ready = subscription.order.ready().next().is_some();
+    let can_move_cursor = !is_cursor_stopped && subscription.backlog.waiting() > 0;
+    has_workers && (has_ready || can_move_cursor)
 }
 
 fn is_backlog_full(subscription: &Subscription) -> bool {

@@ -20,6 +20,7 @@ mod pages;
 mod pauses;
 mod positions;
 mod races;
+mod rates;
 mod repair;
 mod restarts;
 mod rights;

@@ -68,6 +68,7 @@ fn settings() -> SubscriptionSettings {
         delay_seconds: 90,
         paused: true,
         ordered: true,
+        deliveries_per_second: None,
     }
 }
 
@@ -138,6 +139,10 @@ fn changes() -> Vec<(&'static str, SubscriptionRecord)> {
         is_silent: true,
     };
     let old = Some(SubscriptionSettings::default());
+    let limited = Some(SubscriptionSettings {
+        deliveries_per_second: Some(DeliveryRate::new(2.5)),
+        ..settings()
+    });
     vec![
         (
             "subscription",
@@ -162,6 +167,10 @@ fn changes() -> Vec<(&'static str, SubscriptionRecord)> {
         ),
         ("worker-silence", SubscriptionRecord::Worker(silence)),
         ("worker-leave", SubscriptionRecord::Worker(leave)),
+        (
+            "subscription-rate",
+            change(limited, SubscriptionStart::New, None),
+        ),
     ]
 }
 

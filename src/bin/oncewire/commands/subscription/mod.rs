@@ -314,6 +314,9 @@ fn format_mode(subscription: &SubscriptionReport) -> String {
     if subscription.delay_seconds > 0 {
         modes.push(format!("delay={}s", subscription.delay_seconds));
     }
+    if let Some(rate) = subscription.deliveries_per_second {
+        modes.push(format!("rate={rate}/s"));
+    }
     if modes.is_empty() {
         return "-".to_owned();
     }
@@ -358,6 +361,10 @@ fn format_details(subscription: &SubscriptionReport) -> String {
         ("deliveries-max", subscription.deliveries_max.to_string()),
         ("backoff-seconds", list(&subscription.backoff_seconds)),
         ("outstanding-max", subscription.outstanding_max.to_string()),
+        (
+            "deliveries-per-second",
+            list(subscription.deliveries_per_second),
+        ),
         (
             "retention-seconds",
             subscription.retention_seconds.to_string(),

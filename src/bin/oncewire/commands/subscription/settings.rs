@@ -29,6 +29,11 @@ pub struct Settings {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outstanding_max: Option<u32>,
 
+    /// Limit on new leases per second for all workers together, retries included, such as 9 or 0.5 [default: none]
+    #[arg(long, value_name = "RATE|none", value_parser = parse_rate)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deliveries_per_second: Option<Limit<f64>>,
+
     /// Age at which a message becomes a dead letter, and time for which that is kept. A lower value holds only
     /// for later messages [default: 604800]
     #[arg(long, value_name = "SECONDS")]
@@ -38,7 +43,7 @@ pub struct Settings {
     /// Number of messages, without dead letters, at which publishes to the groups are refused [default: none]
     #[arg(long, value_name = "COUNT|none", value_parser = parse_limit)]
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub backlog_max: Option<Limit>,
+    pub backlog_max: Option<Limit<u64>>,
 
     /// Size of the messages, with dead letters, at which publishes to the groups are refused. At most a quarter
     /// of the store [default: 1 GiB, or less on a full volume]
@@ -59,11 +64,22 @@ pub struct Settings {
 
 /// A limit, or `None` for no limit, which is `null` in JSON.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct Limit(pub Option<u64>);
+pub struct Limit<T>(pub Option<T>);
 
-fn parse_limit(text: &str) -> Result<Limit, ParseIntError> {
+fn parse_limit(text: &str) -> Result<Limit<u64>, ParseIntError> {
     if text == "none" {
         return Ok(Limit(None));
     }
     Ok(Limit(Some(text.parse()?)))
+}
+
+fn parse_rate(text: &str) -> Result<Limit<f64>, &'static str> {
+    if text == "none" {
+        return Ok(Limit(None));
+    }
+    // JSON would turn `nan` and `inf` into `null`, which removes the limit.
+    match text.parse::<f64>() {
+        Ok(rate) if rate.is_finite() => Ok(Limit(Some(rate))),
+        _ => Err("expected a number, or `none`"),
+    }
 }

@@ -102,6 +102,8 @@ impl Subscriptions {
             };
             queue.grant(queued, lease);
         }
+        self.paths
+            .extend(queue.check_pace(served.len(), planned_at, self.skew_ms)?);
         let mut offered = assigned.messages.iter().map(|queued| queued.origin);
         let first_unleased = offered.find(|place| queue.messages[place].is_unreached());
         queue.pass_before(assigned, first_unleased, &mut self.paths);
@@ -275,7 +277,7 @@ impl Turns {
 
 impl Queue {
     /// Returns true if any of the recent settings meet a condition.
-    fn had(&self, condition: impl Fn(&SubscriptionSettings) -> bool) -> bool {
+    pub(super) fn had(&self, condition: impl Fn(&SubscriptionSettings) -> bool) -> bool {
         self.recent_settings.iter().any(condition)
     }
 

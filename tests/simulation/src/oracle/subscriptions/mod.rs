@@ -5,6 +5,7 @@
 
 mod compare;
 mod leader;
+mod pace;
 mod queue;
 
 use std::collections::BTreeMap;
@@ -19,6 +20,7 @@ use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Outcome, Payload, SubscriptionName, UserId,
 };
 
+use crate::cluster::SKEW_MS_MAX;
 use crate::coverage::Path;
 use crate::log::EPOCH;
 use queue::{Queue, Reason, State, Stored};
@@ -47,6 +49,8 @@ pub struct Subscriptions {
     counted: Vec<u64>,
     /// The time at which each boot began, by its own clock.
     started_at: BTreeMap<BootId, Time>,
+    /// The amount by which a record's timestamp may be ahead of its proposer's clock, in milliseconds.
+    skew_ms: u64,
     /// The coverage paths that have been taken, and have not been counted yet.
     pub paths: Vec<Path>,
 }
@@ -263,6 +267,10 @@ impl Subscriptions {
         self.started_at
             .entry(record.key.append.boot)
             .or_insert(record.time);
+        if let Body::Cluster(ClusterRecord::NodeStarted(_)) = &record.body {
+            // Each clock also rounds to milliseconds.
+            self.skew_ms = SKEW_MS_MAX + 10;
+        }
         match &record.body {
             Body::Subscription(own) => match own {
                 SubscriptionRecord::Changed(change) => self.change(change, offset),

@@ -28,6 +28,8 @@ pub struct Queue {
     pub(super) workers: Vec<Worker>,
     /// The last number of the latest delivery id.
     pub(super) last_lease: u64,
+    /// The timestamp and the number of leases of each record since `deliveries_per_second` was changed.
+    pub(super) paced_leases: Vec<(Time, usize)>,
     pub(super) counts: SubscriptionCounts,
     /// The counter of each boot's first record since the settings were changed. Once that is resolved, the
     /// boot knows the settings.
@@ -99,6 +101,7 @@ impl Queue {
             messages: BTreeMap::new(),
             workers: Vec::new(),
             last_lease: 0,
+            paced_leases: Vec::new(),
             counts: SubscriptionCounts::default(),
             first_counters: BTreeMap::new(),
         }
@@ -161,6 +164,9 @@ impl Queue {
     }
 
     pub(super) fn set_settings(&mut self, settings: &SubscriptionSettings) {
+        if settings.deliveries_per_second != self.settings.deliveries_per_second {
+            self.paced_leases.clear();
+        }
         self.settings = settings.clone();
         self.recent_settings.push(settings.clone());
         self.first_counters.clear();
