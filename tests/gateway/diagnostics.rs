@@ -756,7 +756,7 @@ async fn a_second_sigterm_ends_it_at_once() {
     let mut silent = process.reliable("a").await.unwrap();
     process.signal("TERM");
     silent.expect_close_frame_unanswered(1001).await;
-    process.signal("TERM");
+    process.signal_again("TERM").await;
     let output = with_timeout(process.child.wait_with_output())
         .await
         .unwrap();

@@ -176,7 +176,7 @@ async fn a_second_interrupt_ends_it_at_once() {
     served.signal("INT");
     // The gateway waits for the client's close frame, which never comes.
     silent.expect_close_frame_unanswered(1001).await;
-    served.signal("INT");
+    served.signal_again("INT").await;
     let output = with_timeout(served.child.wait_with_output()).await.unwrap();
     assert_eq!(
         output.status.code(),

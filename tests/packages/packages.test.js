@@ -81,7 +81,7 @@ describe("the packages", { concurrency: true }, () => {
     await mkdir(env.PATH);
     const python = `"\${PYTHON:-python3}" -c 'import sys; print(sys.executable)'`;
     await shell(
-      `ln -s "$(${python})" python3; for name in sh node npm npx; do ln -s "$(command -v $name)" .; done`,
+      `ln -s "$(${python})" python3; for name in sh node npm npx nohup dumb-init; do if file="$(command -v $name)"; then ln -s "$file" .; fi; done`,
       { cwd: env.PATH },
     );
     // The other test runners are found from the parent folder, where tests/run has installed them once.

@@ -178,6 +178,12 @@ impl GatewayProcess {
         oncewire_soak::send_signal(name, self.child.id().unwrap()).unwrap();
     }
 
+    /// Sends a second stop signal, late enough not to count as a repeat of one that has just been handled.
+    pub async fn signal_again(&self, name: &str) {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        self.signal(name);
+    }
+
     /// Stops the gateway with SIGTERM. Returns its standard output after the greeting, and its standard
     /// error.
     pub async fn stop(self) -> (String, String) {

@@ -412,8 +412,9 @@ class AsyncHub(Operations):
         Cancelling this call or closing the hub stops the worker. So does SIGTERM, which
         then raises SystemExit, unless the program has its own handler. The worker
         releases the jobs that it has not begun, and gives the others `grace_seconds`. A
-        second signal or cancellation ends that time. A handler that still runs is then
-        cancelled, and its job is abandoned once it has stopped or the process exits.
+        second signal or cancellation ends that time, unless it comes within a second of
+        the first. A handler that still runs is then cancelled, and its job is abandoned
+        once it has stopped or the process exits.
         """
         options = Options(
             subscription, concurrency, worker, grace_seconds, renew_for_seconds

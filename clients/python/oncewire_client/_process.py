@@ -1,41 +1,86 @@
-"""What the workers of a process share: SIGTERM, forks, and its exit."""
+"""What the workers of a process share: stop signals, forks, and its exit."""
 
 import atexit
+import contextlib
+import math
 import os
 import signal
 import sys
 import threading
 import time
 import traceback
-from typing import TYPE_CHECKING, NoReturn
-
-if TYPE_CHECKING:
-    from ._worker import Worker
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import Generic, NoReturn, Protocol, TypeVar
 
 # How long an exiting process waits for the gateway.
 EXIT_SECONDS_MAX = 3.0
+# Stop signals within this time count as one. systemd and dumb-init signal a whole
+# process group, and a launcher in that group, such as uv, passes the signal on as well.
+REPEAT_SECONDS = 1.0
 
 
-class Process:
-    """The workers of this process, and its handler for SIGTERM.
+class Stoppable(Protocol):
+    """What the process needs from a worker."""
+
+    def interrupt(self) -> None: ...
+
+    def give_back_all(self, deadline: float) -> None: ...
+
+
+W = TypeVar("W", bound=Stoppable)
+
+
+class RepeatWindow:
+    """The time after a stop signal in which a further one is only a repeat."""
+
+    def __init__(self) -> None:
+        self._closes_at = -math.inf
+
+    def is_open(self) -> bool:
+        return time.monotonic() < self._closes_at
+
+    def admit(self) -> bool:
+        """Returns False for a repeat. Any other signal opens the window."""
+        if self.is_open():
+            return False
+        self._closes_at = time.monotonic() + REPEAT_SECONDS
+        return True
+
+
+class _RepeatFilter:
+    """A signal handler that calls another, except for repeats."""
+
+    def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
+        self.handler = handler
+        self._window = RepeatWindow()
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        if self._window.admit():
+            self.handler(number, frame)
+
+
+class Process(Generic[W]):
+    """The workers of this process, and its signal handlers.
 
     It has no lock, because a signal handler and a forked child use it.
     """
 
     def __init__(self) -> None:
         # Each worker's process id. A forked child has a copy, but not the threads.
-        self._workers: dict[Worker, int] = {}
+        self._workers: dict[W, int] = {}
+        self._sigint_filter_users = 0
         self._listeners = 0
         self._is_terminating = False
         self._forking = threading.local()
 
-    def add(self, worker: "Worker") -> None:
+    def add(self, worker: W) -> None:
         self._workers[worker] = os.getpid()
 
-    def remove(self, worker: "Worker") -> None:
+    def remove(self, worker: W) -> None:
         del self._workers[worker]
 
-    def workers(self) -> list["Worker"]:
+    def workers(self) -> list[W]:
         own = os.getpid()
         return [worker for worker, pid in self._workers.copy().items() if pid == own]
 
@@ -60,6 +105,22 @@ class Process:
         must_exit = self._is_terminating
         self._is_terminating = False
         return must_exit
+
+    @contextlib.contextmanager
+    def filtering_sigint(self) -> Iterator[None]:
+        """Keeps repeats from SIGINT's handler, if this is the main thread. At a second
+        SIGINT, `asyncio.run` would cancel all tasks without asking the worker.
+        """
+        if not _filter_sigint():
+            yield
+            return
+        self._sigint_filter_users += 1
+        try:
+            yield
+        finally:
+            self._sigint_filter_users -= 1
+            if self._sigint_filter_users == 0:
+                _restore_sigint()
 
     def force_exit(self) -> NoReturn:
         """Gives all jobs back, and exits without waiting for any thread or task."""
@@ -111,7 +172,9 @@ class Process:
     def _after_fork_in_child(self) -> None:
         self._listeners = 0
         self._is_terminating = False
+        self._sigint_filter_users = 0
         self._restore_sigterm()
+        _restore_sigint()
         self._after_fork()
 
 
@@ -132,7 +195,21 @@ def exit_child(error: BaseException | None) -> NoReturn:
         os._exit(status)
 
 
-process = Process()
-# The earlier an exit hook is registered, the later it runs. A job whose handler still
-# runs is to be abandoned as late as possible.
-process.install_hooks()
+def _filter_sigint() -> bool:
+    """Returns False if SIGINT has no handler, or if this is not the main thread."""
+    handler = signal.getsignal(signal.SIGINT)
+    if not callable(handler):
+        return False
+    if not isinstance(handler, _RepeatFilter):
+        handler = _RepeatFilter(handler)
+    try:
+        signal.signal(signal.SIGINT, handler)
+    except ValueError:
+        return False
+    return True
+
+
+def _restore_sigint() -> None:
+    current = signal.getsignal(signal.SIGINT)
+    if isinstance(current, _RepeatFilter):
+        signal.signal(signal.SIGINT, current.handler)

@@ -32,7 +32,7 @@ from typing import Any, NoReturn
 from ._errors import LeaseLost, OncewireError, Refused, Unavailable, WorkerStuck
 from ._lease import Lease, Moment, State, reason_of
 from ._message import from_json
-from ._process import exit_child, process
+from ._process import Process, RepeatWindow, exit_child
 from ._rest import Rest, segment
 from ._threads import Pool, in_thread, run_blocking
 from ._transport import BlockingTransport
@@ -70,6 +70,11 @@ log = logging.getLogger("oncewire_client")
 
 # The worker whose handler is running.
 _current: contextvars.ContextVar["Worker"] = contextvars.ContextVar("worker")
+
+process: Process["Worker"] = Process()
+# The earlier an exit hook is registered, the later it runs. A job whose handler still
+# runs is to be abandoned as late as possible.
+process.install_hooks()
 
 
 @dataclass(frozen=True)
@@ -165,6 +170,7 @@ class Worker(abc.ABC):
         self._settlements = Pool(REQUEST_THREADS_MAX)
         self._grace_ends_at: float | None = None
         self._interruptions = 0
+        self._repeat_window = RepeatWindow()
         self._failure: BaseException | None = None
         self._has_ended = False
         # True once WorkerStuck has been raised in the main thread.
@@ -180,8 +186,9 @@ class Worker(abc.ABC):
         process.add(self)
         is_listening = process.listen()
         try:
-            in_thread(self._supervise)
-            await self._wait()
+            with process.filtering_sigint():
+                in_thread(self._supervise)
+                await self._wait()
         finally:
             self.stop()
             must_exit = is_listening and process.unlisten()
@@ -200,7 +207,13 @@ class Worker(abc.ABC):
             self._grace_ends_at = time.monotonic() + self._options.grace_seconds
 
     def interrupt(self) -> None:
-        """The first call begins the grace time, and the second ends it."""
+        """The first call begins the grace time, and the second ends it.
+
+        Repeats are ignored here, because a program's own signal handler can cause them
+        too, for example by cancelling the worker's task.
+        """
+        if not self._repeat_window.admit():
+            return
         self._interruptions += 1
         self.stop()
         if self._interruptions > 1 and not self._is_past_grace():
@@ -307,10 +320,10 @@ class Worker(abc.ABC):
             except GeneratorExit:
                 raise
             except BaseException as error:
-                if self._interruptions > 1:
-                    raise
                 interruption = error
                 self.interrupt()
+                if self._interruptions > 2:
+                    raise
         if interruption is not None:
             raise interruption
 
@@ -319,6 +332,9 @@ class Worker(abc.ABC):
             return False
         if not self._interruptions:
             return True
+        # Without the worker's signal handlers, a repeat would end the program's cleanup.
+        if self._repeat_window.is_open():
+            return False
         # The program is about to unwind, which would cut its other workers short.
         interrupted = [each for each in process.workers() if each._interruptions]
         return all(worker._has_ended for worker in interrupted)
@@ -444,7 +460,7 @@ class Worker(abc.ABC):
         except Refused as error:
             if error.code is not None:
                 raise
-            # Some proxies respond with 404 while the gateway behind them restarts.
+            # A proxy's refusal, such as a redirect to a maintenance page, may pass.
             self._warn_of_outage(error)
             self._has_room.wait(OUTAGE_WARNING_SECONDS)
             return []

@@ -8,6 +8,7 @@ import math
 import signal
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -385,6 +386,8 @@ def test_a_second_signal_ends_the_grace_time(admin, start):
     worker.printed("linger 1: started")
     worker.signal(signal.SIGUSR1)
     worker.printed("has had SIGTERM")
+    # An earlier signal would count as a repeat.
+    time.sleep(1)
     worker.signal(signal.SIGTERM)
     worker.printed("linger 1: cleans up")
     # The handler does not stop by itself, so the job is abandoned as the process exits.

@@ -24,6 +24,13 @@ import {
 
 const jobsOf = (subscription) => subscription[Symbol.asyncIterator]();
 
+/** Sends a second signal, late enough not to count as a repeat of the first. */
+async function signalAgain(worker, signal) {
+  worker.child.kill("SIGUSR2");
+  await worker.printed("a second has passed");
+  worker.child.kill(signal);
+}
+
 test("a rolling deploy starts no job twice, and uses up no attempt", async (t) => {
   t.diagnostic(await runDeploys(t, { jobs: 60, deploys: 1, jobMsMax: 500 }));
 });
@@ -182,10 +189,27 @@ test("workers", { concurrency: 4 }, async (t) => {
 
   add("a second signal ends the grace time of a loop's close", async (t) => {
     const { worker } = await terminate(t, { hostCloses: true }, "looping");
-    worker.child.kill("SIGTERM");
+    await signalAgain(worker, "SIGTERM");
     assert.equal((await worker.exited()).code, 0);
     assert.ok(worker.lines.includes("abandon"));
   });
+
+  for (const role of ["stoppable", "looping"]) {
+    add(
+      `a signal that comes twice counts once, for a ${role} worker`,
+      async (t) => {
+        const work = { graceSeconds: 600, obeys: true };
+        const settings = await settingsOf(t, await queueOf([1]), work);
+        const worker = run(t, role, { ...settings, repeatsSignal: true });
+        await worker.printed("began 1");
+        worker.child.kill("SIGTERM");
+        await worker.printed("repeated");
+        await writeFile(settings.ledger, "");
+        await worker.exited();
+        assert.ok(worker.lines.includes("complete"));
+      },
+    );
+  }
 
   add("the listener of signal-exit is not the application's", async (t) => {
     const { worker } = await terminate(t, {
@@ -200,7 +224,7 @@ test("workers", { concurrency: 4 }, async (t) => {
       graceSeconds: 600,
       obeys: true,
     });
-    worker.child.kill("SIGINT");
+    await signalAgain(worker, "SIGINT");
     await worker.exited();
     assert.ok(worker.lines.includes("abandon"));
     assert.equal((await status(name)).completed, 0);

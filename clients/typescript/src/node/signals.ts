@@ -7,12 +7,19 @@ import type { Stoppable } from "../base/signals.js";
 
 const EXIT_CODES = { SIGINT: 130, SIGTERM: 143 };
 
+/**
+ * Signals within this time count as one. systemd and dumb-init signal a whole
+ * process group, and a launcher in that group passes the signal on as well.
+ */
+const REPEAT_MS = 1_000;
+
 type Signal = keyof typeof EXIT_CODES;
 
 /** All workers share one listener, so that any other is the application's. */
 const workers = new Set<Stoppable>();
 
 let willExit = false;
+let expectsRepeats = false;
 
 /** See `../signals.ts`. */
 export function isExiting(): boolean {
@@ -21,7 +28,7 @@ export function isExiting(): boolean {
 
 /** See `../signals.ts`. */
 export function stopOnSignals(worker: Stoppable): () => void {
-  if (workers.size === 0) {
+  if (!needsListener()) {
     // A listener that was added with `once` is gone by the time later ones run.
     process.prependListener("SIGINT", onSignal);
     process.prependListener("SIGTERM", onSignal);
@@ -29,13 +36,35 @@ export function stopOnSignals(worker: Stoppable): () => void {
   workers.add(worker);
   return () => {
     workers.delete(worker);
-    if (workers.size > 0) return;
-    process.off("SIGINT", onSignal);
-    process.off("SIGTERM", onSignal);
+    releaseListener();
   };
 }
 
+/** A repeat must not kill a process that cleans up after its last worker. */
+function needsListener(): boolean {
+  return workers.size > 0 || expectsRepeats;
+}
+
+function releaseListener(): void {
+  if (needsListener()) return;
+  process.off("SIGINT", onSignal);
+  process.off("SIGTERM", onSignal);
+}
+
+function expectRepeats(): void {
+  expectsRepeats = true;
+  const end = () => {
+    expectsRepeats = false;
+    releaseListener();
+  };
+  // If a handler has blocked the event loop, a repeat may still be waiting.
+  // Node.js delivers it after the timers, and before the immediates.
+  setTimeout(() => setImmediate(end), REPEAT_MS).unref();
+}
+
 async function onSignal(name: NodeJS.Signals): Promise<void> {
+  if (expectsRepeats) return;
+  expectRepeats();
   const isHandled = process.listenerCount(name) > 1 + observerCount();
   willExit ||= !isHandled;
   const all = [...workers];

@@ -33,7 +33,8 @@ export interface WorkOptions extends Omit<SubscribeOptions, "credit"> {
   concurrency?: number;
   /**
    * How long running jobs may go on once the worker is told to stop. Then
-   * `job.signal` is aborted. A second SIGTERM or SIGINT ends this time.
+   * `job.signal` is aborted. A second SIGTERM or SIGINT ends this time, unless
+   * it comes within a second of the first.
    * It is also how long a handler may outlast `renewForSeconds` before it
    * counts as stuck. Default: 25.
    */

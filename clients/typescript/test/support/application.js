@@ -15,8 +15,24 @@ const {
   count,
   crash,
   work,
+  repeatsSignal,
   ...options
 } = JSON.parse(json);
+
+// A test's own clock would not show that this process's timers have run.
+process.on("SIGUSR2", async () => {
+  await sleep(1_000);
+  setImmediate(() => console.log("a second has passed"));
+});
+
+/** Prints a worker's frame. With `repeatsSignal`, its stop brings a further SIGTERM, as from a launcher. */
+function onWorkerFrame({ frame }) {
+  console.log(frame.outcome ?? frame.type);
+  if (repeatsSignal && frame.type === "unsubscribe") {
+    process.kill(process.pid, "SIGTERM");
+    setTimeout(() => console.log("repeated"), 200);
+  }
+}
 
 function reach(point) {
   if (point === crash) process.kill(process.pid, "SIGKILL");
@@ -154,7 +170,7 @@ const roles = {
       const isOver = () => existsSync(ledger) || (obeys && signal.aborted);
       await until("the job's end", isOver);
     };
-    client.on("frame", ({ frame }) => console.log(frame.outcome ?? frame.type));
+    client.on("frame", onWorkerFrame);
     await client.work(group, handle, workOptions);
     console.log("stopped");
     if (!keepsClient) await client.close();
@@ -169,7 +185,7 @@ const roles = {
     if (work.hostCloses) {
       process.on("SIGTERM", () => client.close({ graceSeconds: 600 }));
     }
-    client.on("frame", ({ frame }) => console.log(frame.outcome ?? frame.type));
+    client.on("frame", onWorkerFrame);
     do {
       for await (const job of client.subscribe(group, { credit: 2 })) {
         console.log(`began ${job.data.json}`);

@@ -28,7 +28,8 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(40);
 /// and shutdown to systemd.
 ///
 /// - The first SIGTERM or SIGINT starts a graceful shutdown.
-/// - A second one abandons that shutdown, and makes this function return an error at once.
+/// - A second one abandons that shutdown, and makes this function return an error at once. Signals within a
+///   second of the first do not count.
 /// - SIGHUP reloads the configuration, secrets and certificates.
 ///
 /// `reload_source` says what a reload builds the new configuration from: the path of the configuration file,

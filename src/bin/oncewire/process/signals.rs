@@ -1,6 +1,7 @@
 //! Listeners for the signals that stop a command or reload the configuration.
 
 use std::io;
+use std::time::{Duration, Instant};
 
 use oncewire::reload;
 use rustix::process::Signal;
@@ -10,10 +11,16 @@ use tokio::signal::unix::{self, SignalKind, signal};
 /// the process by default. With a handler installed, the write fails as on a full disk instead.
 const FILE_SIZE_SIGNAL: i32 = 25;
 
+/// Stop signals within this time count as one. systemd and `dumb-init` signal a whole process group, and a
+/// launcher in that group, such as `uv run`, passes the signal on as well.
+const REPEAT_WINDOW: Duration = Duration::from_secs(1);
+
 /// A listener for the signals that stop a command: SIGTERM and SIGINT.
 pub struct StopSignals {
     terminate: unix::Signal,
     interrupt: unix::Signal,
+    /// A signal before this time only repeats the previous one.
+    repeats_until: Instant,
 }
 
 impl StopSignals {
@@ -28,14 +35,23 @@ impl StopSignals {
         Ok(Self {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
+            repeats_until: Instant::now(),
         })
     }
 
-    /// Waits for the next SIGTERM or SIGINT.
+    /// Waits for the next SIGTERM or SIGINT, and skips those within `REPEAT_WINDOW` of the last one that it
+    /// returned. It is cancel safe.
     pub async fn next(&mut self) -> Signal {
-        tokio::select! {
-            _ = self.terminate.recv() => Signal::TERM,
-            _ = self.interrupt.recv() => Signal::INT,
+        loop {
+            let signal = tokio::select! {
+                _ = self.terminate.recv() => Signal::TERM,
+                _ = self.interrupt.recv() => Signal::INT,
+            };
+            let now = Instant::now();
+            if now >= self.repeats_until {
+                self.repeats_until = now + REPEAT_WINDOW;
+                return signal;
+            }
         }
     }
 }
