@@ -130,6 +130,9 @@ impl UpgradeError {
     }
 }
 
+/// The header by which clients tell the gateway's 404 from a proxy's. The REST API's errors have it too.
+pub(super) const ERROR_CODE_HEADER: &str = "x-ms-error-code";
+
 impl IntoResponse for UpgradeError {
     fn into_response(self) -> Response {
         let status = self.status();
@@ -151,7 +154,9 @@ impl IntoResponse for UpgradeError {
             }
             _ => None,
         };
-        (status, header.map(|header| [header]), self.to_string()).into_response()
+        let code = [(ERROR_CODE_HEADER, "Error.Connect.Refused")];
+        let header = header.map(|header| [header]);
+        (status, code, header, self.to_string()).into_response()
     }
 }
 

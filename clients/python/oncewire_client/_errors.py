@@ -5,6 +5,10 @@ from typing import Any
 import httpx
 
 STALE_CODE = "Error.Delivery.Stale"
+# The gateway has no API at this URL, which says nothing about the request's target.
+UNKNOWN_PATH_CODE = "Error.Path.Unknown"
+# Other servers have error codes too, but not of this form.
+CODE_PREFIXES = ("Error.", "Warning.", "Info.")
 
 
 class OncewireError(Exception):
@@ -91,17 +95,28 @@ class Compacted(Refused):
 
 
 def refusal(response: httpx.Response) -> Refused:
-    """Returns the error for an unsuccessful response."""
+    """Returns the error for an unsuccessful response. This alone decides whether the
+    response is the gateway's: if it is not, the error has no `code`.
+    """
     try:
         body = response.json()
     except ValueError:
         body = None
-    if not isinstance(body, dict) or not isinstance(body.get("code"), str):
+    if not isinstance(body, dict):
+        # The gateway sends no JSON for HEAD, or for a path outside its API.
+        body = {
+            "code": response.headers.get("x-ms-error-code"),
+            "message": response.text or response.reason_phrase,
+        }
+    code = body.get("code")
+    if not isinstance(code, str) or not code.startswith(CODE_PREFIXES):
         return Refused(response.status_code, {})
-    return _error_class(response.status_code, body["code"])(response.status_code, body)
+    return _error_class(response.status_code, code)(response.status_code, body)
 
 
 def _error_class(status: int, code: str) -> type[Refused]:
+    if code == UNKNOWN_PATH_CODE:
+        return Refused
     if code == STALE_CODE:
         return LeaseLost
     if code == "Error.Message.PayloadMismatch":

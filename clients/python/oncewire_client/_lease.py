@@ -163,7 +163,7 @@ class Lease:
                 on_outage=self._on_outage,
             )
         except Refused as error:
-            # Some proxies respond with 404 while the gateway behind them restarts.
+            # A proxy's refusal says nothing about the lease.
             if error.code is None:
                 self._on_outage()
             # A settlement or a stream may itself have ended the lease. Only its

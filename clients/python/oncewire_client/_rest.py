@@ -2,6 +2,7 @@
 
 import copy
 import email.utils
+import logging
 import os
 import random
 import re
@@ -15,7 +16,7 @@ from typing import Any
 import httpx
 import jwt
 
-from ._errors import OutcomeUnknown, Refused, Unavailable, refusal
+from ._errors import UNKNOWN_PATH_CODE, OutcomeUnknown, Refused, Unavailable, refusal
 from ._message import from_json, to_json
 from ._transport import Transport
 
@@ -39,6 +40,9 @@ NOT_SENT = (
 )
 # The gateway gives these statuses without knowing what became of an earlier attempt.
 INCONCLUSIVE_STATUSES = (401, 403, 412, 421)
+NO_ROUTE = "status 404, which is not a gateway's: a proxy has no route to the gateway, or the endpoint URL is wrong"
+
+log = logging.getLogger("oncewire_client")
 
 
 class Rest:
@@ -63,6 +67,7 @@ class Rest:
         self.hub = segment(hub)
         self.transport = transport
         self._retry_seconds = retry_seconds
+        self._has_warned_of_route = False
 
     def with_transport(self, transport: Transport) -> "Rest":
         rest = copy.copy(self)
@@ -98,7 +103,8 @@ class Rest:
         It takes effect at most once, unless `may_repeat` says that a second time does
         no harm. `path` is below the hub. `identity` comes from `request_identity`, and
         another process may have sent it before. A `body` is JSON unless it is bytes.
-        `on_outage` is called if a connection is closed or refused, or gets a 5xx.
+        `on_outage` is called if a connection is closed or refused, or gets a 5xx or
+        somebody else's 404.
         """
         url = httpx.URL(f"{self.endpoint}/api/hubs/{self.hub}/{path}")
         if query:
@@ -131,17 +137,19 @@ class Rest:
                     on_outage()
             else:
                 if response.is_success:
+                    self._has_warned_of_route = False
                     return response
                 refused = refusal(response)
                 if not _is_temporary(refused):
-                    if is_in_doubt and (
-                        refused.code is None or refused.status in INCONCLUSIVE_STATUSES
-                    ):
+                    if is_in_doubt and not _is_conclusive(refused):
                         raise OutcomeUnknown(f"{method} {url}: {refused}")
                     raise refused
-                problem = str(refused) if refused.code else f"status {refused.status}"
+                problem = _problem_of(refused)
+                # Even after a 404: nginx sends one for a 502 if it lacks the error page.
                 may_have_run = refused.status != 429
-                if refused.status >= 500:
+                if _has_no_route(refused):
+                    self._warn_of_route()
+                if _is_outage(refused):
                     on_outage()
                 pause = max(pause, _retry_after(response))
 
@@ -154,6 +162,12 @@ class Rest:
                 failure = OutcomeUnknown if is_in_doubt else Unavailable
                 raise failure(f"{method} {url}: {problem}")
             backoff = min(2 * backoff, BACKOFF_SECONDS_MAX)
+
+    def _warn_of_route(self) -> None:
+        """Warns once per outage, however many calls are waiting."""
+        if not self._has_warned_of_route:
+            self._has_warned_of_route = True
+            log.warning("%s responds with %s", self.endpoint, NO_ROUTE)
 
     async def _pause(self, seconds: float, give_up: Callable[[], bool]) -> None:
         """Returns early if the caller gives up, even during a long Retry-After."""
@@ -279,9 +293,29 @@ def _parse_connection_string(text: str) -> tuple[str, str]:
 
 
 def _is_temporary(refused: Refused) -> bool:
-    return refused.status in (408, 429) or (
-        refused.status >= 500 and refused.status != 501
-    )
+    return refused.status in (408, 429) or _is_outage(refused)
+
+
+def _is_outage(refused: Refused) -> bool:
+    return _has_no_route(refused) or (refused.status >= 500 and refused.status != 501)
+
+
+def _has_no_route(refused: Refused) -> bool:
+    """Traefik, for example, responds with 404 while a container is replaced."""
+    return refused.status == 404 and refused.code is None
+
+
+def _is_conclusive(refused: Refused) -> bool:
+    """Returns True if the refusal shows that no earlier attempt has run either."""
+    if refused.code in (None, UNKNOWN_PATH_CODE):
+        return False
+    return refused.status not in INCONCLUSIVE_STATUSES
+
+
+def _problem_of(refused: Refused) -> str:
+    if _has_no_route(refused):
+        return NO_ROUTE
+    return str(refused) if refused.code else f"status {refused.status}"
 
 
 def _retry_after(response: httpx.Response) -> int:

@@ -127,6 +127,12 @@ pub enum ConnectError {
         /// The beginning of the response's body.
         body: String,
     },
+    /// Somebody other than the gateway responded with 404. Traefik, for example, does so while a container
+    /// is replaced.
+    #[error(
+        "status 404, which is not a gateway's: a proxy has no route to the gateway, or the endpoint URL is wrong"
+    )]
+    NoRoute,
     /// The WebSocket handshake failed for another reason.
     #[error("the WebSocket handshake failed: {0}")]
     Handshake(Box<dyn std::error::Error + Send + Sync>),
@@ -140,7 +146,8 @@ pub enum ConnectError {
 
 impl ConnectError {
     /// Returns true if the gateway seems unable to take the client for now: it responded with status 429 or
-    /// 503, closed the socket before the session started, or did not respond in time.
+    /// 503, closed the socket before the session started, or did not respond in time, or a proxy has no route
+    /// to it.
     pub fn is_busy(&self) -> bool {
         matches!(
             self,
@@ -148,6 +155,7 @@ impl ConnectError {
                 status: 429 | 503,
                 ..
             } | Self::Closed(_)
+                | Self::NoRoute
                 | Self::Timeout
         )
     }

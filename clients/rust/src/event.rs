@@ -76,6 +76,10 @@ pub enum Event {
 impl Event {
     /// Returns true for the events that an application should not overlook.
     pub(crate) fn is_warning(&self) -> bool {
+        if let Self::ConnectFailed(error) = self {
+            // The URL may be wrong.
+            return matches!(**error, ConnectError::NoRoute);
+        }
         matches!(
             self,
             Self::SessionLost { .. }

@@ -114,7 +114,7 @@ impl Dialer {
         Socket::Connecting(connect.boxed())
     }
 
-    /// Makes the gateway forget the tombstones of lost sessions. Tries until it succeeds.
+    /// Ends lost sessions that still exist, and makes the gateway forget their tombstones. Tries until it succeeds.
     pub async fn forget_tombstones(self: Arc<Self>, sessions: Vec<Recovery>) {
         for session in sessions {
             while tokio::time::timeout(FORGET_TIMEOUT, self.try_to_forget(&session)).await
@@ -133,6 +133,15 @@ impl Dialer {
         };
         let url = self.client_url(true, true).await.ok()?;
         let mut url = Self::with_parameters(url, Some(resume));
+        let mut resumed = self.handshake(url.clone()).await.ok()?;
+        let close = CloseFrame {
+            code: CloseCode::Normal,
+            reason: "".into(),
+        };
+        // This may fail if the session has ended, because the gateway then closes first.
+        let _ = resumed.close(Some(close)).await;
+        while let Some(Ok(_)) = resumed.next().await {}
+
         url.query_pairs_mut()
             .append_pair("oncewire_tombstone", "forget");
         let mut stream = self.handshake(url).await.ok()?;
@@ -236,6 +245,10 @@ impl Dialer {
         {
             Ok((stream, _)) => Ok(stream),
             Err(tungstenite::Error::Http(response)) => {
+                let is_from_gateway = response.headers().contains_key("x-ms-error-code");
+                if response.status() == 404 && !is_from_gateway {
+                    return Err(ConnectError::NoRoute);
+                }
                 let body = String::from_utf8_lossy(response.body().as_deref().unwrap_or_default());
                 // The error page of a proxy may quote the URL with its tokens, which must not appear in an
                 // error.

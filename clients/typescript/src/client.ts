@@ -801,7 +801,7 @@ export class OncewireClient {
     if (isRefusal(status) && this.#urls.isRefusalFinal) {
       this.#onRefused(new HandshakeError(status, reason));
     } else {
-      this.#reporter.warnOfFirstFailure(end);
+      this.#reporter.warnOfFailure(end);
     }
   }
 

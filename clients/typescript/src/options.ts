@@ -257,7 +257,8 @@ export interface ClientEvents {
   };
   /**
    * A socket, or an attempt to open one, has ended. The client dials again.
-   * Without a listener, the first failure of `start` goes to the console.
+   * Without a listener, the first failure of `start` goes to the console, as
+   * does a 404 that is not the gateway's.
    */
   disconnected: { code: number; reason: string };
   /**

@@ -5,6 +5,7 @@
 import type { Events } from "./events.js";
 import type { SocketEnd } from "./link/connection.js";
 import type { ClientEvents, Status } from "./options.js";
+import { NO_ROUTE } from "./wire/responses.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "./wire/socket.js";
 
 const SWAP_MS_MAX = 2_000;
@@ -14,7 +15,8 @@ export class Reporter {
   #status: Status = "idle";
   /** Runs during a swap, and reports it if it takes too long. */
   #swapTimer: ReturnType<typeof setTimeout> | undefined;
-  #hasEnded = false;
+  /** Why the last socket or attempt ended, if any has. */
+  #lastReason: string | undefined;
 
   constructor(events: Events) {
     this.#events = events;
@@ -46,11 +48,14 @@ export class Reporter {
     if (!this.#swapTimer || end.code === CLOSE_SESSION_ENDED) this.#report(end);
   }
 
-  /** With a wrong address, `start` would otherwise wait in silence. */
-  warnOfFirstFailure({ code, reason }: SocketEnd): void {
-    const isFirst = this.#status === "connecting" && !this.#hasEnded;
-    this.#hasEnded = true;
-    if (!isFirst || code === CLOSE_SESSION_ENDED) return;
+  /** With a wrong address, the client would otherwise wait in silence. */
+  warnOfFailure({ code, reason }: SocketEnd): void {
+    const isFirst =
+      this.#status === "connecting" && this.#lastReason === undefined;
+    const hasLostRoute = reason === NO_ROUTE && this.#lastReason !== NO_ROUTE;
+    this.#lastReason = reason;
+    if (!isFirst && !hasLostRoute) return;
+    if (code === CLOSE_SESSION_ENDED) return;
     if (this.#events.hasListener("disconnected")) return;
     const cause = reason || `close code ${code}`;
     console.warn(`oncewire-client: can't connect, and keeps trying: ${cause}`);

@@ -187,7 +187,7 @@ test("an error tells whether the request may have run", async (t) => {
     UnavailableError,
   );
 
-  for (const status of [302, 404]) {
+  for (const status of [302, 403]) {
     proxy.answers = () => status;
     await assert.rejects(behindProxy().cancelStream(ROOM, "a"), {
       code: "NotAGateway",
@@ -195,12 +195,25 @@ test("an error tells whether the request may have run", async (t) => {
     });
   }
   // A proxy's refusal says nothing about the attempt before it.
-  const statuses = [502, 404];
-  proxy.answers = () => statuses.shift() ?? 404;
+  const statuses = [502, 403];
+  proxy.answers = () => statuses.shift() ?? 403;
   await assert.rejects(
     behindProxy().publish(ROOM, { text: "" }),
     OutcomeUnknownError,
   );
+});
+
+test("a publish takes effect once if a proxy replaces its response with a 404", async (t) => {
+  const { hub } = await setUp(t);
+  t.mock.method(console, "warn", () => {});
+  const { fetch } = globalThis;
+  const replace = async (...request) => {
+    await fetch(...request);
+    return Response.json({ code: "NOT_FOUND" }, { status: 404 });
+  };
+  t.mock.method(globalThis, "fetch", replace, { times: 1 });
+  await hub.publish(ROOM, { text: "once" });
+  assert.deepEqual(await dataIn(hub, ROOM), ["once"]);
 });
 
 test("the option cache is left out only where the runtime refuses it", async (t) => {

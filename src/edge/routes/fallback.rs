@@ -8,6 +8,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 
+use crate::edge::refusal::ERROR_CODE_HEADER;
+
 /// The maximum number of characters of a path to log.
 const PATH_CHARS_MAX: usize = 256;
 
@@ -19,7 +21,8 @@ pub(super) async fn not_found(request: Request) -> Response {
     let peer: Option<SocketAddr> = request.extensions().get().map(|ConnectInfo(peer)| *peer);
     let path: String = path.chars().take(PATH_CHARS_MAX).collect();
     tracing::debug!(%method, path, peer = peer.map(tracing::field::display), status = 404, reason, "path not found");
-    (StatusCode::NOT_FOUND, reason).into_response()
+    let code = [(ERROR_CODE_HEADER, "Error.Path.Unknown")];
+    (StatusCode::NOT_FOUND, code, reason).into_response()
 }
 
 /// Returns the 404 text for `path`, with a hint if the path resembles a known endpoint. Endpoints are matched

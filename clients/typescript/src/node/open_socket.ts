@@ -6,6 +6,7 @@ import type { Socket } from "node:net";
 
 import WebSocket from "ws";
 
+import { ERROR_CODE_HEADER, hasNoRoute, NO_ROUTE } from "../wire/responses.js";
 import type { OpenSocket } from "../wire/socket.js";
 import { OFFER, useSynchronousZlib } from "./compression.js";
 
@@ -23,6 +24,11 @@ export const openSocket: OpenSocket = (url, subprotocol, listener) => {
     transport = response.socket;
   });
   socket.on("unexpected-response", (_, response) => {
+    if (hasNoRoute(response.statusCode, response.headers[ERROR_CODE_HEADER])) {
+      // Without a status, this is an outage and not a refusal.
+      failure = NO_ROUTE;
+      return socket.terminate();
+    }
     status = response.statusCode;
     failure = `HTTP status ${status}`;
     // The gateway explains a refusal in plain text. The error page of a proxy

@@ -1,5 +1,6 @@
 /** The errors of a call. Each tells whether the call may have taken effect. */
 import { RefusedError } from "../base/errors.js";
+import { ERROR_CODE_HEADER, isGatewayCode } from "../wire/responses.js";
 
 /**
  * For all of `retrySeconds`, the gateway was unreachable or busy. Nothing was
@@ -13,6 +14,8 @@ export class UnavailableError extends Error {
 export const NOT_A_GATEWAY = "NotAGateway";
 
 const BY_CODE = new Map([
+  // The endpoint is wrong, which says nothing about the call's target.
+  ["Error.Path.Unknown", NOT_A_GATEWAY],
   ["Error.Message.PayloadMismatch", "PayloadMismatch"],
   ["Error.Delivery.Stale", "Stale"],
   ["Error.Producer.Fenced", "Stale"],
@@ -30,9 +33,14 @@ const BY_STATUS = new Map([
 ]);
 
 /** Returns the error for an unsuccessful response. */
-export function refusalOf(status: number, text: string): RefusedError {
-  const body = parse(text);
-  if (typeof body?.code !== "string") {
+export function refusalOf(response: Response, text: string): RefusedError {
+  const { status, statusText, headers } = response;
+  // The gateway sends no JSON for HEAD, or for a path outside its API.
+  const body = parse(text) ?? {
+    code: headers.get(ERROR_CODE_HEADER),
+    message: text || statusText,
+  };
+  if (!isGatewayCode(body.code)) {
     const message = `the response has the status ${status}, and is not a gateway's; check the endpoint`;
     return Object.assign(new RefusedError(NOT_A_GATEWAY, message), { status });
   }

@@ -2,6 +2,7 @@
 import { backoff, deferred, within } from "../base/async.js";
 import { OutcomeUnknownError, type RefusedError } from "../base/errors.js";
 import { byteLength, randomId } from "../base/host.js";
+import { hasNoRoute, NO_ROUTE } from "../wire/responses.js";
 import { isText } from "../wire/validation.js";
 import { Access } from "./access.js";
 import { NOT_A_GATEWAY, refusalOf, UnavailableError } from "./errors.js";
@@ -81,6 +82,7 @@ export class Rest {
   readonly #retrySeconds: number;
   readonly #connectionString: string | undefined;
   #access: Access | undefined;
+  #hasWarnedOfRoute = false;
 
   constructor(
     hub: string,
@@ -121,7 +123,10 @@ export class Rest {
       // would expire during a long outage.
       if (!isRead && !isInDoubt) identity = identityOf(randomId(), new Date());
       const outcome = await this.#attempt(url, { ...call, identity }, deadline);
-      if ("text" in outcome) return outcome;
+      if ("text" in outcome) {
+        this.#hasWarnedOfRoute = false;
+        return outcome;
+      }
       if (!("problem" in outcome)) {
         if (!isInDoubt || isConclusive(outcome)) throw outcome;
         const message = `${method} ${url}: ${outcome.message}`;
@@ -129,6 +134,7 @@ export class Rest {
       }
 
       const { problem, cause, mayHaveRun, retryAfterMs = 0 } = outcome;
+      if (problem === NO_ROUTE) this.#warnOfRoute();
       if (mayHaveRun && !isRead) isInDoubt = true;
       const remainingMs = deadline - performance.now();
       if (remainingMs <= 0) {
@@ -161,6 +167,14 @@ export class Rest {
       // unable to reach.
       query = Object.fromEntries(new URL(nextLink).searchParams);
     }
+  }
+
+  /** Warns once per outage, however many calls are waiting. */
+  #warnOfRoute(): void {
+    if (this.#hasWarnedOfRoute) return;
+    this.#hasWarnedOfRoute = true;
+    const { endpoint } = this.access;
+    console.warn(`oncewire-client: ${endpoint} responds with ${NO_ROUTE}`);
   }
 
   #urlOf({ path, query = {} }: Call): string {
@@ -288,11 +302,16 @@ async function textOf(
 }
 
 function outcomeOf(
-  { ok, status, headers }: Response,
+  response: Response,
   text: string,
 ): Reply | RefusedError | Setback {
+  const { ok, status, headers } = response;
   if (ok) return { status, headers, text };
-  const refusal = refusalOf(status, text);
+  const refusal = refusalOf(response, text);
+  if (hasNoRoute(status, refusal.body?.code)) {
+    // nginx sends a 404 in place of a 502 if it lacks the error page.
+    return { problem: NO_ROUTE, mayHaveRun: true };
+  }
   const isTemporary =
     status === 408 || status === 429 || (status >= 500 && status !== 501);
   if (!isTemporary) return refusal;

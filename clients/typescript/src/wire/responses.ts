@@ -1,0 +1,21 @@
+/** Tells the gateway's HTTP errors from those of others, such as a proxy. */
+
+/** The header with the code of a REST error or a refused handshake. */
+export const ERROR_CODE_HEADER = "x-ms-error-code";
+
+/** Describes a response for which `hasNoRoute` is true. */
+export const NO_ROUTE =
+  "status 404, which is not a gateway's: a proxy has no route to the gateway, or the endpoint URL is wrong";
+
+/** Other servers have error codes too, but not of this form. */
+export function isGatewayCode(code: unknown): code is string {
+  return typeof code === "string" && /^(Error|Warning|Info)\./.test(code);
+}
+
+/**
+ * Whether a response is somebody else's 404, which counts as an outage. Traefik,
+ * for example, sends one while a container is replaced.
+ */
+export function hasNoRoute(status: number | undefined, code: unknown): boolean {
+  return status === 404 && !isGatewayCode(code);
+}
