@@ -12,7 +12,7 @@ pub struct Crowd {
     pub sockets: usize,
     /// Returns a socket's upgrade request, if any, given its index. Nothing else is sent before the response.
     pub upgrade: Box<dyn Fn(usize) -> Option<String> + Send>,
-    /// Returns a socket's next part, given its index and the number of parts sent, or `None` if it is done.
+    /// Returns a socket's next part, given its index and the number of parts sent, or `None` if it has none now.
     pub part: Box<dyn Fn(usize, u64) -> Option<Part> + Send>,
     /// The number of parts by which a socket may be ahead of its answers: refusals, and the goal's text.
     pub window: u64,

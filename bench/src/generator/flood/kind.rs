@@ -1,9 +1,12 @@
 //! The kinds of floods.
 
 use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clap::builder::PossibleValue;
+use memchr::memmem;
 
 use super::crowd::Evidence::{Closes, Metric, SlowCalls, Text};
 use super::crowd::{Crowd, Evidence, Part};
@@ -234,17 +237,7 @@ pub const KINDS: &[Kind] = &[
     Kind::new(
         "partial-headers",
         "600 sockets of a user without roles each send a ping of 1 MB, and then only the first byte of another frame",
-        |endpoint| {
-            let request = upgrade(endpoint, &endpoint.target_as(Some(ATTACKER), &[], &[]));
-            let mut senders = Crowd::clients(600, request).until(600, "pongs", Text(r#""pong""#));
-            let part = requests::ping_and_partial_header();
-            // If all sent at once, the budget would abort the pings before they are complete.
-            senders.part = Box::new(move |index, number| {
-                let pause = Duration::from_millis(10 * index as u64);
-                (number == 0).then(|| part.clone().after(pause))
-            });
-            vec![senders]
-        },
+        |endpoint| vec![large_pings(endpoint)],
     )
     .with(Setup::SmallBudget),
     Kind::new(
@@ -521,6 +514,29 @@ fn in_full_lobby(endpoint: &Endpoint, flood: Crowd) -> Vec<Crowd> {
         .requesting(1, 1, |id| requests::join(WATCHERS, id))
         .until(1, "lists", Text(r#""event":"present""#));
     vec![members, watcher, flood]
+}
+
+/// Returns sockets that each send a large ping and the first byte of another frame.
+///
+/// Each pong lets one more socket send. If all sent at once, the budget would abort the pings before they are complete.
+fn large_pings(endpoint: &Endpoint) -> Crowd {
+    const PONG: &str = r#""pong""#;
+    const UNANSWERED_MAX: usize = 16;
+
+    let request = upgrade(endpoint, &endpoint.target_as(Some(ATTACKER), &[], &[]));
+    let mut senders = Crowd::clients(600, request).until(600, "pongs", Text(PONG));
+    let pongs = Arc::<AtomicUsize>::default();
+    let counter = Arc::clone(&pongs);
+    senders.on_read = Box::new(move |bytes| {
+        let count = memmem::find_iter(bytes, PONG).count();
+        counter.fetch_add(count, Ordering::Relaxed);
+    });
+    let part = requests::ping_and_partial_header();
+    senders.part = Box::new(move |index, number| {
+        let has_turn = index < pongs.load(Ordering::Relaxed) + UNANSWERED_MAX;
+        (number == 0 && has_turn).then(|| part.clone())
+    });
+    senders
 }
 
 fn bulk_publishers(endpoint: &Endpoint) -> Crowd {
