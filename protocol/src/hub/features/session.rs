@@ -64,6 +64,12 @@ impl SessionFeatures {
         features
     }
 
+    /// Returns the client to name in a message's record, so that its continuations leave the message out. Only a
+    /// message with `noEcho` names one.
+    pub fn unechoed_client(&self, no_echo: bool) -> Option<ClientKey> {
+        if no_echo { self.client } else { None }
+    }
+
     /// Returns the `memory_bytes` of the session that this record would open.
     pub fn initial_bytes(opened: &Opened) -> usize {
         named_groups_bytes(&opened.groups)

@@ -49,7 +49,7 @@ pub fn validate(
         items: messages.iter().cloned().map(into_item).collect(),
         sequence_id,
         settlements,
-        client: batch.session.features.client.filter(|_| has_no_echo),
+        client: batch.session.features.unechoed_client(has_no_echo),
     })))
 }
 

@@ -216,7 +216,7 @@ fn publish(
         ttl_seconds,
         payload: payload.clone(),
         metadata: metadata.clone(),
-        client: batch.session.features.client.filter(|_| no_echo),
+        client: batch.session.features.unechoed_client(no_echo),
     })))
 }
 

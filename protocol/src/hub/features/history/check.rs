@@ -79,7 +79,7 @@ impl<'a> RewindCheck<'a> {
         {
             return Err(RewindError::NoHistory);
         }
-        let start = asked.map(|asked| self.start_of(asked, groups, &views));
+        let start = asked.map(|asked| self.start_of(asked, seen, groups, &views));
         let is_wanted = asked.is_some()
             || views
                 .iter()
@@ -126,6 +126,7 @@ impl<'a> RewindCheck<'a> {
     fn start_of(
         self,
         asked: Rewind,
+        seen: Option<Seen>,
         groups: &[GroupName],
         views: &[(HistoryView<'_>, bool)],
     ) -> Result<RewindStart, RewindError> {
@@ -139,10 +140,8 @@ impl<'a> RewindCheck<'a> {
             Rewind::Last(count) => RewindStart::Last(count),
             Rewind::Since(seconds) => RewindStart::Since(seconds),
             Rewind::Epoch => return Ok(epoch_start),
+            Rewind::Continued(_) if seen == Some(Seen::OtherEpoch) => return Ok(epoch_start),
             Rewind::Continued(continuation) => {
-                if continuation.seen.offset_in(*self.epoch).is_none() {
-                    return Ok(epoch_start);
-                }
                 return Ok(continuation.start.unwrap_or(epoch_start));
             }
             Rewind::After(position) => RewindStart::After(offset_of(position)?),

@@ -183,7 +183,7 @@ fn start(
         id: request.id.clone(),
         options: options.clone(),
         remember_seconds: 0,
-        client: batch.session.features.client.filter(|_| options.no_echo),
+        client: batch.session.features.unechoed_client(options.no_echo),
     });
     if options.lease.is_some() && stream.lease().is_none() {
         return Err(bad_request(INVALID_LEASE));
