@@ -519,7 +519,7 @@ test("messages() repeats nothing if a new session has its group only by the toke
   await send(group, 3);
   assert.deepEqual(await all.got(3), [1, 2, 3]);
   const rejoined = client.events.rejoined.find((one) => one.group === group);
-  assert.deepEqual(rejoined, { group, complete: false });
+  assert.deepEqual(rejoined, { group, complete: true });
 });
 
 test("a handle that is opened between two sessions gets rewind_on_join, and not also the token's rewind", async (t) => {

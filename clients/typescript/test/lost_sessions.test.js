@@ -302,6 +302,25 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
     }
   }
 
+  for (const how of ["a join", "a token"]) {
+    test(`gets a lost session's unprocessed messages in the group of ${how}, if it resumes the next one`, async (t) => {
+      const scene = await Scene.start(t);
+      const options = consumerOptions();
+      const first = await READERS[how](scene, options);
+      await scene.send(1, 2, 3);
+      await assertValues(first.messages, numbers(3));
+      await first.messages[0].processed();
+      await scene.loseSession(first.client, () => scene.send(4));
+      await assertValues(first.messages, numbers(4));
+      await first.client.suspend();
+
+      const { client, messages, gaps } = await READERS[how](scene, options);
+      await scene.send(5);
+      await assertValues(messages, [2, 3, 4, 5]);
+      assert.deepEqual([client.started.resumed, gaps()], [true, 0]);
+    });
+  }
+
   for (const [why, prefix, expected] of [
     ["the group has no history", "plain", [26]],
     ["the history is too short", "kept", numbers(26).slice(5)],

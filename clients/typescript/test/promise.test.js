@@ -84,10 +84,6 @@ const REJECTED = {
 };
 
 const ACCEPTED = {
-  "a gap that only a join could fill": [
-    [LOSS, { event: "stopBehind" }, GAP],
-    { group: { inToken: true, cannotJoin: true } },
-  ],
   "a filled gap": [[LOSS, sent(3), sent(4), got(3), got(4)]],
   "a gap without history": [[LOSS, sent(3), GAP, read(4)], PLAIN],
   "a gap beyond history": [[LOSS, sent(3), sent(4), sent(5), GAP, read(6)]],

@@ -19,8 +19,6 @@ export class ConsumerWorld extends World {
   #watermark;
   /** One run of the application. Once it `isDead`, nothing that it does has an effect. */
   #process;
-  /** True from a lost session until the world has settled. */
-  #mayBeBehind = false;
   /** How many delays are drawn depends on the timing, so they must not change the steps. */
   #delays = new Dice(`${this.seed} delays`);
 
@@ -59,7 +57,6 @@ export class ConsumerWorld extends World {
     this.restart();
     this.#process.hangsAt = undefined;
     await super.settle();
-    this.#mayBeBehind = false;
   }
 
   async awaitedReaders() {
@@ -74,7 +71,6 @@ export class ConsumerWorld extends World {
   }
 
   #kill() {
-    if (this.#mayBeBehind) this.record({ event: "stopBehind" });
     this.#process.isDead = true;
     this.#process.isStopping = true;
     this.#process.onKilled();
@@ -103,7 +99,6 @@ export class ConsumerWorld extends World {
     });
     client.on("renewed", () => (isRenewed = true));
     client.on("connected", ({ resumed }) => (isRenewed ||= !resumed));
-    client.on("sessionLost", () => (this.#mayBeBehind = true));
     process.started = client.start();
     const killed = new Promise((resolve) => (process.onKilled = resolve));
     const ended = Promise.race([this.#run(client, process), killed]);

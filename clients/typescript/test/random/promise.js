@@ -8,11 +8,10 @@
  *
  * | `event` | Other fields | Write it |
  * |---|---|---|
- * | `group` | `group`, `historyMax` (0 without history), `rewindOnJoin`?, `inToken`?, `cannotJoin`? | first, for each group |
+ * | `group` | `group`, `historyMax` (0 without history), `rewindOnJoin`?, `inToken`? | first, for each group |
  * | `send` | `id`, `group`, `noEcho`?, `partial`?, `optional`? | before anybody sends a message |
  * | `logged` | `id` | when a member of all groups, whose session is never lost, gets the message |
  * | `sessionEnd` | | before the test ends the client's session, closes the client, or lets the session expire |
- * | `stopBehind` | | when a consumer stops in a new session, and may not have processed all of a lost one |
  * | `rights` | `group`? | before the client's access to the group changes, or without one, before a revocation |
  * | `settled` | | when all faults have ended, and each reader has got a message that was sent after that |
  * | `open` | `reader`, `group`, `handle`?, `rewind`? | before the reader's first event |
@@ -53,7 +52,6 @@ class Run {
   readers = new Map();
   log = [];
   sessionEnds = [];
-  stopsBehind = [];
   settlings = [];
   rightsAt = Infinity;
   violations = [];
@@ -79,8 +77,6 @@ class Run {
         return this.#log(message());
       case "sessionEnd":
         return this.sessionEnds.push(time);
-      case "stopBehind":
-        return this.stopsBehind.push(time);
       case "rights":
         if (fields.group) group().rightsAt = Math.min(group().rightsAt, time);
         return (this.rightsAt = Math.min(this.rightsAt, time));
@@ -201,10 +197,6 @@ function causeOf(reader, time, run) {
   const lostAt = run.sessionEnds.find((other) => other > settledAt);
   if (lostAt === undefined || lostAt > time) return undefined;
   if (group.historyMax === 0) return "no history";
-  // A consumer that stopped with unprocessed messages of a lost session resumes the next one. Only a join can rewind that.
-  const wasBehind = run.stopsBehind.some((at) => lostAt < at && at < time);
-  if (group.cannotJoin && wasBehind)
-    return "a restart without the right to join";
 
   // The groups of a token share one rewind, from the oldest of their places.
   const groups = [...run.groups.values()].filter((other) => {

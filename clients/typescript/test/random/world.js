@@ -77,9 +77,8 @@ export class World {
     this.record({ event: "group", group: queue, historyMax: 0 });
     for (const group of groups) {
       const history = HISTORIES[group.split(".")[0]];
-      const cannotJoin = this.rights[group] === "named";
       const inToken = this.rights[group] !== "role";
-      this.record({ event: "group", group, ...history, inToken, cannotJoin });
+      this.record({ event: "group", group, ...history, inToken });
       const name = `messages() of ${group}`;
       this.inboxes.set(group, { name, group, calls: 0 });
       this.record({ event: "open", reader: name, group });

@@ -226,7 +226,9 @@ fn join(
     rewind: Option<&str>,
     metadata: &Metadata,
 ) -> Result<Body, Refusal> {
-    batch.require_permission(Permission::JoinLeaveGroup, group, "join group")?;
+    if !metadata.is_empty() || !history::requests::continues_token_group(batch, group, rewind) {
+        batch.require_permission(Permission::JoinLeaveGroup, group, "join group")?;
+    }
     if metadata.is_invalid() || metadata.bytes() > MEMBER_METADATA_BYTES_MAX {
         return Err(Refusal::bad_request(format!(
             "A join's metadata must be an object of strings, with keys like HTTP header names, and may take \

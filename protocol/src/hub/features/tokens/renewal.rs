@@ -301,9 +301,12 @@ fn is_forbidden(
 
 /// Returns true if `body` is a join that a renewal has overtaken, and that the new token does not allow. If it took
 /// effect, later renewals would mistake the membership for one that the application has added, and keep it.
+///
+/// A member needs no role to continue a group that its token names. Such a join must not undo a removal that has
+/// overtaken it.
 #[inline]
 pub fn forbids_join(session: &Session, body: &Body) -> bool {
-    let Body::Session(SessionRecord::Joined { groups, .. }) = body else {
+    let Body::Session(SessionRecord::Joined { groups, rewind, .. }) = body else {
         return false;
     };
     let is_allowed = |group| {
@@ -311,6 +314,12 @@ pub fn forbids_join(session: &Session, body: &Body) -> bool {
             .permissions
             .allows(Permission::JoinLeaveGroup, group)
     };
+    if let [group] = groups.as_slice()
+        && rewind.as_ref().is_some_and(|plan| plan.seen.is_some())
+        && session.features.token.names(group)
+    {
+        return !session.groups.contains(group) && !is_allowed(group);
+    }
     session.features.token.is_renewed() && !groups.iter().all(is_allowed)
 }
 

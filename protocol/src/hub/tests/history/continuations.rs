@@ -41,6 +41,37 @@ fn a_group_without_history_is_joined_without_a_position() {
 }
 
 #[test]
+fn only_a_member_by_its_token_needs_no_role() {
+    let mut world = hub(keep(2));
+    let without_roles = |id| NewSession {
+        roles: Vec::new(),
+        ..new_session(id)
+    };
+    let ann = world
+        .open_rewound(without_roles("ann"), &["g", "other"], "0")
+        .unwrap();
+    let bob = world.open_rewound(without_roles("bob"), &[], "0").unwrap();
+    world.execute(add("bob", "g", None)).unwrap();
+    for (client, request, is_forbidden) in [
+        (&ann, rewind(1, "g", after(1)), false),
+        (&ann, rewind(2, "g", at(1)), true),
+        (&ann, rewind(3, "other", after(1)), true),
+        (&bob, rewind(1, "g", after(1)), true),
+    ] {
+        let frames = world.round_trip(client, request).join(", ");
+        assert_eq!(frames.contains("Forbidden"), is_forbidden, "{frames}");
+    }
+
+    // The first join is validated before the removal is applied, and the second after it.
+    let members = Selection::unfiltered(Audience::Group(group("g")));
+    world.command(Action::remove(members, vec![group("g")]));
+    for ack_id in [4, 5] {
+        let frames = world.round_trip(&ann, rewind(ack_id, "g", after(1)));
+        assert_eq!(frames, [format!("ack {ack_id} Forbidden")]);
+    }
+}
+
+#[test]
 fn after_a_restore_it_brings_only_the_new_epoch() {
     let mut world = hub(keep(10));
     world.say("g", "a b");
