@@ -583,6 +583,7 @@ export class OncewireClient {
 
     const url = this.#urls.latest;
     this.#session.restore(stored, url);
+    this.#renewal.restore(stored);
     if (url) this.#renewal.offer(url);
     const hasSession = this.#session.current !== undefined;
     this.#inbox.restore(stored, hasSession);
@@ -895,7 +896,7 @@ export class OncewireClient {
   }
 
   #newRenewal(): Renewal {
-    return new Renewal({
+    return new Renewal(this.#journal, {
       askForUrl: () => this.#urls.ask(),
       swap: () => this.#connection.swap(),
       nextRequestId: () => this.#requests.nextId,

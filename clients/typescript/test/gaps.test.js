@@ -2,9 +2,11 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, describe, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
 import { build } from "esbuild";
+import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 import WebSocket from "ws";
 
@@ -74,7 +76,7 @@ async function signIn(t, claims, { hubName = "chat", ...options } = {}) {
 
   const revoke = () => hub.revokeTokens(user);
   const send = (group, json) => hub.publish(group, { json });
-  const scene = { client, claims, hub, relay, revoke, send };
+  const scene = { client, claims, getUrl, hub, relay, revoke, send };
   return { ...scene, renewAfter, loseRenewedAfter, loseSession };
 }
 
@@ -200,6 +202,36 @@ describe("a lost renewed", { concurrency: true }, () => {
       assert.equal(handle.gaps, 1);
     });
   }
+
+  test("is a gap for the next client of a store, but only in the group that was taken away", async (t) => {
+    const groups = ["kept.taken", "kept.untouched"];
+    const store = memoryStore();
+    const written = new Map();
+    // A slow store shows whether the handshake waits for it.
+    store.write = async (changes) => {
+      await sleep(100);
+      for (const [key, value] of changes) written.set(key, value);
+    };
+    const acknowledge = "processed";
+    const scene = await signIn(t, { groups }, { store, acknowledge });
+    const { claims, getUrl, relay, send } = scene;
+    claims.groups = groups.slice(1);
+    await scene.loseRenewedAfter(scene.revoke);
+    const afterKill = memoryStore();
+    await afterKill.write(written);
+    await scene.client.suspend();
+    await send(groups[0], 1);
+    claims.groups = groups;
+    relay.mend();
+
+    const options = { getUrl, store: afterKill, acknowledge };
+    for (const expected of [[{ group: groups[0], complete: false }], []]) {
+      const client = await connect(t, undefined, options);
+      await until("the renewal", () => client.frames("system").some(isRenewed));
+      assert.deepEqual(client.events.rejoined, expected);
+      await client.suspend();
+    }
+  });
 
   test("is a gap if a connect handler has taken the group away", async (t) => {
     const grant = (rights) =>

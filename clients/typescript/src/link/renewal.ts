@@ -4,6 +4,7 @@
  * socket is swapped for that. `RenewalSchedule` says when to ask for one.
  */
 import { type Deferred, deferred } from "../base/async.js";
+import type { Journal, Stored } from "../stores/journal.js";
 import type { Downstream } from "../wire/frames.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "../wire/socket.js";
 import type { ClientUrl } from "./client_url.js";
@@ -11,6 +12,7 @@ import { NOT_ACCEPTED, type SocketEnd } from "./connection.js";
 import { RenewalSchedule } from "./renewal_schedule.js";
 import { StrayTokens } from "./stray_tokens.js";
 import { isDoubtful } from "./token_route.js";
+import { UnansweredTokens } from "./unanswered_tokens.js";
 
 export interface RenewalOwner {
   /** Calls `getUrl`, and passes its result to `offer`. */
@@ -49,6 +51,7 @@ export class Renewal {
   /** The URL whose token the latest resume has named. */
   #named: ClientUrl | undefined;
   #strays = new StrayTokens();
+  readonly #unanswered: UnansweredTokens;
   /** The groups of the latest `renewed`. */
   #groups: string[] | undefined;
   /** True if a resume got no `renewed`, as from Azure's service. */
@@ -59,7 +62,8 @@ export class Renewal {
   #refusals = 0;
   #swapped: Deferred<boolean> | undefined;
 
-  constructor(owner: RenewalOwner) {
+  constructor(journal: Journal, owner: RenewalOwner) {
+    this.#unanswered = new UnansweredTokens(journal);
     this.#owner = owner;
     this.#schedule = new RenewalSchedule({
       isReady: () => this.#socket === "ready",
@@ -77,6 +81,10 @@ export class Renewal {
   /** True if a resume must wait for `getUrl`. */
   get needsUrl(): boolean {
     return !this.#offered && !this.#isUsable;
+  }
+
+  restore(stored: Stored): void {
+    this.#unanswered.restore(stored);
   }
 
   start(): void {
@@ -103,15 +111,21 @@ export class Renewal {
   /**
    * Returns the token for a resume that follows this many failed ones. A new
    * token needs the `connect` handler, which may be down, so every second
-   * attempt makes do with the session's own.
+   * attempt makes do with the session's own. Only a new one waits
+   * for the store.
    */
-  nameToken(failures: number): string | undefined {
+  async nameToken(failures: number): Promise<string | undefined> {
     this.#followsOutage = failures > 0;
     const keepsToken = this.#isUsable && failures % 2 === 1;
     const offered = keepsToken ? undefined : this.#offered;
-    this.#named = offered ?? this.#accepted;
-    if (this.#named) this.#strays.onNamed(this.#named);
-    return this.#named?.token;
+    const named = offered ?? this.#accepted;
+    this.#named = named;
+    if (named) this.#strays.onNamed(named);
+    if (offered?.token) {
+      const followsRevocation = this.#accepted !== undefined && !this.#isUsable;
+      await this.#unanswered.add(offered, followsRevocation);
+    }
+    return named?.token;
   }
 
   /**
@@ -147,11 +161,16 @@ export class Renewal {
       const { groups = [] } = frame;
       const before = this.#accepted?.groups ?? [];
       const named = url.groups.filter((group) => !before.includes(group));
-      const interrupted = this.#strays.onRenewed(
+      const takenByStrays = this.#strays.onRenewed(
         this.#accepted,
         url,
         groups,
         !this.#isUsable,
+      );
+      const interrupted = groups.filter(
+        (group) =>
+          takenByStrays.includes(group) ||
+          this.#unanswered.mayHaveTaken(group, url),
       );
       this.#accept(url, groups);
       this.#owner.onRenewed(url, groups, named, interrupted);
@@ -199,6 +218,7 @@ export class Renewal {
     if (url === this.#offered) this.#offered = undefined;
     this.#socket = "ready";
     this.#accepted = url;
+    this.#unanswered.clear();
     this.#isUsable = true;
     this.#groups = groups;
     this.#isIgnored = isIgnored;
