@@ -729,6 +729,7 @@ export class OncewireClient {
       this.#requests.disown(error);
       this.#streams.closeAll(error);
     }
+    if (!this.#session.canTakeOver) this.#tombstones.giveUp();
     this.#session.begin(frame, url, this.#tombstones.coversAny);
     this.#requests.onSession();
     this.#inbox.onSession();

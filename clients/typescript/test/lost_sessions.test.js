@@ -618,6 +618,34 @@ describe("a producer's store", CONCURRENT, () => {
     assert.deepEqual(await dataIn(scene.hub, scene.group), [1, 2, 3, 4, 9]);
   });
 
+  for (const [count, published] of [
+    [32, 6],
+    [33, 4],
+  ]) {
+    test(`has ${published} of 6 orders published after ${count} sessions whose tombstones are not forgotten`, async (t) => {
+      const scene = await Scene.start(t);
+      const store = memoryStore();
+      await scene.suspendTooLong(await leaveUnanswered(scene, { store }));
+      const session = JSON.parse((await store.open()).get("session"));
+      session.predecessors = numbers(count - 1).map((number) => ({
+        connectionId: `lost-${number}`,
+        reconnectionToken: "token",
+      }));
+      await store.write(new Map([["session", JSON.stringify(session)]]));
+      await store.close();
+
+      const client = await scene.connect({ store });
+      const last = within("the outcome", client.started.pending.at(-1).result);
+      if (published === 6) await last;
+      else await assert.rejects(last, LOST);
+      await client.publish(scene.group, { json: 9 });
+      assert.deepEqual(await dataIn(scene.hub, scene.group), [
+        ...numbers(published),
+        9,
+      ]);
+    });
+  }
+
   /** A store that adds its content to `copies` after each write. */
   function copiedStore(copies) {
     const store = memoryStore();

@@ -24,6 +24,12 @@ const MESSAGE_BYTES_MAX = 1024 * 1024;
  */
 const FORGET_TIMEOUTS = 12;
 
+/**
+ * The most predecessors that a session has. The list grows only while each new
+ * session is lost before it has sent anything.
+ */
+const PREDECESSORS_MAX = 32;
+
 type Protocol = keyof typeof CODECS;
 
 /** The secrets that resume a session, or ask for its tombstone. */
@@ -87,6 +93,14 @@ export class Session {
   get messageBytesMax(): number {
     if (!this.#current) return Infinity;
     return this.#current.messageBytesMax ?? MESSAGE_BYTES_MAX;
+  }
+
+  /**
+   * False if a new session can't take over the lost one's requests. To drop a
+   * predecessor instead would let an older copy of the store repeat them.
+   */
+  get canTakeOver(): boolean {
+    return (this.#latest?.predecessors.length ?? 0) < PREDECESSORS_MAX;
   }
 
   /** Set while a new session is being written to the store. */

@@ -3,6 +3,7 @@
  * left a tombstone with the ack ids that it executed, and the gateway shows that
  * to each resume. So to ask is to resume, with the usual retries.
  */
+import { SessionLostError } from "../base/errors.js";
 import type { SocketEnd } from "../link/connection.js";
 import type { Session } from "../link/session.js";
 import type { Tombstone } from "../wire/frames.js";
@@ -41,6 +42,11 @@ export class Tombstones {
   /** True if a tombstone would decide any of the outstanding requests. */
   get coversAny(): boolean {
     return this.#covered().length > 0;
+  }
+
+  /** Fails the requests that a tombstone would decide. */
+  giveUp(): void {
+    this.#requests.failAll(isCovered, new SessionLostError());
   }
 
   onAttached(): void {
