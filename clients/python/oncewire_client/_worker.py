@@ -231,7 +231,7 @@ class Worker(abc.ABC):
                 lease.revoke(STOPPED)
                 # The handler may run until the process is gone.
                 delay = math.ceil(seconds) + STOPPED_DELAY_SECONDS
-                body = lease.settlement("abandon", STOPPED, delay)
+                body = lease.settlement("abandon", lease.revocation, delay)
             else:
                 continue
             if seconds > 0 and not lease.has_ended:

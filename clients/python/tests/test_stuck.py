@@ -68,6 +68,9 @@ def test_the_process_exits_once_a_jobs_retries_hang_all_lanes(admin, gateway, ru
         assert output.count(f"job {key} in {name} still runs") == 2
         assert f"WorkerStuck: All handlers of {name}" in output
         assert f"{key}, {key}" in output
+        # The exit must not hide why the job has failed.
+        for message in admin.subscription_messages(name, "delayed"):
+            assert message.get("reason") != "The worker has stopped."
         if name != "in_child_task":
             # The error has reached the program's top level.
             assert ", in <module>" in output
