@@ -41,6 +41,24 @@ export async function installClient(folder) {
   }
 }
 
+/** Stands in for npm: the client is there already, and other packages must be among those of the tests. */
+const NPM = `case "$*" in
+"init -y" | "ci --prefix ../oncewire/clients/typescript" | "install ./client.tgz") ;;
+"pack --silent ../oncewire/clients/typescript") echo client.tgz ;;
+install*) shift; for package; do [ -d "${PACKAGES}/$package" ]; ln -s "${PACKAGES}/$package" node_modules/; done ;;
+*) exit 1 ;;
+esac`;
+
+/** Gives the reader of a tutorial `npm`, `npx` and the client. */
+export async function provideNpm(reader) {
+  await reader.command("npm", NPM);
+  await reader.command(
+    "npx",
+    `command=$1; shift; exec "${PACKAGES}/.bin/$command" "$@"`,
+  );
+  await installClient(reader.folder);
+}
+
 /** A folder that has the client, and finds the other packages above it. */
 export async function applicationFolder(t) {
   const folder = await mkdtemp(

@@ -12,18 +12,10 @@ import { Browser } from "../support/browser.js";
 import {
   applicationFolder,
   bundleFiles,
-  installClient,
   PACKAGES,
+  provideNpm,
   Scene,
 } from "../support/react.js";
-
-/** Stands in for npm: the client is there already, and other packages must be among those of the tests. */
-const NPM = `case "$*" in
-"init -y" | "ci --prefix ../oncewire/clients/typescript" | "install ./client.tgz") ;;
-"pack --silent ../oncewire/clients/typescript") echo client.tgz ;;
-install*) shift; for package; do [ -d "${PACKAGES}/$package" ]; ln -s "${PACKAGES}/$package" node_modules/; done ;;
-*) exit 1 ;;
-esac`;
 
 const IN_EDGE_RUNTIME = 'export const runtime = "edge";';
 
@@ -62,12 +54,7 @@ test("the chat room has messages, presence and older messages, and outlasts a ki
   );
   const reader = await Reader.start(t);
   const port = await freePort();
-  await reader.command("npm", NPM);
-  await reader.command(
-    "npx",
-    `command=$1; shift; exec "${PACKAGES}/.bin/$command" "$@"`,
-  );
-  await installClient(reader.folder);
+  await provideNpm(reader);
   const kill = await reader
     .run(tutorial.block("sh", "oncewire dev"))
     .printed(/^kill -9 \d+$/);
