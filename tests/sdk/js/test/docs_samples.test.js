@@ -15,6 +15,7 @@ import { WebPubSubServiceClient } from "@azure/web-pubsub";
 import { Worker } from "../../../operations/support/subscriptions.js";
 import { keysFetched } from "../support/bearer.js";
 import { Client, clientUrl } from "../support/client.js";
+import { IS_FULL_SIZE } from "../support/deployment.js";
 import { ACCESS_KEY, Gateway } from "../support/gateway.js";
 import { Issuer } from "../support/issuer.js";
 import { page, pages } from "../support/pages.js";
@@ -206,6 +207,38 @@ for (const [language, command] of Object.entries(CLIENTS)) {
       0,
       client.errors.join("\n"),
     );
+  });
+}
+
+test("the Python client outlasts an outage in which the SDK gives up", async (t) => {
+  let command = CLIENTS.Python();
+  if (!IS_FULL_SIZE) {
+    // This skips the 30 s in which the SDK tries to resume.
+    const program = `from azure.messaging.webpubsubclient import _client
+_client._RECOVERY_TIMEOUT = 0
+import client`;
+    command = command.replace("client.py", `-c '${program}'`);
+  }
+  const { reader, client } = await withClientAlone(t, command);
+  client.child.stdin.write("during\n");
+  // By default, the SDK gives up 6 s after its last attempt to resume.
+  await sleep(IS_FULL_SIZE ? 60_000 : 8_000);
+  await dev(reader);
+  await client.printed(/^\d+ lobby during$/);
+});
+
+if (IS_FULL_SIZE) {
+  test("the Python client is replaced when the SDK stops trying without a word", async (t) => {
+    const { reader, client } = await withClientAlone(t, CLIENTS.Python());
+    // A handshake without an answer has the same effect as the third race in the guide.
+    const mute = http.createServer().listen(reader.port, "127.0.0.1");
+    const [, socket] = await within("an attempt", once(mute, "upgrade"));
+    t.after(() => socket.destroy());
+    socket.on("error", () => {});
+    mute.close();
+    client.child.stdin.write("during\n");
+    await dev(reader);
+    await client.printed(/^\d+ lobby during$/);
   });
 }
 
