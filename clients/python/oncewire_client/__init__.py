@@ -1,16 +1,22 @@
 """Oncewire's client for back ends and workers. Start with `Hub`, or with `AsyncHub`
-under asyncio.
+under asyncio. A program without the access key uses `Client` or `AsyncClient`.
 """
 
 from ._blocking import Hub
+from ._client.api import AsyncClient, AsyncFailedMessage, Client, FailedMessage
+from ._client.reader import AsyncReader, AsyncReceivedMessage, Reader, ReceivedMessage
 from ._errors import (
+    AccessDenied,
+    Closed,
     Compacted,
     LeaseLost,
     NotFound,
     OncewireError,
     OutcomeUnknown,
     PayloadMismatch,
+    QueueFull,
     Refused,
+    StoreError,
     StreamEnded,
     Unauthorized,
     Unavailable,
@@ -21,9 +27,17 @@ from ._job import AsyncJob, Job
 from ._message import Message, stream_texts
 
 __all__ = [
+    "AccessDenied",
+    "AsyncClient",
+    "AsyncFailedMessage",
     "AsyncHub",
     "AsyncJob",
+    "AsyncReader",
+    "AsyncReceivedMessage",
+    "Client",
+    "Closed",
     "Compacted",
+    "FailedMessage",
     "Hub",
     "Job",
     "LeaseLost",
@@ -32,7 +46,11 @@ __all__ = [
     "OncewireError",
     "OutcomeUnknown",
     "PayloadMismatch",
+    "QueueFull",
+    "Reader",
+    "ReceivedMessage",
     "Refused",
+    "StoreError",
     "StreamEnded",
     "SubscriptionSettings",
     "Unauthorized",

@@ -27,6 +27,24 @@ class OutcomeUnknown(OncewireError):
     """
 
 
+class AccessDenied(OncewireError):
+    """A client has stopped: `get_url` has raised this, its fixed URL was refused, or the
+    URL names another hub or user than its store. The store keeps its queue.
+    """
+
+
+class QueueFull(OncewireError):
+    """A client has `queue_max` queued or failed messages. This one was not queued."""
+
+
+class StoreError(OncewireError):
+    """A client's store is in use, damaged, or can't be written."""
+
+
+class Closed(OncewireError):
+    """The client or the reader is closed. What was queued stays in the store."""
+
+
 class WorkerStuck(OncewireError):
     """`work` can run no more jobs, because all of its handlers still run `grace_seconds`
     after `renew_for_seconds`. Only the end of the process stops them.

@@ -5,6 +5,7 @@ import inspect
 import os
 
 import pytest
+from device import Device
 from oncewire import start_gateway
 from oncewire_client import AsyncHub, Hub
 from support import BINARY, Program, Proxy
@@ -102,3 +103,15 @@ def run(tmp_path):
     yield run
     for program in programs:
         program.kill()
+
+
+@pytest.fixture
+def device(gateway, admin, tmp_path):
+    device = Device(gateway, admin, tmp_path / "device.db")
+    yield device
+    device.close()
+
+
+@pytest.fixture
+def relay(device):
+    return device.relay

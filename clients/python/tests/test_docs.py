@@ -95,6 +95,24 @@ def test_the_clients_page(reader):
     assert reader.untested == []
 
 
+@pytest.mark.parametrize(
+    "reader", ["docs/clients/oncewire-python-devices.md"], indirect=True
+)
+def test_the_page_for_devices(reader):
+    reader.start("oncewire dev").printed("client URL")
+    reader.paste("access.py", "def get_url")
+    reader.paste("kiosk.py", "rewind")
+    reader.paste("failed.py", "AsyncClient")
+    with Hub("chat", reader.connection_string) as hub:
+        hub.publish("kiosk.7", "unlock")
+        kiosk = reader.start(".venv/bin/python kiosk.py")
+        kiosk.printed("unlock")
+        kiosk.kill()
+        assert "payroll Unauthorized" in reader.output(".venv/bin/python failed.py")
+        assert data_in(hub, "readings") == [{"celsius": 21.5}]
+    assert reader.untested == []
+
+
 @pytest.fixture
 def database():
     try:

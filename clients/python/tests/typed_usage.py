@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, assert_type
 
-from oncewire_client import AsyncHub, AsyncJob, Hub, Job, Message
+from oncewire_client import AsyncClient, AsyncHub, AsyncJob, Client, Hub, Job, Message
 
 
 @contextmanager
@@ -44,3 +44,12 @@ async def awaited(hub: AsyncHub) -> None:
     assert_type(await hub.publish("jobs", 1), bool)
     await hub.work("jobs", handle, around=async_hook)
     await hub.work("jobs", lambda job: None)  # type: ignore[arg-type, return-value]
+
+
+async def clients(client: Client, awaited: AsyncClient) -> None:
+    assert_type(client.publish("readings", 1, message_id="a"), bool)
+    client.enqueue("readings", 1, metadata={"a": 1})  # type: ignore[dict-item]
+    for command in client.group("commands", rewind=100):
+        assert_type(command.key, str)
+    async for message in awaited.messages():
+        message.processed()  # type: ignore[unused-coroutine]

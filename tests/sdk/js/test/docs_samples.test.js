@@ -1066,6 +1066,7 @@ test("every code block is tested; docs/architecture/testing.md has the rules", (
   // docs_backups.test.js, tests/sdk/go, tests/sdk/java, tests/packages and tests/browser check the same for their pages.
   const elsewhere = [
     page("docs/clients/oncewire-python.md"),
+    page("docs/clients/oncewire-python-devices.md"),
     page("docs/tutorials/job-queue.md"),
     page("docs/clients/azure-go.md"),
     page("docs/clients/azure-java.md"),

@@ -1,0 +1,23 @@
+"""`Client` and `AsyncClient`, which speak the JSON reliable subprotocol.
+
+One rule makes a crash harmless. The client works in *steps*: it takes the frames and
+calls that have arrived, commits their effects to the store, and only then sends frames
+and answers calls. So the gateway and the application never know more than the disk.
+
+To learn the protocol, read these modules beside docs/reference/protocol.md:
+
+    session   opens and resumes a session, and hands each frame to one of the next two
+    outbox    publishes once and in order: ack ids, refusals and tombstones
+    groups    reads once and in order: joins, continuations and gaps
+    place     says how far a group was read
+    link      dials, renews the token, and dials again
+
+The others carry them:
+
+    api, reader   what the application calls
+    caller        how it waits, with or without asyncio
+    engine        the thread that runs the steps
+    store, inbox  SQLite, and the messages that wait in it for a reader
+    socket        one WebSocket, and when it counts as dead
+    wire          client URLs, and the checks of a frame
+"""

@@ -1,0 +1,359 @@
+"""`Client` and `AsyncClient`."""
+
+import asyncio
+import contextlib
+import inspect
+import math
+import os
+import weakref
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import Future
+from typing import Any, Self
+
+from .._errors import (
+    OncewireError,
+    OutcomeUnknown,
+    QueueFull,
+    Unauthorized,
+    Unavailable,
+)
+from .._message import Message
+from .._threads import blocking, in_thread, log, run_blocking
+from .caller import BlockingCaller, Caller, deadline_after
+from .engine import Engine
+from .inbox import DIRECT
+from .link import Link, UrlSource
+from .reader import AsyncReader, Content, OnGap, Reader
+from .wire import (
+    REWIND,
+    ClientUrl,
+    check_group,
+    check_metadata,
+    encode_publish,
+    error_of,
+)
+
+QUEUE_MAX = 100_000
+CLOSE_FLUSH_SECONDS = 5
+
+
+class Failed(Content):
+    def __init__(
+        self, caller: Caller, id_: int, error: str, reason: str, frame: bytes
+    ) -> None:
+        super().__init__(frame)
+        self.error = error_of(error, reason)
+        """Refused, or OutcomeUnknown if the message may have been published."""
+        self._caller = caller
+        self._id = id_
+
+    async def _retry(self) -> None:
+        session = self._caller.engine.session
+
+        def retry() -> None:
+            session.outbox.retry(self._id)
+            session.wants_rights |= isinstance(self.error, Unauthorized)
+
+        await self._caller.call(retry)
+
+    async def _discard(self) -> None:
+        outbox = self._caller.engine.session.outbox
+        await self._caller.call(lambda: outbox.discard(self._id))
+
+
+class AsyncFailedMessage(Failed):
+    """An enqueued message that was refused for good, or whose outcome is unknown."""
+
+    async def retry(self) -> None:
+        """Moves it to the end of the queue. After OutcomeUnknown, that may repeat it."""
+        await self._retry()
+
+    async def discard(self) -> None:
+        """Deletes it from the store."""
+        await self._discard()
+
+
+class FailedMessage(Failed):
+    """The blocking form of `AsyncFailedMessage`."""
+
+    def retry(self) -> None:
+        """Moves it to the end of the queue. After OutcomeUnknown, that may repeat it."""
+        run_blocking(self._retry())
+
+    def discard(self) -> None:
+        """Deletes it from the store."""
+        run_blocking(self._discard())
+
+
+class AsyncClient:
+    """A member of a hub that publishes and reads each message once and in order. It
+    connects in the background, and keeps trying, so it can be used offline.
+
+    `get_url` returns a client URL, or is one. It may raise AccessDenied to stop the
+    client. A plain function runs in another thread.
+
+    `store` is the SQLite file that keeps the session, the queue and unread messages for
+    the next run. Raises StoreError if another client has it open.
+
+    `retry_seconds` is how long `publish` waits. `queue_max` limits the queued and failed
+    messages together. `response_seconds` is the time for the gateway to answer a ping.
+    """
+
+    _caller_class = Caller
+
+    def __init__(
+        self,
+        get_url: str | Callable[[], Awaitable[str | None] | str | None],
+        *,
+        store: str | os.PathLike[str] | None = None,
+        retry_seconds: float = 60,
+        queue_max: int = QUEUE_MAX,
+        response_seconds: float = 5,
+    ) -> None:
+        if not retry_seconds >= 0:
+            raise ValueError("retry_seconds must be 0 or more")
+        if not queue_max >= 1:
+            raise ValueError("queue_max must be 1 or more")
+        if not 0 < response_seconds < math.inf:
+            raise ValueError("response_seconds must be more than 0")
+        source = self._source(get_url) if callable(get_url) else ClientUrl(get_url)
+        self._retry_seconds = retry_seconds
+        self._engine = Engine(store, queue_max)
+        self._outbox = self._engine.session.outbox
+        self._caller = self._caller_class(self._engine)
+        self._readers = weakref.WeakValueDictionary[str, AsyncReader]()
+        self._is_closed = False
+        link = Link(self._engine, source, response_seconds)
+        self._ended = self._engine.start(link.run)
+
+    @property
+    def connection_id(self) -> str | None:
+        """The id of the latest session, if there has been one."""
+        return self._engine.session.connection_id
+
+    @property
+    def is_connected(self) -> bool:
+        """True while a socket has the session, as far as the client knows."""
+        return self._engine.session.is_attached
+
+    async def enqueue(
+        self,
+        group: str,
+        data: Any,
+        *,
+        message_id: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+    ) -> None:
+        """Queues a message, with the arguments of `Message`, and returns once it is on
+        the disk. Raises QueueFull. If it fails later, it is logged and kept in `failed`.
+        """
+        message = Message(group, data, message_id=message_id, metadata=metadata)
+        frame = encode_publish(message)
+        await self._caller.call(lambda: self._outbox.add(frame))
+
+    async def publish(
+        self,
+        group: str,
+        data: Any,
+        *,
+        message_id: str | None = None,
+        metadata: Mapping[str, str] | None = None,
+    ) -> bool:
+        """Queues a message, and waits for its ack. Returns False if the hub is known to
+        have published its id before. Raises Refused or QueueFull.
+
+        After `retry_seconds`, it withdraws a message that was never sent, and raises
+        Unavailable. One that was sent stays queued, and it raises OutcomeUnknown, as it
+        does if the session is lost without a tombstone.
+        """
+        message = Message(group, data, message_id=message_id, metadata=metadata)
+        frame = encode_publish(message)
+        outcome: Future[bool] = self._engine.future()
+
+        def add() -> None:
+            try:
+                self._outbox.add(frame, outcome)
+            except QueueFull as error:
+                self._engine.store.answer(outcome, error)
+
+        try:
+            self._engine.post(add)
+            with contextlib.suppress(TimeoutError):
+                await self._caller.wait(outcome, deadline_after(self._retry_seconds))
+        finally:
+            if not outcome.done():
+                self._engine.post(lambda: self._outbox.give_up(outcome))
+        return await self._caller.wait(outcome)
+
+    async def flush(self, timeout: float | None = None) -> None:
+        """Waits until each message that is queued now is published, or in `failed`.
+        Raises TimeoutError after `timeout` seconds, and the messages stay queued.
+        """
+        deadline = deadline_after(timeout)
+        flushed = self._engine.future()
+        try:
+            await self._caller.call(lambda: self._outbox.flush(flushed))
+            await self._caller.wait(flushed, deadline)
+        finally:
+            self._engine.post(lambda: self._outbox.flushes.pop(flushed, None))
+
+    async def failed(self) -> list[AsyncFailedMessage]:
+        """Returns the messages that wait to be retried or discarded, oldest first."""
+        rows = await self._caller.call(self._outbox.failed)
+        return [AsyncFailedMessage(self._caller, *row) for row in rows]
+
+    def group(
+        self,
+        name: str,
+        *,
+        rewind: int | str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        on_gap: OnGap | None = None,
+    ) -> AsyncReader:
+        """Joins a group, and returns its reader without waiting. Raises RuntimeError if
+        the group has a reader.
+
+        The reader goes on from its place in the store. Without one, it begins with
+        `rewind`: a count, a time such as "15m", or a position. `metadata` is the
+        member's state for presence. The reader calls `on_gap()` where messages may be
+        missing, before it gives you the next one.
+        """
+        check_group(name)
+        start = None if rewind is None else str(rewind)
+        if start is not None and not REWIND.fullmatch(start):
+            raise ValueError("rewind must be a count, a time or a position")
+        state = None if metadata is None else dict(metadata)
+        check_metadata(state or {})
+        groups = self._engine.session.groups
+        reader = AsyncReader(self._caller, self._readers, name, on_gap)
+        reader._opening = self._engine.submit(lambda: groups.open(name, start, state))
+        return reader
+
+    def messages(self, *, on_gap: OnGap | None = None) -> AsyncReader:
+        """Returns the reader of what is sent to this connection, its user or the hub.
+        No history keeps those, so each lost session is a gap.
+        """
+        return AsyncReader(self._caller, self._readers, DIRECT, on_gap)
+
+    async def close(self) -> None:
+        """Ends the readers' loops, and keeps the store for the next run.
+
+        Without a store, it flushes for 5 seconds, and ends the session. If messages are
+        left, it raises OutcomeUnknown if any may have been published, and otherwise
+        the first refusal or Unavailable.
+        """
+        must_flush = not self._engine.is_durable and not self._is_closed
+        self._is_closed = True
+        failed = []
+        try:
+            if must_flush and (self._outbox.count or not self._engine.error):
+                with contextlib.suppress(TimeoutError):
+                    await self.flush(CLOSE_FLUSH_SECONDS)
+                failed = await self.failed()
+        finally:
+            self._engine.close()
+            await self._caller.wait(self._ended)
+        if not must_flush or not self._outbox.count:
+            return
+        text = f"The client has no store, and has closed with {self._outbox.count} messages left."
+        errors = [message.error for message in failed]
+        if self._outbox.window or any(isinstance(e, OutcomeUnknown) for e in errors):
+            raise OutcomeUnknown(text)
+        raise errors[0] if errors else Unavailable(text)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, kind: object, *_: object) -> None:
+        try:
+            await self.close()
+        except OncewireError as error:
+            if kind is None:
+                raise
+            # The block's own exception, such as Ctrl-C, must get through.
+            log.warning("Messages were left at the close: %s", error)
+
+    def _source(self, get_url: Callable[[], object]) -> UrlSource:
+        loop = asyncio.get_running_loop()
+
+        async def ask_in_callers_loop() -> object:
+            result = await asyncio.wrap_future(in_thread(get_url))
+            return await result if inspect.isawaitable(result) else result
+
+        return lambda: asyncio.wrap_future(
+            asyncio.run_coroutine_threadsafe(ask_in_callers_loop(), loop)
+        )
+
+
+class _NeverSuspending(AsyncClient):
+    _caller_class = BlockingCaller
+
+    def _source(self, get_url: Callable[[], object]) -> UrlSource:
+        if inspect.iscoroutinefunction(get_url):
+            raise TypeError("an async get_url needs AsyncClient")
+        return lambda: asyncio.wrap_future(in_thread(get_url))
+
+
+class Client:
+    """The blocking form of `AsyncClient`. Threads can share it."""
+
+    def __init__(
+        self,
+        get_url: str | Callable[[], str | None],
+        *,
+        store: str | os.PathLike[str] | None = None,
+        retry_seconds: float = 60,
+        queue_max: int = QUEUE_MAX,
+        response_seconds: float = 5,
+    ) -> None:
+        self._async = _NeverSuspending(
+            get_url,
+            store=store,
+            retry_seconds=retry_seconds,
+            queue_max=queue_max,
+            response_seconds=response_seconds,
+        )
+
+    enqueue = blocking(AsyncClient.enqueue)
+    publish = blocking(AsyncClient.publish)
+    flush = blocking(AsyncClient.flush)
+    close = blocking(AsyncClient.close)
+
+    @property
+    def connection_id(self) -> str | None:
+        """The id of the latest session, if there has been one."""
+        return self._async.connection_id
+
+    @property
+    def is_connected(self) -> bool:
+        """True while a socket has the session, as far as the client knows."""
+        return self._async.is_connected
+
+    def failed(self) -> list[FailedMessage]:
+        """Returns the messages that wait to be retried or discarded, oldest first."""
+        caller = self._async._caller
+        rows = run_blocking(caller.call(self._async._outbox.failed))
+        return [FailedMessage(caller, *row) for row in rows]
+
+    def group(
+        self,
+        name: str,
+        *,
+        rewind: int | str | None = None,
+        metadata: Mapping[str, str] | None = None,
+        on_gap: OnGap | None = None,
+    ) -> Reader:
+        """Joins a group, and returns its reader, as `AsyncClient.group` does."""
+        return Reader(
+            self._async.group(name, rewind=rewind, metadata=metadata, on_gap=on_gap)
+        )
+
+    def messages(self, *, on_gap: OnGap | None = None) -> Reader:
+        """Returns the reader of what is sent to no group, as `AsyncClient.messages` does."""
+        return Reader(self._async.messages(on_gap=on_gap))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        run_blocking(self._async.__aexit__(kind))

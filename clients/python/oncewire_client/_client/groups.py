@@ -1,0 +1,381 @@
+"""Puts each message of a group into the inbox once and in order, or else a gap.
+
+Within a session, the sequence ids see to that. Whenever the client may have missed
+something, as after a lost session, the group is *interrupted*. It then skips what
+arrives, and joins again with a continuation from its place. The ack says from which
+sequence id the messages count again, and whether history had them all.
+
+Joins are not queued. Each step compares what a group wants with what it has, so a join
+without an answer is simply made anew on the next socket.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from .._message import to_json
+from .inbox import Inbox
+from .place import Place, parse_position
+from .store import Store
+from .wire import TEMPORARY_ERRORS, Frame, error_of
+
+JOINS_MAX = 100
+
+
+@dataclass
+class Group:
+    name: str
+    place: Place | None = None
+
+    # What the application has asked for
+    is_wanted: bool = False
+    is_left: bool = False
+    has_had_reader: bool = False
+    metadata: dict[str, str] | None = None
+    rewind: str | None = None
+    """The first reader's rewind, until it begins to arrive. The reader waits for that."""
+
+    # What the session has
+    is_member: bool = False
+    is_added: bool = False
+    """True if only the server puts sessions into the group, so nothing can continue it."""
+    is_settled: bool = False
+    """True if the gateway has answered a request for what the application wants."""
+    is_rewinding: bool = False
+    """True while the join with `rewind` has no ack."""
+    rewind_after: int | None = None
+    """The sequence id after which `rewind` arrives."""
+    skip_through: int | None = 0
+    """Messages count after this sequence id. None skips all, until a join's ack."""
+    owes_gap: bool = False
+    """A gap is reported once it has ended, so that what the application then loads covers it."""
+
+
+@dataclass
+class Request:
+    group: Group
+    rewind: str | None
+    """The application's rewind, if this request asks for it."""
+    metadata: dict[str, str] | None
+
+
+class Groups:
+    def __init__(
+        self, store: Store, inbox: Inbox, next_ack_id: Callable[[], int]
+    ) -> None:
+        self._store = store
+        self._inbox = inbox
+        self._next_ack_id = next_ack_id
+        self._groups: dict[str, Group] = {}
+        for name, fields in store.load("group").items():
+            place = fields.pop("place")
+            self._groups[name] = Group(**fields, place=place and Place(**place))
+        self._position: str | None = store.load("groups").get("position")
+        """The first position that this session was told."""
+        self._changed: set[str] = set()
+        self._in_token: list[str] = []
+        self._errors: dict[str, tuple[str, str]] = {}
+        self.in_flight: dict[int, Request] = {}
+        self.postponed: set[str] = set()
+        """The groups whose requests go again after the next tick."""
+        self.forbidden: set[str] = set()
+        """The groups that get a second try after a resume, which may bring new rights."""
+        self._second_tries: set[str] = set()
+        self.on_socket_end()
+
+    # The application's calls
+
+    def open(
+        self, name: str, rewind: str | None, metadata: dict[str, str] | None
+    ) -> None:
+        group = self._edit(name)
+        if group.is_left:
+            group = self._groups[name] = Group(name, skip_through=None)
+        if rewind and not (group.has_had_reader and group.place):
+            group.rewind = rewind
+        if metadata is not None:
+            group.metadata = metadata
+        if group.rewind or metadata is not None or not group.is_wanted:
+            group.is_settled = False
+        group.is_wanted = True
+        group.has_had_reader = True
+        self._errors.pop(name, None)
+
+    def leave(self, name: str) -> None:
+        self._groups[name] = Group(name, is_left=True, skip_through=None)
+        self._changed.add(name)
+        self._inbox.clear(name)
+
+    def is_readable(self, name: str) -> bool:
+        return name not in self._groups or self._groups[name].rewind is None
+
+    def is_joined(self, name: str) -> bool:
+        group = self._groups.get(name)
+        return group is None or (group.is_settled and group.rewind is None)
+
+    def raise_if_refused(self, name: str) -> None:
+        if name in self._errors:
+            raise error_of(*self._errors[name])
+
+    # Sessions and sockets
+
+    def on_new_session(self, in_token: list[str]) -> None:
+        self._in_token = in_token
+        for name in in_token:
+            self._edit(name).is_member = True
+
+    def on_position(self, position: str) -> None:
+        """Learns the epoch. A session has only one, because a restore ends it."""
+        if self._position is not None:
+            return
+        self._position = position
+        self._store.save("groups", "position", position)
+        for name, group in self._groups.items():
+            if group.place and group.place.epoch is None:
+                group.place.epoch = self._epoch()
+                self._changed.add(name)
+
+    def on_renewed(
+        self, in_token: list[str], members: set[str], kept: set[str]
+    ) -> None:
+        """The session is in `members`, and has certainly not been out of `kept`."""
+        self._in_token = in_token
+        for name in members | self._groups.keys():
+            group = self._edit(name)
+            if group.is_member and name not in members:
+                group.is_added = False
+            if group.is_member and name not in kept:
+                self._interrupt(group)
+            group.is_member = name in members
+
+    def on_socket_end(self) -> None:
+        self.in_flight.clear()
+        self._second_tries |= self.forbidden
+        self.forbidden.clear()
+        for group in self._groups.values():
+            if group.is_rewinding:
+                # Without the ack, nothing tells rewound messages from live ones.
+                group.is_rewinding = False
+                group.skip_through = None
+                group.owes_gap |= group.place is not None and not group.place.epoch
+                self._changed.add(group.name)
+
+    def on_session_lost(self, is_same_epoch: bool) -> None:
+        self._position = None
+        self._store.save("groups", "position", None)
+        for name in list(self._groups):
+            group = self._edit(name)
+            if group.is_left:
+                del self._groups[name]
+                continue
+            self._interrupt(group)
+            group.is_member = False
+            if group.skip_through is not None and not is_same_epoch:
+                group.place = None
+
+    def _interrupt(self, group: Group) -> None:
+        group.is_settled = False
+        group.rewind_after = None
+        if group.is_left or (group.place and group.place.epoch and not group.is_added):
+            group.skip_through = None
+            return
+        group.skip_through = 0
+        if group.is_member and not (group.rewind and group.place is None):
+            group.owes_gap = True
+        if group.place:
+            group.place.digests = []
+
+    # Joins
+
+    def due(self, frame_bytes_max: int) -> list[bytes]:
+        """Returns the joins and leaves to send after this step's commit."""
+        busy = {request.group.name for request in self.in_flight.values()}
+        busy |= self.postponed | self.forbidden
+        frames = []
+        for name, group in self._groups.items():
+            if group.is_settled or name in busy or len(self.in_flight) >= JOINS_MAX:
+                continue
+            if not (group.is_wanted or group.is_left or self._is_by_token(group)):
+                continue
+            frame = self._request(self._edit(name))
+            if len(encoded := to_json(frame)) > frame_bytes_max:
+                self.on_ack(frame, "BadRequest", "The join is above message_bytes_max.")
+            else:
+                frames.append(encoded)
+        return frames
+
+    def _request(self, group: Group) -> Frame:
+        request = Request(group, None, group.metadata)
+        ack_id = self._next_ack_id()
+        self.in_flight[ack_id] = request
+        frame: Frame = {"type": "joinGroup", "group": group.name, "ackId": ack_id}
+        if group.is_left:
+            return {**frame, "type": "leaveGroup"}
+        if group.metadata is not None:
+            frame["metadata"] = group.metadata
+        if group.skip_through is None and group.place and group.place.epoch:
+            return {**frame, "rewind": group.place.begin_continuation()}
+
+        if group.rewind and group.rewind_after is None:
+            request.rewind = group.rewind
+            group.is_rewinding = True
+        # In the form of a continuation, a position that is too old is not refused,
+        # and a group of the token needs no role.
+        if request.rewind and "." in request.rewind:
+            epoch, revision = parse_position(request.rewind)
+            frame["rewind"] = f"{request.rewind}~{epoch}.{revision}"
+        elif self._is_by_token(group) and self._position:
+            frame["rewind"] = f"{request.rewind or 0}~{self._position}"
+            if group.place is None and group.skip_through is not None:
+                group.place = Place(*parse_position(self._position))
+        elif request.rewind:
+            frame["rewind"] = request.rewind
+        return frame
+
+    def on_ack(self, ack: Frame, error: str | None, reason: str) -> None:
+        request = self.in_flight.pop(ack["ackId"])
+        group = self._edit(request.group.name)
+        if group is not request.group:
+            return
+        group.is_rewinding = False
+        if error in TEMPORARY_ERRORS:
+            self.postponed.add(group.name)
+        elif group.is_left:
+            group.is_settled = True
+        elif error is None:
+            group.is_member = True
+            group.is_added = False
+            self._on_joined(request, ack)
+        else:
+            self._on_refused(request, error, reason)
+
+    def _on_joined(self, request: Request, ack: Frame) -> None:
+        group = request.group
+        was_skipping = group.skip_through is None
+        if request.rewind or (was_skipping and group.place):
+            group.owes_gap |= not ack.get("complete")
+        if "position" in ack:
+            group.place = self._place_after(group, ack)
+        elif was_skipping or (group.place and group.place.first is None):
+            group.place = None
+        if was_skipping:
+            group.skip_through = ack.get("rewoundAfter", 0)
+        if request.rewind and ack.get("rewound"):
+            group.rewind_after = ack["rewoundAfter"]
+        elif request.rewind:
+            group.rewind = None
+        if group.is_member:
+            self._report_gap(group)
+
+        # The application may have asked for more since this request.
+        needs_rewind = group.rewind is not None and group.rewind_after is None
+        group.is_settled = request.metadata == group.metadata and not needs_rewind
+        self._second_tries.discard(group.name)
+
+    def _place_after(self, group: Group, ack: Frame) -> Place | None:
+        """The ack's own revision is the place only if no earlier message will follow."""
+        epoch, revision = parse_position(ack["position"])
+        place = group.place
+        if group.skip_through is not None:
+            if place or ack.get("rewound"):
+                return place
+            return Place(epoch, revision)
+
+        if place and place.epoch != epoch:
+            # A restored hub uses the old revisions for other messages.
+            place = Place(epoch)
+        if not ack.get("rewound"):
+            first = place.first if place else None
+            return Place(epoch, revision, first or revision)
+        if place:
+            place.joined_at = revision
+        return place
+
+    def _on_refused(self, request: Request, error: str, reason: str) -> None:
+        group = request.group
+        needs_no_role = (group.is_member or group.is_added) and not request.metadata
+        if error == "Forbidden" and needs_no_role:
+            group.is_added = not self._is_by_token(group)
+            self._on_joined(request, {})
+        elif error == "Forbidden" and group.name not in self._second_tries:
+            self.forbidden.add(group.name)
+        else:
+            self._second_tries.discard(group.name)
+            self._errors[group.name] = (error, reason)
+            group.has_had_reader &= group.rewind is None
+            group.is_wanted = False
+            group.is_settled = True
+            group.rewind = None
+            group.metadata = None
+
+    # Messages
+
+    def accepts(self, message: Frame) -> bool:
+        """Moves the group's place, and returns whether its reader gets the message."""
+        group = self._edit(message["group"])
+        if not group.is_wanted and not group.place and not group.is_left:
+            group.is_added = group.name not in self._in_token
+        group.is_member = True
+        if group.skip_through is None or message["sequenceId"] <= group.skip_through:
+            return False
+        after = group.rewind_after
+        if after is not None and message["sequenceId"] > after:
+            self._begin_rewind(group, message.get("revision"))
+
+        if "revision" in message:
+            group.place = group.place or Place(self._epoch())
+            match group.place.advance(message):
+                case "repeat":
+                    return False
+                case "ask again":
+                    self._interrupt(group)
+                    self._forget_request(group)
+                    return False
+                case "gap":
+                    self._inbox.add_gap(group.name)
+                    return False
+        self._report_gap(group)
+        return True
+
+    def _begin_rewind(self, group: Group, revision: int | None) -> None:
+        """Messages may have waited for the first reader. They end where its rewind
+        ends, so whichever of the two reaches back further has all of the other.
+        """
+        group.rewind = None
+        group.rewind_after = None
+        if revision is None:
+            return
+        if group.place and group.place.first and group.place.first <= revision:
+            group.place.digests = []
+            return
+        group.owes_gap |= not self._inbox.is_all_in_history(group.name)
+        group.place = None
+        self._inbox.clear(group.name)
+
+    def save(self) -> None:
+        for name in self._changed:
+            self._store.save("group", name, self._groups.get(name))
+            self._inbox.wake(name)
+        self._changed.clear()
+
+    def _forget_request(self, group: Group) -> None:
+        for ack_id, request in list(self.in_flight.items()):
+            if request.group is group:
+                del self.in_flight[ack_id]
+
+    def _report_gap(self, group: Group) -> None:
+        if group.owes_gap:
+            group.owes_gap = False
+            self._inbox.add_gap(group.name)
+
+    def _is_by_token(self, group: Group) -> bool:
+        return group.is_member and group.name in self._in_token
+
+    def _epoch(self) -> str | None:
+        return parse_position(self._position)[0] if self._position else None
+
+    def _edit(self, name: str) -> Group:
+        """Returns a group, which this step will save."""
+        self._changed.add(name)
+        if name not in self._groups:
+            self._groups[name] = Group(name)
+        return self._groups[name]

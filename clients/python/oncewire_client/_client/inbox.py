@@ -1,0 +1,100 @@
+"""The messages that wait in the store for their readers. A gap is an entry too, so it is
+reported in its place, and survives a crash.
+"""
+
+import uuid
+from collections import defaultdict
+from concurrent.futures import Future
+from typing import NamedTuple
+
+from .._message import from_json
+from .store import Store
+
+UNREAD_MAX = 30_000
+UNREAD_BYTES_MAX = 32 * 1024 * 1024
+# The name for messages that were not sent to a group. No group can have it.
+DIRECT = ""
+
+
+class Entry(NamedTuple):
+    name: str
+    number: int
+    key: str
+    frame: bytes | None
+    """None for a gap."""
+
+
+class Inbox:
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._arrivals: dict[str, list[tuple[str, bytes | None]]] = defaultdict(list)
+        self.watchers: dict[Future[None], str] = {}
+        """The futures on which readers wait, and their names. A reader may remove its own at any time."""
+
+    def add(self, name: str, key: str, frame: bytes) -> None:
+        self._arrivals[name].append((key, frame))
+
+    def add_gap(self, name: str) -> None:
+        self._arrivals[name].append((uuid.uuid4().hex, None))
+
+    def first(self, name: str) -> Entry | None:
+        row = self._store.execute(
+            "SELECT number, key, frame FROM inbox WHERE name = ? ORDER BY number LIMIT 1",
+            [name],
+        ).fetchone()
+        return Entry(name, *row) if row else None
+
+    def remove(self, entry: Entry) -> None:
+        self._store.execute(
+            "DELETE FROM inbox WHERE name = ? AND number = ? AND key = ?",
+            [entry.name, entry.number, entry.key],
+        )
+
+    def is_all_in_history(self, name: str) -> bool:
+        self.save()
+        rows = self._store.execute("SELECT frame FROM inbox WHERE name = ?", [name])
+        return all(frame and "revision" in from_json(frame) for (frame,) in rows)
+
+    def clear(self, name: str) -> None:
+        self._arrivals.pop(name, None)
+        self._store.execute("DELETE FROM inbox WHERE name = ?", [name])
+
+    def wake(self, name: str) -> None:
+        for watcher, watched in self.watchers.copy().items():
+            if watched == name:
+                self.watchers.pop(watcher, None)
+                self._store.answer(watcher)
+
+    def save(self) -> None:
+        for name, arrivals in self._arrivals.items():
+            last = self._store.execute(
+                "SELECT number, start + ifnull(length(frame), 0) FROM inbox"
+                " WHERE name = ? ORDER BY number DESC LIMIT 1",
+                [name],
+            ).fetchone()
+            number, end = last or (0, 0)
+            rows = []
+            for key, frame in arrivals:
+                number += 1
+                rows.append((name, number, end, key, frame))
+                end += len(frame or b"")
+            self._store.execute_many("INSERT INTO inbox VALUES (?, ?, ?, ?, ?)", rows)
+            self._trim(name, number, end)
+            self.wake(name)
+        self._arrivals.clear()
+
+    def _trim(self, name: str, last: int, end: int) -> None:
+        """Replaces the oldest entries beyond the limits with one gap."""
+        oldest, start = self._store.execute(
+            "SELECT number, start FROM inbox WHERE name = ? AND number > ?"
+            " AND (start >= ? OR number = ?) ORDER BY number LIMIT 1",
+            [name, last - UNREAD_MAX, end - UNREAD_BYTES_MAX, last],
+        ).fetchone()
+        dropped = self._store.execute(
+            "DELETE FROM inbox WHERE name = ? AND number < ?", [name, oldest]
+        )
+        if dropped.rowcount:
+            self._store.execute(
+                "INSERT INTO inbox VALUES (?, ?, ?, ?, NULL)",
+                [name, oldest - 1, start, uuid.uuid4().hex],
+            )

@@ -1,0 +1,238 @@
+"""Publishes each message once and in order.
+
+    queued --> in the window, with an ack id --> executed, and deleted
+       ^                  |
+       +---- retry ---- failed: refused for good, or unknown
+
+A session executes an ack id once, so each new socket simply sends the window again. If
+the session is lost, its tombstone says which ids it has executed.
+"""
+
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+
+from .._errors import OutcomeUnknown, QueueFull, Unavailable
+from .._message import from_json
+from .._threads import log
+from .store import Store
+from .wire import TEMPORARY_ERRORS, Frame, backoff, error_of, with_ack_id
+
+WINDOW_MAX = 100
+WINDOW_BYTES_MAX = 2 * 1024 * 1024
+ACK_ID_MAX = 2**52
+UNREADABLE = "The gateway or a proxy closes each socket that carries this message."
+
+
+@dataclass
+class Publish:
+    id: int
+    frame: bytes
+    copies: int = 0
+    """How many copies may have taken effect, of those that this process has sent."""
+    strikes: int = 0
+    """How often it was in flight when a socket was closed for a bad frame."""
+
+
+class Outbox:
+    def __init__(
+        self, store: Store, queue_max: int, next_ack_id: Callable[[], int]
+    ) -> None:
+        self._store = store
+        self._queue_max = queue_max
+        self._next_ack_id = next_ack_id
+        self.window: dict[int, Publish] = {}
+        """The oldest messages in their order, by ack id."""
+        self.in_flight: set[int] = set()
+        """The ack ids that this socket has carried, and not answered."""
+        for id_, ack_id, frame in store.execute(
+            "SELECT * FROM outbox ORDER BY id LIMIT ?", [WINDOW_MAX]
+        ):
+            if ack_id is not None:
+                self.window[ack_id] = Publish(id_, frame)
+        self.count: int = store.execute(
+            "SELECT (SELECT count(*) FROM outbox) + (SELECT count(*) FROM failed)"
+        ).fetchone()[0]
+        self._last_executed: int = store.load("outbox").get("last_executed", 0)
+        self._publishers: dict[int, Future[bool]] = {}
+        self.flushes: dict[Future[None], int] = {}
+        self._retries = 0
+        self._retry_at: float | None = None
+
+    # The application's calls
+
+    def add(self, frame: bytes, publisher: Future[bool] | None = None) -> None:
+        if self.count >= self._queue_max:
+            raise QueueFull(f"The store has {self.count} queued or failed messages.")
+        row = self._store.execute("INSERT INTO outbox (frame) VALUES (?)", [frame])
+        self.count += 1
+        if publisher and row.lastrowid:
+            self._publishers[row.lastrowid] = publisher
+
+    def give_up(self, publisher: Future[bool]) -> None:
+        """Answers a `publish` now, and withdraws its message unless that was sent."""
+        ids = {future: id_ for id_, future in self._publishers.items()}
+        if publisher not in ids:
+            return
+        del self._publishers[ids[publisher]]
+        withdrawn = self._store.execute(
+            "DELETE FROM outbox WHERE id = ? AND ack_id IS NULL", [ids[publisher]]
+        )
+        error: Exception
+        if withdrawn.rowcount:
+            self.count -= 1
+            error = Unavailable("The message could not be sent, and is withdrawn.")
+        else:
+            error = OutcomeUnknown("The message has no answer yet, and stays queued.")
+        self._store.answer(publisher, error)
+
+    def flush(self, waiter: Future[None]) -> None:
+        [newest] = self._store.execute("SELECT max(id) FROM outbox").fetchone()
+        if newest is None:
+            self._store.answer(waiter)
+        else:
+            self.flushes[waiter] = newest
+
+    def failed(self) -> list[tuple[int, str, str, bytes]]:
+        return self._store.execute("SELECT * FROM failed ORDER BY id").fetchall()
+
+    def retry(self, id_: int) -> None:
+        self.count += self._store.execute(
+            "INSERT INTO outbox (frame) SELECT frame FROM failed WHERE id = ?", [id_]
+        ).rowcount
+        self.discard(id_)
+
+    def discard(self, id_: int) -> None:
+        deleted = self._store.execute("DELETE FROM failed WHERE id = ?", [id_])
+        self.count -= deleted.rowcount
+
+    # The protocol
+
+    def due(self, frame_bytes_max: int) -> list[bytes]:
+        """Returns the frames to send after this step's commit."""
+        if self._retry_at is not None:
+            # The gateway refuses all that follow a refused publish. Once it has
+            # answered them, they go again in their order.
+            if self.in_flight or time.monotonic() < self._retry_at:
+                return []
+            self._retry_at = None
+        self._fill_window(frame_bytes_max)
+        # A close code does not say which frame was bad, so the suspects go one by one.
+        has_suspects = any(publish.strikes for publish in self.window.values())
+        frames = []
+        for ack_id, publish in list(self.window.items()):
+            if has_suspects and self.in_flight:
+                break
+            if publish.strikes > 1:
+                self._fail(self.window.pop(ack_id), "Unknown", UNREADABLE)
+            elif ack_id not in self.in_flight:
+                self.in_flight.add(ack_id)
+                publish.copies += 1
+                frames.append(with_ack_id(publish.frame, ack_id))
+        return frames
+
+    def on_ack(self, ack_id: int, error: str | None, reason: str) -> None:
+        self.in_flight.remove(ack_id)
+        if error in TEMPORARY_ERRORS:
+            if error == "TooManyRequests":
+                self.window[ack_id].copies -= 1
+            if self._retry_at is None:
+                self._retry_at = time.monotonic() + backoff(self._retries)
+                self._retries += 1
+            return
+        self._retries = 0
+        publish = self.window.pop(ack_id)
+        if error is None or error == "Duplicate":
+            # A first copy can only be a duplicate by its message id.
+            self._succeed(publish, is_new=error is None or publish.copies > 1)
+        else:
+            self._fail(publish, error, reason)
+
+    def on_socket_end(self, is_for_bad_frame: bool) -> None:
+        if is_for_bad_frame:
+            for ack_id in self.in_flight:
+                self.window[ack_id].strikes += 1
+        self.in_flight.clear()
+
+    def on_session_lost(self, tombstone: Frame | None) -> None:
+        """Leaves only those messages in the window that the next session can send."""
+        executed = tombstone.get("executed", []) if tombstone else []
+        for ack_id in list(self.window):
+            if any(first <= ack_id <= last for first, last in executed):
+                self._succeed(self.window.pop(ack_id), is_new=True)
+        for ack_id, publish in list(self.window.items()):
+            is_known = tombstone is not None and ack_id >= tombstone["knownFrom"]
+            is_overtaken = publish.id < self._last_executed
+            if not is_known or is_overtaken:
+                reason = "The session was lost before the message was answered."
+                self._fail(self.window.pop(ack_id), "Unknown", reason)
+            elif publish.strikes > 1:
+                self._fail(self.window.pop(ack_id), "BadRequest", UNREADABLE)
+
+    def on_new_session(self) -> None:
+        """Numbers the window without holes, because a tombstone keeps few ranges."""
+        inherited = list(self.window.values())
+        self.window.clear()
+        for publish in inherited:
+            publish.copies = 0
+            self._mark(publish)
+
+    def save(self) -> None:
+        self._store.save("outbox", "last_executed", self._last_executed)
+        for waiter, newest in list(self.flushes.items()):
+            [oldest] = self._store.execute("SELECT min(id) FROM outbox").fetchone()
+            if oldest is None or oldest > newest:
+                del self.flushes[waiter]
+                self._store.answer(waiter)
+
+    def _fill_window(self, frame_bytes_max: int) -> None:
+        size = sum(len(publish.frame) for publish in self.window.values())
+        newest = max((publish.id for publish in self.window.values()), default=0)
+        while len(self.window) < WINDOW_MAX and size < WINDOW_BYTES_MAX:
+            row = self._store.execute(
+                "SELECT id, frame FROM outbox WHERE id > ? ORDER BY id LIMIT 1",
+                [newest],
+            ).fetchone()
+            if row is None:
+                return
+            publish = Publish(*row)
+            newest = publish.id
+            if len(with_ack_id(publish.frame, ACK_ID_MAX)) > frame_bytes_max:
+                reason = f"The gateway's message_bytes_max is {frame_bytes_max}."
+                self._fail(publish, "BadRequest", reason)
+            else:
+                size += len(publish.frame)
+                self._mark(publish)
+
+    def _mark(self, publish: Publish) -> None:
+        ack_id = self._next_ack_id()
+        self.window[ack_id] = publish
+        self._store.execute(
+            "UPDATE outbox SET ack_id = ? WHERE id = ?", [ack_id, publish.id]
+        )
+
+    def _succeed(self, publish: Publish, is_new: bool) -> None:
+        self._last_executed = max(self._last_executed, publish.id)
+        self._finish(publish, is_new)
+
+    def _fail(self, publish: Publish, error: str, reason: str) -> None:
+        if publish.id not in self._publishers:
+            log.warning(
+                "A message to %s has failed, and waits in client.failed(). %s: %s",
+                from_json(publish.frame)["group"],
+                error,
+                reason,
+            )
+            self._store.execute(
+                "INSERT INTO failed VALUES (?, ?, ?, ?)",
+                [publish.id, error, reason, publish.frame],
+            )
+            self.count += 1
+        self._finish(publish, error_of(error, reason))
+
+    def _finish(self, publish: Publish, outcome: bool | Exception) -> None:
+        self._store.execute("DELETE FROM outbox WHERE id = ?", [publish.id])
+        self.count -= 1
+        if publisher := self._publishers.pop(publish.id, None):
+            self._store.answer(publisher, outcome)

@@ -1,0 +1,263 @@
+"""Readers, which take messages from the store, and never from the socket."""
+
+import functools
+import inspect
+import weakref
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future
+from typing import Any, Self, TypeVar
+
+from .._errors import Closed, Refused
+from .._message import MESSAGE_ID_KEY, decode_data, from_json
+from .._threads import blocking, log, run_blocking
+from .caller import Caller, deadline_after
+from .inbox import DIRECT, Entry
+
+T = TypeVar("T")
+OnGap = Callable[[], object]
+
+
+class Content:
+    def __init__(self, frame: bytes) -> None:
+        fields = from_json(frame)
+        self.data: Any = decode_data(fields)
+        """A `str` for text, `bytes` for binary and protobuf, or else the parsed JSON."""
+        self.group: str | None = fields.get("group")
+        self.user: str | None = fields.get("fromUserId")
+        """The user of the client that it came from. It is None for a server's message."""
+        self.metadata: dict[str, str] = fields.get("metadata", {})
+        self.message_id: str | None = self.metadata.get(MESSAGE_ID_KEY)
+
+
+class Received(Content):
+    def __init__(self, caller: Caller, entry: Entry) -> None:
+        super().__init__(entry.frame or b"")
+        self.key = entry.key
+        """The same whenever this message comes again. No other message has it."""
+        self._caller = caller
+        self._entry = entry
+
+    async def _remove(self) -> None:
+        inbox = self._caller.engine.session.inbox
+        await self._caller.call(lambda: inbox.remove(self._entry))
+
+
+class AsyncReceivedMessage(Received):
+    """A message from an `AsyncReader`."""
+
+    async def processed(self) -> None:
+        """Once this returns, the message won't come again, even after a power cut."""
+        await self._remove()
+
+
+class ReceivedMessage(Received):
+    """A message from a `Reader`."""
+
+    def processed(self) -> None:
+        """Once this returns, the message won't come again, even after a power cut."""
+        run_blocking(self._remove())
+
+
+class AsyncReader:
+    """The messages of one group, or those that were sent to no group.
+
+    A message is processed when you ask for the next one. If a loop ends before that,
+    the next loop or reader begins with the same message.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        readers: "weakref.WeakValueDictionary[str, AsyncReader]",
+        name: str,
+        on_gap: OnGap | None,
+    ) -> None:
+        self.gaps = 0
+        """How often this reader has come to a place where messages may be missing."""
+        self._caller = caller
+        self._session = caller.engine.session
+        self._readers = readers
+        self._name = name
+        self._on_gap = on_gap
+        self._in_hand: Entry | None = None
+        self._opening: Future[None] | None = None
+        self._is_closed = False
+        self._is_reading = False
+        self._claim()
+
+    async def get(self, timeout: float | None = None) -> AsyncReceivedMessage:
+        """Marks the previous message as processed, and returns the next.
+
+        Raises TimeoutError after `timeout` seconds. Once no message is left, it raises
+        Refused if the client may not be in the group.
+        """
+        return AsyncReceivedMessage(self._caller, await self._next(timeout))
+
+    async def joined(self, timeout: float | None = None) -> None:
+        """Waits until the gateway has answered the join. Raises Refused or TimeoutError."""
+
+        def is_joined() -> bool:
+            self._session.groups.raise_if_refused(self._name)
+            return self._session.groups.is_joined(self._name)
+
+        await self._until(is_joined, deadline_after(timeout))
+
+    async def leave(self) -> None:
+        """Closes the reader, leaves its group, and forgets its place and its messages."""
+        if self._name == DIRECT:
+            raise RuntimeError("messages() has no group to leave")
+        self._claim()
+        await self._caller.call(lambda: self._session.groups.leave(self._name))
+        self.close()
+
+    def close(self) -> None:
+        """Ends the reader's loop. The group's messages wait for the next reader."""
+        self._is_closed = True
+        self._release()
+        self._caller.engine.post(lambda: self._session.inbox.wake(self._name))
+
+    def __aiter__(self) -> AsyncIterator[AsyncReceivedMessage]:
+        return _AsyncLoop(self)
+
+    async def __anext__(self) -> AsyncReceivedMessage:
+        try:
+            return await self.get()
+        except Closed:
+            raise StopAsyncIteration from None
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    async def _next(self, timeout: float | None) -> Entry:
+        if self._is_closed:
+            raise Closed("The reader is closed.")
+        if self._is_reading:
+            raise RuntimeError("another thread or task is waiting on this reader")
+        self._claim()
+        deadline = deadline_after(timeout)
+        try:
+            self._is_reading = True
+            while True:
+                take = functools.partial(self._take, self._in_hand)
+                entry = await self._until(take, deadline)
+                if entry.frame is None:
+                    await self._report_gap()
+                self._in_hand = entry
+                if entry.frame is not None:
+                    return entry
+        except Refused:
+            self._release()
+            raise
+        finally:
+            self._is_reading = False
+
+    def _take(self, processed: Entry | None) -> Entry | None:
+        if processed:
+            self._session.inbox.remove(processed)
+        if not self._session.groups.is_readable(self._name):
+            return None
+        entry = self._session.inbox.first(self._name)
+        if entry is None:
+            self._session.groups.raise_if_refused(self._name)
+        return entry
+
+    async def _until(self, look: Callable[[], T | None], deadline: float) -> T:
+        """Returns the first true result of `look`, which it calls after each change."""
+        watchers = self._session.inbox.watchers
+
+        def look_or_watch() -> T | Future[None]:
+            if self._is_closed:
+                raise Closed("The reader is closed.")
+            if result := look():
+                return result
+            change = self._caller.engine.future()
+            watchers[change] = self._name
+            return change
+
+        if self._opening:
+            await self._caller.wait(self._opening)
+            self._opening = None
+        while True:
+            result = await self._caller.call_directly(look_or_watch)
+            if not isinstance(result, Future):
+                return result
+            try:
+                await self._caller.wait(result, deadline)
+            finally:
+                watchers.pop(result, None)
+
+    async def _report_gap(self) -> None:
+        log.warning("Messages to %s may be missing", self._name or "this client")
+        self.gaps += 1
+        if self._on_gap and inspect.isawaitable(result := self._on_gap()):
+            await result
+
+    def _claim(self) -> None:
+        if self._readers.setdefault(self._name, self) is not self:
+            raise RuntimeError(f"{self._name or 'messages()'} already has a reader")
+
+    def _release(self) -> None:
+        self._in_hand = None
+        if self._readers.get(self._name) is self:
+            self._readers.pop(self._name, None)
+
+
+class _AsyncLoop(AsyncIterator[AsyncReceivedMessage]):
+    """Frees the group at a `break`. An async generator would do so only later."""
+
+    def __init__(self, reader: AsyncReader) -> None:
+        self._reader = reader
+        weakref.finalize(self, reader._release)
+
+    async def __anext__(self) -> AsyncReceivedMessage:
+        try:
+            return await anext(self._reader)
+        except BaseException:
+            self._reader._release()
+            raise
+
+
+class Reader:
+    """The blocking form of `AsyncReader`."""
+
+    def __init__(self, reader: AsyncReader) -> None:
+        self._async = reader
+
+    joined = blocking(AsyncReader.joined)
+    leave = blocking(AsyncReader.leave)
+
+    @property
+    def gaps(self) -> int:
+        """How often this reader has come to a place where messages may be missing."""
+        return self._async.gaps
+
+    def get(self, timeout: float | None = None) -> ReceivedMessage:
+        """Returns the next message, as `AsyncReader.get` does."""
+        entry = run_blocking(self._async._next(timeout))
+        return ReceivedMessage(self._async._caller, entry)
+
+    def close(self) -> None:
+        """Ends the reader's loop. The group's messages wait for the next reader."""
+        self._async.close()
+
+    def __iter__(self) -> Iterator[ReceivedMessage]:
+        try:
+            while message := next(self, None):
+                yield message
+        finally:
+            self._async._release()
+
+    def __next__(self) -> ReceivedMessage:
+        try:
+            return self.get()
+        except Closed:
+            raise StopIteration from None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

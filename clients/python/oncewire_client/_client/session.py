@@ -1,0 +1,207 @@
+"""The session: the URLs that open and resume it, and what its frames mean. Nothing here
+waits or touches the network.
+"""
+
+import secrets
+from dataclasses import dataclass, field
+
+from .._errors import AccessDenied
+from .._message import to_json
+from .._threads import log
+from .groups import Groups
+from .inbox import DIRECT, Inbox
+from .outbox import Outbox
+from .store import Store
+from .wire import ClientUrl, Frame
+
+# A start skips at least this many ack ids. If the store is an older copy, the session
+# has used the next ones, and could take a new message for a duplicate.
+RESTART_ID_GAP = 2**24
+UNANSWERED_TOKENS_MAX = 100
+
+
+@dataclass
+class State:
+    """What the store keeps of the session."""
+
+    owner: list[str | None] | None = None
+    """The hub and the user in the store's first URL."""
+    user: str | None = None
+    """The session's user, which a `connect` handler may have chosen."""
+    keys: dict[str, str] | None = None
+    """The parameters that resume the session, or ask for its tombstone."""
+    predecessor: dict[str, str] | None = None
+    """The keys of the lost session whose window this one has taken over. Nothing is
+    published until its tombstone is forgotten, which would tell an older copy of the
+    store to publish that window again.
+    """
+    ack_id: int = 0
+    sequence_id: int = 0
+    frame_bytes_max: int = 1024 * 1024
+    rights: str | None = None
+    unanswered_tokens: dict[str, list[str]] = field(default_factory=dict)
+    """The groups of each token that a resume has named since the last `renewed`, by its
+    rights. Such a token may have taken the session out of other groups for a while.
+    """
+
+
+class Session:
+    def __init__(self, store: Store, queue_max: int) -> None:
+        self._store = store
+        self.state = State(**store.load("session").get("state", {}))
+        if self.state.keys:
+            self.state.ack_id += RESTART_ID_GAP + secrets.randbelow(RESTART_ID_GAP)
+        self.inbox = Inbox(store)
+        self.outbox = Outbox(store, queue_max, self._next_ack_id)
+        self.groups = Groups(store, self.inbox, self._next_ack_id)
+        self.can_resume = self.state.keys is not None
+        self.is_attached = False
+        """True while a socket has the session."""
+        self.wants_rights = False
+        """True from a `Forbidden` until the link has looked for a better token."""
+        self._owes_sequence_ack = False
+
+    @property
+    def connection_id(self) -> str | None:
+        return self.state.keys["awps_connection_id"] if self.state.keys else None
+
+    def check_owner(self, url: ClientUrl) -> None:
+        self.state.owner = self.state.owner or url.owner
+        if url.owner != self.state.owner:
+            raise AccessDenied(
+                f"The URL has the hub and user {url.owner}, but the store {self.state.owner}."
+            )
+
+    def address(self, url: ClientUrl) -> str:
+        """Returns the address that resumes the session, or else opens a new one."""
+        if not self.can_resume:
+            return url.with_parameters(
+                access_token=url.token,
+                oncewire_order="strict",
+                oncewire_tombstone="on",
+                oncewire_limits="on",
+            )
+        self.note_token(url)
+        return url.with_parameters(
+            **(self.state.keys or {}),
+            oncewire_token=url.token,
+            oncewire_sequence=self.state.sequence_id,
+            oncewire_received=self.state.sequence_id,
+            oncewire_order="strict",
+            # The guard is for clients that retry under a new ack id.
+            oncewire_guard="off",
+            oncewire_rewind=None,
+        )
+
+    def note_token(self, url: ClientUrl) -> None:
+        tokens = self.state.unanswered_tokens
+        if len(tokens) >= UNANSWERED_TOKENS_MAX:
+            tokens["any other"] = []
+        elif url.rights != self.state.rights:
+            tokens[url.rights] = url.groups
+
+    def on_frame(self, url: ClientUrl, frame: Frame, encoded: bytes) -> None:
+        match frame["type"], frame.get("event"):
+            case "message", _:
+                self._on_message(frame, encoded)
+            case "ack", _:
+                self._on_ack(frame)
+            case "system", "connected" if not self.can_resume:
+                self._on_connected(url, frame)
+            case "system", "renewed":
+                self._on_renewed(url, set(frame.get("groups", [])))
+        self.is_attached = self.can_resume
+
+    def on_socket_end(self, is_for_bad_frame: bool) -> None:
+        self.is_attached = False
+        self.outbox.on_socket_end(is_for_bad_frame)
+        self.groups.on_socket_end()
+
+    def on_lost(self, tombstone: Frame | None) -> None:
+        """The store keeps the keys until the next session, so a restart asks again."""
+        log.info("The session %s is lost", self.connection_id)
+        self.can_resume = False
+        self.outbox.on_session_lost(tombstone)
+        # No tombstone survives a restore.
+        self.groups.on_session_lost(is_same_epoch=tombstone is not None)
+
+    def finish_step(self) -> list[bytes]:
+        """Saves what has changed, and returns the frames to send after the commit."""
+        frames = self._due() if self.is_attached else []
+        self.inbox.save()
+        self.outbox.save()
+        self.groups.save()
+        self._store.save("session", "state", self.state)
+        return frames
+
+    def _due(self) -> list[bytes]:
+        frames = []
+        if self._owes_sequence_ack:
+            self._owes_sequence_ack = False
+            ack = {"type": "sequenceAck", "sequenceId": self.state.sequence_id}
+            frames.append(to_json(ack))
+        if self.wants_rights:
+            return frames
+        # Joins go first, so that a reader gets the replies to what is published next.
+        frames += self.groups.due(self.state.frame_bytes_max)
+        if not self.state.predecessor:
+            frames += self.outbox.due(self.state.frame_bytes_max)
+        return frames
+
+    def _on_connected(self, url: ClientUrl, frame: Frame) -> None:
+        lost = self.state
+        if lost.keys and lost.user != frame.get("userId"):
+            raise AccessDenied("The new session has another user than the store.")
+        if lost.keys:
+            self.inbox.add_gap(DIRECT)
+        self.state = State(
+            owner=lost.owner,
+            user=frame.get("userId"),
+            keys={
+                "awps_connection_id": frame["connectionId"],
+                "awps_reconnection_token": frame["reconnectionToken"],
+            },
+            predecessor=lost.keys if self.outbox.window else None,
+            frame_bytes_max=frame.get("messageBytesMax", lost.frame_bytes_max),
+            rights=url.rights,
+        )
+        self.can_resume = True
+        self._owes_sequence_ack = False
+        self.outbox.on_new_session()
+        self.groups.on_new_session(url.groups)
+        if "position" in frame:
+            self.groups.on_position(frame["position"])
+
+    def _on_renewed(self, url: ClientUrl, members: set[str]) -> None:
+        self.state.unanswered_tokens.pop(url.rights, None)
+        kept = members.intersection(*self.state.unanswered_tokens.values())
+        self.state.unanswered_tokens = {}
+        self.state.rights = url.rights
+        self.groups.on_renewed(url.groups, members, kept)
+
+    def _on_ack(self, ack: Frame) -> None:
+        error = ack.get("error", {}).get("name")
+        reason = ack.get("error", {}).get("message", "")
+        if "position" in ack and error is None:
+            self.groups.on_position(ack["position"])
+        if ack["ackId"] in self.outbox.in_flight:
+            self.outbox.on_ack(ack["ackId"], error, reason)
+            self.wants_rights |= error == "Forbidden"
+        elif ack["ackId"] in self.groups.in_flight:
+            self.groups.on_ack(ack, error, reason)
+            self.wants_rights |= bool(self.groups.forbidden)
+
+    def _on_message(self, message: Frame, encoded: bytes) -> None:
+        self._owes_sequence_ack = True
+        if message["sequenceId"] <= self.state.sequence_id:
+            return
+        self.state.sequence_id = message["sequenceId"]
+        name = message.get("group", DIRECT)
+        is_new = name == DIRECT or self.groups.accepts(message)
+        if is_new and "stream" not in message:
+            key = f"{self.connection_id}.{message['sequenceId']}"
+            self.inbox.add(name, key, encoded)
+
+    def _next_ack_id(self) -> int:
+        self.state.ack_id += 1
+        return self.state.ack_id

@@ -1,0 +1,111 @@
+"""One WebSocket, and when it counts as dead.
+
+Time is counted in ticks, so that a suspended machine does not blame a good socket.
+"""
+
+import logging
+from typing import cast
+
+from websockets.asyncio.client import ClientConnection, connect
+from websockets.typing import Subprotocol
+
+SUBPROTOCOL = Subprotocol("json.reliable.webpubsub.azure.v1")
+PING = b'{"type":"ping"}'
+
+# The ticks in `response_seconds`.
+RESPONSE_TICKS = 5
+IDLE_TICKS = 3 * RESPONSE_TICKS
+# A gateway that answers pings but no requests may be cut off from its cluster.
+ACK_TICKS = 6 * RESPONSE_TICKS
+UPLOAD_BYTES_PER_TICK = 10_000
+UPLOAD_TICKS_MAX = 6 * RESPONSE_TICKS
+PATIENCE_TICKS_MAX = 512 * RESPONSE_TICKS
+
+# At the level DEBUG, the library logs URLs and frames, which have tokens.
+_library_log = logging.getLogger("oncewire_client.websockets")
+_library_log.setLevel(logging.INFO)
+
+
+class Socket(ClientConnection):
+    has_received = False
+    """Set by any byte, so that a large message on a slow link is no silence."""
+
+    def data_received(self, data: bytes) -> None:
+        self.has_received = True
+        super().data_received(data)
+
+
+async def dial(address: str, seconds: float) -> Socket:
+    socket = await connect(
+        address,
+        subprotocols=[SUBPROTOCOL],
+        open_timeout=seconds,
+        close_timeout=1,
+        # A proxy may answer a WebSocket ping itself, so the watchdog pings in JSON.
+        ping_interval=None,
+        # The gateway limits the size, and would send a refused message again.
+        max_size=None,
+        logger=_library_log,
+        create_connection=Socket,
+    )
+    return cast(Socket, socket)
+
+
+class Watchdog:
+    """Tells a dead socket from a slow one.
+
+    An upload leaves this machine long before it arrives, and a ping waits behind it. So
+    after each drop for silence, the next socket gets twice the `patience`, until a pong
+    shows that it has caught up.
+    """
+
+    def __init__(self, socket: Socket, patience: int) -> None:
+        self.patience = patience
+        self._socket = socket
+        self._buffered = 0
+        # The link sends a ping as soon as a socket is open.
+        self._pings = 1
+        self._pongs = 0
+        self._since_ping = 0
+        self._since_frame = 0
+        self._silent_ticks = 0
+        self._unanswered_ticks = 0
+
+    def on_frame(self, kind: str) -> None:
+        self._since_frame = 0
+        if kind != "pong":
+            self._unanswered_ticks = 0
+            return
+        self._pongs += 1
+        if self._pongs > 1:
+            self.patience = 0
+
+    def tick(self, awaits_ack: bool, upload_bytes: int) -> bool:
+        """Returns whether to ping. Raises TimeoutError if the socket is dead."""
+        buffered = self._socket.transport.get_write_buffer_size()
+        has_moved = self._socket.has_received or buffered < self._buffered
+        self._socket.has_received = False
+        self._buffered = buffered
+        awaits_pong = self._pings > self._pongs
+
+        is_silent = awaits_pong and not has_moved
+        self._silent_ticks = self._silent_ticks + 1 if is_silent else 0
+        upload_ticks = min(upload_bytes // UPLOAD_BYTES_PER_TICK, UPLOAD_TICKS_MAX)
+        if self._silent_ticks > max(RESPONSE_TICKS, upload_ticks, self.patience):
+            self.patience = min(2 * self._silent_ticks, PATIENCE_TICKS_MAX)
+            raise TimeoutError("the gateway did not answer a ping")
+        if awaits_ack and not awaits_pong:
+            self._unanswered_ticks += 1
+        if self._unanswered_ticks > ACK_TICKS:
+            raise TimeoutError("the gateway did not answer a request")
+
+        # During a long download, only these pings tell the gateway that we are alive.
+        self._since_ping += 1
+        self._since_frame += 1
+        interval = RESPONSE_TICKS if awaits_ack or awaits_pong else IDLE_TICKS
+        is_due = self.patience > 0 or self._since_frame >= interval
+        if not is_due or self._since_ping < RESPONSE_TICKS:
+            return False
+        self._since_ping = 0
+        self._pings += 1
+        return True

@@ -1,0 +1,117 @@
+"""The SQLite file, and the answers that wait for its next commit."""
+
+import contextlib
+import json
+import os
+import sqlite3
+from collections.abc import Iterator
+from concurrent.futures import Future
+from typing import Any
+
+from .._errors import StoreError
+
+APPLICATION_ID = int.from_bytes(b"Once")
+VERSION = 1
+SCHEMA = f"""
+BEGIN;
+PRAGMA application_id = {APPLICATION_ID};
+PRAGMA user_version = {VERSION};
+-- The session and each group, as JSON.
+CREATE TABLE state (kind TEXT, name TEXT, value TEXT, PRIMARY KEY (kind, name));
+-- A message with an ack id may have been sent. One without has not.
+CREATE TABLE outbox (id INTEGER PRIMARY KEY AUTOINCREMENT, ack_id INTEGER, frame BLOB);
+CREATE TABLE failed (id INTEGER PRIMARY KEY, error TEXT, reason TEXT, frame BLOB);
+-- A row without a frame is a gap. `start` is the total size of the earlier frames.
+CREATE TABLE inbox (
+    name TEXT, number INTEGER, start INTEGER, key TEXT, frame BLOB,
+    PRIMARY KEY (name, number)
+);
+COMMIT;
+"""
+
+
+class Store:
+    """A statement in a `transaction` survives a power cut. One outside survives
+    `kill -9` at once, and a power cut after the next transaction that writes.
+    """
+
+    def __init__(self, path: str | os.PathLike[str] | None) -> None:
+        try:
+            self._database = _open(path)
+        except (sqlite3.Error, OSError) as error:
+            is_busy = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY
+            reason = "another client has it open" if is_busy else error
+            raise StoreError(f"Can't open the store {path}: {reason}.") from error
+        self.execute = self._database.execute
+        self.execute_many = self._database.executemany
+        self.close = self._database.close
+        self._synced_changes = 0
+        self._answers: list[tuple[Future[Any], object]] = []
+
+    @contextlib.contextmanager
+    def transaction(self) -> Iterator[None]:
+        """After an exception the store must be closed, which rolls it back."""
+        has_unsynced = self._database.total_changes > self._synced_changes
+        self.execute("PRAGMA synchronous = FULL")
+        self.execute("BEGIN")
+        if has_unsynced:
+            # SQLite syncs only if the transaction writes something.
+            self.execute(f"PRAGMA user_version = {VERSION}")
+        yield
+        self.execute("COMMIT")
+        self.execute("PRAGMA synchronous = NORMAL")
+        self._synced_changes = self._database.total_changes
+
+    def load(self, kind: str) -> dict[str, Any]:
+        rows = self.execute("SELECT name, value FROM state WHERE kind = ?", [kind])
+        return {name: json.loads(value) for name, value in rows}
+
+    def save(self, kind: str, name: str, value: object) -> None:
+        """Saves JSON or a dataclass. None deletes the entry."""
+        if value is None:
+            self.execute("DELETE FROM state WHERE kind = ? AND name = ?", [kind, name])
+            return
+        self.execute(
+            "INSERT INTO state VALUES (?, ?, ?) ON CONFLICT (kind, name)"
+            " DO UPDATE SET value = excluded.value WHERE value != excluded.value",
+            [kind, name, json.dumps(value, default=vars)],
+        )
+
+    def answer(self, future: Future[Any], result: object = None) -> None:
+        """Gives a future its result or exception, once this transaction is committed."""
+        self._answers.append((future, result))
+
+    def release_answers(self) -> None:
+        for future, result in self._answers:
+            if isinstance(result, Exception):
+                future.set_exception(result)
+            else:
+                future.set_result(result)
+        self._answers.clear()
+
+
+def _open(path: str | os.PathLike[str] | None) -> sqlite3.Connection:
+    if path is not None:
+        path = os.path.abspath(path)
+        # The file has the secret that resumes the session.
+        with contextlib.suppress(FileExistsError):
+            os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))
+    database = sqlite3.connect(
+        path or ":memory:", timeout=0, isolation_level=None, check_same_thread=False
+    )
+    try:
+        # SQLite keeps this lock until the connection or its process ends.
+        database.execute("PRAGMA locking_mode = EXCLUSIVE")
+        database.executescript("BEGIN EXCLUSIVE; COMMIT")
+        # On macOS, a plain fsync leaves the data in the drive's cache.
+        database.execute("PRAGMA fullfsync = ON")
+        if not database.execute("SELECT 1 FROM sqlite_master").fetchall():
+            database.executescript(SCHEMA)
+        marks = "SELECT * FROM pragma_application_id, pragma_user_version"
+        if database.execute(marks).fetchall() != [(APPLICATION_ID, VERSION)]:
+            raise sqlite3.DatabaseError("it belongs to another program or version")
+        database.execute("PRAGMA journal_mode = WAL")
+    except BaseException:
+        database.close()
+        raise
+    return database

@@ -1,0 +1,164 @@
+"""`Client` keeps trying, and stops only if it is denied."""
+
+import signal
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from device import joined, read
+from oncewire_client import AccessDenied
+from oncewire_client._client import wire
+from support import PATIENCE_SECONDS, data_in, until
+
+
+@pytest.fixture
+def short_backoff(monkeypatch):
+    monkeypatch.setattr(wire, "BACKOFF_SECONDS_MAX", 0.01)
+
+
+def test_the_backoff_grows_to_a_limit_and_has_jitter():
+    pauses = {wire.backoff(1_000_000) for _ in range(10)}
+    assert len(pauses) > 1
+    assert wire.backoff(0) < min(pauses) <= max(pauses) <= 2
+
+
+def test_failures_of_get_url_are_logged_and_retried(device, caplog, short_backoff):
+    caplog.set_level("DEBUG")
+    failures = [lambda: None, lambda: 1 / 0, lambda: "<html>", sys.exit]
+    client = device.start(lambda: (failures.pop() if failures else device.url)())
+    assert client.publish("plain", 1)
+    assert caplog.text.count("get_url has failed") >= 4
+    assert "eyJ" not in caplog.text
+
+
+def test_a_get_url_that_hangs_is_called_again(device):
+    end = threading.Event()
+    calls = [end.wait]
+    device.start(
+        lambda: (calls.pop() if calls else device.url)(), response_seconds=0.05
+    )
+    until(lambda: device.relay.requests)
+    end.set()
+
+
+def test_a_proxys_errors_do_not_refuse_a_fixed_url(device, relay, short_backoff):
+    answers = [
+        b"HTTP/1.1 %d No\r\nContent-Length: 0\r\n\r\n" % status
+        for status in (200, 302, 403, 404, 502)
+    ]
+    answers += [b"", b"no HTTP\r\n"]
+    relay.answer = lambda _: answers.pop() if answers else None
+    assert device.start(device.url()).publish("plain", 1)
+
+
+def test_a_resume_needs_no_get_url(device, relay):
+    client = device.connect()
+    device.claims["user"] = ""
+    with pytest.raises(ValueError, match="user"):
+        device.url()
+    relay.cut()
+    assert client.publish("plain", 1)
+
+
+def test_a_gateway_that_has_moved_is_found(device, relay, gateway, short_backoff):
+    client = device.connect()
+    relay.go_offline()
+    relay.endpoint = gateway.endpoint
+    assert client.publish("plain", 1)
+
+
+@pytest.mark.parametrize("lost", ["ping", "ack"])
+def test_a_silent_link_is_replaced(device, relay, admin, lost):
+    client = device.connect(response_seconds=0.2)
+    dials = len(relay.requests)
+    relay.loses = lambda frame: frame["type"] == lost and len(relay.requests) == dials
+    assert client.publish("room.a", 1)
+    until(lambda: len(relay.requests) > dials)
+    assert data_in(admin, "room.a") == [1]
+
+
+def test_a_message_may_take_many_timeouts_on_a_slow_link(device, relay):
+    client = device.start(response_seconds=0.2)
+    reader = joined(client.group("plain"))
+    relay.bytes_per_second = 20_000
+    client.publish("plain", "x" * 20_000)
+    assert read(reader, 1) == ["x" * 20_000]
+
+
+def test_a_revoked_token_is_renewed_in_the_same_session(device, admin):
+    client = device.start()
+    reader = joined(client.group("plain"))
+    session = client.connection_id
+    admin.revoke_tokens("ada")
+    admin.publish("plain", 1)
+    client.publish("plain", 2)
+    assert (read(reader, 2), reader.gaps, client.connection_id) == ([1, 2], 0, session)
+
+
+@pytest.mark.parametrize("cause", ["denied", "fixed", "user", "hub"])
+def test_a_stop_raises_in_every_call_and_keeps_the_queue(
+    device, relay, admin, gateway, cause
+):
+    def get_url():
+        if not is_changed:
+            return device.url()
+        if cause == "user":
+            return gateway.client_url(user="bob")
+        if cause == "hub":
+            return gateway.client_url(user="ada", hub="other")
+        raise AccessDenied
+
+    is_changed = False
+    client = device.connect(device.url() if cause == "fixed" else get_url)
+    relay.lose("sendToGroup")
+    client.enqueue("room.a", 1)
+    with ThreadPoolExecutor() as pool:
+        calls = [
+            pool.submit(client.flush),
+            pool.submit(list, client.group("plain")),
+            pool.submit(client.publish, "room.a", 2),
+        ]
+        until(lambda: any(frame.get("data") == 2 for frame in relay.frames))
+        is_changed = True
+        admin.revoke_tokens("ada")
+        for call in calls:
+            assert isinstance(call.exception(PATIENCE_SECONDS), AccessDenied)
+    client.close()
+    relay.heal()
+    device.start().flush(PATIENCE_SECONDS)
+    assert data_in(admin, "room.a") == [1, 2]
+
+
+def test_a_refused_handshake_stops_only_a_fixed_url(device):
+    urls = [device.url() + "x"] * 2
+    with device.start(urls[0]) as client, pytest.raises(AccessDenied, match="401"):
+        read(client.messages(), 1)
+    client = device.start(lambda: urls.pop() if urls else device.url())
+    assert client.publish("plain", 1)
+
+
+def test_ctrl_c_works_in_every_call_without_modules_of_unix(run):
+    script = """
+import asyncio, sys, httpx
+for name in ("fcntl", "grp", "pwd", "resource", "termios"):
+    sys.modules[name] = None
+from oncewire_client import Client, _client
+_client.api.CLOSE_FLUSH_SECONDS = 1000
+client = Client(lambda: None, retry_seconds=1000)
+client.enqueue("a", 1)
+reader = client.group("a")
+calls = [lambda: client.publish("a", 2), client.flush, reader.joined, reader.get, client.close]
+for number, call in enumerate(calls):
+    try:
+        print(f"call {number}")
+        call()
+        sys.exit(1)
+    except KeyboardInterrupt:
+        pass
+"""
+    program = run(sys.executable, "-c", script)
+    for number in range(5):
+        program.printed(f"call {number}")
+        program.signal(signal.SIGINT)
+    assert program.wait() == 0

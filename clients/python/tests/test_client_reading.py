@@ -1,0 +1,344 @@
+"""A reader of `Client` gets each message once and in order, or is told of a gap."""
+
+import asyncio
+import sys
+
+import pytest
+from device import JOIN, SEND, joined, read
+from oncewire import start_gateway
+from oncewire_client import AsyncClient, Hub, Message, Refused, Unauthorized
+from oncewire_client._client.inbox import Inbox
+from oncewire_client._client.store import Store
+from support import BINARY, PATIENCE_SECONDS, until
+
+HISTORY = [{"groups": "room.*"}, {"groups": "short", "messages_max": 2}]
+SETTINGS = {"hubs": {"chat": {"history": HISTORY, "presence": [{"groups": "fleet"}]}}}
+
+
+@pytest.fixture
+def gateway():
+    with start_gateway(SETTINGS, binary=BINARY) as gateway:
+        yield gateway
+
+
+@pytest.fixture(params=["role", "token"])
+def access(request, device):
+    if request.param == "token":
+        device.claims |= {"roles": [SEND], "groups": ["room.a", "short", "plain"]}
+
+
+def send(admin, group, *items):
+    for item in items:
+        admin.publish(group, item)
+
+
+def rest_of(reader, admin, group):
+    """Returns all that the reader gets before a message that is sent now."""
+    joined(reader)
+    admin.publish(group, "end")
+    return list(iter(lambda: read(reader, 1)[0], "end"))
+
+
+def test_messages_are_stored_while_a_handler_runs_and_read_offline(
+    device, relay, admin
+):
+    with device.start() as client:
+        reader = joined(client.group("plain"))
+        send(admin, "plain", 1)
+        for _ in reader:
+            client.publish("plain", 2)
+            device.has_stored(2)
+            break
+    relay.go_offline()
+    assert read(device.start().group("plain"), 2) == [1, 2]
+
+
+def test_the_message_in_hand_comes_again_with_its_key(device, admin, run):
+    send(admin, "room.a", "done", "same", "same")
+    script = f"""
+import os, oncewire_client
+client = oncewire_client.Client({device.url()!r}, store="device.db")
+for message in client.group("room.a", rewind=3):
+    if message.data == "same":
+        print(message.key)
+        os.kill(os.getpid(), 9)
+"""
+    program = run(sys.executable, "-c", script)
+    assert program.wait() == -9
+    key = program.lines[-1]
+    client = device.start()
+    reader = client.group("room.a", rewind=3)
+    for message in reader:
+        assert message.key == key
+        break
+    with pytest.raises(LookupError, match=key):
+        for message in reader:
+            raise LookupError(message.key)
+    for message in client.group("room.a"):
+        assert message.key == key
+        message.processed()
+        break
+    other = client.group("room.a").get(PATIENCE_SECONDS)
+    assert other.data == "same"
+    assert other.key != key
+
+
+def test_a_group_has_one_reader(device):
+    client = device.start()
+    with client.group("plain") as reader:
+        with pytest.raises(RuntimeError, match="has a reader"):
+            client.group("plain")
+        with pytest.raises(TimeoutError):
+            reader.get(0.01)
+    assert list(reader) == []
+    client.group("plain")
+
+
+def test_group_joins_at_once_and_keeps_its_metadata(device, admin):
+    def members():
+        listing = watcher.get(PATIENCE_SECONDS).data
+        return listing["event"], listing.get("metadata")
+
+    watcher = device.start(lambda: admin.client_url(roles=[JOIN]), store=None).group(
+        "fleet!presence"
+    )
+    assert members() == ("present", None)
+    device.start().group("fleet", metadata={"city": "Köln"})
+    assert members() == ("joined", {"city": "Köln"})
+    with device.lost_session():
+        until(lambda: members()[0] == "left")
+    assert members() == ("joined", {"city": "Köln"})
+
+
+def test_messages_has_no_groups_and_readers_skip_streams(device, admin):
+    client = device.start()
+    reader = joined(client.group("room.a"))
+    direct = client.messages()
+    send(admin, "room.a", 1)
+    admin.stream("room.a", ["a", "b"])
+    admin.request("POST", "users/ada/:send", "direct")
+    assert read(direct, 1) == ["direct"]
+    with device.lost_session():
+        admin.stream("room.a", ["c", "d"])
+    assert rest_of(reader, admin, "room.a") == [1]
+    admin.request("POST", ":send", "to all")
+    assert read(direct, 1) == ["to all"]
+    assert (reader.gaps, direct.gaps) == (0, 1)
+
+
+def test_a_mailbox_goes_on_from_its_place(device, admin, access):
+    send(admin, "room.a", 1, 2, 3)
+    client = device.start()
+    reader = client.group("room.a", rewind=2)
+    assert read(reader, 2) == [2, 3]
+    with device.lost_session():
+        client.close()
+        send(admin, "room.a", 4, 5, 6)
+    reader = device.start().group("room.a", rewind=2)
+    assert rest_of(reader, admin, "room.a") == [3, 4, 5, 6]
+    assert reader.gaps == 0
+
+
+def test_a_reader_has_a_place_before_its_first_message(device, admin, access):
+    send(admin, "room.a", "before")
+    reader = joined(device.start().group("room.a"))
+    with device.lost_session():
+        send(admin, "room.a", 1)
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([1], 0)
+
+
+@pytest.mark.parametrize("groups", ["aaa", "baa"])
+@pytest.mark.parametrize("arrived", [1, 2])
+def test_a_session_can_be_lost_inside_a_transaction(
+    device, relay, admin, groups, arrived
+):
+    reader = joined(device.start().group("room.a"))
+    relay.loses = lambda frame: frame.get("sequenceId", 0) > arrived
+    admin.transaction(Message(f"room.{group}", "same") for group in groups)
+    read(reader, arrived)
+    with device.lost_session():
+        pass
+    assert len(rest_of(reader, admin, "room.a")) == groups.count("a") - arrived
+    assert reader.gaps == 0
+
+
+def test_a_join_whose_ack_is_lost_rewinds_once(device, relay, admin, access):
+    send(admin, "room.a", 1)
+    relay.lose("ack", "message")
+    reader = device.start().group("room.a", rewind=5)
+    until(lambda: relay.seen("ack"))
+    send(admin, "room.a", 2)
+    relay.heal()
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([1, 2], 0)
+
+
+def test_a_gap_is_reported_only_beyond_history(device, admin, access, caplog):
+    events = []
+    reader = joined(device.start().group("short", on_gap=lambda: events.append("gap")))
+    send(admin, "short", 1)
+    events += read(reader, 1)
+    for missed in ([2, 3], [4, 5, 6]):
+        with device.lost_session():
+            send(admin, "short", *missed)
+        events += read(reader, 2)
+    assert (events, reader.gaps) == ([1, 2, 3, "gap", 5, 6], 1)
+    assert caplog.text.count("Messages to short may be missing") == 1
+
+
+def test_what_history_never_keeps_is_a_gap_that_survives_a_restart(
+    device, admin, access
+):
+    client = device.start()
+    for group in ("plain", "room.a"):
+        joined(client.group(group))
+    with device.lost_session():
+        client.close()
+        admin.request("POST", "groups/room.a/:send?excluded=other", 1)
+    with device.connect() as client:
+        for group in ("plain", "room.a"):
+            joined(client.group(group))
+    client = device.start()
+    for group in ("plain", "room.a"):
+        reader = client.group(group)
+        assert (rest_of(reader, admin, group), reader.gaps) == ([], 1)
+
+
+def test_another_epoch_is_a_gap_and_its_revisions_are_no_repeats(device, admin):
+    send(admin, "room.a", *range(10))
+    with device.start() as client:
+        client.group("room.a", rewind=1).get(PATIENCE_SECONDS).processed()
+    with (
+        start_gateway(SETTINGS, binary=BINARY) as other,
+        Hub("chat", other.connection_string) as hub,
+    ):
+        send(hub, "room.a", "new")
+        reader = device.start(lambda: other.client_url(user="ada")).group("room.a")
+        assert (rest_of(reader, hub, "room.a"), reader.gaps) == (["new"], 1)
+
+
+@pytest.mark.parametrize(
+    ("rewind", "expected"), [(None, [3, 4]), (1, [3, 4]), (3, [2, 3, 4])]
+)
+def test_the_tokens_messages_wait_for_their_reader(device, admin, rewind, expected):
+    device.claims |= {"roles": [], "groups": ["room.a"]}
+    send(admin, "room.a", 1, 2)
+    client = device.connect()
+    send(admin, "room.a", 3, 4)
+    device.has_stored(2)
+    reader = client.group("room.a", rewind=rewind)
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == (expected, 0)
+
+
+@pytest.mark.parametrize("waiting", [[], [1]])
+def test_a_group_that_the_server_joins_needs_no_role(device, admin, waiting):
+    device.claims["roles"] = [SEND]
+    client = device.connect()
+    admin.request("PUT", f"groups/room.a/connections/{client.connection_id}")
+    send(admin, "room.a", *waiting)
+    reader = client.group("room.a")
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == (waiting, 0)
+    with device.lost_session():
+        send(admin, "room.a", "missed")
+    client.publish("plain", "I am back")
+    admin.request("PUT", f"groups/room.a/connections/{client.connection_id}")
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([], 1)
+
+
+def test_a_reader_raises_without_its_right_and_goes_on_with_it(device, admin):
+    client = device.start()
+    with pytest.raises(Refused, match="BadRequest"):
+        joined(client.group("plain", rewind=1))
+    reader = joined(client.group("room.a"))
+    device.claims["roles"] = [SEND]
+    admin.revoke_tokens("ada")
+    send(admin, "room.a", 1)
+    with pytest.raises(Unauthorized):
+        read(reader, 1)
+    device.claims["roles"] = [JOIN]
+    assert rest_of(client.group("room.a"), admin, "room.a") == [1]
+
+
+def test_an_unanswered_renewal_may_have_taken_a_group_away(device, relay, admin):
+    device.claims |= {"roles": [SEND], "groups": ["room.a"]}
+    with device.start() as client:
+        joined(client.group("room.a"))
+    relay.lose("system", "pong")
+    device.claims["groups"] = []
+    with device.start():
+        until(lambda: any(frame.get("groups") == [] for frame in relay.frames))
+    send(admin, "room.a", 1)
+    device.claims["groups"] = ["room.a"]
+    relay.heal()
+    assert rest_of(device.connect().group("room.a"), admin, "room.a") == [1]
+
+
+def test_leaving_forgets_the_group(device, admin):
+    client = device.start()
+    reader = joined(client.group("room.a"))
+    send(admin, "room.a", 1)
+    reader.leave()
+    until(lambda: not admin.request("GET", "groups/room.a/connections")["value"])
+    assert rest_of(client.group("room.a"), admin, "room.a") == []
+
+
+def test_at_most_100_joins_are_unanswered(device, relay):
+    client = device.connect()
+    relay.lose("joinGroup")
+    readers = [client.group(f"group{number}") for number in range(101)]
+    client.publish("plain", 1)
+    assert len({join["group"] for join in relay.seen("joinGroup")}) == 100
+    relay.heal()
+    joined(readers[-1])
+
+
+@pytest.mark.parametrize(("count", "size"), [(30_000, 1), (32, 2**20)])
+def test_too_much_unread_turns_the_oldest_into_a_gap(count, size):
+    inbox = Inbox(Store(None))
+    for number in range(count):
+        inbox.add("a", str(number), bytes(size))
+    inbox.save()
+    in_hand = inbox.first("a")
+    assert in_hand.key == "0"
+    inbox.add("a", "last", b"x")
+    inbox.save()
+    inbox.remove(in_hand)
+    gap = inbox.first("a")
+    assert gap.frame is None
+    inbox.remove(gap)
+    assert inbox.first("a").key == "1"
+
+
+def test_the_async_form(device, admin):
+    gaps = []
+
+    async def get_url():
+        return device.url()
+
+    async def on_gap():
+        gaps.append("gap")
+
+    async def main():
+        async with AsyncClient(get_url, store=device.store) as client:
+            reader = client.group("plain", on_gap=on_gap)
+            await reader.joined()
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(reader), 0.01)
+            admin.request("DELETE", f"connections/{client.connection_id}")
+            await asyncio.gather(*(client.publish("plain", n) for n in range(3)))
+            async for message in reader:
+                if message.data == 1:
+                    break
+            again = await client.group("plain").get()
+            assert (again.key, gaps) == (message.key, ["gap"])
+            await again.processed()
+            assert (await client.group("plain").get()).data == 2
+
+            await client.enqueue("plain", "x" * 2**20)
+            await client.flush()
+            [failed] = await client.failed()
+            await failed.discard()
+            assert await client.failed() == []
+            waiting = asyncio.ensure_future(anext(client.group("other"), "ended"))
+        assert await waiting == "ended"
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_SECONDS))
