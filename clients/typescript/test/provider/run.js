@@ -1,6 +1,6 @@
 /**
  * Workers call a provider with a rate limit, and release a job after its 429:
- * `node clients/typescript/test/provider/run.js`. This measures real time, so CI doesn't run it.
+ * `node clients/typescript/test/provider/run.js`. This measures real time, so it needs a quiet machine.
  */
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -37,7 +37,7 @@ const SCENARIOS = {
   "when the leader is killed": { endLeader: (gateway) => gateway.kill() },
 };
 for (const [name, scenario] of Object.entries(SCENARIOS)) {
-  test(`a limit of 9 keeps within the provider's ${name}`, async (t) => {
+  test(`a limit of 9 avoids the provider's 429s ${name}`, async (t) => {
     const { refusedShare, acceptedPerSecond } = await measure(t, scenario);
     assert.ok(refusedShare <= 0.01);
     assert.ok(acceptedPerSecond >= 8);
