@@ -13,7 +13,14 @@ import {
 import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
 import { freePort } from "../../../tests/sdk/js/support/ports.js";
 import { dataIn, setUp, toArray } from "./support/hub.js";
-import { clientOf, collect, connect, numbers, until } from "./support/scene.js";
+import {
+  clientOf,
+  collect,
+  connect,
+  numbers,
+  subscriptionsOf,
+  until,
+} from "./support/scene.js";
 
 const ROOM = "room.1";
 
@@ -337,20 +344,20 @@ test("a retry that the gateway may have forgotten is not executed", async (t) =>
 });
 
 test("deliveriesPerSecond holds back a job until null removes it, which NaN does not", async (t) => {
-  const { hub } = await setUp(t);
+  const { gateway, hub } = await setUp(t);
   const update = (deliveriesPerSecond) =>
     hub.updateSubscription("jobs", { deliveriesPerSecond });
-  const pull = (seconds) =>
-    hub.request("POST", `subscriptions/jobs/:pull?waitSeconds=${seconds}`);
+  const { rest } = subscriptionsOf(gateway);
+  const pull = () => rest("POST", "jobs/:pull?waitSeconds=1");
   await hub.putSubscription("jobs", [ROOM], { deliveriesPerSecond: 0.00001 });
   await hub.publish(ROOM, { json: 1 });
   await assert.rejects(update(NaN), TypeError);
-  assert.deepEqual((await pull(0)).value, []);
+  assert.deepEqual((await pull()).value, []);
   const { deliveriesPerSecond, stalled } = await hub.getSubscription("jobs");
   assert.deepEqual([deliveriesPerSecond, stalled], [0.00001, false]);
 
   assert.equal((await update(null)).deliveriesPerSecond, undefined);
-  await until("the job", async () => (await pull(1)).value.length === 1);
+  await until("the job", async () => (await pull()).value.length === 1);
 });
 
 test("a full backlog makes a publish wait, and close waits for that", async (t) => {
