@@ -140,10 +140,10 @@ class TaskWorker(Worker):
         while self._tasks:
             time.sleep(TICK_SECONDS)
 
-    def _is_exiting(self) -> bool:
-        if self._sentinel and self._sentinel.done() and not self._loop.is_closed():
-            return True
-        return super()._is_exiting()
+    def _is_loop_ending(self) -> bool:
+        if self._sentinel is None or self._loop.is_closed():
+            return False
+        return self._sentinel.done()
 
     def _tick(self) -> None:
         self._watch_loop()

@@ -10,6 +10,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
 from typing import Generic, NoReturn, Protocol, TypeVar
 
@@ -58,6 +59,24 @@ class _RepeatFilter:
     def __call__(self, number: int, frame: FrameType | None) -> None:
         if self._window.admit():
             self.handler(number, frame)
+
+
+class ExitProbe:
+    """Tells whether the interpreter has begun to exit.
+
+    Python waits for the threads of executors before it calls any `atexit` hook. The
+    only earlier sign is that executors refuse new work.
+    """
+
+    def __init__(self) -> None:
+        self._executor = ThreadPoolExecutor(max_workers=1)
+
+    def is_exiting(self) -> bool:
+        try:
+            self._executor.submit(lambda: None)
+        except RuntimeError:
+            return True
+        return False
 
 
 class Process(Generic[W]):

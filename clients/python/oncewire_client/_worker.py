@@ -32,7 +32,7 @@ from typing import Any, NoReturn
 from ._errors import LeaseLost, OncewireError, Refused, Unavailable, WorkerStuck
 from ._lease import Lease, Moment, State, reason_of
 from ._message import from_json
-from ._process import Process, RepeatWindow, exit_child
+from ._process import ExitProbe, Process, RepeatWindow, exit_child
 from ._rest import Rest, segment
 from ._threads import Pool, in_thread, run_blocking
 from ._transport import BlockingTransport
@@ -173,8 +173,8 @@ class Worker(abc.ABC):
         self._repeat_window = RepeatWindow()
         self._failure: BaseException | None = None
         self._has_ended = False
-        # True once WorkerStuck has been raised in the main thread.
-        self._guards_exit = False
+        # It is set once WorkerStuck has been raised in the main thread.
+        self._exit_probe: ExitProbe | None = None
         self._exit_wait_seconds = 0.0
         # How long the event loop of the handlers, if they have one, has not run.
         self._blocked_seconds = 0.0
@@ -271,12 +271,12 @@ class Worker(abc.ABC):
 
     def _leave_handlers(self) -> None:
         """Lets the program exit although its handlers still run."""
-        self._guards_exit = threading.current_thread() is threading.main_thread()
+        if threading.current_thread() is threading.main_thread():
+            self._exit_probe = ExitProbe()
 
-    def _is_exiting(self) -> bool:
-        """True if the program is over, apart from waiting for threads or tasks."""
-        # Python joins an executor's threads before there is any public sign of the exit.
-        return getattr(threading, "_SHUTTING_DOWN", False)
+    def _is_loop_ending(self) -> bool:
+        """True if the handlers have an event loop, and it only waits for its last tasks."""
+        return False
 
     def _begin(self, attempt: Attempt) -> bool:
         """Returns False if the handler must not be called."""
@@ -362,7 +362,8 @@ class Worker(abc.ABC):
             self._check_overruns()
         if self._is_past_grace(CLEANUP_SECONDS):
             self._has_ended = True
-        if self._guards_exit and self._is_exiting():
+        probe = self._exit_probe
+        if probe and (probe.is_exiting() or self._is_loop_ending()):
             self._limit_exit_wait()
 
     def _check_overruns(self) -> None:
