@@ -401,9 +401,8 @@ class AsyncHub(Operations):
 
         A job is completed when the handler returns, and abandoned when it raises. Its
         lease is renewed meanwhile, unless the event loop is blocked. The handler is
-        cancelled if the lease is lost, or at the first renewal after
-        `renew_for_seconds`. The worker outlasts outages, but raises a refusal, such as
-        NotFound.
+        cancelled if the lease is lost, or once it has run for `renew_for_seconds`. The
+        worker outlasts outages, but raises a refusal, such as NotFound.
 
         A handler counts towards `concurrency` until it returns. If all of them still
         run `grace_seconds` after that time limit, this raises WorkerStuck. If they then

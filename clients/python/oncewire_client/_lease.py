@@ -103,6 +103,10 @@ class Lease:
         return self.state in (State.SETTLED, State.LOST)
 
     @property
+    def is_renewable(self) -> bool:
+        return self._is_renewable and not self.has_ended
+
+    @property
     def is_taken(self) -> bool:
         """True if the handler no longer has the job: its lease is lost or revoked."""
         return self.state is State.LOST or self.is_revoked()
@@ -124,15 +128,15 @@ class Lease:
         return self.revocation is not None
 
     def take_due_renewal(self) -> bool:
-        """Returns True if a renewal is due. The caller must then call `renew` or
-        `let_run_out`. The worker asks many times per second.
+        """Returns True if a renewal is due. The caller must then call `renew`. The
+        worker asks many times per second.
 
         A renewal does not wait for the one before, whose connection may be slow or dead.
         """
         now = time.monotonic()
         self._longest_pause = max(self._longest_pause, now - self._checked_at)
         self._checked_at = now
-        if self.has_ended or not self._is_renewable:
+        if not self.is_renewable:
             return False
         with self._lock:
             if now < self._renew_at or self._unanswered_renewals >= RENEWALS_PER_LEASE:

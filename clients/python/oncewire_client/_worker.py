@@ -110,12 +110,11 @@ class Phase(enum.Enum):
 class Attempt:
     """One delivery, from its pull to its settlement."""
 
-    def __init__(
-        self, message: dict[str, Any], pulled_at: Moment, renew_for_seconds: float
-    ) -> None:
+    def __init__(self, message: dict[str, Any], pulled_at: Moment) -> None:
         self.message = message
         self.lease = Lease(message["delivery"], pulled_at)
-        self.renew_until = time.monotonic() + renew_for_seconds
+        # The time limit, which counts from the start of the handler.
+        self.renew_until = math.inf
         self.key: str = message["delivery"]["id"].rpartition(".")[0]
         # Since when the handler has been running without its job.
         self.overrun_since = math.inf
@@ -285,6 +284,7 @@ class Worker(abc.ABC):
         if not attempt.lease.may_begin:
             attempt.is_late = True
             return False
+        attempt.renew_until = time.monotonic() + self._options.renew_for_seconds
         return attempt.advance(Phase.WAITING, Phase.RUNNING)
 
     def _finish(self, attempt: Attempt, error: BaseException | None) -> None:
@@ -400,15 +400,15 @@ class Worker(abc.ABC):
             attempt.is_late = False
             self._launch(attempt)
         is_running = attempt.phase is Phase.RUNNING
-        # A loop may be blocked for ever, and its jobs must then go to other workers.
-        is_due = not (is_blocked and is_running) and lease.take_due_renewal()
-        if is_due and is_running and time.monotonic() >= attempt.renew_until:
+        is_overdue = is_running and time.monotonic() >= attempt.renew_until
+        if is_overdue and lease.is_renewable:
             log.warning("%s has run for longer than renew_for_seconds", attempt)
             lease.revoke(OVERDUE)
             lease.let_run_out()
             # The handler may never stop.
             self._renewals.submit(lambda: self._leave_reason(lease, OVERDUE))
-        elif is_due:
+        # A loop may be blocked for ever, and its jobs must then go to other workers.
+        if not (is_blocked and is_running) and lease.take_due_renewal():
             self._renewals.submit(lambda: self._renew(lease))
         if is_running and lease.has_timed_out:
             lease.revoke(TIMED_OUT)
@@ -429,11 +429,8 @@ class Worker(abc.ABC):
                 if room == 0:
                     self._has_room.wait()
                     continue
-                limit = self._options.renew_for_seconds
                 pulled_at = Moment.now()
-                attempts = [
-                    Attempt(each, pulled_at, limit) for each in self._pull(room)
-                ]
+                attempts = [Attempt(each, pulled_at) for each in self._pull(room)]
                 self._attempts.update(attempts)
                 for attempt in attempts:
                     self._launch(attempt)

@@ -97,3 +97,16 @@ def test_without_a_time_limit_a_handler_that_outlives_its_lease_is_only_reported
         may_return.set()
         until(lambda: admin.get_subscription("jobs")["completed"] >= 1)
     assert working.result() is None
+
+
+def test_the_time_limit_waits_for_no_renewal(admin, gateway):
+    def handle(job):
+        job.cancelled.wait()
+
+    admin.put_subscription("jobs", ["jobs"], ack_wait_seconds=3600, deliveries_max=1)
+    admin.publish("jobs", "slow")
+    with ThreadPoolExecutor() as threads, Hub("chat", gateway.connection_string) as hub:
+        threads.submit(hub.work, "jobs", handle, renew_for_seconds=0.1)
+        until(lambda: admin.get_subscription("jobs")["dead"] == 1)
+    [message] = admin.subscription_messages("jobs", "dead")
+    assert "renew_for_seconds" in message["reason"]

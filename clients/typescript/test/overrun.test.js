@@ -1,5 +1,6 @@
 /** Handlers and loops that outlive their leases. */
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import path from "node:path";
 import { test } from "node:test";
 
@@ -18,6 +19,7 @@ import {
 } from "./support/scene.js";
 
 const SHORT_LEASES = { ackWaitSeconds: 2, deliveriesMax: 100 };
+const LONG_LEASES = { ackWaitSeconds: 3_600, deliveriesMax: 1 };
 const NO_TIME = { renewForSeconds: 0, graceSeconds: 0 };
 
 const hang = () => new Promise(() => {});
@@ -40,6 +42,22 @@ test("code that outlives its lease", { concurrency: true }, async (t) => {
     const [{ key }] = await messages(name, "waiting");
     return { name, client, key };
   }
+
+  add("the time limit waits for no renewal", async (t) => {
+    const { name, client } = await queueOf(t, [1], LONG_LEASES);
+    const options = { renewForSeconds: 0.1 };
+    const job = await next(jobsOf(client.subscribe(name, options)));
+    await until("the cancellation", () => job.signal.aborted);
+  });
+
+  add("a handler that obeys the time limit frees its lane", async (t) => {
+    const { name, client } = await queueOf(t, [1, 2], LONG_LEASES);
+    const handler = (job) => once(job.signal, "abort");
+    const working = client.work(name, handler, { renewForSeconds: 0.1 });
+    await until("both jobs", async () => (await status(name)).dead === 2);
+    assert.deepEqual(client.events.error, []);
+    await within("the end", Promise.all([working, client.close()]));
+  });
 
   add("work fails once a job's retries hang all lanes", async (t) => {
     const { name, client, key } = await queueOf(t, [1], SHORT_LEASES);

@@ -402,6 +402,15 @@ export class Lease {
   }
 
   /**
+   * Frees the credit of an overdue job whose handler has stopped. The gateway
+   * refuses that if the lease has already run out.
+   */
+  abandonIfOverdue(): void {
+    if (!this.isOverdue || this.#settling) return;
+    this.job.abandon({ reason: OVERDUE }).catch(ignore);
+  }
+
+  /**
    * Waits for the answer to the job's settlement. Without a gateway none comes,
    * so it waits only briefly once the job is cancelled.
    */
@@ -510,7 +519,9 @@ export class Lease {
     this.#measureBlock();
     const renewalMs = this.#msUntil(1 / RENEWALS_PER_LEASE);
     const endMs = this.#msUntil(1);
-    const delays = [TICK_MS, renewalMs, endMs].filter((ms) => ms > 0);
+    const limitMs = this.msUntilLimit;
+    if (limitMs === 0 && this.holder && this.isOpen) return this.#onOverdue();
+    const delays = [TICK_MS, renewalMs, endMs, limitMs].filter((ms) => ms > 0);
     clearTimeout(this.#timer);
     this.#timer = setTimeout(() => this.#tick(), Math.min(...delays));
     if (endMs <= 0) this.#onTimeUp();
@@ -547,10 +558,14 @@ export class Lease {
       // back, so that it loses no attempt.
       void this.giveBack();
     } else {
-      this.isOverdue = true;
-      this.leaveReason(OVERDUE);
-      this.end(new RefusedError("Stale", OVERDUE));
+      this.#onOverdue();
     }
+  }
+
+  #onOverdue(): void {
+    this.isOverdue = true;
+    this.leaveReason(OVERDUE);
+    this.end(new RefusedError("Stale", OVERDUE));
   }
 
   #submitRenewal(reason?: unknown): Request {

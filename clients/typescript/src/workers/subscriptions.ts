@@ -32,9 +32,9 @@ export interface SubscribeOptions {
   /** How many unsettled jobs this client may have. Default: 1. */
   credit?: number;
   /**
-   * The time limit for a job, in seconds. At the first renewal after it,
-   * `job.signal` is aborted, and the lease is left to run out. A job that has
-   * waited for as long is released. Default: no limit.
+   * The time limit for a job, in seconds. Then `job.signal` is aborted, and the
+   * lease is no longer renewed. A job that has waited for as long without
+   * beginning is released. Default: no limit.
    */
   renewForSeconds?: number;
   /**

@@ -192,6 +192,7 @@ class Runner implements Stoppable {
     } catch (reason) {
       if (!isCausedBy(job.signal, reason)) report(reason);
       if (lease.isOpen) job.abandon({ reason }).catch(report);
+      else lease.abandonIfOverdue();
       return;
     } finally {
       lease.isInHandler = false;
