@@ -9,6 +9,8 @@ STALE_CODE = "Error.Delivery.Stale"
 UNKNOWN_PATH_CODE = "Error.Path.Unknown"
 # Other servers have error codes too, but not of this form.
 CODE_PREFIXES = ("Error.", "Warning.", "Info.")
+# Each response of the REST API has this header.
+API_HEADER = "api-supported-versions"
 
 
 class OncewireError(Exception):
@@ -112,10 +114,14 @@ class Compacted(Refused):
         return self.body.get("first")
 
 
-def refusal(response: httpx.Response) -> Refused:
-    """Returns the error for an unsuccessful response. This alone decides whether the
-    response is the gateway's: if it is not, the error has no `code`.
+def refusal(response: httpx.Response) -> Refused | None:
+    """Returns None if the gateway has accepted the request. This alone decides whether
+    the response is the gateway's: if it is not, the error has no `code`.
     """
+    if response.is_success:
+        if API_HEADER in response.headers:
+            return None
+        return Refused(response.status_code, {})
     try:
         body = response.json()
     except ValueError:

@@ -40,7 +40,7 @@ NOT_SENT = (
 )
 # The gateway gives these statuses without knowing what became of an earlier attempt.
 INCONCLUSIVE_STATUSES = (401, 403, 412, 421)
-NO_ROUTE = "status 404, which is not a gateway's: a proxy has no route to the gateway, or the endpoint URL is wrong"
+NO_ROUTE = "status {}, which is not a gateway's: a proxy has no route to the gateway, or the endpoint URL is wrong"
 
 log = logging.getLogger("oncewire_client")
 
@@ -104,7 +104,7 @@ class Rest:
         no harm. `path` is below the hub. `identity` comes from `request_identity`, and
         another process may have sent it before. A `body` is JSON unless it is bytes.
         `on_outage` is called if a connection is closed or refused, or gets a 5xx or
-        somebody else's 404.
+        somebody else's 404 or success.
         """
         url = httpx.URL(f"{self.endpoint}/api/hubs/{self.hub}/{path}")
         if query:
@@ -136,10 +136,10 @@ class Rest:
                 if not isinstance(error, httpx.TimeoutException):
                     on_outage()
             else:
-                if response.is_success:
+                refused = refusal(response)
+                if refused is None:
                     self._has_warned_of_route = False
                     return response
-                refused = refusal(response)
                 if not _is_temporary(refused):
                     if is_in_doubt and not _is_conclusive(refused):
                         raise OutcomeUnknown(f"{method} {url}: {refused}")
@@ -148,7 +148,7 @@ class Rest:
                 # Even after a 404: nginx sends one for a 502 if it lacks the error page.
                 may_have_run = refused.status != 429
                 if _has_no_route(refused):
-                    self._warn_of_route()
+                    self._warn_of_route(problem)
                 if _is_outage(refused):
                     on_outage()
                 pause = max(pause, _retry_after(response))
@@ -163,11 +163,11 @@ class Rest:
                 raise failure(f"{method} {url}: {problem}")
             backoff = min(2 * backoff, BACKOFF_SECONDS_MAX)
 
-    def _warn_of_route(self) -> None:
+    def _warn_of_route(self, problem: str) -> None:
         """Warns once per outage, however many calls are waiting."""
         if not self._has_warned_of_route:
             self._has_warned_of_route = True
-            log.warning("%s responds with %s", self.endpoint, NO_ROUTE)
+            log.warning("%s responds with %s", self.endpoint, problem)
 
     async def _pause(self, seconds: float, give_up: Callable[[], bool]) -> None:
         """Returns early if the caller gives up, even during a long Retry-After."""
@@ -301,8 +301,12 @@ def _is_outage(refused: Refused) -> bool:
 
 
 def _has_no_route(refused: Refused) -> bool:
-    """Traefik, for example, responds with 404 while a container is replaced."""
-    return refused.status == 404 and refused.code is None
+    """Traefik, for example, responds with 404 while a container is replaced. Or it
+    passes the request to a web application, which may have a page for any path.
+    """
+    if refused.code is not None:
+        return False
+    return refused.status == 404 or httpx.codes.is_success(refused.status)
 
 
 def _is_conclusive(refused: Refused) -> bool:
@@ -314,7 +318,7 @@ def _is_conclusive(refused: Refused) -> bool:
 
 def _problem_of(refused: Refused) -> str:
     if _has_no_route(refused):
-        return NO_ROUTE
+        return NO_ROUTE.format(refused.status)
     return str(refused) if refused.code else f"status {refused.status}"
 
 

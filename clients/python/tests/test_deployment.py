@@ -89,6 +89,7 @@ class Traefik:
             f"--entrypoints.web.address={address}",
             f"--providers.file.filename={self._file}",
             "--providers.providersThrottleDuration=10ms",
+            "--ping.manualRouting=true",
             "--global.checkNewVersion=false",
         )
         until(lambda: self._health() == 404)
@@ -101,8 +102,13 @@ class Traefik:
         self._write_route("/elsewhere")
         until(lambda: self._health() == 404)
 
-    def _write_route(self, prefix):
-        router = {"rule": f"PathPrefix(`{prefix}`)", "service": "gateway"}
+    def route_to_another_service(self):
+        """That one responds to everything with 200, as many web applications do."""
+        self._write_route("/", "ping@internal")
+        until(lambda: self._health() == 200)
+
+    def _write_route(self, prefix, target="gateway"):
+        router = {"rule": f"PathPrefix(`{prefix}`)", "service": target}
         service = {"loadBalancer": {"servers": [{"url": self._gateway.endpoint}]}}
         routes = {"routers": {"gateway": router}, "services": {"gateway": service}}
         draft = self._file.with_name("draft")
@@ -152,6 +158,17 @@ def test_a_call_waits_for_traefiks_route_and_says_so(admin, traefik, caplog):
             hub.get_subscription("nobody")
         with pytest.raises(NotFound):
             hub.request("HEAD", "users/nobody")
+    assert data_in(admin, "room.1") == ["once"]
+
+
+def test_somebody_elses_success_is_no_acknowledgement(admin, traefik, caplog):
+    traefik.route_to_another_service()
+    hub = Hub("chat", traefik.connection_string, retry_seconds=PATIENCE_SECONDS)
+    with hub, ThreadPoolExecutor() as threads:
+        publish = threads.submit(hub.publish, "room.1", "once")
+        until(lambda: publish.done() or "200, which is not a gateway's" in caplog.text)
+        traefik.add_route()
+        publish.result()
     assert data_in(admin, "room.1") == ["once"]
 
 

@@ -223,6 +223,17 @@ test("a publish takes effect once if a proxy replaces its response with a 404", 
   assert.deepEqual(await dataIn(hub, ROOM), ["once"]);
 });
 
+test("somebody else's success is no acknowledgement", async (t) => {
+  const { hub, proxy, behindProxy } = await setUp(t);
+  const warn = t.mock.method(console, "warn", () => {});
+  const statuses = [200, 202, 204];
+  proxy.answers = () => statuses.shift();
+  await behindProxy().publish(ROOM, { text: "once" });
+  assert.deepEqual(await dataIn(hub, ROOM), ["once"]);
+  assert.equal(warn.mock.callCount(), 1);
+  assert.match(warn.mock.calls[0].arguments[0], /200, which is not a gateway/);
+});
+
 test("the option cache is left out only where the runtime refuses it", async (t) => {
   const { gateway } = await setUp(t);
   const hub = new Hub("chat", gateway.connectionString, { retrySeconds: 0 });

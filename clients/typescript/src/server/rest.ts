@@ -2,7 +2,11 @@
 import { backoff, deferred, within } from "../base/async.js";
 import { OutcomeUnknownError, type RefusedError } from "../base/errors.js";
 import { byteLength, randomId } from "../base/host.js";
-import { hasNoRoute, NO_ROUTE } from "../wire/responses.js";
+import {
+  describeForeign,
+  hasNoRoute,
+  isForeignSuccess,
+} from "../wire/responses.js";
 import { isText } from "../wire/validation.js";
 import { Access } from "./access.js";
 import { NOT_A_GATEWAY, refusalOf, UnavailableError } from "./errors.js";
@@ -73,6 +77,8 @@ interface Setback {
   problem: string;
   cause?: unknown;
   mayHaveRun: boolean;
+  /** True if somebody else has responded with a success or a 404. */
+  isForeign?: boolean;
   retryAfterMs?: number;
 }
 
@@ -134,7 +140,7 @@ export class Rest {
       }
 
       const { problem, cause, mayHaveRun, retryAfterMs = 0 } = outcome;
-      if (problem === NO_ROUTE) this.#warnOfRoute();
+      if (outcome.isForeign) this.#warnOfRoute(problem);
       if (mayHaveRun && !isRead) isInDoubt = true;
       const remainingMs = deadline - performance.now();
       if (remainingMs <= 0) {
@@ -170,11 +176,11 @@ export class Rest {
   }
 
   /** Warns once per outage, however many calls are waiting. */
-  #warnOfRoute(): void {
+  #warnOfRoute(problem: string): void {
     if (this.#hasWarnedOfRoute) return;
     this.#hasWarnedOfRoute = true;
     const { endpoint } = this.access;
-    console.warn(`oncewire-client: ${endpoint} responds with ${NO_ROUTE}`);
+    console.warn(`oncewire-client: ${endpoint} responds with ${problem}`);
   }
 
   #urlOf({ path, query = {} }: Call): string {
@@ -306,12 +312,10 @@ function outcomeOf(
   text: string,
 ): Reply | RefusedError | Setback {
   const { ok, status, headers } = response;
+  if (isForeignSuccess(response)) return foreignSetback(status);
   if (ok) return { status, headers, text };
   const refusal = refusalOf(response, text);
-  if (hasNoRoute(status, refusal.body?.code)) {
-    // nginx sends a 404 in place of a 502 if it lacks the error page.
-    return { problem: NO_ROUTE, mayHaveRun: true };
-  }
+  if (hasNoRoute(status, refusal.body?.code)) return foreignSetback(status);
   const isTemporary =
     status === 408 || status === 429 || (status >= 500 && status !== 501);
   if (!isTemporary) return refusal;
@@ -321,6 +325,12 @@ function outcomeOf(
     mayHaveRun: status !== 429,
     retryAfterMs: (Number(headers.get("retry-after")) || 0) * 1_000,
   };
+}
+
+function foreignSetback(status: number): Setback {
+  const problem = describeForeign(status);
+  // nginx sends a 404 in place of a 502 if it lacks the error page.
+  return { problem, mayHaveRun: true, isForeign: true };
 }
 
 /** Whether `fetch` has sent nothing, and no attempt ever will. */
