@@ -360,6 +360,12 @@ fn the_limit_comes_with_the_session_and_a_publish_above_a_lowered_one_fails_alon
 #[derive(Clone, Default)]
 struct CopyingStore(Arc<Mutex<Vec<Vec<u8>>>>);
 
+impl CopyingStore {
+    fn holding(value: Vec<u8>) -> Self {
+        Self(Arc::new(Mutex::new(vec![value])))
+    }
+}
+
 impl Store for CopyingStore {
     fn load(&mut self) -> io::Result<Option<Vec<u8>>> {
         Ok(self.0.lock().last().cloned())
@@ -384,16 +390,104 @@ fn no_older_copy_of_the_store_publishes_anything_again() {
         assert_all_succeed(acks).await;
         with_timeout(client.suspend()).await.unwrap();
         assert_rest(hub, &observer, 5..12).await;
+        assert_no_copy_publishes(hub, &observer, &store).await;
+    });
+}
 
-        let copies = store.0.lock().clone();
-        for copy in copies {
-            let older = CopyingStore(Arc::new(Mutex::new(vec![copy])));
-            let client = with_timeout(hub.builder().store(older).connect())
-                .await
-                .unwrap();
-            with_timeout(client.flush()).await.unwrap();
+/// Starts a client from each value that `store` has had. Returns how many unknown outcomes they report.
+async fn assert_no_copy_publishes(hub: &Hub, observer: &Client, store: &CopyingStore) -> usize {
+    let unknown_count = Arc::new(Mutex::new(0));
+    let copies = store.0.lock().clone();
+    for copy in copies {
+        let count = Arc::clone(&unknown_count);
+        let builder = hub.builder().on_event(move |event| {
+            if let Event::SessionLost { unknown, .. } = event {
+                *count.lock() += unknown.len();
+            }
+        });
+        let connecting = builder.store(CopyingStore::holding(copy)).connect();
+        let client = with_timeout(connecting).await.unwrap();
+        with_timeout(client.flush()).await.unwrap();
+        with_timeout(client.suspend()).await.unwrap();
+        assert_rest(hub, observer, 0..0).await;
+    }
+    *unknown_count.lock()
+}
+
+/// Returns a client that has given up a session which the gateway still has. It is offline until `Hub::cut`.
+async fn give_up_session(hub: &Hub, store: &CopyingStore) -> Client {
+    let builder = hub.builder().reconnect_timeout(Duration::from_millis(1));
+    let (client, mut events) = Events::connect(builder.store(store.clone())).await;
+    hub.set_refusing(true);
+    hub.inject(oncewire_proxy::Action::CutRst);
+    events
+        .wait_for(|event| matches!(event, Event::SessionLost { .. }))
+        .await;
+    client
+}
+
+#[test]
+fn no_copy_of_the_store_from_after_a_reconnect_timeout_publishes_anything_again() {
+    run(Setup::Json, async |hub| {
+        let observer = hub.bystander(&["g"]).await;
+        let store = CopyingStore::default();
+        let client = give_up_session(hub, &store).await;
+        let acks = enqueue(&client, 0..3).await;
+        hub.cut().await;
+        assert_all_succeed(acks).await;
+        with_timeout(client.suspend()).await.unwrap();
+        assert_rest(hub, &observer, 0..3).await;
+
+        let unknown_count = assert_no_copy_publishes(hub, &observer, &store).await;
+        assert!(unknown_count >= 3, "{unknown_count}");
+    });
+}
+
+#[test]
+fn the_next_process_publishes_what_was_queued_after_a_reconnect_timeout() {
+    run(Setup::Json, async |hub| {
+        let observer = hub.bystander(&["g"]).await;
+        let store = CopyingStore::default();
+        let client = give_up_session(hub, &store).await;
+        enqueue(&client, 0..3).await;
+        with_timeout(client.suspend()).await.unwrap();
+        hub.cut().await;
+
+        let connecting = hub.builder().store(store.clone()).connect();
+        let client = with_timeout(connecting).await.unwrap();
+        assert!(!client.is_resumed());
+        with_timeout(client.flush()).await.unwrap();
+        with_timeout(client.suspend()).await.unwrap();
+        assert_rest(hub, &observer, 0..3).await;
+        assert_no_copy_publishes(hub, &observer, &store).await;
+    });
+}
+
+#[test]
+fn a_client_stops_at_32_predecessors_and_the_next_process_goes_on() {
+    /// The store's protobuf field for a predecessor whose id and token are `x`.
+    const PREDECESSOR: &[u8] = b"\x8a\x01\x06\x0a\x01x\x12\x01x";
+    run(Setup::Json, async |hub| {
+        let observer = hub.bystander(&["g"]).await;
+        for count in [31, 32] {
+            let mut store = CopyingStore::default();
+            let (client, mut events) = Events::connect(hub.builder().store(store.clone())).await;
+            publish_into_silence(hub, &client, &observer, 0).await;
             with_timeout(client.suspend()).await.unwrap();
-            assert_rest(hub, &observer, 0..0).await;
+            hub.end_session(&events.connection_id().await).await;
+            hub.cut().await;
+            let mut value = PREDECESSOR.repeat(count - 1);
+            value.extend(store.load().unwrap().unwrap());
+            store.save(&value).unwrap();
+
+            let connect = || with_timeout(hub.builder().store(store.clone()).connect());
+            if count == 32 {
+                assert!(matches!(connect().await, Err(Error::SessionLost(_))));
+            }
+            let client = connect().await.unwrap();
+            with_timeout(client.flush()).await.unwrap();
+            with_timeout(client.close()).await.unwrap();
+            assert_rest(hub, &observer, 5..10).await;
         }
     });
 }

@@ -152,7 +152,11 @@ impl Driver {
         if snapshot.session.recovery.is_none() && !snapshot.session.requests.is_empty() {
             snapshot.session.recovery = snapshot.predecessors.last().cloned();
         }
-        let predecessors = Predecessors::new(Arc::clone(&setup.dialer), snapshot.predecessors);
+        let predecessors = Predecessors::new(
+            Arc::clone(&setup.dialer),
+            snapshot.predecessors,
+            snapshot.session.recovery.clone(),
+        );
         let mut session = Session::new(
             &settings,
             snapshot.session,
@@ -321,9 +325,7 @@ impl Driver {
         let snapshot = Snapshot {
             protocol: self.settings.protocol,
             session: self.session.saved_state(self.inbox.processed),
-            predecessors: self
-                .predecessors
-                .stored(self.session.protocol.recovery().as_ref()),
+            predecessors: self.predecessors.stored(),
             groups: self.groups.stored(self.inbox.has_unprocessed_messages()),
             watched: self.watchers.stored(),
             jobs: self.workers.stored(),
@@ -349,6 +351,8 @@ impl Driver {
     fn carry_out(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
+                // A frame for a socket that is gone must not reach `hold`, which starts the forgetting. It may be of
+                // the lost session, whose tombstone is needed until the store names the next one.
                 Effect::Send(socket, _) if self.connection.id() != Some(socket) => {}
                 Effect::Send(socket, frame) if !self.predecessors.is_empty() => {
                     self.predecessors.hold(socket, frame)

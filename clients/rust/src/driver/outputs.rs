@@ -8,9 +8,8 @@ use bytes::Bytes;
 use oncewire_common::client::{Frame, Input, Outcome, Output, SocketId};
 use oncewire_common::wire::{
     AckId, ConnectionId, Downstream, ErrorName, Message, Sender, SequenceId, ServerMessage,
-    Upstream, decode_downstream,
+    Tombstone, Upstream, decode_downstream,
 };
-use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
 use super::Driver;
 use super::connection::Connection;
@@ -35,12 +34,6 @@ impl Driver {
                 self.session.handle(Input::ConnectFailed { socket });
             }
             SocketEvent::Closed(frame) => {
-                if frame
-                    .as_ref()
-                    .is_some_and(|frame| frame.code == CloseCode::Policy)
-                {
-                    self.on_session_ended();
-                }
                 let was_established = self.connection.is_established();
                 self.lose_socket(|connection| connection.on_closed(frame.as_ref()));
                 if !was_established && self.session.protocol.connection_id().is_none() {
@@ -61,6 +54,9 @@ impl Driver {
                 Ok(received) => received,
                 Err(error) => return self.request_stop(Error::Protocol(error)),
             };
+        if self.resumes_predecessor(&received) {
+            return self.leave_predecessor(socket);
+        }
         let mut token = None;
         let is_connected = matches!(
             received,
@@ -92,7 +88,6 @@ impl Driver {
                     outstanding.position.clone_from(position);
                 }
             }
-            ServerMessage::Control(Downstream::Ended(_)) => self.on_session_ended(),
             _ => {}
         }
         self.connection.report_frame(&data, token.as_ref());
@@ -115,6 +110,28 @@ impl Driver {
         {
             self.session.emit(Event::Retrying(error));
         }
+    }
+
+    /// Returns true if `received` shows that a session which an earlier process has given up still exists.
+    fn resumes_predecessor(&self, received: &ServerMessage) -> bool {
+        let is_refusal = matches!(
+            received,
+            ServerMessage::Control(Downstream::Ended(_) | Downstream::Disconnected { .. })
+        );
+        let id = self.session.protocol.connection_id();
+        !is_refusal && id.is_some_and(|id| self.predecessors.contains(id))
+    }
+
+    /// Gives a resumed predecessor up again, because the store no longer says which of its messages are processed. No
+    /// session has executed the stored requests, which an empty tombstone tells the state machine.
+    fn leave_predecessor(&mut self, socket: SocketId) {
+        let received = ServerMessage::Control(Downstream::Ended(Tombstone {
+            known_from: 1,
+            executed: Vec::new(),
+        }));
+        self.session.handle(Input::Received { socket, received });
+        self.reconnect("an earlier process has given the session up");
+        self.process_outputs(None);
     }
 
     /// Handles all queued outputs of the protocol's state machine. `frame` is the received frame that has
@@ -238,6 +255,10 @@ impl Driver {
     /// `subscribe` requests, stream requests and invocations that need to be sent on a new socket.
     fn on_established(&mut self, is_resumed: bool) {
         self.connection.on_established();
+        if self.store.is_some() {
+            self.predecessors
+                .set_current(self.session.protocol.recovery());
+        }
         if !is_resumed && self.session.outstanding.is_empty() {
             self.predecessors.clear();
         }
@@ -248,15 +269,6 @@ impl Driver {
         self.workers.resubscribe(&mut self.session);
         self.streams.resend(&mut self.session);
         self.invocations.resend(&mut self.session);
-    }
-
-    /// Notes that the gateway has ended the session, which the client may yet resume to ask for its tombstone.
-    fn on_session_ended(&mut self) {
-        if self.store.is_some()
-            && let Some(ended) = self.session.protocol.recovery()
-        {
-            self.predecessors.insert(ended);
-        }
     }
 
     fn on_session_lost(&mut self, connection_id: ConnectionId) {
@@ -272,7 +284,10 @@ impl Driver {
         self.watchers.on_session_lost();
         self.workers.on_session_lost();
         session.is_dirty = true;
-        if self.predecessors.was_reported(&connection_id) {
+        // An earlier process has reported the loss of a predecessor, but not the outcomes that are unknown now.
+        let was_reported = self.predecessors.contains(&connection_id);
+        self.predecessors.on_session_lost();
+        if was_reported && unknown.is_empty() {
             return;
         }
         session.emit(Event::SessionLost {
@@ -280,7 +295,7 @@ impl Driver {
             reason,
             unknown,
         });
-        if self.settings.stop_on_session_loss {
+        if self.settings.stop_on_session_loss || self.predecessors.is_full() {
             self.request_stop(error);
         }
     }

@@ -5,6 +5,9 @@
 //! ```
 //! Until that write, the store names the lost session, the new one's *predecessor*. A process that starts from such a copy
 //! therefore asks for the tombstone. If it gets one, no request has been sent again. If not, their outcomes are unknown.
+//!
+//! A session that the client has given up, as after `reconnect_timeout`, may still exist. It is ended before its tombstone is
+//! forgotten. So if a process can resume it, that too shows that no request has been sent again.
 
 use std::sync::Arc;
 use std::task::Context;
@@ -16,12 +19,16 @@ use oncewire_common::wire::ConnectionId;
 
 use crate::socket::Dialer;
 
+/// The number of predecessors at which the client stops. It can't drop one, because that would leave a copy of the store
+/// unprotected. The list grows only while each new session is lost before it has sent anything.
+const PREDECESSORS_MAX: usize = 32;
+
 pub(super) struct Predecessors {
     dialer: Arc<Dialer>,
-    /// The ended sessions whose tombstones the gateway may still have, oldest first.
+    /// The lost sessions whose tombstones the gateway may still have, oldest first.
     sessions: Vec<Recovery>,
-    /// The session that an earlier process has reported as lost, if any.
-    reported: Option<ConnectionId>,
+    /// The session that becomes a predecessor when it is lost.
+    current: Option<Recovery>,
     /// Completes once the gateway has forgotten the tombstones of `sessions`.
     forgetting: Option<BoxFuture<'static, ()>>,
     /// The frames that wait for that, all for one socket.
@@ -29,38 +36,43 @@ pub(super) struct Predecessors {
 }
 
 impl Predecessors {
-    pub fn new(dialer: Arc<Dialer>, stored: Vec<Recovery>) -> Self {
+    pub fn new(dialer: Arc<Dialer>, stored: Vec<Recovery>, current: Option<Recovery>) -> Self {
         Self {
             dialer,
-            reported: stored.last().map(|lost| lost.connection_id.clone()),
             sessions: stored,
+            current,
             forgetting: None,
             held: Vec::new(),
         }
     }
 
-    /// Returns the predecessors to store. It leaves out `current`: even if that has ended, the next process must still
-    /// report its loss.
-    pub fn stored(&self, current: Option<&Recovery>) -> Vec<Recovery> {
-        let mut sessions = self.sessions.clone();
-        sessions.retain(|session| Some(session) != current);
-        sessions
+    pub fn stored(&self) -> Vec<Recovery> {
+        self.sessions.clone()
     }
 
     pub fn is_empty(&self) -> bool {
         self.sessions.is_empty()
     }
 
-    pub fn was_reported(&self, lost: &ConnectionId) -> bool {
-        self.reported.as_ref() == Some(lost)
+    pub fn is_full(&self) -> bool {
+        self.sessions.len() >= PREDECESSORS_MAX
     }
 
-    /// Notes that the gateway has ended a session.
-    pub fn insert(&mut self, ended: Recovery) {
+    pub fn contains(&self, id: &ConnectionId) -> bool {
+        self.sessions.iter().any(|lost| lost.connection_id == *id)
+    }
+
+    pub fn set_current(&mut self, current: Option<Recovery>) {
+        self.current = current;
+    }
+
+    pub fn on_session_lost(&mut self) {
         self.forgetting = None;
         self.held.clear();
-        if !self.sessions.contains(&ended) {
-            self.sessions.push(ended);
+        if let Some(lost) = self.current.take()
+            && !self.contains(&lost.connection_id)
+        {
+            self.sessions.push(lost);
         }
     }
 
