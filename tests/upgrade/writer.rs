@@ -406,7 +406,7 @@ impl Story {
             application.send("groups/archive", text).await;
         }
         let path = "subscriptions/imported";
-        let settings = json!({"groups": ["archive"], "from": "first", "paused": true, "delaySeconds": 1, "ackWaitSeconds": 43_200});
+        let settings = json!({"groups": ["archive"], "from": "first", "paused": true, "delaySeconds": 1, "ackWaitSeconds": 43_200, "deliveriesPerSecond": 500.5});
         application.call("PUT", path, settings).await;
         application.wait_for(path, json!({"waiting": 2})).await;
         // The jobs outlive this, because they keep the retention that they had.
