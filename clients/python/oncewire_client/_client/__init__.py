@@ -2,17 +2,17 @@
 
 One rule makes a crash harmless. The client works in *steps*: it takes the frames and
 calls that have arrived, commits their effects to the store, and only then sends frames
-and answers calls. So the gateway and the application never know more than the disk.
+and answers calls. So a crash can't undo what the gateway or the application was told.
 
 To learn the protocol, read these modules beside docs/reference/protocol.md:
 
-    session   opens and resumes a session, and hands each frame to one of the next two
+    session   opens and resumes a session, and hands each frame to outbox or groups
     outbox    publishes once and in order: ack ids, refusals and tombstones
     groups    reads once and in order: joins, continuations and gaps
     place     says how far a group was read
     link      dials, renews the token, and dials again
 
-The others carry them:
+The other modules are about Python, threads and storage:
 
     api, reader   what the application calls
     caller        how it waits, with or without asyncio

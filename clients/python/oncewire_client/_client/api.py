@@ -159,12 +159,13 @@ class AsyncClient:
         message_id: str | None = None,
         metadata: Mapping[str, str] | None = None,
     ) -> bool:
-        """Queues a message, and waits for its ack. Returns False if the hub is known to
-        have published its id before. Raises Refused or QueueFull.
+        """Queues a message, and waits for its ack. Returns False if the ack shows that
+        the hub already had its `message_id`. Raises Refused or QueueFull.
 
-        After `retry_seconds`, it withdraws a message that was never sent, and raises
-        Unavailable. One that was sent stays queued, and it raises OutcomeUnknown, as it
-        does if the session is lost without a tombstone.
+        Raises Unavailable if the message could not be sent for `retry_seconds`. It is
+        then withdrawn. Raises OutcomeUnknown if it was sent and has no ack by then, and
+        it stays queued. A session that is lost without a tombstone also causes
+        OutcomeUnknown, but then the message is not sent again.
         """
         message = Message(group, data, message_id=message_id, metadata=metadata)
         frame = encode_publish(message)
@@ -246,6 +247,8 @@ class AsyncClient:
         self._is_closed = True
         failed = []
         try:
+            # On a stopped client, `flush` raises the cause. That matters only if
+            # messages are left.
             if must_flush and (self._outbox.count or not self._engine.error):
                 with contextlib.suppress(TimeoutError):
                     await self.flush(CLOSE_FLUSH_SECONDS)
@@ -286,6 +289,8 @@ class AsyncClient:
 
 
 class _NeverSuspending(AsyncClient):
+    """The `AsyncClient` inside a `Client`. Each `await` in it blocks the thread."""
+
     _caller_class = BlockingCaller
 
     def _source(self, get_url: Callable[[], object]) -> UrlSource:

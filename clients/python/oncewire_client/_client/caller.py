@@ -1,5 +1,5 @@
-"""How the application waits for the engine. This is all that the two forms differ in: a
-`BlockingCaller` never suspends, so `run_blocking` can run the `async` methods on it.
+"""How the application waits for the engine. `Client` runs the code of `AsyncClient` with
+a `BlockingCaller`, which blocks its thread wherever a `Caller` would suspend its task.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
 
+from .._threads import wait_in_loop
 from .engine import Engine, typed
 
 T = TypeVar("T")
@@ -55,9 +56,7 @@ class Caller:
 
     async def _wait(self, future: Future[Any], deadline: float) -> None:
         seconds = None if deadline == math.inf else deadline - time.monotonic()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await asyncio.wrap_future(future)
+        await wait_in_loop(future, seconds)
 
     async def _pass_turn(self) -> None:
         await asyncio.sleep(0)

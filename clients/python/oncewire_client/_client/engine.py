@@ -1,8 +1,8 @@
 """The thread that owns the session and runs its steps.
 
-All that arrives during one commit shares the next, so a busy client syncs once for many
-messages. The thread has its own event loop, so no handler can keep it from answering
-the gateway, and Ctrl-C never interrupts a step.
+A step handles everything that has arrived since the last one, so a busy client syncs
+once for many messages. The thread has its own event loop, so no handler can keep it
+from answering the gateway, and Ctrl-C never interrupts a step.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from .store import Store
 
 T = TypeVar("T")
 
-# The longest time between two steps. They also retry requests, and sync what was read.
+# An idle client runs a step this often, to retry requests and sync the readers' progress.
 IDLE_SECONDS = 0.25
 # The time that a waiting reader gets after a step, as a multiple of the step's.
 READERS_SHARE = 2
@@ -72,7 +72,7 @@ class Engine:
     def close(self) -> None:
         self._check_process()
         self._is_closing = True
-        self.post(lambda: None)
+        self.request_step()
 
     def raise_if_stopped(self) -> None:
         self._check_process()
@@ -92,6 +92,9 @@ class Engine:
         if self.error:
             return
         self._actions.append(action)
+        self.request_step()
+
+    def request_step(self) -> None:
         if not self._is_waking:
             self._is_waking = True
             # The loop may have closed just now.
@@ -99,7 +102,7 @@ class Engine:
                 self._loop.call_soon_threadsafe(self._has_actions.set)
 
     def submit(self, function: Callable[[], T]) -> Future[T]:
-        """Runs `function` in the next step, and has its result after the commit."""
+        """Runs `function` in the next step. The future is done after the commit."""
         future = self.future()
 
         def action() -> None:

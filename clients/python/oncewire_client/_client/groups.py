@@ -1,12 +1,17 @@
 """Puts each message of a group into the inbox once and in order, or else a gap.
 
-Within a session, the sequence ids see to that. Whenever the client may have missed
-something, as after a lost session, the group is *interrupted*. It then skips what
-arrives, and joins again with a continuation from its place. The ack says from which
-sequence id the messages count again, and whether history had them all.
+Within a session, sequence ids are enough for that. When the client may have missed
+messages, as after a lost session, the group is *interrupted*:
 
-Joins are not queued. Each step compares what a group wants with what it has, so a join
-without an answer is simply made anew on the next socket.
+1. The client skips the group's live messages, which would overtake the missed ones.
+2. It joins again with a *continuation*, a rewind that starts at the group's place.
+3. The ack says after which sequence id to stop skipping (`rewoundAfter`), and whether
+   history had every missed message (`complete`). If not, the reader gets a gap.
+
+A group without history has no place, so each interruption is a gap.
+
+Joins are not queued. Each step compares what the application wants with what the
+session has, so the next socket repeats a join that got no ack.
 """
 
 from collections.abc import Callable
@@ -32,22 +37,34 @@ class Group:
     has_had_reader: bool = False
     metadata: dict[str, str] | None = None
     rewind: str | None = None
-    """The first reader's rewind, until it begins to arrive. The reader waits for that."""
+    """The `rewind` given to `group()`. It is cleared when the first rewound message
+    arrives. Until then the reader waits, because the inbox may have newer messages.
+    """
 
     # What the session has
     is_member: bool = False
-    is_added: bool = False
-    """True if only the server puts sessions into the group, so nothing can continue it."""
-    is_settled: bool = False
+    is_added_by_server: bool = False
+    """True if the server has added the session, which may lack the role to join again."""
+    is_up_to_date: bool = False
     """True if the gateway has answered a request for what the application wants."""
     is_rewinding: bool = False
     """True while the join with `rewind` has no ack."""
     rewind_after: int | None = None
-    """The sequence id after which `rewind` arrives."""
+    """The sequence id after which the messages for `rewind` arrive."""
     skip_through: int | None = 0
-    """Messages count after this sequence id. None skips all, until a join's ack."""
+    """Messages up to this sequence id are skipped. None skips all, until a join's ack."""
     owes_gap: bool = False
-    """A gap is reported once it has ended, so that what the application then loads covers it."""
+    """True if a gap must be reported when the session is in the group again. If `on_gap`
+    reloaded the application's state before that, it would miss later changes.
+    """
+
+    @property
+    def skips_all(self) -> bool:
+        return self.skip_through is None
+
+    @property
+    def must_ask_for_rewind(self) -> bool:
+        return self.rewind is not None and self.rewind_after is None
 
 
 @dataclass
@@ -70,13 +87,13 @@ class Groups:
             place = fields.pop("place")
             self._groups[name] = Group(**fields, place=place and Place(**place))
         self._position: str | None = store.load("groups").get("position")
-        """The first position that this session was told."""
+        """The first `EPOCH.REVISION` that the gateway has sent in this session."""
         self._changed: set[str] = set()
         self._in_token: list[str] = []
         self._errors: dict[str, tuple[str, str]] = {}
         self.in_flight: dict[int, Request] = {}
         self.postponed: set[str] = set()
-        """The groups whose requests go again after the next tick."""
+        """The groups that got a temporary error. The link clears this at each tick."""
         self.forbidden: set[str] = set()
         """The groups that get a second try after a resume, which may bring new rights."""
         self._second_tries: set[str] = set()
@@ -95,7 +112,7 @@ class Groups:
         if metadata is not None:
             group.metadata = metadata
         if group.rewind or metadata is not None or not group.is_wanted:
-            group.is_settled = False
+            group.is_up_to_date = False
         group.is_wanted = True
         group.has_had_reader = True
         self._errors.pop(name, None)
@@ -110,7 +127,7 @@ class Groups:
 
     def is_joined(self, name: str) -> bool:
         group = self._groups.get(name)
-        return group is None or (group.is_settled and group.rewind is None)
+        return group is None or (group.is_up_to_date and group.rewind is None)
 
     def raise_if_refused(self, name: str) -> None:
         if name in self._errors:
@@ -137,12 +154,12 @@ class Groups:
     def on_renewed(
         self, in_token: list[str], members: set[str], kept: set[str]
     ) -> None:
-        """The session is in `members`, and has certainly not been out of `kept`."""
+        """`members` names the session's groups, and `kept` those that it never left."""
         self._in_token = in_token
         for name in members | self._groups.keys():
             group = self._edit(name)
             if group.is_member and name not in members:
-                group.is_added = False
+                group.is_added_by_server = False
             if group.is_member and name not in kept:
                 self._interrupt(group)
             group.is_member = name in members
@@ -156,7 +173,8 @@ class Groups:
                 # Without the ack, nothing tells rewound messages from live ones.
                 group.is_rewinding = False
                 group.skip_through = None
-                group.owes_gap |= group.place is not None and not group.place.epoch
+                if group.place and not group.place.epoch:
+                    group.owes_gap = True
                 self._changed.add(group.name)
 
     def on_session_lost(self, is_same_epoch: bool) -> None:
@@ -169,17 +187,21 @@ class Groups:
                 continue
             self._interrupt(group)
             group.is_member = False
-            if group.skip_through is not None and not is_same_epoch:
+            if not group.skips_all and not is_same_epoch:
                 group.place = None
 
     def _interrupt(self, group: Group) -> None:
-        group.is_settled = False
+        group.is_up_to_date = False
         group.rewind_after = None
-        if group.is_left or (group.place and group.place.epoch and not group.is_added):
+        can_continue = (
+            group.place and group.place.epoch and not group.is_added_by_server
+        )
+        if can_continue or group.is_left:
             group.skip_through = None
             return
         group.skip_through = 0
-        if group.is_member and not (group.rewind and group.place is None):
+        starts_with_rewind = group.rewind and group.place is None
+        if group.is_member and not starts_with_rewind:
             group.owes_gap = True
         if group.place:
             group.place.digests = []
@@ -192,9 +214,11 @@ class Groups:
         busy |= self.postponed | self.forbidden
         frames = []
         for name, group in self._groups.items():
-            if group.is_settled or name in busy or len(self.in_flight) >= JOINS_MAX:
+            if group.is_up_to_date or name in busy or len(self.in_flight) >= JOINS_MAX:
                 continue
-            if not (group.is_wanted or group.is_left or self._is_by_token(group)):
+            if not (
+                group.is_wanted or group.is_left or self._is_joined_by_token(group)
+            ):
                 continue
             frame = self._request(self._edit(name))
             if len(encoded := to_json(frame)) > frame_bytes_max:
@@ -212,20 +236,20 @@ class Groups:
             return {**frame, "type": "leaveGroup"}
         if group.metadata is not None:
             frame["metadata"] = group.metadata
-        if group.skip_through is None and group.place and group.place.epoch:
+        if group.skips_all and group.place and group.place.epoch:
             return {**frame, "rewind": group.place.begin_continuation()}
 
-        if group.rewind and group.rewind_after is None:
+        if group.must_ask_for_rewind:
             request.rewind = group.rewind
             group.is_rewinding = True
-        # In the form of a continuation, a position that is too old is not refused,
-        # and a group of the token needs no role.
         if request.rewind and "." in request.rewind:
+            # The gateway refuses a position that is too old, except in a continuation.
             epoch, revision = parse_position(request.rewind)
             frame["rewind"] = f"{request.rewind}~{epoch}.{revision}"
-        elif self._is_by_token(group) and self._position:
+        elif self._is_joined_by_token(group) and self._position:
+            # In a group that the token names, a continuation needs no role.
             frame["rewind"] = f"{request.rewind or 0}~{self._position}"
-            if group.place is None and group.skip_through is not None:
+            if group.place is None and not group.skips_all:
                 group.place = Place(*parse_position(self._position))
         elif request.rewind:
             frame["rewind"] = request.rewind
@@ -235,22 +259,23 @@ class Groups:
         request = self.in_flight.pop(ack["ackId"])
         group = self._edit(request.group.name)
         if group is not request.group:
+            # The application has left or reopened the group since this request.
             return
         group.is_rewinding = False
         if error in TEMPORARY_ERRORS:
             self.postponed.add(group.name)
         elif group.is_left:
-            group.is_settled = True
+            group.is_up_to_date = True
         elif error is None:
             group.is_member = True
-            group.is_added = False
+            group.is_added_by_server = False
             self._on_joined(request, ack)
         else:
             self._on_refused(request, error, reason)
 
     def _on_joined(self, request: Request, ack: Frame) -> None:
         group = request.group
-        was_skipping = group.skip_through is None
+        was_skipping = group.skips_all
         if request.rewind or (was_skipping and group.place):
             group.owes_gap |= not ack.get("complete")
         if "position" in ack:
@@ -267,15 +292,15 @@ class Groups:
             self._report_gap(group)
 
         # The application may have asked for more since this request.
-        needs_rewind = group.rewind is not None and group.rewind_after is None
-        group.is_settled = request.metadata == group.metadata and not needs_rewind
+        has_same_metadata = request.metadata == group.metadata
+        group.is_up_to_date = has_same_metadata and not group.must_ask_for_rewind
         self._second_tries.discard(group.name)
 
     def _place_after(self, group: Group, ack: Frame) -> Place | None:
         """The ack's own revision is the place only if no earlier message will follow."""
         epoch, revision = parse_position(ack["position"])
         place = group.place
-        if group.skip_through is not None:
+        if not group.skips_all:
             if place or ack.get("rewound"):
                 return place
             return Place(epoch, revision)
@@ -292,18 +317,22 @@ class Groups:
 
     def _on_refused(self, request: Request, error: str, reason: str) -> None:
         group = request.group
-        needs_no_role = (group.is_member or group.is_added) and not request.metadata
+        needs_no_role = (
+            group.is_member or group.is_added_by_server
+        ) and not request.metadata
         if error == "Forbidden" and needs_no_role:
-            group.is_added = not self._is_by_token(group)
+            group.is_added_by_server = not self._is_joined_by_token(group)
             self._on_joined(request, {})
         elif error == "Forbidden" and group.name not in self._second_tries:
             self.forbidden.add(group.name)
         else:
             self._second_tries.discard(group.name)
             self._errors[group.name] = (error, reason)
-            group.has_had_reader &= group.rewind is None
+            if group.rewind:
+                # This reader got nothing, so the next one's rewind must still apply.
+                group.has_had_reader = False
             group.is_wanted = False
-            group.is_settled = True
+            group.is_up_to_date = True
             group.rewind = None
             group.metadata = None
 
@@ -313,7 +342,7 @@ class Groups:
         """Moves the group's place, and returns whether its reader gets the message."""
         group = self._edit(message["group"])
         if not group.is_wanted and not group.place and not group.is_left:
-            group.is_added = group.name not in self._in_token
+            group.is_added_by_server = group.name not in self._in_token
         group.is_member = True
         if group.skip_through is None or message["sequenceId"] <= group.skip_through:
             return False
@@ -337,8 +366,10 @@ class Groups:
         return True
 
     def _begin_rewind(self, group: Group, revision: int | None) -> None:
-        """Messages may have waited for the first reader. They end where its rewind
-        ends, so whichever of the two reaches back further has all of the other.
+        """Chooses between the rewind and the messages that have waited for a reader.
+
+        Both end with the same message, so the one that starts earlier is kept. For
+        example, if 3 and 4 have waited, a rewind of 2, 3 and 4 replaces them.
         """
         group.rewind = None
         group.rewind_after = None
@@ -367,14 +398,14 @@ class Groups:
             group.owes_gap = False
             self._inbox.add_gap(group.name)
 
-    def _is_by_token(self, group: Group) -> bool:
+    def _is_joined_by_token(self, group: Group) -> bool:
         return group.is_member and group.name in self._in_token
 
     def _epoch(self) -> str | None:
         return parse_position(self._position)[0] if self._position else None
 
     def _edit(self, name: str) -> Group:
-        """Returns a group, which this step will save."""
+        """Returns the group, which it creates if needed, and marks it to be saved."""
         self._changed.add(name)
         if name not in self._groups:
             self._groups[name] = Group(name)

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import functools
-import time
 from collections.abc import Awaitable, Callable
 
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
@@ -24,13 +23,11 @@ CLOSE_TOKEN_REFUSED = 4001
 NETWORK_ERRORS = (OSError, EOFError, ValueError, WebSocketException)
 
 # The time for `get_url` and for a handshake, as multiples of `response_seconds`. The
-# first resume gets less, so that a second one is in time for the session.
+# first resume gets less, so that a second one can arrive before the session expires.
 CONNECT_RESPONSES = 6
 RESUME_RESPONSES = 2
 # After this many failed resumes, `get_url` is asked whether the gateway has moved.
 ADDRESS_FAILURES = 20
-# How long a handshake that was given up may still reach the gateway.
-LATE_SECONDS = 120
 # The calls of `get_url` that may hang at the same time.
 URL_CALLS_MAX = 32
 # The size of the frames that may wait for a step.
@@ -50,7 +47,6 @@ class Link:
         self._url: ClientUrl | None = None
         """The URL for the next resume, unless its token was refused."""
         self._url_calls: set[asyncio.Future[object]] = set()
-        self._late_urls: dict[ClientUrl, float] = {}
         self._is_revoked = False
         self._tombstone: Frame | None = None
         self._has_asked_for_tombstone = False
@@ -80,18 +76,11 @@ class Link:
         if not session.can_resume:
             responses = CONNECT_RESPONSES
             await self._forget_predecessor(url)
-        for late, deadline in list(self._late_urls.items()):
-            if time.monotonic() < deadline:
-                session.note_token(late)
-            else:
-                del self._late_urls[late]
-
         address = await self._engine.call(lambda: session.address(url))
         try:
             socket = await dial(address, responses * self._response_seconds)
         except TimeoutError:
-            if session.can_resume:
-                self._late_urls[url] = time.monotonic() + LATE_SECONDS
+            session.on_dial_timeout(url)
             raise
         code = None
         try:
@@ -148,6 +137,7 @@ class Link:
                     self._engine.post(functools.partial(on_frame, url, frame, encoded))
                 batch_bytes += len(encoded)
                 if batch_bytes > BATCH_BYTES_MAX:
+                    # Waiting for a step keeps a slow disk from filling the memory.
                     batch_bytes = 0
                     await self._engine.call(lambda: None)
 
@@ -171,7 +161,9 @@ class Link:
                 self._engine.outgoing.put_nowait(PING)
 
     async def _unblock_requests(self, socket: Socket, url: ClientUrl) -> None:
-        """Does what the session's requests wait for. Returns if that takes a resume."""
+        """Has the last session's tombstone forgotten, and fetches a new token after a
+        `Forbidden`. Only a resume can present that token, so it then ends the socket.
+        """
         session = self._session
         while True:
             await self._engine.stepped.wait()
@@ -189,7 +181,7 @@ class Link:
                 socket.transport.abort()
                 return
             self._url = url
-            self._engine.post(lambda: None)
+            self._engine.request_step()
 
     async def _forget_predecessor(self, url: ClientUrl) -> None:
         keys = self._session.state.predecessor
@@ -205,7 +197,7 @@ class Link:
         if socket.close_code != CLOSE_SESSION_ENDED:
             raise ConnectionError("the gateway has not forgotten the last session")
         self._session.state.predecessor = None
-        self._engine.post(lambda: None)
+        self._engine.request_step()
 
     def _on_close(self, code: int | None) -> None:
         log.info("The socket has closed with the code %s", code)
@@ -213,11 +205,10 @@ class Link:
             self._is_revoked = True
             self._on_refusal("the token is revoked or has expired")
         elif code == CLOSE_SESSION_ENDED and self._session.can_resume:
-            # The socket that had the session gets no tombstone. So only the second
-            # 1008 in a row shows that there is none.
+            # A socket that is open when its session ends gets 1008 without the
+            # tombstone. So only a second 1008 in a row shows that there is none.
             if self._tombstone or self._has_asked_for_tombstone:
                 self._session.on_lost(self._tombstone)
-                self._late_urls.clear()
             self._has_asked_for_tombstone = True
 
     def _on_status(self, error: InvalidStatus) -> None:

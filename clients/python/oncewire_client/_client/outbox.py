@@ -4,8 +4,9 @@
        ^                  |
        +---- retry ---- failed: refused for good, or unknown
 
-A session executes an ack id once, so each new socket simply sends the window again. If
-the session is lost, its tombstone says which ids it has executed.
+The *window* is the oldest messages of the queue, and only those are sent. The gateway
+executes each ack id of a session once, so a new socket can send the whole window again.
+If the session is lost, its tombstone says which ids were executed.
 """
 
 import time
@@ -30,7 +31,7 @@ class Publish:
     id: int
     frame: bytes
     copies: int = 0
-    """How many copies may have taken effect, of those that this process has sent."""
+    """How often this process has sent it, not counting sends that got `TooManyRequests`."""
     strikes: int = 0
     """How often it was in flight when a socket was closed for a bad frame."""
 
@@ -57,6 +58,7 @@ class Outbox:
         self._last_executed: int = store.load("outbox").get("last_executed", 0)
         self._publishers: dict[int, Future[bool]] = {}
         self.flushes: dict[Future[None], int] = {}
+        """Each waiting `flush`, and the id of the last message that it waits for."""
         self._retries = 0
         self._retry_at: float | None = None
 
@@ -112,8 +114,8 @@ class Outbox:
     def due(self, frame_bytes_max: int) -> list[bytes]:
         """Returns the frames to send after this step's commit."""
         if self._retry_at is not None:
-            # The gateway refuses all that follow a refused publish. Once it has
-            # answered them, they go again in their order.
+            # After a temporary error, the gateway also refuses the later publishes, to
+            # keep their order. They are sent again when all of them have their acks.
             if self.in_flight or time.monotonic() < self._retry_at:
                 return []
             self._retry_at = None
@@ -144,7 +146,7 @@ class Outbox:
         self._retries = 0
         publish = self.window.pop(ack_id)
         if error is None or error == "Duplicate":
-            # A first copy can only be a duplicate by its message id.
+            # If it was sent only once, `Duplicate` means that the hub had its message id.
             self._succeed(publish, is_new=error is None or publish.copies > 1)
         else:
             self._fail(publish, error, reason)
@@ -163,6 +165,7 @@ class Outbox:
                 self._succeed(self.window.pop(ack_id), is_new=True)
         for ack_id, publish in list(self.window.items()):
             is_known = tombstone is not None and ack_id >= tombstone["knownFrom"]
+            # If a later message was published, this one would now be out of order.
             is_overtaken = publish.id < self._last_executed
             if not is_known or is_overtaken:
                 reason = "The session was lost before the message was answered."
@@ -171,12 +174,12 @@ class Outbox:
                 self._fail(self.window.pop(ack_id), "BadRequest", UNREADABLE)
 
     def on_new_session(self) -> None:
-        """Numbers the window without holes, because a tombstone keeps few ranges."""
+        """Gives the window consecutive ack ids, because a tombstone keeps only 16 ranges."""
         inherited = list(self.window.values())
         self.window.clear()
         for publish in inherited:
             publish.copies = 0
-            self._mark(publish)
+            self._add_to_window(publish)
 
     def save(self) -> None:
         self._store.save("outbox", "last_executed", self._last_executed)
@@ -203,9 +206,9 @@ class Outbox:
                 self._fail(publish, "BadRequest", reason)
             else:
                 size += len(publish.frame)
-                self._mark(publish)
+                self._add_to_window(publish)
 
-    def _mark(self, publish: Publish) -> None:
+    def _add_to_window(self, publish: Publish) -> None:
         ack_id = self._next_ack_id()
         self.window[ack_id] = publish
         self._store.execute(

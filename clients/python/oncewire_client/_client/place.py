@@ -1,9 +1,9 @@
 """How far a group with history has been read.
 
-A revision alone is not enough. The messages of a transaction share one, and a session
-can be lost between them. So a continuation may bring some of the last revision again,
-and the place knows those by their content. Counting them would not do, because a rewind
-leaves out expired messages.
+Usually, that is the revision of the last message. But the messages of a transaction
+share a revision, and a session can be lost between them. The client then asks for the
+whole revision again, and recognizes the messages that it has by their digests. It can't
+count them instead, because a rewind leaves out expired messages.
 """
 
 from dataclasses import dataclass, field
@@ -23,7 +23,7 @@ class Place:
     joined_at: int = 0
     """The revision of the last continuation, which has reported all earlier gaps."""
     digests: list[str] = field(default_factory=list)
-    """Those of the messages with `revision`. Empty if no more of them can follow."""
+    """A digest of each message received with `revision`. Empty if no more can follow."""
     repeats: list[str] = field(default_factory=list)
     """The digests that the current continuation may bring again."""
     is_transaction: bool = False
@@ -39,13 +39,17 @@ class Place:
         elif self.is_transaction:
             start = f"{self.epoch}.{self.revision - 1}"
         else:
-            # To ask for the last message again would report a gap as soon as history
-            # has dropped it, as in any mailbox that was quiet for a while.
+            # This starts after the revision's first message. Asking for that one too
+            # would report a false gap if it has expired, as in any quiet mailbox.
             start = f"{self.epoch}.{self.revision}.0"
         return f"{start}~{self.epoch}.{max(self.revision, self.joined_at)}"
 
     def advance(self, message: Frame) -> Literal["new", "repeat", "ask again", "gap"]:
-        """Moves past a message if it is new."""
+        """Classifies a message, and moves past it if it is new.
+
+        "ask again" means that the last revision has turned out to be a transaction, so
+        another continuation must bring all of it.
+        """
         revision = message["revision"]
         content = digest([message.get("data"), message.get("metadata")])
         if self.first is None or revision > self.revision:

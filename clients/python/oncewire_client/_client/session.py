@@ -3,7 +3,8 @@ waits or touches the network.
 """
 
 import secrets
-from dataclasses import dataclass, field
+import time
+from dataclasses import dataclass
 
 from .._errors import AccessDenied
 from .._message import to_json
@@ -14,10 +15,11 @@ from .outbox import Outbox
 from .store import Store
 from .wire import ClientUrl, Frame
 
-# A start skips at least this many ack ids. If the store is an older copy, the session
-# has used the next ones, and could take a new message for a duplicate.
+# Each run skips at least this many ack ids. If the store is an older copy, the next ids
+# are already used, and the gateway could take a new message for a duplicate.
 RESTART_ID_GAP = 2**24
-UNANSWERED_TOKENS_MAX = 100
+# How long a resume that has timed out may still reach the gateway with its token.
+LATE_SECONDS = 120
 
 
 @dataclass
@@ -31,18 +33,17 @@ class State:
     keys: dict[str, str] | None = None
     """The parameters that resume the session, or ask for its tombstone."""
     predecessor: dict[str, str] | None = None
-    """The keys of the lost session whose window this one has taken over. Nothing is
-    published until its tombstone is forgotten, which would tell an older copy of the
-    store to publish that window again.
+    """The keys of the lost session whose unanswered messages this one will send. Its
+    tombstone would tell an older copy of the store to send them too, so nothing is
+    published until the gateway has forgotten that tombstone.
     """
     ack_id: int = 0
     sequence_id: int = 0
     frame_bytes_max: int = 1024 * 1024
     rights: str | None = None
-    unanswered_tokens: dict[str, list[str]] = field(default_factory=dict)
-    """The groups of each token that a resume has named since the last `renewed`, by its
-    rights. Such a token may have taken the session out of other groups for a while.
-    """
+    """The `ClientUrl.rights` of the last token that was sent to the gateway."""
+    rights_changes: int = 0
+    """How often `rights` has changed since the gateway last answered with `renewed`."""
 
 
 class Session:
@@ -58,7 +59,9 @@ class Session:
         self.is_attached = False
         """True while a socket has the session."""
         self.wants_rights = False
-        """True from a `Forbidden` until the link has looked for a better token."""
+        """True from a `Forbidden` until the link has fetched a new token."""
+        self._late_rights: dict[str, float] = {}
+        """The rights of resumes that have timed out, and until when they may arrive."""
         self._owes_sequence_ack = False
 
     @property
@@ -81,7 +84,12 @@ class Session:
                 oncewire_tombstone="on",
                 oncewire_limits="on",
             )
-        self.note_token(url)
+        for rights, deadline in list(self._late_rights.items()):
+            if time.monotonic() < deadline:
+                self._note_rights(rights)
+            else:
+                del self._late_rights[rights]
+        self._note_rights(url.rights)
         return url.with_parameters(
             **(self.state.keys or {}),
             oncewire_token=url.token,
@@ -90,15 +98,13 @@ class Session:
             oncewire_order="strict",
             # The guard is for clients that retry under a new ack id.
             oncewire_guard="off",
+            # This removes a rewind that the application has put into its URL.
             oncewire_rewind=None,
         )
 
-    def note_token(self, url: ClientUrl) -> None:
-        tokens = self.state.unanswered_tokens
-        if len(tokens) >= UNANSWERED_TOKENS_MAX:
-            tokens["any other"] = []
-        elif url.rights != self.state.rights:
-            tokens[url.rights] = url.groups
+    def on_dial_timeout(self, url: ClientUrl) -> None:
+        if self.can_resume:
+            self._late_rights[url.rights] = time.monotonic() + LATE_SECONDS
 
     def on_frame(self, url: ClientUrl, frame: Frame, encoded: bytes) -> None:
         match frame["type"], frame.get("event"):
@@ -118,11 +124,12 @@ class Session:
         self.groups.on_socket_end()
 
     def on_lost(self, tombstone: Frame | None) -> None:
-        """The store keeps the keys until the next session, so a restart asks again."""
+        """Keeps the keys, so that a restart can ask for the tombstone again."""
         log.info("The session %s is lost", self.connection_id)
         self.can_resume = False
+        self._late_rights.clear()
         self.outbox.on_session_lost(tombstone)
-        # No tombstone survives a restore.
+        # A restore begins a new epoch, and also deletes all tombstones.
         self.groups.on_session_lost(is_same_epoch=tombstone is not None)
 
     def finish_step(self) -> list[bytes]:
@@ -172,11 +179,16 @@ class Session:
         if "position" in frame:
             self.groups.on_position(frame["position"])
 
+    def _note_rights(self, rights: str) -> None:
+        if rights != self.state.rights:
+            self.state.rights = rights
+            self.state.rights_changes += 1
+
     def _on_renewed(self, url: ClientUrl, members: set[str]) -> None:
-        self.state.unanswered_tokens.pop(url.rights, None)
-        kept = members.intersection(*self.state.unanswered_tokens.values())
-        self.state.unanswered_tokens = {}
-        self.state.rights = url.rights
+        # With two changes, the first token may have taken any group away unnoticed,
+        # and the second may have given it back.
+        kept = members if self.state.rights_changes < 2 else set()
+        self.state.rights_changes = 0
         self.groups.on_renewed(url.groups, members, kept)
 
     def _on_ack(self, ack: Frame) -> None:

@@ -1,6 +1,7 @@
 """One WebSocket, and when it counts as dead.
 
-Time is counted in ticks, so that a suspended machine does not blame a good socket.
+The watchdog counts ticks instead of reading a clock. Otherwise it would drop a good
+socket whenever the machine wakes from sleep.
 """
 
 import logging
@@ -28,7 +29,7 @@ _library_log.setLevel(logging.INFO)
 
 class Socket(ClientConnection):
     has_received = False
-    """Set by any byte, so that a large message on a slow link is no silence."""
+    """Set by any byte, so that a slow download does not count as silence."""
 
     def data_received(self, data: bytes) -> None:
         self.has_received = True
@@ -43,7 +44,7 @@ async def dial(address: str, seconds: float) -> Socket:
         close_timeout=1,
         # A proxy may answer a WebSocket ping itself, so the watchdog pings in JSON.
         ping_interval=None,
-        # The gateway limits the size, and would send a refused message again.
+        # If the client refused a large message, each resume would bring it again.
         max_size=None,
         logger=_library_log,
         create_connection=Socket,
@@ -54,9 +55,9 @@ async def dial(address: str, seconds: float) -> Socket:
 class Watchdog:
     """Tells a dead socket from a slow one.
 
-    An upload leaves this machine long before it arrives, and a ping waits behind it. So
-    after each drop for silence, the next socket gets twice the `patience`, until a pong
-    shows that it has caught up.
+    On a slow link, a ping can wait behind a large upload, which looks like silence. So
+    after a socket is dropped for silence, the next one may be silent for twice as many
+    ticks. That is its `patience`, which lasts until a pong shows that the upload is over.
     """
 
     def __init__(self, socket: Socket, patience: int) -> None:
@@ -77,6 +78,7 @@ class Watchdog:
             self._unanswered_ticks = 0
             return
         self._pongs += 1
+        # The first ping goes before any upload, so its pong says nothing about those.
         if self._pongs > 1:
             self.patience = 0
 

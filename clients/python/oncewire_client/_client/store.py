@@ -11,7 +11,7 @@ from typing import Any
 from .._errors import StoreError
 
 APPLICATION_ID = int.from_bytes(b"Once")
-VERSION = 1
+VERSION = 2
 SCHEMA = f"""
 BEGIN;
 PRAGMA application_id = {APPLICATION_ID};

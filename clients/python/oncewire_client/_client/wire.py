@@ -52,7 +52,9 @@ class ClientUrl:
         groups = claims.get("webpubsub.group") or []
         self.groups: list[str] = [groups] if isinstance(groups, str) else groups
         self.rights = digest(claims if claims.get("role") else self.token)
-        """Equal for tokens with the same rights. One without roles may get any from a `connect` handler."""
+        """Equal for tokens with the same rights. A token without roles equals only
+        itself, because a `connect` handler may give it any rights.
+        """
 
     def with_parameters(self, **parameters: object) -> str:
         """Returns the URL without its token, and with the parameters that aren't None."""
@@ -124,7 +126,7 @@ def error_of(name: str, message: str) -> Refused | OutcomeUnknown:
 
 
 def backoff(failures: int) -> float:
-    """Returns the seconds until the next attempt. The jitter spreads a fleet's."""
+    """Returns the seconds to wait. Jitter keeps a fleet from retrying all at once."""
     longest = BACKOFF_SECONDS_MIN * 2.0 ** min(failures, 16)
     return min(longest, BACKOFF_SECONDS_MAX) * random.uniform(0.5, 1)
 
