@@ -14,6 +14,7 @@ from .._errors import (
     OncewireError,
     OutcomeUnknown,
     QueueFull,
+    Refused,
     Unauthorized,
     Unavailable,
 )
@@ -23,7 +24,7 @@ from .caller import BlockingCaller, Caller, deadline_after
 from .engine import Engine
 from .inbox import DIRECT
 from .link import Link, UrlSource
-from .reader import AsyncReader, Content, OnGap, Reader
+from .reader import AsyncReader, BlockingContent, Content, OnGap, Reader
 from .wire import (
     REWIND,
     ClientUrl,
@@ -37,7 +38,9 @@ QUEUE_MAX = 100_000
 CLOSE_FLUSH_SECONDS = 5
 
 
-class Failed(Content):
+class AsyncFailedMessage(Content):
+    """An enqueued message that was refused for good, or whose outcome is unknown."""
+
     def __init__(
         self, caller: Caller, id_: int, error: str, reason: str, frame: bytes
     ) -> None:
@@ -47,7 +50,8 @@ class Failed(Content):
         self._caller = caller
         self._id = id_
 
-    async def _retry(self) -> None:
+    async def retry(self) -> None:
+        """Moves it to the end of the queue. After OutcomeUnknown, that may repeat it."""
         session = self._caller.engine.session
 
         def retry() -> None:
@@ -56,33 +60,18 @@ class Failed(Content):
 
         await self._caller.call(retry)
 
-    async def _discard(self) -> None:
+    async def discard(self) -> None:
+        """Deletes it from the store."""
         outbox = self._caller.engine.session.outbox
         await self._caller.call(lambda: outbox.discard(self._id))
 
 
-class AsyncFailedMessage(Failed):
-    """An enqueued message that was refused for good, or whose outcome is unknown."""
-
-    async def retry(self) -> None:
-        """Moves it to the end of the queue. After OutcomeUnknown, that may repeat it."""
-        await self._retry()
-
-    async def discard(self) -> None:
-        """Deletes it from the store."""
-        await self._discard()
-
-
-class FailedMessage(Failed):
+class FailedMessage(BlockingContent):
     """The blocking form of `AsyncFailedMessage`."""
 
-    def retry(self) -> None:
-        """Moves it to the end of the queue. After OutcomeUnknown, that may repeat it."""
-        run_blocking(self._retry())
-
-    def discard(self) -> None:
-        """Deletes it from the store."""
-        run_blocking(self._discard())
+    error: Refused | OutcomeUnknown
+    retry = blocking(AsyncFailedMessage.retry)
+    discard = blocking(AsyncFailedMessage.discard)
 
 
 class AsyncClient:
@@ -336,9 +325,8 @@ class Client:
 
     def failed(self) -> list[FailedMessage]:
         """Returns the messages that wait to be retried or discarded, oldest first."""
-        caller = self._async._caller
-        rows = run_blocking(caller.call(self._async._outbox.failed))
-        return [FailedMessage(caller, *row) for row in rows]
+        messages = run_blocking(self._async.failed())
+        return [FailedMessage(message) for message in messages]
 
     def group(
         self,

@@ -29,7 +29,17 @@ class Content:
         self.message_id: str | None = self.metadata.get(MESSAGE_ID_KEY)
 
 
-class Received(Content):
+class BlockingContent(Content):
+    """Wraps a message whose methods are `async`, and has the same attributes."""
+
+    def __init__(self, message: Content) -> None:
+        vars(self).update(vars(message))
+        self._async = message
+
+
+class AsyncReceivedMessage(Content):
+    """A message from an `AsyncReader`."""
+
     def __init__(self, caller: Caller, entry: Entry) -> None:
         super().__init__(entry.frame or b"")
         self.key = entry.key
@@ -37,25 +47,17 @@ class Received(Content):
         self._caller = caller
         self._entry = entry
 
-    async def _remove(self) -> None:
+    async def processed(self) -> None:
+        """Once this returns, the message won't come again, even after a power cut."""
         inbox = self._caller.engine.session.inbox
         await self._caller.call(lambda: inbox.remove(self._entry))
 
 
-class AsyncReceivedMessage(Received):
-    """A message from an `AsyncReader`."""
-
-    async def processed(self) -> None:
-        """Once this returns, the message won't come again, even after a power cut."""
-        await self._remove()
-
-
-class ReceivedMessage(Received):
+class ReceivedMessage(BlockingContent):
     """A message from a `Reader`."""
 
-    def processed(self) -> None:
-        """Once this returns, the message won't come again, even after a power cut."""
-        run_blocking(self._remove())
+    key: str
+    processed = blocking(AsyncReceivedMessage.processed)
 
 
 class AsyncReader:
@@ -89,7 +91,7 @@ class AsyncReader:
         """Marks the previous message as processed, and returns the next.
 
         Raises TimeoutError after `timeout` seconds. Once no message is left, it raises
-        Refused if the client may not be in the group.
+        Refused if the gateway has refused the join.
         """
         return AsyncReceivedMessage(self._caller, await self._next(timeout))
 
@@ -236,8 +238,7 @@ class Reader:
 
     def get(self, timeout: float | None = None) -> ReceivedMessage:
         """Returns the next message, as `AsyncReader.get` does."""
-        entry = run_blocking(self._async._next(timeout))
-        return ReceivedMessage(self._async._caller, entry)
+        return ReceivedMessage(run_blocking(self._async.get(timeout)))
 
     def close(self) -> None:
         """Ends the reader's loop. The group's messages wait for the next reader."""
