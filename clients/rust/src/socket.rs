@@ -245,7 +245,10 @@ impl Dialer {
         {
             Ok((stream, _)) => Ok(stream),
             Err(tungstenite::Error::Http(response)) => {
-                let is_from_gateway = response.headers().contains_key("x-ms-error-code");
+                // Azure Storage sends this header too, but with codes of another form.
+                let code = response.headers().get("x-ms-error-code");
+                let is_from_gateway =
+                    code.is_some_and(|code| code.as_bytes().starts_with(b"Error."));
                 if response.status() == 404 && !is_from_gateway {
                     return Err(ConnectError::NoRoute);
                 }

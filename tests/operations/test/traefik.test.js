@@ -3,7 +3,9 @@
  * The command line stands for the Rust client. The Python client has its own test.
  */
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { rename, writeFile } from "node:fs/promises";
+import { createServer } from "node:http";
 import path from "node:path";
 import { test } from "node:test";
 
@@ -143,4 +145,31 @@ test("behind Traefik", needs("traefik"), async (t) => {
     const { stderr } = await run(oncewire, send(url, 1), { check: false });
     assert.match(stderr, /404 Not Found/);
   });
+});
+
+/** Runs a command against a server that gives one response to everything. */
+async function runAgainst(t, status, headers, args) {
+  const server = createServer((_, response) =>
+    response.writeHead(status, headers).end(),
+  );
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close());
+  const endpoint = `http://127.0.0.1:${server.address().port}`;
+  const connect = `--connect=Endpoint=${endpoint};AccessKey=${"k".repeat(32)}`;
+  return run(binary("oncewire"), [...args, connect, "--hub=chat"], {
+    check: false,
+  });
+}
+
+test("a command fails after somebody else's success", async (t) => {
+  const { code, stderr } = await runAgainst(t, 200, {}, ["revoke", "alice"]);
+  assert.equal(code, 1, stderr);
+  assert.match(stderr, /200 OK/);
+});
+
+test("the error code of Azure Storage is not the gateway's", async (t) => {
+  const headers = { "x-ms-error-code": "WebContentNotFound" };
+  const args = ["send", "--retry-seconds=1", "room", "text"];
+  const { stderr } = await runAgainst(t, 404, headers, args);
+  assert.match(stderr, NO_ROUTE);
 });

@@ -89,7 +89,7 @@ impl RestClient {
         Ok(response.into_body())
     }
 
-    /// Sends a request once, and fails unless the status is 2xx. `path` is the URL's path segments after
+    /// Sends a request once, and fails unless the gateway responds with 2xx. `path` is the URL's path segments after
     /// `/api/hubs/{hub}`, and `body` is JSON or empty.
     pub async fn call(
         &self,
@@ -100,7 +100,12 @@ impl RestClient {
     ) -> Result<Response<Bytes>, Failure> {
         let path = [&["api", "hubs", self.hub.as_str()], path].concat();
         let outcome = self.client.call(method, &path, query, body).await;
-        outcome.map_err(|error| self.explain(error))
+        let response = outcome.map_err(|error| self.explain(error))?;
+        // A proxy without a route to the gateway may pass the request to a site that has a page for any path.
+        if !response.headers().contains_key("api-supported-versions") {
+            return Err(self.explain(CallError::Unexpected(response.status())));
+        }
+        Ok(response)
     }
 
     /// Describes a failed call, with advice.
