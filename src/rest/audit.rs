@@ -45,6 +45,7 @@ impl RequestAudit {
             | OperationKind::Exists
             | OperationKind::CheckPermission
             | OperationKind::ReadHistory
+            | OperationKind::ListPresence
             | OperationKind::ListConnections => return,
             OperationKind::Close => ("close", &["excluded"]),
             OperationKind::AddToGroup | OperationKind::BulkAddToGroups => {

@@ -70,6 +70,7 @@ fn operation_name(kind: OperationKind) -> &'static str {
         OperationKind::RevokePermission => "revoke_permission",
         OperationKind::CheckPermission => "check_permission",
         OperationKind::ListConnections => "list_connections",
+        OperationKind::ListPresence => "list_presence",
         OperationKind::ReadHistory => "read_history",
         OperationKind::DeleteHistory => "delete_history",
         OperationKind::GenerateToken => "generate_token",

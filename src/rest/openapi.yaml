@@ -572,6 +572,34 @@ paths:
         "429": { $ref: "#/components/responses/TooMany" }
         "503": { $ref: "#/components/responses/Unavailable" }
 
+  /api/hubs/{hub}/groups/{group}/presence:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/group"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    get:
+      operationId: listGroupPresence
+      summary: List a group's members, with their metadata and who is away
+      description: The group needs a presence rule. The listing also works while presence is suspended for watchers.
+      x-right: group/read
+      parameters:
+        - $ref: "#/components/parameters/maxpagesize"
+        - $ref: "#/components/parameters/top"
+        - $ref: "#/components/parameters/continuationToken"
+      responses:
+        "200": { $ref: "#/components/responses/PresencePage" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "404": { $ref: "#/components/responses/NoPresenceRule" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
   /api/hubs/{hub}/groups/{group}/messages:
     parameters:
       - $ref: "#/components/parameters/hub"
@@ -1505,6 +1533,32 @@ components:
                     connectionId: { type: string }
                     userId: { type: string }
               nextLink: { type: string, description: The URL of the next page. The last page has none. }
+    PresencePage:
+      description: One page of members, ordered by connection id.
+      content:
+        application/json:
+          schema:
+            type: object
+            required: [value]
+            properties:
+              value:
+                type: array
+                items:
+                  type: object
+                  required: [connectionId, away, metadata]
+                  properties:
+                    connectionId: { type: string }
+                    userId: { type: string }
+                    away: { type: boolean, description: "True after 5 s without a socket, or 7 s without an answer to a ping." }
+                    metadata: { type: object, additionalProperties: { type: string }, description: The state that the client has set when it joined. }
+              nextLink: { type: string, description: The URL of the next page. The last page has none. }
+    NoPresenceRule:
+      description: The group has no presence rule.
+      headers:
+        x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Error" }
     HistoryPage:
       description: One page of messages, oldest first. It may be empty and still have a `nextLink`.
       content:

@@ -85,6 +85,7 @@ pub(super) async fn run(
         OperationKind::RevokePermission => return change_permission(api, request, false).await,
         OperationKind::CheckPermission => return check_permission(api, call, query).await,
         OperationKind::ListConnections => return list_connections::list(api, request).await,
+        OperationKind::ListPresence => return list_connections::list_presence(api, request).await,
         OperationKind::ReadHistory => return history::read(api, request).await,
         OperationKind::GenerateToken => return tokens::generate(api, request),
     };

@@ -35,6 +35,8 @@ pub(super) enum OperationKind {
     RevokePermission,
     CheckPermission,
     ListConnections,
+    /// Lists a group's members with their metadata, and says who is away.
+    ListPresence,
     ReadHistory,
     DeleteHistory,
     GenerateToken,
@@ -159,6 +161,7 @@ const OPERATIONS: &[Operation] = &operations! {
     DELETE "permissions/{permission}/connections/{connection}" RevokePermission     ConnectionWrite     NO_CONTENT ["targetName"];
     HEAD   "permissions/{permission}/connections/{connection}" CheckPermission      ConnectionRead      OK         ["targetName"];
     GET    "groups/{group}/connections"                        ListConnections      GroupRead           OK         ["maxpagesize", "top", "continuationToken"];
+    GET    "groups/{group}/presence"                           ListPresence         GroupRead           OK         ["maxpagesize", "top", "continuationToken"];
     GET    "groups/{group}/messages"                           ReadHistory          GroupHistory        OK         ["from", "since", "last", "before", "maxpagesize", "top", "continuationToken"];
     DELETE "groups/{group}/messages"                           DeleteHistory        GroupWrite          NO_CONTENT [];
     POST   ":generateToken"                                    GenerateToken        GenerateToken       OK         ["userId", "role", "group", "minutesToExpire", "clientType"];

@@ -1,4 +1,4 @@
-//! What watchers learn about a group's members: their metadata, and who is away.
+//! What watchers and the REST API's callers learn about a group's members: their metadata, and who is away.
 
 use serde_json::{Value, json};
 
@@ -119,4 +119,81 @@ async fn a_member_that_answers_no_ping_is_away_and_comes_back_on_the_same_socket
     assert_eq!(watcher.next().await["event"], "away");
     ada.request_ok(join("other", 1)).await;
     assert_eq!(watcher.next().await["event"], "back");
+}
+
+async fn get(site: &Site, target: &str) -> HttpResponse {
+    signed_at(site.address(), "GET", target).send().await
+}
+
+/// Returns the members of `g` from all pages of the REST API's listing.
+async fn listed(site: &Site, query: &str) -> Vec<Value> {
+    let base = format!("http://{}", site.address());
+    let mut target = format!("/api/hubs/chat/groups/g/presence{query}");
+    let mut members = Vec::new();
+    loop {
+        let response = get(site, &target).await;
+        assert_eq!(response.status, 200);
+        let page = response.json();
+        members.extend_from_slice(page["value"].as_array().unwrap());
+        let Some(link) = page["nextLink"].as_str() else {
+            return members;
+        };
+        target = link.strip_prefix(&base).unwrap().to_owned();
+    }
+}
+
+async fn wait_until_listed(site: &Site, member: &Value) {
+    wait_until(async || listed(site, "").await.contains(member)).await;
+}
+
+#[tokio::test]
+async fn the_listing_needs_a_rule_but_no_earlier_client() {
+    let site = Site::start(Store::Memory, SETTINGS).await;
+    assert!(listed(&site, "").await.is_empty());
+
+    let _ada = site.reliable(&Token::user("ada").group("h")).await;
+    for path in ["chat/groups/h", "chat/groups/g!presence", "other/groups/g"] {
+        let response = get(&site, &format!("/api/hubs/{path}/presence")).await;
+        assert_eq!(response.status, 404, "{path}");
+        assert_eq!(response.json()["code"], "Error.Presence.NoRule");
+    }
+}
+
+#[tokio::test]
+async fn the_listing_follows_the_members_of_a_suspended_group() {
+    let site = Site::start(Store::Memory, SETTINGS).await;
+    let mut ada = site.reliable(&Token::user("ada").group("g")).await;
+    let _bob = site.reliable(&Token::user("bob").group("g")).await;
+    let anonymous = site.reliable(&Token::bare().group("g")).await;
+    let mut watcher = Watcher::open(&site).await;
+    while watcher.next().await["event"] != "suspended" {}
+
+    let named = json!({"name": "Zoë"});
+    ada.request_ok(join_with(1, &named)).await;
+    let identity = ada.identity();
+    let ada_row = |away: bool| {
+        json!({
+            "connectionId": identity.connection_id,
+            "userId": "ada",
+            "away": away,
+            "metadata": named,
+        })
+    };
+    let anonymous_row = json!({
+        "connectionId": anonymous.identity().connection_id,
+        "away": false,
+        "metadata": {},
+    });
+    let members = listed(&site, "?maxpagesize=2").await;
+    assert_eq!(members.len(), 3);
+    assert!(members.contains(&ada_row(false)), "{members:?}");
+    assert!(members.contains(&anonymous_row), "{members:?}");
+    assert_eq!(listed(&site, "?maxpagesize=1&top=2").await, members[..2]);
+
+    ada.cut();
+    wait_until_listed(&site, &ada_row(true)).await;
+    let mut ada = site.resume(&identity).await;
+    wait_until_listed(&site, &ada_row(false)).await;
+    ada.request_ok(leave("g", 2)).await;
+    assert_eq!(listed(&site, "").await.len(), 2);
 }

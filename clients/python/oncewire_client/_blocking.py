@@ -48,6 +48,7 @@ class Hub:
     publish = blocking(Operations.publish)
     transaction = blocking(Operations.transaction)
     history = blocking(Operations.history)
+    presence = blocking(Operations.presence)
     stream = blocking(Operations.stream)
     cancel_stream = blocking(Operations.cancel_stream)
     put_subscription = blocking(Operations.put_subscription)

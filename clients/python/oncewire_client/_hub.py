@@ -185,6 +185,19 @@ class Operations:
             last_page = page
         return {**last_page, "value": messages}
 
+    async def presence(self, group: str) -> list[dict[str, Any]]:
+        """Returns all members of a group as the gateway's JSON, in the order of their
+        `connectionId`. Each also has `away`, `metadata`, and `userId` if it has a user.
+
+        A member is a session, so a user can be there twice. Raises NotFound if the
+        group has no presence rule.
+        """
+        listing = Listing(self._rest, f"groups/{segment(group)}/presence", {})
+        members = []
+        while page := await listing.next_page():
+            members += page["value"]
+        return members
+
     async def stream(
         self,
         group: str,

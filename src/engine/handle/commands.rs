@@ -8,10 +8,10 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome};
+use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, GroupMember};
 use oncewire_protocol::log::{
     Audience, Body, CommandRecord, IdempotencyKey, MessageRecord, Offset, Permission,
-    ProducerEpoch, SessionIdentity, SubscriptionError, SubscriptionRecord,
+    ProducerEpoch, SubscriptionError, SubscriptionRecord,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
 
@@ -226,10 +226,19 @@ impl HubHandle {
         group: GroupName,
         after: Option<ConnectionId>,
         count_max: usize,
-    ) -> Result<Vec<SessionIdentity>, CommandError> {
+    ) -> Result<Vec<GroupMember>, CommandError> {
         self.catch_up().await?;
         self.query(move |hub| hub.list_members(&group, after.as_ref(), count_max))
             .await
+    }
+
+    /// Returns true if a presence rule matches the group.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn has_presence_rule(&self, group: GroupName) -> Result<bool, CommandError> {
+        self.catch_up().await?;
+        self.query(move |hub| hub.has_presence_rule(&group)).await
     }
 }
 

@@ -3,6 +3,7 @@ import { checkOptions } from "../base/arguments.js";
 import { sleep } from "../base/async.js";
 import { RefusedError } from "../base/errors.js";
 import { randomId } from "../base/host.js";
+import type { Member } from "../groups/presence.js";
 import type { StreamSource } from "../streams/stream_source.js";
 import type { Payload } from "../wire/payload.js";
 import { parseEndpoint } from "./access.js";
@@ -182,6 +183,24 @@ export class Hub {
       throw new TypeError("position must be a string");
     }
     return this.#list(messagesPath(group), { from: position }, options);
+  }
+
+  /**
+   * Returns all members of a group, in the order of their connection ids. The
+   * code is `NotFound` if the group has no presence rule.
+   */
+  async presence(
+    group: string,
+    options: Api.CallOptions = {},
+  ): Promise<Member[]> {
+    const listing = this.#list(
+      `groups/${segment(group)}/presence`,
+      {},
+      options,
+    );
+    const members: Member[] = [];
+    for await (const member of listing) members.push(member);
+    return members;
   }
 
   /**

@@ -8,7 +8,7 @@ use std::ops::Bound;
 
 use crate::hub::machine::Hub;
 use crate::hub::state::session::{Phase, Session};
-use crate::log::{NodeCheckpoint, NodeName, SessionIdentity};
+use crate::log::{MemberState, NodeCheckpoint, NodeName};
 use crate::session::{ClientState, Outbox, SessionTotals};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
@@ -23,6 +23,17 @@ pub struct ListPage<Row, Name> {
     pub rows: Vec<Row>,
     /// The name after which the next page starts. `None` on the last page.
     pub next_cursor: Option<Name>,
+}
+
+/// A session as a member of one group.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GroupMember {
+    /// The session's connection id.
+    pub connection_id: ConnectionId,
+    /// The session's user, if any.
+    pub user_id: Option<UserId>,
+    /// The state that watchers see. It is up to date only if the group has a presence rule.
+    pub state: MemberState,
 }
 
 /// A snapshot of one session.
@@ -58,23 +69,26 @@ impl Hub {
         group: &GroupName,
         after: Option<&ConnectionId>,
         count_max: usize,
-    ) -> Vec<SessionIdentity> {
+    ) -> Vec<GroupMember> {
         let sessions = self
             .sessions
             .keys_in_group(group.as_str())
             .map(|key| &self.sessions[key]);
-        let identities = sessions
+        let mut rows: Vec<_> = sessions
             .filter(|session| session.phase == Phase::Live)
-            .map(|session| &session.identity);
-        let mut rows: Vec<_> = identities
-            .filter(|identity| Some(&identity.connection_id) > after)
+            .filter(|session| Some(&session.identity.connection_id) > after)
             .collect();
         if rows.len() > count_max {
-            rows.select_nth_unstable_by_key(count_max, |identity| &identity.connection_id);
+            rows.select_nth_unstable_by_key(count_max, |session| &session.identity.connection_id);
             rows.truncate(count_max);
         }
-        rows.sort_unstable_by_key(|identity| &identity.connection_id);
-        rows.into_iter().cloned().collect()
+        rows.sort_unstable_by_key(|session| &session.identity.connection_id);
+        let to_member = |session: &Session| GroupMember {
+            connection_id: session.identity.connection_id.clone(),
+            user_id: session.identity.user_id.clone(),
+            state: session.member_state(group),
+        };
+        rows.into_iter().map(to_member).collect()
     }
 
     /// Returns the page of sessions after the id `after`. If `group` is set, the page is filtered to that

@@ -127,6 +127,11 @@ impl Hub {
         self.state.history.size()
     }
 
+    /// Returns true if a presence rule matches the group.
+    pub fn has_presence_rule(&self, group: &GroupName) -> bool {
+        self.state.rules.presence_rule(group.as_str()).is_some()
+    }
+
     /// Returns the hub's rules.
     pub fn rules_status(&self) -> RulesStatus {
         self.state

@@ -820,7 +820,7 @@ test("a request with the two repeatability headers is executed once", async (t) 
 });
 
 test("the presence guide's client lists the members, also after the gateway is killed", async (t) => {
-  const [{ reader, gateway }, guide] = [
+  const [{ reader, gateway, env }, guide] = [
     await withOurClients(t),
     page("docs/guides/presence.md"),
   ];
@@ -829,6 +829,11 @@ test("the presence guide's client lists the members, also after the gateway is k
     reader.run(guide.block("sh", "node who.mjs").replace("Ada", name));
   const clients = [start("Ada"), start("Bob")];
   for (const client of clients) await client.printed(/^here: Ada, Bob$/);
+  await reader.paste("online.py", guide.block("python"));
+  await until("both to be online", async () => {
+    const [line] = await reader.run("python online.py", { env }).done();
+    return line === "online: Ada, Bob";
+  });
   await reader.runPrinted(gateway.kill).done();
   await until("the restart", () =>
     fetch(`http://127.0.0.1:${reader.port}/api/health`).then(

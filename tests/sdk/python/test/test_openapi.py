@@ -102,7 +102,8 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         f'[[hubs.{hub}.history]]\ngroups = "a"\n'
         for hub in ["readGroupHistory", "addConnectionToGroup"]
     )
-    gateway = start_gateway(toml=f"message_bytes_max = 200_000\n{history}")
+    presence = '[[hubs.listGroupPresence.presence]]\ngroups = "a"\n'
+    gateway = start_gateway(toml=f"message_bytes_max = 200_000\n{history}{presence}")
     # One less than the most rules that a permission can have.
     roles = [f"webpubsub.sendToGroup.{group}" for group in ["a", *range(998)]]
     too_old = {
