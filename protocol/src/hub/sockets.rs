@@ -282,6 +282,7 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
     expiry::set_deadline(ctx, key, None);
     let outbox = Arc::clone(&ctx.sessions[key].outbox);
     let attach_id = outbox.lock().attach();
+    outbox.lock().set_attached_at(ctx.now);
     suspension::set_timer(ctx, key);
     routes::on_attached(ctx, key);
     let attachment = Attachment {

@@ -5,7 +5,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
-use oncewire_protocol::hub::SessionSummary;
+use oncewire_protocol::hub::{ClientState, SessionSummary};
 use oncewire_protocol::log::{Audience, Selection};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
@@ -13,7 +13,7 @@ use super::access::Caller;
 use super::responses::{Connection, ConnectionDetails};
 use crate::admin::client_state_name;
 use crate::engine::{Action, Engine, HubHandle, USER_BYTES_SHOWN_MAX};
-use crate::rest::RestError;
+use crate::rest::{RestError, format_time};
 use crate::telemetry::{AuditEntry, truncate_with_ellipsis};
 
 /// The reason given when an operator closes a session. The client gets it, and so does the event handler, in
@@ -119,16 +119,27 @@ pub(super) fn display_user(session: &SessionSummary) -> Option<String> {
 
 /// Converts a session's summary into its form in a response.
 pub(super) fn connection_row(hub: &HubName, session: &SessionSummary) -> Connection {
+    let times = session.socket_times;
     Connection {
         hub: hub.to_string(),
         id: session.connection_id.to_string(),
         user: display_user(session),
         subprotocol: session.subprotocol.name().map(str::to_owned),
-        state: client_state_name(session.client_state).to_owned(),
+        state: state_name(session).to_owned(),
+        connected_at: times.map(|times| format_time(times.attached_at())),
+        last_heard_at: times.map(|times| format_time(times.heard_at())),
         node: session.node.as_ref().map(ToString::to_string),
         groups: session.groups,
         outbox_messages: session.outbox_messages,
         outbox_bytes: session.outbox_bytes,
         outbox_percent: session.outbox_millionths as f64 / 10_000.0,
+    }
+}
+
+fn state_name(session: &SessionSummary) -> &'static str {
+    match session.client_state {
+        ClientState::Connected if session.is_silent => "silent",
+        ClientState::Remote if session.is_away => "away",
+        state => client_state_name(state),
     }
 }

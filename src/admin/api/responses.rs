@@ -118,10 +118,19 @@ pub struct Connection {
     /// The session's state, as the responding gateway sees it:
     ///
     /// * `connected`: the client has a socket on this gateway.
+    /// * `silent`: it has such a socket, but is late with its answer to a ping.
     /// * `disconnected`: the session waits for its client to resume.
     /// * `remote`: another gateway holds the session.
+    /// * `away`: another gateway holds the session, and has told presence that it can't reach the client.
     /// * `ending`: the session is finishing its last requests, or ending.
     pub state: String,
+    /// The RFC 3339 time at which the client's socket opened or resumed the session, in whole seconds. It is left out
+    /// unless the client has a socket on this gateway.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub connected_at: Option<String>,
+    /// Likewise, the time at which anything last arrived on that socket.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_heard_at: Option<String>,
     /// The gateway that holds the session, in a cluster.
     pub node: Option<String>,
     /// The number of groups that the session is in.

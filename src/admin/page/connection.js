@@ -9,6 +9,7 @@ import {
   name,
   plural,
   state,
+  time,
   usageBar,
   user,
 } from "./format.js";
@@ -16,6 +17,8 @@ import {
 const FIELDS = {
   State: (connection) =>
     connection.hasEnded ? badge("ended") : state(connection),
+  Connected: ({ connectedAt }) => socketTime(connectedAt),
+  "Last heard": ({ lastHeardAt }) => socketTime(lastHeardAt),
   Connection: (connection) => h("code", {}, connection.id),
   Hub: (connection) => connection.hub,
   Subprotocol: (connection) => connection.subprotocol ?? "none (a raw client)",
@@ -38,6 +41,10 @@ const FIELDS = {
     );
   },
 };
+
+function socketTime(text) {
+  return text ? time(text) : h("i", {}, "no socket on this gateway");
+}
 
 const CLOSE_WARNING =
   "This ends the session permanently. A disconnected client loses its pending messages. The client can open a new session.";
@@ -99,8 +106,8 @@ export function openConnection(connection) {
   /** The action that waits for a confirmation. */
   let pendingAction;
 
-  function show(changes) {
-    connection = { ...connection, ...changes };
+  function show(latest) {
+    connection = latest;
     for (const { value, element } of fields)
       setChildren(element, value(connection));
     const isAsking = pendingAction !== undefined;
@@ -144,7 +151,7 @@ export function openConnection(connection) {
   }
 
   function tell(text, changes) {
-    show(changes);
+    show({ ...connection, ...changes });
     setChildren(message, text);
     backButton.focus();
   }
@@ -154,7 +161,7 @@ export function openConnection(connection) {
     dialog.remove();
   }
 
-  show();
+  show(connection);
   document.body.append(dialog);
   dialog.showModal();
   poll(path, show, {

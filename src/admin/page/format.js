@@ -54,6 +54,13 @@ export function duration(seconds) {
   return `${Math.floor(seconds / size)} ${unit}`;
 }
 
+/** Renders an RFC 3339 time in the browser's time zone. */
+export function time(text) {
+  const style = { dateStyle: "medium", timeStyle: "long", hourCycle: "h23" };
+  const local = new Date(text).toLocaleString("en-US", style);
+  return h("time", { datetime: text }, local);
+}
+
 export function badge(text, tone = "plain") {
   return h("span", { class: `badge ${tone}` }, text);
 }
@@ -69,10 +76,11 @@ export function health(status) {
 
 export function state(connection) {
   if (connection.state === "remote") return badge(`on ${connection.node}`);
-  return badge(
-    connection.state,
-    { connected: "good", disconnected: "warn" }[connection.state],
-  );
+  if (connection.state === "away") {
+    return badge(`away on ${connection.node}`, "warn");
+  }
+  const tones = { connected: "good", silent: "warn", disconnected: "warn" };
+  return badge(connection.state, tones[connection.state]);
 }
 
 /** Renders a bar that shows the used percentage of a limit. */

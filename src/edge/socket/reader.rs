@@ -240,6 +240,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
             }
             Poll::Ready(Ok(read_bytes @ 1..)) => {
                 self.link.record_activity();
+                self.socket.record_heard();
                 if self.link.end_silence() {
                     self.socket.report_silence(false);
                 }

@@ -138,6 +138,13 @@ impl AttachedSocket {
         send_from_drop(&self.inbox, Input::CloseReason { session, reason });
     }
 
+    /// Notes that bytes have just arrived from the client, for the admin page.
+    pub fn record_heard(&self) {
+        let Attachment { session, outbox } = &self.attachment;
+        let now = self.clock.now();
+        outbox.lock().set_heard_at(session.attach_id, now);
+    }
+
     /// Tells the hub, without waiting, that the client is late with its answer to a ping, or has been heard again.
     pub fn report_silence(&self, is_silent: bool) {
         let Attachment { session, outbox } = &self.attachment;

@@ -107,6 +107,51 @@ test("an operator signs in, finds a slow client and closes it, by keyboard alone
   await page.waitForSelector("#key");
 });
 
+test("a connection that answers no ping is silent, and shows when it connected and was last heard", async (t) => {
+  const gateway = await AdminGateway.start(t, {
+    toml: "websocket_ping_seconds = 2\nsession_retention_seconds = 3600",
+  });
+  const browser = await Browser.launch(gateway, { refusals: [401] });
+  const page = await browser.page();
+  await page.goto(`${gateway.admin}/admin/#/connections`);
+  await signIn(page, ADMIN_KEY);
+
+  // The gateway soon closes a silent socket, so a slow machine may need another try.
+  const { kiosk, heard, silent } = await until("a silent client", async () => {
+    const kiosk = await gateway.client("kiosk");
+    const rowWhen = (condition) =>
+      until("a change of the connection", async () => {
+        const row = await gateway.get(`hubs/chat/connections/${kiosk.id}`);
+        return (row.state === "disconnected" || condition(row)) && row;
+      });
+    const heard = await rowWhen((row) => row.lastHeardAt > row.connectedAt);
+    kiosk.socket.pause();
+    const silent = await rowWhen((row) => row.state === "silent");
+    return silent.state === "silent" && { kiosk, heard, silent };
+  });
+  assert.equal(silent.connectedAt, heard.connectedAt);
+  assert.ok(silent.lastHeardAt >= heard.lastHeardAt);
+
+  // For the same reason, the page gets that response for as long as it needs.
+  const details = `**/connections/${kiosk.id}`;
+  await page.route(details, (route) => route.fulfill({ json: silent }));
+  await page.locator("tr", { hasText: kiosk.id }).getByRole("button").click();
+  const dialog = page.getByRole("dialog");
+  await dialog.locator(".warn", { hasText: "silent" }).waitFor();
+  for (const [title, time] of [
+    ["Connected", silent.connectedAt],
+    ["Last heard", silent.lastHeardAt],
+  ]) {
+    const field = `dt:text-is("${title}") + dd`;
+    await dialog.locator(`${field} time[datetime="${time}"]`).waitFor();
+  }
+
+  await kiosk.lose();
+  await page.unroute(details);
+  await dialog.getByText("disconnected").waitFor();
+  assert.equal(await dialog.locator("time").count(), 0);
+});
+
 test("an operator revokes the tokens of a user whose name is too long to show", async (t) => {
   const gateway = await AdminGateway.start(t);
   const name = `a/b?c#d%e ${"é".repeat(200)}`;

@@ -268,6 +268,20 @@ test("the API shows hubs, connections, groups, outboxes, throughput and ended se
   });
 });
 
+test("any gateway knows that a member on another one is away", async (t) => {
+  const toml = `session_retention_seconds = 3600
+    hubs.chat.presence = [{ groups = "fleet" }]`;
+  const [one, two] = await AdminGateway.cluster(t, ["one", "two"], toml);
+  const kiosk = await two.client("kiosk", ["fleet"]);
+  await kiosk.lose();
+  const row = await until("the kiosk to be away", async () => {
+    const { rows } = await one.get("connections");
+    return rows.find(({ state }) => state === "away");
+  });
+  assert.equal(row.node, "two");
+  assert.equal(row.lastHeardAt, undefined);
+});
+
 test("any gateway shows the whole cluster, and can close a connection on another gateway", async (t) => {
   const [one, two] = await AdminGateway.cluster(t, ["one", "two"]);
   const ada = await two.client("ada", ["lobby"]);

@@ -9,7 +9,7 @@ use std::ops::Bound;
 use crate::hub::machine::Hub;
 use crate::hub::state::session::{Phase, Session};
 use crate::log::{MemberState, NodeCheckpoint, NodeName};
-use crate::session::{ClientState, Outbox, SessionTotals};
+use crate::session::{ClientState, Outbox, SessionTotals, SocketTimes};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
 /// The maximum number of entries that one call of `list_sessions` or `list_groups` examines. `list_members`
@@ -47,6 +47,12 @@ pub struct SessionSummary {
     pub subprotocol: Subprotocol,
     /// The status of the session's client.
     pub client_state: ClientState,
+    /// True if the client has a socket on this gateway, and is late with its answer to a ping.
+    pub is_silent: bool,
+    /// True if presence reports the session as away. Unlike `is_silent`, every gateway of a cluster knows this.
+    pub is_away: bool,
+    /// The times of the client's socket, if it has one on this gateway.
+    pub socket_times: Option<SocketTimes>,
     /// The gateway that holds the session, in a cluster.
     pub node: Option<NodeName>,
     /// The number of groups that the session is in.
@@ -186,6 +192,9 @@ impl Hub {
             user_id: session.identity.user_id.clone(),
             subprotocol: session.identity.subprotocol,
             client_state: self.client_state(session, &outbox),
+            is_silent: outbox.is_silent(),
+            is_away: session.is_away,
+            socket_times: outbox.socket_times(),
             node: holder.map(|holder| holder.name.clone()),
             groups: session.groups.len(),
             outbox_messages: outbox.message_count(),

@@ -58,7 +58,7 @@ pub use observer::{DeliveryObserver, OBSERVED_DELIVERIES_MAX};
 pub use ping::Ping;
 pub use resume_check::FIRST_ACK_WAIT_MS;
 pub use shared_message::{BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, SharedMessage};
-pub use socket::{AttachId, CloseRequest};
+pub use socket::{AttachId, CloseRequest, SocketTimes};
 pub use totals::{ClientState, SessionCounters, SessionTotals};
 pub use transmit::{SentItem, TransmitStatus};
 
@@ -473,7 +473,7 @@ impl Outbox {
     /// outbox has then caught up. If the id now passes `verify_sequence_id`, the ack is passed to
     /// `sequence_ack`. Otherwise it is kept, and frees nothing.
     pub fn apply_early_ack(&mut self) {
-        if let Some(id) = self.socket.early_ack
+        if let Some(&id) = self.socket.early_ack.as_deref()
             && self.verify_sequence_id(id)
         {
             self.socket.early_ack = None;
@@ -496,7 +496,7 @@ impl Outbox {
             return true;
         }
         if id > self.ids.last() {
-            self.socket.early_ack = Some(id);
+            self.socket.early_ack = Some(Box::new(id));
         }
         let Some(check) = &mut self.resume_check else {
             return true;

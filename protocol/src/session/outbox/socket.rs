@@ -49,6 +49,29 @@ pub(super) enum Stage {
     Delivered,
 }
 
+/// When a socket was attached, and when bytes last arrived on it. They are whole seconds, to keep an outbox small.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SocketTimes {
+    attached_seconds: u32,
+    heard_seconds: u32,
+}
+
+impl SocketTimes {
+    /// Returns the time at which the socket opened or resumed its session.
+    pub fn attached_at(self) -> Time {
+        Time(u64::from(self.attached_seconds) * 1_000)
+    }
+
+    /// Returns the time at which the client last sent anything, such as its answer to a ping.
+    pub fn heard_at(self) -> Time {
+        Time(u64::from(self.heard_seconds) * 1_000)
+    }
+}
+
+fn whole_seconds(time: Time) -> u32 {
+    u32::try_from(time.0 / 1_000).unwrap_or(u32::MAX)
+}
+
 /// The state of an outbox that ends with its socket. The default stands for no socket.
 ///
 /// A delivery touches the first three fields, so they must stay first.
@@ -77,8 +100,9 @@ pub(super) struct Socket {
     pub blocked_writer_waker: Option<Waker>,
     /// The early ack: the attached socket's latest sequence ack of an id that this outbox had not assigned
     /// when the ack arrived. The client may have received that id from a gateway that is further ahead in the
-    /// log. See `apply_early_ack`.
-    pub early_ack: Option<SequenceId>,
+    /// log. See `apply_early_ack`. Boxed, because it is rare.
+    pub early_ack: Option<Box<SequenceId>>,
+    times: SocketTimes,
 }
 
 impl Socket {
@@ -161,6 +185,26 @@ impl Outbox {
     pub fn set_silent(&mut self, attach_id: AttachId, is_silent: bool) {
         if self.is_current(attach_id) {
             self.socket.is_silent = is_silent;
+        }
+    }
+
+    /// Returns the times of the attached socket, if any.
+    pub fn socket_times(&self) -> Option<SocketTimes> {
+        self.socket.is_attached.then_some(self.socket.times)
+    }
+
+    /// Notes the time of the last `attach`. The client's handshake counts as hearing from it.
+    pub fn set_attached_at(&mut self, now: Time) {
+        self.socket.times = SocketTimes {
+            attached_seconds: whole_seconds(now),
+            heard_seconds: whole_seconds(now),
+        };
+    }
+
+    /// Notes that bytes have arrived, if the socket with this id is the attached one.
+    pub fn set_heard_at(&mut self, attach_id: AttachId, now: Time) {
+        if self.is_current(attach_id) {
+            self.socket.times.heard_seconds = whole_seconds(now);
         }
     }
 
