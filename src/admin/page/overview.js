@@ -50,13 +50,13 @@ const AUDIT = [
     "state",
   ],
   ["Published", (audit) => count(audit.published), "wide number"],
-  ["Suppressed", (audit) => count(audit.suppressed), "wide number"],
-  ["Owed", (audit) => count(audit.owed), "wide number"],
+  ["Repeats ignored", (audit) => count(audit.suppressed), "wide number"],
+  ["Expected", (audit) => count(audit.owed), "wide number"],
   ["Delivered", (audit) => count(audit.delivered), "number"],
   ["Acked", (audit) => count(audit.acknowledged), "wide number"],
   ["Expired", (audit) => count(audit.expired), "wide number"],
   ["Waiting", (audit) => count(audit.waiting), "wide number"],
-  ["Left at end", (audit) => count(audit.endedUnacknowledged), "wide number"],
+  ["Session ended", (audit) => count(audit.endedUnacknowledged), "wide number"],
 ];
 
 /** The explanation shown for each health status other than `ready`. */
@@ -259,9 +259,9 @@ function summaryTiles({
     rate("Messages in", "inPerSecond"),
     rate("Messages out", "outPerSecond"),
     tile(
-      node ? `Memory on ${node}` : "Memory",
+      "Message memory",
       bytes(memoryBytes),
-      `of ${bytes(memoryBytesMax)}`,
+      `of ${bytes(memoryBytesMax)}${node ? ` on ${node}` : ""}`,
       usageBar((100 * memoryBytes) / memoryBytesMax),
     ),
   ];
