@@ -28,18 +28,38 @@ def test_failures_of_get_url_are_logged_and_retried(device, caplog, short_backof
     failures = [lambda: None, lambda: 1 / 0, lambda: "<html>", sys.exit]
     client = device.start(lambda: (failures.pop() if failures else device.url)())
     assert client.publish("plain", 1)
-    assert caplog.text.count("get_url has failed") >= 4
+    until(lambda: caplog.text.count("get_url has failed") >= 4)
     assert "eyJ" not in caplog.text
 
 
-def test_a_get_url_that_hangs_is_called_again(device):
+def test_a_get_url_that_hangs_is_called_again(device, short_backoff):
     end = threading.Event()
-    calls = [end.wait]
+    calls = [end.wait] * 40
     device.start(
-        lambda: (calls.pop() if calls else device.url)(), response_seconds=0.05
+        lambda: (calls.pop() if calls else device.url)(), response_seconds=0.001
     )
-    until(lambda: device.relay.requests)
+    until(lambda: not calls)
     end.set()
+
+
+def test_any_error_of_the_library_is_retried(device, caplog, monkeypatch):
+    # websockets raises ImportError, because it needs another package for SOCKS.
+    with monkeypatch.context() as patch:
+        patch.setenv("ws_proxy", "socks5://127.0.0.1:1")
+        patch.setenv("no_proxy", "")
+        client = device.start()
+        until(lambda: "socks" in caplog.text)
+    assert client.publish("plain", 1)
+
+
+def test_a_proxy_that_refuses_the_url_gets_a_new_one(device, relay, short_backoff):
+    ticket = "ticket=old"
+    client = device.connect(lambda: f"{device.url()}&{ticket}")
+    ticket = "ticket=new"
+    refusal = b"HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n"
+    relay.answer = lambda request_line: None if ticket in request_line else refusal
+    relay.cut()
+    assert client.publish("plain", 1)
 
 
 def test_a_proxys_errors_do_not_refuse_a_fixed_url(device, relay, short_backoff):

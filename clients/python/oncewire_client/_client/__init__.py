@@ -16,6 +16,7 @@ The other modules are about Python, threads and storage:
 
     api, reader   what the application calls
     caller        how it waits, with or without asyncio
+    answer        what it waits for
     engine        the thread that runs the steps
     store, inbox  SQLite, and the messages that wait in it for a reader
     socket        one WebSocket, and when it counts as dead

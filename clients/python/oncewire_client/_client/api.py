@@ -7,7 +7,6 @@ import math
 import os
 import weakref
 from collections.abc import Awaitable, Callable, Mapping
-from concurrent.futures import Future
 from typing import Any, Self
 
 from .._errors import (
@@ -15,11 +14,13 @@ from .._errors import (
     OutcomeUnknown,
     QueueFull,
     Refused,
+    StoreError,
     Unauthorized,
     Unavailable,
 )
 from .._message import Message
 from .._threads import blocking, in_thread, log, run_blocking
+from .answer import Answer
 from .caller import BlockingCaller, Caller, deadline_after
 from .engine import Engine
 from .inbox import DIRECT
@@ -62,8 +63,8 @@ class AsyncFailedMessage(Content):
 
     async def discard(self) -> None:
         """Deletes it from the store."""
-        outbox = self._caller.engine.session.outbox
-        await self._caller.call(lambda: outbox.discard(self._id))
+        session = self._caller.engine.session
+        await self._caller.call(lambda: session.outbox.discard(self._id))
 
 
 class FailedMessage(BlockingContent):
@@ -108,22 +109,22 @@ class AsyncClient:
         source = self._source(get_url) if callable(get_url) else ClientUrl(get_url)
         self._retry_seconds = retry_seconds
         self._engine = Engine(store, queue_max)
-        self._outbox = self._engine.session.outbox
+        self._session = self._engine.session
         self._caller = self._caller_class(self._engine)
         self._readers = weakref.WeakValueDictionary[str, AsyncReader]()
         self._is_closed = False
         link = Link(self._engine, source, response_seconds)
-        self._ended = self._engine.start(link.run)
+        self._engine.start(link.run)
 
     @property
     def connection_id(self) -> str | None:
         """The id of the latest session, if there has been one."""
-        return self._engine.session.connection_id
+        return self._session.connection_id
 
     @property
     def is_connected(self) -> bool:
         """True while a socket has the session, as far as the client knows."""
-        return self._engine.session.is_attached
+        return self._session.is_attached
 
     async def enqueue(
         self,
@@ -138,7 +139,7 @@ class AsyncClient:
         """
         message = Message(group, data, message_id=message_id, metadata=metadata)
         frame = encode_publish(message)
-        await self._caller.call(lambda: self._outbox.add(frame))
+        await self._caller.call(lambda: self._session.outbox.add(frame))
 
     async def publish(
         self,
@@ -158,38 +159,45 @@ class AsyncClient:
         """
         message = Message(group, data, message_id=message_id, metadata=metadata)
         frame = encode_publish(message)
-        outcome: Future[bool] = self._engine.future()
+        outcome: Answer[bool] = self._engine.expect()
 
         def add() -> None:
             try:
-                self._outbox.add(frame, outcome)
+                self._session.outbox.add(frame, outcome)
             except QueueFull as error:
                 self._engine.store.answer(outcome, error)
+
+        def give_up() -> None:
+            self._session.outbox.give_up(outcome)
 
         try:
             self._engine.post(add)
             with contextlib.suppress(TimeoutError):
-                await self._caller.wait(outcome, deadline_after(self._retry_seconds))
+                deadline = deadline_after(self._retry_seconds)
+                return await self._caller.wait(outcome, deadline)
+            self._engine.post(give_up)
+            return await self._caller.wait(outcome)
+        except StoreError as error:
+            raise OutcomeUnknown(f"{error} The message may be queued.") from error
         finally:
-            if not outcome.done():
-                self._engine.post(lambda: self._outbox.give_up(outcome))
-        return await self._caller.wait(outcome)
+            if not outcome.is_given:
+                self._engine.post(give_up)
 
     async def flush(self, timeout: float | None = None) -> None:
         """Waits until each message that is queued now is published, or in `failed`.
         Raises TimeoutError after `timeout` seconds, and the messages stay queued.
         """
         deadline = deadline_after(timeout)
-        flushed = self._engine.future()
+        flushed = self._engine.expect()
         try:
-            await self._caller.call(lambda: self._outbox.flush(flushed))
+            await self._caller.call(lambda: self._session.outbox.flush(flushed))
             await self._caller.wait(flushed, deadline)
         finally:
-            self._engine.post(lambda: self._outbox.flushes.pop(flushed, None))
+            self._engine.post(lambda: self._session.outbox.flushes.pop(flushed, None))
 
     async def failed(self) -> list[AsyncFailedMessage]:
         """Returns the messages that wait to be retried or discarded, oldest first."""
-        rows = await self._caller.call(self._outbox.failed)
+        rows = await self._caller.call(self._session.outbox.failed)
         return [AsyncFailedMessage(self._caller, *row) for row in rows]
 
     def group(
@@ -214,10 +222,11 @@ class AsyncClient:
             raise ValueError("rewind must be a count, a time or a position")
         state = None if metadata is None else dict(metadata)
         check_metadata(state or {})
-        groups = self._engine.session.groups
-        reader = AsyncReader(self._caller, self._readers, name, on_gap)
-        reader._opening = self._engine.submit(lambda: groups.open(name, start, state))
-        return reader
+
+        def join() -> None:
+            self._session.groups.open(name, start, state)
+
+        return AsyncReader(self._caller, self._readers, name, on_gap, join)
 
     def messages(self, *, on_gap: OnGap | None = None) -> AsyncReader:
         """Returns the reader of what is sent to this connection, its user or the hub.
@@ -238,18 +247,20 @@ class AsyncClient:
         try:
             # On a stopped client, `flush` raises the cause. That matters only if
             # messages are left.
-            if must_flush and (self._outbox.count or not self._engine.error):
+            if must_flush and (self._session.outbox.count or not self._engine.error):
                 with contextlib.suppress(TimeoutError):
                     await self.flush(CLOSE_FLUSH_SECONDS)
                 failed = await self.failed()
         finally:
             self._engine.close()
-            await self._caller.wait(self._ended)
-        if not must_flush or not self._outbox.count:
+            await self._caller.wait(self._engine.ended)
+        if not must_flush or not self._session.outbox.count:
             return
-        text = f"The client has no store, and has closed with {self._outbox.count} messages left."
+        text = f"The client has no store, and has closed with {self._session.outbox.count} messages left."
         errors = [message.error for message in failed]
-        if self._outbox.window or any(isinstance(e, OutcomeUnknown) for e in errors):
+        if self._session.outbox.window or any(
+            isinstance(e, OutcomeUnknown) for e in errors
+        ):
             raise OutcomeUnknown(text)
         raise errors[0] if errors else Unavailable(text)
 

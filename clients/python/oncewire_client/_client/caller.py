@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 import math
 import sqlite3
+import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from .._threads import wait_in_loop
-from .engine import Engine, typed
+from .answer import Answer
+from .engine import Engine
 
 T = TypeVar("T")
 
@@ -27,11 +27,11 @@ class Caller:
         self.engine = engine
         self._direct_calls = 0
 
-    async def wait(self, future: Future[T], deadline: float = math.inf) -> T:
-        """Returns the future's result, or raises TimeoutError at the deadline."""
-        if not future.done():
-            await self._wait(future, deadline)
-        return future.result(timeout=0)
+    async def wait(self, answer: Answer[T], deadline: float = math.inf) -> T:
+        """Returns the answer's result, or raises TimeoutError at the deadline."""
+        seconds = None if deadline == math.inf else deadline - time.monotonic()
+        async with asyncio.timeout(seconds):
+            return await answer.wait()
 
     async def call(self, function: Callable[[], T]) -> T:
         """Runs `function` in a step, and returns once its effect is on the disk."""
@@ -41,32 +41,38 @@ class Caller:
         """Runs `function` in this thread unless a step is under way. That saves a reader
         a sync and two thread switches for each message. Ctrl-C may interrupt it anywhere.
         """
+        if self.engine.is_stepping:
+            self.engine.has_waiting_reader = True
+            return await self.call(function)
+        try:
+            with self.engine.step_lock:
+                self.engine.raise_if_stopped()
+                result = function()
+        except sqlite3.Error:
+            # The engine decides what a failure of the store means.
+            return await self.call(function)
+        # This comes last, so that a cancellation can't keep `function` from running.
         self._direct_calls += 1
         if self._direct_calls % DIRECT_CALLS_MAX == 0:
             await self._pass_turn()
-        if self.engine.step_lock.locked():
-            self.engine.has_waiting_reader = True
-            return await self.call(function)
-        with self.engine.step_lock:
-            self.engine.raise_if_stopped()
-            try:
-                return function()
-            except sqlite3.Error as error:
-                raise typed(error) from error
-
-    async def _wait(self, future: Future[Any], deadline: float) -> None:
-        seconds = None if deadline == math.inf else deadline - time.monotonic()
-        await wait_in_loop(future, seconds)
+        return result
 
     async def _pass_turn(self) -> None:
         await asyncio.sleep(0)
 
 
 class BlockingCaller(Caller):
-    async def _wait(self, future: Future[Any], deadline: float) -> None:
-        while not future.done() and (seconds := deadline - time.monotonic()) > 0:
-            with contextlib.suppress(TimeoutError):
-                future.result(min(seconds, BLOCK_SECONDS_MAX))
+    async def wait(self, answer: Answer[T], deadline: float = math.inf) -> T:
+        given = threading.Lock()
+        given.acquire()
+        with answer.waking(given.release), contextlib.ExitStack() as afterwards:
+            # This thread has the lock if a signal handler has interrupted `call_directly`.
+            with contextlib.suppress(RuntimeError):
+                self.engine.step_lock.release()
+                afterwards.callback(self.engine.step_lock.acquire)
+            while not answer.is_given and (seconds := deadline - time.monotonic()) > 0:
+                given.acquire(timeout=min(seconds, BLOCK_SECONDS_MAX))
+        return answer.result()
 
     async def _pass_turn(self) -> None:
         pass

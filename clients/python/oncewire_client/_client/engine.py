@@ -8,6 +8,7 @@ from answering the gateway, and Ctrl-C never interrupts a step.
 import asyncio
 import contextlib
 import copy
+import logging
 import os
 import sqlite3
 import threading
@@ -15,11 +16,11 @@ import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
 from typing import Any, TypeVar
 
 from .._errors import Closed, OncewireError, StoreError
-from .._threads import in_thread, log, pending
+from .._threads import Pool, in_thread
+from .answer import Answer, log_later, log_thread
 from .session import Session
 from .store import Store
 
@@ -29,6 +30,16 @@ T = TypeVar("T")
 IDLE_SECONDS = 0.25
 # The time that a waiting reader gets after a step, as a multiple of the step's.
 READERS_SHARE = 2
+# How long `close` waits for a log handler.
+LAST_LOG_SECONDS = 5
+
+
+class EventLoop(asyncio.SelectorEventLoop):
+    def run_in_executor(self, _: Any, function: Any, *arguments: Any) -> Any:  # type: ignore[override]
+        """Looks up a host's name. asyncio's executor would refuse that once the main
+        thread has ended, and a lookup that hangs would keep the process from exiting.
+        """
+        return asyncio.wrap_future(in_thread(lambda: function(*arguments)))
 
 
 class Engine:
@@ -42,32 +53,34 @@ class Engine:
             raise StoreError(f"The store {path} is damaged: {error}.") from error
         self.outgoing: asyncio.Queue[bytes] = asyncio.Queue()
         self.stepped = asyncio.Event()
-        self.error: Exception | None = None
+        self.error: BaseException | None = None
         """Why the client has stopped."""
-        self.step_lock = threading.Lock()
+        self.ended: Answer[None] = Answer()
+        """Given when the socket and the store are closed."""
+        self.step_lock = threading.RLock()
         """Held during a step. Between steps, a reader may take it and use the store."""
+        self.is_stepping = False
         self.has_waiting_reader = False
         self._process = os.getpid()
-        self._loop = asyncio.new_event_loop()
+        self._loop = EventLoop()
         self._actions: deque[Callable[[], object]] = deque()
         self._has_actions = asyncio.Event()
         self._is_waking = False
         self._is_closing = False
-        self._futures: weakref.WeakSet[Future[Any]] = weakref.WeakSet()
-        self._futures_lock = threading.RLock()
+        self._answers = weakref.WeakValueDictionary[int, Answer[Any]]()
 
     # For any thread
 
-    def start(self, link: Callable[[], Coroutine[Any, Any, None]]) -> Future[None]:
-        """Returns a future that is done when the socket and the store are closed."""
-
+    def start(self, link: Callable[[], Coroutine[Any, Any, None]]) -> None:
         def run() -> None:
-            try:
+            with contextlib.closing(self._loop), contextlib.closing(Pool(1)) as pool:
+                log_thread.set(pool)
                 self._loop.run_until_complete(self._run(link))
-            finally:
-                self._loop.close()
+                has_logged = threading.Event()
+                pool.submit(has_logged.set)
+                has_logged.wait(LAST_LOG_SECONDS)
 
-        return in_thread(run)
+        in_thread(run).add_done_callback(lambda _: self.ended.give(None))
 
     def close(self) -> None:
         self._check_process()
@@ -79,13 +92,12 @@ class Engine:
         if self.error:
             raise copy.copy(self.error) from self.error.__cause__
 
-    def future(self) -> Future[Any]:
-        """Returns a future that fails when the client stops."""
-        future = pending()
-        with self._futures_lock:
-            self.raise_if_stopped()
-            self._futures.add(future)
-        return future
+    def expect(self) -> Answer[Any]:
+        """Returns an answer that fails if the client stops, or a step is rolled back."""
+        answer: Answer[Any] = Answer()
+        self._answers[id(answer)] = answer
+        self.raise_if_stopped()
+        return answer
 
     def post(self, action: Callable[[], object]) -> None:
         """Runs `action` in the next step. If it raises, the client stops."""
@@ -101,21 +113,22 @@ class Engine:
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._has_actions.set)
 
-    def submit(self, function: Callable[[], T]) -> Future[T]:
-        """Runs `function` in the next step. The future is done after the commit."""
-        future = self.future()
+    def submit(self, function: Callable[[], T]) -> Answer[T]:
+        """Runs `function` in the next step, and answers after the commit."""
+        answer = self.expect()
 
         def action() -> None:
             try:
-                self.store.answer(future, function())
+                if not answer.is_given:
+                    self.store.answer(answer, function())
             except OncewireError as error:
-                self.store.answer(future, error)
+                self.store.answer(answer, error)
 
         self.post(action)
-        return future
+        return answer
 
     async def call(self, function: Callable[[], T]) -> T:
-        return await asyncio.wrap_future(self.submit(function))
+        return await self.submit(function).wait()
 
     def _check_process(self) -> None:
         if os.getpid() != self._process:
@@ -124,25 +137,40 @@ class Engine:
     # The engine's thread
 
     async def _run(self, link: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        last_problem = None
+        while not self.error:
+            error = await self._run_until_error(link)
+            if str(error) != last_problem and not isinstance(error, Closed):
+                verb = "has stopped" if self.error else "will try again"
+                log_later(logging.ERROR, "The client %s: %r", verb, error)
+            last_problem = str(error)
+            self._actions.clear()
+            for reference in self._answers.valuerefs():
+                if answer := reference():
+                    answer.give(copy.copy(error))
+
+    async def _run_until_error(
+        self, link: Callable[[], Coroutine[Any, Any, None]]
+    ) -> BaseException:
+        """If a disk is full or fails, the client goes on as a new one would: from the
+        last commit, and with a new socket. Any other error stops it.
+        """
         tasks = [asyncio.create_task(link()), asyncio.create_task(self._run_steps())]
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        error = typed(done.pop().exception() or Closed("The client is closed."))
+        if self._is_closing or not isinstance(error, StoreError):
+            self.error = error
+        self.session.is_attached = False
         others = asyncio.all_tasks() - {asyncio.current_task()}
         for task in others:
             task.cancel()
-        try:
-            done.pop().result()
-            self.error = Closed("The client is closed.")
-        except Exception as error:  # noqa: BLE001
-            self.error = self.error or error
-            log.error("The client has stopped: %r", self.error)
-        self.session.is_attached = False
         await asyncio.gather(*others, return_exceptions=True)
-        with self.step_lock, self._futures_lock:
-            self.store.close()
-            futures = list(self._futures)
-        for future in futures:
-            if not future.done():
-                future.set_exception(copy.copy(self.error))
+        if self.error:
+            with self.step_lock:
+                self.store.close()
+        else:
+            await asyncio.sleep(IDLE_SECONDS)
+        return error
 
     async def _run_steps(self) -> None:
         while not self._is_closing:
@@ -162,22 +190,32 @@ class Engine:
     def _step(self) -> None:
         with self.step_lock:
             try:
+                self.is_stepping = True
                 with self.store.transaction():
                     for _ in range(len(self._actions)):
                         self._actions.popleft()()
                     frames = self.session.finish_step()
-            except Exception as error:
-                # Memory is ahead of the disk now, and no reader may see that.
-                self.error = typed(error)
+            except Exception:
+                self._roll_back()
                 raise
+            finally:
+                self.is_stepping = False
         self.store.release_answers()
         for frame in frames:
             self.outgoing.put_nowait(frame)
         self.stepped.set()
         self.stepped.clear()
 
+    def _roll_back(self) -> None:
+        """Memory is ahead of the disk after a failed step, and no reader may see that."""
+        try:
+            self.store.roll_back()
+            self.session.load()
+        except sqlite3.Error as error:
+            self.error = typed(error)
 
-def typed(error: Exception) -> Exception:
+
+def typed(error: BaseException) -> BaseException:
     if isinstance(error, sqlite3.Error):
         return StoreError(f"The store has failed: {error}.")
     return error

@@ -4,10 +4,10 @@ reported in its place, and survives a crash.
 
 import uuid
 from collections import defaultdict
-from concurrent.futures import Future
 from typing import NamedTuple
 
 from .._message import from_json
+from .answer import Answer
 from .store import Store
 
 UNREAD_MAX = 30_000
@@ -28,8 +28,8 @@ class Inbox:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._arrivals: dict[str, list[tuple[str, bytes | None]]] = defaultdict(list)
-        self.watchers: dict[Future[None], str] = {}
-        """The futures on which readers wait, and their names. A reader may remove its own at any time."""
+        self.watchers: dict[str, Answer[None]] = {}
+        """For each name, the answer that its next change will give."""
 
     def add(self, name: str, key: str, frame: bytes) -> None:
         self._arrivals[name].append((key, frame))
@@ -60,10 +60,8 @@ class Inbox:
         self._store.execute("DELETE FROM inbox WHERE name = ?", [name])
 
     def wake(self, name: str) -> None:
-        for watcher, watched in self.watchers.copy().items():
-            if watched == name:
-                self.watchers.pop(watcher, None)
-                self._store.answer(watcher)
+        if watcher := self.watchers.pop(name, None):
+            self._store.answer(watcher)
 
     def save(self) -> None:
         for name, arrivals in self._arrivals.items():

@@ -3,13 +3,14 @@
 import asyncio
 import contextlib
 import functools
+import logging
 from collections.abc import Awaitable, Callable
 
-from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
+from websockets.exceptions import ConnectionClosed, InvalidStatus
 
 from .._errors import CODE_PREFIXES, AccessDenied
 from .._message import from_json
-from .._threads import log
+from .answer import log_later
 from .engine import Engine
 from .socket import PING, RESPONSE_TICKS, Socket, Watchdog, dial
 from .wire import ClientUrl, Frame, backoff, digest
@@ -19,8 +20,6 @@ CLOSE_FOR_BAD_FRAME = (1007, 1009)
 CLOSE_SESSION_ENDED = 1008
 CLOSE_TO_RESUME = 4000
 CLOSE_TOKEN_REFUSED = 4001
-# A ValueError is a frame that is no JSON, or a bad redirect.
-NETWORK_ERRORS = (OSError, EOFError, ValueError, WebSocketException)
 
 # The time for `get_url` and for a handshake, as multiples of `response_seconds`. The
 # first resume gets less, so that a second one can arrive before the session expires.
@@ -28,8 +27,9 @@ CONNECT_RESPONSES = 6
 RESUME_RESPONSES = 2
 # After this many failed resumes, `get_url` is asked whether the gateway has moved.
 ADDRESS_FAILURES = 20
-# The calls of `get_url` that may hang at the same time.
-URL_CALLS_MAX = 32
+# With this many calls of `get_url` hanging, the next gets twice the time, and so on. A
+# fixed limit on them would keep the client offline for good.
+HANGING_CALLS = 8
 # The size of the frames that may wait for a step.
 BATCH_BYTES_MAX = 256 * 1024
 
@@ -56,15 +56,19 @@ class Link:
 
     async def run(self) -> None:
         """Runs until it is cancelled, or raises AccessDenied."""
-        while True:
+        task = asyncio.current_task()
+        # An error while a socket closes can take the place of the CancelledError.
+        while task and not task.cancelling():
             try:
                 if url := await self._choose_url():
                     await self._attempt(url)
+            except AccessDenied:
+                raise
             except InvalidStatus as error:
                 self._on_status(error)
-            except OSError as error:
+            except (OSError, ImportError) as error:
                 self._report(f"{type(error).__name__}: {error}")
-            except NETWORK_ERRORS as error:
+            except Exception as error:  # noqa: BLE001
                 # The text may quote the URL, with its token.
                 self._report(type(error).__name__)
             await asyncio.sleep(backoff(self._failures))
@@ -86,10 +90,10 @@ class Link:
         try:
             code = await self._serve(socket, url)
         finally:
-            socket.transport.abort()
             self._engine.post(
                 lambda: session.on_socket_end(code in CLOSE_FOR_BAD_FRAME)
             )
+            socket.transport.abort()
         await self._engine.call(lambda: self._on_close(code))
 
     async def _serve(self, socket: Socket, url: ClientUrl) -> int | None:
@@ -200,7 +204,7 @@ class Link:
         self._engine.request_step()
 
     def _on_close(self, code: int | None) -> None:
-        log.info("The socket has closed with the code %s", code)
+        log_later(logging.INFO, "The socket has closed with the code %s", code)
         if code == CLOSE_TOKEN_REFUSED:
             self._is_revoked = True
             self._on_refusal("the token is revoked or has expired")
@@ -217,6 +221,9 @@ class Link:
         if not any(code.startswith(CODE_PREFIXES) for code in codes):
             # For example, a proxy answers 404 while the gateway is being replaced.
             self._report(f"status {status}, which is not a gateway's")
+            if status in (401, 403):
+                # The URL may have a ticket for the proxy, which has expired.
+                self._url = None
         elif 400 <= status < 500 and status not in (408, 429):
             self._on_refusal(f"status {status}")
         else:
@@ -257,10 +264,10 @@ class Link:
             return self._source
         # A thread can't be cancelled, so an earlier call may still be the first to answer.
         calls = self._url_calls
-        if len(calls) < URL_CALLS_MAX:
-            call = asyncio.ensure_future(self._source())
-            call.add_done_callback(calls.discard)
-            calls.add(call)
+        call = asyncio.ensure_future(self._source())
+        call.add_done_callback(calls.discard)
+        seconds *= 1 + len(calls) // HANGING_CALLS
+        calls.add(call)
         done, _ = await asyncio.wait(
             calls, timeout=seconds, return_when=asyncio.FIRST_COMPLETED
         )
@@ -274,5 +281,5 @@ class Link:
     def _report(self, problem: str) -> None:
         """Hours offline must not fill a device's log, so a repeat is not logged."""
         if problem != self._last_problem:
-            log.warning("The client will try again: %s", problem)
+            log_later(logging.WARNING, "The client will try again: %s", problem)
         self._last_problem = problem

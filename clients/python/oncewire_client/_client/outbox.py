@@ -9,19 +9,22 @@ executes each ack id of a session once, so a new socket can send the whole windo
 If the session is lost, its tombstone says which ids were executed.
 """
 
+import logging
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
 from dataclasses import dataclass
 
 from .._errors import OutcomeUnknown, QueueFull, Unavailable
 from .._message import from_json
-from .._threads import log
+from .answer import Answer, log_later
 from .store import Store
 from .wire import TEMPORARY_ERRORS, Frame, backoff, error_of, with_ack_id
 
 WINDOW_MAX = 100
 WINDOW_BYTES_MAX = 2 * 1024 * 1024
+# The gateway ends a session that is far ahead of a rate limit. The next session has this
+# many times fewer messages in flight, until the queue is empty.
+SLOWDOWN = 4
 ACK_ID_MAX = 2**52
 UNREADABLE = "The gateway or a proxy closes each socket that carries this message."
 
@@ -56,15 +59,16 @@ class Outbox:
             "SELECT (SELECT count(*) FROM outbox) + (SELECT count(*) FROM failed)"
         ).fetchone()[0]
         self._last_executed: int = store.load("outbox").get("last_executed", 0)
-        self._publishers: dict[int, Future[bool]] = {}
-        self.flushes: dict[Future[None], int] = {}
+        self._publishers: dict[int, Answer[bool]] = {}
+        self.flushes: dict[Answer[None], int] = {}
         """Each waiting `flush`, and the id of the last message that it waits for."""
         self._retries = 0
+        self._in_flight_max = WINDOW_MAX
         self._retry_at: float | None = None
 
     # The application's calls
 
-    def add(self, frame: bytes, publisher: Future[bool] | None = None) -> None:
+    def add(self, frame: bytes, publisher: Answer[bool] | None = None) -> None:
         if self.count >= self._queue_max:
             raise QueueFull(f"The store has {self.count} queued or failed messages.")
         row = self._store.execute("INSERT INTO outbox (frame) VALUES (?)", [frame])
@@ -72,14 +76,14 @@ class Outbox:
         if publisher and row.lastrowid:
             self._publishers[row.lastrowid] = publisher
 
-    def give_up(self, publisher: Future[bool]) -> None:
+    def give_up(self, publisher: Answer[bool]) -> None:
         """Answers a `publish` now, and withdraws its message unless that was sent."""
-        ids = {future: id_ for id_, future in self._publishers.items()}
-        if publisher not in ids:
+        ids = (id_ for id_, other in self._publishers.items() if other is publisher)
+        if (id_ := next(ids, None)) is None:
             return
-        del self._publishers[ids[publisher]]
+        del self._publishers[id_]
         withdrawn = self._store.execute(
-            "DELETE FROM outbox WHERE id = ? AND ack_id IS NULL", [ids[publisher]]
+            "DELETE FROM outbox WHERE id = ? AND ack_id IS NULL", [id_]
         )
         error: Exception
         if withdrawn.rowcount:
@@ -89,7 +93,7 @@ class Outbox:
             error = OutcomeUnknown("The message has no answer yet, and stays queued.")
         self._store.answer(publisher, error)
 
-    def flush(self, waiter: Future[None]) -> None:
+    def flush(self, waiter: Answer[None]) -> None:
         [newest] = self._store.execute("SELECT max(id) FROM outbox").fetchone()
         if newest is None:
             self._store.answer(waiter)
@@ -120,11 +124,13 @@ class Outbox:
                 return []
             self._retry_at = None
         self._fill_window(frame_bytes_max)
+        if not self.window:
+            self._in_flight_max = WINDOW_MAX
         # A close code does not say which frame was bad, so the suspects go one by one.
         has_suspects = any(publish.strikes for publish in self.window.values())
         frames = []
         for ack_id, publish in list(self.window.items()):
-            if has_suspects and self.in_flight:
+            if len(self.in_flight) >= (1 if has_suspects else self._in_flight_max):
                 break
             if publish.strikes > 1:
                 self._fail(self.window.pop(ack_id), "Unknown", UNREADABLE)
@@ -159,6 +165,9 @@ class Outbox:
 
     def on_session_lost(self, tombstone: Frame | None) -> None:
         """Leaves only those messages in the window that the next session can send."""
+        if self._retries:
+            self._in_flight_max = max(1, self._in_flight_max // SLOWDOWN)
+            self._retry_at = None
         executed = tombstone.get("executed", []) if tombstone else []
         for ack_id in list(self.window):
             if any(first <= ack_id <= last for first, last in executed):
@@ -221,7 +230,8 @@ class Outbox:
 
     def _fail(self, publish: Publish, error: str, reason: str) -> None:
         if publish.id not in self._publishers:
-            log.warning(
+            log_later(
+                logging.WARNING,
                 "A message to %s has failed, and waits in client.failed(). %s: %s",
                 from_json(publish.frame)["group"],
                 error,

@@ -1,20 +1,24 @@
 """Readers, which take messages from the store, and never from the socket."""
 
-import functools
 import inspect
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import Future
 from typing import Any, Self, TypeVar
 
-from .._errors import Closed, Refused
+from .._errors import Closed, Refused, StoreError
 from .._message import MESSAGE_ID_KEY, decode_data, from_json
 from .._threads import blocking, log, run_blocking
+from .answer import Answer
 from .caller import Caller, deadline_after
 from .inbox import DIRECT, Entry
 
 T = TypeVar("T")
 OnGap = Callable[[], object]
+
+# A reader syncs its progress before it returns the next message. Only a handler that is
+# quicker than this, and so has hardly done anything lasting, shares a later sync.
+QUICK_HANDLER_SECONDS = 0.001
 
 
 class Content:
@@ -49,8 +53,8 @@ class AsyncReceivedMessage(Content):
 
     async def processed(self) -> None:
         """Once this returns, the message won't come again, even after a power cut."""
-        inbox = self._caller.engine.session.inbox
-        await self._caller.call(lambda: inbox.remove(self._entry))
+        session = self._caller.engine.session
+        await self._caller.call(lambda: session.inbox.remove(self._entry))
 
 
 class ReceivedMessage(BlockingContent):
@@ -73,6 +77,7 @@ class AsyncReader:
         readers: "weakref.WeakValueDictionary[str, AsyncReader]",
         name: str,
         on_gap: OnGap | None,
+        join: Callable[[], None] = lambda: None,
     ) -> None:
         self.gaps = 0
         """How often this reader has come to a place where messages may be missing."""
@@ -82,10 +87,14 @@ class AsyncReader:
         self._name = name
         self._on_gap = on_gap
         self._in_hand: Entry | None = None
-        self._opening: Future[None] | None = None
+        self._processed: Entry | None = None
+        """It outlasts a cancelled call, which may not have removed it yet."""
+        self._quick_until = 0.0
+        self._join = join
         self._is_closed = False
         self._is_reading = False
         self._claim()
+        self._opening: Answer[None] | None = caller.engine.submit(join)
 
     async def get(self, timeout: float | None = None) -> AsyncReceivedMessage:
         """Marks the previous message as processed, and returns the next.
@@ -143,11 +152,12 @@ class AsyncReader:
         try:
             self._is_reading = True
             while True:
-                take = functools.partial(self._take, self._in_hand)
-                entry = await self._until(take, deadline)
+                self._processed = self._in_hand or self._processed
+                entry = await self._until(self._take, deadline)
                 if entry.frame is None:
                     await self._report_gap()
                 self._in_hand = entry
+                self._quick_until = time.monotonic() + QUICK_HANDLER_SECONDS
                 if entry.frame is not None:
                     return entry
         except Refused:
@@ -156,9 +166,9 @@ class AsyncReader:
         finally:
             self._is_reading = False
 
-    def _take(self, processed: Entry | None) -> Entry | None:
-        if processed:
-            self._session.inbox.remove(processed)
+    def _take(self) -> Entry | None:
+        if self._processed:
+            self._session.inbox.remove(self._processed)
         if not self._session.groups.is_readable(self._name):
             return None
         entry = self._session.inbox.first(self._name)
@@ -168,28 +178,35 @@ class AsyncReader:
 
     async def _until(self, look: Callable[[], T | None], deadline: float) -> T:
         """Returns the first true result of `look`, which it calls after each change."""
-        watchers = self._session.inbox.watchers
+        engine = self._caller.engine
 
-        def look_or_watch() -> T | Future[None]:
+        def look_or_watch() -> T | Answer[None]:
+            # The watch begins first, because a signal handler can let a step run here.
+            watchers = self._session.inbox.watchers
+            change = watchers.get(self._name)
+            if change is None or change.is_given:
+                change = watchers[self._name] = engine.expect()
             if self._is_closed:
                 raise Closed("The reader is closed.")
-            if result := look():
-                return result
-            change = self._caller.engine.future()
-            watchers[change] = self._name
-            return change
+            return look() or change
 
-        if self._opening:
-            await self._caller.wait(self._opening)
-            self._opening = None
+        must_sync = engine.is_durable and time.monotonic() > self._quick_until
         while True:
-            result = await self._caller.call_directly(look_or_watch)
-            if not isinstance(result, Future):
-                return result
             try:
+                if self._opening:
+                    await self._caller.wait(self._opening)
+                    self._opening = None
+                call = self._caller.call if must_sync else self._caller.call_directly
+                result = await call(look_or_watch)
+                if not isinstance(result, Answer):
+                    return result
+                must_sync = False
                 await self._caller.wait(result, deadline)
-            finally:
-                watchers.pop(result, None)
+            except StoreError as error:
+                # A reader waits for a full disk as it does for the network.
+                self._opening = engine.submit(self._join)
+                if time.monotonic() > deadline:
+                    raise TimeoutError from error
 
     async def _report_gap(self) -> None:
         log.warning("Messages to %s may be missing", self._name or "this client")

@@ -2,13 +2,14 @@
 waits or touches the network.
 """
 
+import logging
 import secrets
 import time
 from dataclasses import dataclass
 
 from .._errors import AccessDenied
 from .._message import to_json
-from .._threads import log
+from .answer import log_later
 from .groups import Groups
 from .inbox import DIRECT, Inbox
 from .outbox import Outbox
@@ -49,19 +50,25 @@ class State:
 class Session:
     def __init__(self, store: Store, queue_max: int) -> None:
         self._store = store
+        self._queue_max = queue_max
+        self._late_rights: dict[str, float] = {}
+        """The rights of resumes that have timed out, and until when they may arrive."""
+        self.load()
+
+    def load(self) -> None:
+        """Goes back to the last commit."""
+        store = self._store
         self.state = State(**store.load("session").get("state", {}))
         if self.state.keys:
             self.state.ack_id += RESTART_ID_GAP + secrets.randbelow(RESTART_ID_GAP)
         self.inbox = Inbox(store)
-        self.outbox = Outbox(store, queue_max, self._next_ack_id)
+        self.outbox = Outbox(store, self._queue_max, self._next_ack_id)
         self.groups = Groups(store, self.inbox, self._next_ack_id)
         self.can_resume = self.state.keys is not None
         self.is_attached = False
         """True while a socket has the session."""
         self.wants_rights = False
         """True from a `Forbidden` until the link has fetched a new token."""
-        self._late_rights: dict[str, float] = {}
-        """The rights of resumes that have timed out, and until when they may arrive."""
         self._owes_sequence_ack = False
 
     @property
@@ -125,7 +132,7 @@ class Session:
 
     def on_lost(self, tombstone: Frame | None) -> None:
         """Keeps the keys, so that a restart can ask for the tombstone again."""
-        log.info("The session %s is lost", self.connection_id)
+        log_later(logging.INFO, "The session %s is lost", self.connection_id)
         self.can_resume = False
         self._late_rights.clear()
         self.outbox.on_session_lost(tombstone)

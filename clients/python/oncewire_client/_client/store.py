@@ -5,10 +5,10 @@ import json
 import os
 import sqlite3
 from collections.abc import Iterator
-from concurrent.futures import Future
 from typing import Any
 
 from .._errors import StoreError
+from .answer import Answer
 
 APPLICATION_ID = int.from_bytes(b"Once")
 VERSION = 2
@@ -46,11 +46,11 @@ class Store:
         self.execute_many = self._database.executemany
         self.close = self._database.close
         self._synced_changes = 0
-        self._answers: list[tuple[Future[Any], object]] = []
+        self._answers: list[tuple[Answer[Any], object]] = []
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[None]:
-        """After an exception the store must be closed, which rolls it back."""
+        """After an exception, call `roll_back` or `close`."""
         has_unsynced = self._database.total_changes > self._synced_changes
         self.execute("PRAGMA synchronous = FULL")
         self.execute("BEGIN")
@@ -61,6 +61,10 @@ class Store:
         self.execute("COMMIT")
         self.execute("PRAGMA synchronous = NORMAL")
         self._synced_changes = self._database.total_changes
+
+    def roll_back(self) -> None:
+        self._database.rollback()
+        self._answers.clear()
 
     def load(self, kind: str) -> dict[str, Any]:
         rows = self.execute("SELECT name, value FROM state WHERE kind = ?", [kind])
@@ -77,16 +81,13 @@ class Store:
             [kind, name, json.dumps(value, default=vars)],
         )
 
-    def answer(self, future: Future[Any], result: object = None) -> None:
-        """Gives a future its result or exception, once this transaction is committed."""
-        self._answers.append((future, result))
+    def answer(self, answer: Answer[Any], result: object = None) -> None:
+        """Gives a result or an exception, once this transaction is committed."""
+        self._answers.append((answer, result))
 
     def release_answers(self) -> None:
-        for future, result in self._answers:
-            if isinstance(result, Exception):
-                future.set_exception(result)
-            else:
-                future.set_result(result)
+        for answer, result in self._answers:
+            answer.give(result)
         self._answers.clear()
 
 
