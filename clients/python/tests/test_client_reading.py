@@ -342,3 +342,11 @@ def test_the_async_form(device, admin):
         assert await waiting == "ended"
 
     asyncio.run(asyncio.wait_for(main(), PATIENCE_SECONDS))
+
+
+def test_a_refused_join_is_logged_because_nobody_may_be_reading(device, caplog):
+    device.claims["roles"] = ["webpubsub.sendToGroup"]
+    reader = device.connect().group("fleet")
+    with pytest.raises(Unauthorized):
+        reader.joined()
+    assert "can't join fleet. Forbidden" in caplog.text

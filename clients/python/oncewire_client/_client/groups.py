@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from .._message import to_json
+from .._threads import log
 from .inbox import Inbox
 from .place import Place, parse_position
 from .store import Store
@@ -328,6 +329,8 @@ class Groups:
         else:
             self._second_tries.discard(group.name)
             self._errors[group.name] = (error, reason)
+            # A group that is joined only for presence has no loop that would raise.
+            log.warning("The client can't join %s. %s: %s", group.name, error, reason)
             if group.rewind:
                 # This reader got nothing, so the next one's rewind must still apply.
                 group.has_had_reader = False
