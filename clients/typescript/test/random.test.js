@@ -3,12 +3,11 @@
  * selects other worlds, and `ONCEWIRE_FULL_SIZE=1` more of them. A seed repeats the steps, but not their timing.
  */
 import { after, describe, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 
 import { Hub } from "oncewire-client/server";
 
 import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
-import { KINDS } from "./random/steps.js";
+import { disturb, KINDS } from "./random/steps.js";
 import { CONFIG, IS_FULL_SIZE, numbers } from "./support/scene.js";
 
 const SEED = process.env.ONCEWIRE_SEED ?? 1;
@@ -16,20 +15,9 @@ const WORLDS = IS_FULL_SIZE ? 480 : 36;
 /** A world mostly waits. */
 const WORLDS_AT_ONCE = 36;
 const ROUNDS = 4;
-const STEPS_PER_ROUND = 10;
-const PAUSES_MS = [0, 0, 10, 50, 200, 1_200];
 
 const gateway = await Gateway.start({ after }, { toml: CONFIG });
 const hub = new Hub("chat", gateway.connectionString, { retrySeconds: 240 });
-
-async function disturb(world, steps) {
-  const { dice, groups } = world;
-  for (const _ of numbers(STEPS_PER_ROUND)) {
-    await dice.pick(steps)(world);
-    await world.send(groups);
-    await sleep(dice.pick(PAUSES_MS));
-  }
-}
 
 async function run(t, world, steps) {
   await world.start(t);

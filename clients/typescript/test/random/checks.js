@@ -4,7 +4,13 @@ import assert from "node:assert/strict";
 /** `calls` are the client's publishes to one group, in order, each with its `outcome`. */
 export function checkPublishes(calls, log, mayBeRefused) {
   const copiesOf = ({ id }) => log.filter((other) => other.id === id).length;
-  const allowed = { acknowledged: [1], ClosedError: [0, 1] };
+  const allowed = {
+    acknowledged: [1],
+    ClosedError: [0, 1],
+    // Only the Python client has these.
+    Unavailable: [0],
+    OutcomeUnknown: [0, 1],
+  };
   if (mayBeRefused) {
     allowed.Forbidden = [0];
     // The refusal was lost with the session, and a later publish has passed it.

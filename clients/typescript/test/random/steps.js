@@ -1,10 +1,23 @@
 /** What can happen to a world. A step takes its choices from the world's dice, however the client has behaved. */
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { until } from "../support/scene.js";
+import { numbers, until } from "../support/scene.js";
 import { ConsumerWorld } from "./consumer.js";
 import { ROUTE_FAILURES } from "./token_route.js";
 import { ACCESS, World } from "./world.js";
+
+const STEPS_PER_ROUND = 10;
+const PAUSES_MS = [0, 0, 10, 50, 200, 1_200];
+
+/** Takes one round of random steps, with messages and pauses between them. */
+export async function disturb(world, steps) {
+  const { dice, groups } = world;
+  for (const _ of numbers(STEPS_PER_ROUND)) {
+    await dice.pick(steps)(world);
+    await world.send(groups);
+    await sleep(dice.pick(PAUSES_MS));
+  }
+}
 
 function openHandle(world) {
   const { dice, groups } = world;
@@ -183,7 +196,14 @@ async function flickerRights(world) {
   cut(world);
 }
 
-const SENDS = [publish, publish, sendLarge, sendMany, sendExpiring, sendToSome];
+export const SENDS = [
+  publish,
+  publish,
+  sendLarge,
+  sendMany,
+  sendExpiring,
+  sendToSome,
+];
 const USES = [
   openHandle,
   openHandle,
@@ -193,7 +213,7 @@ const USES = [
   sendJob,
   ...SENDS,
 ];
-const FAULTS = [
+export const FAULTS = [
   cut,
   worsenLink,
   worsenLink,
@@ -204,8 +224,8 @@ const FAULTS = [
   failRoute,
   failRoute,
 ];
-const LOSSES = [loseSession, loseSession, loseSession];
-const RESTARTS = [
+export const LOSSES = [loseSession, loseSession, loseSession];
+export const RESTARTS = [
   stop,
   stop,
   stop,
@@ -215,7 +235,7 @@ const RESTARTS = [
   restart,
   restart,
 ];
-const CHANGES = [revoke, changeRights, changeRights, flickerRights];
+export const CHANGES = [revoke, changeRights, changeRights, flickerRights];
 
 /** The class and the steps of each kind of world. In the first, nothing excuses a gap. */
 export const KINDS = {
