@@ -1,10 +1,12 @@
-"""The code blocks of the two Python pages, run in an empty folder."""
+"""The code blocks of the Python pages, run in an empty folder."""
 
 import re
 import shlex
 import socket
+import sqlite3
 import sys
 import tomllib
+from contextlib import closing
 
 import postgres
 import psycopg
@@ -197,4 +199,55 @@ def test_the_job_queue_tutorial(reader):
         until(lambda: hub.get_subscription("reports")["dead"] == 1)
     assert "no such month" in reader.output(reader.block("sh", "--state dead"))[-1]
     assert reader.output(reader.block("sh", "replay")) == ["replayed dead letters: 1"]
+    assert reader.untested == []
+
+
+@pytest.mark.parametrize("reader", ["docs/tutorials/devices.md"], indirect=True)
+def test_the_devices_tutorial(reader, tmp_path):
+    """fleet.test.js runs the same programs under faults."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    for name, language, word in [
+        ("oncewire.toml", "toml", "history"),
+        ("kiosks.json", "json", "lobby"),
+        ("tokens.py", "python", "class Tokens"),
+        ("collector.py", "python", "put_subscription"),
+        ("kiosk.py", "python", "def measure"),
+        ("command.py", "python", "uuid"),
+        ("online.py", "python", "presence"),
+    ]:
+        (tmp_path / name).write_text(reader.block(language, word).replace("8000", port))
+    reader.start(reader.block("sh", "oncewire dev")).printed("client URL")
+    reader.start(reader.block("sh", "tokens.py"))
+    collector = reader.start(reader.block("sh", "collector.py"))
+    collector.printed("collecting")
+    start_kiosk = reader.block("sh", "kiosk.py")
+    kiosk = reader.start(start_kiosk)
+    collector.printed("readings.lobby")
+    kiosk.kill()
+
+    hub = Hub("kiosks", reader.connection_string)
+    hub.publish("commands.lobby", {"id": "old", "action": "explode", "deadline": 0})
+    reader.output(reader.block("sh", "command.py"))
+    output = "\n".join(reader.output(start_kiosk))
+    assert re.findall("running (explode|unlock|lock)", output) == ["unlock"]
+    kiosk = reader.start(start_kiosk)
+    kiosk.printed("running lock")
+    with closing(sqlite3.connect(tmp_path / "fleet.db")) as database:
+        query = "SELECT result FROM replies ORDER BY rowid"
+        until(lambda: len(database.execute(query).fetchall()) == 4)
+        results = [result for (result,) in database.execute(query)]
+    assert results == ["too late", "done", "rebooting", "done"]
+
+    online = reader.block("sh", "online.py")
+    expected = reader.block("text", "version").splitlines()
+    until(lambda: reader.output(online) == expected)
+
+    (tmp_path / "kiosks.json").write_text("{}")
+    hub.revoke_tokens("lobby")
+    kiosk.printed("this kiosk is locked out")
+    assert kiosk.wait() != 0
+    until(lambda: all(member.get("away") for member in hub.presence("fleet")))
+    assert reader.output(online) == ["{}"]
+    hub.close()
     assert reader.untested == []

@@ -1073,6 +1073,7 @@ test("every code block is tested; docs/architecture/testing.md has the rules", (
     page("docs/clients/oncewire-python.md"),
     page("docs/clients/oncewire-python-devices.md"),
     page("docs/tutorials/job-queue.md"),
+    page("docs/tutorials/devices.md"),
     page("docs/clients/azure-go.md"),
     page("docs/clients/azure-java.md"),
     page("docs/tutorials/testing.md"),
