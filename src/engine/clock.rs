@@ -3,7 +3,7 @@
 //! | Clock | Source | Used for |
 //! |---|---|---|
 //! | wall clock | the operating system; may jump | tokens, certificates, dates |
-//! | boot clock | the wall clock at process start, monotonic from there | the base of hub time |
+//! | boot clock | the wall clock at process start, monotonic from there | the base of hub time, and ages that belong to no hub |
 //! | hub time | the boot clock plus the log's lead | retention, time-to-live, idempotency, checkpoints |
 //!
 //! A log's lead is the amount by which its latest timestamp is ahead of the boot clock. Adding it keeps hub
@@ -12,13 +12,16 @@
 //!
 //! In a cluster, hub time also follows the timestamps in the log. All gateways therefore use the clock that
 //! is furthest ahead, and a time-to-live stamped by one means the same on the others.
+//!
+//! So hub time can be hours away from the wall clock. [`HubClock::offset`] converts every time that a user sees or
+//! gives. An age needs no conversion, because it is the difference of two readings of one monotonic clock.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use oncewire_protocol::log::{HubTime, IssueTime, Time};
+use oncewire_protocol::log::{ClockOffset, HubTime, IssueTime, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -28,6 +31,9 @@ const LOG_AHEAD_WARNING_MS: u64 = 300_000;
 /// Hub time jumps forward only if it is more than this many milliseconds behind a shared log's timestamps.
 /// Without this slack, rounding would make gateways push each other's clocks forward.
 const FOLLOW_SLACK_MS: u64 = 100;
+/// A hub keeps its offset from the wall clock while that is wrong by at most this many milliseconds. With correct
+/// clocks it thus stays 0, and a message shows the same time in every response of every gateway.
+const OFFSET_SLACK_MS: u64 = 1_000;
 
 /// Returns the wall clock time, for tokens, certificates and externally visible dates. It may jump in either
 /// direction.
@@ -112,6 +118,7 @@ impl BootClock {
             boot,
             time: OnceLock::new(),
             advanced_ms: AtomicU64::new(0),
+            offset: Mutex::default(),
         }))
     }
 }
@@ -129,6 +136,8 @@ struct HubClockState {
     time: OnceLock<HubTime>,
     /// The milliseconds by which other gateways' records have advanced this clock.
     advanced_ms: AtomicU64,
+    /// The latest result of `HubClock::offset`.
+    offset: Mutex<ClockOffset>,
 }
 
 impl HubClock {
@@ -137,6 +146,25 @@ impl HubClock {
         let time = self.0.time.get().copied().unwrap_or_default();
         time.at(self.0.boot.now())
             .plus_ms(self.0.advanced_ms.load(Ordering::Relaxed))
+    }
+
+    /// Returns the offset that converts between hub time and the wall clock, as that is set now.
+    pub fn offset(&self) -> ClockOffset {
+        self.offset_from(wall_clock)
+    }
+
+    fn offset_from(&self, read_wall_clock: impl FnOnce() -> Time) -> ClockOffset {
+        let mut offset = self.0.offset.lock();
+        // Read hub time twice, so that a pause of this thread is not taken for a jump.
+        let before = self.now();
+        let wall_time = read_wall_clock();
+        let after = self.now();
+        let expected = offset.to_hub_time(wall_time);
+        let actual = expected.max(before).min(after);
+        if expected.0.abs_diff(actual.0) > OFFSET_SLACK_MS {
+            *offset = ClockOffset::new(wall_time, actual);
+        }
+        *offset
     }
 
     /// Advances the clock to `log_time`, the latest timestamp in a log that other gateways also write. Does
@@ -233,6 +261,23 @@ mod tests {
         }
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(clock.now(), Time(10_000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_offset_follows_only_jumps_beyond_the_slack() {
+        let clock = BootClock::start(Time(5_000)).hub_clock(&hub());
+        for (wall_time, shown) in [
+            (5_000 + OFFSET_SLACK_MS, 5_000),
+            (5_000 - OFFSET_SLACK_MS, 5_000),
+            (5_001 + OFFSET_SLACK_MS, 5_001 + OFFSET_SLACK_MS),
+            (90_000, 90_000),
+            (90_001, 90_000),
+            (2_000, 2_000),
+        ] {
+            let offset = clock.offset_from(|| Time(wall_time));
+            assert_eq!(offset.to_wall_time(clock.now()), Time(shown));
+            assert_eq!(offset.to_hub_time(Time(shown)), Time(5_000));
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -283,6 +283,11 @@ impl Engine {
         &self.0.budget
     }
 
+    /// Reads the monotonic clock that stamps [`Self::recent_ends`] and [`Self::recent_refusals`].
+    pub fn now(&self) -> Time {
+        self.0.clock.now()
+    }
+
     /// Returns the sessions that ended most recently on this gateway, grouped by reason, newest first.
     pub fn recent_ends(&self) -> Vec<EndedSession> {
         self.0.recent_ends.snapshot()

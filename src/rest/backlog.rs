@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use oncewire_protocol::hub::ListedMessage;
-use oncewire_protocol::log::{MessageRef, MessageState, Offset, QueuedMessage, Time};
+use oncewire_protocol::log::{ClockOffset, MessageRef, MessageState, Offset, QueuedMessage, Time};
 use oncewire_protocol::wire::{
     GroupName, Metadata, Payload, PayloadKind, UserId, encode_rest_message,
 };
@@ -60,11 +60,12 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
         next_link: None,
     };
     let now = hub.now();
+    let clock_offset = hub.clock_offset();
     for mut listed in list.messages {
         if request.caller.is_operator() {
             abridge(&mut listed.message);
         }
-        let entry = to_entry(&listed, now).map_err(|_| RestError::unavailable())?;
+        let entry = to_entry(&listed, now, clock_offset).map_err(|_| RestError::unavailable())?;
         page.value.push(entry);
     }
     if let Some(MessageRef { offset, part }) = list.next {
@@ -188,8 +189,13 @@ fn abridge(message: &mut QueuedMessage) {
     }
 }
 
-/// Returns the JSON form of a listed message.
-fn to_entry(listed: &ListedMessage, now: Time) -> serde_json::Result<Box<RawValue>> {
+/// Returns the JSON form of a listed message. `now` is the hub's time.
+fn to_entry(
+    listed: &ListedMessage,
+    now: Time,
+    clock_offset: ClockOffset,
+) -> serde_json::Result<Box<RawValue>> {
+    let format = |time| format_time(clock_offset.to_wall_time(time));
     let message = &listed.message;
     let lease = listed.lease.as_ref();
     let cause = listed.open.and_then(|open| open.cause);
@@ -202,7 +208,7 @@ fn to_entry(listed: &ListedMessage, now: Time) -> serde_json::Result<Box<RawValu
         cause: cause.map(|cause| cause.as_str().to_owned()),
         worker: lease.and_then(|lease| Some(lease.worker.as_ref()?.to_string())),
         connection_id: lease.and_then(|lease| Some(lease.connection_id.as_ref()?.to_string())),
-        until: listed.open.map(|open| format_time(open.time)),
+        until: listed.open.map(|open| format(open.time)),
         died_at: None,
     };
     if cause.is_some() {
@@ -212,7 +218,7 @@ fn to_entry(listed: &ListedMessage, now: Time) -> serde_json::Result<Box<RawValu
     let mut json = serde_json::to_vec(&details)?;
     json.pop();
     json.push(b',');
-    let entry = encode_rest_message(&message.to_message(), &format_time(message.published_at));
+    let entry = encode_rest_message(&message.to_message(), &format(message.published_at));
     json.extend_from_slice(&entry[1..]);
     serde_json::from_slice(&json)
 }
@@ -257,7 +263,8 @@ mod tests {
             r#""cause":"deadLetter","diedAt":"1970-01-01T00:00:02.000Z","time":"1970-01-01T00:00:01.000Z","#,
             r#""revision":7,"dataType":"json","data":{"b":1.50,"a":1e400}}"#
         );
-        assert_eq!(to_entry(&listed, Time(5_999)).unwrap().get(), expected);
+        let entry = to_entry(&listed, Time(5_999), ClockOffset::default());
+        assert_eq!(entry.unwrap().get(), expected);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use axum::response::Response;
 use oncewire_protocol::hub::{Cursor, PageError, PageStart};
-use oncewire_protocol::log::{Position, Rewind, Time};
+use oncewire_protocol::log::{ClockOffset, Position, Rewind, Time};
 use oncewire_protocol::wire::{Message, encode_rest_message};
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -77,6 +77,13 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
     let CommandTarget::Hub(hub) = api.find_hub(request, would_keep_messages).await? else {
         return Err(ReadHistoryError::Page(PageError::NotKept).into());
     };
+    let clock_offset = hub.clock_offset();
+    // Time 0 selects all messages, whatever the clocks say.
+    if let PageStart::Since(since) = &mut start
+        && *since != Time(0)
+    {
+        *since = clock_offset.to_hub_time(*since);
+    }
     let page = api
         .engine
         .read_history(&hub, group.clone(), start, messages_max as usize)
@@ -90,11 +97,7 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
         _ => None,
     };
     let page = HistoryResponse {
-        value: page
-            .messages
-            .into_iter()
-            .map(to_entry)
-            .collect::<Result<_, _>>()?,
+        value: to_entries(page.messages, clock_offset)?,
         first: page.first.to_string(),
         end: page.end.to_string(),
         before: page.before.map(Position::to_text),
@@ -177,7 +180,7 @@ pub(super) fn parse_nanoseconds(text: &str) -> Option<u64> {
     Some(u64::try_from(time.unix_timestamp_nanos().max(0)).unwrap_or(u64::MAX))
 }
 
-/// Formats a time as RFC 3339, in UTC and with milliseconds.
+/// Formats a time of the wall clock as RFC 3339, in UTC and with milliseconds.
 pub fn format_time(Time(ms): Time) -> String {
     let time = OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::milliseconds(ms as i64));
     let (year, month, day) = time.to_calendar_date();
@@ -188,10 +191,18 @@ pub fn format_time(Time(ms): Time) -> String {
     )
 }
 
-/// Returns the JSON form of a message that was published at `time`.
-pub(super) fn to_entry((message, time): (Message, Time)) -> Result<Box<RawValue>, RestError> {
-    serde_json::from_slice(&encode_rest_message(&message, &format_time(time)))
-        .map_err(|_| RestError::unavailable())
+/// Returns the JSON forms of messages. Each comes with the hub's time at which it was published.
+pub(super) fn to_entries(
+    messages: Vec<(Message, Time)>,
+    clock_offset: ClockOffset,
+) -> Result<Vec<Box<RawValue>>, RestError> {
+    let mut entries = Vec::with_capacity(messages.len());
+    for (message, published_at) in messages {
+        let time = format_time(clock_offset.to_wall_time(published_at));
+        let entry = serde_json::from_slice(&encode_rest_message(&message, &time));
+        entries.push(entry.map_err(|_| RestError::unavailable())?);
+    }
+    Ok(entries)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use oncewire_protocol::hub::{SettingsError, SubscriptionStatus};
-use oncewire_protocol::log::{DeliveryRate, MessageKey, SubscriptionSettings, Time};
+use oncewire_protocol::log::{DeliveryRate, MessageKey, SubscriptionSettings};
 use serde::{Deserialize, Deserializer, Serialize};
 use url::Url;
 
@@ -54,10 +54,9 @@ pub struct SubscriptionReport {
 }
 
 impl SubscriptionReport {
-    pub(crate) fn new(status: SubscriptionStatus, now: Time) -> Self {
+    pub(crate) fn new(status: SubscriptionStatus) -> Self {
         let outstanding = status.outstanding();
         let settings = status.settings;
-        let oldest_waiting = status.oldest_waiting.unwrap_or(now);
         Self {
             name: status.name.to_string(),
             groups: settings.groups,
@@ -80,7 +79,7 @@ impl SubscriptionReport {
             delayed: status.delayed,
             dead: status.dead,
             lost: status.lost,
-            oldest_waiting_seconds: now.0.saturating_sub(oldest_waiting.0) / 1000,
+            oldest_waiting_seconds: status.oldest_waiting_seconds,
             due_retries: status.due_retries,
             oldest_due_seconds: status.oldest_due_seconds,
             stalled: status.is_stalled,

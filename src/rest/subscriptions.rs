@@ -18,7 +18,7 @@ use super::audit::RequestAudit;
 use super::body::{self, ChargedBody, MediaType, MemoryCharge, parse_fields};
 use super::commands::{ActionOutcome, execute, response_error};
 use super::error::RestError;
-use super::history::to_entry;
+use super::history::to_entries;
 use super::paging::{ChargedJson, page_response};
 use super::subscription_json::{InvalidSettings, List, NamedSettings, SubscriptionReport};
 use super::{DUPLICATE_HEADER, Request, RestApi, producers};
@@ -180,7 +180,7 @@ async fn change_response(
         StatusCode::OK
     };
     let header = outcome.is_duplicate.then_some([(DUPLICATE_HEADER, "true")]);
-    let report = SubscriptionReport::new(status, hub.now());
+    let report = SubscriptionReport::new(status);
     Ok((code, header, Json(report)).into_response())
 }
 
@@ -197,7 +197,7 @@ pub(super) async fn get(api: &RestApi, request: &Request) -> Result<Response, Re
     let hub = existing_hub(api, request).await?;
     let status = hub.subscription(request.call.subscription()?).await?;
     let status = status.ok_or(SubscriptionError::NotFound)?;
-    Ok(Json(SubscriptionReport::new(status, hub.now())).into_response())
+    Ok(Json(SubscriptionReport::new(status)).into_response())
 }
 
 /// Returns all subscriptions of a hub, sorted by name.
@@ -205,7 +205,7 @@ pub(super) async fn list(api: &RestApi, request: &Request) -> Result<Response, R
     let mut value = Vec::new();
     if let CommandTarget::Hub(hub) = api.engine.command_target(&request.call.hub).await? {
         for status in hub.subscriptions().await? {
-            value.push(SubscriptionReport::new(status, hub.now()));
+            value.push(SubscriptionReport::new(status));
         }
     }
     page_response(
@@ -253,10 +253,7 @@ pub(super) async fn pull(
         .pull(&hub, name, messages_max, wait, worker, producer)
         .await?;
     let list = List {
-        value: messages
-            .into_iter()
-            .map(to_entry)
-            .collect::<Result<_, _>>()?,
+        value: to_entries(messages, hub.clock_offset())?,
         next_link: None,
     };
     let (json, _is_within_budget) = ChargedJson::new(api, request, &list)?;

@@ -130,7 +130,7 @@ impl Export {
     }
 
     /// Returns all parts of a checkpoint for a new log in a new epoch, whose first record will have the offset `first`.
-    /// That must lie past [`Self::end`]. `now` is the wall clock's time.
+    /// That must lie past [`Self::end`]. The hub's time continues from `now`, so take that from the store's clock.
     pub fn into_checkpoint_before(mut self, first: Offset, now: Time) -> Vec<CheckpointChange> {
         let now = now.max(self.state.time());
         let downtime_ms = now.0 - self.state.time().0;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::base::ids::{AppendId, CommandId, OpenId, SessionKey};
-use super::features::exports::{BacklogRead, ClockOffset};
+use super::features::exports::BacklogRead;
 use crate::log::{
-    Body, BootId, ClientKey, CommandRecord, EndReason, FailureCertainty, HandlerReply,
+    Body, BootId, ClientKey, ClockOffset, CommandRecord, EndReason, FailureCertainty, HandlerReply,
     HandlerState, IdempotencyKey, IssueTime, LogEpoch, MessageRecord, NotificationKey, Offset,
     PageId, Permission, ProducerEpoch, PurgeTarget, Purged, Record, Rewind, Selection, Sent,
     SessionIdentity, SessionRecord, SessionToken, Settlement, SubscriptionChange,
@@ -94,7 +94,8 @@ pub enum Input {
     /// Sets the epoch of the hub's log, which is part of every position. Pass this input before any socket or
     /// command. Subscriptions deliver nothing until then.
     SetEpoch(LogEpoch),
-    /// Sets how the wall clock relates to the hub's time. Pass it before a socket if that may have changed.
+    /// Sets how the wall clock relates to the hub's time. Pass it before a socket, and now and then, because the wall
+    /// clock may jump.
     SetClockOffset(ClockOffset),
     /// [`Hub::poll_wakeup`](super::Hub::poll_wakeup) has returned `Ready`: clients have acknowledged
     /// messages, or the hub has work to do for an eviction.

@@ -225,7 +225,7 @@ impl Hub {
                 features.on_epoch(ctx);
                 self.epoch = epoch;
             }
-            Input::SetClockOffset(offset) => ctx.shared.clock_offset = offset,
+            Input::SetClockOffset(offset) => sessions::suspension::set_clock_offset(ctx, offset),
             Input::EndAllSessions => end::end_all_sessions(ctx),
             Input::AppendFailed { append, certainty } => {
                 dispatcher.on_append_failed(append, certainty)

@@ -42,6 +42,28 @@ impl HubTime {
     }
 }
 
+/// The amount by which the wall clock is ahead of a hub's time, in milliseconds. It converts the times that users see
+/// or give. It differs between gateways and changes with the wall clock, so the fold never uses it (R5).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ClockOffset(i64);
+
+impl ClockOffset {
+    /// Takes readings of both clocks at the same moment.
+    pub fn new(wall_time: Time, hub_time: Time) -> Self {
+        Self(wall_time.0.wrapping_sub(hub_time.0).cast_signed())
+    }
+
+    /// Converts a reading of the hub's clock. A result before 1970 becomes 1970.
+    pub fn to_wall_time(self, hub_time: Time) -> Time {
+        Time(hub_time.0.saturating_add_signed(self.0))
+    }
+
+    /// Converts a reading of the wall clock. A result before 1970 becomes 1970.
+    pub fn to_hub_time(self, wall_time: Time) -> Time {
+        Time(wall_time.0.saturating_add_signed(self.0.saturating_neg()))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

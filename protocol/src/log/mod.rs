@@ -56,7 +56,7 @@ pub use checkpoint::{
     decode_revocations, encode_history_page, encode_requests, encode_revocations,
 };
 pub(crate) use counter_set::CounterSet;
-pub use hub_time::HubTime;
+pub use hub_time::{ClockOffset, HubTime};
 pub use ownership::Ownership;
 pub use page::{DecodedPage, Extent, ExtentId, Item, Page, PageId};
 pub use position::Position;

@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
 use oncewire_protocol::hub::{ClientState, SessionSummary};
-use oncewire_protocol::log::{Audience, Selection};
+use oncewire_protocol::log::{Audience, ClockOffset, Selection};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 
 use super::access::Caller;
@@ -27,16 +27,14 @@ pub(super) async fn show(
 ) -> Result<Json<ConnectionDetails>, RestError> {
     let Path((hub, id)) = path.map_err(|_| no_such_connection())?;
     let name = parse_hub_name(&hub)?;
-    let details = find_hub(&engine, &name)
-        .await?
-        .session_details(ConnectionId::new(&id))
-        .await;
+    let hub = find_hub(&engine, &name).await?;
+    let details = hub.session_details(ConnectionId::new(&id)).await;
     let (session, groups) = details
         .map_err(|_| RestError::unavailable())?
         .ok_or_else(no_such_connection)?;
     let group_names = groups.iter().map(ToString::to_string).collect();
     Ok(Json(ConnectionDetails {
-        connection: connection_row(&name, &session),
+        connection: connection_row(&name, &session, hub.clock_offset()),
         user_id: session.user_id.as_ref().map(|id| id.as_str().to_owned()),
         group_names,
     }))
@@ -118,7 +116,12 @@ pub(super) fn display_user(session: &SessionSummary) -> Option<String> {
 }
 
 /// Converts a session's summary into its form in a response.
-pub(super) fn connection_row(hub: &HubName, session: &SessionSummary) -> Connection {
+pub(super) fn connection_row(
+    hub: &HubName,
+    session: &SessionSummary,
+    clock_offset: ClockOffset,
+) -> Connection {
+    let format = |time| format_time(clock_offset.to_wall_time(time));
     let times = session.socket_times;
     Connection {
         hub: hub.to_string(),
@@ -126,8 +129,8 @@ pub(super) fn connection_row(hub: &HubName, session: &SessionSummary) -> Connect
         user: display_user(session),
         subprotocol: session.subprotocol.name().map(str::to_owned),
         state: state_name(session).to_owned(),
-        connected_at: times.map(|times| format_time(times.attached_at())),
-        last_heard_at: times.map(|times| format_time(times.heard_at())),
+        connected_at: times.map(|times| format(times.attached_at())),
+        last_heard_at: times.map(|times| format(times.heard_at())),
         node: session.node.as_ref().map(ToString::to_string),
         groups: session.groups,
         outbox_messages: session.outbox_messages,

@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 use super::connection::{self, display_user, parse_hub_name};
 use super::responses::{Connection, EndedSession, Group, HubAudit, List, RefusalRow, Subscription};
 use crate::admin::backlog_fill_ratio;
-use crate::engine::{Engine, HubHandle, ScanThrottle, wall_clock};
+use crate::engine::{Engine, HubHandle, ScanThrottle};
 use crate::query::{Parameter, parameters};
 use crate::rest::{RestError, SubscriptionReport};
 use crate::telemetry::{LabelValue as _, SessionEnd};
@@ -52,6 +52,7 @@ pub(super) async fn connections(
     let mut top_rows = TopRows::new(query.limit);
     let is_complete = scan_with_timeout(async {
         for (name, hub) in lists.hubs(&query) {
+            let clock_offset = hub.clock_offset();
             let visit = |session: SessionSummary| {
                 let user = display_user(&session);
                 if query.matches_session(&session.connection_id, user.as_deref()) {
@@ -66,7 +67,7 @@ pub(super) async fn connections(
                         user,
                         session.connection_id.clone(),
                     );
-                    top_rows.offer(sort_key, &name, session);
+                    top_rows.offer(sort_key, &name, (session, clock_offset));
                 }
             };
             hub.list_sessions(&mut throttle, query.group.as_ref(), visit)
@@ -76,9 +77,11 @@ pub(super) async fn connections(
         Some(())
     })
     .await;
-    Json(top_rows.into_list(is_complete, |hub, session| {
-        connection::connection_row(hub, &session)
-    }))
+    Json(
+        top_rows.into_list(is_complete, |hub, (session, clock_offset)| {
+            connection::connection_row(hub, &session, clock_offset)
+        }),
+    )
 }
 
 /// Handles `GET /admin/api/groups`. The largest group comes first.
@@ -128,7 +131,7 @@ pub(super) async fn subscriptions(
     .await;
     Json(top_rows.into_list(is_complete, |hub, status| Subscription {
         hub: hub.to_string(),
-        report: SubscriptionReport::new(status, wall_clock()),
+        report: SubscriptionReport::new(status),
     }))
 }
 
@@ -172,7 +175,7 @@ pub(super) async fn ended_sessions(
     State(lists): State<Arc<Lists>>,
     query: ListQuery,
 ) -> Json<List<EndedSession>> {
-    let now = wall_clock();
+    let now = lists.engine.now();
     let mut top_rows = TopRows::new(query.limit);
     for (index, end) in lists.engine.recent_ends().into_iter().enumerate() {
         if query.matches_hub(&end.hub)
@@ -197,7 +200,7 @@ pub(super) async fn refusals(
     query: ListQuery,
 ) -> Json<List<RefusalRow>> {
     let hubs = lists.engine.recent_refusals();
-    let now = wall_clock();
+    let now = lists.engine.now();
     let mut top_rows = TopRows::new(query.limit);
     for (hub, refusals) in hubs.iter().filter(|(hub, _)| query.matches_hub(hub)) {
         for (index, refused) in refusals.entries().iter().enumerate() {

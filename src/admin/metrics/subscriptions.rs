@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 
 use crate::admin::backlog_fill_ratio;
-use crate::engine::{Engine, wall_clock};
+use crate::engine::Engine;
 
 /// Maximum number of subscriptions, of all hubs together, that have their own series.
 const LABELLED_SUBSCRIPTIONS_MAX: usize = 1000;
@@ -99,7 +99,7 @@ impl SubscriptionMetrics {
         gauge(
             "oldest_waiting_seconds",
             "Age of the oldest message that has not been delivered yet, or 0",
-            |status| oldest_waiting_seconds(status) as f64,
+            |status| status.oldest_waiting_seconds as f64,
         );
         gauge(
             "due_retries",
@@ -196,12 +196,6 @@ impl SubscriptionMetrics {
     }
 }
 
-fn oldest_waiting_seconds(status: &SubscriptionStatus) -> u64 {
-    status
-        .oldest_waiting
-        .map_or(0, |time| wall_clock().0.saturating_sub(time.0) / 1000)
-}
-
 #[cfg(test)]
 mod tests {
     use oncewire_protocol::log::{LogEpoch, Offset, Position, SubscriptionSettings};
@@ -223,6 +217,7 @@ mod tests {
             waiting: 0,
             held: 0,
             oldest_waiting: None,
+            oldest_waiting_seconds: 0,
             leased: 0,
             delayed: 0,
             due_retries: 0,

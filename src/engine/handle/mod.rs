@@ -16,7 +16,9 @@ use oncewire_protocol::hub::{
     Action, Hub, Input, NewToken, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
     TombstoneLookup,
 };
-use oncewire_protocol::log::{BootId, HandlerState, LogEpoch, Offset, Rewind, SessionToken, Time};
+use oncewire_protocol::log::{
+    BootId, ClockOffset, HandlerState, LogEpoch, Offset, Rewind, SessionToken, Time,
+};
 use oncewire_protocol::session::{Account, Principal};
 use oncewire_protocol::wire::{ConnectionId, HubName, ReconnectionToken, Subprotocol, UserId};
 use tokio::sync::oneshot;
@@ -82,6 +84,11 @@ impl HubHandle {
     /// Returns the hub's time, on which the timestamps of its messages are based.
     pub fn now(&self) -> Time {
         self.0.clock.now()
+    }
+
+    /// Returns the offset that converts between the hub's times and those that users see or give.
+    pub fn clock_offset(&self) -> ClockOffset {
+        self.0.clock.offset()
     }
 
     /// Starts a session with a socket attached. Returns once the session is in the log. If its user has

@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use oncewire_protocol::hub::{Refusals, RefusedRequest};
+use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 
-use crate::engine::wall_clock;
+use crate::engine::clock::BootClock;
 use crate::telemetry::KeyedLogThrottle;
 
 /// The number of hubs whose refusals are kept. A further one replaces the hub whose latest refusal is the oldest.
@@ -21,9 +22,8 @@ const LOG_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) struct RecentRefusals(Arc<Mutex<VecDeque<(HubName, Refusals)>>>);
 
 impl RecentRefusals {
-    fn add(&self, hub: &HubName, refusals: &[RefusedRequest]) {
-        // A hub's own clock does not follow a step of the wall clock.
-        let time = wall_clock();
+    /// `time` is the boot clock's, because the times of different hubs can't be compared.
+    fn add(&self, hub: &HubName, refusals: &[RefusedRequest], time: Time) {
         let mut hubs = self.0.lock();
         let index = hubs.iter().position(|(name, _)| name == hub);
         let known = index.and_then(|index| hubs.remove(index));
@@ -47,6 +47,7 @@ impl RecentRefusals {
 pub(crate) struct RefusalReporter {
     hub: HubName,
     recent: RecentRefusals,
+    clock: BootClock,
     /// The start of the current `LOG_PERIOD`, and the refusals since then.
     period: Option<(Instant, Refusals)>,
     /// Counts the refusals that were not logged, by kind.
@@ -54,10 +55,15 @@ pub(crate) struct RefusalReporter {
 }
 
 impl RefusalReporter {
-    pub(crate) fn new(hub: &HubName, recent: &RecentRefusals) -> Self {
+    pub(in crate::engine) fn new(
+        hub: &HubName,
+        recent: &RecentRefusals,
+        clock: &BootClock,
+    ) -> Self {
         Self {
             hub: hub.clone(),
             recent: recent.clone(),
+            clock: clock.clone(),
             period: None,
             unlogged: KeyedLogThrottle::new("further requests were refused"),
         }
@@ -69,7 +75,7 @@ impl RefusalReporter {
         if refusals.is_empty() {
             return;
         }
-        self.recent.add(&self.hub, refusals);
+        self.recent.add(&self.hub, refusals, self.clock.now());
         if should_log() {
             for refused in refusals {
                 self.log(refused, Instant::now());
@@ -111,7 +117,6 @@ impl RefusalReporter {
 #[cfg(test)]
 mod tests {
     use oncewire_protocol::hub::{REFUSALS_MAX, RequestSummary};
-    use oncewire_protocol::log::Time;
     use oncewire_protocol::wire::{AckError, ConnectionId, ErrorName};
 
     use super::*;
@@ -139,9 +144,9 @@ mod tests {
     fn the_refusals_of_a_hub_and_the_hubs_stop_growing_at_their_limits() {
         let recent = RecentRefusals::default();
         for number in 1..=2 * HUBS_MAX {
-            recent.add(&hub(number), &[forbidden("event", 0)]);
+            recent.add(&hub(number), &[forbidden("event", 0)], Time(0));
             for name in ["a", "b", "c", "d", "e", "f"] {
-                recent.add(&hub(0), &[forbidden(name, number)]);
+                recent.add(&hub(0), &[forbidden(name, number)], Time(0));
             }
         }
         let hubs = recent.snapshot();
@@ -152,7 +157,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_one_kind_hides_no_other_and_is_logged_again_in_the_next_period() {
-        let mut reporter = RefusalReporter::new(&hub(0), &RecentRefusals::default());
+        let clock = BootClock::start(Time(0));
+        let mut reporter = RefusalReporter::new(&hub(0), &RecentRefusals::default(), &clock);
         let start = Instant::now();
         let mut lines = 0;
         for user in 0..1_000 {

@@ -9,7 +9,8 @@ use oncewire_protocol::log::{EndReason, Time};
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use parking_lot::Mutex;
 
-use crate::engine::{EngineState, wall_clock};
+use crate::engine::EngineState;
+use crate::engine::clock::BootClock;
 use crate::telemetry::{
     Counters, LabelValue as _, LogThrottle, SessionEnd, truncate_with_ellipsis,
 };
@@ -23,7 +24,7 @@ pub const USER_BYTES_SHOWN_MAX: usize = 256;
 /// A session that has ended.
 #[derive(Debug, Clone)]
 pub struct EndedSession {
-    /// The wall clock time at which the session ended.
+    /// The time at which the session ended, by [`Engine::now`](crate::engine::Engine::now).
     pub ended_at: Time,
     /// The session's hub.
     pub hub: HubName,
@@ -40,7 +41,7 @@ pub struct EndedSession {
 pub(crate) struct RecentSessionEnds(Arc<Mutex<BTreeMap<usize, VecDeque<EndedSession>>>>);
 
 impl RecentSessionEnds {
-    fn add(&self, hub: &HubName, ended: &SessionEnded, reason: SessionEnd) {
+    fn add(&self, hub: &HubName, ended: &SessionEnded, reason: SessionEnd, now: Time) {
         let user = ended
             .user_id
             .as_ref()
@@ -48,7 +49,7 @@ impl RecentSessionEnds {
         let hub = hub.clone();
         let connection_id = ended.connection_id.clone();
         let entry = EndedSession {
-            ended_at: wall_clock(),
+            ended_at: now,
             hub,
             connection_id,
             user,
@@ -74,6 +75,7 @@ pub(crate) struct SessionEndReporter {
     /// The log throttle for evictions. It is process-wide, like the memory budget.
     eviction_throttle: LogThrottle,
     recent_ends: RecentSessionEnds,
+    clock: BootClock,
 }
 
 impl SessionEndReporter {
@@ -86,6 +88,7 @@ impl SessionEndReporter {
             rollback_throttle: throttle("sessions ended for an unknown sequence id"),
             eviction_throttle: engine.eviction_throttle.clone(),
             recent_ends: engine.recent_ends.clone(),
+            clock: engine.clock.clone(),
         }
     }
 
@@ -112,7 +115,8 @@ impl SessionEndReporter {
         } = ended;
         let (label, closed_by) = classify_end(*reason);
         self.counters.sessions_ended.inc(label);
-        self.recent_ends.add(&self.hub, ended, label);
+        self.recent_ends
+            .add(&self.hub, ended, label, self.clock.now());
         let hub = &self.hub;
         let reason = label.as_str();
         let user = user_id.as_ref().map(|user| user.as_str());

@@ -22,7 +22,7 @@ use oncewire_protocol::wire::HubName;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::engine::{EventHandlers, account_of};
+use crate::engine::{EventHandlers, HubClock, account_of};
 
 /// The maximum number of notifications in flight from one queue, besides those that its pool admits to the
 /// reserve. The rest wait without a task.
@@ -40,6 +40,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The in-flight event handler calls and queued notifications of one hub.
 pub(super) struct HandlerCalls {
     hub: HubName,
+    /// Converts the time of each event to the wall clock, once, so that its retries carry the same time.
+    clock: HubClock,
     handlers: Arc<dyn EventHandlers>,
     /// Signals that the handler configuration was replaced.
     config_changes: watch::Receiver<u64>,
@@ -70,13 +72,14 @@ pub(super) enum CallResult {
 }
 
 impl HandlerCalls {
-    pub(super) fn new(hub: HubName, handlers: Arc<dyn EventHandlers>) -> Self {
+    pub(super) fn new(hub: HubName, clock: HubClock, handlers: Arc<dyn EventHandlers>) -> Self {
         let (results_tx, results_rx) = mpsc::unbounded_channel();
         let mut config_changes = handlers.config_changes();
         // Make the hub receive the initial configuration as a change.
         config_changes.mark_changed();
         Self {
             hub,
+            clock,
             handlers,
             config_changes,
             disconnected: NotificationQueue::new(),
@@ -166,7 +169,8 @@ impl HandlerCalls {
         inputs
     }
 
-    pub(super) fn send_user_event(&self, call: CallId, event: UserEvent) {
+    pub(super) fn send_user_event(&self, call: CallId, mut event: UserEvent) {
+        event.time = self.clock.offset().to_wall_time(event.time);
         let account = account_of(&self.hub, &event.subject);
         let handlers = Arc::clone(&self.handlers);
         let replies = Arc::clone(&self.replies);
@@ -190,17 +194,20 @@ impl HandlerCalls {
         });
     }
 
-    pub(super) fn notify_connected(&self, connected: ConnectedEvent) {
+    pub(super) fn notify_connected(&self, mut connected: ConnectedEvent) {
+        connected.time = self.clock.offset().to_wall_time(connected.time);
         self.handlers.connected(&self.hub, connected);
     }
 
-    pub(super) fn queue_disconnected(&mut self, disconnected: Disconnected) {
+    pub(super) fn queue_disconnected(&mut self, mut disconnected: Disconnected) {
+        disconnected.time = self.clock.offset().to_wall_time(disconnected.time);
         let account = account_of(&self.hub, &disconnected.subject);
         self.disconnected.push(account, disconnected);
         self.start_notifications();
     }
 
-    pub(super) fn queue_presence_event(&mut self, event: PresenceNotification) {
+    pub(super) fn queue_presence_event(&mut self, mut event: PresenceNotification) {
+        event.time = self.clock.offset().to_wall_time(event.time);
         let account = account_of(&self.hub, &event.subject);
         self.presence_events.push(account, event);
         self.start_notifications();

@@ -27,8 +27,8 @@ use futures_util::future::{BoxFuture, FutureExt, OptionFuture};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll, StreamExt};
 use oncewire_protocol::driver::HubDriver;
 use oncewire_protocol::hub::{
-    self, AppendId, Attachment, ClockOffset, CommandError, CommandId, CommandOutcome, Hub, Input,
-    OpenError, OpenId, Output, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
+    self, AppendId, Attachment, CommandError, CommandId, CommandOutcome, Hub, Input, OpenError,
+    OpenId, Output, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
 };
 use oncewire_protocol::log::{
     Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
@@ -56,6 +56,8 @@ pub(super) const INBOX_INPUTS_MAX: usize = 1024;
 pub(super) const ITERATION_INPUTS_MAX: usize = 256;
 /// After an iteration of this length, the task lets others run. In milliseconds.
 const LONG_ITERATION_MS: u64 = 2;
+/// How often a busy hub looks for a jump of the wall clock, in milliseconds. An idle one looks when it wakes up.
+const CLOCK_OFFSET_PERIOD_MS: u64 = 1_000;
 
 /// The sending side of a hub's inbox. The hub ends when all senders are dropped.
 pub(super) type Inbox = mpsc::Sender<HubMessage>;
@@ -167,6 +169,8 @@ pub(super) struct HubTask {
     name: HubName,
     log: Arc<dyn Log>,
     clock: HubClock,
+    /// The time from which the next iteration tells the hub its offset from the wall clock.
+    clock_offset_due_at: Time,
     compactor: Compactor,
     counts: Arc<LiveCounts>,
     /// True if the hub was started before its rules could be appended, and does not have them yet.
@@ -255,14 +259,19 @@ impl HubTask {
             name: name.clone(),
             log: Arc::clone(log),
             clock: clock.clone(),
+            clock_offset_due_at: Time::default(),
             compactor,
             counts: Arc::clone(&counts),
             awaits_rules: Arc::default(),
             start_events: Some(start_events_tx),
             session_ends: SessionEndReporter::new(name, &engine.0),
-            refusals: RefusalReporter::new(name, &engine.0.recent_refusals),
+            refusals: RefusalReporter::new(name, &engine.0.recent_refusals, &engine.0.clock),
             replay: engine.0.replay_progress.register(replay.start, replay.end),
-            calls: HandlerCalls::new(name.clone(), Arc::clone(engine.event_handlers())),
+            calls: HandlerCalls::new(
+                name.clone(),
+                clock.clone(),
+                Arc::clone(engine.event_handlers()),
+            ),
             config,
             loops_behind: write_queue.loops_behind(),
             tail: log.tail(replay.start),
@@ -388,6 +397,9 @@ impl HubTask {
             self.apply_rate_limits();
             self.report_writers();
             let now = self.clock.now();
+            if now >= self.clock_offset_due_at {
+                self.apply_clock_offset(now);
+            }
             for message in messages.drain(..) {
                 self.handle_message(now, message);
             }
@@ -572,13 +584,19 @@ impl HubTask {
         }
     }
 
+    /// Tells the hub its offset from the wall clock, by which tokens expire.
+    fn apply_clock_offset(&mut self, now: Time) {
+        self.clock_offset_due_at = now.plus_ms(CLOCK_OFFSET_PERIOD_MS);
+        let offset = self.clock.offset();
+        self.driver.handle(now, Input::SetClockOffset(offset));
+    }
+
     fn handle_message(&mut self, now: Time, message: HubMessage) {
         match message {
             HubMessage::Input(input) => self.driver.handle(now, input),
             HubMessage::Open(open_id, input, reply) => {
                 self.pending_opens.insert(open_id, reply);
-                let offset = ClockOffset::new(super::wall_clock(), now);
-                self.driver.handle(now, Input::SetClockOffset(offset));
+                self.apply_clock_offset(now);
                 self.driver.handle(now, input);
             }
             HubMessage::Command(command, span, reply) => {

@@ -131,6 +131,18 @@ impl NatsStore {
         connection.unless_denied(open).await
     }
 
+    /// Reads the clock of NATS, with which all gateways must agree. Command-line tools use it in place of their own
+    /// machine's, which nothing checks: a hub's time never goes back, so a clock that is ahead would stay in it.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond, or does not tell its time.
+    pub async fn now(&self) -> Result<Time, StoreError> {
+        let stream = StreamKind::Heartbeats.stream(&self.connection);
+        let info = self.connection.with_retries(|| stream.info()).await?;
+        let time = info.and_then(|info| info.server_time());
+        time.ok_or_else(|| misconfigured(format!("NATS tells no time for stream {}", stream.name)))
+    }
+
     /// Returns true if a gateway may be running: one answers a probe, or all probes fail or time out. Returns
     /// false only if NATS reports that no gateway listens for probes.
     pub async fn has_gateways(&self) -> bool {

@@ -42,5 +42,4 @@ pub use super::subscriptions::status::{
 };
 pub use super::subscriptions::sweep::Sweep;
 pub use super::subscriptions::workers::WORKERS_MAX;
-pub use super::tokens::session::ClockOffset;
 pub use super::tombstones::{TOMBSTONE_SECONDS, TOMBSTONES_PER_CHUNK_MAX, TombstoneLookup};

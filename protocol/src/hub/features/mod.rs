@@ -50,13 +50,12 @@ use std::sync::Arc;
 use super::base::config::HubConfig;
 use super::base::ids::SessionKey;
 use super::base::log_state::LogState;
-use crate::log::Proposer;
+use crate::log::{ClockOffset, Proposer};
 use crate::session::MemoryBudget;
 use hooks::Feature;
 use reports::pending::Reports;
 use streams::end_queue::EndQueue;
 use subscriptions::backpressure::Backpressure;
-use tokens::session::ClockOffset;
 
 /// The local state that several features use, and that is therefore in the `LiveContext`.
 #[derive(Debug)]

@@ -36,8 +36,8 @@ use super::base::verdict::{IgnoreReason, Verdict};
 use super::features::HubState;
 use super::features::subscriptions::rebuild::{Corrections, PageIndex, Rebuild};
 use crate::log::{
-    Body, BootId, CheckpointChange, ClusterRecord, Item, LogEpoch, MessageRecord, Offset, Page,
-    PageId, Proposer, Record, SubscriptionRecord, Time,
+    Body, BootId, CheckpointChange, ClockOffset, ClusterRecord, Item, LogEpoch, MessageRecord,
+    Offset, Page, PageId, Proposer, Record, SubscriptionRecord, Time,
 };
 use crate::session::Principal;
 use crate::wire::SubscriptionName;
@@ -262,7 +262,10 @@ impl Repair {
             self.corrections,
             first_page,
         );
+        // As at a gateway's start, a log that is ahead of the wall clock continues from its own time.
+        let hub_time = self.now.max(self.state.time());
         Ok(Search {
+            clock_offset: ClockOffset::new(self.now, hub_time),
             state: self.state,
             rebuild,
             report: self.report,
@@ -385,6 +388,7 @@ fn next_offset(state: &HubState) -> Offset {
 /// The new pages depend only on what is passed in, so a repair that stores nothing tells their size.
 #[derive(Debug)]
 pub struct Search {
+    clock_offset: ClockOffset,
     state: HubState,
     rebuild: Rebuild,
     report: RepairReport,
@@ -438,6 +442,9 @@ impl Search {
                 surplus: findings.surplus,
                 unmatched_replays: findings.unmatched_replays,
             });
+        }
+        if let Some(since) = &mut self.report.repeats_since {
+            *since = self.clock_offset.to_wall_time(*since);
         }
         (parts::save(&self.state), self.report)
     }

@@ -11,7 +11,7 @@ use crate::hub::base::token_refusal::TokenRefusal;
 use crate::hub::features::routes;
 use crate::hub::state::context::LiveContext;
 use crate::hub::state::session::{Phase, Session};
-use crate::log::BootId;
+use crate::log::{BootId, ClockOffset};
 
 /// Closes the session's socket with 4001, if it has one here, after the acks of its stored requests. Drops its queued
 /// requests, which the client sends again after its renewal. The session's retention starts when the socket has ended,
@@ -46,6 +46,18 @@ pub fn set_timer(ctx: &mut LiveContext, key: SessionKey) {
     token.set_timer(deadline);
     if let Some(deadline) = deadline {
         ctx.timers.set(deadline, Timer::TokenExpiry(key));
+    }
+}
+
+/// Moves the timers of all tokens if the wall clock has jumped, because tokens expire by that clock.
+pub fn set_clock_offset(ctx: &mut LiveContext, offset: ClockOffset) {
+    if offset == ctx.shared.clock_offset {
+        return;
+    }
+    ctx.shared.clock_offset = offset;
+    let has_timer = |session: &Session| session.features.token.timer().is_some();
+    for key in ctx.sessions.keys_where(has_timer) {
+        set_timer(ctx, key);
     }
 }
 

@@ -13,6 +13,7 @@ use async_nats::{Message, StatusCode, header};
 
 use bytes::Bytes;
 use futures_util::future::{TryFutureExt, select_all};
+use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::HubName;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -130,6 +131,13 @@ pub fn clock_skew_ms(
 }
 
 impl StreamInfo {
+    /// Returns the server's clock when it responded, or `None` if its timestamp is invalid.
+    pub fn server_time(&self) -> Option<Time> {
+        let time = OffsetDateTime::parse(&self.ts, &Rfc3339).ok()?;
+        let ms = time.unix_timestamp_nanos() / 1_000_000;
+        u64::try_from(ms).ok().map(Time)
+    }
+
     /// Returns the stream's `max_bytes`, or `u64::MAX` if it has none.
     pub fn bytes_max(&self) -> u64 {
         u64::try_from(self.config.max_bytes).unwrap_or(u64::MAX)

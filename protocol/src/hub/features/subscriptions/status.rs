@@ -28,6 +28,8 @@ pub struct SubscriptionStatus {
     pub held: u64,
     /// The hub's time at which the oldest waiting message was published, if one waits.
     pub oldest_waiting: Option<Time>,
+    /// The age of the oldest waiting message, in seconds, or 0 if none waits.
+    pub oldest_waiting_seconds: u64,
     /// The number of messages that workers have now.
     pub leased: u64,
     /// The number of messages that wait for their next attempt.
@@ -99,7 +101,8 @@ impl SubscriptionStatus {
         let held = subscription.order.held();
         let oldest_held = held.values().next().map(|message| message.published_at);
         let oldest_waiting = oldest_held.or(backlog.first_published_at());
-        let first_due_at = first_due_at(subscription, oldest_waiting).unwrap_or(now);
+        let first_due_at = first_due_at(subscription, oldest_waiting);
+        let seconds_since = |time: Time| now.0.saturating_sub(time.0) / 1_000;
         Self {
             name: subscription.name().clone(),
             settings: subscription.settings().clone(),
@@ -108,10 +111,11 @@ impl SubscriptionStatus {
             waiting: subscription.waiting_count(),
             held: held.len() as u64,
             oldest_waiting,
+            oldest_waiting_seconds: oldest_waiting.map_or(0, seconds_since),
             leased: subscription.leases.len() as u64,
             delayed: subscription.delayed.len() as u64,
             due_retries: subscription.delayed.count_through(now) as u64,
-            oldest_due_seconds: now.0.saturating_sub(first_due_at.0) / 1_000,
+            oldest_due_seconds: first_due_at.map_or(0, seconds_since),
             dead: subscription.dead.len() as u64,
             lost,
             is_stalled: is_stalled(subscription, budget, held_max),

@@ -2,31 +2,11 @@
 
 use crate::hub::base::token_refusal::TokenRefusal;
 use crate::log::{
-    IssueTime, Opened, Renewal, SessionIdentity, SessionToken, Time, TokenCheckpoint, TokenStamp,
-    UserHash,
+    ClockOffset, IssueTime, Opened, Renewal, SessionIdentity, SessionToken, Time, TokenCheckpoint,
+    TokenStamp, UserHash,
 };
 use crate::session::{Memberships, group_name_bytes};
 use crate::wire::{GroupName, allocation_bytes};
-
-/// The amount by which the wall clock is ahead of a hub's time, in milliseconds. Tokens expire by the wall clock.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ClockOffset(i64);
-
-impl ClockOffset {
-    /// Takes readings of both clocks at the same moment.
-    pub fn new(wall_time: Time, hub_time: Time) -> Self {
-        Self(wall_time.0.wrapping_sub(hub_time.0).cast_signed())
-    }
-
-    /// Converts a reading of the hub's clock.
-    pub(in crate::hub) fn to_wall_time(self, hub_time: Time) -> Time {
-        Time(hub_time.0.saturating_add_signed(self.0))
-    }
-
-    fn to_hub_time(self, wall_time: Time) -> Time {
-        Time(wall_time.0.saturating_add_signed(self.0.saturating_neg()))
-    }
-}
 
 /// The token of one session.
 #[derive(Debug, Default)]

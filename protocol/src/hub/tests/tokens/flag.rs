@@ -8,8 +8,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::filter::Filter;
 use crate::hub::TombstoneLookup;
-use crate::hub::features::tokens::session::ClockOffset;
-use crate::log::{Body, CommandRecord, Permission, Time};
+use crate::log::{Body, ClockOffset, CommandRecord, Permission, Time};
 
 const IN_A: &str = "'a' in groups";
 const NOT_IN_A: &str = "not ('a' in groups)";

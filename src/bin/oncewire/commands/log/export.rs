@@ -6,10 +6,10 @@ use anyhow::{Result, bail};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use indicatif::{HumanCount, ProgressBar};
-use oncewire::engine::{read_backlog, wall_clock};
+use oncewire::engine::read_backlog;
 use oncewire::store::{LogReader, StoredHub};
 use oncewire_protocol::hub::Export;
-use oncewire_protocol::log::{BootId, Extent, ExtentId, LogEpoch, PageId};
+use oncewire_protocol::log::{BootId, Extent, ExtentId, LogEpoch, PageId, Time};
 use oncewire_protocol::wire::HubName;
 
 use super::fold::{fold_hub, is_damage, read_intact};
@@ -54,14 +54,14 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Says how many messages only log retention keeps, because an export leaves those out. Returns false if there are
+    /// Says how many messages only log retention keeps at `now`, because an export leaves those out. Returns false if there are
     /// any, and that is not allowed.
     ///
     /// # Errors
     /// Fails as [`fold_hub`] does.
-    pub async fn check_retained(self, may_drop: bool) -> Result<bool> {
+    pub async fn check_retained(self, may_drop: bool, now: Time) -> Result<bool> {
         let export = self.fold().await?;
-        let Some(retained) = export.retained_messages(wall_clock()) else {
+        let Some(retained) = export.retained_messages(now) else {
             return Ok(true);
         };
         let mut count = 0;

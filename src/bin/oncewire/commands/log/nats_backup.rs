@@ -66,7 +66,8 @@ async fn check_retained(store: &NatsStore, hub: &HubName, may_drop: bool) -> Res
     let Some(log) = open(store, hub).await? else {
         return Ok(true);
     };
-    Source::in_nats(hub, &log).check_retained(may_drop).await
+    let source = Source::in_nats(hub, &log);
+    source.check_retained(may_drop, store.now().await?).await
 }
 
 /// Copies a hub, and returns a summary. Returns `None` if the hub no longer exists.
@@ -85,7 +86,7 @@ async fn copy_hub(
     let extents = export.extents();
     let pages = BTreeSet::from_iter(extents.iter().filter_map(|extent| extent.id.page));
     let end = Offset(export.end().0 + 1);
-    let checkpoint = export.into_checkpoint_before(end, wall_clock());
+    let checkpoint = export.into_checkpoint_before(end, store.now().await?);
     let parts = Vec::from_iter(
         checkpoint
             .into_iter()

@@ -179,7 +179,7 @@ impl Run {
     /// Keeps a hub that folds, and whose subscriptions lack `losses`.
     async fn keep(&self, source: Source<'_>, losses: &[String]) -> Result<String> {
         if !source
-            .check_retained(self.options.may_drop_retained)
+            .check_retained(self.options.may_drop_retained, self.store.now().await?)
             .await?
         {
             bail!("messages would be left out");
@@ -208,18 +208,19 @@ impl Run {
         parts.set_other_revocations(revocations.to_checkpoint());
         let end = parts.covered_end();
         let boot = BootId(rand::random());
+        let now = self.store.now().await?;
         let explain = |error| {
             anyhow!(
                 "{error}. It stays out of service. Restore a backup, or delete it with `oncewire log remove --hub {hub}`"
             )
         };
         if self.options.is_dry_run {
-            let outcome = parts.into_emptied(Offset(end.0 + 1), boot, wall_clock());
+            let outcome = parts.into_emptied(Offset(end.0 + 1), boot, now);
             outcome.map_err(explain)?;
             return Ok(format!("would be emptied. {KEPT}"));
         }
         let staged = self.store.stage(hub, end).await?;
-        let checkpoint = parts.into_emptied(staged.first_offset(), boot, wall_clock());
+        let checkpoint = parts.into_emptied(staged.first_offset(), boot, now);
         complete(hub, &staged, checkpoint.map_err(explain)?, &[]).await?;
         self.store.commit(staged, "nothing").await?;
         Ok(format!("empty, in a new epoch. {KEPT}"))

@@ -2,7 +2,6 @@
 
 use anyhow::{Result, bail};
 use indicatif::HumanBytes;
-use oncewire::engine::wall_clock;
 use oncewire::store::{NatsStore, StagedHub, Store as _};
 use oncewire_protocol::hub::{FoundRevocations, StoredParts};
 use oncewire_protocol::log::{CheckpointChange, Item, LogEpoch, Offset, Page};
@@ -104,7 +103,7 @@ pub(super) async fn replace(
         export.adopt_newer_definitions(saved);
     }
     let text = summary(&export);
-    let checkpoint = export.into_checkpoint_before(staged.first_offset(), wall_clock());
+    let checkpoint = export.into_checkpoint_before(staged.first_offset(), store.now().await?);
     complete(source.hub, &staged, checkpoint, losses).await?;
     store.commit(staged, &origin).await?;
     Ok(text)

@@ -17,7 +17,7 @@ use oncewire::store::{
     StoreError, StoreErrorCause,
 };
 use oncewire_protocol::hub::{FoundRevocations, StoredParts};
-use oncewire_protocol::log::{CheckpointChange, LogEpoch, Offset};
+use oncewire_protocol::log::{CheckpointChange, LogEpoch, Offset, Time};
 use oncewire_protocol::wire::HubName;
 
 use super::export::{Source, summary};
@@ -250,7 +250,8 @@ impl<'a> Restore<'a> {
                 report(hub, Ok("by an earlier run".to_owned()))?;
                 continue;
             }
-            is_allowed &= source.to_source().check_retained(may_drop).await?;
+            let now = store.now().await?;
+            is_allowed &= source.to_source().check_retained(may_drop, now).await?;
             let outcome = needs.add(store, source.to_source()).await;
             outcome.with_context(|| format!("hub {hub}"))?;
             sources.push(source);
@@ -339,9 +340,9 @@ async fn require_no_gateways(store: &NatsStore) -> Result<()> {
 }
 
 /// Returns false only if a hub is intact, and so empty that a gateway would remove it in time.
-async fn has_data(log: &dyn LogReader) -> Result<bool> {
+async fn has_data(log: &dyn LogReader, now: Time) -> Result<bool> {
     match fold_hub(log).await {
-        Ok(hub) => Ok(hub.session_count() > 0 || hub.has_lasting_state(wall_clock())),
+        Ok(hub) => Ok(hub.session_count() > 0 || hub.has_lasting_state(now)),
         Err(error) if is_damage(&error) => Ok(true),
         Err(error) => Err(error),
     }
@@ -349,14 +350,14 @@ async fn has_data(log: &dyn LogReader) -> Result<bool> {
 
 async fn has_files_with_data(target: &DiskRestore, hub: &HubName) -> Result<bool> {
     match HubFiles::open(target.store(), hub) {
-        Ok(stored) => has_data(&stored.log).await,
+        Ok(stored) => has_data(&stored.log, wall_clock()).await,
         Err(_) => Ok(true),
     }
 }
 
 async fn has_stream_with_data(store: &NatsStore, hub: &HubName) -> Result<bool> {
     let outcome = match store.open(hub).await {
-        Ok(log) => has_data(&log).await,
+        Ok(log) => has_data(&log, store.now().await?).await,
         Err(error) if error.is_history_lost() => Ok(true),
         Err(error) => Err(error.into()),
     };
