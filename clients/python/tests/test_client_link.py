@@ -32,6 +32,15 @@ def test_failures_of_get_url_are_logged_and_retried(device, caplog, short_backof
     assert "eyJ" not in caplog.text
 
 
+def test_a_damaged_token_is_not_taken_for_another_user(device, short_backoff):
+    # It must neither become the owner of a new store, nor stop the client of an old one.
+    damaged = []
+    for _ in range(2):
+        damaged.append(device.url().rpartition(".")[0])
+        with device.start(lambda: damaged.pop() if damaged else device.url()) as client:
+            assert client.publish("plain", 1)
+
+
 def test_a_get_url_that_hangs_is_called_again(device, short_backoff):
     end = threading.Event()
     calls = [end.wait] * 40

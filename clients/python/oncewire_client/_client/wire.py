@@ -137,10 +137,13 @@ def digest(value: object) -> str:
 
 
 def _lasting_claims(token: str | None) -> dict[str, Any]:
-    try:
-        claims = jwt.decode(token or "", options={"verify_signature": False})
-    except jwt.InvalidTokenError:
+    if token is None:
         return {}
+    try:
+        claims = jwt.decode(token, options={"verify_signature": False})
+    except jwt.InvalidTokenError:
+        # Without its claims, the URL would seem to name another user than the store's.
+        raise ValueError("the URL's access_token is not a whole JWT") from None
     for name in ("iat", "nbf", "exp", "jti"):
         claims.pop(name, None)
     return claims
