@@ -37,7 +37,11 @@ export class Credit {
   /** The limit on the jobs that are on the way, or are not long yet. */
   #window: number;
   #longShare = LONG_SHARE_MIN;
-  /** A pause is `behindJobs` once one has arrived in it. */
+  /**
+   * Set during a pause. It changes to `behindJobs` when a job arrives in the
+   * pause, which shows that jobs were queued on the link. `resume` then shrinks
+   * the window.
+   */
   #pause: "begun" | "behindJobs" | undefined;
 
   constructor(max: number) {
