@@ -481,9 +481,10 @@ test("the samples for ordered, delayed and rate-limited jobs do what the page sa
     JSON.parse(
       await reader.run(`oncewire subscription show ${name} --json`).done(),
     );
-  await reader.run(guide.block("sh", "create summarize")).done();
+  const timing = page("docs/guides/job-timing.md");
+  await reader.run(timing.block("sh", "create summarize")).done();
   assert.equal((await show("summarize")).deliveriesPerSecond, 9);
-  await reader.run(guide.block("sh", "create unpaid")).done();
+  await reader.run(timing.block("sh", "create unpaid")).done();
   await reader.paste("events.py", guide.block("python", "ordered"));
   const worker = reader.run("python events.py", { env });
   // Two threads that print at once can share a line.
@@ -502,7 +503,7 @@ test("the samples for ordered, delayed and rate-limited jobs do what the page sa
 
 test("two replicas of the sample for a repeated job queue each tick once", async (t) => {
   const { reader, env } = await withOurClients(t);
-  const guide = page("docs/guides/subscriptions.md");
+  const guide = page("docs/guides/job-timing.md");
   await reader.paste("ticks.py", guide.block("python", "PERIOD_SECONDS"));
   const replicas = [1, 2].map(() => reader.run("python ticks.py", { env }));
   const duplicates = () =>
