@@ -883,13 +883,14 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
   await reader.run(guide.block("sh", "npm install")).done();
   const samples = {
     hello: "lobby",
-    producer: "producer-session",
-    consumer: "consumer-session",
     worker: "client.work(",
     tour: "room.streams()",
   };
   for (const [name, word] of Object.entries(samples))
     await reader.paste(`${name}.mjs`, guide.block("js", word));
+  const inDepth = page("docs/clients/oncewire-typescript-in-depth.md");
+  for (const name of ["producer", "consumer"])
+    await reader.paste(`${name}.mjs`, inDepth.block("js", `${name}-session`));
   await dev(
     reader,
     guide.block("sh", "oncewire dev").replace("oncewire dev", "").trimEnd(),
@@ -937,7 +938,7 @@ for (const [outcome, kept] of [
       t,
       `[[hubs."chat".history]]\ngroups = "orders"\nmessages_max = ${kept}`,
     );
-    const guide = page("docs/clients/oncewire-typescript.md");
+    const guide = page("docs/clients/oncewire-typescript-in-depth.md");
     for (const name of ["producer", "consumer"])
       await reader.paste(`${name}.mjs`, guide.block("js", `${name}-session`));
     const start = (name) => reader.run(`exec node ${name}.mjs`, { env });
