@@ -4,6 +4,8 @@ use std::ops::Range;
 
 use oncewire_protocol::log::{FailureCertainty, Offset};
 
+use super::hub_list::RESTORE_COMMAND;
+
 pub(super) type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 /// Returns the error for an operation that definitely had no effect.
@@ -52,6 +54,15 @@ fn certainty_suffix(certainty: &FailureCertainty) -> &'static str {
     match certainty {
         FailureCertainty::Definite => "",
         FailureCertainty::Indefinite => " (it may have taken effect)",
+    }
+}
+
+fn unfinished_advice(command: &str) -> &'static str {
+    if command == RESTORE_COMMAND {
+        "`oncewire log restore --cancel` returns the hubs that it has not changed. To overwrite them with the backup \
+         instead, run it again"
+    } else {
+        "run it again, with the same flags"
     }
 }
 
@@ -156,7 +167,7 @@ pub enum StoreErrorCause {
     },
     /// A command has begun to replace the hub, which is out of service until that is done.
     #[error(
-        "`oncewire log {command}` has not finished. If it was interrupted, run it again, with the same flags"
+        "`oncewire log {command}` has not finished. If it was interrupted, {}", unfinished_advice(.command)
     )]
     Unfinished {
         /// The subcommand, with the flag that says what it does.
@@ -198,6 +209,11 @@ pub enum StoreErrorCause {
     /// The directory holds an incomplete backup.
     #[error("{0} is an incomplete backup and can't be used: remove it and run the backup again")]
     IncompleteBackup(String),
+    /// The directory holds a part of a backup, without the list of its hubs.
+    #[error(
+        "{0} is an incomplete copy of a backup: its file `format` is missing or damaged. Copy the backup again"
+    )]
+    IncompleteCopy(String),
     /// The destination can't be used for a backup.
     #[error("cannot write a backup to {location}: {detail}")]
     BadBackupTarget {

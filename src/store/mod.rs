@@ -35,6 +35,7 @@ pub use embedded::{
 pub use error::{StoreError, StoreErrorCause};
 #[cfg(debug_assertions)]
 pub use fault_injection::{FaultPlan, FaultPlanError, FaultyStore};
+pub use hub_list::{RESTORE_COMMAND, RestoreState};
 pub use interceptor::{Interceptor, intercept};
 pub use memory::MemoryStore;
 pub use nats::{

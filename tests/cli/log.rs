@@ -158,7 +158,8 @@ fn a_running_gateway_writes_a_backup_that_starts_in_a_new_epoch() {
     let (code, stdout, stderr) = log(directory.path(), &["backup", "--to", "backup"]);
     assert_eq!((code, stderr.as_str()), (0, ""), "{stdout}");
     assert!(
-        stdout.contains("hub chat: backed up, 4 records") && stdout.contains("begins a new epoch"),
+        stdout.contains("hub chat: backed up, 0 subscriptions")
+            && stdout.contains("begins a new epoch"),
         "{stdout}"
     );
     // A backup doesn't overwrite an existing one.
@@ -222,8 +223,11 @@ fn has_only_backed_up_records(directory: &Path) -> bool {
     let looked_at = directory.join("looked-at");
     let (code, stdout, stderr) = log(directory, &["backup", "--to", "looked-at"]);
     assert_eq!(code, 0, "{stdout}{stderr}");
+    let verify = ["log", "verify", "--data-dir", "looked-at"];
+    let (code, stdout, stderr) = run_to_completion(&mut oncewire_in(directory, &verify));
+    assert_eq!(code, 0, "{stdout}{stderr}");
     std::fs::remove_dir_all(&looked_at).unwrap();
-    stdout.contains("hub chat: backed up, 4 records")
+    stdout.contains("hub chat: 4 records")
 }
 
 #[test]

@@ -112,7 +112,10 @@ impl Place {
 
     /// Returns the command that restores this place's data directory.
     fn restore_line(&self, flags: &str) -> String {
-        format!("log restore --from {}{flags}", self.path("data").display())
+        format!(
+            "log restore --create --from {}{flags}",
+            self.path("data").display()
+        )
     }
 
     /// Checks that the hub has just these jobs, and refuses these users.
@@ -167,6 +170,8 @@ macro_rules! for_both_stores {
         }
     )*};
 }
+
+mod mistakes;
 
 for_both_stores!(
     only_replace_overwrites_data_and_the_revocations_outlast_that,

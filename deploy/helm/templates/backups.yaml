@@ -39,7 +39,7 @@ spec:
 {{- fail "set backups.claimName to the PersistentVolumeClaim for backups" }}
 {{- end }}
 {{- else if .Values.backups.restore }}
-{{- $args := list "log" "restore" "--replace" "--from" (printf "/backups/%v" .Values.backups.restore) }}
+{{- $args := list "log" "restore" "--create" "--replace" "--from" (printf "/backups/%v" .Values.backups.restore) }}
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -17,21 +17,23 @@
 //! 1. The marker file `copying`, and the lock file `lock`.
 //! 2. For each hub, `meta` with the backup flag, then the segments, and then the pages.
 //! 3. The self-signed certificate's files, if there are any.
-//! 4. `format`, which holds the directory's version, after which `copying` is removed.
+//! 4. `format`, which holds the directory's version and lists the hubs, after which `copying` is removed.
 //!
 //! A directory that has `copying` but no `format` is an unfinished backup and cannot be opened.
 
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use indicatif::HumanBytes;
 use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
 
 use super::directory::{DataDirectory, HUBS_DIRECTORY, abort_backup, finish_backup, start_backup};
-use super::disk::{Disk, list_entries, write_atomically};
+use super::disk::{Disk, Volume, list_entries, write_atomically};
 use super::errors::IoResultExt;
 use super::frames::FrameWriter;
 use super::log::EmbeddedLog;
@@ -40,6 +42,7 @@ use super::log::stored_log::StoredLog;
 use super::meta::{Snapshot, WriteCache};
 use super::pages::PageFiles;
 use super::segments::{self, SegmentList};
+use super::space::{SpaceTracker, disk_usage};
 use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause, steps};
 
@@ -84,6 +87,7 @@ impl Backup<'_> {
     ) -> Result<()> {
         self.check_target()?;
         let directory = BackupDirectory::create(self.disk, self.target)?;
+        self.check_room(&directory)?;
         self.write_files(copy_hub, on_hub_done)?;
         directory.finish()
     }
@@ -245,6 +249,18 @@ impl Backup<'_> {
         }
     }
 
+    /// Checks that the hubs fit into `directory`. On the source's own volume, they must also leave its reserve.
+    fn check_room(&self, directory: &BackupDirectory<'_>) -> Result<()> {
+        let source = self.source.path();
+        let bytes = disk_usage(&source.join(HUBS_DIRECTORY));
+        let device = |path: &Path| fs::metadata(path).map(|entry| entry.dev()).with_path(path);
+        if device(source)? != device(self.target)? {
+            return directory.check_room(bytes);
+        }
+        let space = SpaceTracker::new(Arc::clone(self.source.disk()), source);
+        check_fit(self.target, bytes, space.room_for_copies(0))
+    }
+
     /// Checks that the target is outside the source directory.
     fn check_target(&self) -> Result<()> {
         let unusable_error = |error| bad_target_error(self.target, error);
@@ -301,6 +317,12 @@ impl<'a> BackupDirectory<'a> {
         self.path
     }
 
+    /// Fails unless the volume has room for `bytes` more.
+    pub fn check_room(&self, bytes: u64) -> Result<()> {
+        let volume = self.disk.volume(self.path).unwrap_or(Volume::UNLIMITED);
+        check_fit(self.path, bytes, volume.available)
+    }
+
     /// Marks the backup as complete. The files of its hubs must be synced.
     pub fn finish(mut self) -> Result<()> {
         self.sync(&self.path.join(HUBS_DIRECTORY))?;
@@ -336,6 +358,18 @@ impl Drop for BackupDirectory<'_> {
             tracing::warn!(to = %self.path.display(), %error, "an incomplete backup could not be removed");
         }
     }
+}
+
+fn check_fit(target: &Path, bytes: u64, room: u64) -> Result<()> {
+    if bytes <= room {
+        return Ok(());
+    }
+    Err(definite(StoreErrorCause::Full(format!(
+        "the backup needs {}, but {} has room for only {}. Free some space, or back up to another volume",
+        HumanBytes(bytes),
+        target.display(),
+        HumanBytes(room)
+    ))))
 }
 
 fn bad_target_error(target: &Path, detail: impl ToString) -> StoreError {

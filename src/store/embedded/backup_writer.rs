@@ -33,6 +33,14 @@ impl<'a> BackupWriter<'a> {
         BackupDirectory::create(&SystemDisk, path).map(Self)
     }
 
+    /// Checks that the volume has room for `bytes` more.
+    ///
+    /// # Errors
+    /// Fails with `Full` if it has not.
+    pub fn check_room(&self, bytes: u64) -> Result<()> {
+        self.0.check_room(bytes)
+    }
+
     /// Stores pages of a hub durably.
     ///
     /// # Errors

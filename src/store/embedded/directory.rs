@@ -9,12 +9,14 @@ use std::sync::Arc;
 
 use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::disk::{
-    Disk, TEMP_SUFFIX, list_entries, remove_if_present, temp_path, write_atomically,
+    Disk, SystemDisk, TEMP_SUFFIX, list_entries, remove_if_present, temp_path, write_atomically,
 };
 use super::errors::{IoResultExt, damaged, io_error};
+use super::format::{Format, HubSizes};
 use super::meta::META_FILE;
 use super::pages::{PAGES_DIRECTORY, PageFiles};
 use super::segments;
@@ -57,6 +59,7 @@ const CERTIFICATE_FILE_PREFIX: &str = "self-signed";
 pub const DIRECTORY_VERSION: u64 = 8;
 
 const SECRET_BYTES: usize = 32;
+const COPY_ADVICE: &str = "Copy the backup again";
 const REPAIR_ADVICE: &str = "Run `oncewire log repair`";
 
 /// A data directory, locked exclusively until this value is dropped.
@@ -68,10 +71,22 @@ pub struct DataDirectory {
     locks: Vec<File>,
     /// The hubs that are out of service because a restore has not finished.
     restoring: Restoring,
+    /// The hubs that are out of service because they have less than `format` lists, with the listed sizes.
+    incomplete: HubSizes,
 }
 
-/// The hubs that are being restored, each with a text that the restore needs if it runs again.
-pub type Restoring = BTreeMap<HubName, String>;
+/// The hubs that are being restored.
+pub type Restoring = BTreeMap<HubName, RestorePhase>;
+
+/// How far the restore of a hub has got.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestorePhase {
+    /// The hub's files are untouched.
+    Waiting,
+    /// The hub's files are being replaced. The restore needs `note` if it runs again.
+    Replacing { note: String },
+}
 
 impl DataDirectory {
     /// Opens and locks a directory for writing, creating it if necessary. Checks its version, deletes
@@ -102,6 +117,7 @@ impl DataDirectory {
             disk,
             locks: lock(path, Some(file))?,
             restoring: read_restoring(path)?,
+            incomplete: incomplete_hubs(path),
         };
         directory.check_format(true)?;
         let hubs = path.join(HUBS_DIRECTORY);
@@ -163,7 +179,7 @@ impl DataDirectory {
             {
                 return Err(io_error(&lock_path, &error));
             }
-            Err(_) if path.join(FORMAT_FILE).exists() && path.join(HUBS_DIRECTORY).exists() => None,
+            Err(_) if is_data_directory(path) => None,
             Err(_) => {
                 let location = path.display().to_string();
                 return Err(definite(match fs::metadata(path) {
@@ -180,6 +196,7 @@ impl DataDirectory {
             disk,
             locks: lock(path, file)?,
             restoring: read_restoring(path)?,
+            incomplete: incomplete_hubs(path),
         })
     }
 
@@ -203,7 +220,7 @@ impl DataDirectory {
     /// Replaces one of `damaged_files`. A new secret ends all sessions.
     pub fn replace_file(&self, path: &Path) -> Result<()> {
         if path.ends_with(FORMAT_FILE) {
-            return write_format(&*self.disk, &self.path);
+            return write_format(&*self.disk, &self.path, HubSizes::new());
         }
         self.disk.remove(path).with_path(path)?;
         self.secret().map(drop)
@@ -211,7 +228,7 @@ impl DataDirectory {
 
     /// Checks the version in the `format` file. If the file is missing, it is created if `may_create` is true
     /// and the directory is new, meaning that it has no `hubs/`. Fails if the directory is an unfinished
-    /// backup.
+    /// backup, or a copy of a backup without that file.
     fn check_format(&self, may_create: bool) -> Result<()> {
         let path = self.path.join(FORMAT_FILE);
         if !path.exists() && self.path.join(BACKUP_MARKER_FILE).exists() {
@@ -219,22 +236,64 @@ impl DataDirectory {
                 self.path.display().to_string(),
             )));
         }
-        match fs::read(&path).map(|bytes| parse_format(&bytes)) {
-            Ok(Some(DIRECTORY_VERSION)) => Ok(()),
-            Ok(Some(version)) => Err(unknown_version(path.display(), version, DIRECTORY_VERSION)),
+        match fs::read(&path).map(|bytes| Format::parse(&bytes)) {
+            Ok(Some(format)) => check_version(&path, &format),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&path, &error)),
+            // This is not reported as damage, because a repair could not tell which hubs are missing.
+            Ok(None) | Err(_) if self.is_unused_backup() => Err(definite(
+                StoreErrorCause::IncompleteCopy(self.path.display().to_string()),
+            )),
             Ok(None) => Err(damaged(
                 &path,
                 format!("no format version. {REPAIR_ADVICE}"),
             )),
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&path, &error)),
             Err(_) if may_create && !self.path.join(HUBS_DIRECTORY).exists() => {
-                write_format(&*self.disk, &self.path)
+                write_format(&*self.disk, &self.path, HubSizes::new())
             }
             Err(_) => Err(damaged(
                 &path,
                 format!("the file is missing. {REPAIR_ADVICE}"),
             )),
         }
+    }
+
+    /// Returns true if the directory has something of a backup, and none of the files that only a gateway writes.
+    fn is_unused_backup(&self) -> bool {
+        let has = |name: &str| self.path.join(name).exists();
+        if has(SECRET_FILE) || has(HIGH_WATER_DIRECTORY) || JOURNAL_FILES.into_iter().any(has) {
+            return false;
+        }
+        has(HUBS_DIRECTORY) || file_bytes(&self.path.join(LOCK_FILE)) > 0
+    }
+
+    /// Makes a backup a gateway's own directory, whose hubs may change. Incomplete hubs stay in the list.
+    pub fn unlist_complete_hubs(&self) -> Result<()> {
+        self.update_list(|hubs| hubs.clone_from(&self.incomplete))
+    }
+
+    /// Takes a hub that has been removed off a backup's list.
+    pub fn unlist_hub(&mut self, hub: &HubName) -> Result<()> {
+        self.incomplete.remove(hub);
+        self.update_list(|hubs| hubs.retain(|listed, _| listed != hub))
+    }
+
+    /// Gives a hub its present size in a backup's list.
+    pub fn relist_hub(&self, hub: &HubName) -> Result<()> {
+        self.update_list(|hubs| {
+            if let Some(bytes) = hubs.get_mut(hub) {
+                *bytes = hub_bytes(&self.hub_path(hub));
+            }
+        })
+    }
+
+    fn update_list(&self, update: impl FnOnce(&mut HubSizes)) -> Result<()> {
+        let listed = listed_hubs(&self.path);
+        let mut hubs = listed.clone();
+        update(&mut hubs);
+        if hubs == listed {
+            return Ok(());
+        }
+        write_format(&*self.disk, &self.path, hubs)
     }
 
     /// Removes leftover temporary files from `directory`, which is a hub's directory.
@@ -291,13 +350,29 @@ impl DataDirectory {
         }
     }
 
-    /// Fails if a restore has taken the hub out of service.
+    /// Fails if a restore has taken the hub out of service, or if this copy of a backup lacks any of it.
     pub fn check_in_service(&self, hub: &HubName) -> Result<()> {
-        if !self.restoring.contains_key(hub) {
-            return Ok(());
+        self.check_repairable(hub)?;
+        if self.incomplete.contains_key(hub) {
+            let detail =
+                format!("a part of hub {hub} is missing from this copy of a backup. {COPY_ADVICE}");
+            return Err(damaged(&self.hub_path(hub), detail));
         }
-        let command = "restore".to_owned();
-        Err(definite(StoreErrorCause::Unfinished { command }))
+        Ok(())
+    }
+
+    /// Fails if a restore has taken the hub out of service, or if this copy of a backup lacks all of it.
+    pub fn check_repairable(&self, hub: &HubName) -> Result<()> {
+        if self.restoring.contains_key(hub) {
+            let command = hub_list::RESTORE_COMMAND.to_owned();
+            return Err(definite(StoreErrorCause::Unfinished { command }));
+        }
+        let path = self.hub_path(hub);
+        if self.incomplete.contains_key(hub) && !(path.is_dir() && is_hub_directory(&path)?) {
+            let detail = format!("hub {hub} is missing from this copy of a backup. {COPY_ADVICE}");
+            return Err(damaged(&path, detail));
+        }
+        Ok(())
     }
 
     /// Returns the hubs that a restore has taken out of service. From then on, this process sees their files as they are.
@@ -317,9 +392,10 @@ impl DataDirectory {
     }
 
     /// Returns the names of the stored hubs, sorted. Includes hubs of which only a high-water mark is left, and those
-    /// that are being restored.
+    /// that are being restored or are missing from a copy of a backup.
     pub fn hubs(&self) -> Result<Vec<HubName>> {
         let mut hubs = Vec::from_iter(self.restoring.keys().cloned());
+        hubs.extend(self.incomplete.keys().cloned());
         for (name, path) in self.hub_entries()? {
             if let Some(hub) = parse_hub_entry(&name, &path)
                 && is_hub_directory(&path)?
@@ -479,9 +555,9 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// Returns true if the hub is being restored, or has files or a high-water mark and is not being removed.
+    /// Returns true if the hub is out of service, or has files or a high-water mark and is not being removed.
     pub fn has_hub(&self, hub: &HubName) -> Result<bool> {
-        if self.restoring.contains_key(hub) {
+        if self.restoring.contains_key(hub) || self.incomplete.contains_key(hub) {
             return Ok(true);
         }
         let path = self.hub_path(hub);
@@ -579,12 +655,65 @@ impl Drop for DataDirectory {
 /// # Errors
 /// Fails with `UnknownVersion` if it is. A directory that is missing or damaged passes.
 pub fn check_directory_version(directory: &Path) -> Result<()> {
-    let path = directory.join(FORMAT_FILE);
-    let bytes = fs::read(&path).unwrap_or_default();
-    match parse_format(&bytes) {
-        None | Some(DIRECTORY_VERSION) => Ok(()),
-        Some(version) => Err(unknown_version(path.display(), version, DIRECTORY_VERSION)),
+    match read_format(directory) {
+        Some(format) => check_version(&directory.join(FORMAT_FILE), &format),
+        None => Ok(()),
     }
+}
+
+fn check_version(path: &Path, format: &Format) -> Result<()> {
+    if format.version != DIRECTORY_VERSION {
+        return Err(unknown_version(
+            path.display(),
+            format.version,
+            DIRECTORY_VERSION,
+        ));
+    }
+    Ok(())
+}
+
+/// Returns true if `path` is a data directory, even a damaged one.
+pub fn is_data_directory(path: &Path) -> bool {
+    path.join(HUBS_DIRECTORY).is_dir() || read_format(path).is_some()
+}
+
+/// Returns `None` if `format` is missing or damaged, which `check_format` reports.
+fn read_format(directory: &Path) -> Option<Format> {
+    Format::parse(&fs::read(directory.join(FORMAT_FILE)).ok()?)
+}
+
+fn listed_hubs(directory: &Path) -> HubSizes {
+    read_format(directory)
+        .map(|format| format.hubs)
+        .unwrap_or_default()
+}
+
+fn incomplete_hubs(directory: &Path) -> HubSizes {
+    let parent = directory.join(HUBS_DIRECTORY);
+    let mut hubs = listed_hubs(directory);
+    hubs.retain(|hub, bytes| hub_bytes(&parent.join(hub.as_str())) < *bytes);
+    hubs
+}
+
+/// Returns the total size of the store's files in a hub's directory, as far as they can be listed. Other files, such
+/// as the temporary ones of `rsync`, don't count.
+fn hub_bytes(directory: &Path) -> u64 {
+    let mut bytes = 0;
+    for (name, path) in list_entries(directory).unwrap_or_default() {
+        if is_hub_file(&name) {
+            bytes += file_bytes(&path);
+        }
+    }
+    let pages = PageFiles::new(Arc::new(SystemDisk), directory);
+    for id in pages.list().unwrap_or_default() {
+        bytes += file_bytes(&pages.path(id));
+    }
+    bytes
+}
+
+/// Returns the size of a file, or 0 if that can't be read.
+pub fn file_bytes(path: &Path) -> u64 {
+    fs::metadata(path).map_or(0, |metadata| metadata.len())
 }
 
 fn read_restoring(directory: &Path) -> Result<Restoring> {
@@ -606,33 +735,30 @@ pub fn start_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
     disk.create(&path.join(BACKUP_MARKER_FILE))
         .with_path(path)?;
     disk.sync_directory(path).with_path(path)?;
-    write_atomically(disk, &path.join(LOCK_FILE), b"")?;
+    // Without this text, a copy that has only this file would open as a new directory.
+    write_atomically(disk, &path.join(LOCK_FILE), b"backup\n")?;
     let hubs = path.join(HUBS_DIRECTORY);
     disk.create_directory(&hubs).with_path(&hubs)
 }
 
 /// Marks a backup as complete. All of its files must already be synced.
 pub fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
-    write_format(disk, path)?;
+    let mut hubs = HubSizes::new();
+    for (name, directory) in list_entries(&path.join(HUBS_DIRECTORY))? {
+        if let Some(hub) = parse_hub_entry(&name, &directory) {
+            hubs.insert(hub, hub_bytes(&directory));
+        }
+    }
+    write_format(disk, path, hubs)?;
     disk.remove(&path.join(BACKUP_MARKER_FILE))
         .with_path(path)?;
     disk.sync_directory(path).with_path(path)
 }
 
-/// Writes the version twice, so that a flipped bit does not look like another version.
-fn write_format(disk: &dyn Disk, directory: &Path) -> Result<()> {
-    let text = format!("{DIRECTORY_VERSION}\n").repeat(2);
+fn write_format(disk: &dyn Disk, directory: &Path, hubs: HubSizes) -> Result<()> {
+    let version = DIRECTORY_VERSION;
+    let text = Format { version, hubs }.to_string();
     write_atomically(disk, &directory.join(FORMAT_FILE), text.as_bytes())
-}
-
-/// Returns the version on which all lines of `format` agree.
-fn parse_format(bytes: &[u8]) -> Option<u64> {
-    let mut lines = str::from_utf8(bytes).ok()?.split_whitespace();
-    let first = lines.next()?;
-    if lines.any(|line| line != first) {
-        return None;
-    }
-    first.parse().ok()
 }
 
 /// Removes the contents of an unfinished backup, but not the directory `path` itself. The `copying` marker is

@@ -9,8 +9,8 @@
 //!
 //! ```text
 //! DATA-DIR/
-//!   lock                          empty; locked by the process that uses the directory
-//!   format                        text: the version of this layout, now `7`, on each of two lines
+//!   lock                          locked by the process that uses the directory; empty, except in a backup
+//!   format                        text: the version of this layout, and the hubs of a backup; see `format.rs`
 //!   copying                       marks a backup in progress, which is unusable until `format` exists
 //!   restoring                     JSON: the hubs that a restore has taken out of service; see `restore.rs`
 //!   control                       the control socket of a running gateway
@@ -55,6 +55,7 @@ mod directory;
 mod disk;
 mod errors;
 mod findings;
+mod format;
 mod frames;
 mod journal;
 mod log;
@@ -181,6 +182,7 @@ impl EmbeddedStore {
     ) -> Result<Self> {
         let directory = Arc::new(DataDirectory::open(path, Arc::clone(&environment.disk))?);
         directory.warn_about_unknown_files()?;
+        directory.unlist_complete_hubs()?;
         let space = Arc::new(SpaceTracker::new(Arc::clone(&environment.disk), path));
         let journal = Journal::open(&directory, &space, environment.journal_file_bytes_max)?;
         let cache = WriteCache {

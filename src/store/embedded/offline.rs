@@ -11,7 +11,7 @@ use oncewire_protocol::log::{CheckpointKey, LogEpoch, Offset, Record};
 use oncewire_protocol::wire::HubName;
 
 use super::backup::{Backup, HubBackupOutcome};
-use super::directory::{DataDirectory, HUBS_DIRECTORY, segment_bases};
+use super::directory::{DataDirectory, HUBS_DIRECTORY, file_bytes, segment_bases};
 use super::disk::SystemDisk;
 use super::journal::{OverlayDisk, StoredJournal};
 use super::log::emptied::EmptiedHub;
@@ -37,6 +37,7 @@ pub fn remove_hub(path: &Path, hub: &HubName) -> Result<()> {
     directory.warn_about_unknown_files()?;
     directory.select_hubs(Some(hub))?;
     directory.remove_hub(hub)?;
+    directory.unlist_hub(hub)?;
     let mut restoring = directory.take_restoring();
     if restoring.remove(hub).is_some() {
         directory.write_restoring(&restoring)?;
@@ -282,7 +283,7 @@ impl OfflineStore {
         report: &mut HubReport,
         visit: &mut impl FnMut(ScanItem<'_>),
     ) -> Result<()> {
-        self.directory.check_in_service(hub)?;
+        self.directory.check_repairable(hub)?;
         let disk = self.directory.disk();
         let path = self.directory.hub_path(hub);
         report.meta_file_bytes = file_bytes(&path.join(META_FILE));
@@ -446,9 +447,4 @@ fn read_segment(
     }
     visit(ScanItem::Progress(unread_bytes));
     report.segments.push(segment);
-}
-
-/// Returns the size of a file, or 0 if that can't be read.
-fn file_bytes(path: &Path) -> u64 {
-    fs::metadata(path).map_or(0, |metadata| metadata.len())
 }

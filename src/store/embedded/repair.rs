@@ -161,7 +161,16 @@ impl OfflineStore {
     /// Fails on an I/O error, or if the hub's `meta` is damaged.
     pub fn flag_as_restored(&self, hub: &HubName) -> Result<()> {
         let space = Arc::new(self.space());
-        space.with_room(0, || flag_as_backup(&self.directory, hub, &space))
+        space.with_room(0, || flag_as_backup(&self.directory, hub, &space))?;
+        self.relist_hub(hub)
+    }
+
+    /// If the directory is a backup, records that a hub is complete with the files that it has now.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. The hub can then be repaired again.
+    pub fn relist_hub(&self, hub: &HubName) -> Result<()> {
+        self.directory.relist_hub(hub).map_err(in_doubt)
     }
 
     /// Stores a repaired hub. `report` is the result of [`Self::scan`]. Replaced files are kept in `aside`.

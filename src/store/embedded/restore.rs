@@ -1,27 +1,27 @@
 //! Replaces hubs of a data directory by those of a backup. A restore can be interrupted after any step, and run again:
 //!
 //! 1. The file `restoring` lists the hubs, which keeps them out of service.
-//! 2. That list gets what must outlast each old hub.
-//! 3. Each hub is removed, and copied from the backup.
+//! 2. A hub's entry gets a note with what must outlast the old hub. Up to here, that hub can return unchanged.
+//! 3. The hub is removed, and copied from the backup. Then the next hub has its turn.
 //! 4. The hubs leave the list, all at once.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use oncewire_protocol::hub::SpaceUse;
 use oncewire_protocol::log::{LogEpoch, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::backup::Backup;
 use super::backup_writer::write_checkpoint;
-use super::directory::{DataDirectory, Restoring};
+use super::directory::{DataDirectory, HUBS_DIRECTORY, RestorePhase, Restoring, is_data_directory};
 use super::disk::SystemDisk;
-use super::errors::IoResultExt;
+use super::meta::META_FILE;
 use super::offline::OfflineStore;
 use super::space::{SpaceTracker, disk_usage};
 use crate::store::error::Result;
-use crate::store::{CheckpointChange, steps};
+use crate::store::{CheckpointChange, RestoreState, steps};
 
 /// A data directory into which hubs are restored. It holds the directory's lock.
 #[derive(Debug)]
@@ -31,6 +31,12 @@ pub struct DiskRestore {
 }
 
 impl DiskRestore {
+    /// Returns false if [`Self::open`] would create a data directory at `path`.
+    pub fn exists(path: &Path) -> bool {
+        // `open` explains why a path can't be read.
+        is_data_directory(path) || path.join(HUBS_DIRECTORY).try_exists().is_err()
+    }
+
     /// Opens and locks a data directory, creating it if necessary.
     ///
     /// # Errors
@@ -47,18 +53,45 @@ impl DiskRestore {
         &self.store
     }
 
-    /// Returns the note that is stored for a hub, or `None` if the hub is in service.
-    pub fn note(&self, hub: &HubName) -> Option<&str> {
-        self.restoring.get(hub).map(String::as_str)
-    }
-
-    /// Takes hubs out of service, all at once. Each has a note, which lasts until it is back in service.
+    /// Returns the hubs that are out of service.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn take_out_of_service(&mut self, notes: Vec<(HubName, String)>) -> Result<()> {
-        self.restoring.extend(notes);
-        self.store.directory.write_restoring(&self.restoring)?;
+    pub fn restore_states(&self) -> Result<BTreeMap<HubName, RestoreState>> {
+        let mut states = BTreeMap::new();
+        for (hub, phase) in &self.restoring {
+            let state = match phase {
+                RestorePhase::Replacing { .. } => RestoreState::Changed,
+                RestorePhase::Waiting if self.store.directory.has_hub(hub)? => {
+                    RestoreState::Unchanged
+                }
+                RestorePhase::Waiting => RestoreState::Absent,
+            };
+            states.insert(hub.clone(), state);
+        }
+        Ok(states)
+    }
+
+    /// Returns the note that [`Self::remove_hub`] has stored for a hub, in this run or an interrupted one.
+    pub fn note(&self, hub: &HubName) -> Option<&str> {
+        match self.restoring.get(hub)? {
+            RestorePhase::Waiting => None,
+            RestorePhase::Replacing { note } => Some(note),
+        }
+    }
+
+    /// Takes hubs out of service, all at once.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn take_out_of_service(&mut self, hubs: &[HubName]) -> Result<()> {
+        let mut restoring = self.restoring.clone();
+        for hub in hubs {
+            restoring
+                .entry(hub.clone())
+                .or_insert(RestorePhase::Waiting);
+        }
+        self.save(restoring)?;
         steps::reach();
         Ok(())
     }
@@ -69,50 +102,66 @@ impl DiskRestore {
     /// Fails on an I/O error.
     pub fn return_to_service(&mut self, hubs: &[HubName]) -> Result<()> {
         steps::reach();
-        self.restoring.retain(|hub, _| !hubs.contains(hub));
-        self.store.directory.write_restoring(&self.restoring)
+        let mut restoring = self.restoring.clone();
+        restoring.retain(|hub, _| !hubs.contains(hub));
+        self.save(restoring)
     }
 
-    /// Returns the bytes that new hubs may take once the `replaced` ones are removed, without using the reserve or the
-    /// ballast that holds it.
-    ///
-    /// # Errors
-    /// Fails if the volume can't be measured.
-    pub fn room(&self, replaced: &[HubName]) -> Result<u64> {
+    fn save(&mut self, restoring: Restoring) -> Result<()> {
+        self.store.directory.write_restoring(&restoring)?;
+        self.restoring = restoring;
+        Ok(())
+    }
+
+    /// Returns the bytes that removing a hub frees.
+    pub fn used_bytes(&self, hub: &HubName) -> u64 {
+        disk_usage(&self.store.hub_path(hub))
+    }
+
+    /// Returns the bytes that new hubs may take once the `replaced` ones are removed, without using the reserve.
+    pub fn room(&self, replaced: &[HubName]) -> u64 {
         let directory = &self.store.directory;
-        let path = directory.path();
-        let mut freed_bytes = 0;
-        for hub in replaced {
-            freed_bytes += disk_usage(&directory.hub_path(hub));
-        }
-        let space = SpaceTracker::new(Arc::clone(directory.disk()), path);
-        let mut free = space.account().report().shared;
-        free.bytes = free.bytes.saturating_add(freed_bytes);
-        let volume = directory.disk().volume(path).with_path(path)?;
-        let outside_ballast = volume.available.saturating_add(freed_bytes);
-        Ok(free.room(SpaceUse::Publish).min(outside_ballast))
+        let freed_bytes = replaced.iter().map(|hub| self.used_bytes(hub)).sum();
+        let space = SpaceTracker::new(Arc::clone(directory.disk()), directory.path());
+        space.room_for_copies(freed_bytes)
     }
 
-    /// Removes a hub's files, if it has any. It must be out of service.
+    /// Removes a hub's files, if it has any. First stores `note`, which lasts until the hub is back in service.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn remove_hub(&self, hub: &HubName) -> Result<()> {
+    pub fn remove_hub(&mut self, hub: &HubName, note: String) -> Result<()> {
+        let before = self.restoring.clone();
+        let mut restoring = before.clone();
+        restoring.insert(hub.clone(), RestorePhase::Replacing { note });
+        self.save(restoring)?;
+        if let Err(error) = self.store.directory.remove_hub(hub) {
+            // A removal begins with this file, so the hub is unchanged if it is still there.
+            if self.store.hub_path(hub).join(META_FILE).exists() {
+                self.save(before)?;
+            }
+            return Err(error);
+        }
         steps::reach();
-        self.store.directory.remove_hub(hub)
+        self.store.directory.unlist_hub(hub)
     }
 
     /// Copies the log and the pages of a hub from `source`. The hub must have been removed here.
     ///
     /// # Errors
-    /// Fails on an I/O error, or if the hub is damaged in `source`.
-    pub fn copy_hub(&self, hub: &HubName, source: &OfflineStore) -> Result<()> {
+    /// Fails on an I/O error, if the hub is damaged in `source`, or once `is_cancelled` is set.
+    pub fn copy_hub(
+        &self,
+        hub: &HubName,
+        source: &OfflineStore,
+        is_cancelled: &AtomicBool,
+    ) -> Result<()> {
         self.store.directory.create_hub(hub)?;
         let copy = Backup {
             disk: &SystemDisk,
             source: &source.directory,
             target: self.store.directory.path(),
-            is_cancelled: &AtomicBool::new(false),
+            is_cancelled,
             cache: &source.cache,
         };
         copy.copy_closed_hub(hub).map(drop)

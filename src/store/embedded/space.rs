@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use oncewire_protocol::hub::{FreeSpace, SpaceReport, StoragePressure, StoreSpace};
+use oncewire_protocol::hub::{FreeSpace, SpaceReport, SpaceUse, StoragePressure, StoreSpace};
 use parking_lot::Mutex;
 use rustix::fs::FallocateFlags;
 
@@ -314,6 +314,16 @@ impl SpaceTracker {
             (true, true) => StoragePressure::Low,
             (true, false) => StoragePressure::Normal,
         }
+    }
+
+    /// Returns the bytes that copies of hubs may take once `freed_bytes` are deleted, without using the reserve or the
+    /// ballast that holds it.
+    pub fn room_for_copies(&self, freed_bytes: u64) -> u64 {
+        let mut free = self.account.report().shared;
+        free.bytes = free.bytes.saturating_add(freed_bytes);
+        let outside_ballast = self.state.lock().volume.available;
+        free.room(SpaceUse::Publish)
+            .min(outside_ballast.saturating_add(freed_bytes))
     }
 
     /// Returns the space for repairs, which need a stopped gateway. They may take the margin, so that a small one

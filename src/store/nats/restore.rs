@@ -35,15 +35,34 @@ use super::layout::{StreamKind, ensure_keys, epoch_of};
 use super::log::NatsLog;
 use super::losses::LossTracker;
 use super::pages::Pages;
+use super::records::read_cache::ReadCache;
 use super::records::record_batch::{BatchHeader, EncodedRecords, offset_of, sequence_of};
+use super::records::tail::Reader;
 use super::settings::{NatsSettings, Timeouts};
 use super::{placement, validation};
 use crate::store::error::{Result, definite};
 use crate::store::{
-    CheckpointChange, CheckpointStream, Log, LogReader, StoreErrorCause, Tail, steps,
+    CheckpointChange, CheckpointStream, Log, LogReader, RESTORE_COMMAND, RestoreState,
+    StoreErrorCause, Tail, steps,
 };
 
 impl NatsStore {
+    /// Returns true if a gateway or a restore has used NATS with the prefix in `settings`. Creates nothing.
+    ///
+    /// # Errors
+    /// Fails as [`Self::connect_to_restore`] does.
+    pub async fn has_cluster(settings: NatsSettings) -> Result<bool> {
+        let connection = open_connection(settings).await?;
+        for kind in [StreamKind::Heartbeats, StreamKind::Keys] {
+            let stream = kind.stream(&connection);
+            let info = connection.with_retries(|| stream.info());
+            if connection.unless_denied(info).await?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Connects as a command-line tool that replaces hubs. Like a gateway, it creates the missing streams that belong to
     /// no hub, and notices if the heartbeat log has been rolled back. Otherwise the next gateway would notice that, and
     /// take the new hubs for lost. New streams get as many replicas as the cluster's others have.
@@ -101,6 +120,39 @@ impl NatsStore {
         self.connection.with_retries(|| self.keys.restoring()).await
     }
 
+    /// Returns what has been done to each hub that is out of service.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond.
+    pub async fn restore_states(&self) -> Result<BTreeMap<HubName, RestoreState>> {
+        let mut states = BTreeMap::new();
+        for (hub, entry) in self.replacements().await? {
+            let command = entry.command;
+            let state = if command != RESTORE_COMMAND {
+                RestoreState::AwaitsRepair { command }
+            } else if entry.origin.is_some() {
+                RestoreState::Changed
+            } else if self.is_absent(&hub).await? {
+                RestoreState::Absent
+            } else {
+                RestoreState::Unchanged
+            };
+            states.insert(hub, state);
+        }
+        Ok(states)
+    }
+
+    /// Returns true if NATS has no more of a hub than the empty stream of [`Self::reserve_streams`].
+    async fn is_absent(&self, hub: &HubName) -> Result<bool> {
+        let kind = StreamKind::Hub(hub.clone());
+        let attempt = || async {
+            let info = kind.stream(&self.connection).info().await?;
+            let mark = self.keys.high_water_mark(&kind).await?;
+            Ok(mark.is_none() && info.is_none_or(|info| info.state.last_seq == 0))
+        };
+        self.connection.with_retries(attempt).await
+    }
+
     /// Takes hubs out of service, all at once. `command` is the subcommand of `oncewire log` that replaces them.
     ///
     /// # Errors
@@ -108,8 +160,12 @@ impl NatsStore {
     pub async fn take_out_of_service(&self, hubs: &[HubName], command: &str) -> Result<()> {
         self.update_restoring(|restoring| {
             for hub in hubs {
+                let is_listed = restoring.contains_key(hub);
                 let entry = restoring.entry(hub.clone()).or_default();
-                command.clone_into(&mut entry.command);
+                // A restore can be cancelled, so it must not hide that the hub waits for a repair.
+                if !is_listed || command != RESTORE_COMMAND {
+                    command.clone_into(&mut entry.command);
+                }
                 entry.run_id = self.run_id;
             }
         })
@@ -134,6 +190,40 @@ impl NatsStore {
         .await
     }
 
+    /// Makes sure that no earlier change of this run to the list takes effect later. An abandoned [`Self::commit`]
+    /// could otherwise decide for a staged hub that is being deleted.
+    ///
+    /// # Errors
+    /// Fails if NATS does not respond.
+    pub async fn fence_own_writes(&mut self) -> Result<()> {
+        // NATS refuses a change that is based on an older version of the list, so any new version will do.
+        let old_id = std::mem::replace(&mut self.run_id, rand::random());
+        self.update_restoring(|restoring| {
+            for entry in restoring.values_mut() {
+                if entry.run_id == old_id {
+                    entry.run_id = self.run_id;
+                }
+            }
+        })
+        .await
+    }
+
+    /// Deletes what has been staged or reserved for hubs that have not been replaced, and puts them back in service.
+    ///
+    /// # Errors
+    /// Fails as [`Self::return_to_service`] does.
+    pub async fn return_unchanged(&self, hubs: &[HubName]) -> Result<()> {
+        for hub in hubs {
+            self.recover(hub).await?;
+            if self.is_absent(hub).await? {
+                self.own_replacement(hub).await?;
+                let stream = StreamKind::Hub(hub.clone()).stream(&self.connection);
+                stream.delete().await?;
+            }
+        }
+        self.return_to_service(hubs).await
+    }
+
     /// Opens the log that a hub's stream has, even if the hub is out of service. Returns `None` if it has no stream.
     ///
     /// # Errors
@@ -149,49 +239,52 @@ impl NatsStore {
             Ok(Some(StoredHub {
                 log,
                 requested_pages: Mutex::default(),
+                cache: Arc::default(),
             }))
         };
         connection.with_retries(open).await
     }
 
-    /// Returns the bytes of pages and checkpoints that fit without using the reserve, under the limits that are known.
-    /// If `has_pages` is set, first creates the stream for them, which may have a limit of its own.
+    /// Returns true if the account requires a `max_bytes` for each stream, which NATS then sets aside.
+    pub async fn limits_each_stream(&self) -> bool {
+        self.connection.space.measure_account().await;
+        self.connection.space.stream_budget().is_some()
+    }
+
+    /// Creates the stream of pages, unless it exists.
     ///
     /// # Errors
-    /// Fails if that stream can't be created.
-    pub async fn room(&self, has_pages: bool) -> Result<u64> {
+    /// Fails if NATS does not respond, or refuses the stream.
+    pub async fn ensure_pages(&self) -> Result<()> {
+        let ensure = || StreamKind::Pages.ensure(&self.connection);
+        self.connection.with_retries(ensure).await.map(drop)
+    }
+
+    /// Returns the bytes of pages and checkpoints that fit without using the reserve, under the limits that are known.
+    pub async fn room(&self) -> u64 {
         let connection = &self.connection;
-        if has_pages {
-            let ensure = || StreamKind::Pages.ensure(connection);
-            connection.with_retries(ensure).await?;
-        }
+        // The account says whether the streams' own limits are measured.
+        connection.space.measure_account().await;
         connection.space.measure_all().await;
         let report = connection.space.account().report();
         let shared_room = report.shared.room(SpaceUse::Publish);
-        Ok(shared_room.min(report.pages.room(SpaceUse::Delivery)))
+        shared_room.min(report.pages.room(SpaceUse::Delivery))
     }
 
     /// Where NATS sets aside the `max_bytes` of each stream, gives an empty one to each of `hubs` that has none. Its
     /// successor is then sure of that space. The hubs must be out of service.
     ///
     /// # Errors
-    /// Fails, and deletes those streams again, if NATS refuses one.
+    /// Fails if NATS refuses one.
     pub async fn reserve_streams(&self, hubs: &[HubName]) -> Result<()> {
         let connection = &self.connection;
-        if connection.space.stream_budget().is_none() {
+        if !self.limits_each_stream().await {
             return Ok(());
         }
         let existing = Stream::hubs(connection).await?;
-        let mut created = Vec::new();
         for hub in hubs.iter().filter(|hub| !existing.contains(hub)) {
             let kind = StreamKind::Hub(hub.clone());
-            created.push(kind.stream(connection));
-            if let Err(error) = connection.with_retries(|| kind.ensure(connection)).await {
-                for stream in created {
-                    stream.delete().await?;
-                }
-                return Err(error);
-            }
+            connection.with_retries(|| kind.ensure(connection)).await?;
         }
         Ok(())
     }
@@ -368,12 +461,18 @@ pub struct StoredHub {
     log: Arc<NatsLog>,
     /// The pages that have been asked for.
     requested_pages: Mutex<BTreeSet<PageId>>,
+    cache: Arc<Mutex<ReadCache>>,
 }
 
 impl StoredHub {
     /// Returns the log's epoch.
     pub fn epoch(&self) -> LogEpoch {
         self.log.fetcher.source.epoch
+    }
+
+    /// Returns the size of the log's stream, in bytes.
+    pub fn stream_bytes(&self) -> u64 {
+        self.log.fetcher.state.lock().stream_bytes
     }
 }
 
@@ -383,7 +482,8 @@ impl LogReader for StoredHub {
     }
 
     fn records(&self, from: Offset) -> Tail {
-        self.log.scan(from)
+        let reader = Reader::new(Arc::clone(&self.log.fetcher), from);
+        reader.with_cache(Arc::clone(&self.cache)).into_stream()
     }
 
     /// Workers make pages vanish all the time. So only a page that is asked for again is worth an election, in which

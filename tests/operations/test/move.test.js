@@ -40,7 +40,7 @@ test("hubs move from a disk through two clusters and back, under load", async (t
     await source.stop();
 
     const target = await Site.create(t, toml);
-    await target.log(["restore", "--from", backup]);
+    await target.log(["restore", "--create", "--from", backup]);
     await target.start(toml ? 2 : 1);
     await each((hub) => hub.moveTo(t, target));
     source = target;
@@ -95,7 +95,7 @@ test("a killed command leaves no hub that opens empty", async (t) => {
   await disk.log(["backup", "--to", backup]);
   await each((hub) => hub.during(async () => {}));
   await disk.stop();
-  const restore = ["restore", "--from", backup];
+  const restore = ["restore", "--create", "--from", backup];
 
   let prefixes = 0;
   const stores = {
@@ -167,7 +167,7 @@ test("a killed command leaves no hub that opens empty", async (t) => {
           return assert.deepEqual(states, ["has data", "has data"]);
         assert.deepEqual(states, ["out of service", "out of service"]);
         const other = await Site.create(t);
-        const { code } = await other.startLog(["restore", "--from", copy])
+        const { code } = await other.startLog(["restore", "--create", "--from", copy])
           .ended;
         assert.ok(code > 0, "restore refuses an unfinished backup");
       }),

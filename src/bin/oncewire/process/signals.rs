@@ -1,11 +1,14 @@
 //! Listeners for the signals that stop a command or reload the configuration.
 
-use std::io;
+use std::io::{self, Write as _};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use oncewire::reload;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind, signal};
+use tokio_util::sync::CancellationToken;
 
 /// SIGXFSZ on Linux and macOS, sent when a file would exceed the process's size limit (`ulimit -f`). It kills
 /// the process by default. With a handler installed, the write fails as on a full disk instead.
@@ -53,6 +56,63 @@ impl StopSignals {
                 return signal;
             }
         }
+    }
+}
+
+/// Turns a stop signal into an error, for a command that must clean up before it ends.
+#[derive(Clone, Default)]
+pub struct StopRequest {
+    flag: Arc<AtomicBool>,
+    token: CancellationToken,
+}
+
+/// The error of work that a stop signal has ended.
+#[derive(Debug, thiserror::Error)]
+#[error("stopped by a signal")]
+pub struct Stopped;
+
+impl StopRequest {
+    /// Listens in a task. If the command blocks its own thread, the runtime needs a worker thread for that.
+    ///
+    /// # Errors
+    /// Fails if a handler cannot be installed.
+    pub fn listen() -> io::Result<Self> {
+        let mut signals = StopSignals::listen()?;
+        let request = Self::default();
+        let shared = request.clone();
+        tokio::spawn(async move {
+            signals.next().await;
+            shared.flag.store(true, Ordering::SeqCst);
+            shared.token.cancel();
+            let _ = writeln!(io::stderr(), "stopping");
+        });
+        Ok(request)
+    }
+
+    /// Returns a flag that the signal sets, for blocking code.
+    pub fn flag(&self) -> &AtomicBool {
+        &self.flag
+    }
+
+    /// Fails if a signal has arrived.
+    pub fn check(&self) -> Result<(), Stopped> {
+        if self.flag.load(Ordering::SeqCst) {
+            return Err(Stopped);
+        }
+        Ok(())
+    }
+
+    /// Runs `work`, and drops it when a signal arrives. Any failure after a signal is reported as [`Stopped`].
+    pub async fn run<T>(&self, work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+        let outcome = tokio::select! {
+            biased;
+            () = self.token.cancelled() => Err(Stopped.into()),
+            outcome = work => outcome,
+        };
+        if outcome.is_err() {
+            self.check()?;
+        }
+        outcome
     }
 }
 

@@ -207,6 +207,8 @@ async fn a_backup_that_loses_all_segments_before_its_first_start_is_reported_as_
         let target = TempDir::new().unwrap();
         back_up(&store, target.path()).await.unwrap();
         let backup = harness_for_backup(target);
+        // This must be noticed even without the list of hubs, as in a directory that a restore has written.
+        fs::write(backup.path().join("format"), DIRECTORY_VERSION.to_string()).unwrap();
         backup
             .segments()
             .iter()

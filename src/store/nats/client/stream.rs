@@ -53,6 +53,7 @@ pub struct Stream {
 }
 
 /// A message of a stream.
+#[derive(Clone)]
 pub struct StoredMessage {
     pub sequence: u64,
     pub bytes: Bytes,

@@ -11,6 +11,7 @@
 
 pub mod batcher;
 pub mod fetcher;
+pub mod read_cache;
 pub mod record_batch;
 pub mod source;
 pub mod tail;

@@ -10,9 +10,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::stream::{StreamExt, try_unfold};
 use oncewire_protocol::log::Offset;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::fetcher::Fetcher;
+use super::read_cache::ReadCache;
 use super::record_batch::{ContinuityChecker, RecordBatch, offset_of, sequence_of};
 use crate::store::error::Result;
 use crate::store::nats::client::connection::RETRY_PAUSE;
@@ -34,6 +36,7 @@ pub struct Reader {
     continuity: ContinuityChecker,
     /// The unprocessed messages of the last read from the stream.
     unread_messages: VecDeque<StoredMessage>,
+    cache: Option<Arc<Mutex<ReadCache>>>,
 }
 
 impl Reader {
@@ -49,7 +52,14 @@ impl Reader {
             from,
             continuity: ContinuityChecker::starting_at(first_checked),
             unread_messages: VecDeque::new(),
+            cache: None,
         }
+    }
+
+    /// Shares what this reader reads from the stream with the other readers that have `cache`.
+    pub fn with_cache(mut self, cache: Arc<Mutex<ReadCache>>) -> Self {
+        self.cache = Some(cache);
+        self
     }
 
     /// Makes the fetcher keep the record batches that this reader still needs, and include this reader when
@@ -117,6 +127,11 @@ impl Reader {
     /// a transient error, pauses and returns `Ok` with nothing read, so that the caller tries again.
     async fn wait_for_batch(&mut self) -> Result<()> {
         let next_sequence = self.next_sequence.load(Ordering::Relaxed);
+        let cache = self.cache.as_ref();
+        if let Some(message) = cache.and_then(|cache| cache.lock().get(next_sequence)) {
+            self.unread_messages.push_back(message);
+            return Ok(());
+        }
         let is_buffered =
             self.fetcher
                 .wait_for(|state| match state.buffered_batch(next_sequence) {
@@ -134,6 +149,9 @@ impl Reader {
             let last_sequence = self.fetcher.state.lock().last_sequence;
             self.unread_messages
                 .retain(|message| message.sequence <= last_sequence);
+            if let Some(cache) = cache {
+                cache.lock().add(&self.unread_messages);
+            }
         }
         Ok(())
     }

@@ -63,7 +63,9 @@ for (const store of ["disk", "NATS"]) {
       const told = await follow("log backup");
       assert.match(told.at(-1), /backed up to .*backups\/monday/);
     });
-    await follow("log restore");
+    await reader.run(BACKUPS.block("sh", "log verify")).done();
+    await follow("log restore", "--replace");
+    await follow("log restore", "--cancel");
     assert.deepEqual(await queue(SERVE, "second"), ["first", "second"]);
     await follow("log repair");
     assert.deepEqual(await queue(SERVE, "third"), ["first", "second", "third"]);

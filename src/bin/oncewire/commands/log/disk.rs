@@ -51,9 +51,8 @@ pub fn back_up(directory: &Path, destination: &Path) -> Result<(), Failure> {
     let mut emptied_hubs = 0;
     let mut report_hub = |outcome: HubBackup| {
         let message = match outcome {
-            HubBackup::BackedUp { hub, records } => {
-                format!("hub {hub}: backed up, {} records", HumanCount(records))
-            }
+            // Its line is printed when the copy has been verified.
+            HubBackup::BackedUp { .. } => return,
             HubBackup::Emptied { hub, loss } => {
                 emptied_hubs += 1;
                 format!("hub {hub}: backed up as its next start will leave it: {loss}")
@@ -107,13 +106,10 @@ pub(super) fn conclude_backup(
         )
         .into());
     }
-    print(&format!(
-        "backed up to {}; starting from it begins a new epoch, and earlier sessions can't resume",
-        destination.display()
-    ))
+    Ok(())
 }
 
-/// Verifies each hub of a backup, and prints what it lacks. Returns the number of hubs that are damaged.
+/// Verifies each hub of a backup, and prints what it has and lacks. Returns the number of hubs that are damaged.
 fn verify_backup(directory: &Path) -> anyhow::Result<usize> {
     let store = OfflineStore::open(directory)?;
     let hubs = store.hubs(None)?;
@@ -124,6 +120,9 @@ fn verify_backup(directory: &Path) -> anyhow::Result<usize> {
     for hub in hubs {
         let report = store.scan(&hub, |_| {});
         let verdict = verify(&store, &hub, &report);
+        if let Some(contents) = &verdict.contents {
+            let _ = print(&format!("hub {hub}: backed up, {contents}"));
+        }
         damaged_hubs += usize::from(!verdict.problems.is_empty());
         if !verdict.problems.is_empty() || report.lost_records() > 0 {
             let _ = print(&verdict.to_string());

@@ -54,13 +54,12 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Says how many messages only log retention keeps at `now`, because an export leaves those out. Returns false if there are
+    /// Says how many messages only log retention keeps at `now`, because `export` leaves those out. Returns false if there are
     /// any, and that is not allowed.
     ///
     /// # Errors
-    /// Fails as [`fold_hub`] does.
-    pub async fn check_retained(self, may_drop: bool, now: Time) -> Result<bool> {
-        let export = self.fold().await?;
+    /// Fails if the store does not respond.
+    pub async fn check_retained(self, export: &Export, may_drop: bool, now: Time) -> Result<bool> {
         let Some(retained) = export.retained_messages(now) else {
             return Ok(true);
         };
@@ -88,7 +87,7 @@ impl<'a> Source<'a> {
         Ok(may_drop)
     }
 
-    /// Passes all of the hub's backlogs to `write`, as pages, a few megabytes at a time. Returns the state that refers
+    /// Passes all backlogs of `export` to `write`, as pages, a few megabytes at a time. Returns the state that refers
     /// to them. What the source has lost is lost in that state too. `label` names the progress bar.
     ///
     /// Gateways delete pages and trim the log as workers get on. If something is gone before it has been copied, a later
@@ -99,13 +98,13 @@ impl<'a> Source<'a> {
     /// Fails as [`fold_hub`] or `write` does, or if the hub changes faster than it can be copied.
     pub async fn copy_backlogs(
         self,
+        mut export: Export,
         label: &'static str,
         mut write: impl AsyncFnMut(Vec<(PageId, Bytes)>) -> Result<()>,
     ) -> Result<Export> {
         let mut copied = BTreeSet::new();
         let mut missed_before = Vec::new();
         for _ in 0..PASSES_MAX {
-            let mut export = self.fold().await?;
             let bytes = bytes_of(&uncopied(&export, &copied));
             let mut pass = Pass {
                 log: self.log,
@@ -121,6 +120,8 @@ impl<'a> Source<'a> {
                 return Ok(export);
             }
             missed_before = missed;
+            drop(export);
+            export = self.fold().await?;
         }
         bail!("its backlogs change faster than they can be copied")
     }
@@ -183,7 +184,8 @@ fn uncopied(export: &Export, copied: &BTreeSet<PageId>) -> Vec<Extent> {
     extents
 }
 
-fn bytes_of(extents: &[Extent]) -> u64 {
+/// Returns the stored size of `extents`, in bytes.
+pub(super) fn bytes_of(extents: &[Extent]) -> u64 {
     extents.iter().map(|extent| extent.stored_bytes).sum()
 }
 
@@ -210,13 +212,4 @@ fn batches_of(extents: &[Extent]) -> Vec<Vec<PageId>> {
         batches.push(batch);
     }
     batches
-}
-
-/// Describes what an export has, for a hub's line in the output.
-pub(super) fn summary(export: &Export) -> String {
-    format!(
-        "{} subscriptions with {} jobs",
-        HumanCount(export.subscription_count() as u64),
-        HumanCount(export.job_count())
-    )
 }

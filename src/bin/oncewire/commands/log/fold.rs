@@ -1,6 +1,7 @@
 //! Restores a hub and folds its log as a gateway does at its start, without serving the hub.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,13 +15,50 @@ use oncewire::store::{
 use oncewire_protocol::hub::{CheckpointConfig, Hub, HubConfig, Input};
 use oncewire_protocol::log::{BootId, Offset, Record};
 use oncewire_protocol::session::MemoryBudget;
-use oncewire_protocol::wire::HubName;
+use oncewire_protocol::wire::{HubName, SubscriptionName};
 use tokio::time::timeout;
 
 use crate::progress;
 
 /// The longest wait for more records. A log in NATS has no timeout of its own.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The result of [`verify_hub`].
+pub(super) struct Verified {
+    pub sessions: u64,
+    /// What the hub has, in numbers that an operator can compare with those of a gateway.
+    pub contents: String,
+    pub losses: Vec<LostMessages>,
+}
+
+/// The messages that a subscription has lost.
+#[derive(PartialEq, Eq)]
+pub(super) struct LostMessages {
+    subscription: SubscriptionName,
+    count: u64,
+}
+
+impl LostMessages {
+    /// Describes the loss, and what to do about it in a gateway's own store.
+    pub fn with_advice(&self, hub: &HubName) -> String {
+        format!(
+            "{self}. Restore a backup. On disk, `oncewire log repair` looks for other copies. Or give them up on the \
+             running gateway with `oncewire subscription purge {} --hub {hub} --state lost`",
+            self.subscription
+        )
+    }
+}
+
+impl fmt::Display for LostMessages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = HumanCount(self.count.max(1));
+        write!(
+            f,
+            "lost messages of subscription {}: {count}",
+            self.subscription
+        )
+    }
+}
 
 /// Restores a hub, and folds the rest of its log.
 ///
@@ -56,15 +94,11 @@ pub(super) async fn fold_hub(log: &dyn LogReader) -> anyhow::Result<Hub> {
     Ok(hub)
 }
 
-/// Folds a hub's log, and reads the backlogs of its subscriptions. Returns the number of sessions, and a text for
-/// each subscription that has lost messages.
+/// Folds a hub's log, and reads the backlogs of its subscriptions.
 ///
 /// # Errors
 /// Fails as [`fold_hub`] does, or if the store does not respond.
-pub(super) async fn verify_hub(
-    name: &HubName,
-    log: &dyn LogReader,
-) -> anyhow::Result<(u64, Vec<String>)> {
+pub(super) async fn verify_hub(log: &dyn LogReader) -> anyhow::Result<Verified> {
     let mut hub = fold_hub(log).await?;
     let found = find_losses(&hub, log).await?;
     if !found.is_empty() {
@@ -79,14 +113,32 @@ pub(super) async fn verify_hub(
     }
     let mut losses = Vec::new();
     for (subscription, count) in counts {
-        losses.push(format!(
-            "lost messages of subscription {subscription}: {}. Restore a backup. On disk, `oncewire log repair` \
-             looks for other copies. Or give them up on the running \
-             gateway with `oncewire subscription purge {subscription} --hub {name} --state lost`",
-            HumanCount(count.max(1))
-        ));
+        losses.push(LostMessages {
+            subscription,
+            count,
+        });
     }
-    Ok((hub.session_count() as u64, losses))
+    Ok(Verified {
+        sessions: hub.session_count() as u64,
+        contents: describe_contents(&hub),
+        losses,
+    })
+}
+
+fn describe_contents(hub: &Hub) -> String {
+    let mut jobs = 0;
+    let mut dead_letters = 0;
+    for status in hub.subscriptions(None, usize::MAX, hub.time()) {
+        jobs += status.waiting + status.leased + status.delayed;
+        dead_letters += status.dead;
+    }
+    format!(
+        "{} subscriptions with {} jobs and {} dead letters, {} messages in history",
+        HumanCount(hub.subscription_count() as u64),
+        HumanCount(jobs),
+        HumanCount(dead_letters),
+        HumanCount(hub.history_size().messages as u64)
+    )
 }
 
 /// Reads all of a hub's records in NATS, folds its log, and reads its backlogs. Returns a summary line.
@@ -95,9 +147,12 @@ pub(super) async fn verify_stream(store: &NatsStore, hub: &HubName) -> anyhow::R
     let first = log.bounds().await?.first;
     let mut records = 0;
     read_to_end(&log, first, |_, _| records += 1).await?;
-    let (sessions, losses) = verify_hub(hub, &log).await?;
+    let Verified {
+        sessions, losses, ..
+    } = verify_hub(&log).await?;
     if !losses.is_empty() {
-        bail!("{}", losses.join("\n  "));
+        let lines = Vec::from_iter(losses.iter().map(|loss| loss.with_advice(hub)));
+        bail!("{}", lines.join("\n  "));
     }
     Ok(format!(
         "{} records, {} sessions: ok",

@@ -12,17 +12,24 @@ mod record_kinds;
 mod repair;
 mod replace;
 mod restore;
+mod unfinished;
 mod verify;
 
+use std::fmt;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use oncewire::config::{ClusterConfigError, Config, ConfigError, DefaultArgs, Durability, Store};
+use oncewire::gateway::nats_settings;
+use oncewire::store::{DiskRestore, NatsStore};
 use oncewire::telemetry::{self, LogFormat};
 use oncewire_protocol::wire::HubName;
 
-use self::epoch::{NEW_EPOCH, SINCE_THE_COPY};
+use self::epoch::{CLEAR_CONNECTIONS, NEW_EPOCH, SINCE_THE_COPY};
 use self::restore::Restore;
+use self::unfinished::Target;
 use crate::args::ClusterArgs;
 use crate::failure::{Failure, print, usage_failure};
 use crate::process::{block_on, block_on_with_worker, owner};
@@ -58,7 +65,8 @@ pub enum LogCommand {
     /// Copy the hubs of a backup into a data directory or a cluster, whose gateways are stopped, and verify them.
     #[command(
         after_help = "Keeps rules, subscriptions, jobs, dead letters, history, message ids and revocations. Sessions end.\n\
-                            If it is interrupted, its hubs are out of service until it has been run again."
+                            If it fails or is stopped, the hubs that it has not changed return to service, and it names the others.\n\
+                            If it is killed, its hubs are out of service until you run it again, or with --cancel."
     )]
     Restore(RestoreArgs),
     /// Delete a hub with all its sessions and messages, even if it is damaged.
@@ -94,7 +102,7 @@ struct RepairOptions {
     #[arg(long = "restored")]
     is_restored: bool,
 
-    /// Only say what a repair would keep and give up
+    /// Make all checks, but only say what a repair would keep and give up
     #[arg(long = "dry-run")]
     is_dry_run: bool,
 
@@ -129,8 +137,17 @@ pub struct RestoreArgs {
     hubs: HubsArgs,
 
     /// A backup, or the data directory of a stopped gateway. It is not changed
-    #[arg(long, value_name = "DIR")]
-    from: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "should_cancel")]
+    from: Option<PathBuf>,
+
+    /// Create the data directory, or the cluster's streams in NATS, if no gateway has used the target yet
+    #[arg(long = "create")]
+    may_create: bool,
+
+    /// Give up an unfinished restore, and return the hubs that it has not changed to service. The exit code is 1 if
+    /// any hub can't return
+    #[arg(long = "cancel", conflicts_with_all = ["from", "may_create", "may_replace", "may_drop_retained"])]
+    should_cancel: bool,
 
     /// Overwrite hubs that have data. They keep the revocations that can be read there
     #[arg(long = "replace")]
@@ -218,7 +235,41 @@ impl LocationArgs {
     }
 }
 
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Disk(path) => {
+                let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+                write!(f, "the data directory {}", path.display())
+            }
+            Self::Nats(config) => {
+                let urls = config.nats_urls.join(", ");
+                write!(
+                    f,
+                    "the cluster with the prefix {} in NATS at {urls}",
+                    config.nats_prefix
+                )
+            }
+        }
+    }
+}
+
 impl Location {
+    /// Names the target of a command before it is changed, so that an operator can still stop a mistake.
+    fn announce(&self) {
+        let _ = writeln!(std::io::stderr(), "target: {self}");
+    }
+
+    /// Returns true if a gateway or a restore has used this location.
+    fn exists(&self) -> anyhow::Result<bool> {
+        match self {
+            Self::Disk(directory) => Ok(DiskRestore::exists(directory)),
+            Self::Nats(config) => {
+                block_on(async { Ok(NatsStore::has_cluster(nats_settings(config)).await?) })
+            }
+        }
+    }
+
     /// Fails if `--drop-retained` is given for a store that drops nothing.
     fn check_drop_retained(&self, is_given: bool) -> Result<(), Failure> {
         if is_given && matches!(self, Self::Disk(_)) {
@@ -305,6 +356,9 @@ pub fn run(command: &LogCommand) -> Result<(), Failure> {
     if let Operation::Repair(options) = operation {
         location.check_drop_retained(options.may_drop_retained)?;
     }
+    if operation.is_destructive() {
+        location.announce();
+    }
     match location {
         Location::Disk(directory) => disk::run(&directory, hub_filter, operation),
         Location::Nats(config) => block_on(nats::run(&config, hub_filter, operation)),
@@ -316,35 +370,75 @@ fn back_up(args: &BackupArgs) -> Result<(), Failure> {
     location.check_drop_retained(args.may_drop_retained)?;
     // Make the path absolute, because a gateway that writes the backup may have a different working directory.
     let destination = std::path::absolute(&args.destination)?;
-    match location {
-        Location::Disk(directory) => disk::back_up(&directory, &destination),
+    match &location {
+        Location::Disk(directory) => disk::back_up(directory, &destination)?,
         Location::Nats(config) => {
-            let write = nats_backup::write(&config, &destination, args.may_drop_retained);
+            let write = nats_backup::write(config, &destination, args.may_drop_retained);
             let skipped_hubs = block_on_with_worker(write)?;
-            disk::conclude_backup(&destination, skipped_hubs, 0)
+            disk::conclude_backup(&destination, skipped_hubs, 0)?;
         }
     }
+    print(&format!(
+        "A start from this backup begins a new epoch, and earlier sessions can't resume. {CLEAR_CONNECTIONS}"
+    ))?;
+    print(&format!(
+        "backed up to {} from {location}",
+        destination.display()
+    ))
 }
 
 fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     let location = args.hubs.location.resolve_named_set("change")?;
     location.check_drop_retained(args.may_drop_retained)?;
+    location.announce();
     if let Location::Disk(directory) = &location {
-        owner::require_owner(directory, Some(&args.from))?;
+        owner::require_owner(directory, args.from.as_deref())?;
     }
-    let mut restore = Restore::open(&args.from, args.hubs.hub_filter.as_ref(), args.may_replace)?;
-    match location {
-        Location::Disk(directory) => {
-            check_durability(&args.hubs.location, restore.hubs())?;
-            block_on(restore.write_to_disk(&directory))?;
-        }
+    let hub_filter = args.hubs.hub_filter.as_ref();
+    let from = match &args.from {
+        Some(from) if !args.should_cancel => std::path::absolute(from)?,
+        Some(_) | None => return cancel_restore(&location, hub_filter),
+    };
+    let mut restore = Restore::open(&from, hub_filter, args.may_replace)?;
+    if let Location::Disk(_) = &location {
+        check_durability(&args.hubs.location, restore.hubs())?;
+    }
+    if !args.may_create && !location.exists()? {
+        return Err(anyhow!(
+            "nothing is restored, because no gateway has used {location}. Check the working directory and the \
+             configuration, or add --create to restore into empty storage"
+        )
+        .into());
+    }
+    match &location {
+        Location::Disk(directory) => block_on_with_worker(restore.write_to_disk(directory))?,
         Location::Nats(config) => {
-            block_on_with_worker(restore.write_to_nats(&config, args.may_drop_retained))?;
+            block_on_with_worker(restore.write_to_nats(config, args.may_drop_retained))?;
         }
     }
-    print(&format!("restored from {}", args.from.display()))?;
+    print(&format!("restored from {} into {location}", from.display()))?;
     print(NEW_EPOCH)?;
+    print(CLEAR_CONNECTIONS)?;
     print(SINCE_THE_COPY)
+}
+
+fn cancel_restore(location: &Location, hub_filter: Option<&HubName>) -> Result<(), Failure> {
+    if !location.exists()? {
+        return Err(anyhow!("no gateway and no restore has used {location}").into());
+    }
+    block_on(async {
+        match location {
+            Location::Disk(directory) => {
+                let mut target = DiskRestore::open(directory)?;
+                Target::Disk(&mut target).cancel(hub_filter).await?;
+            }
+            Location::Nats(config) => {
+                let mut store = NatsStore::connect_as_tool(nats_settings(config)).await?;
+                Target::Nats(&mut store).cancel(hub_filter).await?;
+            }
+        }
+        Ok(())
+    })
 }
 
 /// Fails if the configuration keeps one of `hubs` in memory, because the gateway would then discard its files.

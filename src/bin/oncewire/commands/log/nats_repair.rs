@@ -5,18 +5,21 @@
 //! * `--discard` keeps only the rules, the subscriptions and the revocations.
 
 use anyhow::{Result, anyhow, bail};
+use indicatif::HumanBytes;
 use oncewire::config::Config;
 use oncewire::engine::wall_clock;
 use oncewire::gateway::nats_settings;
-use oncewire::store::{NatsStore, Replacement, Store as _, StoredHub};
+use oncewire::store::{
+    NatsStore, RESTORE_COMMAND, RestoreState, Store as _, StoreErrorCause, StoredHub,
+};
 use oncewire_protocol::hub::StoredParts;
 use oncewire_protocol::log::{BootId, CheckpointChange, Offset};
 use oncewire_protocol::wire::HubName;
 
 use super::RepairOptions;
-use super::epoch::{NEW_EPOCH, SINCE_THE_COPY};
-use super::export::Source;
-use super::fold::{fold_hub, is_damage, verify_hub, verify_stream};
+use super::epoch::{CLEAR_CONNECTIONS, NEW_EPOCH, SINCE_THE_COPY};
+use super::export::{Source, bytes_of};
+use super::fold::{LostMessages, fold_hub, is_damage, verify_hub, verify_stream};
 use super::replace::{Needs, complete, find_revocations, replace};
 use crate::failure::{Failure, print};
 
@@ -27,6 +30,8 @@ const DISCARD_ADVICE: &str =
 struct Run {
     store: NatsStore,
     options: RepairOptions,
+    /// In a dry run, the bytes that the repairs so far would have freed. Negative if they would have taken more.
+    freed_bytes: i64,
 }
 
 /// Repairs those of `hubs` that need it. Fails after the last if any can't be repaired. `store` is a connection that
@@ -40,12 +45,17 @@ pub(super) async fn run(
     if !options.is_dry_run && (options.is_restored || options.may_discard) {
         store = NatsStore::connect_to_restore(nats_settings(config)).await?;
     }
-    let run = Run { store, options };
+    let mut run = Run {
+        store,
+        options,
+        freed_bytes: 0,
+    };
+    let unfinished = run.store.restore_states().await?;
     let had_gateways = run.store.has_gateways().await;
     let mut failures = 0;
     let mut chosen = Vec::new();
     for hub in hubs {
-        match run.needs_repair(hub).await {
+        match run.needs_repair(hub, unfinished.get(hub)).await {
             Ok(true) => chosen.push(hub.clone()),
             Ok(false) => print(&format!("hub {hub}: not damaged"))?,
             Err(error) => {
@@ -85,6 +95,7 @@ pub(super) async fn run(
     }
     if repairs > 0 {
         print(NEW_EPOCH)?;
+        print(CLEAR_CONNECTIONS)?;
     }
     if repairs > 0 && options.is_restored {
         print(SINCE_THE_COPY)?;
@@ -106,11 +117,17 @@ impl Run {
     }
 
     /// Returns true if a hub is to be replaced. Fails if it would have to be, but the flags or a gateway prevent that.
-    async fn needs_repair(&self, hub: &HubName) -> Result<bool> {
-        if let Some(Replacement { command, .. }) = self.store.replacements().await?.get(hub)
-            && command != self.command()
-        {
-            bail!("`oncewire log {command}` has not finished: run that again");
+    async fn needs_repair(&self, hub: &HubName, state: Option<&RestoreState>) -> Result<bool> {
+        let unfinished = match state {
+            None => None,
+            // Take the hub over, or cancelling the restore would return it in its old epoch.
+            Some(RestoreState::Unchanged) if self.options.is_restored => None,
+            Some(RestoreState::AwaitsRepair { command }) => Some(command.as_str()),
+            Some(_) => Some(RESTORE_COMMAND),
+        };
+        if let Some(command) = unfinished.filter(|command| *command != self.command()) {
+            let command = command.to_owned();
+            return Err(StoreErrorCause::Unfinished { command }.into());
         }
         if !self.options.is_restored {
             match verify_stream(&self.store, hub).await {
@@ -122,9 +139,7 @@ impl Run {
                 Err(_) => {}
             }
         }
-        if !self.options.is_dry_run {
-            require_out_of_use(&self.store, hub).await?;
-        }
+        require_out_of_use(&self.store, hub).await?;
         Ok(true)
     }
 
@@ -151,7 +166,7 @@ impl Run {
     }
 
     /// Replaces a hub, unless this is a dry run. Returns the text of its line.
-    async fn repair(&self, hub: &HubName) -> Result<String> {
+    async fn repair(&mut self, hub: &HubName) -> Result<String> {
         if !self.options.is_dry_run {
             self.store.recover(hub).await?;
         }
@@ -160,8 +175,8 @@ impl Run {
             return self.discard(hub, log.as_ref()).await;
         }
         let damage = match &log {
-            Some(log) => match verify_hub(hub, log).await {
-                Ok((_, losses)) => return self.keep(Source::in_nats(hub, log), &losses).await,
+            Some(log) => match verify_hub(log).await {
+                Ok(verified) => return self.keep(hub, log, &verified.losses).await,
                 Err(error) if is_damage(&error) => error.to_string(),
                 Err(error) => return Err(error),
             },
@@ -177,24 +192,48 @@ impl Run {
     }
 
     /// Keeps a hub that folds, and whose subscriptions lack `losses`.
-    async fn keep(&self, source: Source<'_>, losses: &[String]) -> Result<String> {
+    async fn keep(
+        &mut self,
+        hub: &HubName,
+        log: &StoredHub,
+        losses: &[LostMessages],
+    ) -> Result<String> {
+        let source = Source::in_nats(hub, log);
+        let export = source.fold().await?;
         if !source
-            .check_retained(self.options.may_drop_retained, self.store.now().await?)
+            .check_retained(
+                &export,
+                self.options.may_drop_retained,
+                self.store.now().await?,
+            )
             .await?
         {
             bail!("messages would be left out");
         }
-        let mut text = "would be kept".to_owned();
-        if !self.options.is_dry_run {
-            let mut needs = Needs::default();
-            needs.add(&self.store, source).await?;
-            needs.check_room(&self.store).await?;
-            let saved = self.store.saved_parts(source.hub).await?;
-            let summary = replace(&self.store, source, losses, Some(&saved)).await?;
-            text = format!("kept, {summary}");
+        let mut old_pages = export.extents();
+        old_pages.retain(|extent| extent.id.page.is_some());
+        let mut needs = Needs::default();
+        needs.add(&self.store, source, export).await?;
+        // A dry run creates the empty stream of pages only where nothing else shows whether it fits.
+        if !self.options.is_dry_run || self.store.limits_each_stream().await {
+            needs.prepare(&self.store).await?;
         }
+        let room = self.store.room().await;
+        needs.check_room(room.saturating_add_signed(self.freed_bytes))?;
+        let saved = self.store.saved_parts(hub).await?;
+        let mut text = if self.options.is_dry_run {
+            let old_bytes = log.stream_bytes() + bytes_of(&old_pages);
+            self.freed_bytes += old_bytes as i64 - needs.bytes() as i64;
+            format!(
+                "would be kept, which needs room for {}",
+                HumanBytes(needs.bytes())
+            )
+        } else {
+            let contents = replace(&self.store, source, losses, Some(&saved)).await?;
+            format!("kept, {contents}")
+        };
         for loss in losses {
-            text += &format!("\n  damaged: {loss}");
+            text += &format!("\n  damaged: {}", loss.with_advice(hub));
         }
         Ok(text)
     }
@@ -221,7 +260,7 @@ impl Run {
         }
         let staged = self.store.stage(hub, end).await?;
         let checkpoint = parts.into_emptied(staged.first_offset(), boot, now);
-        complete(hub, &staged, checkpoint.map_err(explain)?, &[]).await?;
+        complete(&staged, checkpoint.map_err(explain)?, &[]).await?;
         self.store.commit(staged, "nothing").await?;
         Ok(format!("empty, in a new epoch. {KEPT}"))
     }

@@ -17,7 +17,7 @@ use oncewire_protocol::log::{
 use oncewire_protocol::wire::HubName;
 
 use super::RepairOptions;
-use super::epoch::{NEW_EPOCH, SINCE_THE_COPY};
+use super::epoch::{CLEAR_CONNECTIONS, NEW_EPOCH, SINCE_THE_COPY};
 use super::verify::{reading_bar, verify};
 use crate::failure::{Failure, print, usage_failure};
 
@@ -261,7 +261,7 @@ impl Run<'_> {
 
     /// Returns the lines that say what a hub loses even if all its data is kept.
     fn epoch_costs(&self) -> Vec<String> {
-        let mut lines = vec![NEW_EPOCH.to_owned()];
+        let mut lines = vec![NEW_EPOCH.to_owned(), CLEAR_CONNECTIONS.to_owned()];
         if self.options.is_restored {
             lines.push(SINCE_THE_COPY.to_owned());
         }
@@ -303,7 +303,8 @@ impl Run<'_> {
         };
         // A failure is harmless, because the gateway deletes unused pages too.
         let _ = self.store.delete_pages(hub, garbage);
-        outcome
+        outcome?;
+        Ok(self.store.relist_hub(hub)?)
     }
 
     /// Computes the new state of a hub, and passes its new pages to `on_page`. Each call has the same result.

@@ -3,12 +3,12 @@
 use anyhow::{Result, bail};
 use indicatif::HumanBytes;
 use oncewire::store::{NatsStore, StagedHub, Store as _};
-use oncewire_protocol::hub::{FoundRevocations, StoredParts};
+use oncewire_protocol::hub::{Export, FoundRevocations, StoredParts};
 use oncewire_protocol::log::{CheckpointChange, Item, LogEpoch, Offset, Page};
 use oncewire_protocol::wire::HubName;
 
-use super::export::{Source, summary};
-use super::fold::{read_intact, verify_hub};
+use super::export::Source;
+use super::fold::{LostMessages, read_intact, verify_hub};
 
 /// The space that NATS needs for a page besides its content, in bytes: the subject, headers and checksums.
 const NATS_PAGE_OVERHEAD_BYTES: u64 = 1024;
@@ -25,9 +25,14 @@ impl Needs {
     ///
     /// # Errors
     /// Fails if the hub can't be read, or has a job that is too large for NATS to deliver.
-    pub async fn add(&mut self, store: &NatsStore, source: Source<'_>) -> Result<()> {
+    pub async fn add(
+        &mut self,
+        store: &NatsStore,
+        source: Source<'_>,
+        export: Export,
+    ) -> Result<()> {
         let mut largest_bytes = 0;
-        let export = source.copy_backlogs("checking", async |pages| {
+        let export = source.copy_backlogs(export, "checking", async |pages| {
             for (id, bytes) in pages {
                 self.page_bytes += bytes.len() as u64 + NATS_PAGE_OVERHEAD_BYTES;
                 if let Some(decoded) = Page::decode(id, &bytes) {
@@ -51,10 +56,22 @@ impl Needs {
         Ok(())
     }
 
-    /// Fails unless NATS has room for all that has been added.
-    pub async fn check_room(&self, store: &NatsStore) -> Result<()> {
-        let bytes = self.checkpoint_bytes + self.page_bytes;
-        let room = store.room(self.page_bytes > 0).await?;
+    /// Returns the space for all that has been added, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.checkpoint_bytes + self.page_bytes
+    }
+
+    /// Creates the stream of pages if that is needed, because it may have a limit of its own.
+    pub async fn prepare(&self, store: &NatsStore) -> Result<()> {
+        if self.page_bytes > 0 {
+            store.ensure_pages().await?;
+        }
+        Ok(())
+    }
+
+    /// Fails unless all that has been added fits into `room` bytes.
+    pub fn check_room(&self, room: u64) -> Result<()> {
+        let bytes = self.bytes();
         if bytes > room {
             bail!(
                 "this needs {}, but NATS has room for only {}. A hub that is replaced keeps its space until its successor \
@@ -79,14 +96,14 @@ fn largest_message_bytes(page: &Page) -> usize {
 
 /// Replaces a hub that is out of service by `source`, and keeps the old one's revocations. `losses` is the result of
 /// `verify_hub` for the source. `saved` are the last saved parts of the source, if they may be newer than its log.
-/// Returns a summary.
+/// Returns a description of the new hub's contents.
 ///
 /// # Errors
 /// Fails if either store does, or if the copy lacks more than the source.
 pub(super) async fn replace(
     store: &NatsStore,
     source: Source<'_>,
-    losses: &[String],
+    losses: &[LostMessages],
     saved: Option<&StoredParts>,
 ) -> Result<String> {
     let revocations = find_revocations(store, source.hub).await?;
@@ -97,16 +114,16 @@ pub(super) async fn replace(
     }
     let staged = store.stage(source.hub, end).await?;
     let write = async |pages| Ok(staged.write_pages(pages).await?);
-    let mut export = source.copy_backlogs("copying", write).await?;
+    let export = source.fold().await?;
+    let mut export = source.copy_backlogs(export, "copying", write).await?;
     export.add_revocations(&revocations);
     if let Some(saved) = saved {
         export.adopt_newer_definitions(saved);
     }
-    let text = summary(&export);
     let checkpoint = export.into_checkpoint_before(staged.first_offset(), store.now().await?);
-    complete(source.hub, &staged, checkpoint, losses).await?;
+    let contents = complete(&staged, checkpoint, losses).await?;
     store.commit(staged, &origin).await?;
-    Ok(text)
+    Ok(contents)
 }
 
 /// Returns a text that identifies the content of the log of `epoch` before the offset `end`.
@@ -114,25 +131,24 @@ pub(super) fn origin_of(epoch: LogEpoch, end: Offset) -> String {
     format!("{:032x}.{}", epoch.0, end.0)
 }
 
-/// Stores the checkpoint of a staged hub, and verifies that hub.
+/// Stores the checkpoint of a staged hub, and verifies that hub. Returns a description of its contents.
 ///
 /// # Errors
 /// Fails if NATS does, or if the staged hub lacks anything else than `losses`.
 pub(super) async fn complete(
-    hub: &HubName,
     staged: &StagedHub,
     checkpoint: Vec<CheckpointChange>,
-    losses: &[String],
-) -> Result<()> {
+    losses: &[LostMessages],
+) -> Result<String> {
     let parts = checkpoint
         .into_iter()
         .map(CheckpointChange::with_string_key);
     staged.write_checkpoint(parts.collect()).await?;
-    let (_, staged_losses) = verify_hub(hub, staged).await?;
-    if staged_losses.iter().any(|loss| !losses.contains(loss)) {
+    let verified = verify_hub(staged).await?;
+    if verified.losses.iter().any(|loss| !losses.contains(loss)) {
         bail!("NATS does not have all that was written to it");
     }
-    Ok(())
+    Ok(verified.contents)
 }
 
 /// Returns the revocations in all that can be read of a hub, which may be damaged or missing.

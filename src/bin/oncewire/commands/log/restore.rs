@@ -1,9 +1,10 @@
 //! `oncewire log restore`: copies the hubs of a data directory into another one, or into NATS.
 //!
 //! The hubs go out of service before anything slow is done, so that no gateway opens one empty after a kill. Then the
-//! backup is read and checked. If that fails, and no run has changed any of them yet, they return to service.
+//! backup is read and checked. After a failure or a stop signal, [`Target::abandon`] decides which of them return.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use base64::Engine as _;
@@ -13,27 +14,29 @@ use oncewire::config::Config;
 use oncewire::engine::wall_clock;
 use oncewire::gateway::nats_settings;
 use oncewire::store::{
-    DiskRestore, HubReport, LogReader, NatsStore, OfflineLog, OfflineStore, ScanItem, Store as _,
-    StoreError, StoreErrorCause,
+    DiskRestore, HubReport, LogReader, NatsStore, OfflineLog, OfflineStore, RESTORE_COMMAND,
+    ScanItem, Store as _, StoreError, StoreErrorCause,
 };
 use oncewire_protocol::hub::{FoundRevocations, StoredParts};
 use oncewire_protocol::log::{CheckpointChange, LogEpoch, Offset, Time};
 use oncewire_protocol::wire::HubName;
+use tokio::sync::oneshot;
 
-use super::export::{Source, summary};
+use super::export::Source;
 use super::fold::{fold_hub, is_damage, verify_hub};
 use super::replace::{Needs, origin_of, replace};
+use super::unfinished::Target;
 use crate::failure::print;
+use crate::process::signals::{StopRequest, Stopped};
 use crate::progress::PolledBar;
 
-/// The name under which NATS remembers this command while it is unfinished.
-const COMMAND: &str = "restore";
 const NOTHING_RESTORED: &str = "nothing is restored";
-const STILL_OUT_OF_SERVICE: &str = "the hubs stay out of service until this command has succeeded";
+const LAST_STEP_FAILED: &str =
+    "the hubs are written, but may be out of service until this command is run again";
 
 /// One run of the command.
 pub(super) struct Restore<'a> {
-    backup: OfflineStore,
+    backup: Arc<OfflineStore>,
     from: &'a Path,
     hubs: Vec<HubName>,
     may_replace: bool,
@@ -66,7 +69,7 @@ impl<'a> Restore<'a> {
             bail!("{} has no hubs", from.display());
         }
         Ok(Self {
-            backup,
+            backup: Arc::new(backup),
             from,
             hubs,
             may_replace,
@@ -81,8 +84,9 @@ impl<'a> Restore<'a> {
     pub async fn write_to_disk(&self, path: &Path) -> Result<()> {
         let mut target = DiskRestore::open(path)?;
         let existing = target.store().hubs(None)?;
+        let unfinished = target.restore_states()?;
         let mut in_service = self.hubs.clone();
-        in_service.retain(|hub| target.note(hub).is_none());
+        in_service.retain(|hub| !unfinished.contains_key(hub));
         let mut occupied = Vec::new();
         for hub in &in_service {
             if !self.may_replace
@@ -93,37 +97,35 @@ impl<'a> Restore<'a> {
             }
         }
         refuse_occupied(&occupied)?;
-        let blank_notes = in_service.iter().map(|hub| (hub.clone(), String::new()));
-        target.take_out_of_service(blank_notes.collect())?;
-        let sources = match self.check_for_disk(&target).await {
-            Ok(sources) => sources,
-            Err(error) if self.hubs.iter().all(|hub| target.note(hub) == Some("")) => {
-                target.return_to_service(&self.hubs)?;
-                return Err(error.context(NOTHING_RESTORED));
+        let stop = StopRequest::listen()?;
+        let mut is_writing = false;
+        target.take_out_of_service(&self.hubs)?;
+        let work = Box::pin(async {
+            let sources = self.check_for_disk(&target).await?;
+            is_writing = true;
+            for source in &sources {
+                let outcome = self.copy_to_disk(source, &mut target, &stop).await;
+                report(&source.name, outcome)?;
             }
-            Err(error) => return Err(error.context(STILL_OUT_OF_SERVICE)),
-        };
-        // The old hubs' revocations must outlast a kill that follows their removal.
-        let mut notes = Vec::new();
-        for hub in &self.hubs {
-            let revocations = find_revocations(&target, hub)?.to_checkpoint();
-            notes.push((hub.clone(), BASE64_STANDARD.encode(revocations.encode())));
+            Ok(())
+        });
+        if let Err(error) = stop.run(work).await {
+            let may_open_empty = may_open_empty(&in_service, is_writing, &error);
+            let target = Target::Disk(&mut target);
+            return Err(target.abandon(&self.hubs, may_open_empty, error).await);
         }
-        target.take_out_of_service(notes)?;
-        for hub in &self.hubs {
-            target.remove_hub(hub)?;
-        }
-        for source in &sources {
-            let outcome = self.copy_to_disk(source, &target).await;
-            report(&source.name, outcome)?;
-        }
-        Ok(target.return_to_service(&self.hubs)?)
+        target
+            .return_to_service(&self.hubs)
+            .context(LAST_STEP_FAILED)
     }
 
+    /// Returns the hubs in the order in which to copy them, if the volume can take them.
     async fn check_for_disk(&self, target: &DiskRestore) -> Result<Vec<HubFiles>> {
-        let sources = self.verify_backup().await?;
+        let mut sources = self.verify_backup().await?;
+        // Hubs that shrink come first, because the others may need their space.
+        sources.sort_by_cached_key(|hub| hub.report.copy_bytes() > target.used_bytes(&hub.name));
         let bytes = sources.iter().map(|hub| hub.report.copy_bytes()).sum();
-        let room = target.room(&self.hubs)?;
+        let room = target.room(&self.hubs);
         if bytes > room {
             bail!(
                 "this needs {}, but the volume has room for only {} besides its reserve",
@@ -134,16 +136,25 @@ impl<'a> Restore<'a> {
         Ok(sources)
     }
 
-    async fn copy_to_disk(&self, source: &HubFiles, target: &DiskRestore) -> Result<String> {
+    async fn copy_to_disk(
+        &self,
+        source: &HubFiles,
+        target: &mut DiskRestore,
+        stop: &StopRequest,
+    ) -> Result<String> {
         let hub = &source.name;
         let mut export = source.to_source().fold().await?;
-        export.add_revocations(&noted_revocations(target, hub)?);
-        let text = summary(&export);
+        let revocations = find_revocations(target, hub)?;
+        export.add_revocations(&revocations);
+        // The old hub's revocations must outlast a kill that follows its removal.
+        let note = BASE64_STANDARD.encode(revocations.to_checkpoint().encode());
+        stop.check()?;
+        target.remove_hub(hub, note)?;
         let mut end = source.report.end;
         let checkpoint = if end > Offset(0) {
             let from = self.backup.hub_path(hub);
             let _progress = PolledBar::for_copy("copying", &from, &target.store().hub_path(hub));
-            target.copy_hub(hub, &self.backup)?;
+            target.copy_hub(hub, &self.backup, stop.flag())?;
             export.into_checkpoint()
         } else {
             // A checkpoint must cover at least one offset.
@@ -154,14 +165,13 @@ impl<'a> Restore<'a> {
             .into_iter()
             .map(CheckpointChange::with_string_key);
         target.finish_hub(hub, source.epoch, end, &Vec::from_iter(parts))?;
-        let copy = HubFiles::verify(target.store(), hub).await;
-        copy.context("the copy is damaged")?;
-        Ok(text)
+        let verify = async { HubFiles::open(target.store(), hub)?.verify().await };
+        verify.await.context("the copy is damaged")
     }
 
     /// Restores the hubs into the NATS cluster that `config` names, except those of other sets of gateways.
     pub async fn write_to_nats(&mut self, config: &Config, may_drop_retained: bool) -> Result<()> {
-        let store = NatsStore::connect_to_restore(nats_settings(config)).await?;
+        let mut store = NatsStore::connect_to_restore(nats_settings(config)).await?;
         require_no_gateways(&store).await?;
         store.check_servers().await?;
         self.leave_out_other_sets(&store).await?;
@@ -171,7 +181,7 @@ impl<'a> Restore<'a> {
             let exists = store.exists(hub).await?;
             let is_resumed = unfinished
                 .get(hub)
-                .is_some_and(|earlier| earlier.command == COMMAND);
+                .is_some_and(|earlier| earlier.command == RESTORE_COMMAND);
             if !self.may_replace
                 && exists
                 && !is_resumed
@@ -182,24 +192,31 @@ impl<'a> Restore<'a> {
         }
         refuse_occupied(&occupied)?;
         self.check_hub_count(&store, config).await?;
-        let is_untouched = |hub| {
-            let earlier = unfinished.get(hub);
-            earlier.is_none_or(|earlier| earlier.command == COMMAND && earlier.origin.is_none())
-        };
-        store.take_out_of_service(&self.hubs, COMMAND).await?;
-        let sources = match self.check_for_nats(&store, may_drop_retained).await {
-            Ok(sources) => sources,
-            Err(error) if self.hubs.iter().all(is_untouched) => {
-                store.return_to_service(&self.hubs).await?;
-                return Err(error.context(NOTHING_RESTORED));
+        let mut in_service = self.hubs.clone();
+        in_service.retain(|hub| !unfinished.contains_key(hub));
+        let stop = StopRequest::listen()?;
+        let mut is_writing = false;
+        // A signal must not interrupt this write, which could then take effect after the command has ended.
+        let taken = store.take_out_of_service(&self.hubs, RESTORE_COMMAND).await;
+        let work = Box::pin(async {
+            taken?;
+            let sources = self.check_for_nats(&store, may_drop_retained).await?;
+            is_writing = true;
+            for source in &sources {
+                let outcome = replace(&store, source.to_source(), &[], None).await;
+                report(&source.name, outcome)?;
             }
-            Err(error) => return Err(error.context(STILL_OUT_OF_SERVICE)),
-        };
-        for source in &sources {
-            let outcome = replace(&store, source.to_source(), &[], None).await;
-            report(&source.name, outcome)?;
+            Ok(())
+        });
+        if let Err(error) = stop.run(work).await {
+            let may_open_empty = may_open_empty(&in_service, is_writing, &error);
+            let target = Target::Nats(&mut store);
+            return Err(target.abandon(&self.hubs, may_open_empty, error).await);
         }
-        Ok(store.return_to_service(&self.hubs).await?)
+        store
+            .return_to_service(&self.hubs)
+            .await
+            .context(LAST_STEP_FAILED)
     }
 
     async fn leave_out_other_sets(&mut self, store: &NatsStore) -> Result<()> {
@@ -250,30 +267,55 @@ impl<'a> Restore<'a> {
                 report(hub, Ok("by an earlier run".to_owned()))?;
                 continue;
             }
+            let export = source.to_source().fold().await?;
             let now = store.now().await?;
-            is_allowed &= source.to_source().check_retained(may_drop, now).await?;
-            let outcome = needs.add(store, source.to_source()).await;
+            is_allowed &= source
+                .to_source()
+                .check_retained(&export, may_drop, now)
+                .await?;
+            let outcome = needs.add(store, source.to_source(), export).await;
             outcome.with_context(|| format!("hub {hub}"))?;
             sources.push(source);
         }
         if !is_allowed {
             bail!("messages would be left out");
         }
-        needs.check_room(store).await?;
+        needs.prepare(store).await?;
+        needs.check_room(store.room().await)?;
         store.reserve_streams(&self.hubs).await?;
         Ok(sources)
     }
 
+    /// Verifies all hubs. The error names each one that can't be restored.
     async fn verify_backup(&self) -> Result<Vec<HubFiles>> {
-        let from = self.from.display();
         let mut sources = Vec::new();
+        let mut problems = Vec::new();
         for hub in &self.hubs {
-            let source = HubFiles::verify(&self.backup, hub).await;
-            sources.push(source.with_context(|| {
-                format!("hub {hub} is damaged in {from}, where `oncewire log repair` may help")
-            })?);
+            match self.verify_source(hub.clone()).await {
+                Ok(source) => sources.push(source),
+                Err(error) => problems.push(format!("hub {hub}: {error:#}")),
+            }
+        }
+        if !problems.is_empty() {
+            bail!(
+                "{} is incomplete or damaged:\n  {}\nAn intact hub can be restored with --hub. If there is no better \
+                 copy of a damaged one, `oncewire log repair` on this one may help",
+                self.from.display(),
+                problems.join("\n  ")
+            );
         }
         Ok(sources)
+    }
+
+    async fn verify_source(&self, hub: HubName) -> Result<HubFiles> {
+        // Reading a large hub takes minutes. After a signal, the runtime would wait for a thread of its own.
+        let backup = Arc::clone(&self.backup);
+        let (sender, receiver) = oneshot::channel();
+        std::thread::Builder::new()
+            .spawn(move || drop(sender.send(HubFiles::open(&backup, &hub))))?;
+        let source = receiver.await??;
+        source.verify().await?;
+        Ok(source)
     }
 }
 
@@ -292,17 +334,13 @@ impl HubFiles {
         })
     }
 
-    /// Opens a hub, and checks that a gateway could start it, and that its subscriptions lack nothing.
-    async fn verify(store: &OfflineStore, hub: &HubName) -> Result<Self> {
-        let stored = Self::open(store, hub)?;
-        let (_, losses) = verify_hub(hub, &stored.log).await?;
-        if let Some(loss) = losses.first() {
-            bail!(
-                "{}",
-                loss.split_once(". ").map_or(&**loss, |(what, _)| what)
-            );
+    /// Checks that a gateway could start the hub, and that its subscriptions lack nothing. Describes its contents.
+    async fn verify(&self) -> Result<String> {
+        let verified = verify_hub(&self.log).await?;
+        if let Some(loss) = verified.losses.first() {
+            bail!("{loss}");
         }
-        Ok(stored)
+        Ok(verified.contents)
     }
 
     fn to_source(&self) -> Source<'_> {
@@ -314,9 +352,22 @@ impl HubFiles {
     }
 }
 
+/// Returns the hubs that return to service after `error` even if the target lacks them. A failed check leaves the
+/// target as this run has found it, with the hubs `in_service`. After anything else, the operator has to decide.
+fn may_open_empty<'a>(
+    in_service: &'a [HubName],
+    is_writing: bool,
+    error: &anyhow::Error,
+) -> &'a [HubName] {
+    if is_writing || error.is::<Stopped>() {
+        return &[];
+    }
+    in_service
+}
+
 /// Prints that a hub has been restored, or else fails.
 fn report(hub: &HubName, outcome: Result<String>) -> Result<()> {
-    let summary = outcome.with_context(|| format!("{STILL_OUT_OF_SERVICE}. Hub {hub}"))?;
+    let summary = outcome.with_context(|| format!("hub {hub}"))?;
     // A failure to print must not abort the restore.
     let _ = print(&format!("hub {hub}: restored, {summary}"));
     Ok(())
@@ -367,7 +418,10 @@ async fn has_stream_with_data(store: &NatsStore, hub: &HubName) -> Result<bool> 
 
 /// Returns the revocations in a hub's note, and in whatever can be read of its files.
 fn find_revocations(target: &DiskRestore, hub: &HubName) -> Result<FoundRevocations> {
-    let mut found = noted_revocations(target, hub)?;
+    let mut found = match target.note(hub) {
+        Some(note) => FoundRevocations::decode(&BASE64_STANDARD.decode(note)?)?,
+        None => FoundRevocations::default(),
+    };
     let mut parts = StoredParts::new(false, Offset(0));
     target.store().scan(hub, |item| match item {
         // A part of an unknown version can't be read.
@@ -377,12 +431,4 @@ fn find_revocations(target: &DiskRestore, hub: &HubName) -> Result<FoundRevocati
     });
     found.add_parts(&parts);
     Ok(found)
-}
-
-fn noted_revocations(target: &DiskRestore, hub: &HubName) -> Result<FoundRevocations> {
-    let note = target.note(hub).unwrap_or_default();
-    if note.is_empty() {
-        return Ok(FoundRevocations::default());
-    }
-    Ok(FoundRevocations::decode(&BASE64_STANDARD.decode(note)?)?)
 }

@@ -6,13 +6,15 @@ use indicatif::{HumanCount, ProgressBar};
 use oncewire::store::{HubReport, OfflineStore, StoreError};
 use oncewire_protocol::wire::HubName;
 
-use super::fold::verify_hub;
+use super::fold::{Verified, verify_hub};
 use crate::process::block_on;
 use crate::progress;
 
 /// What is printed about a hub.
 pub(super) struct Verdict {
     summary: String,
+    /// What the hub has, if it has been folded.
+    pub contents: Option<String>,
     /// Empty unless the hub is damaged.
     pub problems: Vec<String>,
 }
@@ -21,7 +23,11 @@ impl Verdict {
     /// Returns a verdict with the problems of a hub's files.
     pub fn new(summary: String, report: &HubReport) -> Self {
         let problems = report.problems.iter().map(ToString::to_string).collect();
-        Self { summary, problems }
+        Self {
+            summary,
+            contents: None,
+            problems,
+        }
     }
 }
 
@@ -45,24 +51,35 @@ pub(super) fn verify(store: &OfflineStore, hub: &HubName, report: &HubReport) ->
     if !report.can_open && (report.epoch.is_none() || !report.problems.is_empty()) {
         return verdict;
     }
-    match block_on(verify_hub(hub, &store.log(hub, report))) {
-        Ok((sessions, losses)) if losses.is_empty() && report.problems.is_empty() => {
-            verdict.summary = format!("{summary}, {} sessions: ok", HumanCount(sessions));
-            if report.can_open && report.lost_records() > 0 {
-                let lost = HumanCount(report.lost_records());
-                verdict.summary +=
-                    &format!("\n  {lost} of its records were lost earlier, with their messages");
-            }
+    let Verified {
+        sessions,
+        contents,
+        losses,
+    } = match block_on(verify_hub(&store.log(hub, report))) {
+        Ok(verified) => verified,
+        Err(error) => {
+            verdict
+                .problems
+                .push(format!("hub {hub} can't start: {error}"));
+            return verdict;
         }
-        Ok((_, losses)) if losses.is_empty() => {
-            verdict.summary +=
-                ", but it can start without a repair, and its subscriptions lack nothing";
-        }
-        Ok((_, losses)) => verdict.problems.extend(losses),
-        Err(error) => verdict
-            .problems
-            .push(format!("hub {hub} can't start: {error}")),
+    };
+    for loss in &losses {
+        verdict.problems.push(loss.with_advice(hub));
     }
+    if verdict.problems.is_empty() {
+        let sessions = HumanCount(sessions);
+        verdict.summary = format!("{summary}, {sessions} sessions: ok");
+        if report.can_open && report.lost_records() > 0 {
+            let lost = HumanCount(report.lost_records());
+            verdict.summary +=
+                &format!("\n  {lost} of its records were lost earlier, with their messages");
+        }
+    } else if losses.is_empty() {
+        verdict.summary +=
+            ", but it can start without a repair, and its subscriptions lack nothing";
+    }
+    verdict.contents = Some(contents);
     verdict
 }
 
