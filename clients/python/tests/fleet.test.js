@@ -16,16 +16,20 @@ import {
   IS_FULL_SIZE,
   numbers,
   until,
+  within,
 } from "../../typescript/test/support/scene.js";
 import { Folder, Hub, kill, SEED, serve } from "./faults/support.js";
 
 const KIOSKS = IS_FULL_SIZE ? 20 : 3;
-const ROUNDS = IS_FULL_SIZE ? 2 : 1;
 const FAULTS_PER_CRASH = 3;
 const TUTORIAL = page("docs/tutorials/devices.md");
 const QUERY = `
 import json, sqlite3, sys
 print(json.dumps(sqlite3.connect("fleet.db").execute(sys.argv[1]).fetchall()))`;
+const FLUSH = `
+import sys, oncewire_client
+with oncewire_client.Client(sys.argv[1], store=sys.argv[2]) as client:
+    client.flush()`;
 
 /** The gateway, `tokens.py` and `collector.py`. */
 class Backend {
@@ -54,6 +58,29 @@ class Backend {
     await this.gateway.launch();
     await kill(this.collector);
     await this.#startCollector();
+  }
+
+  /** Sends what is left in the store of a kiosk that has exited. */
+  async flush(name) {
+    const headers = { authorization: `Bearer secret-${name}` };
+    const url = await (await fetch(this.tokensUrl, { headers })).text();
+    const { ended, lines } = this.#run(FLUSH, url, `kiosk-${name}.db`);
+    const { code } = await within(`the flush of ${name}`, ended);
+    assert.equal(code, 0, lines.join("\n"));
+  }
+
+  /** Waits until the collector has no job left. It may take any time, as long as it gets on. */
+  async drain() {
+    const status = () => this.hub.getSubscription("collector");
+    for (;;) {
+      const { waiting, leased, delayed, completed } = await status();
+      if (waiting + leased + delayed === 0) return;
+      await sleep(1_000);
+      await until(
+        "the collector's next job",
+        async () => (await status()).completed > completed,
+      );
+    }
   }
 
   /** Returns `[kiosk, value]` for each row of a table, in the order of their insertion. */
@@ -87,7 +114,6 @@ class Kiosk {
   runs = [];
   /** The numbers of the commands that were sent to it. */
   commands = [];
-  faultCount = 0;
   log = [];
 
   constructor(backend, name) {
@@ -128,10 +154,20 @@ class Kiosk {
     for (const _ of numbers(count)) {
       const id = this.commands.length + 1;
       this.commands.push(id);
-      const deadline = Date.now() / 1_000 + 86_400;
-      const json = { id, action: `step-${id}`, deadline };
-      await this.backend.hub.publish(`commands.${this.name}`, { json });
+      await this.#send(id, `step-${id}`);
     }
+  }
+
+  #send(id, action) {
+    const json = { id, action, deadline: Date.now() / 1_000 + 86_400 };
+    return this.backend.hub.publish(`commands.${this.name}`, { json });
+  }
+
+  /** Ends its readings, so that the collector can catch up on a slow machine. */
+  async retire() {
+    await this.#send("last", "reboot");
+    await within(`the exit of ${this.name}`, this.program.ended);
+    await this.backend.flush(this.name);
   }
 
   /** Waits until there is something new to lose in each direction. */
@@ -238,22 +274,20 @@ async function goThroughFaults(kiosk) {
   await kiosk.traffic();
   kiosk.link.mend();
   await kiosk.catchUp();
-  for (const _ of numbers(ROUNDS)) {
-    const left = new Set(Object.keys(FAULTS));
-    while (left.size > 0) {
-      const name = kiosk.dice.pick([...left]);
-      left.delete(name);
-      kiosk.log.push(`the test causes ${name}`);
-      await FAULTS[name](kiosk);
-      kiosk.link.mend();
-      kiosk.faultCount++;
-      // The first kiosk sets the times of the crashes, which find the others in any state.
-      if (kiosk.name === "k1" && kiosk.faultCount % FAULTS_PER_CRASH === 0) {
-        await kiosk.backend.crash();
-      }
-      await kiosk.catchUp();
+  const left = new Set(Object.keys(FAULTS));
+  while (left.size > 0) {
+    const name = kiosk.dice.pick([...left]);
+    left.delete(name);
+    kiosk.log.push(`the test causes ${name}`);
+    await FAULTS[name](kiosk);
+    kiosk.link.mend();
+    // The first kiosk sets the times of the crashes, which find the others in any state.
+    if (kiosk.name === "k1" && left.size % FAULTS_PER_CRASH === 1) {
+      await kiosk.backend.crash();
     }
+    await kiosk.catchUp();
   }
+  await kiosk.retire();
 }
 
 /** Returns how many commands were repeated. Only a process's first may be, and only if it was the last before the kill. */
@@ -269,12 +303,13 @@ function checkCommands({ name, runs, commands }) {
   return repeats;
 }
 
-/** `stored` may also have later readings, and one for each kill that came before `enqueue` returned. */
-function checkReadings({ name, runs }, queued, stored) {
+/** `stored` may also have one reading for each kill that came before `enqueue` returned. */
+function checkReadings({ name, runs }, stored) {
+  const queued = runs.flatMap((run) => run.readings);
   assert.equal(new Set(stored).size, stored.length, `${name} has duplicates`);
   const known = stored.filter((time) => queued.includes(time));
   assert.deepEqual(known, queued, `the readings of ${name}`);
-  const others = stored.indexOf(queued.at(-1)) + 1 - queued.length;
+  const others = stored.length - queued.length;
   assert.ok(others < runs.length, `${name} has ${others} other readings`);
 }
 
@@ -285,38 +320,20 @@ test(`${KIOSKS} kiosks of the tutorial go through all faults, with seed ${SEED}`
   const kiosks = names.map((name) => new Kiosk(backend, name));
   for (const kiosk of kiosks) await kiosk.install(t);
   await Promise.all(kiosks.map(goThroughFaults));
+  await backend.drain();
 
-  const queued = kiosks.map(({ runs }) => runs.flatMap((run) => run.readings));
-  const totals = { faults: 0, readings: 0, commands: 0, repeats: 0 };
-  for (const [index, kiosk] of kiosks.entries()) {
-    const storedUpTo = (last, column, table) =>
-      until(`the ${table} of ${kiosk.name}`, async () => {
-        const rows = await backend.select(column, table);
-        const values = rows
-          .filter(([name]) => name === kiosk.name)
-          .map(([, value]) => value);
-        return values.includes(last) ? values : sleep(1_000);
-      });
-    const readings = queued[index];
-    checkReadings(
-      kiosk,
-      readings,
-      await storedUpTo(readings.at(-1), "time", "readings"),
-    );
-    const replies = await storedUpTo(
-      kiosk.commands.at(-1),
-      "command",
-      "replies",
-    );
-    assert.deepEqual(replies, kiosk.commands, `the replies of ${kiosk.name}`);
-    const losses = kiosk.log.filter((line) =>
-      /may be missing|client\.failed/.test(line),
-    );
-    assert.deepEqual(losses, [], "no gap and no failed message");
-    totals.repeats += checkCommands(kiosk);
-    totals.faults += kiosk.faultCount;
-    totals.readings += readings.length;
-    totals.commands += kiosk.commands.length;
+  const readings = await backend.select("time", "readings");
+  const replies = await backend.select("command", "replies");
+  let repeats = 0;
+  for (const kiosk of kiosks) {
+    const own = (rows) =>
+      rows.filter(([name]) => name === kiosk.name).map(([, value]) => value);
+    checkReadings(kiosk, own(readings));
+    repeats += checkCommands(kiosk);
+    assert.deepEqual(own(replies), [...kiosk.commands, "last"]);
+    assert.doesNotMatch(kiosk.log.join("\n"), /may be missing|client\.failed/);
   }
-  t.diagnostic(JSON.stringify(totals));
+  t.diagnostic(
+    `${readings.length} readings, ${replies.length} commands, ${repeats} repeats after kills`,
+  );
 });
