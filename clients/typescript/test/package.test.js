@@ -1,7 +1,14 @@
 /** The package as a user gets it. */
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { cp, mkdir, readFile, writeFile } from "node:fs/promises";
+import {
+  cp,
+  lstat,
+  mkdir,
+  readFile,
+  symlink,
+  writeFile,
+} from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
@@ -10,6 +17,7 @@ import { gzipSync } from "node:zlib";
 
 import * as exported from "oncewire-client";
 
+import { page } from "../../../tests/sdk/js/support/pages.js";
 import { temporaryDirectory } from "./support/scene.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
@@ -37,10 +45,10 @@ test("the minified build for Node.js keeps the names of its classes", () => {
   }
 });
 
-test("it installs by path from a fresh clone, with types", async (t) => {
+test("the guide's commands install a copy from a fresh clone, with types", async (t) => {
   const directory = await temporaryDirectory(t);
   const application = path.join(directory, "application");
-  await cp(root, path.join(directory, "clients/typescript"), {
+  await cp(root, path.join(directory, "oncewire/clients/typescript"), {
     recursive: true,
     filter: (file) => !["node_modules", "dist"].includes(path.basename(file)),
   });
@@ -82,20 +90,19 @@ test("it installs by path from a fresh clone, with types", async (t) => {
     promisify(execFile)(command, args, { cwd: application }).catch((error) =>
       assert.fail(`${error.message}${error.stdout}`),
     );
-  await run(
-    "npm",
-    "ci",
-    "--prefer-offline",
-    "--prefix",
-    "../clients/typescript",
+  const install = page("docs/clients/oncewire-typescript.md").block(
+    "sh",
+    "npm install",
   );
-  await run(
-    "npm",
-    "install",
-    "--offline",
-    "--no-audit",
-    "../clients/typescript",
-  );
+  const settings = "npm_config_prefer_offline=true npm_config_audit=false";
+  await run("sh", "-euc", `export ${settings}\n${install}`);
+  // Turbopack, the bundler of Next.js, follows no link out of the project.
+  const installed = await lstat(`${application}/node_modules/oncewire-client`);
+  assert.ok(installed.isDirectory());
+  // An application that uses the hooks has React's types.
+  await mkdir(`${application}/node_modules/@types`);
+  const types = "node_modules/@types/react";
+  await symlink(path.join(root, types), path.join(application, types));
   await run(
     process.execPath,
     path.join(root, "node_modules/typescript/bin/tsc"),

@@ -162,9 +162,10 @@ exec "${gateway}" "$@"`,
     npm: `case "$1" in
 ci) [ "$*" = "ci --prefix ../oncewire/clients/typescript" ] ;; # tests/run has built it
 init) printf '{ "name": "empty", "version": "1.0.0", "main": "index.js" }\\n' > package.json ;;
+pack) [ "$*" = "pack --silent ../oncewire/clients/typescript" ] && echo client.tgz ;;
 install)
   shift
-  if [ "$*" = ../oncewire/clients/typescript ]; then
+  if [ "$*" = ./client.tgz ]; then
     mkdir node_modules
     exec ln -s "${repositoryFile("clients/typescript")}" node_modules/oncewire-client
   fi
