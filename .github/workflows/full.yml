@@ -14,7 +14,19 @@ jobs:
   ci:
     uses: ./.github/workflows/ci.yml
 
+  # All parts get the same seed, also one that is run again on a later date.
+  seed:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    outputs:
+      first: ${{ steps.seed.outputs.first }}
+    steps:
+      - uses: actions/checkout@v6
+      - id: seed
+        run: echo "first=$(tests/full/first-seed)" >>"$GITHUB_OUTPUT"
+
   full:
+    needs: seed
     # A job may take 6 hours, so several share the steps.
     strategy:
       fail-fast: false
@@ -39,6 +51,7 @@ jobs:
           steps="$(tests/run --full --list | split --number "r/$PART" | paste --serial --delimiters ,)"
           tests/run --full --only "$steps"
         env:
+          ONCEWIRE_SEED: ${{ needs.seed.outputs.first }}
           PART: ${{ matrix.part }}/${{ strategy.job-total }}
       - uses: actions/upload-artifact@v7
         if: always()

@@ -20,9 +20,16 @@ class Repository {
   constructor(t) {
     this.folder = fs.mkdtempSync(`${os.tmpdir()}/oncewire-full-`);
     t.after(() => fs.rmSync(this.folder, { recursive: true }));
-    for (const file of ["tests/run", "tests/full/run"])
+    for (const file of ["tests/run", "tests/full/run", "tests/full/first-seed"])
       fs.cpSync(repositoryFile(file), `${this.folder}/${file}`);
     this.write("tests/full/steps", STEPS);
+    fs.mkdirSync(`${this.folder}/bin`);
+    this.env = {
+      ...process.env,
+      CARGO_TARGET_DIR: "target",
+      ONCEWIRE_SEED: undefined,
+      PATH: `${this.folder}/bin:${process.env.PATH}`,
+    };
     this.git("init", "--quiet");
     this.git("config", "user.name", "Test");
     this.git("config", "user.email", "test@example.com");
@@ -38,6 +45,15 @@ class Repository {
     return fs.existsSync(path) ? fs.readFileSync(path, "utf8").trim() : "";
   }
 
+  setTime(time) {
+    this.write("bin/date", `#!/bin/sh\nexec /bin/date --date ${time} "$@"`);
+  }
+
+  shell(command) {
+    const options = { cwd: this.folder, env: this.env, encoding: "utf8" };
+    return execFileSync("sh", ["-c", command], options).trim();
+  }
+
   git(...args) {
     const options = { cwd: this.folder, encoding: "utf8" };
     return execFileSync("git", args, options).trim();
@@ -51,9 +67,8 @@ class Repository {
   /** Starts a run. `ended` gives its exit code, its output, and the steps that it has started. */
   start(...args) {
     this.write("started", "");
-    const env = { ...process.env, CARGO_TARGET_DIR: "target" };
     const command = `${this.folder}/tests/run`;
-    const child = spawn(command, ["--full", ...args], { env });
+    const child = spawn(command, ["--full", ...args], { env: this.env });
     const end = async () => {
       const [[code], stdout, stderr] = await Promise.all([
         once(child, "close"),
@@ -150,7 +165,74 @@ test("a skipped test fails its step, and a note does not", async (t) => {
   await repository.run();
   const { output } = await repository.run("--summary");
   assert.match(output, /first +passed .*\n +a race struck/);
-  assert.match(output, /part-1 +FAILED .*\n +it skipped tests\npart-2 +FAILED/);
+  assert.match(
+    output,
+    /part-1 +FAILED .*\n +it skipped tests\n +to repeat it: .*\npart-2 +FAILED/,
+  );
+});
+
+test("a run keeps the seed of its first day until it starts over", async (t) => {
+  const repository = new Repository(t);
+  repository.write("first.sh", "echo $ONCEWIRE_SEED >seed; exit 1");
+  const seedOf = async (...args) => {
+    repository.write("seed", "");
+    await repository.run("--only", "first", ...args);
+    return repository.read("seed");
+  };
+  repository.setTime("2027-01-01T23:59:59Z");
+  assert.equal(await seedOf(), "208190000");
+  repository.setTime("2027-01-02T00:00:00Z");
+  assert.equal(await seedOf(), "208190000");
+  assert.equal(await seedOf("--again", "first"), "208190000");
+  assert.equal(await seedOf("--again", "*"), "208200000");
+});
+
+test("the summary has the command that repeats a failure with its seed", async (t) => {
+  const repository = new Repository(t);
+  repository.write("first.sh", "printf 'no end of line'; exit 1");
+  repository.env.ONCEWIRE_SEED = "seven";
+  assert.match((await repository.run()).output, /must be a number/);
+  repository.env.ONCEWIRE_SEED = "7";
+  await repository.run("--only", "first");
+  delete repository.env.ONCEWIRE_SEED;
+
+  const { output } = await repository.run("--summary");
+  const [, command] = /to repeat it: (.*)/.exec(output);
+  repository.write("first.sh", "echo $ONCEWIRE_SEED");
+  assert.equal(repository.shell(command), "7");
+});
+
+test("the real steps pass on the seeds of their date, and none of the next", (t) => {
+  const repository = new Repository(t);
+  repository.write(
+    "tests/full/steps",
+    fs.readFileSync(repositoryFile("tests/full/steps")),
+  );
+  // The steps are found among the repository's files, but they build and test nothing.
+  repository.write(
+    "bin/git",
+    `#!/bin/sh\nPATH="${process.env.PATH}" exec git -C "${repositoryFile(".")}" "$@"`,
+  );
+  repository.write("tests/run", "#!/bin/sh");
+  repository.write("bin/cargo", '#!/bin/sh\necho "$@"');
+  repository.write("bin/node", "#!/bin/sh\necho seed $ONCEWIRE_SEED");
+  repository.setTime("2027-01-01T12:00:00Z");
+  const expected = {
+    "worlds-0": /--seeds 5000 --from 208190000$/,
+    "worlds-cluster-5000": /--seeds 5000 --from 208195000 --cluster$/,
+    "worlds-regressions": /--seeds 1 --from 106\n.* --from 719\n/,
+    "typescript-random": /seed 208190000$/,
+    "typescript-random-2": /seed 208190001$/,
+    "python-random": /seed 208190000$/,
+    "python-fleet": /seed 208190000$/,
+  };
+  for (const [step, output] of Object.entries(expected)) {
+    assert.match(repository.shell(`tests/full/steps ${step}`), output);
+  }
+  assert.match(
+    repository.shell("ONCEWIRE_SEED=7 tests/full/steps worlds-0"),
+    /--from 7$/,
+  );
 });
 
 test("each real step has a name of its own", () => {
