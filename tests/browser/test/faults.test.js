@@ -5,6 +5,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { page as docsPage } from "../../sdk/js/support/pages.js";
 import { until } from "../../sdk/js/support/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
@@ -103,12 +104,14 @@ for (const target of PUBLISHERS) {
   });
 }
 
-test("the tour is three presses of Enter, and fits the first screen of a phone", async (t) => {
+test("the tour is three presses of Enter, fits the first screen of a phone, and offers next steps", async (t) => {
   const { gateway, observer, lab } = await scene(t, {
     breaksConnections: true,
   });
   await lab.page.emulateMedia({ reducedMotion: "no-preference" });
   await lab.page.setViewportSize({ width: 390, height: 720 });
+  assert.ok(await lab.page.getByText("sent, not yet acknowledged").isVisible());
+  const nextSteps = lab.page.getByRole("region", { name: "Next steps" });
   await lab.page.focus("#tour-1");
   for (const [index, fault] of [
     "stall",
@@ -118,6 +121,7 @@ test("the tour is three presses of Enter, and fits the first screen of a phone",
     await lab.page.waitForSelector(
       `#tour-${index + 1}.primary[aria-disabled="false"]:focus`,
     );
+    assert.ok(await nextSteps.isHidden());
     await lab.page.keyboard.press("Enter");
     await gateway.fault(fault);
     await lab.page.waitForSelector(`#tour-${index + 1}[data-state="good"]`);
@@ -136,6 +140,17 @@ test("the tour is three presses of Enter, and fits the first screen of a phone",
     ),
   );
   await assertAgreement(lab, observer);
+
+  // Another test runs the README's sample.
+  const readme = docsPage("README.md");
+  await nextSteps.getByRole("button", { name: "your own client" }).click();
+  const blocks = lab.page.locator(".own-client:focus pre");
+  assert.deepEqual(await blocks.allTextContents(), [
+    readme.block("js", "WebPubSubClient").trim(),
+    readme.block("sh", "hello.mjs").trim(),
+  ]);
+  await nextSteps.getByRole("link", { name: "Open Chat" }).click();
+  await lab.page.waitForSelector("#chat-enter");
 });
 
 test("a flood loses and duplicates nothing", async (t) => {

@@ -64,7 +64,7 @@ export class TimelineView {
       "details",
       { class: "as-text" },
       h("summary", {}, "Show numbers, acks and events"),
-      legend(),
+      legend(DETAIL_SYMBOLS),
       this.#list,
     );
     const pause = h(
@@ -87,6 +87,7 @@ export class TimelineView {
         pause,
       ),
       h("div", { class: "canvas-box" }, this.#canvas),
+      legend(BASIC_SYMBOLS, offlineItem()),
       this.#details,
     );
     onThemeChange(() => {
@@ -200,14 +201,14 @@ class Drawing {
   ) {}
 
   /**
-   * Draws the frame. Symbols that need the legend are drawn only while it is
-   * shown.
+   * Draws the frame. Numbers, acks and dropped repeats are drawn only while the
+   * details are open.
    */
   draw(
     visible: readonly Entry[],
     start: number,
     now: number,
-    hasLegend: boolean,
+    hasDetails: boolean,
   ): void {
     this.#outages(start, now);
     this.#lanes();
@@ -217,13 +218,13 @@ class Drawing {
         if (entry.kind === "deliver") this.#wire(entry);
       }
     }
-    const symbols = hasLegend
+    const symbols = hasDetails
       ? visible
       : visible.filter(
           ({ kind }) =>
             kind === "publish" || kind === "deliver" || kind === "fault",
         );
-    for (const entry of symbols) this.#symbol(entry, isDense || !hasLegend);
+    for (const entry of symbols) this.#symbol(entry, isDense || !hasDetails);
     this.#gutter();
   }
 
@@ -380,43 +381,62 @@ function readPalette(): Palette {
   };
 }
 
-function legend(): HTMLElement {
-  const blue = (palette: Palette) => palette.publishers[0] ?? "";
-  const again = (context: CanvasRenderingContext2D, palette: Palette) => {
-    ring(context, 10, 8, 7, palette.warn);
-    dot(context, 10, 8, 3.5, blue(palette), blue(palette));
-  };
-  const items: [
-    string,
-    (context: CanvasRenderingContext2D, palette: Palette) => void,
-  ][] = [
-    [
-      "sent",
-      (context, palette) =>
-        dot(context, 10, 8, 4.5, palette.surface, blue(palette)),
-    ],
-    [
-      "acknowledged",
-      (context, palette) =>
-        dot(context, 10, 8, 4.5, blue(palette), blue(palette)),
-    ],
-    ["sent again, same ack id", again],
-    [
-      "answered “Duplicate”",
-      (context, palette) => diamond(context, 10, 8, palette.warn),
-    ],
-    [
-      "came twice, dropped",
-      (context, palette) => cross(context, 10, 8, palette.warn),
-    ],
-    [
-      "sequence ack",
-      (context, palette) => triangle(context, 10, 8, palette.muted),
-    ],
-  ];
+type LegendSymbol = [
+  text: string,
+  paint: (context: CanvasRenderingContext2D, palette: Palette) => void,
+];
+
+const blue = (palette: Palette) => palette.publishers[0] ?? "";
+
+/** The symbols that the timeline always draws. */
+const BASIC_SYMBOLS: LegendSymbol[] = [
+  [
+    "sent, not yet acknowledged",
+    (context, palette) =>
+      dot(context, 10, 8, 4.5, palette.surface, blue(palette)),
+  ],
+  [
+    "acknowledged or delivered",
+    (context, palette) =>
+      dot(context, 10, 8, 4.5, blue(palette), blue(palette)),
+  ],
+  [
+    "sent again, same ack id",
+    (context, palette) => {
+      ring(context, 10, 8, 7, palette.warn);
+      dot(context, 10, 8, 3.5, blue(palette), blue(palette));
+    },
+  ],
+];
+
+/** The symbols that it draws only while the details are open. */
+const DETAIL_SYMBOLS: LegendSymbol[] = [
+  [
+    "answered “Duplicate”",
+    (context, palette) => diamond(context, 10, 8, palette.warn),
+  ],
+  [
+    "came twice, dropped",
+    (context, palette) => cross(context, 10, 8, palette.warn),
+  ],
+  [
+    "sequence ack",
+    (context, palette) => triangle(context, 10, 8, palette.muted),
+  ],
+];
+
+function offlineItem(): HTMLElement {
+  const swatch = h("span", { class: "swatch-down", "aria-hidden": "true" });
+  return h("li", {}, swatch, "offline");
+}
+
+function legend(
+  symbols: LegendSymbol[],
+  ...otherItems: HTMLElement[]
+): HTMLElement {
   const canvases: (() => void)[] = [];
   const list = h("ul", { class: "legend" });
-  for (const [text, paint] of items) {
+  for (const [text, paint] of symbols) {
     const canvas = h("canvas", {
       width: 40,
       height: 32,
@@ -430,14 +450,7 @@ function legend(): HTMLElement {
     });
     list.append(h("li", {}, canvas, text));
   }
-  list.append(
-    h(
-      "li",
-      {},
-      h("span", { class: "swatch-down", "aria-hidden": "true" }),
-      "offline",
-    ),
-  );
+  list.append(...otherItems);
   const paintAll = () => canvases.forEach((paint) => paint());
   onThemeChange(paintAll);
   requestAnimationFrame(paintAll);

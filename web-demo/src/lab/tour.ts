@@ -2,6 +2,7 @@
 import { h, onClick, setText } from "../dom.js";
 import type { Incident } from "./incident.js";
 import { FLOOD_MESSAGES, type Lab, STALL_MS } from "./lab.js";
+import { NextSteps } from "./next_steps.js";
 
 interface Fault {
   title: string;
@@ -12,6 +13,8 @@ interface Fault {
 
 export class Tour {
   readonly element: HTMLElement;
+  /** Appears when the last step has ended. */
+  readonly nextSteps = new NextSteps();
   readonly #lab: Lab;
   readonly #steps = [1, 2, 3].map((number) => new Step(number));
 
@@ -44,6 +47,7 @@ export class Tour {
     if (!this.#isFree() || inject === undefined) return;
     step.state = "running";
     step.state = (await inject()).state;
+    if (step === this.#steps.at(-1)) this.nextSteps.show();
     this.refresh();
     // Move the focus on, so that pressing Enter three times completes the tour.
     if (document.activeElement === step.button) {
