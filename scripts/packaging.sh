@@ -103,16 +103,9 @@ npm_field() {
   tar --extract --to-stdout --file "$1" package/package.json | node --print "JSON.parse(fs.readFileSync(0)).$2"
 }
 
-# Builds the npm package `oncewire` as file $1. It has an optional dependency on each of the other arguments, the packages
-# with a platform's program. It names no others, so that an install from files looks for none in a registry.
-npm_wrapper() {
-  local file=$1 platform dependencies=()
-  shift
-  for platform; do
-    dependencies+=("optionalDependencies.$(npm_field "$platform" name)=$version")
-  done
+# Creates ./package with the JavaScript of the npm package `oncewire`.
+copy_npm_sources() {
   mkdir package
   install -m644 "$root"/packages/npm/{package.json,*.js,*.d.ts} package
   chmod 755 package/command.js
-  pack_npm packages/npm "$file" "${dependencies[@]}"
 }

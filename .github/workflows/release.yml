@@ -55,17 +55,14 @@ jobs:
           python-version: "3.11"
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: scripts/package
-      - name: Install and test the wheel and the npm packages
+      - name: Install and test the wheel and the npm package
         run: |
           npm ci --prefix tests/packages
           ONCEWIRE_PACKAGES_DIR="$PWD/target/packages" node --test --test-reporter=spec tests/packages/packages.test.js
       - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ matrix.runner }}
-          # `assemble` builds the npm package `oncewire` again, for all platforms.
-          path: |
-            target/packages/oncewire*
-            !target/packages/oncewire-*-npm.tgz
+          path: target/packages/oncewire*
           if-no-files-found: error
           overwrite: true
 

@@ -1,11 +1,25 @@
-// Finds the program. Each platform's is in a package of its own, and npm
-// installs only the one that fits.
+// Finds the program. An archive from scripts/package contains it, for one
+// platform. In the registry, each platform's program is a package of its own.
 "use strict";
-// scripts/package and scripts/release add this field.
-const { optionalDependencies } = require("./package.json");
+// scripts/package adds the first field, and scripts/release the second.
+const { bundledPlatform, optionalDependencies } = require("./package.json");
 
 exports.binaryPath = function binaryPath() {
   const platform = `${process.platform}-${process.arch}`;
+  return bundledPlatform ? inThisPackage(platform) : inDependency(platform);
+};
+
+function inThisPackage(platform) {
+  if (platform !== bundledPlatform) {
+    throw new Error(
+      `this package has the oncewire program for ${bundledPlatform}, but this machine is ${platform}. ` +
+        "Install an archive that was built for this platform, or use the container image or WSL on Windows.",
+    );
+  }
+  return require.resolve("./bin/oncewire");
+}
+
+function inDependency(platform) {
   const name = `@oncewire/${platform}`;
   if (!(name in optionalDependencies)) {
     const known = Object.keys(optionalDependencies).join(", ");
@@ -23,4 +37,4 @@ exports.binaryPath = function binaryPath() {
       { cause },
     );
   }
-};
+}

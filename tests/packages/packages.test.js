@@ -26,8 +26,14 @@ const [INSTALL, GUIDE] = [
   "docs/tutorials/install.md",
   "docs/tutorials/testing.md",
 ].map(page);
+const [ARCHIVE] = /\S+\.tgz/.exec(INSTALL.block("sh", "npm install"));
 const VERSION_LINE = /^oncewire \d+\.\d+\.\d+/m;
-const PLATFORM_PACKAGE = `@oncewire/${process.platform}-${process.arch}`;
+/** The other package managers, by their programs in node_modules. */
+const MANAGERS = {
+  pnpm: "pnpm/bin/pnpm.cjs",
+  "yarn-1": "yarn/bin/yarn.js",
+  "yarn-4": "@yarnpkg/cli-dist/bin/yarn.js",
+};
 const here = (name) => path.join(import.meta.dirname, name);
 
 const home = await mkdtemp(path.join(os.tmpdir(), "oncewire-packages-"));
@@ -81,7 +87,7 @@ describe("the packages", { concurrency: true }, () => {
     await mkdir(env.PATH);
     const python = `"\${PYTHON:-python3}" -c 'import sys; print(sys.executable)'`;
     await shell(
-      `ln -s "$(${python})" python3; for name in sh node npm npx nohup dumb-init; do if file="$(command -v $name)"; then ln -s "$file" .; fi; done`,
+      `ln -s "$(${python})" python3; for name in sh node npm npx sed dirname uname nohup dumb-init; do if file="$(command -v $name)"; then ln -s "$file" .; fi; done`,
       { cwd: env.PATH },
     );
     // The other test runners are found from the parent folder, where tests/run has installed them once.
@@ -104,18 +110,11 @@ describe("the packages", { concurrency: true }, () => {
         await run(`export npm_config_offline=true\n${install}`),
         VERSION_LINE,
       );
-      // A later install would look in the public registry for any other platform.
-      const wrapper = JSON.parse(
-        await read("node_modules/oncewire/package.json"),
-      );
-      assert.deepEqual(Object.keys(wrapper.optionalDependencies), [
-        PLATFORM_PACKAGE,
-      ]);
       assert.deepEqual(
         (await readdir(`${cwd}/node_modules`)).filter(
           (name) => !name.startsWith("."),
         ),
-        ["@oncewire", "oncewire"],
+        ["oncewire"],
       );
       await paste("chat.test.mjs", sample);
       const version = JSON.parse(await readFile(here("package.json")))
@@ -141,7 +140,7 @@ describe("the packages", { concurrency: true }, () => {
         /Apache License/,
       );
       assert.match(
-        await read(`node_modules/${PLATFORM_PACKAGE}/THIRD-PARTY-LICENSES`),
+        await read("node_modules/oncewire/THIRD-PARTY-LICENSES"),
         /^==== tokio v.*\n\n.*MIT License/m,
       );
     });
@@ -163,6 +162,43 @@ describe("the packages", { concurrency: true }, () => {
       ),
     );
   });
+
+  test("on another platform it installs, and the command says what is wrong", async () => {
+    const { cwd, run, read } = folder("other-platform");
+    await mkdir(cwd);
+    await run(
+      `npm init -y && npm install --offline --package-lock-only ${ARCHIVE}`,
+    );
+    // A package manager would look for any dependency in the public registry.
+    assert.doesNotMatch(await read("package-lock.json"), /@oncewire/);
+
+    const pretend =
+      "Object.defineProperty(process, 'platform', { value: 'freebsd' })";
+    const node = `node --import "data:text/javascript,${pretend}"`;
+    await run(`${node} "$(command -v npm)" ci --offline`);
+    await assert.rejects(
+      run(`${node} node_modules/.bin/oncewire --version`),
+      RegExp(
+        `^oncewire: .* for ${process.platform}-${process.arch}, but this machine is freebsd-`,
+        "m",
+      ),
+    );
+  });
+
+  for (const [name, program] of Object.entries(MANAGERS)) {
+    test(`${name} installs it without a registry`, async () => {
+      const { cwd, run, paste } = folder(name);
+      await mkdir(cwd);
+      await paste("package.json", '{ "private": true }');
+      const manager = `node "${here(`node_modules/${program}`)}"`;
+      // Nothing listens on port 1. With another HOME, the manager's cache is removed after the test.
+      const output = await run(`
+        export HOME="${home}" npm_config_registry=http://127.0.0.1:1 YARN_ENABLE_NETWORK=0
+        ${manager} add -D ${ARCHIVE}
+        ${manager} oncewire --version`);
+      assert.match(output, VERSION_LINE);
+    });
+  }
 
   test("wheel", async (t) => {
     const { cwd, run, paste } = folder("python");

@@ -124,7 +124,7 @@ test("a release", async (t) => {
       }
       await assert.rejects(
         registries.publishToNpm(t, rebuilt),
-        /has oncewire@\S+ with other contents/,
+        /has @oncewire\/linux-x64@\S+ with other contents/,
       );
     },
   );
