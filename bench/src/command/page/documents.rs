@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::ValueEnum as _;
 use serde::de::DeserializeOwned;
 
-use super::parts::{DIRECTORY, Part, Run};
+use super::parts::{DIRECTORY, Part, PartRun};
 use super::{sizing, tables};
 use crate::command::compression;
 use crate::command::growth::Axis;
@@ -126,7 +126,7 @@ fn sizing_blocks(runs: &Runs) -> Result<[(&'static str, String); 3]> {
 }
 
 /// The saved results of the parts that have any.
-struct Runs(BTreeMap<Part, Run>);
+struct Runs(BTreeMap<Part, PartRun>);
 
 impl Runs {
     fn load(repository: &Path) -> Result<Self> {

@@ -24,7 +24,7 @@ use crate::markdown::NOT_MEASURED;
 use crate::peers::install::{self, output_of};
 use crate::peers::server::Server;
 use crate::procfs::Machine;
-use parts::{Part, Run};
+use parts::{Part, PartRun};
 
 /// Measure all published figures, and write docs/benchmarks.md and the marked blocks of README.md and sizing.md.
 ///
@@ -174,7 +174,7 @@ impl<'a> Runner<'a> {
         let output = self.command(part, arguments)?.output()?;
         let Output { seconds, values } = serde_json::from_slice(&output.stdout)
             .context("it printed no results, so the saved ones are kept")?;
-        let run = Run {
+        let run = PartRun {
             command: arguments.to_owned(),
             commit: self.commit.clone(),
             machine,

@@ -29,7 +29,7 @@ pub enum Part {
 
 /// The saved results of a part.
 #[derive(Serialize, Deserialize)]
-pub struct Run {
+pub struct PartRun {
     /// The arguments of `oncewire-bench`, without those that name files.
     pub command: String,
     pub commit: String,
@@ -107,7 +107,7 @@ impl Part {
     ///
     /// # Errors
     /// The file can't be read or parsed.
-    pub fn load(self, repository: &Path) -> Result<Option<Run>> {
+    pub fn load(self, repository: &Path) -> Result<Option<PartRun>> {
         let file = self.file(repository);
         let text = match fs::read(&file) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -120,7 +120,7 @@ impl Part {
     ///
     /// # Errors
     /// The file can't be written.
-    pub fn save(self, repository: &Path, run: &Run) -> Result<()> {
+    pub fn save(self, repository: &Path, run: &PartRun) -> Result<()> {
         let text = serde_json::to_string(run)? + "\n";
         Ok(fs::write(self.file(repository), text)?)
     }

@@ -19,7 +19,7 @@
 //! * If the session can't be resumed, the client opens a new one. It does so at once if the old session
 //!   lasted at least `connect_retry_ms`, and otherwise after a pause.
 
-use super::sequence::{Arrival, SequenceTracker};
+use super::sequence::{SequenceCheck, SequenceTracker};
 use super::tombstones::Ending;
 use super::watchdog::{Watchdog, WatchdogAction};
 use super::{Client, ClientTime, Frame, Output, Recovery, SessionTerms, SocketId};
@@ -470,7 +470,7 @@ impl Client {
 
     /// Records a message's sequence id, and schedules a sequence ack if the message is to be acknowledged on
     /// arrival. Returns whether the id is new and whether it is a jump, or `None` if there is no session.
-    fn record_sequence_id(&mut self, now: ClientTime, id: SequenceId) -> Option<Arrival> {
+    fn record_sequence_id(&mut self, now: ClientTime, id: SequenceId) -> Option<SequenceCheck> {
         let sequence = &mut self.session.as_mut()?.sequence;
         let arrival = sequence.record(id);
         // A duplicate of an acknowledged message is acknowledged again, because the earlier sequence ack may

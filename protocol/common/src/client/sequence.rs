@@ -6,7 +6,7 @@ use crate::wire::SequenceId;
 
 /// The classification of an incoming message by its sequence id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Arrival {
+pub(super) struct SequenceCheck {
     /// True unless the message is a duplicate.
     pub(super) is_new: bool,
     /// True if the id exceeds the largest earlier one by more than `QUICK_ACK_JUMP`. The gateway makes such a
@@ -41,11 +41,11 @@ impl SequenceTracker {
     }
 
     /// Records a message's sequence id, and returns whether the id is new and whether it is a jump.
-    pub(super) fn record(&mut self, id: SequenceId) -> Arrival {
+    pub(super) fn record(&mut self, id: SequenceId) -> SequenceCheck {
         let is_new = id > self.largest;
         let is_jump = is_new && id - self.largest > QUICK_ACK_JUMP;
         self.largest = self.largest.max(id);
-        Arrival { is_new, is_jump }
+        SequenceCheck { is_new, is_jump }
     }
 
     /// Returns true if an ack that covers `id` was sent or is scheduled.

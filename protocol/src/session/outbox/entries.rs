@@ -17,7 +17,7 @@ use crate::wire::SequenceId;
 const DOUBLING_RUNS_MAX: usize = 256;
 
 /// The memory that one delivery, of a message or of a burst, takes in an outbox, in bytes.
-pub const DELIVERY_BYTES: usize = size_of::<Run>();
+pub const DELIVERY_BYTES: usize = size_of::<EntryRun>();
 
 /// An unacknowledged message.
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +39,7 @@ pub(super) enum Removed {
 
 /// One or more entries with consecutive ids.
 #[derive(Debug)]
-struct Run {
+struct EntryRun {
     first_id: SequenceId,
     content: RunContent,
 }
@@ -51,7 +51,7 @@ enum RunContent {
     Range(Arc<Burst>, Range<u8>),
 }
 
-impl Run {
+impl EntryRun {
     fn messages(&self) -> &[Arc<SharedMessage>] {
         match &self.content {
             RunContent::Expired => &[],
@@ -81,7 +81,7 @@ struct RunPlace {
 /// A queue of entries in ascending order of their ids.
 #[derive(Debug, Default)]
 pub(super) struct Entries {
-    runs: VecDeque<Run>,
+    runs: VecDeque<EntryRun>,
     /// The number of entries in all runs.
     len: usize,
     /// The run that was looked up last. The next lookup starts there, and is nearly always for the next entry.
@@ -95,7 +95,7 @@ impl Entries {
 
     /// Returns the memory of the queue in bytes, without the messages.
     pub fn memory_bytes(&self) -> usize {
-        self.runs.capacity() * size_of::<Run>()
+        self.runs.capacity() * size_of::<EntryRun>()
     }
 
     pub fn push(&mut self, id: SequenceId, message: Arc<SharedMessage>) {
@@ -110,7 +110,7 @@ impl Entries {
     }
 
     fn push_run(&mut self, first_id: SequenceId, content: RunContent) {
-        let run = Run { first_id, content };
+        let run = EntryRun { first_id, content };
         if self.runs.len() == self.runs.capacity() {
             self.grow();
         }
@@ -273,6 +273,6 @@ mod tests {
 
     #[test]
     fn a_run_takes_at_most_24_bytes() {
-        assert!(size_of::<Run>() <= 24);
+        assert!(size_of::<EntryRun>() <= 24);
     }
 }

@@ -36,7 +36,7 @@ pub async fn run(scenario: &Scenario, case: Case, seed: u64) -> Result<Report> {
     let mut site = scenario.site.copy()?;
     site.allow_last_checkpoint();
     let seed = xxh3_64_with_seed(case.to_string().as_bytes(), seed);
-    let mut run = Run {
+    let mut run = CaseRun {
         case,
         before: site.snapshot()?,
         site,
@@ -58,7 +58,7 @@ pub async fn run(scenario: &Scenario, case: Case, seed: u64) -> Result<Report> {
     })
 }
 
-struct Run {
+struct CaseRun {
     case: Case,
     site: Site,
     /// The files right before the damage.
@@ -94,7 +94,7 @@ impl Patient {
     }
 }
 
-impl Run {
+impl CaseRun {
     async fn all_steps(&mut self) -> Result<(Outcome, String)> {
         if self.case.moment == Moment::Running {
             let step = self.damage_while_running().await;

@@ -202,7 +202,7 @@ fn epoch_of(position: &str) -> &str {
 }
 
 /// The result of checking a received message against the state of its group.
-pub(super) struct Arrival {
+pub(super) struct CheckedMessage {
     /// The message's position (`EPOCH.REVISION`), if the group's epoch is known.
     pub position: Option<String>,
     /// True if the message repeats one from a lost session, and must not reach the application.
@@ -368,7 +368,7 @@ impl Groups {
         revision: u64,
         sequence_id: SequenceId,
         message: &mut Message,
-    ) -> Option<Arrival> {
+    ) -> Option<CheckedMessage> {
         if self.initial_epoch.is_some() && !self.groups.contains_key(name) {
             let group = Group {
                 is_implicit: true,
@@ -391,7 +391,7 @@ impl Groups {
         };
         group.received_start = Some(received.start);
         if group.is_repeat(revision, sequence_id, message) {
-            return Some(Arrival {
+            return Some(CheckedMessage {
                 position,
                 is_repeat: true,
             });
@@ -407,7 +407,7 @@ impl Groups {
         }
         cursor.checksums.push(checksum(&message.payload.bytes));
         cursor.tail.push(revision, message);
-        Some(Arrival {
+        Some(CheckedMessage {
             position,
             is_repeat: false,
         })

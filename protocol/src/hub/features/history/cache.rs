@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use super::selection::Run;
+use super::selection::MessageRun;
 use crate::log::MessageRef;
 use crate::session::{MemoryBudget, SharedMessage};
 use crate::wire::Message;
@@ -25,7 +25,11 @@ pub struct RewindCache {
 impl RewindCache {
     /// Returns a run of messages from a history buffer as the one message that outboxes hold. Reuses the cached
     /// copy if it is still alive. Otherwise creates a copy, charges it to `budget` and caches it.
-    pub fn share(&mut self, run: &Run, budget: &Arc<MemoryBudget>) -> Option<Arc<SharedMessage>> {
+    pub fn share(
+        &mut self,
+        run: &MessageRun,
+        budget: &Arc<MemoryBudget>,
+    ) -> Option<Arc<SharedMessage>> {
         if self.messages.len() >= CLEANUP_ENTRIES_MIN.max(2 * self.remaining) {
             self.messages
                 .retain(|_, message| message.strong_count() > 0);

@@ -18,7 +18,7 @@ const JOINED_BYTES_PER_VISIT: usize = 512;
 #[derive(Debug)]
 pub struct Selected<'a> {
     /// The runs of all groups, in the order of the log.
-    pub runs: Vec<Run<'a>>,
+    pub runs: Vec<MessageRun<'a>>,
     /// True if none of the messages that the rewind asks for is missing.
     pub is_complete: bool,
     /// True if messages were left out to stay within the `RewindPlan`'s limits on their number and size.
@@ -29,14 +29,14 @@ pub struct Selected<'a> {
 
 /// What a member receives as one message: a message, or text parts of a stream with nothing between them.
 #[derive(Debug)]
-pub struct Run<'a> {
+pub struct MessageRun<'a> {
     /// The messages before `last`, oldest first.
     pub earlier: Vec<&'a HistoryMessage>,
     pub last: &'a HistoryMessage,
     payload_bytes: usize,
 }
 
-impl Run<'_> {
+impl MessageRun<'_> {
     /// Returns the reference by which outboxes and checkpoints know the delivered message.
     pub fn message_ref(&self) -> MessageRef {
         self.last.message_ref.joined_with(self.earlier.len() as u32)
@@ -100,7 +100,7 @@ pub fn select<'a>(
         selected.is_complete = false;
         let clipped = selected.runs.drain(..left_out);
         let cut_streams: BTreeSet<Offset> = clipped.filter_map(|run| run.last.stream).collect();
-        let is_cut = |run: &Run| run.last.stream.is_some_and(|id| cut_streams.contains(&id));
+        let is_cut = |run: &MessageRun| run.last.stream.is_some_and(|id| cut_streams.contains(&id));
         selected.runs.retain(|run| !is_cut(run));
     }
     selected
@@ -189,7 +189,7 @@ fn select_in_group<'a>(
 }
 
 /// Divides one group's consecutive messages into runs, and adds those to `runs`.
-fn add_runs<'a>(runs: &mut Vec<Run<'a>>, messages: Vec<&'a HistoryMessage>) {
+fn add_runs<'a>(runs: &mut Vec<MessageRun<'a>>, messages: Vec<&'a HistoryMessage>) {
     for kept in messages {
         let bytes = kept.message.payload.bytes.len();
         if let Some(run) = runs.last_mut()
@@ -202,7 +202,7 @@ fn add_runs<'a>(runs: &mut Vec<Run<'a>>, messages: Vec<&'a HistoryMessage>) {
             run.last = kept;
             run.payload_bytes += bytes;
         } else {
-            runs.push(Run {
+            runs.push(MessageRun {
                 earlier: Vec::new(),
                 last: kept,
                 payload_bytes: bytes,

@@ -49,7 +49,7 @@ pub struct Crowding {
 #[derive(Debug, Default)]
 struct Crowd {
     /// Oldest first.
-    arrivals: VecDeque<Arrival>,
+    arrivals: VecDeque<GroupArrival>,
     /// The sum of `arrivals` for each group.
     arrived: BTreeMap<GroupName, Total>,
     /// The number of messages in `arrivals`.
@@ -58,7 +58,7 @@ struct Crowd {
 
 /// The messages of one record for one group.
 #[derive(Debug)]
-struct Arrival {
+struct GroupArrival {
     /// The expected value of the subscription's count `received` once the record has reached it.
     received: u64,
     group: GroupName,
@@ -190,7 +190,7 @@ impl Crowding {
             }
             crowd.count += total.count;
             *crowd.arrived.entry(group.clone()).or_default() += total;
-            crowd.arrivals.push_back(Arrival {
+            crowd.arrivals.push_back(GroupArrival {
                 received,
                 group: group.clone(),
                 total,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::paging::{JOB_BYTES_MAX, JOB_PAGES_MAX, PageWriter, Run, Task};
+use super::paging::{ExtentRun, JOB_BYTES_MAX, JOB_PAGES_MAX, PageWriter, Task};
 use super::read::{BacklogRead, Waiting};
 use crate::hub::features::HubState;
 use crate::log::{BootId, Extent, ExtentId, LogEpoch, Offset, Page, PageId, Paged};
@@ -51,7 +51,7 @@ impl PageOut {
                 return self.read_import(state, id, &extent);
             }
             bytes += extent.needed_bytes();
-            runs.push(Run {
+            runs.push(ExtentRun {
                 subscription: id,
                 extents: vec![extent],
                 bytes: extent.needed_bytes(),
@@ -61,7 +61,7 @@ impl PageOut {
             return None;
         }
         runs.sort_by_key(|run| run.subscription);
-        let read = Run::read_all(&runs, state, self.epoch);
+        let read = ExtentRun::read_all(&runs, state, self.epoch);
         self.task = Some(Task::Copy(runs));
         Some(read)
     }

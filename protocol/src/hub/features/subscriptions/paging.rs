@@ -100,7 +100,7 @@ enum Operation {
 #[derive(Debug)]
 pub(super) enum Task {
     /// One page for each run.
-    Copy(Vec<Run>),
+    Copy(Vec<ExtentRun>),
     /// Pages for the messages of a subscription's import, through the place `last`.
     Import {
         subscription: Offset,
@@ -110,7 +110,7 @@ pub(super) enum Task {
 
 /// Adjacent extents of a subscription that become one page.
 #[derive(Debug)]
-pub(super) struct Run {
+pub(super) struct ExtentRun {
     pub subscription: Offset,
     /// The extents, newest first. Not empty.
     pub extents: Vec<Extent>,
@@ -118,7 +118,7 @@ pub(super) struct Run {
     pub bytes: u64,
 }
 
-impl Run {
+impl ExtentRun {
     /// Returns a read of all items that `runs` need. They must be sorted by subscription, and then by place.
     pub fn read_all(runs: &[Self], state: &HubState, epoch: LogEpoch) -> BacklogRead {
         let mut read = BacklogRead::new(state, epoch, usize::MAX);
@@ -312,7 +312,7 @@ impl Paging {
         runs.truncate(count);
         runs.sort_by_key(|run| run.subscription);
 
-        let read = Run::read_all(&runs, ctx.state, *ctx.epoch);
+        let read = ExtentRun::read_all(&runs, ctx.state, *ctx.epoch);
         if read.is_empty() {
             return false;
         }
@@ -329,7 +329,7 @@ impl Paging {
 
     /// Adds a subscription's runs to `runs`. Each has an extent that must be copied. An older page joins a run
     /// unless it is more than twice as large, so that merging copies each item only a few times.
-    fn find_runs(&self, subscription: &Subscription, sealed_at: Offset, runs: &mut Vec<Run>) {
+    fn find_runs(&self, subscription: &Subscription, sealed_at: Offset, runs: &mut Vec<ExtentRun>) {
         let backlog = &subscription.backlog;
         let mut is_run_open = false;
         for extent in backlog.extents().rev() {
@@ -354,7 +354,7 @@ impl Paging {
             }
             is_run_open = must_copy;
             if must_copy {
-                runs.push(Run {
+                runs.push(ExtentRun {
                     subscription: subscription.created(),
                     extents: vec![*extent],
                     bytes,
@@ -495,7 +495,7 @@ impl PageWriter {
         }
     }
 
-    pub fn add_runs(&mut self, runs: &[Run], read: &mut BacklogRead) {
+    pub fn add_runs(&mut self, runs: &[ExtentRun], read: &mut BacklogRead) {
         for run in runs {
             let mut items = Vec::new();
             let mut range = run.extents[0].id;

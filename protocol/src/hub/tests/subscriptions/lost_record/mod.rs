@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
 use proptest::test_runner::{RngSeed, TestRunner};
 
-use self::steps::{GROUPS, ID_SECONDS_MIN, KINDS, Run, Step, kind_of, steps};
+use self::steps::{GROUPS, ID_SECONDS_MIN, KINDS, Step, StepRunner, kind_of, steps};
 use super::repair::Damage;
 use super::*;
 use crate::hub::base::messages::MessageSource;
@@ -569,11 +569,11 @@ fn cases() -> impl Strategy<Value = Case> {
 
 /// Makes a hole at every `stride`th offset, one at a time. Then loses the hub part.
 fn check(case: &Case, stride: usize) {
-    let Run {
+    let StepRunner {
         mut world,
         checkpoint: (checkpoint, checkpoint_end),
         ..
-    } = Run::new(case.is_ordered, &case.steps);
+    } = StepRunner::new(case.is_ordered, &case.steps);
     world.checkpoint = checkpoint;
     let truth = Truth::new(&world.log);
     let needed = world.hub.log_start().unwrap_or(checkpoint_end);
@@ -641,7 +641,7 @@ fn the_steps_cause_every_kind_of_record() {
     let mut runner = TestRunner::deterministic();
     for _ in 0..96 {
         let steps = steps().new_tree(&mut runner).unwrap().current();
-        for record in &Run::new(false, &steps).world.log {
+        for record in &StepRunner::new(false, &steps).world.log {
             missing.retain(|kind| Some(*kind) != kind_of(&record.body));
         }
         if missing.is_empty() {

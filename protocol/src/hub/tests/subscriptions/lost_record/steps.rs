@@ -220,7 +220,7 @@ impl Sending {
 }
 
 /// A hub, and what its application and workers remember.
-pub struct Run {
+pub struct StepRunner {
     pub world: World,
     /// The last checkpoint, with the offset before which the store may trim the log.
     pub checkpoint: (BTreeMap<String, (Offset, Bytes)>, Offset),
@@ -281,7 +281,7 @@ fn subscription_settings(subscription: &str, bits: u8) -> SubscriptionSettings {
     }
 }
 
-impl Run {
+impl StepRunner {
     /// Runs `steps` on a hub with history, message ids and the subscription `q`.
     pub fn new(is_ordered: bool, steps: &[(Step, bool)]) -> Self {
         let mut run = Self {
