@@ -1,10 +1,10 @@
 //! Rebuilds the backlogs of a damaged hub.
 //!
-//! A *gap* is a range of places in which a subscription's counts can't be trusted. It is an extent that can't be read
-//! whole or that has a replayed message, or a hole in the log whose messages were never counted. The items of a gap may
-//! still exist elsewhere: in the intact records and blocks of its extent, in pages that the state does not know, and in
-//! the `Assigned` records that delivered them. An item that is found in a whole page stays there: the backlog adopts
-//! that page. The others go into new pages.
+//! A range of places is *suspect* if a subscription's counts for it can't be trusted. Such a range is an extent that
+//! can't be read whole or that has a replayed message, or a hole in the log whose messages were never counted. The
+//! items of a suspect range may still exist elsewhere: in the intact records and blocks of its extent, in pages that
+//! the state does not know, and in the `Assigned` records that delivered them. An item that is found in a whole page
+//! stays there: the backlog adopts that page. The others go into new pages.
 //!
 //! The pages are searched in *rounds*, in the order of their places, so that only a few are in memory at a time.
 
@@ -77,11 +77,11 @@ impl Corrections {
     }
 }
 
-/// The gaps of all subscriptions, and the items that have been found for them.
+/// The suspect ranges of all subscriptions, and the items that have been found for them.
 #[derive(Debug)]
 pub struct Rebuild {
-    /// The gaps of each subscription, by its id.
-    backlogs: BTreeMap<Offset, Gaps>,
+    /// The suspect ranges of each subscription, by its id.
+    backlogs: BTreeMap<Offset, SuspectRanges>,
     /// Collects the items of damaged extents from the records that published them.
     read: BacklogRead,
     pages: PageIndex,
@@ -90,7 +90,7 @@ pub struct Rebuild {
     findings: BTreeMap<Offset, Findings>,
 }
 
-/// What the search in the gaps of one subscription has shown.
+/// What the search in the suspect ranges of one subscription has shown.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Findings {
     /// The number of its counted messages that were not found.
@@ -103,11 +103,11 @@ pub struct Findings {
     pub unmatched_replays: u64,
 }
 
-/// The gaps of one subscription.
+/// The suspect ranges of one subscription.
 #[derive(Debug, Default)]
-struct Gaps {
-    /// Each gap, by the first place in it.
-    gaps: BTreeMap<MessageRef, Gap>,
+struct SuspectRanges {
+    /// Each suspect range, by the first place in it.
+    ranges: BTreeMap<MessageRef, SuspectRange>,
     /// The places of the subscription's open messages and of their reasons.
     open: BTreeSet<MessageRef>,
     /// See [`Corrections::replayed`].
@@ -134,7 +134,7 @@ struct Round {
 }
 
 #[derive(Debug)]
-struct Gap {
+struct SuspectRange {
     range: ExtentId,
     /// True if the range is that of an extent, and false if it is a hole in the log.
     is_extent: bool,
@@ -145,8 +145,8 @@ struct Gap {
 }
 
 impl Rebuild {
-    /// Finds the gaps. `unreadable` has all offsets that the log lacks, and `corrections` are by subscription.
-    /// `first_page` is the id for the first new page.
+    /// Finds the suspect ranges. `unreadable` has all offsets that the log lacks, and `corrections` are by
+    /// subscription. `first_page` is the id for the first new page.
     pub fn new(
         state: &HubState,
         epoch: LogEpoch,
@@ -160,29 +160,29 @@ impl Rebuild {
         for subscription in state.subscriptions.iter() {
             let own = corrections.remove(&subscription.created());
             let own = own.unwrap_or_default();
-            let mut gaps = Gaps {
+            let mut suspects = SuspectRanges {
                 replayed: own.replayed,
-                ..Gaps::default()
+                ..SuspectRanges::default()
             };
-            gaps.findings.unmatched_replays = own.unmatched_replays;
+            suspects.findings.unmatched_replays = own.unmatched_replays;
             for (place, _) in subscription.open_items() {
-                gaps.open.insert(place);
+                suspects.open.insert(place);
             }
             for extent in subscription.backlog.extents() {
                 // An extent that is marked as lost may lie before the log start, where the hub would not read it.
                 let is_lost = subscription.backlog.is_lost(extent);
                 let is_damaged = is_lost || !is_readable(extent.id, &pages, unreadable);
-                if is_damaged || gaps.waiting_replays(subscription, extent) > 0 {
-                    gaps.add_extent(state, subscription, extent, &mut read);
+                if is_damaged || suspects.waiting_replays(subscription, extent) > 0 {
+                    suspects.add_extent(state, subscription, extent, &mut read);
                 }
             }
             for hole in &own.missed {
-                gaps.add_hole(hole);
+                suspects.add_hole(hole);
             }
-            if !gaps.gaps.is_empty() {
+            if !suspects.ranges.is_empty() {
                 let own_pages = pages.by_subscription.get(&subscription.created());
-                gaps.plan_rounds(own_pages.cloned().unwrap_or_default());
-                backlogs.insert(subscription.created(), gaps);
+                suspects.plan_rounds(own_pages.cloned().unwrap_or_default());
+                backlogs.insert(subscription.created(), suspects);
             }
         }
         Self {
@@ -194,33 +194,33 @@ impl Rebuild {
         }
     }
 
-    /// Returns true if no subscription has a gap, or all have been filled.
+    /// Returns true if no subscription has a suspect range, or all have been filled.
     pub fn is_done(&self) -> bool {
         self.backlogs.is_empty()
     }
 
-    /// Collects the items that a record has for any gap. Pass all intact records before calling `fill_next`.
+    /// Collects the items that a record has for any suspect range. Pass all intact records before calling `fill_next`.
     pub fn search_record(&mut self, state: &HubState, offset: Offset, record: &Record) {
         self.read.on_record(offset, record);
         if let Body::Subscription(SubscriptionRecord::Assigned(assigned)) = &record.body
             && let Some(subscription) = state.subscriptions.get(&assigned.subscription)
             && subscription.created() <= assigned.previous
-            && let Some(gaps) = self.backlogs.get_mut(&subscription.created())
+            && let Some(suspects) = self.backlogs.get_mut(&subscription.created())
         {
             for message in &assigned.messages {
                 let message = QueuedMessage {
                     attempt: 1,
                     ..message.clone()
                 };
-                gaps.offer(Item::Message(message), None);
+                suspects.offer(Item::Message(message), None);
             }
         }
     }
 
     /// Returns the pages of the round that `fill_next` ends, oldest first.
     pub fn pages_to_search(&self) -> Vec<PageId> {
-        let gaps = self.backlogs.values().next();
-        let round = gaps.and_then(|gaps| gaps.rounds.front());
+        let suspects = self.backlogs.values().next();
+        let round = suspects.and_then(|suspects| suspects.rounds.front());
         let mut ids = round.map_or(Vec::new(), |round| round.pages.clone());
         // A copy only leaves items out. So the older page has all items in its range, and is adopted in one piece.
         ids.sort_unstable();
@@ -233,41 +233,43 @@ impl Rebuild {
             return;
         };
         let whole_page = self.pages.whole.get(&id).copied();
-        if let Some(gaps) = self.backlogs.get_mut(&page.subscription) {
+        if let Some(suspects) = self.backlogs.get_mut(&page.subscription) {
             for item in page.items {
-                gaps.offer(item, whole_page);
+                suspects.offer(item, whole_page);
             }
         }
     }
 
-    /// Ends a round, and returns its new pages. After a subscription's last round, replaces its gaps in `state`.
+    /// Ends a round, and returns its new pages. After a subscription's last round, replaces its suspect ranges in
+    /// `state`.
     pub fn fill_next(&mut self, state: &mut HubState) -> Vec<Page> {
         let Some(mut entry) = self.backlogs.first_entry() else {
             return Vec::new();
         };
         let subscription = *entry.key();
-        let gaps = entry.get_mut();
-        let last = match gaps.rounds.pop_front() {
-            Some(round) if !gaps.rounds.is_empty() => round.last,
+        let suspects = entry.get_mut();
+        let last = match suspects.rounds.pop_front() {
+            Some(round) if !suspects.rounds.is_empty() => round.last,
             Some(_) | None => MessageRef::at(Offset(u64::MAX)),
         };
         let mut in_log = self
             .read
             .take_between(subscription, MessageRef::default(), last);
         in_log.retain(|item| !is_deleted(state, subscription, item));
-        gaps.add_from_log(in_log);
-        let pages = gaps.fill_through(last, subscription, &mut self.next_page);
-        if gaps.rounds.is_empty() {
-            let gaps = entry.remove();
+        suspects.add_from_log(in_log);
+        let pages = suspects.fill_through(last, subscription, &mut self.next_page);
+        if suspects.rounds.is_empty() {
+            let suspects = entry.remove();
             let subscriptions = &mut state.subscriptions;
-            let findings = subscriptions.update_by_id(subscription, |found| gaps.replace_in(found));
+            let findings =
+                subscriptions.update_by_id(subscription, |found| suspects.replace_in(found));
             self.findings
                 .insert(subscription, findings.unwrap_or_default());
         }
         pages
     }
 
-    /// Returns the findings for a subscription whose gaps have been filled, or that had none.
+    /// Returns the findings for a subscription whose suspect ranges have been filled, or that had none.
     pub fn findings(&self, subscription: Offset) -> Findings {
         self.findings
             .get(&subscription)
@@ -276,7 +278,7 @@ impl Rebuild {
     }
 }
 
-impl Gaps {
+impl SuspectRanges {
     /// Returns the number of replayed messages that are waiting in an extent.
     fn waiting_replays(&self, subscription: &Subscription, extent: &Extent) -> u64 {
         let cursor = subscription.backlog.cursor();
@@ -284,7 +286,7 @@ impl Gaps {
         replayed.filter(|place| **place >= cursor).count() as u64
     }
 
-    /// Adds the gap for an extent, and makes `read` collect its items.
+    /// Adds the suspect range for an extent, and makes `read` collect its items.
     fn add_extent(
         &mut self,
         state: &HubState,
@@ -311,18 +313,18 @@ impl Gaps {
             .waiting_replays(subscription, extent)
             .min(extent.waiting);
         self.counted_replays += replays;
-        let gap = Gap {
+        let suspect = SuspectRange {
             range,
             is_extent: true,
             item_count: (!is_import).then_some(extent.waiting - replays + open.len() as u64),
             waiting_from,
         };
-        self.gaps.insert(range.first, gap);
+        self.ranges.insert(range.first, suspect);
     }
 
     fn add_hole(&mut self, hole: &Range<Offset>) {
         let first = MessageRef::at(hole.start);
-        let gap = Gap {
+        let suspect = SuspectRange {
             range: ExtentId {
                 first,
                 last: MessageRef::before(hole.end),
@@ -332,29 +334,29 @@ impl Gaps {
             item_count: None,
             waiting_from: Some(first),
         };
-        self.gaps.insert(first, gap);
+        self.ranges.insert(first, suspect);
     }
 
-    /// Returns the last gap that begins at or before `place`.
-    fn last_through(&self, place: MessageRef) -> Option<&Gap> {
-        let (_, gap) = self.gaps.range(..=place).next_back()?;
-        Some(gap)
+    /// Returns the last suspect range that begins at or before `place`.
+    fn last_through(&self, place: MessageRef) -> Option<&SuspectRange> {
+        let (_, suspect) = self.ranges.range(..=place).next_back()?;
+        Some(suspect)
     }
 
-    /// Divides those of the subscription's `pages` that reach into a gap among rounds.
+    /// Divides those of the subscription's `pages` that reach into a suspect range among rounds.
     fn plan_rounds(&mut self, mut pages: Vec<(PageId, RangeInclusive<MessageRef>)>) {
         pages.sort_unstable_by_key(|(_, places)| *places.start());
         for (id, places) in pages {
             let (first, mut last) = places.into_inner();
-            let Some(gap) = self
+            let Some(suspect) = self
                 .last_through(last)
-                .filter(|gap| gap.range.last >= first)
+                .filter(|suspect| suspect.range.last >= first)
             else {
                 continue;
             };
             // `add_from_log` needs all that was found for a page.
-            if gap.range.page.is_some() {
-                last = last.max(gap.range.last);
+            if suspect.range.page.is_some() {
+                last = last.max(suspect.range.last);
             }
             match self.rounds.back_mut() {
                 Some(round) if first <= round.last => {
@@ -369,15 +371,15 @@ impl Gaps {
         }
     }
 
-    /// Keeps an item if it lies in a gap, and has not been finished as far as the state knows.
+    /// Keeps an item if it lies in a suspect range, and has not been finished as far as the state knows.
     fn offer(&mut self, item: Item, whole_page: Option<PageId>) {
         let place = item.place();
-        let Some(gap) = self.last_through(place) else {
+        let Some(suspect) = self.last_through(place) else {
             return;
         };
         let is_message = matches!(item, Item::Message(_));
-        let is_waiting = is_message && gap.waiting_from.is_some_and(|from| from <= place);
-        let is_needed = gap.range.contains(place) && (is_waiting || self.open.contains(&place));
+        let is_waiting = is_message && suspect.waiting_from.is_some_and(|from| from <= place);
+        let is_needed = suspect.range.contains(place) && (is_waiting || self.open.contains(&place));
         let is_stored = matches!(self.found.get(&place), Some((_, Some(_))));
         if is_needed && !is_stored && !self.replayed.contains(&place) {
             self.found.insert(place, (item, whole_page));
@@ -389,12 +391,12 @@ impl Gaps {
     fn add_from_log(&mut self, items: Vec<Item>) {
         let mut items = items.into_iter().peekable();
         while let Some(first) = items.peek().map(Item::place)
-            && let Some(gap) = self.last_through(first)
+            && let Some(suspect) = self.last_through(first)
         {
-            let range = gap.range;
+            let range = suspect.range;
             // The hub may have forgotten which of a page's records took effect, so those are the last resort.
             let found = self.found.range(range.first..=range.last).count() as u64;
-            let is_complete = range.page.is_some() && Some(found) == gap.item_count;
+            let is_complete = range.page.is_some() && Some(found) == suspect.item_count;
             while let Some(item) = items.next_if(|item| item.place() <= range.last.max(first)) {
                 if !is_complete && !self.replayed.contains(&item.place()) {
                     self.found.entry(item.place()).or_insert((item, None));
@@ -458,31 +460,31 @@ impl Gaps {
     }
 
     /// Returns true if the item at `place` may follow the one at `previous` in an extent. That must stay within its
-    /// gap, and must span neither an open message that it lacks, nor a replayed one that its page may have.
+    /// suspect range, and must span neither an open message that it lacks, nor a replayed one that its page may have.
     fn may_span(&self, previous: MessageRef, place: MessageRef) -> bool {
         let skipped = previous.next()..place;
-        let gap = self.last_through(place);
-        gap.is_some_and(|gap| gap.range.contains(previous))
+        let suspect = self.last_through(place);
+        suspect.is_some_and(|suspect| suspect.range.contains(previous))
             && self.open.range(skipped.clone()).next().is_none()
             && self.replayed.range(skipped).next().is_none()
     }
 
-    /// Returns true if the backlog has counted the messages of the gap with the item at `place`.
+    /// Returns true if the backlog has counted the messages of the suspect range with the item at `place`.
     fn is_counted(&self, place: MessageRef) -> bool {
         self.last_through(place)
-            .is_some_and(|gap| gap.item_count.is_some())
+            .is_some_and(|suspect| suspect.item_count.is_some())
     }
 
-    /// Returns the number of waiting messages that were found beyond the counts of their gaps. Each gap counts by itself,
-    /// so that a surplus in one does not hide a loss in another.
+    /// Returns the number of waiting messages that were found beyond the counts of their suspect ranges. Each suspect
+    /// range counts by itself, so that a surplus in one does not hide a loss in another.
     fn surplus(&self) -> u64 {
         let mut surplus = 0;
         let mut replacements = self.replacements.iter().peekable();
-        for gap in self.gaps.values() {
-            let Some(item_count) = gap.item_count else {
+        for suspect in self.ranges.values() {
+            let Some(item_count) = suspect.item_count else {
                 continue;
             };
-            let range = gap.range;
+            let range = suspect.range;
             let mut found = self.open.range(range.first..=range.last).count() as u64;
             while let Some(extent) = replacements.next_if(|extent| extent.id.first <= range.last) {
                 found += extent.waiting;
@@ -494,8 +496,8 @@ impl Gaps {
 
     /// Puts the new extents into the backlog.
     fn replace_in(mut self, subscription: &mut Subscription) -> Findings {
-        let damaged = self.gaps.values().filter(|gap| gap.is_extent);
-        let removed = Vec::from_iter(damaged.map(|gap| gap.range));
+        let damaged = self.ranges.values().filter(|suspect| suspect.is_extent);
+        let removed = Vec::from_iter(damaged.map(|suspect| suspect.range));
         let surplus = self.surplus();
         let dropped = subscription.replace_extents(&removed, &self.replacements, surplus);
         let replayed = self.counted_replays.min(dropped);
