@@ -1,7 +1,8 @@
 //! Makes up for lost changes of the rules and the subscriptions, with the stored definitions.
 //!
-//! Those describe the hub at a later offset than the hole. So only what the hole may have changed is taken from them at
-//! once. The rest follows at their own offset, and the records until then meet the settings of their time.
+//! The definitions were stored after the hole, so they may include later changes too. At the hole, the repair takes from
+//! them only what the lost records may have changed. It takes the rest when it reaches the definitions' own offset, so
+//! that the records in between are folded with the settings that applied when they were written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -16,12 +17,13 @@ use crate::log::{
 /// The stored definitions, and what the intact records add to them.
 #[derive(Debug)]
 pub struct Definitions {
-    /// With the offset that they cover.
+    /// The stored definitions, with the offset of the last record that they include.
     stored: Option<(Offset, DefinitionsCheckpoint)>,
     /// The offsets of the `Configured` records that are known to have taken effect.
     configured: BTreeSet<Offset>,
-    /// The log start that the leader has asked for, by the offset from which it has. The state's own lags behind it,
-    /// because no page counts.
+    /// The log start that the leader asked for, by the offset of each `LogStart` record. The state's log start can be
+    /// lower: behind a hole, the repair ignores the records that move backlogs into pages, so the state believes that
+    /// its subscriptions still need the older records.
     log_starts: BTreeMap<Offset, Offset>,
 }
 

@@ -148,8 +148,9 @@ impl Verdicts {
             if left_out.contains(part) {
                 continue;
             }
-            // Only a message with an id can be missing from a transaction that took effect. A message that a retry has
-            // published too may not be missing at all.
+            // A transaction that takes effect leaves out only messages with ids. So if a message without an id was not
+            // published, the whole transaction was refused. That a retry published the message is no proof of this if
+            // the transaction is known to have been accepted, because both attempts may have published it.
             let is_unpublished = passed.contains(&part) || !was_accepted;
             if is_unpublished && !has_id(entry, part) && !self.are_rules_guessed {
                 return REFUSED;
