@@ -4,8 +4,8 @@
 //! ```text
 //! hub chat 70144
 //! hub mail 8192
-//! 8
-//! 8
+//! 9
+//! 9
 //! ```
 //!
 //! The version comes last, so that a file which is cut off in the list has none. It is there twice, so that a flipped bit

@@ -4,7 +4,7 @@
 //! ```text
 //! file header                                 frame
 //! byte 0..4    `OWFR`                         byte 0..8    the file's id
-//! byte 4..8    format version, now 3          byte 8..16   the number of its first item
+//! byte 4..8    format version, now 4          byte 8..16   the number of its first item
 //! byte 8..16   the file's id, random          byte 16..20  its count of items
 //! byte 16..32  a label, set by the caller     byte 20..24  the length of its payload
 //! byte 32..40  XXH3 of bytes 0..32            then         the payload, and the XXH3 of all before it
@@ -33,7 +33,7 @@ use crate::store::{StoreError, StoreErrorCause};
 const MAGIC: &[u8; 4] = b"OWFR";
 /// Raise it with the directory's version, unless the files stay readable. Otherwise a repair that replaces a lost `format`
 /// file would accept old files.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 pub const FILE_HEADER_BYTES: usize = 40;
 const FRAME_HEADER_BYTES: usize = 24;
 /// The size of the checksum that ends a file header and each frame.

@@ -224,18 +224,13 @@ async fn an_incomplete_copy_can_be_completed_by_a_restore_or_salvaged_by_a_repai
 }
 
 #[tokio::test]
-async fn a_list_that_is_cut_off_is_refused_and_a_backup_from_before_the_lists_is_read() {
+async fn a_list_that_is_cut_off_is_refused() {
     let backup = backup_of_two_hubs().await;
     let format = backup.path("data/format");
     let text = fs::read_to_string(&format).unwrap();
     fs::write(&format, text.lines().next().unwrap()).unwrap();
     backup.expect("log verify", 1, &["incomplete copy"]).await;
 
-    fs::write(&format, "8\n8\n").unwrap();
-    fs::write(backup.path("data/lock"), "").unwrap();
-    let target = Place::on_disk("");
-    target.expect(&backup.restore_line(""), 0, &[]).await;
-    target.expect_hub(&["one", "two"], &[]).await;
 }
 
 async fn a_signal_at_any_step_leaves_each_hub_old_new_or_named_as_unfinished(target: Place) {
