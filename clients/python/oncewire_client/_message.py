@@ -121,7 +121,7 @@ def from_json(content: bytes) -> Any:
     """Parses a response that has other people's messages, none of which may make it
     fail.
     """
-    return json.loads(content, parse_int=_parse_integer)
+    return _DECODER.decode(content.decode(errors="surrogatepass"))
 
 
 def _parse_integer(digits: str) -> int | float:
@@ -132,6 +132,10 @@ def _parse_integer(digits: str) -> int | float:
         return int(digits)
     except ValueError:
         return float(digits)
+
+
+# Building a decoder takes longer than parsing a small message.
+_DECODER = json.JSONDecoder(parse_int=_parse_integer)
 
 
 def _metadata(message: Message) -> dict[str, str]:

@@ -1,6 +1,7 @@
 """`Client` shares its process with signals, log handlers, tasks and a disk that fills."""
 
 import asyncio
+import itertools
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -8,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from device import SEND, joined, read
 from oncewire_client import AsyncClient, OutcomeUnknown, StoreError
-from oncewire_client._client import caller, engine
+from oncewire_client._client import caller, engine, link
 from oncewire_client._client.reader import QUICK_HANDLER_SECONDS
 from support import PATIENCE_SECONDS, data_in, until
 
@@ -123,6 +124,25 @@ def test_a_handlers_message_is_synced_before_the_next_one(device, admin, monkeyp
     read(reader, 1)
     verbs = [statement.split()[0] for statement in statements]
     assert "COMMIT" in verbs[verbs.index("DELETE") :]
+
+
+def test_a_slow_disk_limits_the_frames_that_wait(device, relay, admin, monkeypatch):
+    monkeypatch.setattr(link, "BATCH_BYTES_MAX", 5000)
+    texts = [str(number).zfill(1000) for number in range(20)]
+    client = device.start(response_seconds=PATIENCE_SECONDS)
+    reader = joined(client.group("plain"))
+
+    def publish_during_a_step(_):
+        until(lambda: client._async._engine.is_stepping)
+        for text in texts:
+            admin.publish("plain", text)
+        until(lambda: len(relay.seen("message")) == len(texts))
+
+    in_store(client, publish_during_a_step)
+    device.has_stored(len(texts))
+    acks = [0] + [ack["sequenceId"] for ack in relay.seen("sequenceAck")]
+    assert max(later - earlier for earlier, later in itertools.pairwise(acks)) <= 5
+    assert read(reader, len(texts)) == texts
 
 
 def test_a_full_disk_is_an_outage(device, relay, admin, caplog):

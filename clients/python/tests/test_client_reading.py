@@ -2,14 +2,18 @@
 
 import asyncio
 import sys
+import threading
 
 import pytest
 from device import JOIN, SEND, joined, read
 from oncewire import start_gateway
 from oncewire_client import AsyncClient, Hub, Message, Refused, Unauthorized
 from oncewire_client._client.inbox import Inbox
+from oncewire_client._client.link import CLOSE_TO_RESUME
+from oncewire_client._client.socket import SUBPROTOCOL
 from oncewire_client._client.store import Store
 from support import BINARY, PATIENCE_SECONDS, until
+from websockets.sync.client import connect
 
 HISTORY = [{"groups": "room.*"}, {"groups": "short", "messages_max": 2}]
 SETTINGS = {"hubs": {"chat": {"history": HISTORY, "presence": [{"groups": "fleet"}]}}}
@@ -272,6 +276,42 @@ def test_an_unanswered_renewal_may_have_taken_a_group_away(device, relay, admin)
     assert rest_of(device.connect().group("room.a"), admin, "room.a") == [1]
 
 
+def test_a_late_resume_may_have_taken_a_group_away(device, relay, admin):
+    device.claims |= {"roles": [SEND], "groups": ["room.a"]}
+    with device.start() as client:
+        joined(client.group("room.a"))
+    urls = [admin.client_url(endpoint=relay.endpoint, user="ada", roles=[SEND])]
+    token = urls[0].partition("access_token=")[2]
+    resumes = []
+    has_timed_out = threading.Event()
+
+    def delay_then_refuse(request_line):
+        if token not in request_line:
+            return None
+        resumes.append(request_line.split()[1])
+        if len(resumes) > 1:
+            has_timed_out.set()
+        has_timed_out.wait(PATIENCE_SECONDS)
+        # This makes the client fetch a new token, which names the group again.
+        urls.append(device.url())
+        return b"HTTP/1.1 403 No\r\nContent-Length: 0\r\n\r\n"
+
+    relay.answer = delay_then_refuse
+    client = device.connect(lambda: urls[-1], response_seconds=0.2)
+    client.publish("plain", "I am back")
+    reader = joined(client.group("room.a"))
+    relay.go_offline()
+    relay.answer = lambda request_line: None if token in request_line else b""
+    late = relay.endpoint.replace("http", "ws") + resumes[0]
+    with connect(late, subprotocols=[SUBPROTOCOL]) as socket:
+        until(lambda: "renewed" in socket.recv(PATIENCE_SECONDS))
+        socket.close(CLOSE_TO_RESUME)
+    send(admin, "room.a", 1)
+    relay.heal()
+    client.publish("plain", "I am back")
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([1], 0)
+
+
 def test_leaving_forgets_the_group(device, admin):
     client = device.start()
     reader = joined(client.group("room.a"))
@@ -306,6 +346,22 @@ def test_too_much_unread_turns_the_oldest_into_a_gap(count, size):
     assert gap.frame is None
     inbox.remove(gap)
     assert inbox.first("a").key == "1"
+
+
+def test_processing_a_message_again_neither_repeats_nor_skips_another():
+    inbox = Inbox(Store(None))
+    inbox.add("a", "first", b"x")
+    inbox.add("a", "second", b"x")
+    inbox.save()
+    first = inbox.first("a")
+    inbox.remove(first)
+    inbox.remove(inbox.first("a"))
+    inbox.remove(first)
+    assert inbox.first("a") is None
+    inbox.add("a", "third", b"x")
+    inbox.save()
+    inbox.remove(first)
+    assert inbox.first("a").key == "third"
 
 
 def test_the_async_form(device, admin):

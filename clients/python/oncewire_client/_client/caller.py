@@ -42,8 +42,7 @@ class Caller:
         a sync and two thread switches for each message. Ctrl-C may interrupt it anywhere.
         """
         if self.engine.is_stepping:
-            self.engine.has_waiting_reader = True
-            return await self.call(function)
+            return await self._call_before_pause(function)
         try:
             with self.engine.step_lock:
                 self.engine.raise_if_stopped()
@@ -56,6 +55,15 @@ class Caller:
         if self._direct_calls % DIRECT_CALLS_MAX == 0:
             await self._pass_turn()
         return result
+
+    async def _call_before_pause(self, function: Callable[[], T]) -> T:
+        """The reader can only use a pause that follows the step with its answer."""
+
+        def in_step() -> T:
+            self.engine.has_waiting_reader = True
+            return function()
+
+        return await self.call(in_step)
 
     async def _pass_turn(self) -> None:
         await asyncio.sleep(0)

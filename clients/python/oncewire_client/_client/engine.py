@@ -178,7 +178,6 @@ class Engine:
             await self._has_actions.wait()
             timer.cancel()
             self._has_actions.clear()
-            self._is_waking = False
             began = time.monotonic()
             self._step()
             if self.has_waiting_reader:
@@ -188,10 +187,13 @@ class Engine:
         self._step()
 
     def _step(self) -> None:
+        # Set before the lock is taken, so that a reader does not block on it unnoticed.
+        self.is_stepping = True
         with self.step_lock:
             try:
-                self.is_stepping = True
                 with self.store.transaction():
+                    # What was posted until now needs no further step.
+                    self._is_waking = False
                     for _ in range(len(self._actions)):
                         self._actions.popleft()()
                     frames = self.session.finish_step()

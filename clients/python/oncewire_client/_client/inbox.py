@@ -39,14 +39,21 @@ class Inbox:
 
     def first(self, name: str) -> Entry | None:
         row = self._store.execute(
-            "SELECT number, key, frame FROM inbox WHERE name = ? ORDER BY number LIMIT 1",
-            [name],
+            "SELECT number, key, frame FROM inbox WHERE name = ?"
+            " AND number > ifnull((SELECT number FROM processed WHERE name = ?), 0)"
+            " ORDER BY number LIMIT 1",
+            [name, name],
         ).fetchone()
         return Entry(name, *row) if row else None
 
     def remove(self, entry: Entry) -> None:
+        """Marks the entry as processed. That writes one page, where deleting it would
+        write several. The key is compared because a newer entry may have the number.
+        """
         self._store.execute(
-            "DELETE FROM inbox WHERE name = ? AND number = ? AND key = ?",
+            "INSERT INTO processed"
+            " SELECT name, number FROM inbox WHERE name = ? AND number = ? AND key = ?"
+            " ON CONFLICT (name) DO UPDATE SET number = max(number, excluded.number)",
             [entry.name, entry.number, entry.key],
         )
 
@@ -64,6 +71,8 @@ class Inbox:
             self._store.answer(watcher)
 
     def save(self) -> None:
+        # This comes first, because the numbers of an empty inbox begin at 1 again.
+        self._delete_processed()
         for name, arrivals in self._arrivals.items():
             last = self._store.execute(
                 "SELECT number, start + ifnull(length(frame), 0) FROM inbox"
@@ -80,6 +89,14 @@ class Inbox:
             self._trim(name, number, end)
             self.wake(name)
         self._arrivals.clear()
+
+    def _delete_processed(self) -> None:
+        marks = self._store.execute("SELECT name, number FROM processed").fetchall()
+        if marks:
+            self._store.execute_many(
+                "DELETE FROM inbox WHERE name = ? AND number <= ?", marks
+            )
+            self._store.execute("DELETE FROM processed")
 
     def _trim(self, name: str, last: int, end: int) -> None:
         """Replaces the oldest entries beyond the limits with one gap."""

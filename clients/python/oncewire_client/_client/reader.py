@@ -102,7 +102,9 @@ class AsyncReader:
         Raises TimeoutError after `timeout` seconds. Once no message is left, it raises
         Refused if the gateway has refused the join.
         """
-        return AsyncReceivedMessage(self._caller, await self._next(timeout))
+        message = AsyncReceivedMessage(self._caller, await self._next(timeout))
+        self._quick_until = time.monotonic() + QUICK_HANDLER_SECONDS
+        return message
 
     async def joined(self, timeout: float | None = None) -> None:
         """Waits until the gateway has answered the join. Raises Refused or TimeoutError."""
@@ -157,7 +159,6 @@ class AsyncReader:
                 if entry.frame is None:
                     await self._report_gap()
                 self._in_hand = entry
-                self._quick_until = time.monotonic() + QUICK_HANDLER_SECONDS
                 if entry.frame is not None:
                     return entry
         except Refused:
@@ -180,7 +181,8 @@ class AsyncReader:
         """Returns the first true result of `look`, which it calls after each change."""
         engine = self._caller.engine
 
-        def look_or_watch() -> T | Answer[None]:
+        # Without the quotes, Python would build this type for each message.
+        def look_or_watch() -> "T | Answer[None]":
             # The watch begins first, because a signal handler can let a step run here.
             watchers = self._session.inbox.watchers
             change = watchers.get(self._name)

@@ -11,7 +11,11 @@ from .._errors import StoreError
 from .answer import Answer
 
 APPLICATION_ID = int.from_bytes(b"Once")
-VERSION = 2
+VERSION = 3
+# A reader writes one page to the log for each message, so pages are small.
+PAGE_BYTES = 1024
+# SQLite moves its log into the file at this size, as it does with its default pages.
+LOG_BYTES = 4 * 1024 * 1024
 SCHEMA = f"""
 BEGIN;
 PRAGMA application_id = {APPLICATION_ID};
@@ -26,6 +30,8 @@ CREATE TABLE inbox (
     name TEXT, number INTEGER, start INTEGER, key TEXT, frame BLOB,
     PRIMARY KEY (name, number)
 );
+-- The inbox's rows up to `number` are processed, and the next step deletes them.
+CREATE TABLE processed (name TEXT PRIMARY KEY, number INTEGER) WITHOUT ROWID;
 COMMIT;
 """
 
@@ -101,6 +107,7 @@ def _open(path: str | os.PathLike[str] | None) -> sqlite3.Connection:
         path or ":memory:", timeout=0, isolation_level=None, check_same_thread=False
     )
     try:
+        database.execute(f"PRAGMA page_size = {PAGE_BYTES}")
         # SQLite keeps this lock until the connection or its process ends.
         database.execute("PRAGMA locking_mode = EXCLUSIVE")
         database.executescript("BEGIN EXCLUSIVE; COMMIT")
@@ -112,6 +119,7 @@ def _open(path: str | os.PathLike[str] | None) -> sqlite3.Connection:
         if database.execute(marks).fetchall() != [(APPLICATION_ID, VERSION)]:
             raise sqlite3.DatabaseError("it belongs to another program or version")
         database.execute("PRAGMA journal_mode = WAL")
+        database.execute(f"PRAGMA wal_autocheckpoint = {LOG_BYTES // PAGE_BYTES}")
     except BaseException:
         database.close()
         raise
