@@ -262,6 +262,15 @@ def test_without_a_store_closing_flushes_or_raises(device, relay, admin, monkeyp
         raise KeyboardInterrupt
 
 
+def test_sqlites_name_for_memory_is_no_store(device, relay, tmp_path, monkeypatch):
+    monkeypatch.setattr(api, "CLOSE_FLUSH_SECONDS", 0.01)
+    monkeypatch.chdir(tmp_path)
+    relay.go_offline()
+    with pytest.raises(Unavailable), device.start(store=":memory:") as client:
+        client.enqueue("room.a", 1)
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_another_programs_file_is_refused_unchanged(device):
     with closing(sqlite3.connect(device.store)) as database:
         database.execute("CREATE TABLE orders (id)")

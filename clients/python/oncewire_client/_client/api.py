@@ -83,7 +83,8 @@ class AsyncClient:
     client. A plain function runs in another thread.
 
     `store` is the SQLite file that keeps the session, the queue and unread messages for
-    the next run. Raises StoreError if another client has it open.
+    the next run. Raises StoreError if another client has it open. As in `sqlite3`,
+    ":memory:" names no file, and so is the same as no store.
 
     `retry_seconds` is how long `publish` waits. `queue_max` limits the queued and failed
     messages together. `response_seconds` is the time for the gateway to answer a ping.

@@ -44,6 +44,8 @@ class EventLoop(asyncio.SelectorEventLoop):
 
 class Engine:
     def __init__(self, path: str | os.PathLike[str] | None, queue_max: int) -> None:
+        if path is not None and os.fspath(path) == ":memory:":
+            path = None
         self.is_durable = path is not None
         self.store = Store(path)
         try:
