@@ -289,7 +289,8 @@ fn a_backup_skips_a_damaged_hub_and_names_it() {
         &directory.path().join("restored"),
     );
     let (code, stdout, _) = log(&directory.path().join("restored"), &["verify"]);
-    assert_eq!((code, stdout.lines().count()), (0, 1), "{stdout}");
+    assert_eq!((code, stdout.matches(": ok").count()), (1, 1), "{stdout}");
+    assert!(stdout.contains("hub other is missing"), "{stdout}");
 }
 
 #[test]

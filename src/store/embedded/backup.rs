@@ -88,16 +88,18 @@ impl Backup<'_> {
         self.check_target()?;
         let directory = BackupDirectory::create(self.disk, self.target)?;
         self.check_room(&directory)?;
-        self.write_files(copy_hub, on_hub_done)?;
-        directory.finish()
+        let left_out = self.write_files(copy_hub, on_hub_done)?;
+        directory.finish(&left_out)
     }
 
+    /// Returns the hubs that had to be skipped.
     fn write_files(
         &self,
         mut copy_hub: impl FnMut(&HubName) -> Result<Option<HubBackupOutcome>>,
         mut on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
-    ) -> Result<()> {
+    ) -> Result<Vec<HubName>> {
         use StoreErrorCause::{Damaged, HistoryLost, Unfinished, UnknownVersion};
+        let mut left_out = Vec::new();
         for hub in self.source.hubs()? {
             match copy_hub(&hub) {
                 Ok(Some(outcome)) => on_hub_done(&hub, outcome),
@@ -116,6 +118,7 @@ impl Backup<'_> {
                         fs::remove_dir_all(&path).with_path(&path)?;
                     }
                     on_hub_done(&hub, HubBackupOutcome::Skipped(error.cause));
+                    left_out.push(hub);
                 }
                 Err(error) => return Err(error),
             }
@@ -123,7 +126,8 @@ impl Backup<'_> {
         for (name, path) in self.source.certificate_files()? {
             self.copy_file(&path, &self.target.join(name))?;
         }
-        self.check_not_cancelled()
+        self.check_not_cancelled()?;
+        Ok(left_out)
     }
 
     /// Copies a hub whose log is open.
@@ -323,11 +327,11 @@ impl<'a> BackupDirectory<'a> {
         check_fit(self.path, bytes, volume.available)
     }
 
-    /// Marks the backup as complete. The files of its hubs must be synced.
-    pub fn finish(mut self) -> Result<()> {
+    /// Marks the backup as complete. The files of its hubs must be synced. The hubs `left_out` are listed as missing.
+    pub fn finish(mut self, left_out: &[HubName]) -> Result<()> {
         self.sync(&self.path.join(HUBS_DIRECTORY))?;
         self.sync(self.path)?;
-        finish_backup(self.disk, self.path)?;
+        finish_backup(self.disk, self.path, left_out)?;
         // Make the directory's entry in its parent durable. This comes last, because losing an incomplete backup does no
         // harm.
         if let Some(parent) = self.path.parent() {

@@ -82,13 +82,13 @@ impl<'a> BackupWriter<'a> {
         fs::remove_dir_all(&path).with_path(&path)
     }
 
-    /// Makes the directory a data directory.
+    /// Makes the directory a data directory, which lists the hubs `left_out` as missing.
     ///
     /// # Errors
     /// Fails on an I/O error.
-    pub fn finish(self) -> Result<()> {
+    pub fn finish(self, left_out: &[HubName]) -> Result<()> {
         steps::reach();
-        self.0.finish()
+        self.0.finish(left_out)
     }
 
     fn pages(&self, hub: &HubName) -> PageFiles {

@@ -16,7 +16,7 @@ use super::disk::{
     Disk, SystemDisk, TEMP_SUFFIX, list_entries, remove_if_present, temp_path, write_atomically,
 };
 use super::errors::{IoResultExt, damaged, io_error};
-use super::format::{Format, HubSizes};
+use super::format::{Format, HubSizes, LEFT_OUT_BYTES};
 use super::meta::META_FILE;
 use super::pages::{PAGES_DIRECTORY, PageFiles};
 use super::segments;
@@ -368,6 +368,14 @@ impl DataDirectory {
             return Err(definite(StoreErrorCause::Unfinished { command }));
         }
         let path = self.hub_path(hub);
+        if self.incomplete.get(hub) == Some(&LEFT_OUT_BYTES) {
+            let detail = format!(
+                "hub {hub} is missing, because the backup had to leave it out. Restore it from another backup, or \
+                 take it off this one with `oncewire log remove --data-dir {} --hub {hub}`",
+                self.path.display()
+            );
+            return Err(damaged(&path, detail));
+        }
         if self.incomplete.contains_key(hub) && !(path.is_dir() && is_hub_directory(&path)?) {
             let detail = format!("hub {hub} is missing from this copy of a backup. {COPY_ADVICE}");
             return Err(damaged(&path, detail));
@@ -741,9 +749,12 @@ pub fn start_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
     disk.create_directory(&hubs).with_path(&hubs)
 }
 
-/// Marks a backup as complete. All of its files must already be synced.
-pub fn finish_backup(disk: &dyn Disk, path: &Path) -> Result<()> {
+/// Marks a backup as complete. All of its files must already be synced. The hubs `left_out` are listed as missing.
+pub fn finish_backup(disk: &dyn Disk, path: &Path, left_out: &[HubName]) -> Result<()> {
     let mut hubs = HubSizes::new();
+    for hub in left_out {
+        hubs.insert(hub.clone(), LEFT_OUT_BYTES);
+    }
     for (name, directory) in list_entries(&path.join(HUBS_DIRECTORY))? {
         if let Some(hub) = parse_hub_entry(&name, &directory) {
             hubs.insert(hub, hub_bytes(&directory));

@@ -16,6 +16,10 @@ use std::fmt;
 
 use oncewire_protocol::wire::HubName;
 
+/// The listed size of a hub that a backup had to leave out. No directory reaches it, so the hub counts as missing, and
+/// does not open empty.
+pub const LEFT_OUT_BYTES: u64 = u64::MAX;
+
 /// The total size of each hub's files, in bytes.
 pub type HubSizes = BTreeMap<HubName, u64>;
 

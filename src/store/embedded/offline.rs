@@ -234,6 +234,14 @@ impl OfflineStore {
         backup.run(|hub| backup.copy_closed_hub(hub), on_hub_done)
     }
 
+    /// Checks that a hub has files for a repair to work on.
+    ///
+    /// # Errors
+    /// Fails if a restore of the hub is unfinished, or if the directory is a backup that lacks all of it.
+    pub fn check_repairable(&self, hub: &HubName) -> Result<()> {
+        self.directory.check_repairable(hub)
+    }
+
     /// Returns the directory that has a hub's files.
     pub fn hub_path(&self, hub: &HubName) -> PathBuf {
         self.directory.hub_path(hub)

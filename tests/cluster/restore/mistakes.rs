@@ -132,6 +132,7 @@ for_both_stores!(
     a_signal_at_any_step_leaves_each_hub_old_new_or_named_as_unfinished,
     a_hub_that_the_target_lacked_stays_out_after_a_signal_until_the_restore_is_cancelled,
     a_killed_restore_is_cancelled_for_the_hubs_that_it_has_not_changed,
+    a_hub_that_a_backup_has_left_out_is_missing_from_it,
     only_create_makes_a_target_and_each_command_names_it,
     a_restore_tells_the_operator_to_clear_the_list_of_connections,
     a_backup_and_a_backup_of_that_count_what_the_hub_has
@@ -230,7 +231,6 @@ async fn a_list_that_is_cut_off_is_refused() {
     let text = fs::read_to_string(&format).unwrap();
     fs::write(&format, text.lines().next().unwrap()).unwrap();
     backup.expect("log verify", 1, &["incomplete copy"]).await;
-
 }
 
 async fn a_signal_at_any_step_leaves_each_hub_old_new_or_named_as_unfinished(target: Place) {
@@ -322,6 +322,66 @@ async fn a_killed_restore_is_cancelled_for_the_hubs_that_it_has_not_changed(targ
     target.expect_hub(&["one", "two"], &[]).await;
 }
 
+async fn a_hub_that_a_backup_has_left_out_is_missing_from_it(place: Place) {
+    let backup = backup_of_two_hubs().await;
+    place.expect(&backup.restore_line(""), 0, &[]).await;
+    assert!(
+        place
+            .interrupt(&backup.restore_line(" --replace --hub mail"), 1)
+            .await
+    );
+    let partial = Place::on_disk("");
+    let line = format!("log backup --to {}", partial.path("data").display());
+    place.expect(&line, 1, &["hub mail: skipped"]).await;
+
+    let target = Place::on_disk("");
+    partial.expect("log verify", 1, &[MAIL_IS_MISSING]).await;
+    target
+        .expect(&partial.restore_line(""), 1, &[MAIL_IS_MISSING])
+        .await;
+    let node = partial.start().await;
+    assert_eq!(send_job(&node, "mail", "nowhere").await, 503);
+    node.kill().await;
+    partial.expect("log remove --hub mail", 0, &[]).await;
+    target
+        .expect(&partial.restore_line(""), 0, &["with 2 jobs"])
+        .await;
+}
+
+#[tokio::test]
+async fn after_a_killed_restore_a_repair_and_a_mistyped_cancel_say_what_to_cancel() {
+    let source = source_with(&[], "").await;
+    let target = Place::on_disk("");
+    assert!(target.interrupt(&source.restore_line(""), 1).await);
+    target
+        .expect("log repair", 1, &["log restore --cancel"])
+        .await;
+    target
+        .expect(
+            "log restore --cancel --hub cat",
+            1,
+            &["out of service: chat"],
+        )
+        .await;
+}
+
+#[tokio::test]
+async fn a_snapshot_whose_repair_lacks_room_does_not_continue_its_epoch() {
+    let place = Place::on_disk("");
+    let node = place.start().await;
+    api_of(&node).create_paged("jobs", &["paged"]).await;
+    let session = node.reliable("cy").await.identity();
+    node.stop().await;
+    fs::remove_dir_all(place.path("data/hubs/chat/pages")).unwrap();
+    fs::remove_file(place.path("data/ballast")).ok();
+    let volume_bytes = disk_usage(&place.path("data")) + 16_384;
+    let mut repair = place.command("log repair --restored");
+    repair.env("ONCEWIRE_TEST_VOLUME_BYTES", volume_bytes.to_string());
+    expect_output(&mut repair, 1, &["hub chat: can't be repaired"]).await;
+    let node = place.start().await;
+    node.recover(&session).await.expect_close(1008).await;
+}
+
 async fn only_create_makes_a_target_and_each_command_names_it(target: Place) {
     let name = if let Some(cluster) = &target.cluster {
         format!("prefix ow in NATS at {}", cluster.nats.urls()[0])
@@ -381,6 +441,13 @@ async fn a_backup_and_a_backup_of_that_count_what_the_hub_has(place: Place) {
     place.expect("log backup --to copy", 0, &[COUNTS]).await;
     place
         .expect("log backup --data-dir copy --to second", 0, &[COUNTS])
+        .await;
+    place
+        .expect(
+            "log verify --data-dir second",
+            0,
+            &["3 jobs and 2 dead letters"],
+        )
         .await;
 }
 

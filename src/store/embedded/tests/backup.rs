@@ -577,7 +577,9 @@ async fn a_hub_that_cannot_be_opened_is_skipped_and_reported() {
         "{outcomes:?}"
     );
     let copy = harness_for_backup(to);
-    assert_eq!(copy.store().unwrap().hubs().await.unwrap(), [other_hub()]);
+    let store = copy.store().unwrap();
+    assert!(store.open(&chat()).await.is_err());
+    assert!(store.open(&other_hub()).await.is_ok());
 }
 
 #[tokio::test]

@@ -94,6 +94,7 @@ pub(super) fn conclude_backup(
     let damaged_hubs =
         verify_backup(destination).context("the backup is kept, but can't be verified")?;
     if skipped_hubs > 0 {
+        print(&format!("the other hubs are in {}", destination.display()))?;
         return Err(anyhow!("damaged hubs left out of the backup: {skipped_hubs}").into());
     }
     if emptied_hubs > 0 {

@@ -141,21 +141,23 @@ fn describe_contents(hub: &Hub) -> String {
     )
 }
 
-/// Reads all of a hub's records in NATS, folds its log, and reads its backlogs. Returns a summary line.
+/// Reads all of a hub's records in NATS, folds its log, and reads its backlogs. Returns a summary.
 pub(super) async fn verify_stream(store: &NatsStore, hub: &HubName) -> anyhow::Result<String> {
     let log = store.open(hub).await?;
     let first = log.bounds().await?.first;
     let mut records = 0;
     read_to_end(&log, first, |_, _| records += 1).await?;
     let Verified {
-        sessions, losses, ..
+        sessions,
+        contents,
+        losses,
     } = verify_hub(&log).await?;
     if !losses.is_empty() {
         let lines = Vec::from_iter(losses.iter().map(|loss| loss.with_advice(hub)));
         bail!("{}", lines.join("\n  "));
     }
     Ok(format!(
-        "{} records, {} sessions: ok",
+        "{} records, {} sessions: ok\n  {contents}",
         HumanCount(records),
         HumanCount(sessions)
     ))

@@ -34,7 +34,7 @@ pub(super) async fn write(
     let writer = BackupWriter::create(destination)?;
     let hubs = store.hubs().await?;
     let mut is_allowed = true;
-    let mut skipped_hubs = 0;
+    let mut left_out = Vec::new();
     for hub in &hubs {
         let back_up_hub = async {
             let Some(log) = open(&store, hub).await? else {
@@ -56,7 +56,7 @@ pub(super) async fn write(
             Ok(()) => {}
             Err(error) if is_damage(&error) => {
                 writer.remove_hub(hub)?;
-                skipped_hubs += 1;
+                left_out.push(hub.clone());
                 // A failure to print must not abort the backup.
                 let _ = print(&format!("hub {hub}: skipped: {error}"));
             }
@@ -66,8 +66,8 @@ pub(super) async fn write(
     if !is_allowed {
         bail!("nothing is backed up, because messages would be left out");
     }
-    writer.finish()?;
-    Ok(skipped_hubs)
+    writer.finish(&left_out)?;
+    Ok(left_out.len())
 }
 
 async fn copy_hub(source: Source<'_>, export: Export, writer: &BackupWriter<'_>) -> Result<()> {

@@ -101,7 +101,10 @@ pub(super) fn run(
     }
     let mut refusals = 0;
     for hub in &hubs {
-        refusals += usize::from(!run.repair_hub(hub)?);
+        if !run.repair_hub(hub)? {
+            refusals += 1;
+            run.finish_refused_hub(hub)?;
+        }
     }
     if run.aside.exists() {
         let aside = run.aside.display();
@@ -142,6 +145,12 @@ impl Run<'_> {
 
     /// Repairs a hub if it needs that, and prints the outcome. Returns false if it can't be repaired.
     fn repair_hub(&mut self, hub: &HubName) -> Result<bool, Failure> {
+        if let Err(error) = self.store.check_repairable(hub) {
+            print(&format!(
+                "hub {hub}: can't be repaired, and is unchanged: {error}"
+            ))?;
+            return Ok(false);
+        }
         let progress = reading_bar(&self.store, std::slice::from_ref(hub))?;
         let report = self.store.scan(hub, |item| {
             if let ScanItem::Progress(bytes) = item {
@@ -241,6 +250,18 @@ impl Run<'_> {
                     .to_owned()
             }
         }
+    }
+
+    /// A gateway starts a hub with some kinds of damage. In a snapshot, that must begin a new epoch too (R12).
+    fn finish_refused_hub(&self, hub: &HubName) -> Result<(), Failure> {
+        if !self.options.is_restored || self.options.is_dry_run {
+            return Ok(());
+        }
+        if !self.store.scan(hub, |_| {}).can_open {
+            return print("  Run this command again before a gateway serves the hub");
+        }
+        self.store.flag_as_restored(hub)?;
+        print("  It is marked as restored all the same, so its next start begins a new epoch")
     }
 
     fn finish_intact_hub(&self, hub: &HubName) -> Result<(), Failure> {

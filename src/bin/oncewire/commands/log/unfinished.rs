@@ -39,6 +39,16 @@ impl Target<'_> {
     /// Runs `log restore --cancel` for the hub `hub_filter`, or for all hubs. Fails if any stays out of service.
     pub async fn cancel(mut self, hub_filter: Option<&HubName>) -> Result<()> {
         let mut states = self.states().await?;
+        if let Some(wanted) = hub_filter
+            && !states.is_empty()
+            && !states.contains_key(wanted)
+        {
+            let others = Vec::from_iter(states.keys().map(HubName::as_str));
+            bail!(
+                "hub {wanted} has no unfinished restore, but these hubs are out of service: {}",
+                others.join(", ")
+            );
+        }
         states.retain(|hub, _| hub_filter.is_none_or(|wanted| hub == wanted));
         let hubs = Vec::from_iter(states.keys().cloned());
         if hubs.is_empty() {

@@ -69,7 +69,7 @@ pub(super) fn verify(store: &OfflineStore, hub: &HubName, report: &HubReport) ->
     }
     if verdict.problems.is_empty() {
         let sessions = HumanCount(sessions);
-        verdict.summary = format!("{summary}, {sessions} sessions: ok");
+        verdict.summary = format!("{summary}, {sessions} sessions: ok\n  {contents}");
         if report.can_open && report.lost_records() > 0 {
             let lost = HumanCount(report.lost_records());
             verdict.summary +=
