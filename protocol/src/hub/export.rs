@@ -52,17 +52,6 @@ impl Export {
         Offset(self.state.applied().map_or(0, |applied| applied.0 + 1))
     }
 
-    /// Returns the number of subscriptions.
-    pub fn subscription_count(&self) -> usize {
-        self.state.subscriptions.len()
-    }
-
-    /// Returns the number of messages in all subscriptions, in all states.
-    pub fn job_count(&self) -> u64 {
-        let subscriptions = self.state.subscriptions.iter();
-        subscriptions.map(|found| found.message_count()).sum()
-    }
-
     /// Returns the extents of all backlogs. Those without a page have yet to be read, or are lost.
     pub fn extents(&self) -> Vec<Extent> {
         let mut extents = Vec::new();
