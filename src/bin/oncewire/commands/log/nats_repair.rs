@@ -27,7 +27,7 @@ const DISCARD_ADVICE: &str =
     "Add --discard to empty the hub. It then keeps only its rules, subscriptions and revocations";
 
 /// One run of the command.
-struct Run {
+struct NatsRepair {
     store: NatsStore,
     options: RepairOptions,
     /// In a dry run, the bytes that the repairs so far would have freed. Negative if they would have taken more.
@@ -45,7 +45,7 @@ pub(super) async fn run(
     if !options.is_dry_run && (options.is_restored || options.may_discard) {
         store = NatsStore::connect_to_restore(nats_settings(config)).await?;
     }
-    let mut run = Run {
+    let mut run = NatsRepair {
         store,
         options,
         freed_bytes: 0,
@@ -106,7 +106,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-impl Run {
+impl NatsRepair {
     /// Returns the name under which NATS remembers this command while it is unfinished.
     fn command(&self) -> &'static str {
         if self.options.is_restored {

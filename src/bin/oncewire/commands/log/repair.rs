@@ -53,7 +53,7 @@ struct Plan {
 }
 
 /// One run of the command.
-struct Run<'a> {
+struct DiskRepair<'a> {
     store: OfflineStore,
     directory: &'a Path,
     options: RepairOptions,
@@ -84,7 +84,7 @@ pub(super) fn run(
     let hubs = store.hubs(hub_filter)?;
     let since_1970 = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let now = Time(since_1970.as_millis() as u64);
-    let mut run = Run {
+    let mut run = DiskRepair {
         space: store.repair_space(),
         claimed_bytes: 0,
         wanted_bytes: 0,
@@ -123,7 +123,7 @@ pub(super) fn run(
     Ok(())
 }
 
-impl Run<'_> {
+impl DiskRepair<'_> {
     fn repair_directory(&self) -> Result<(), Failure> {
         let problems = self.store.directory_problems();
         if !self.options.is_dry_run {
