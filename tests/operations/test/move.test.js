@@ -167,8 +167,12 @@ test("a killed command leaves no hub that opens empty", async (t) => {
           return assert.deepEqual(states, ["has data", "has data"]);
         assert.deepEqual(states, ["out of service", "out of service"]);
         const other = await Site.create(t);
-        const { code } = await other.startLog(["restore", "--create", "--from", copy])
-          .ended;
+        const { code } = await other.startLog([
+          "restore",
+          "--create",
+          "--from",
+          copy,
+        ]).ended;
         assert.ok(code > 0, "restore refuses an unfinished backup");
       }),
     );
