@@ -79,6 +79,10 @@ impl Storage {
         assert!(output.status.success(), "{output:?}");
         fs::remove_dir_all(self.files()).unwrap();
         fs::rename(backup, self.files()).unwrap();
+        // A gateway's first start drops the backup's list of hubs. With the list, `lose_pages` would look like an
+        // incomplete copy, which is refused.
+        let format = format!("{}\n", oncewire::store::DIRECTORY_VERSION).repeat(2);
+        fs::write(self.files().join("format"), format).unwrap();
     }
 
     /// Deletes the pages of all subscriptions.
