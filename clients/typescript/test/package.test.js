@@ -53,10 +53,8 @@ test("the guide's commands install a copy from a fresh clone, with types", async
     filter: (file) => !["node_modules", "dist"].includes(path.basename(file)),
   });
   await mkdir(application);
-  await writeFile(
-    path.join(application, "package.json"),
-    '{ "type": "module" }',
-  );
+  const manifest = path.join(application, "package.json");
+  await writeFile(manifest, "{}");
   await writeFile(
     path.join(application, "main.ts"),
     `import { fileStore, type Message, OncewireClient } from "oncewire-client";
@@ -99,6 +97,10 @@ test("the guide's commands install a copy from a fresh clone, with types", async
   // Turbopack, the bundler of Next.js, follows no link out of the project.
   const installed = await lstat(`${application}/node_modules/oncewire-client`);
   assert.ok(installed.isDirectory());
+  // In an existing project, `npm init` would add "type": "commonjs", and Turbopack would then refuse each import.
+  const fields = JSON.parse(await readFile(manifest, "utf8"));
+  assert.deepEqual(Object.keys(fields), ["dependencies"]);
+  await writeFile(manifest, JSON.stringify({ ...fields, type: "module" }));
   // An application that uses the hooks has React's types.
   await mkdir(`${application}/node_modules/@types`);
   const types = "node_modules/@types/react";
