@@ -40,7 +40,7 @@ NOT_SENT = (
 )
 # The gateway gives these statuses without knowing what became of an earlier attempt.
 INCONCLUSIVE_STATUSES = (401, 403, 412, 421)
-NO_ROUTE = "status {}, which is not a gateway's: a proxy has no route to the gateway, or the endpoint URL is wrong"
+MISROUTED = "status {}, which is not a gateway's: a proxy has no route to the gateway, or the endpoint URL is wrong"
 
 log = logging.getLogger("oncewire_client")
 
@@ -147,7 +147,7 @@ class Rest:
                 problem = _problem_of(refused)
                 # Even after a 404: nginx sends one for a 502 if it lacks the error page.
                 may_have_run = refused.status != 429
-                if _has_no_route(refused):
+                if _is_misrouted(refused):
                     self._warn_of_route(problem)
                 if _is_outage(refused):
                     on_outage()
@@ -297,16 +297,25 @@ def _is_temporary(refused: Refused) -> bool:
 
 
 def _is_outage(refused: Refused) -> bool:
-    return _has_no_route(refused) or (refused.status >= 500 and refused.status != 501)
+    return _is_misrouted(refused) or (refused.status >= 500 and refused.status != 501)
+
+
+def _is_misrouted(refused: Refused) -> bool:
+    return _has_no_route(refused) or _is_foreign_success(refused)
 
 
 def _has_no_route(refused: Refused) -> bool:
-    """Traefik, for example, responds with 404 while a container is replaced. Or it
-    passes the request to a web application, which may have a page for any path.
+    """Returns True for somebody else's 404. Traefik, for example, sends one while a
+    container is replaced.
     """
-    if refused.code is not None:
-        return False
-    return refused.status == 404 or httpx.codes.is_success(refused.status)
+    return refused.code is None and refused.status == 404
+
+
+def _is_foreign_success(refused: Refused) -> bool:
+    """Returns True for somebody else's success. Without the gateway's route, a proxy
+    may pass the request to a web application that has a page for any path.
+    """
+    return refused.code is None and httpx.codes.is_success(refused.status)
 
 
 def _is_conclusive(refused: Refused) -> bool:
@@ -317,8 +326,8 @@ def _is_conclusive(refused: Refused) -> bool:
 
 
 def _problem_of(refused: Refused) -> str:
-    if _has_no_route(refused):
-        return NO_ROUTE.format(refused.status)
+    if _is_misrouted(refused):
+        return MISROUTED.format(refused.status)
     return str(refused) if refused.code else f"status {refused.status}"
 
 
