@@ -65,10 +65,13 @@ async function letFlow(lab, messages) {
 
 async function forReadme(browser, gateway) {
   const lab = await LabPage.open(browser, gateway.origin, "lab-readme");
+  // The next steps appear above the timeline, and its legend must still be in the picture.
+  await lab.page.setViewportSize({ ...SIZES.desktop, height: 888 });
   await letFlow(lab, 8);
   for (const step of [1, 2, 3]) {
     await lab.tour(step);
-    await letFlow(lab, 2);
+    // Without a longer wait after the cut, its label overlaps that of the kill.
+    await letFlow(lab, step === 2 ? 5 : 2);
   }
   await lab.page.mouse.move(0, 0);
   await picture(lab.page, repositoryFile("web-demo/screenshots/lab"));
