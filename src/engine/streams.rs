@@ -31,10 +31,11 @@ impl HubHandle {
         while rounds_without_progress < ROUNDS_WITHOUT_PROGRESS_MAX {
             let (action, expected) = match self.plan_append(&append).await? {
                 Ok(AppendStep::Execute { action, expected }) => (action, expected),
-                Ok(AppendStep::Done { expected }) => return Ok(Ok(expected)),
+                Ok(AppendStep::Done { expected }) if has_caught_up => return Ok(Ok(expected)),
                 Err(error) if has_caught_up => return Ok(Err(error)),
-                // Another gateway may have acknowledged the previous parts, or the lease.
-                Err(_) => {
+                // No record checks these answers, and another gateway may have acknowledged more parts, the stream's
+                // end, or the lease.
+                Ok(AppendStep::Done { .. }) | Err(_) => {
                     self.catch_up().await?;
                     has_caught_up = true;
                     continue;

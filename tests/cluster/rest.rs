@@ -133,6 +133,37 @@ async fn a_lagging_gateway_does_not_report_a_new_session_as_unknown() {
 
 #[tokio::test]
 #[ignore = "needs nats-server"]
+async fn a_lagging_gateway_answers_a_retried_append_with_what_others_have_acknowledged() {
+    let cluster = Cluster::start();
+    let (a, (b, link)) = tokio::join!(cluster.node("a"), cluster.node_behind_proxy("b"));
+    let _others = (a.reliable("bob").await, b.reliable("cy").await);
+    let append = async |node: &Node, stream: &str, from: u64| {
+        let body = json!({"from": from, "parts": [{"data": from}]});
+        node.rest_request("POST", &format!("groups/g/streams/{stream}/:append"))
+            .header("content-type", "application/json")
+            .body(body.to_string())
+            .send()
+            .await
+    };
+    for stream in ["longer", "cancelled"] {
+        assert_eq!(append(&b, stream, 1).await.status, 200);
+    }
+
+    link.stall(Direction::ServerToClient);
+    assert_eq!(append(&a, "longer", 2).await.status, 200);
+    let cancel = "groups/g/streams/cancelled/:cancel";
+    assert_eq!(a.status("POST", cancel).await, 204);
+    let (longer, cancelled, ()) =
+        tokio::join!(append(&b, "longer", 1), append(&b, "cancelled", 1), async {
+            wait_quiet_period().await;
+            link.resume(Direction::ServerToClient);
+        });
+    assert_eq!(longer.json(), json!({"expected": 3}));
+    assert_eq!(cancelled.json()["code"], "Error.Stream.Ended");
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
 async fn a_fence_at_one_gateway_holds_at_all_even_if_they_lag() {
     let cluster = Cluster::start();
     let (a, (b, link), c) = tokio::join!(

@@ -40,7 +40,7 @@ pub struct StreamAppend {
 /// The next step of a [`StreamAppend`].
 #[derive(Debug)]
 pub enum AppendStep {
-    /// All of the request is stored.
+    /// All of the request is stored. Like an [`AppendError`], this is certain only once the hub has caught up.
     Done {
         /// The number of the stream's next part.
         expected: u64,
