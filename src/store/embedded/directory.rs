@@ -263,7 +263,10 @@ impl DataDirectory {
         if has(SECRET_FILE) || has(HIGH_WATER_DIRECTORY) || JOURNAL_FILES.into_iter().any(has) {
             return false;
         }
-        has(HUBS_DIRECTORY) || file_bytes(&self.path.join(LOCK_FILE)) > 0
+        // A gateway makes its certificate only after it has written `format`.
+        let certificates = self.certificate_files().unwrap_or_default();
+        let has_backup_lock = file_bytes(&self.path.join(LOCK_FILE)) > 0;
+        has(HUBS_DIRECTORY) || has_backup_lock || !certificates.is_empty()
     }
 
     /// Makes a backup a gateway's own directory, whose hubs may change. Incomplete hubs stay in the list.

@@ -180,6 +180,16 @@ async fn a_copy_that_stops_after_any_file_is_refused(place: Place) {
     place.expect_hub(&["job"], &[]).await;
 }
 
+#[tokio::test]
+async fn a_copy_that_stops_after_the_certificate_is_refused() {
+    let source = Place::on_disk("");
+    source.fill(&HUBS, &["job"]).await;
+    fs::write(source.path("data/self-signed.pem"), "key and certificate").unwrap();
+    let backup = source.back_up().await;
+    let copy = copy_of(&backup, &[backup.path("data/self-signed.pem")]);
+    copy.expect("serve", 1, &["copy of a backup"]).await;
+}
+
 async fn a_missing_hub_is_named_and_the_other_can_be_restored(target: Place) {
     let copy = backup_of_two_hubs().await;
     fs::remove_dir_all(copy.path("data/hubs/mail")).unwrap();
