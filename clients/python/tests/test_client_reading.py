@@ -321,6 +321,24 @@ def test_leaving_forgets_the_group(device, admin):
     assert rest_of(client.group("room.a"), admin, "room.a") == []
 
 
+def test_a_rewind_in_the_tokens_group_applies_after_leaving_it(device, relay, admin):
+    device.claims |= {"roles": [], "groups": ["room.a"]}
+    send(admin, "room.a", 1)
+    client = device.connect()
+    joined(client.group("room.a")).leave()
+
+    def send_before_the_join(frame):
+        if frame["type"] == "joinGroup":
+            relay.loses = lambda frame: False
+            send(admin, "room.a", 2)
+            until(lambda: relay.seen("message"))
+        return False
+
+    relay.loses = send_before_the_join
+    reader = client.group("room.a", rewind=100)
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([1, 2], 0)
+
+
 def test_at_most_100_joins_are_unanswered(device, relay):
     client = device.connect()
     relay.lose("joinGroup")

@@ -74,6 +74,7 @@ class Request:
     rewind: str | None
     """The application's rewind, if this request asks for it."""
     metadata: dict[str, str] | None
+    was_joined_by_token: bool
 
 
 class Groups:
@@ -229,7 +230,7 @@ class Groups:
         return frames
 
     def _request(self, group: Group) -> Frame:
-        request = Request(group, None, group.metadata)
+        request = Request(group, None, group.metadata, self._is_joined_by_token(group))
         ack_id = self._next_ack_id()
         self.in_flight[ack_id] = request
         frame: Frame = {"type": "joinGroup", "group": group.name, "ackId": ack_id}
@@ -318,6 +319,10 @@ class Groups:
 
     def _on_refused(self, request: Request, error: str, reason: str) -> None:
         group = request.group
+        if self._is_joined_by_token(group) and not request.was_joined_by_token:
+            # A message has shown that the session is a member. So the next step can
+            # send this join as a continuation, which needs no role.
+            return
         needs_no_role = (
             group.is_member or group.is_added_by_server
         ) and not request.metadata
