@@ -321,6 +321,12 @@ def test_leaving_forgets_the_group(device, admin):
     assert rest_of(client.group("room.a"), admin, "room.a") == []
 
 
+def test_a_refused_leave_is_logged(device, caplog):
+    device.claims |= {"roles": [], "groups": ["room.a"]}
+    joined(device.connect().group("room.a")).leave()
+    until(lambda: "can't leave room.a. Forbidden" in caplog.text)
+
+
 def test_a_rewind_in_the_tokens_group_applies_after_leaving_it(device, relay, admin):
     device.claims |= {"roles": [], "groups": ["room.a"]}
     send(admin, "room.a", 1)

@@ -268,6 +268,10 @@ class Groups:
             self.postponed.add(group.name)
         elif group.is_left:
             group.is_up_to_date = True
+            if error:
+                log.warning(
+                    "The client can't leave %s. %s: %s", group.name, error, reason
+                )
         elif error is None:
             group.is_member = True
             group.is_added_by_server = False
