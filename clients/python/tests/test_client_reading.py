@@ -345,6 +345,17 @@ def test_a_rewind_in_the_tokens_group_applies_after_leaving_it(device, relay, ad
     assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([1, 2], 0)
 
 
+def test_the_metadata_of_an_earlier_run_needs_no_role(device, admin):
+    with device.start() as client:
+        joined(client.group("room.a", metadata={"version": "1"}))
+        connection_id = client.connection_id
+    admin.request("DELETE", f"connections/{connection_id}")
+    send(admin, "room.a", 1)
+    device.claims |= {"roles": [], "groups": ["room.a"]}
+    reader = device.start().group("room.a")
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([1], 0)
+
+
 def test_at_most_100_joins_are_unanswered(device, relay):
     client = device.connect()
     relay.lose("joinGroup")
