@@ -178,6 +178,7 @@ const PROTOCOL_DEPENDENCIES: &[&str] = &[
     "parking_lot",
     "serde_json",
     "sha2",
+    "siphasher",
     "slotmap",
     "thiserror",
     "winnow",

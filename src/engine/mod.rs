@@ -81,7 +81,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use oncewire_protocol::cluster::LagDetector;
-use oncewire_protocol::hub::{CheckpointConfig, HubConfig, Refusals};
+use oncewire_protocol::hub::{CheckpointConfig, HashKey, HubConfig, Refusals};
 use oncewire_protocol::log::{BootId, Time};
 use oncewire_protocol::session::{MemoryBudget, OutboxLimits, Pool, is_within_group_limits};
 use oncewire_protocol::wire::{GroupName, HubName};
@@ -373,6 +373,7 @@ fn hub_config(config: &Config, name: &HubName) -> HubConfig {
         groups_per_session_max: config.limits.groups_per_session_max,
         closes_on_event_failure: hub_config.on_event_failure == EventFailure::Close,
         response_bytes_max,
+        hash_key: HashKey(rand::random()),
         ..HubConfig::default()
     }
 }

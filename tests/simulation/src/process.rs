@@ -7,7 +7,7 @@ use std::task::{Context, Waker};
 
 use oncewire_protocol::driver::HubDriver;
 use oncewire_protocol::hub::{
-    AppendId, CallKind, Checkpointer, CommandId, Hub, HubConfig, Input, OpenId, Output,
+    AppendId, CallKind, Checkpointer, CommandId, HashKey, Hub, HubConfig, Input, OpenId, Output,
 };
 use oncewire_protocol::log::{BootId, FailureCertainty, Offset, Record, Time};
 use oncewire_protocol::session::{MemoryBudget, SharedOutbox};
@@ -130,6 +130,8 @@ impl World {
             let ack_window_ids = ack_window_ids(&mut self.random);
             let settings = HubConfig {
                 ack_window_ids,
+                // As in a real cluster, no two boots share a key.
+                hash_key: HashKey(boot.0.to_le_bytes()),
                 ..self.profile.settings[at.hub].clone()
             };
             if let Err(error) = self.hubs[at.hub].log.reopen() {

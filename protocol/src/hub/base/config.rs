@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::name_index::HashKey;
 use super::space::StoreSpace;
 use crate::log::OPEN_MESSAGES_MAX;
 use crate::session::{OutboxLimits, Pool, RequestLimits};
@@ -56,6 +57,8 @@ pub struct HubConfig {
     /// * the presence messages of one record;
     /// * the messages of a subscription that are combined into one record.
     pub response_bytes_max: usize,
+    /// The key of the indexes that find sessions and groups. A hub that serves clients needs a random one.
+    pub hash_key: HashKey,
 }
 
 /// An ack id keeps its fingerprint while either limit covers it, and the session's ack window has room. Without one,
@@ -98,6 +101,7 @@ impl Default for HubConfig {
             space: Arc::default(),
             closes_on_event_failure: false,
             response_bytes_max: 1 << 20,
+            hash_key: HashKey::default(),
         }
     }
 }

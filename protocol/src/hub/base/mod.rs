@@ -8,6 +8,7 @@ pub mod holder_counts;
 pub mod ids;
 pub mod log_state;
 pub mod messages;
+pub mod name_index;
 pub mod nodes;
 pub mod proposals;
 pub mod refusals;

@@ -3,7 +3,6 @@
 //! Each call returns one page, so that the hub can serve other work in between (R15). Pages are ordered by
 //! name, so an entry that exists from the first call to the last is returned exactly once.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use crate::hub::machine::Hub;
@@ -104,14 +103,17 @@ impl Hub {
         after: Option<&ConnectionId>,
         group: Option<&GroupName>,
     ) -> ListPage<SessionSummary, ConnectionId> {
-        if group.is_some_and(|group| !self.sessions.groups().contains_key(group)) {
+        if group.is_some_and(|group| self.sessions.groups().get(group).is_none()) {
             return ListPage {
                 rows: Vec::new(),
                 next_cursor: None,
             };
         }
         let nodes = self.nodes();
-        paginate(self.sessions.by_connection_id(), after, |_, key| {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let sessions = self.sessions.by_connection_id();
+        let remaining = sessions.range::<ConnectionId, _>((start, Bound::Unbounded));
+        paginate(remaining, |_, key| {
             let session = &self.sessions[*key];
             group
                 .is_none_or(|group| session.groups.contains(group))
@@ -124,7 +126,9 @@ impl Hub {
         &self,
         after: Option<&GroupName>,
     ) -> ListPage<(GroupName, usize), GroupName> {
-        paginate(self.sessions.groups(), after, |group, members| {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let remaining = self.sessions.groups().iter_from(start);
+        paginate(remaining, |group, members| {
             Some((group.clone(), members.len()))
         })
     }
@@ -205,17 +209,12 @@ impl Hub {
     }
 }
 
-/// Examines up to `LIST_PAGE_MAX` entries after `after`. `to_row` converts an entry, or returns `None` to
+/// Examines up to `LIST_PAGE_MAX` of the `remaining` entries. `to_row` converts an entry, or returns `None` to
 /// skip it, so a page can be empty without being the last.
-fn paginate<Name: Ord + Clone, Value, Row>(
-    entries: &BTreeMap<Name, Value>,
-    after: Option<&Name>,
+fn paginate<'a, Name: Clone + 'a, Value: 'a, Row>(
+    mut remaining: impl Iterator<Item = (&'a Name, &'a Value)>,
     to_row: impl Fn(&Name, &Value) -> Option<Row>,
 ) -> ListPage<Row, Name> {
-    let mut remaining = entries.range((
-        after.map_or(Bound::Unbounded, Bound::Excluded),
-        Bound::Unbounded,
-    ));
     let mut rows = Vec::new();
     let mut last = None;
     for (name, value) in remaining.by_ref().take(LIST_PAGE_MAX) {

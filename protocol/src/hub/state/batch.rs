@@ -1,13 +1,12 @@
 //! The batch that is being validated, and its view of the hub.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::context::LiveContext;
 use super::debts::{BatchCost, Debts, FanOut, Grant, MESSAGE_COST, Waits};
 use super::joins::PendingGroups;
 use super::session::Session;
-use super::table::Group;
+use super::table::Groups;
 use crate::hub::base::config::HubConfig;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::base::messages::MessageSource;
@@ -32,7 +31,7 @@ pub struct Batch<'a> {
     pub state: &'a HubState,
     pub session: &'a mut Session,
     /// The hub's groups that have members.
-    members: &'a BTreeMap<GroupName, Group>,
+    members: &'a Groups,
     proposer: &'a mut Proposer,
     debts: &'a mut Debts,
     stats: &'a mut Stats,

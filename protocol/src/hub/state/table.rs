@@ -7,9 +7,10 @@
 //! The table also counts the fold's work, in steps. Each way in which [`UncoveredSessions`] reaches a session or a
 //! group's members counts itself, and so does each walk over an outbox. A feature reports only work on its own data.
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasherDefault, DefaultHasher};
-use std::ops::{Deref, DerefMut, Index, IndexMut};
+use std::hash::{BuildHasherDefault, DefaultHasher, Hash};
+use std::ops::{Bound, Deref, DerefMut, Index, IndexMut};
 use std::sync::Arc;
 
 use indexmap::IndexMap;
@@ -19,6 +20,7 @@ use super::session::{Phase, Session};
 use crate::hub::base::config::HubConfig;
 use crate::hub::base::holder_counts::OwnershipTracker;
 use crate::hub::base::ids::SessionKey;
+use crate::hub::base::name_index::{HashKey, NameIndex};
 use crate::log::{
     Audience, BootId, CHUNKS, EventSubject, MemberState, MessageRef, Offset, Opened, Ownership,
     PresenceKind, SessionCheckpoint, chunk_of,
@@ -70,6 +72,70 @@ impl Deref for Group {
     }
 }
 
+/// A hub's groups that have members.
+#[derive(Debug)]
+pub struct Groups {
+    by_name: NameIndex<GroupName, Group>,
+    /// The names in `by_name`, for listing the groups in order.
+    names: BTreeSet<GroupName>,
+}
+
+impl Groups {
+    pub fn get<Q>(&self, name: &Q) -> Option<&Group>
+    where
+        GroupName: Borrow<Q>,
+        Q: Hash + Eq + ?Sized,
+    {
+        self.by_name.get(name)
+    }
+
+    /// Returns the groups, sorted by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&GroupName, &Group)> {
+        self.iter_from(Bound::Unbounded)
+    }
+
+    /// Returns the groups from `start` on, sorted by name.
+    pub fn iter_from(
+        &self,
+        start: Bound<&GroupName>,
+    ) -> impl Iterator<Item = (&GroupName, &Group)> {
+        let names = self.names.range::<GroupName, _>((start, Bound::Unbounded));
+        names.filter_map(|name| Some((name, self.by_name.get(name)?)))
+    }
+
+    /// Adds a session to a group. `owed` is the session's `Session::owed`; see `Group::published`. Returns
+    /// the index's copy of the name, for all members to share.
+    fn add_member(
+        &mut self,
+        name: &GroupName,
+        key: SessionKey,
+        outbox: &SharedOutbox,
+        owed: &mut u64,
+    ) -> GroupName {
+        let shared_name = self.names.get(name).unwrap_or(name).clone();
+        let group = self.by_name.get_or_default(shared_name.clone());
+        if group.is_empty() {
+            self.names.insert(shared_name.clone());
+        }
+        group.members.insert(key, Arc::clone(outbox));
+        *owed = owed.wrapping_sub(group.published);
+        shared_name
+    }
+
+    /// Reverses `add_member`, and removes the group if it becomes empty.
+    fn remove_member(&mut self, name: &GroupName, key: SessionKey, owed: &mut u64) {
+        let Some(group) = self.by_name.get_mut(name) else {
+            return;
+        };
+        group.members.swap_remove(&key);
+        *owed = owed.wrapping_add(group.published);
+        if group.is_empty() {
+            self.by_name.remove(name);
+            self.names.remove(name);
+        }
+    }
+}
+
 /// A hub's sessions, indexed by connection id, `Opened` offset, chunk, group and user.
 #[derive(Debug)]
 pub struct SessionTable {
@@ -92,13 +158,16 @@ pub struct SessionTable {
     budget: Arc<MemoryBudget>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Indexes {
+    /// For listing the sessions in order.
     by_connection_id: BTreeMap<ConnectionId, SessionKey>,
+    /// The same entries, for finding one.
+    keys: NameIndex<ConnectionId, SessionKey>,
     /// Reliable sessions only, by the offset of their `Opened` record.
     by_opened_offset: BTreeMap<Offset, SessionKey>,
     by_chunk: BTreeMap<u16, BTreeSet<SessionKey>>,
-    by_group: BTreeMap<GroupName, Group>,
+    groups: Groups,
     by_user: BTreeMap<UserId, BTreeSet<SessionKey>>,
 }
 
@@ -106,7 +175,7 @@ impl SessionTable {
     pub fn new(boot: BootId, config: &HubConfig, budget: &Arc<MemoryBudget>) -> Self {
         Self {
             sessions: SlotMap::with_key(),
-            indexes: Indexes::default(),
+            indexes: Indexes::new(config.hash_key),
             ownership: OwnershipTracker::new(boot),
             counters: Arc::default(),
             coverage: None,
@@ -131,11 +200,8 @@ impl SessionTable {
     }
 
     /// Like `get_mut`, but also returns the groups that have members.
-    pub fn get_with_groups(
-        &mut self,
-        key: SessionKey,
-    ) -> Option<(&mut Session, &BTreeMap<GroupName, Group>)> {
-        Some((self.sessions.get_mut(key)?, &self.indexes.by_group))
+    pub fn get_with_groups(&mut self, key: SessionKey) -> Option<(&mut Session, &Groups)> {
+        Some((self.sessions.get_mut(key)?, &self.indexes.groups))
     }
 
     pub fn values(&self) -> impl Iterator<Item = &Session> {
@@ -152,7 +218,7 @@ impl SessionTable {
     }
 
     pub fn key_of(&self, connection_id: &ConnectionId) -> Option<SessionKey> {
-        self.indexes.by_connection_id.get(connection_id).copied()
+        self.indexes.keys.get(connection_id).copied()
     }
 
     /// Returns the key of the session with this id, if `boot` is its holder.
@@ -163,7 +229,7 @@ impl SessionTable {
 
     pub fn keys_in_group(&self, group: &str) -> impl Iterator<Item = SessionKey> {
         self.indexes
-            .by_group
+            .groups
             .get(group)
             .into_iter()
             .flat_map(|group| group.keys())
@@ -229,8 +295,8 @@ impl SessionTable {
     }
 
     /// Returns the groups that have members.
-    pub fn groups(&self) -> &BTreeMap<GroupName, Group> {
-        &self.indexes.by_group
+    pub fn groups(&self) -> &Groups {
+        &self.indexes.groups
     }
 
     /// Returns the number of messages that have been addressed to `session`, for the delivery audit. The
@@ -239,7 +305,7 @@ impl SessionTable {
         let groups = session
             .groups
             .iter()
-            .filter_map(|name| self.indexes.by_group.get(name));
+            .filter_map(|name| self.indexes.groups.get(name));
         groups.fold(session.owed, |owed, group| {
             owed.wrapping_add(group.published)
         })
@@ -327,9 +393,9 @@ impl SessionTable {
         outbox.set_remote(session.is_remote(self.ownership.own_boot()));
         outbox.count_in(Some(Arc::clone(&self.counters)));
         drop(outbox);
-        indexes
-            .by_connection_id
-            .insert(session.identity.connection_id.clone(), key);
+        let connection_id = &session.identity.connection_id;
+        indexes.by_connection_id.insert(connection_id.clone(), key);
+        indexes.keys.insert(connection_id.clone(), key);
         if session.identity.subprotocol.is_reliable() {
             indexes.by_opened_offset.insert(session.opened_offset, key);
         }
@@ -346,7 +412,9 @@ impl SessionTable {
             .or_default()
             .insert(key);
         session.groups.share_names(|group| {
-            indexes.add_member(group, key, &session.outbox, &mut session.owed)
+            indexes
+                .groups
+                .add_member(group, key, &session.outbox, &mut session.owed)
         });
         self.steps_used += INDEXING_STEPS * session.groups.len();
         key
@@ -358,16 +426,16 @@ impl SessionTable {
         self.ownership
             .record_change(key, Some(session.ownership), None);
         session.outbox.lock().count_in(None);
-        indexes
-            .by_connection_id
-            .remove(&session.identity.connection_id);
+        let connection_id = &session.identity.connection_id;
+        indexes.by_connection_id.remove(connection_id);
+        indexes.keys.remove(connection_id);
         indexes.by_opened_offset.remove(&session.opened_offset);
         if let Some(user_id) = &session.identity.user_id {
             remove_from_set(&mut indexes.by_user, user_id, key);
         }
         remove_from_set(&mut indexes.by_chunk, &session.chunk, key);
         for group in session.groups.iter() {
-            indexes.remove_member(group, key, &mut session.owed);
+            indexes.groups.remove_member(group, key, &mut session.owed);
         }
         self.steps_used += INDEXING_STEPS * session.groups.len();
         Some(session)
@@ -389,32 +457,17 @@ impl IndexMut<SessionKey> for SessionTable {
 }
 
 impl Indexes {
-    /// Adds a session to a group. `owed` is the session's `Session::owed`; see `Group::published`. Returns
-    /// the index's copy of the name, for all members to share.
-    fn add_member(
-        &mut self,
-        name: &GroupName,
-        key: SessionKey,
-        outbox: &SharedOutbox,
-        owed: &mut u64,
-    ) -> GroupName {
-        let entry = self.by_group.entry(name.clone());
-        let shared_name = entry.key().clone();
-        let group = entry.or_default();
-        group.members.insert(key, Arc::clone(outbox));
-        *owed = owed.wrapping_sub(group.published);
-        shared_name
-    }
-
-    /// Reverses `add_member`, and removes the group if it becomes empty.
-    fn remove_member(&mut self, name: &GroupName, key: SessionKey, owed: &mut u64) {
-        let Some(group) = self.by_group.get_mut(name) else {
-            return;
-        };
-        group.members.swap_remove(&key);
-        *owed = owed.wrapping_add(group.published);
-        if group.is_empty() {
-            self.by_group.remove(name);
+    fn new(hash_key: HashKey) -> Self {
+        Self {
+            by_connection_id: BTreeMap::new(),
+            keys: NameIndex::new(hash_key),
+            by_opened_offset: BTreeMap::new(),
+            by_chunk: BTreeMap::new(),
+            groups: Groups {
+                by_name: NameIndex::new(hash_key),
+                names: BTreeSet::new(),
+            },
+            by_user: BTreeMap::new(),
         }
     }
 }
@@ -485,9 +538,9 @@ impl UncoveredSessions<'_> {
     /// Returns the groups that have members, sorted by name. Members whose restored chunk already includes
     /// the record count too.
     pub fn group_names(&self) -> impl Iterator<Item = &GroupName> {
-        let groups = &self.table.indexes.by_group;
-        self.table.counters.add_visits(groups.len());
-        groups.keys()
+        let names = &self.table.indexes.groups.names;
+        self.table.counters.add_visits(names.len());
+        names.iter()
     }
 
     pub fn has_membership_changes(&self) -> bool {
@@ -593,7 +646,7 @@ impl UncoveredSessions<'_> {
             ..
         } = &mut *self.table;
         *steps_used += VISIT_STEPS;
-        let group = indexes.by_group.get_mut(name)?;
+        let group = indexes.groups.by_name.get_mut(name)?;
         group.published += 1;
         *steps_used += DELIVERY_STEPS * group.len();
         let members = &group.members;
@@ -673,7 +726,8 @@ impl SessionMut<'_> {
                 owed,
                 ..
             } = &mut self.table.sessions[self.key];
-            groups.insert(self.table.indexes.add_member(group, self.key, outbox, owed));
+            let all_groups = &mut self.table.indexes.groups;
+            groups.insert(all_groups.add_member(group, self.key, outbox, owed));
         }
         let is_updated = metadata.is_some_and(|metadata| self.groups.set_metadata(group, metadata));
         if is_new {
@@ -705,7 +759,7 @@ impl SessionMut<'_> {
     pub fn leave(&mut self, group: &GroupName) {
         if self.groups.remove(group) {
             self.charge_state();
-            self.table.indexes.remove_member(
+            self.table.indexes.groups.remove_member(
                 group,
                 self.key,
                 &mut self.table.sessions[self.key].owed,

@@ -463,7 +463,7 @@ fn pending_notifications(hub: &Hub) -> Vec<Disconnected> {
 
 fn members(hub: &Hub) -> BTreeMap<GroupName, BTreeSet<ConnectionId>> {
     let mut members_by_group: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for (group, members) in hub.sessions.groups() {
+    for (group, members) in hub.sessions.groups().iter() {
         let ids = members
             .keys()
             .map(|key| hub.sessions[*key].identity.connection_id.clone());

@@ -690,7 +690,7 @@ fn nothing_grows_over_ten_thousand_sessions() {
         (
             hub.session_count(),
             hub.sessions.by_connection_id().len(),
-            hub.sessions.groups().len()
+            hub.sessions.groups().iter().count()
         ),
         (1, 1, 1)
     );
@@ -722,7 +722,7 @@ fn nothing_grows_over_ten_thousand_sessions() {
     let largest = state_sizes.iter().max().unwrap();
     assert!(largest - early < 50, "{early} grew to {largest} characters");
     assert_eq!(
-        hub.sessions.groups().keys().collect::<Vec<_>>(),
+        Vec::from_iter(hub.sessions.groups().iter().map(|(name, _)| name)),
         [&GroupName::new("everybody").unwrap()]
     );
 }

@@ -424,8 +424,8 @@ fn all_memberships(world: &World) -> usize {
         .hub
         .sessions
         .groups()
-        .values()
-        .map(|members| members.len())
+        .iter()
+        .map(|(_, members)| members.len())
         .sum()
 }
 

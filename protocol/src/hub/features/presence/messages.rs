@@ -149,7 +149,7 @@ impl MessageSender {
 /// Lists the current members of all watched groups.
 fn list_members(ctx: &LiveContext) -> MemberLists {
     let mut lists = MemberLists::default();
-    for (group, members) in ctx.sessions.groups() {
+    for (group, members) in ctx.sessions.groups().iter() {
         if ctx.state.rules.presence_rule(group.as_str()).is_none() {
             continue;
         }
