@@ -397,11 +397,11 @@ impl Properties for Payload {
             PayloadKind::Json => object.serialize_entry("data", &Verbatim(&self.bytes)),
             // `from_utf8` is several times faster than the lossy conversion.
             PayloadKind::Text => match std::str::from_utf8(&self.bytes) {
-                Ok(text) => object.serialize_entry("data", text),
+                Ok(text) => object.serialize_entry("data", &Text(text)),
                 Err(_) => object.serialize_entry("data", &String::from_utf8_lossy(&self.bytes)),
             },
             PayloadKind::Binary | PayloadKind::Any => {
-                object.serialize_entry("data", &STANDARD.encode(&self.bytes))
+                object.serialize_entry("data", &Text(&STANDARD.encode(&self.bytes)))
             }
         }
     }
@@ -628,6 +628,31 @@ impl Serialize for Verbatim<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(self.0)
     }
+}
+
+/// A string that may be long. `serde_json` takes about 10 instructions for each byte, so text that needs no escapes is
+/// copied instead.
+struct Text<'a>(&'a str);
+
+impl Serialize for Text<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let bytes = self.0.as_bytes();
+        if needs_escapes(bytes) {
+            return serializer.serialize_str(self.0);
+        }
+        let quoted = [b"\"", bytes, b"\""].concat();
+        Verbatim(&quoted).serialize(serializer)
+    }
+}
+
+/// Returns true if `text` has a quote, a backslash or a control character (RFC 8259, section 7).
+fn needs_escapes(text: &[u8]) -> bool {
+    // Without an early return, the compiler tests many bytes with each instruction.
+    let mut is_found = false;
+    for &byte in text {
+        is_found |= byte < 0x20 || byte == b'"' || byte == b'\\';
+    }
+    is_found
 }
 
 /// The compact format, with support for [`Verbatim`], and without the short escapes `\b` and `\f`.

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{decode_downstream, decode_upstream};
+use super::{decode_downstream, decode_upstream, encode_upstream};
 use crate::wire::limits::{CLIENT_OPERATION_ID_BYTES_MAX, GROUP_NAME_UTF16_MAX, JSON_DEPTH_MAX};
 use crate::wire::{
     AckError, DecodeError, Downstream, ErrorName, EventName, GroupName, Metadata, MetadataError,
@@ -49,6 +49,30 @@ fn send_to_group_decodes_all_its_fields() {
             ttl_seconds: 60,
         })
     );
+}
+
+#[test]
+fn each_character_survives_encoding_at_any_place_in_a_text() {
+    let characters = ('\0'..='\u{a0}').chain(['\u{2028}', '😀']);
+    for character in characters {
+        // Long enough for both a vectorised loop and its remainder.
+        for place in 0..=70 {
+            let mut text = "x".repeat(70);
+            text.insert(place, character);
+            let request = Upstream::Event {
+                event: EventName::new("e").unwrap(),
+                payload: Payload {
+                    kind: PayloadKind::Text,
+                    bytes: Bytes::from(text.clone()),
+                },
+                metadata: Metadata::default(),
+                ack_id: None,
+            };
+            let json = encode_upstream(&request);
+            let value: serde_json::Value = serde_json::from_slice(&json).unwrap();
+            assert_eq!(value["data"], text);
+        }
+    }
 }
 
 #[test]
