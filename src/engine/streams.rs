@@ -33,8 +33,8 @@ impl HubHandle {
                 Ok(AppendStep::Execute { action, expected }) => (action, expected),
                 Ok(AppendStep::Done { expected }) if has_caught_up => return Ok(Ok(expected)),
                 Err(error) if has_caught_up => return Ok(Err(error)),
-                // No record checks these answers, and another gateway may have acknowledged more parts, the stream's
-                // end, or the lease.
+                // These answers come from this gateway's state alone, and it may lag. Another gateway may have
+                // acknowledged more parts, the stream's end, or the lease.
                 Ok(AppendStep::Done { .. }) | Err(_) => {
                     self.catch_up().await?;
                     has_caught_up = true;

@@ -263,7 +263,7 @@ impl DataDirectory {
         if has(SECRET_FILE) || has(HIGH_WATER_DIRECTORY) || JOURNAL_FILES.into_iter().any(has) {
             return false;
         }
-        // A gateway makes its certificate only after it has written `format`.
+        // A gateway makes its certificate only after `format`. So one without that file came from a backup.
         let certificates = self.certificate_files().unwrap_or_default();
         let has_backup_lock = file_bytes(&self.path.join(LOCK_FILE)) > 0;
         has(HUBS_DIRECTORY) || has_backup_lock || !certificates.is_empty()

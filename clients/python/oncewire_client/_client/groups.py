@@ -87,7 +87,7 @@ class Groups:
         self._groups: dict[str, Group] = {}
         for name, fields in store.load("group").items():
             place = fields.pop("place")
-            # Each run gives its own metadata. This one may lack the role to set any.
+            # Forget the earlier run's metadata: this run's token may not allow any.
             fields["metadata"] = None
             self._groups[name] = Group(**fields, place=place and Place(**place))
         self._position: str | None = store.load("groups").get("position")

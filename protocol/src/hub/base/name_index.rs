@@ -1,7 +1,7 @@
 //! A hash index of names, for the lookups that each request makes.
 //!
 //! A search in a B-tree of strings follows a pointer for each comparison, so its cost grows with the hub. The index has no
-//! way to list its entries. So nothing in the fold can depend on the hash, whose key differs among gateways (R11).
+//! way to list its entries. So nothing in the fold can depend on the hash, whose key differs among gateways.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -10,7 +10,7 @@ use std::hash::{BuildHasher, Hash};
 use indexmap::IndexMap;
 use siphasher::sip::SipHasher13;
 
-/// An index with at most this capacity is never shrunk.
+/// An index with room for at most this many entries is never shrunk.
 const CAPACITY_KEPT: usize = 64;
 
 /// The secret key of a hub's hash indexes. Clients choose group names, and with a known key they could choose names
@@ -32,10 +32,10 @@ impl BuildHasher for HashKey {
     }
 }
 
-/// Finds a value by its name in constant time.
+/// Finds a value by its name in amortised constant time.
 #[derive(Debug)]
 pub struct NameIndex<Name, Value> {
-    // This map stores each entry's hash, so it grows and shrinks without reading every name again (R15).
+    // The hub waits while the map grows or shrinks. This map stores each entry's hash, which keeps that pause short.
     entries: IndexMap<Name, Value, HashKey>,
 }
 
@@ -70,7 +70,8 @@ impl<Name: Hash + Eq, Value> NameIndex<Name, Value> {
         self.entries.entry(name).or_default()
     }
 
-    /// Removes an entry. Once most of the index is unused, it gives memory back, because no client is charged for that.
+    /// Removes an entry. Once most of the index is unused, it gives memory back, because unused capacity counts
+    /// against no memory limit.
     pub fn remove(&mut self, name: &Name) {
         self.entries.swap_remove(name);
         let capacity = self.entries.capacity();

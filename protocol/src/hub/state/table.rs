@@ -163,7 +163,7 @@ struct Indexes {
     /// For listing the sessions in order.
     by_connection_id: BTreeMap<ConnectionId, SessionKey>,
     /// The same entries, for finding one.
-    keys: NameIndex<ConnectionId, SessionKey>,
+    by_hashed_id: NameIndex<ConnectionId, SessionKey>,
     /// Reliable sessions only, by the offset of their `Opened` record.
     by_opened_offset: BTreeMap<Offset, SessionKey>,
     by_chunk: BTreeMap<u16, BTreeSet<SessionKey>>,
@@ -218,7 +218,7 @@ impl SessionTable {
     }
 
     pub fn key_of(&self, connection_id: &ConnectionId) -> Option<SessionKey> {
-        self.indexes.keys.get(connection_id).copied()
+        self.indexes.by_hashed_id.get(connection_id).copied()
     }
 
     /// Returns the key of the session with this id, if `boot` is its holder.
@@ -395,7 +395,7 @@ impl SessionTable {
         drop(outbox);
         let connection_id = &session.identity.connection_id;
         indexes.by_connection_id.insert(connection_id.clone(), key);
-        indexes.keys.insert(connection_id.clone(), key);
+        indexes.by_hashed_id.insert(connection_id.clone(), key);
         if session.identity.subprotocol.is_reliable() {
             indexes.by_opened_offset.insert(session.opened_offset, key);
         }
@@ -428,7 +428,7 @@ impl SessionTable {
         session.outbox.lock().count_in(None);
         let connection_id = &session.identity.connection_id;
         indexes.by_connection_id.remove(connection_id);
-        indexes.keys.remove(connection_id);
+        indexes.by_hashed_id.remove(connection_id);
         indexes.by_opened_offset.remove(&session.opened_offset);
         if let Some(user_id) = &session.identity.user_id {
             remove_from_set(&mut indexes.by_user, user_id, key);
@@ -460,7 +460,7 @@ impl Indexes {
     fn new(hash_key: HashKey) -> Self {
         Self {
             by_connection_id: BTreeMap::new(),
-            keys: NameIndex::new(hash_key),
+            by_hashed_id: NameIndex::new(hash_key),
             by_opened_offset: BTreeMap::new(),
             by_chunk: BTreeMap::new(),
             groups: Groups {

@@ -647,7 +647,7 @@ impl Serialize for Text<'_> {
 
 /// Returns true if `text` has a quote, a backslash or a control character (RFC 8259, section 7).
 fn needs_escapes(text: &[u8]) -> bool {
-    // Without an early return, the compiler tests many bytes with each instruction.
+    // The loop never returns early, so that the compiler can vectorise it.
     let mut is_found = false;
     for &byte in text {
         is_found |= byte < 0x20 || byte == b'"' || byte == b'\\';
