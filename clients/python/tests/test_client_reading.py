@@ -366,6 +366,31 @@ def test_at_most_100_joins_are_unanswered(device, relay):
     joined(readers[-1])
 
 
+@pytest.mark.parametrize(("size", "held"), [(1, 100), (2**15, 2), (2**17, 1)])
+def test_reading_ahead_is_limited_and_keeps_the_order(size, held):
+    inbox = Inbox(Store(None))
+    keys = [str(number) for number in range(201)]
+    for key in keys:
+        inbox.add("a", key, bytes(size))
+    inbox.save()
+    inbox.first("a")
+    assert len(inbox._read_ahead["a"]) == held
+    for key in keys:
+        entry = inbox.first("a")
+        assert entry.key == key
+        inbox.remove(entry)
+    assert inbox.first("a") is None
+
+
+def test_clearing_drops_what_was_read_ahead():
+    inbox = Inbox(Store(None))
+    inbox.add("a", "old", b"x")
+    inbox.save()
+    assert inbox.first("a").key == "old"
+    inbox.clear("a")
+    assert inbox.first("a") is None
+
+
 @pytest.mark.parametrize(("count", "size"), [(30_000, 1), (32, 2**20)])
 def test_too_much_unread_turns_the_oldest_into_a_gap(count, size):
     inbox = Inbox(Store(None))

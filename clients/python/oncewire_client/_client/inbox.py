@@ -2,8 +2,9 @@
 reported in its place, and survives a crash.
 """
 
+import contextlib
 import uuid
-from collections import defaultdict
+from collections import defaultdict, deque
 from typing import NamedTuple
 
 from .._message import from_json
@@ -12,6 +13,9 @@ from .store import Store
 
 UNREAD_MAX = 30_000
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
+# One query fetches a reader's next entries, until it has this many or this size.
+READ_AHEAD_MAX = 100
+READ_AHEAD_BYTES = 64 * 1024
 # The name for messages that were not sent to a group. No group can have it.
 DIRECT = ""
 
@@ -28,6 +32,8 @@ class Inbox:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._arrivals: dict[str, list[tuple[str, bytes | None]]] = defaultdict(list)
+        self._read_ahead: dict[str, deque[Entry]] = defaultdict(deque)
+        """For each name, a copy of its first unprocessed entries."""
         self.watchers: dict[str, Answer[None]] = {}
         """For each name, the answer that its next change will give."""
 
@@ -38,18 +44,18 @@ class Inbox:
         self._arrivals[name].append((uuid.uuid4().hex, None))
 
     def first(self, name: str) -> Entry | None:
-        row = self._store.execute(
-            "SELECT number, key, frame FROM inbox WHERE name = ?"
-            " AND number > ifnull((SELECT number FROM processed WHERE name = ?), 0)"
-            " ORDER BY number LIMIT 1",
-            [name, name],
-        ).fetchone()
-        return Entry(name, *row) if row else None
+        entries = self._read_ahead[name]
+        if not entries:
+            self._fetch(name, entries)
+        return entries[0] if entries else None
 
     def remove(self, entry: Entry) -> None:
         """Marks the entry as processed. That writes one page, where deleting it would
         write several. The key is compared because a newer entry may have the number.
         """
+        entries = self._read_ahead.get(entry.name)
+        if entries and entries[0].key == entry.key:
+            entries.popleft()
         self._store.execute(
             "INSERT INTO processed"
             " SELECT name, number FROM inbox WHERE name = ? AND number = ? AND key = ?"
@@ -64,6 +70,7 @@ class Inbox:
 
     def clear(self, name: str) -> None:
         self._arrivals.pop(name, None)
+        self._read_ahead.pop(name, None)
         self._store.execute("DELETE FROM inbox WHERE name = ?", [name])
 
     def wake(self, name: str) -> None:
@@ -90,6 +97,21 @@ class Inbox:
             self.wake(name)
         self._arrivals.clear()
 
+    def _fetch(self, name: str, entries: deque[Entry]) -> None:
+        rows = self._store.execute(
+            "SELECT number, key, frame FROM inbox WHERE name = ?"
+            " AND number > ifnull((SELECT number FROM processed WHERE name = ?), 0)"
+            " ORDER BY number LIMIT ?",
+            [name, name, READ_AHEAD_MAX],
+        )
+        size = 0
+        with contextlib.closing(rows):
+            for number, key, frame in rows:
+                entries.append(Entry(name, number, key, frame))
+                size += len(frame or b"")
+                if size >= READ_AHEAD_BYTES:
+                    break
+
     def _delete_processed(self) -> None:
         marks = self._store.execute("SELECT name, number FROM processed").fetchall()
         if marks:
@@ -109,6 +131,7 @@ class Inbox:
             "DELETE FROM inbox WHERE name = ? AND number < ?", [name, oldest]
         )
         if dropped.rowcount:
+            self._read_ahead.pop(name, None)
             self._store.execute(
                 "INSERT INTO inbox VALUES (?, ?, ?, ?, NULL)",
                 [name, oldest - 1, start, uuid.uuid4().hex],
