@@ -121,7 +121,15 @@ def from_json(content: bytes) -> Any:
     """Parses a response that has other people's messages, none of which may make it
     fail.
     """
-    return _DECODER.decode(content.decode(errors="surrogatepass"))
+    text = content.decode(errors="surrogatepass")
+    try:
+        value, end = _DECODER.raw_decode(text)
+        if end == len(text):
+            return value
+    except ValueError:
+        pass
+    # This is slower, but it also takes huge integers, and white space around the value.
+    return json.loads(text, parse_int=_parse_integer)
 
 
 def _parse_integer(digits: str) -> int | float:
@@ -135,7 +143,7 @@ def _parse_integer(digits: str) -> int | float:
 
 
 # Building a decoder takes longer than parsing a small message.
-_DECODER = json.JSONDecoder(parse_int=_parse_integer)
+_DECODER = json.JSONDecoder()
 
 
 def _metadata(message: Message) -> dict[str, str]:
