@@ -33,9 +33,20 @@ export async function loseTombstone(world) {
     world.hasLostTombstone = true;
     await world.hub.request("DELETE", `connections/${connectionId}`);
     url.searchParams.set("oncewire_tombstone", "forget");
+    await world.until("the tombstone is forgotten", () => forget(world, url));
+  });
+}
+
+/** Returns false while the gateway answers 503, because the tombstone is not final yet (R10). */
+async function forget(world, url) {
+  try {
     const resume = await JsonClient.connect(world.t, url.href);
     await resume.closed();
-  });
+    return true;
+  } catch (error) {
+    if (error.message.endsWith("response: 503")) return false;
+    throw error;
+  }
 }
 
 async function publishWithoutAck(world) {
