@@ -281,7 +281,7 @@ impl Hub {
             .await;
     }
 
-    /// Waits until the gateway no longer has a session.
+    /// Waits until a session has ended, and a crash can't bring it back.
     pub async fn wait_until_ended(&self, connection_id: &str) {
         let target = format!("/api/hubs/chat/connections/{connection_id}?api-version=2024-12-01");
         let request = signed_at(self.site.address(), "HEAD", &target);
@@ -291,6 +291,8 @@ impl Hub {
             }
         })
         .await;
+        // The 404 begins while the record of the end is still being written. A close is answered only from the log.
+        self.end_session(connection_id).await;
     }
 
     /// Starts one of the `programs` in the hub's directory. The first connects to the first gateway, and each
