@@ -1,6 +1,7 @@
 //! Parses the query string of an upgrade request.
 
 use std::borrow::Cow;
+use std::str::FromStr;
 
 use oncewire_protocol::hub::ResumeOptions;
 use oncewire_protocol::log::{ClientKey, Rewind, RewindError};
@@ -55,6 +56,8 @@ pub(super) struct Query<'a> {
     sequence: Option<Cow<'a, str>>,
     /// The `oncewire_received` of a resume: the highest sequence id that the client has received.
     received: Option<Cow<'a, str>>,
+    /// The `oncewire_removals` of a resume: the `removals` of the last `renewed` that the client has received.
+    removals: Option<Cow<'a, str>>,
     /// The `oncewire_guard` of a resume: `on` or `off`. With `off`, the client says that it retries requests
     /// only under their original ack ids, and so needs no retry guard.
     guard: Option<Cow<'a, str>>,
@@ -108,6 +111,7 @@ impl<'a> Query<'a> {
             ("oncewire_token", &mut self.oncewire_token),
             ("oncewire_sequence", &mut self.sequence),
             ("oncewire_received", &mut self.received),
+            ("oncewire_removals", &mut self.removals),
             ("oncewire_guard", &mut self.guard),
             ("oncewire_order", &mut self.order),
             ("oncewire_tombstone", &mut self.tombstone),
@@ -163,20 +167,16 @@ impl<'a> Query<'a> {
     }
 
     /// Parses the optional parameters of a resume: `oncewire_sequence`, `oncewire_received`,
-    /// `oncewire_guard` and `oncewire_token`.
+    /// `oncewire_guard`, `oncewire_token` and `oncewire_removals`.
     pub(super) fn resume_options(&self) -> Result<ResumeOptions, UpgradeError> {
-        let id = |text: Option<&str>, name| {
-            text.map(str::parse)
-                .transpose()
-                .map_err(|_| UpgradeError::BadParameter(name))
-        };
         let is_guard_off = switch(self.guard.as_deref(), "oncewire_guard")? == Some(false);
         Ok(ResumeOptions {
             acknowledges_slowly: false,
-            acknowledged: id(self.sequence.as_deref(), "oncewire_sequence")?,
-            received: id(self.received.as_deref(), "oncewire_received")?,
+            acknowledged: number(self.sequence.as_deref(), "oncewire_sequence")?,
+            received: number(self.received.as_deref(), "oncewire_received")?,
             is_guard_off,
             token_id: self.oncewire_token.as_deref().map(token_id),
+            seen_removals: number(self.removals.as_deref(), "oncewire_removals")?,
         })
     }
 
@@ -211,6 +211,13 @@ fn switch(value: Option<&str>, name: &'static str) -> Result<Option<bool>, Upgra
         Some(text) if text.eq_ignore_ascii_case("off") => Ok(Some(false)),
         Some(_) => Err(UpgradeError::BadParameter(name)),
     }
+}
+
+/// Parses the value of the parameter `name` as a number.
+fn number<T: FromStr>(text: Option<&str>, name: &'static str) -> Result<Option<T>, UpgradeError> {
+    text.map(str::parse)
+        .transpose()
+        .map_err(|_| UpgradeError::BadParameter(name))
 }
 
 #[cfg(test)]

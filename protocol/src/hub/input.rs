@@ -250,6 +250,9 @@ pub struct ResumeOptions {
     pub acknowledges_slowly: bool,
     /// The `SessionToken::id` of the access token that the client names, if it names one.
     pub token_id: Option<u64>,
+    /// The count of [`Removals`](crate::log::Removals) that the client last got. The answer to its token then says
+    /// which groups the session may have been out of since.
+    pub seen_removals: Option<u32>,
 }
 
 impl ResumeOptions {

@@ -255,9 +255,22 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
         }) => {
             format!("unsubscribed {subscription} {}", error.name.as_str())
         }
-        ServerMessage::Control(Downstream::Renewed { groups }) => {
-            let names = Vec::from_iter(groups.iter().map(|group| group.as_str()));
-            format!("renewed [{}]", names.join(" "))
+        ServerMessage::Control(Downstream::Renewed {
+            groups,
+            interrupted,
+            ..
+        }) => {
+            let list = |groups: &[crate::wire::GroupName]| {
+                Vec::from_iter(groups.iter().map(|group| group.as_str())).join(" ")
+            };
+            if interrupted.is_empty() {
+                return format!("renewed [{}]", list(&groups));
+            }
+            format!(
+                "renewed [{}] interrupted [{}]",
+                list(&groups),
+                list(&interrupted)
+            )
         }
         other => format!("{other:?}"),
     }

@@ -205,7 +205,16 @@ pub fn decode(bytes: &[u8]) -> Value {
                     ..
                 }),
             ..
-        } => json!({"type": "system", "event": "renewed", "groups": renewed.groups}),
+        } => {
+            let mut frame = json!({"type": "system", "event": "renewed", "groups": renewed.groups});
+            if renewed.removals > 0 {
+                frame["removals"] = json!(renewed.removals);
+            }
+            if !renewed.interrupted.is_empty() {
+                frame["interrupted"] = json!(renewed.interrupted);
+            }
+            frame
+        }
         Downstream {
             system: Some(System {
                 ended: Some(ended), ..
@@ -349,6 +358,10 @@ struct IdRange {
 struct Renewed {
     #[prost(string, repeated, tag = "1")]
     groups: Vec<String>,
+    #[prost(uint32, tag = "2")]
+    removals: u32,
+    #[prost(string, repeated, tag = "3")]
+    interrupted: Vec<String>,
 }
 
 #[derive(Message)]

@@ -18,6 +18,7 @@ async fn resume_with_parameters(deployment: &mut Deployment) {
         ("oncewire_sequence", "-1"),
         ("oncewire_received", "1.5"),
         ("oncewire_guard", "no"),
+        ("oncewire_removals", "4294967296"),
     ] {
         assert!(
             matches!(

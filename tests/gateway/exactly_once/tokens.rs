@@ -37,20 +37,42 @@ impl Deployment {
 
     /// Signs `token` for the next gateway, and resumes there.
     async fn try_renew(&self, identity: &Identity, token: &Token) -> Result<Client, Refused> {
+        self.try_renew_with(identity, token, None).await
+    }
+
+    /// Like `try_renew`, with a value for `oncewire_removals`.
+    async fn try_renew_with(
+        &self,
+        identity: &Identity,
+        token: &Token,
+        removals: Option<u32>,
+    ) -> Result<Client, Refused> {
         let address = self.site.address();
         let hub = self.encoding.hub();
         let text = token.sign(&format!("http://{address}/client/hubs/{hub}"));
         let connector = Connector::new(address).hub(hub).recover(identity);
-        let connector = connector.offer(self.encoding.reliable());
+        let mut connector = connector.offer(self.encoding.reliable());
+        if let Some(removals) = removals {
+            connector = connector.query("oncewire_removals", &removals.to_string());
+        }
         let socket = connector.query("oncewire_token", &text).open().await?;
         Ok(Client::resumed(socket, self.encoding, identity.clone()))
     }
 
     /// Like `try_renew`, and retries while the hub is starting.
     async fn name_token(&self, identity: &Identity, token: &Token) -> Client {
+        self.name_token_with(identity, token, None).await
+    }
+
+    async fn name_token_with(
+        &self,
+        identity: &Identity,
+        token: &Token,
+        removals: Option<u32>,
+    ) -> Client {
         with_timeout(async {
             loop {
-                match self.try_renew(identity, token).await {
+                match self.try_renew_with(identity, token, removals).await {
                     Err(Refused(503)) => tokio::task::yield_now().await,
                     result => return result.unwrap(),
                 }
@@ -65,6 +87,15 @@ impl Deployment {
         let renewed = json!({"type": "system", "event": "renewed", "groups": groups});
         assert_eq!(client.read().await, renewed);
         client
+    }
+
+    /// Renews a session whose client has seen `seen` removals. Returns `[removals, interrupted]` of the answer.
+    async fn removals_since(&self, identity: &Identity, token: &Token, seen: u32) -> Value {
+        let mut client = self.name_token_with(identity, token, Some(seen)).await;
+        let renewed = client.read().await;
+        assert_eq!(renewed["event"], "renewed");
+        client.cut();
+        json!([renewed["removals"], renewed["interrupted"]])
     }
 
     async fn opening_status(&self, token: &Token) -> u16 {
@@ -110,6 +141,36 @@ async fn revoke_and_renew(deployment: &mut Deployment) {
 on_every_store!(
     a_renewal_after_a_revocation_keeps_only_what_is_allowed_across_crashes,
     revoke_and_renew
+);
+
+async fn take_and_give_back(deployment: &mut Deployment) {
+    let all = |millisecond| issued_at(millisecond).groups(&["a", "b", "c"]);
+    let id = deployment.open(&all(1)).await.cut();
+    let answer = deployment.removals_since(&id, &all(2), 0).await;
+    assert_eq!(answer, json!([null, null]));
+
+    let without_a = issued_at(3).groups(&["b", "c"]);
+    let answer = deployment.removals_since(&id, &without_a, 0).await;
+    assert_eq!(answer, json!([1, null]));
+
+    deployment.site.crash().await;
+    let answer = deployment.removals_since(&id, &all(4), 0).await;
+    assert_eq!(answer, json!([1, ["a"]]));
+    let answer = deployment.removals_since(&id, &all(4), 1).await;
+    assert_eq!(answer, json!([1, null]));
+
+    let without_b = issued_at(5).groups(&["a", "c"]);
+    deployment.renew(&id, &without_b, &["a", "c"]).await.cut();
+    deployment.site.crash().await;
+    let answer = deployment.removals_since(&id, &all(6), 1).await;
+    assert_eq!(answer, json!([2, ["b"]]));
+    let answer = deployment.removals_since(&id, &all(6), 0).await;
+    assert_eq!(answer, json!([2, ["a", "b"]]));
+}
+
+on_every_store!(
+    a_client_that_has_missed_a_renewal_is_told_which_groups_it_was_out_of,
+    take_and_give_back
 );
 
 #[tokio::test]

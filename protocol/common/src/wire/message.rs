@@ -263,6 +263,11 @@ pub enum Downstream {
     Renewed {
         /// All groups that the session is in, sorted.
         groups: Vec<GroupName>,
+        /// The number of groups that renewals have taken from the session. It is 0 unless the resume has asked for it
+        /// with `oncewire_removals`.
+        removals: u32,
+        /// Those of `groups` that the session may have been out of since it had the count in `oncewire_removals`.
+        interrupted: Vec<GroupName>,
     },
     /// The outcome of a request that has an ack id.
     Ack {

@@ -341,7 +341,7 @@ pub fn on_resumed(
     features.resume_token = Some(Box::new(token));
     retry_guard::schedule_ping(ctx, key);
     if options.token_id.is_some() {
-        tokens::renewal::announce(ctx, key);
+        tokens::renewal::announce(ctx, key, options.seen_removals);
     }
 }
 

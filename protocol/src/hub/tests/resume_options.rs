@@ -11,6 +11,7 @@ const GUARD_OFF: ResumeOptions = ResumeOptions {
     is_guard_off: true,
     acknowledges_slowly: false,
     token_id: None,
+    seen_removals: None,
 };
 
 fn acknowledging(id: u64) -> ResumeOptions {

@@ -62,7 +62,7 @@ pub use subscriptions::{
     ReasonRef, SubscriptionCheckpoint, SubscriptionCounts, SubscriptionsCheckpoint, Worker,
 };
 pub use tokens::{
-    REVOCATIONS_PER_PAGE, RevocationsCheckpoint, TokenCheckpoint, decode_revocations,
+    REVOCATIONS_PER_PAGE, Removals, RevocationsCheckpoint, TokenCheckpoint, decode_revocations,
     encode_revocations,
 };
 pub use tombstones::{AwaitedHandoff, ExecutedIds, TombstoneCheckpoint};

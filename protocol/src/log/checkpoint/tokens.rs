@@ -91,4 +91,19 @@ pub struct TokenCheckpoint {
     /// can't renew it then.
     #[n(6)]
     pub is_flagged: bool,
+    /// `None` until a renewal takes a group away.
+    #[n(7)]
+    pub removals: Option<Removals>,
+}
+
+/// The groups that renewals have taken from a session. A client that has missed the answer to such a renewal can't tell
+/// from its groups alone, because a later token may have given them back.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Removals {
+    /// The number of groups taken so far. A group counts each time that it is taken. The count wraps around.
+    #[n(0)]
+    pub count: u32,
+    /// The most recent of those groups, oldest first.
+    #[n(1)]
+    pub last_groups: Vec<GroupName>,
 }

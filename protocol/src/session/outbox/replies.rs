@@ -240,7 +240,11 @@ impl Reply {
             } => subscription.len() + error.message.len(),
             Downstream::Disconnected { message } => message.len(),
             // The names are shared with the session's memberships.
-            Downstream::Renewed { groups } => size_of_val(groups.as_slice()),
+            Downstream::Renewed {
+                groups,
+                interrupted,
+                ..
+            } => size_of_val(groups.as_slice()) + size_of_val(interrupted.as_slice()),
             Downstream::Ended(tombstone) => size_of_val(tombstone.executed.as_slice()),
             Downstream::Connected { .. } | Downstream::Pong => 0,
         };

@@ -326,7 +326,7 @@ impl Workload for TokenUser {
     }
 
     fn on_response(&mut self, link: &mut Link, world: &mut World, response: Downstream) -> Check {
-        let Downstream::Renewed { groups } = response else {
+        let Downstream::Renewed { groups, .. } = response else {
             return Ok(());
         };
         let named = link.access_token.as_ref().ok_or("it has named no token")?;

@@ -490,6 +490,8 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
         },
         "renewed" => Downstream::Renewed {
             groups: group_list(object, Property::Groups)?,
+            removals: object.saturating_u32(Property::Removals)?.unwrap_or(0),
+            interrupted: group_list(object, Property::Interrupted)?,
         },
         "unsubscribed" => Downstream::Unsubscribed {
             subscription: subscription(object)?,

@@ -156,10 +156,20 @@ impl Properties for Downstream {
                 system_event(object, "disconnected")?;
                 object.serialize_entry("message", message)
             }
-            Self::Renewed { groups } => {
+            Self::Renewed {
+                groups,
+                removals,
+                interrupted,
+            } => {
                 system_event(object, "renewed")?;
-                let names = Vec::from_iter(groups.iter().map(GroupName::as_str));
-                object.serialize_entry("groups", &names)
+                object.serialize_entry("groups", &group_names(groups))?;
+                if *removals > 0 {
+                    object.serialize_entry("removals", removals)?;
+                }
+                if !interrupted.is_empty() {
+                    object.serialize_entry("interrupted", &group_names(interrupted))?;
+                }
+                Ok(())
             }
             Self::Unsubscribed {
                 subscription,
@@ -523,6 +533,10 @@ fn content<M: SerializeMap>(object: &mut M, message: &Message) -> Result<(), M::
 fn system_event<M: SerializeMap>(object: &mut M, event: &str) -> Result<(), M::Error> {
     object.serialize_entry("type", "system")?;
     object.serialize_entry("event", event)
+}
+
+fn group_names(groups: &[GroupName]) -> Vec<&str> {
+    groups.iter().map(GroupName::as_str).collect()
 }
 
 fn group_request<M: SerializeMap>(

@@ -316,6 +316,8 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             message: Some(System::Renewed(renewed)),
         })) => Downstream::Renewed {
             groups: group_list(&renewed.groups)?,
+            removals: renewed.removals,
+            interrupted: group_list(&renewed.interrupted)?,
         },
         Some(DownstreamKind::Ack(ack)) => Downstream::Ack {
             ack_id: ack.ack_id,

@@ -67,9 +67,15 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                 reason: message.clone(),
             })),
         }),
-        Downstream::Renewed { groups } => DownstreamKind::System(schema::SystemMessage {
+        Downstream::Renewed {
+            groups,
+            removals,
+            interrupted,
+        } => DownstreamKind::System(schema::SystemMessage {
             message: Some(System::Renewed(schema::system_message::Renewed {
                 groups: groups.iter().map(ToString::to_string).collect(),
+                removals: *removals,
+                interrupted: interrupted.iter().map(ToString::to_string).collect(),
             })),
         }),
         Downstream::Unsubscribed {

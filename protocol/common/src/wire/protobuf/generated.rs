@@ -471,6 +471,12 @@ pub mod system_message {
         /// All groups that the session is in.
         #[prost(string, repeated, tag = "1")]
         pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The number of groups that renewals have taken from the session, if the resume has `oncewire_removals`.
+        #[prost(uint32, tag = "2")]
+        pub removals: u32,
+        /// The groups that the session may have been out of since it had the count in `oncewire_removals`.
+        #[prost(string, repeated, tag = "3")]
+        pub interrupted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
     /// Answers the resume of a session that has ended. From `known_from` on, an ack id below 2^52 was executed
     /// if and only if it is listed.

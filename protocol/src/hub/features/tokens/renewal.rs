@@ -183,17 +183,22 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
     };
     let permissions = session.permissions.with_roles(&renewal.roles);
     let mut losses = Losses::new(&renewal.groups, &permissions);
-    if may_lose_rights(&session, &renewal.groups, &permissions) {
+    let may_lose = may_lose_rights(&session, &renewal.groups, &permissions);
+    if may_lose {
         for group in session.groups.iter() {
             losses.check(&session, group);
-        }
-        losses.skip_messages(&session);
-        for group in &losses.lost {
-            session.leave(group);
         }
     } else {
         for group in session.features.token.groups_by_grant() {
             losses.check(&session, group);
+        }
+    }
+    // This is stored, so it must not include what `skip_messages` finds: the outbox differs among gateways.
+    let removed = removed_groups(&session, &losses);
+    if may_lose {
+        losses.skip_messages(&session);
+        for group in &losses.lost {
+            session.leave(group);
         }
     }
     let by_grant = Vec::from_iter(losses.by_grant);
@@ -202,11 +207,23 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
     let mut joined = renewal.groups.clone();
     joined.retain(|group| !session.features.token.names(group));
     replace_state(&mut session, renewal);
-    session.features.token.renew(renewal, by_grant);
+    session.features.token.renew(renewal, by_grant, removed);
     session.permissions = permissions;
     session.producer = producer.map(Box::new);
     ctx.sessions.add_steps(steps);
     joined
+}
+
+/// Returns the groups that a renewal takes from the session. That includes a group which the session is no longer in, if
+/// only the old token names it. A later token would join it anew, and could rewind messages that the client has had.
+fn removed_groups(session: &Session, losses: &Losses) -> BTreeSet<GroupName> {
+    let mut removed = losses.lost.clone();
+    for group in session.features.token.named_groups() {
+        if !session.groups.contains(group) && losses.named.binary_search(group).is_err() {
+            removed.insert(group.clone());
+        }
+    }
+    removed
 }
 
 /// Gives the session the connection state that its renewal sets. After a revocation, the old state goes even if the renewal
@@ -332,13 +349,30 @@ pub fn forbids_jobs(session: &Session, subscription: &SubscriptionName) -> bool 
 
 /// Tells a socket that has named its token which groups its session is in, and ends the streams that the session may no
 /// longer write. This is repeated for an unchanged token, because the client may have missed it the first time.
-pub fn announce(ctx: &mut LiveContext, key: SessionKey) {
+///
+/// With `seen_removals`, the answer also names the groups that renewals have taken away since then, and that the session
+/// has got back.
+pub fn announce(ctx: &mut LiveContext, key: SessionKey, seen_removals: Option<u32>) {
     let session = &ctx.sessions[key];
-    let groups = session.groups.iter().cloned().collect();
-    let writer = session
-        .outbox
-        .lock()
-        .reply_first(Downstream::Renewed { groups });
+    let token = &session.features.token;
+    let groups: Vec<GroupName> = session.groups.iter().cloned().collect();
+    let mut removals = 0;
+    let mut interrupted = Vec::new();
+    if let Some(seen) = seen_removals {
+        removals = token.removal_count();
+        interrupted.clone_from(&groups);
+        if let Some(removed) = token.removed_since(seen) {
+            let removed = BTreeSet::from_iter(removed);
+            interrupted.retain(|group| removed.contains(group));
+            interrupted.shrink_to_fit();
+        }
+    }
+    let renewed = Downstream::Renewed {
+        groups,
+        removals,
+        interrupted,
+    };
+    let writer = session.outbox.lock().reply_first(renewed);
     ctx.wakers.extend(writer);
     streams::fail_forbidden(ctx, key);
 }

@@ -1,12 +1,18 @@
 //! A session's access token.
 
+use std::collections::BTreeSet;
+
 use crate::hub::base::token_refusal::TokenRefusal;
 use crate::log::{
-    ClockOffset, IssueTime, Opened, Renewal, SessionIdentity, SessionToken, Time, TokenCheckpoint,
-    TokenStamp, UserHash,
+    ClockOffset, IssueTime, Opened, Removals, Renewal, SessionIdentity, SessionToken, Time,
+    TokenCheckpoint, TokenStamp, UserHash,
 };
 use crate::session::{Memberships, group_name_bytes};
 use crate::wire::{GroupName, allocation_bytes};
+
+/// The number of groups in [`Removals::last_groups`]. A client that has missed more removals is told that every group may
+/// be interrupted.
+const REMOVED_GROUPS_MAX: usize = 100;
 
 /// The token of one session.
 #[derive(Debug, Default)]
@@ -30,7 +36,8 @@ struct Details {
     is_renewed: bool,
     state_renewals: u32,
     is_flagged: bool,
-    /// The approximate memory of `other_groups` and `by_grant`, in bytes.
+    removals: Option<Removals>,
+    /// The approximate memory of the groups in `other_groups`, `by_grant` and `removals`, in bytes.
     groups_bytes: usize,
     timer: Option<Time>,
 }
@@ -42,6 +49,7 @@ static NO_DETAILS: Details = Details {
     is_renewed: false,
     state_renewals: 0,
     is_flagged: false,
+    removals: None,
     groups_bytes: 0,
     timer: None,
 };
@@ -58,6 +66,7 @@ impl TokenState {
             by_grant: Vec::new(),
             state_renewals: 0,
             is_flagged: false,
+            removals: None,
         };
         Self::restore(&opened.identity, stored)
     }
@@ -69,14 +78,20 @@ impl TokenState {
 
     fn from_stored(user: Option<UserHash>, stored: TokenCheckpoint) -> Self {
         let other_groups = stored.groups.get(1..).unwrap_or_default();
+        let mut groups_bytes = named_groups_bytes(other_groups);
+        groups_bytes += named_groups_bytes(&stored.by_grant);
+        if let Some(removals) = &stored.removals {
+            groups_bytes += named_groups_bytes(&removals.last_groups);
+        }
         let details = Details {
-            groups_bytes: named_groups_bytes(other_groups) + named_groups_bytes(&stored.by_grant),
+            groups_bytes,
             other_groups: other_groups.to_vec(),
             by_grant: stored.by_grant,
             is_revoked: stored.is_revoked,
             is_renewed: stored.is_renewed,
             state_renewals: stored.state_renewals,
             is_flagged: stored.is_flagged,
+            removals: stored.removals,
             timer: None,
         };
         Self {
@@ -97,6 +112,7 @@ impl TokenState {
             by_grant: details.by_grant.clone(),
             state_renewals: details.state_renewals,
             is_flagged: details.is_flagged,
+            removals: details.removals.clone(),
         }
     }
 
@@ -225,8 +241,34 @@ impl TokenState {
         Some(TokenRefusal::of_revoked(&self.token))
     }
 
-    pub(super) fn renew(&mut self, renewal: &Renewal, by_grant: Vec<GroupName>) {
+    /// Returns the number of groups that renewals have taken from the session.
+    pub(super) fn removal_count(&self) -> u32 {
+        let removals = self.details().removals.as_ref();
+        removals.map_or(0, |removals| removals.count)
+    }
+
+    /// Returns the groups that renewals have taken since `removal_count` was `seen`, or `None` if some are forgotten.
+    pub(super) fn removed_since(&self, seen: u32) -> Option<&[GroupName]> {
+        let Some(removals) = &self.details().removals else {
+            return Some(&[]);
+        };
+        let unseen = removals.count.wrapping_sub(seen) as usize;
+        let first = removals.last_groups.len().checked_sub(unseen)?;
+        Some(&removals.last_groups[first..])
+    }
+
+    /// Replaces the token with that of `renewal`, which takes the groups `removed` from the session.
+    pub(super) fn renew(
+        &mut self,
+        renewal: &Renewal,
+        by_grant: Vec<GroupName>,
+        removed: BTreeSet<GroupName>,
+    ) {
         let timer = self.timer();
+        let mut removals = self.details_mut().removals.take();
+        if !removed.is_empty() {
+            add_removals(removals.get_or_insert_default(), removed);
+        }
         let stored = TokenCheckpoint {
             token: renewal.token,
             groups: renewal.groups.as_slice().into(),
@@ -235,16 +277,26 @@ impl TokenState {
             by_grant,
             state_renewals: self.details().state_renewals,
             is_flagged: false,
+            removals,
         };
         *self = Self::from_stored(self.user, stored);
         self.set_timer(timer);
     }
 
-    /// Returns the approximate memory of the groups that the token names, in bytes.
+    /// Returns the approximate memory of all lists of groups, in bytes.
     #[inline]
     pub fn memory_bytes(&self) -> usize {
         named_groups_bytes(self.first_group.as_slice()) + self.details().groups_bytes
     }
+}
+
+fn add_removals(removals: &mut Removals, removed: BTreeSet<GroupName>) {
+    removals.count = removals.count.wrapping_add(removed.len() as u32);
+    let groups = &mut removals.last_groups;
+    groups.extend(removed);
+    let excess = groups.len().saturating_sub(REMOVED_GROUPS_MAX);
+    groups.drain(..excess);
+    groups.shrink_to_fit();
 }
 
 /// Returns the approximate memory that a session needs to remember the groups that its token names, in bytes.

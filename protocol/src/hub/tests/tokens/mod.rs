@@ -3,6 +3,7 @@
 mod costs;
 mod expiry;
 mod flag;
+mod removals;
 mod renewals;
 mod revocations;
 
@@ -76,6 +77,15 @@ impl World {
 
     /// Requests a resume that names `token`, without storing any append.
     fn request_renewal(&mut self, client: &Client, token: NewToken) -> OpenId {
+        self.request_renewal_with(client, token, None)
+    }
+
+    fn request_renewal_with(
+        &mut self,
+        client: &Client,
+        token: NewToken,
+        seen_removals: Option<u32>,
+    ) -> OpenId {
         let open_id = OpenId(self.next_id());
         self.handle(Input::Resume(ResumeRequest {
             open_id,
@@ -85,6 +95,7 @@ impl World {
             has_waited: true,
             options: ResumeOptions {
                 token_id: Some(token.token.id),
+                seen_removals,
                 ..ResumeOptions::default()
             },
             new_token: Some(Box::new(token)),

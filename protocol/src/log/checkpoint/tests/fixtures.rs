@@ -50,6 +50,7 @@ fn the_encoding_of_chunks_is_stable() {
         ("bare", ChunkCheckpoint::default()),
         ("tombstones", chunk_with_tombstones()),
         ("flagged", chunk_with_flag()),
+        ("removals", chunk_with_removals()),
     ];
     check(
         "chunks.txt",
@@ -64,6 +65,15 @@ fn chunk_with_flag() -> ChunkCheckpoint {
     let token = &mut chunk.sessions[0].token;
     token.state_renewals = 3;
     token.is_flagged = true;
+    chunk
+}
+
+fn chunk_with_removals() -> ChunkCheckpoint {
+    let mut chunk = chunk();
+    chunk.sessions[0].token.removals = Some(crate::log::Removals {
+        count: 2,
+        last_groups: vec![group("taken")],
+    });
     chunk
 }
 
@@ -509,6 +519,7 @@ fn session() -> SessionCheckpoint {
             by_grant: vec![group("g")],
             state_renewals: 0,
             is_flagged: false,
+            removals: None,
         },
         sequence_ids: SequenceIdGenerator {
             last: 9,

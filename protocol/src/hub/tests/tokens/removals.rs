@@ -1,0 +1,65 @@
+//! A client that has missed the answer to a renewal is told which groups were taken away for a while.
+
+use super::*;
+
+/// Returns the `renewed` of a resume whose client has seen `seen` removals.
+fn answer(world: &mut World, client: &Client, token: NewToken, seen: u32) -> String {
+    let open_id = world.request_renewal_with(client, token, Some(seen));
+    world.commit_all();
+    let attachment = world.open_results.remove(&open_id).unwrap().unwrap();
+    let id = client.id.clone();
+    world.read_texts(&Client { id, attachment }).remove(0)
+}
+
+fn with_groups(issued_at: u64, groups: &[&str]) -> NewToken {
+    naming(groups, token(issued_at, &[]))
+}
+
+#[test]
+fn only_the_groups_that_were_taken_and_given_back_are_interrupted() {
+    for restart in RESTARTS {
+        let mut world = World::new();
+        let ann = world.open_ann(with_groups(1, &["a", "b", "c", "d"]));
+        world.renew(&ann, with_groups(2, &["b", "c", "d"]));
+        world.renew(&ann, with_groups(3, &["c", "d"]));
+        restart(&mut world);
+        for (seen, expected) in [
+            (0, "renewed [a b c] interrupted [a b]"),
+            (1, "renewed [a b c] interrupted [b]"),
+            (2, "renewed [a b c]"),
+            (3, "renewed [a b c]"),
+        ] {
+            let last = with_groups(4, &["a", "b", "c"]);
+            assert_eq!(answer(&mut world, &ann, last, seen), expected);
+        }
+    }
+}
+
+#[test]
+fn beyond_100_unseen_removals_every_group_is_interrupted() {
+    let names = Vec::from_iter((0..101).map(|number| format!("g{number}")));
+    let mut groups = Vec::from_iter(names.iter().map(String::as_str));
+    groups.push("kept");
+    let mut config = settings();
+    config.groups_per_session_max = groups.len();
+    let mut world = World::with_config(config, usize::MAX / 4);
+    let ann = world.open_ann(with_groups(1, &groups));
+    for (seen, expected) in [
+        (0, "renewed [kept] interrupted [kept]"),
+        (1, "renewed [kept]"),
+    ] {
+        let last = with_groups(2, &["kept"]);
+        assert_eq!(answer(&mut world, &ann, last, seen), expected);
+    }
+}
+
+#[test]
+fn a_group_counts_if_the_next_token_that_names_it_joins_it_anew() {
+    let mut world = World::new();
+    let ann = world.open_ann(with_groups(1, &["a", "b"]));
+    let removal = Action::remove(to_group("a"), vec![group("a")]);
+    world.execute(removal).unwrap();
+    world.renew(&ann, token(2, &[JOIN]));
+    let renewed = answer(&mut world, &ann, with_groups(3, &["a", "b"]), 0);
+    assert_eq!(renewed, "renewed [a b] interrupted [a]");
+}
