@@ -45,9 +45,8 @@ impl Dispatcher<'_> {
 
     /// Runs the reactions to a record that need to see the sessions as they were before it:
     ///
-    /// * If the record shows that another gateway has executed a request of a session, closes that session's
-    ///   unconfirmed socket on this gateway. The requests that wait on the socket may be older, and must not
-    ///   be executed after the newer one.
+    /// * If the record shows that another gateway has executed a request of a session, or has renewed it, closes
+    ///   that session's unconfirmed socket on this gateway.
     /// * Notes whether this boot has now started, become the leader, resigned or been declared gone.
     /// * Passes the record to the features.
     pub fn before_apply(&mut self, validated: &ValidatedRecord) {

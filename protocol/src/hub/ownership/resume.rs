@@ -342,21 +342,28 @@ pub fn on_attachment_resolved(
     }
 }
 
-/// Closes this gateway's unconfirmed socket if the record shows that another gateway, as holder and owner,
-/// has executed a request of the session. The requests that wait here may be older, and must not execute
-/// after that one.
+/// Closes this gateway's unconfirmed socket if the record shows that another gateway has done one of these:
+///
+/// * It has executed a request of the session, as holder and owner. The requests that wait here may be older, and must
+///   not execute after that one.
+/// * It has renewed the session. This socket was then told the groups of the previous token.
 pub fn detach_if_superseded(ctx: &mut LiveContext, validated: &ValidatedRecord) {
     let author = validated.record.key.append.boot;
-    if let Some(key) = validated.session
-        && author != ctx.boot
-        && validated.takes_effect()
-        && ctx.handoffs.is_attaching(&ctx.sessions[key])
-        && ctx.sessions[key].ownership.is_held_and_owned_by(author)
-        && !matches!(
-            validated.record.body,
-            Body::Cluster(ClusterRecord::Attached { .. })
-        )
-    {
+    let Some(key) = validated.session else {
+        return;
+    };
+    if author == ctx.boot || !validated.takes_effect() {
+        return;
+    }
+    let session = &ctx.sessions[key];
+    if !ctx.handoffs.is_attaching(session) {
+        return;
+    }
+    let is_superseded = match &validated.record.body {
+        Body::Cluster(ClusterRecord::Attached { renewal, .. }) => renewal.is_some(),
+        _ => session.ownership.is_held_and_owned_by(author),
+    };
+    if is_superseded {
         drop_socket(ctx, key);
     }
 }

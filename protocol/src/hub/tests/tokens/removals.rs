@@ -63,3 +63,22 @@ fn a_group_counts_if_the_next_token_that_names_it_joins_it_anew() {
     let renewed = answer(&mut world, &ann, with_groups(3, &["a", "b"]), 0);
     assert_eq!(renewed, "renewed [a b] interrupted [a]");
 }
+
+#[test]
+fn a_lagging_holder_drops_the_socket_that_it_has_told_the_groups_of_an_older_token() {
+    let mut cluster = Cluster::new(2);
+    let ann = cluster.open_with(A, session_with("ann", with_groups(1, &["a"])));
+    cluster[B].request_renewal(&ann, with_groups(2, &[]));
+    cluster.store_next_append(B);
+
+    let open_id = cluster[A].request_renewal_with(&ann, with_groups(1, &["a"]), Some(0));
+    let stale = cluster.take_resumed_client(A, &ann, open_id);
+    assert_eq!(cluster[A].read_texts(&stale), ["renewed [a]"]);
+    cluster.commit_all();
+    assert!(!stale.attachment.outbox.lock().is_attached());
+
+    let open_id = cluster[A].request_renewal_with(&ann, with_groups(1, &["a"]), Some(0));
+    cluster.commit_all();
+    let ann = cluster.take_resumed_client(A, &ann, open_id);
+    assert_eq!(cluster[A].read_texts(&ann), ["renewed [a] interrupted [a]"]);
+}
