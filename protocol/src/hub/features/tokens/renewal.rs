@@ -193,7 +193,8 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
             losses.check(&session, group);
         }
     }
-    // This is stored, so it must not include what `skip_messages` finds: the outbox differs among gateways.
+    // These are stored, so they must not include what `skip_messages` finds: the outbox differs among gateways.
+    let by_grant = Vec::from_iter(losses.by_grant.iter().cloned());
     let removed = removed_groups(&session, &losses);
     if may_lose {
         losses.skip_messages(&session);
@@ -201,7 +202,6 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
             session.leave(group);
         }
     }
-    let by_grant = Vec::from_iter(losses.by_grant);
     let steps = losses.steps;
 
     let mut joined = renewal.groups.clone();

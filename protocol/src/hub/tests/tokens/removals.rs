@@ -1,6 +1,7 @@
 //! A client that has missed the answer to a renewal is told which groups were taken away for a while.
 
 use super::*;
+use crate::log::Permission;
 
 /// Returns the `renewed` of a resume whose client has seen `seen` removals.
 fn answer(world: &mut World, client: &Client, token: NewToken, seen: u32) -> String {
@@ -81,4 +82,31 @@ fn a_lagging_holder_drops_the_socket_that_it_has_told_the_groups_of_an_older_tok
     cluster.commit_all();
     let ann = cluster.take_resumed_client(A, &ann, open_id);
     assert_eq!(cluster[A].read_texts(&ann), ["renewed [a] interrupted [a]"]);
+}
+
+#[test]
+fn what_a_renewal_stores_does_not_depend_on_the_messages_that_wait_on_a_gateway() {
+    for has_grant in [false, true] {
+        let mut cluster = Cluster::new(2);
+        let ann = cluster.open_with(A, session_with("ann", token(1, &[JOIN_A])));
+        if has_grant {
+            cluster[A].change_rule("ann", Permission::JoinLeaveGroup, "a", true);
+        }
+        cluster[A].send(&ann, [join(1, "a")]);
+        cluster.commit_all();
+        let send = send_action(to_group("a"), "a1");
+        cluster.execute(A, send).unwrap();
+        cluster[A].send(&ann, [leave(2, "a")]);
+        cluster.commit_all();
+        cluster[A].read_frames(&ann);
+        cluster[A].send(&ann, [acknowledge(1)]);
+        assert_eq!(cluster[A].outbox_of("ann"), NOTHING);
+        assert_eq!(cluster[B].outbox_of("ann"), ["a1"]);
+
+        cluster[A].request_renewal(&ann, token(2, &[]));
+        cluster.commit_all();
+        cluster.wait_ms(2_000);
+        cluster.commit_all();
+        cluster.expect_equal_folds();
+    }
 }
