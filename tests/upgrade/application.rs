@@ -170,6 +170,7 @@ impl Application {
         let audience = format!("http://{}/client/hubs/{}", self.address, self.hub);
         let token = self.dated(token).sign(&audience);
         let connector = self.handshake().query("oncewire_token", &token);
+        let connector = connector.query("oncewire_removals", "0");
         connector.resume(&identity(notes, user)).await
     }
 

@@ -32,6 +32,7 @@ pub async fn read(application: &Application, notes: &HubNotes, handler: &Handler
     find_gaps(application, notes).await;
     renew_suspended_session(application, notes).await;
     use_renewed_state(application, notes, handler).await;
+    regain_taken_group(application, notes).await;
     continue_lines(application, notes).await;
 
     let audit = application.get("audit").await;
@@ -387,6 +388,13 @@ async fn use_renewed_state(application: &Application, notes: &HubNotes, handler:
     assert_eq!(outcome(&mut eve, event).await, "ok");
     let call = json!({"name": "eve recall", "state": STATE});
     handler.wait_for(application.hub, call).await;
+}
+
+async fn regain_taken_group(application: &Application, notes: &HubNotes) {
+    let token = Token::user("eve").groups(&["renewed", "taken"]);
+    let mut eve = application.resume_with(notes, "eve", token).await;
+    let renewed = skip_to(&mut eve, json!({"event": "renewed"})).await;
+    assert_eq!(renewed["interrupted"], json!(["taken"]));
 }
 
 /// The purged job never runs, and the held ones come in order.

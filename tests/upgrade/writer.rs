@@ -250,7 +250,9 @@ impl Story {
         self.call("DELETE", "users/cat/groups/removed").await;
         cat.cut();
 
-        self.open("eve", Token::user("eve")).await.cut();
+        self.open("eve", Token::user("eve").group("taken"))
+            .await
+            .cut();
         self.notes.revoked_token_time = self.application.started_at - 60;
         let token = Token::user("dan").group("kept");
         let token = token.claim("iat", json!(self.notes.revoked_token_time));
