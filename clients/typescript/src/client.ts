@@ -583,7 +583,6 @@ export class OncewireClient {
 
     const url = this.#urls.latest;
     this.#session.restore(stored, url);
-    this.#renewal.restore(stored);
     if (url) this.#renewal.offer(url);
     const hasSession = this.#session.current !== undefined;
     this.#inbox.restore(stored, hasSession);
@@ -897,12 +896,14 @@ export class OncewireClient {
   }
 
   #newRenewal(): Renewal {
-    return new Renewal(this.#journal, {
+    return new Renewal({
       askForUrl: () => this.#urls.ask(),
       swap: () => this.#connection.swap(),
       nextRequestId: () => this.#requests.nextId,
-      onRenewed: (url, groups, named, interrupted) => {
+      onRenewed: (url, frame, named) => {
+        const { groups = [], removals, interrupted = [] } = frame;
         this.#session.claim(url);
+        this.#session.noteRemovals(removals);
         const lost = this.#groups.onRenewed(groups, named, interrupted);
         this.#events.emit("renewed", { groups, lost });
       },

@@ -2,7 +2,6 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { after, describe, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 
 import { build } from "esbuild";
@@ -207,9 +206,7 @@ describe("a lost renewed", { concurrency: true }, () => {
     const groups = ["kept.taken", "kept.untouched"];
     const store = memoryStore();
     const written = new Map();
-    // A slow store shows whether the handshake waits for it.
     store.write = async (changes) => {
-      await sleep(100);
       for (const [key, value] of changes) written.set(key, value);
     };
     const acknowledge = "processed";
@@ -233,20 +230,33 @@ describe("a lost renewed", { concurrency: true }, () => {
     }
   });
 
-  test("is a gap if a connect handler has taken the group away", async (t) => {
+  test("is a gap if a connect handler has taken the group away, also if each token names it", async (t) => {
     const grant = (rights) =>
       application.answer("handled", "connect", accept(rights));
-    const all = { roles: [JOIN], groups: ["given"] };
-    grant(all);
-    const scene = await signIn(t, { roles: [SEND] }, { hubName: "handled" });
-    const handle = await open(scene.client, "given");
-    await takeAndGiveBack(
-      scene,
-      "given",
-      () => grant({ roles: [SEND] }),
-      () => grant(all),
-    );
-    assert.deepEqual([await handle.got(3), handle.gaps], [[3], 1]);
+    const all = { roles: [JOIN], groups: ["given", "staying"] };
+    for (const groups of [[], ["given"]]) {
+      grant(all);
+      const claims = { roles: [SEND], groups };
+      const scene = await signIn(t, claims, { hubName: "handled" });
+      const handle = await open(scene.client, "given");
+      await takeAndGiveBack(
+        scene,
+        "given",
+        () => grant({ roles: [SEND], groups: ["staying"] }),
+        () => grant(all),
+      );
+      assert.deepEqual([await handle.got(3), handle.gaps], [[3], 1]);
+    }
+  });
+
+  test("is no gap if revocations have taken nothing away", async (t) => {
+    const scene = await signIn(t, { roles: [JOIN] });
+    const handle = await open(scene.client, "unchanged");
+    await scene.loseRenewedAfter(scene.revoke);
+    await scene.revoke();
+    await scene.renewAfter(() => scene.relay.mend());
+    await scene.send("unchanged", 1);
+    assert.deepEqual([await handle.got(1), handle.gaps], [[1], 0]);
   });
 
   test("does not let rewind_on_join repeat messages", async (t) => {

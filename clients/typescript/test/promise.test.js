@@ -64,6 +64,16 @@ const REJECTED = {
   "a message that was stored twice": [/published twice/, [read(3), sent(3)[1]]],
   "an echo": [/noEcho/, [LOSS, read(3, { noEcho: true })]],
   "a gap in one session": [/without a cause/, [GAP], PLAIN],
+  "a gap after a revocation that changes no right": [
+    /without a cause/,
+    [{ event: "rights" }, GAP],
+    PLAIN,
+  ],
+  "a gap after a change of another group's rights": [
+    /without a cause/,
+    [{ event: "rights", group: "other" }, GAP],
+    PLAIN,
+  ],
   "a gap that history could fill": [
     /without a cause/,
     [LOSS, sent(3), sent(4), GAP, read(5)],

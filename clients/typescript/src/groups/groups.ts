@@ -286,8 +286,8 @@ export class Groups {
   }
 
   /**
-   * See `RenewalOwner.onRenewed`. Returns the groups that the application has
-   * lost.
+   * See `RenewedFrame` and `RenewalOwner.onRenewed`. Returns the groups that
+   * the application has lost.
    */
   onRenewed(
     groups: string[],

@@ -32,7 +32,7 @@ import {
 export const CODECS = { json: jsonCodec, protobuf: protobufCodec };
 
 export const URL_IS_LATE = "getUrl did not answer in time";
-export const NOT_ACCEPTED = "the gateway did not accept the connection in time";
+const NOT_ACCEPTED = "the gateway did not accept the connection in time";
 const UNREACHABLE = "the gateway can't be reached";
 
 /**

@@ -4,15 +4,12 @@
  * socket is swapped for that. `RenewalSchedule` says when to ask for one.
  */
 import { type Deferred, deferred } from "../base/async.js";
-import type { Journal, Stored } from "../stores/journal.js";
-import type { Downstream } from "../wire/frames.js";
+import type { Downstream, RenewedFrame } from "../wire/frames.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "../wire/socket.js";
 import type { ClientUrl } from "./client_url.js";
-import { NOT_ACCEPTED, type SocketEnd } from "./connection.js";
+import type { SocketEnd } from "./connection.js";
 import { RenewalSchedule } from "./renewal_schedule.js";
-import { StrayTokens } from "./stray_tokens.js";
 import { isDoubtful } from "./token_route.js";
-import { UnansweredTokens } from "./unanswered_tokens.js";
 
 export interface RenewalOwner {
   /** Calls `getUrl`, and passes its result to `offer`. */
@@ -22,16 +19,10 @@ export interface RenewalOwner {
   /** The id that the next request will get. */
   nextRequestId(): number;
   /**
-   * The session has the token of `url`, and is in `groups`. `named` are the
-   * groups that this token names and the previous one did not. It may have been
-   * out of the `interrupted` ones since the last `renewed`.
+   * The session has the token of `url`. `named` are the groups that this token
+   * names and the previous one did not.
    */
-  onRenewed(
-    url: ClientUrl,
-    groups: string[],
-    named: string[],
-    interrupted: string[],
-  ): void;
+  onRenewed(url: ClientUrl, frame: RenewedFrame, named: string[]): void;
   /** The gateway keeps refusing the tokens that `getUrl` returns. */
   onRefused(reason: string): void;
   onError(error: Error): void;
@@ -50,8 +41,6 @@ export class Renewal {
   #offered: ClientUrl | undefined;
   /** The URL whose token the latest resume has named. */
   #named: ClientUrl | undefined;
-  #strays = new StrayTokens();
-  readonly #unanswered: UnansweredTokens;
   /** The groups of the latest `renewed`. */
   #groups: string[] | undefined;
   /** True if a resume got no `renewed`, as from Azure's service. */
@@ -62,8 +51,7 @@ export class Renewal {
   #refusals = 0;
   #swapped: Deferred<boolean> | undefined;
 
-  constructor(journal: Journal, owner: RenewalOwner) {
-    this.#unanswered = new UnansweredTokens(journal);
+  constructor(owner: RenewalOwner) {
     this.#owner = owner;
     this.#schedule = new RenewalSchedule({
       isReady: () => this.#socket === "ready",
@@ -81,10 +69,6 @@ export class Renewal {
   /** True if a resume must wait for `getUrl`. */
   get needsUrl(): boolean {
     return !this.#offered && !this.#isUsable;
-  }
-
-  restore(stored: Stored): void {
-    this.#unanswered.restore(stored);
   }
 
   start(): void {
@@ -111,21 +95,14 @@ export class Renewal {
   /**
    * Returns the token for a resume that follows this many failed ones. A new
    * token needs the `connect` handler, which may be down, so every second
-   * attempt makes do with the session's own. Only a new one waits
-   * for the store.
+   * attempt makes do with the session's own.
    */
-  async nameToken(failures: number): Promise<string | undefined> {
+  nameToken(failures: number): string | undefined {
     this.#followsOutage = failures > 0;
     const keepsToken = this.#isUsable && failures % 2 === 1;
     const offered = keepsToken ? undefined : this.#offered;
-    const named = offered ?? this.#accepted;
-    this.#named = named;
-    if (named) this.#strays.onNamed(named);
-    if (offered?.token) {
-      const followsRevocation = this.#accepted !== undefined && !this.#isUsable;
-      await this.#unanswered.add(offered, followsRevocation);
-    }
-    return named?.token;
+    this.#named = offered ?? this.#accepted;
+    return this.#named?.token;
   }
 
   /**
@@ -144,7 +121,6 @@ export class Renewal {
   /** `url` has opened a new session. */
   onSession(url: ClientUrl): void {
     this.#offered = undefined;
-    this.#strays = new StrayTokens();
     this.#accept(url, undefined);
   }
 
@@ -161,19 +137,8 @@ export class Renewal {
       const { groups = [] } = frame;
       const before = this.#accepted?.groups ?? [];
       const named = url.groups.filter((group) => !before.includes(group));
-      const takenByStrays = this.#strays.onRenewed(
-        this.#accepted,
-        url,
-        groups,
-        !this.#isUsable,
-      );
-      const interrupted = groups.filter(
-        (group) =>
-          takenByStrays.includes(group) ||
-          this.#unanswered.mayHaveTaken(group, url),
-      );
       this.#accept(url, groups);
-      this.#owner.onRenewed(url, groups, named, interrupted);
+      this.#owner.onRenewed(url, frame, named);
     }
   }
 
@@ -181,8 +146,6 @@ export class Renewal {
   onEnd(end: SocketEnd): void {
     const wasReady = this.#socket === "ready";
     this.#socket = "none";
-    if (wasReady) this.#strays.onSocketEnd();
-    else this.#onUnanswered(end);
     if (!end.hasSuccessor) this.#swapped?.resolve(false);
     if (end.code !== CLOSE_TOKEN_REFUSED) return;
     if (wasReady) this.#isUsable = false;
@@ -190,9 +153,7 @@ export class Renewal {
   }
 
   /** The second socket has ended, and the first still has the session. */
-  onSwapFailed(end: SocketEnd): void {
-    const { code, reason } = end;
-    this.#onUnanswered(end);
+  onSwapFailed({ code, reason }: SocketEnd): void {
     this.#swapped?.resolve(false);
     if (code === CLOSE_TOKEN_REFUSED) {
       this.#onNamedRefused(reason);
@@ -218,7 +179,6 @@ export class Renewal {
     if (url === this.#offered) this.#offered = undefined;
     this.#socket = "ready";
     this.#accepted = url;
-    this.#unanswered.clear();
     this.#isUsable = true;
     this.#groups = groups;
     this.#isIgnored = isIgnored;
@@ -226,13 +186,6 @@ export class Renewal {
     this.#swapped?.resolve(true);
     this.#schedule.onReady(url, this.#followsOutage);
     this.#followsOutage = false;
-  }
-
-  /** A resume has ended without `renewed`. */
-  #onUnanswered({ code, reason }: SocketEnd): void {
-    if (!this.#named) return;
-    if (code === CLOSE_TOKEN_REFUSED) this.#strays.onRefused(this.#named);
-    if (reason === NOT_ACCEPTED) this.#strays.onGivenUp(this.#named);
   }
 
   #onNamedRefused(reason: string): void {

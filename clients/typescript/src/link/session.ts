@@ -45,6 +45,8 @@ export interface StoredSession extends SessionKeys {
   endpoint: string;
   readonly protocol: Protocol;
   readonly messageBytesMax?: number;
+  /** The `removals` of the last `renewed`. */
+  removals?: number;
   /**
    * The lost sessions whose requests this one has taken over, until the gateway
    * has forgotten their tombstones. See `forgetPredecessors`.
@@ -233,6 +235,17 @@ export class Session {
     const session = this.#current;
     if (!session || session.endpoint === endpoint) return;
     session.endpoint = endpoint;
+    this.#set(session);
+  }
+
+  /**
+   * Notes the count of a `renewed`. Its interruptions must be handled in the
+   * same step, because the gateway won't name them again.
+   */
+  noteRemovals(removals: number | undefined): void {
+    const session = this.#current;
+    if (!session || session.removals === removals) return;
+    session.removals = removals;
     this.#set(session);
   }
 

@@ -202,10 +202,11 @@ export class Urls {
       await within(this.#settings.responseTimeoutMs, this.#fetch());
     }
     if (attempt !== this.#attempts) throw new Error(URL_IS_LATE);
-    const token = await this.#renewal.nameToken(failures);
+    const token = this.#renewal.nameToken(failures);
     const { storedId, receivedId } = this.#owner.sequenceIds();
     return withParameters(resumeUrlOf(session), {
       oncewire_token: token,
+      oncewire_removals: session.removals ?? 0,
       oncewire_sequence: storedId,
       // It lets the gateway notice that its log was rolled back. New messages
       // would otherwise be dropped here as redeliveries.

@@ -166,6 +166,21 @@ export type StreamFrame =
     }
   | { type: "streamClosed"; streamId: string; error?: ErrorDetail };
 
+/** The answer to a resume that names a token. */
+export interface RenewedFrame {
+  type: "system";
+  event: "renewed";
+  /** All groups that the session is in. */
+  groups?: string[];
+  /** The number of groups that renewals have taken from the session. */
+  removals?: number;
+  /**
+   * The groups that the session may have been out of since it had the count in
+   * the resume's `oncewire_removals`.
+   */
+  interrupted?: string[];
+}
+
 /** A frame from the gateway. */
 export type Downstream =
   | MessageFrame
@@ -173,7 +188,7 @@ export type Downstream =
   | StreamFrame
   | { type: "system"; event: "disconnected"; message?: string }
   | ({ type: "system"; event: "ended" } & Tombstone)
-  | { type: "system"; event: "renewed"; groups?: string[] }
+  | RenewedFrame
   | {
       type: "system";
       event: "unsubscribed";

@@ -167,7 +167,14 @@ const SYSTEM: Schema = {
   ],
   2: ["disconnected", { 2: string("message") }],
   1001: ["unsubscribed", { 1: subscription, 2: error }],
-  1002: ["renewed", { 1: ["groups", "strings"] }],
+  1002: [
+    "renewed",
+    {
+      1: ["groups", "strings"],
+      2: integer("removals"),
+      3: ["interrupted", "strings"],
+    },
+  ],
   1003: ["ended", { 1: integer("knownFrom"), 2: ["executed", "ranges"] }],
 };
 

@@ -83,22 +83,12 @@ export class ConsumerWorld extends World {
     this.note("the consumer starts");
     const process = { isStopping: false, isDead: false };
     this.#process = process;
-    let urlCount = 0;
-    let isRenewed = false;
-    const getUrl = () => {
-      // A new process can't tell whether a revocation has come between two tokens.
-      if (++urlCount > 1 && !isRenewed) this.record({ event: "rights" });
-      return this.route.getUrl();
-    };
     const client = this.newClient({
-      getUrl,
       store: this.#storeOf(process),
       acknowledge: "processed",
       watermark: () => this.#watermark,
       isAlive: () => !process.isDead,
     });
-    client.on("renewed", () => (isRenewed = true));
-    client.on("connected", ({ resumed }) => (isRenewed ||= !resumed));
     process.started = client.start();
     const killed = new Promise((resolve) => (process.onKilled = resolve));
     const ended = Promise.race([this.#run(client, process), killed]);

@@ -12,7 +12,7 @@
  * | `send` | `id`, `group`, `noEcho`?, `partial`?, `optional`? | before anybody sends a message |
  * | `logged` | `id` | when a member of all groups, whose session is never lost, gets the message |
  * | `sessionEnd` | | before the test ends the client's session, closes the client, or lets the session expire |
- * | `rights` | `group`? | before the client's access to the group changes, or without one, before a revocation |
+ * | `rights` | `group`? | before the client's access to the group changes. Without one it is a revocation, which excuses no gap |
  * | `settled` | | when all faults have ended, and each reader has got a message that was sent after that |
  * | `open` | `reader`, `group`, `handle`?, `rewind`? | before the reader's first event |
  * | `ready` | `reader` | when its join has succeeded, or its token has put it into the group |
@@ -53,7 +53,6 @@ class Run {
   log = [];
   sessionEnds = [];
   settlings = [];
-  rightsAt = Infinity;
   violations = [];
 
   constructor(events) {
@@ -79,7 +78,7 @@ class Run {
         return this.sessionEnds.push(time);
       case "rights":
         if (fields.group) group().rightsAt = Math.min(group().rightsAt, time);
-        return (this.rightsAt = Math.min(this.rightsAt, time));
+        return undefined;
       case "settled":
         return this.settlings.push(time);
       case "open":
@@ -190,8 +189,6 @@ function causeOf(reader, time, run) {
   const { group } = reader;
   if (reader.handle && time < readyAt(reader)) return "its first rewind";
   if (group.rightsAt < time) return "a change of its rights";
-  // If the answer to a renewal is lost, only the groups that its token names are known to be kept.
-  if (run.rightsAt < time && !group.inToken) return "a renewal in doubt";
 
   const settledAt = run.settlings.findLast((other) => other < time) ?? -1;
   const lostAt = run.sessionEnds.find((other) => other > settledAt);
