@@ -276,6 +276,34 @@ def test_an_unanswered_renewal_may_have_taken_a_group_away(device, relay, admin)
     assert rest_of(device.connect().group("room.a"), admin, "room.a") == [1]
 
 
+def test_an_unanswered_renewal_is_a_gap_only_in_the_group_that_it_took_away(
+    device, relay, admin
+):
+    device.claims |= {"roles": [SEND], "groups": ["plain", "other"]}
+    with device.start() as client:
+        joined(client.group("plain"))
+        joined(client.group("other"))
+    relay.lose("system", "pong")
+    device.claims["groups"] = ["plain"]
+    with device.start():
+        until(lambda: any(frame.get("groups") == ["plain"] for frame in relay.frames))
+    send(admin, "plain", 1)
+    send(admin, "other", 1)
+    device.claims["groups"] = ["plain", "other"]
+    relay.heal()
+    with device.connect() as client:
+        kept = client.group("plain")
+        assert (rest_of(kept, admin, "plain"), kept.gaps) == ([1], 0)
+        taken = client.group("other")
+        assert (rest_of(taken, admin, "other"), taken.gaps) == ([], 1)
+    client = device.connect()
+    client.publish("elsewhere", "after the answer to the resume")
+    taken = client.group("other")
+    # The message in hand comes again, and a gap would follow it.
+    send(admin, "other", 2)
+    assert (read(taken, 2), taken.gaps) == (["end", 2], 0)
+
+
 def test_a_late_resume_may_have_taken_a_group_away(device, relay, admin):
     device.claims |= {"roles": [SEND], "groups": ["room.a"]}
     with device.start() as client:

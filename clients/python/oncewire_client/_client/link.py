@@ -13,7 +13,7 @@ from .._message import from_json
 from .answer import log_later
 from .engine import Engine
 from .socket import PING, RESPONSE_TICKS, Socket, Watchdog, dial
-from .wire import ClientUrl, Frame, backoff, digest
+from .wire import ClientUrl, Frame, backoff
 
 CLOSE_NORMAL = 1000
 CLOSE_FOR_BAD_FRAME = (1007, 1009)
@@ -47,7 +47,6 @@ class Link:
         self._url: ClientUrl | None = None
         """The URL for the next resume, unless its token was refused."""
         self._url_calls: set[asyncio.Future[object]] = set()
-        self._is_revoked = False
         self._tombstone: Frame | None = None
         self._has_asked_for_tombstone = False
         self._failures = 0
@@ -81,11 +80,7 @@ class Link:
             responses = CONNECT_RESPONSES
             await self._forget_predecessor(url)
         address = await self._engine.call(lambda: session.address(url))
-        try:
-            socket = await dial(address, responses * self._response_seconds)
-        except TimeoutError:
-            session.on_dial_timeout(url)
-            raise
+        socket = await dial(address, responses * self._response_seconds)
         code = None
         try:
             code = await self._serve(socket, url)
@@ -136,7 +131,6 @@ class Link:
                     self._tombstone = frame
                 elif frame.get("event") != "disconnected":
                     self._has_asked_for_tombstone = False
-                    self._is_revoked = False
                     on_frame = self._session.on_frame
                     self._engine.post(functools.partial(on_frame, url, frame, encoded))
                 batch_bytes += len(encoded)
@@ -206,7 +200,6 @@ class Link:
     def _on_close(self, code: int | None) -> None:
         log_later(logging.INFO, "The socket has closed with the code %s", code)
         if code == CLOSE_TOKEN_REFUSED:
-            self._is_revoked = True
             self._on_refusal("the token is revoked or has expired")
         elif code == CLOSE_SESSION_ENDED and self._session.can_resume:
             # A socket that is open when its session ends gets 1008 without the
@@ -254,9 +247,6 @@ class Link:
             self._report(f"get_url has failed with {type(error).__name__}: {error}")
             return None
         await self._engine.call(lambda: self._session.check_owner(url))
-        if self._is_revoked and self._session.can_resume:
-            # A `connect` handler may now give other rights for the same claims.
-            url.rights = digest(url.token)
         return url
 
     async def _ask_source(self, seconds: float) -> ClientUrl:

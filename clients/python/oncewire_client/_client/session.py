@@ -4,7 +4,6 @@ waits or touches the network.
 
 import logging
 import secrets
-import time
 from dataclasses import dataclass
 
 from .._errors import AccessDenied
@@ -19,8 +18,6 @@ from .wire import ClientUrl, Frame
 # Each run skips at least this many ack ids. If the store is an older copy, the next ids
 # are already used, and the gateway could take a new message for a duplicate.
 RESTART_ID_GAP = 2**24
-# How long a resume that has timed out may still reach the gateway with its token.
-LATE_SECONDS = 120
 
 
 @dataclass
@@ -41,18 +38,16 @@ class State:
     ack_id: int = 0
     sequence_id: int = 0
     frame_bytes_max: int = 1024 * 1024
-    rights: str | None = None
-    """The `ClientUrl.rights` of the last token that was sent to the gateway."""
-    rights_changes: int = 0
-    """How often `rights` has changed since the gateway last answered with `renewed`."""
+    removals: int = 0
+    """The `removals` of the last `renewed`. With it, the gateway can tell which groups a
+    token has taken away for a while, if the answer to that token was lost.
+    """
 
 
 class Session:
     def __init__(self, store: Store, queue_max: int) -> None:
         self._store = store
         self._queue_max = queue_max
-        self._late_rights: dict[str, float] = {}
-        """The rights of resumes that have timed out, and until when they may arrive."""
         self.load()
 
     def load(self) -> None:
@@ -91,15 +86,10 @@ class Session:
                 oncewire_tombstone="on",
                 oncewire_limits="on",
             )
-        for rights, deadline in list(self._late_rights.items()):
-            if time.monotonic() < deadline:
-                self._note_rights(rights)
-            else:
-                del self._late_rights[rights]
-        self._note_rights(url.rights)
         return url.with_parameters(
             **(self.state.keys or {}),
             oncewire_token=url.token,
+            oncewire_removals=self.state.removals,
             oncewire_sequence=self.state.sequence_id,
             oncewire_received=self.state.sequence_id,
             oncewire_order="strict",
@@ -108,10 +98,6 @@ class Session:
             # This removes a rewind that the application has put into its URL.
             oncewire_rewind=None,
         )
-
-    def on_dial_timeout(self, url: ClientUrl) -> None:
-        if self.can_resume:
-            self._late_rights[url.rights] = time.monotonic() + LATE_SECONDS
 
     def on_frame(self, url: ClientUrl, frame: Frame, encoded: bytes) -> None:
         match frame["type"], frame.get("event"):
@@ -122,7 +108,7 @@ class Session:
             case "system", "connected" if not self.can_resume:
                 self._on_connected(url, frame)
             case "system", "renewed":
-                self._on_renewed(url, set(frame.get("groups", [])))
+                self._on_renewed(url, frame)
         self.is_attached = self.can_resume
 
     def on_socket_end(self, is_for_bad_frame: bool) -> None:
@@ -134,7 +120,6 @@ class Session:
         """Keeps the keys, so that a restart can ask for the tombstone again."""
         log_later(logging.INFO, "The session %s is lost", self.connection_id)
         self.can_resume = False
-        self._late_rights.clear()
         self.outbox.on_session_lost(tombstone)
         # A restore begins a new epoch, and also deletes all tombstones.
         self.groups.on_session_lost(is_same_epoch=tombstone is not None)
@@ -177,7 +162,6 @@ class Session:
             },
             predecessor=lost.keys if self.outbox.window else None,
             frame_bytes_max=frame.get("messageBytesMax", lost.frame_bytes_max),
-            rights=url.rights,
         )
         self.can_resume = True
         self._owes_sequence_ack = False
@@ -186,16 +170,10 @@ class Session:
         if "position" in frame:
             self.groups.on_position(frame["position"])
 
-    def _note_rights(self, rights: str) -> None:
-        if rights != self.state.rights:
-            self.state.rights = rights
-            self.state.rights_changes += 1
-
-    def _on_renewed(self, url: ClientUrl, members: set[str]) -> None:
-        # With two changes, the first token may have taken any group away unnoticed,
-        # and the second may have given it back.
-        kept = members if self.state.rights_changes < 2 else set()
-        self.state.rights_changes = 0
+    def _on_renewed(self, url: ClientUrl, frame: Frame) -> None:
+        self.state.removals = frame.get("removals", 0)
+        members = set(frame.get("groups", []))
+        kept = members - set(frame.get("interrupted", []))
         self.groups.on_renewed(url.groups, members, kept)
 
     def _on_ack(self, ack: Frame) -> None:
