@@ -109,7 +109,8 @@ impl Story {
 
     /// The part on the second gateway.
     async fn end(&mut self) {
-        let token = Token::user("eve").group("renewed");
+        // Without a role, this token takes the group of the first one away.
+        let token = Token::bare().named("eve").group("renewed");
         self.application.renew(&self.notes, "eve", token).await;
         self.age_ack_ids().await;
 
