@@ -288,6 +288,7 @@ test("nothing is sent or acknowledged before it is stored", async (t) => {
     awps_connection_id: "c1",
     awps_reconnection_token: "secret",
     oncewire_token: "secret",
+    oncewire_removals: "0",
     oncewire_guard: "off",
   };
   assert.deepEqual(Object.fromEntries(peer.urls[1]), {
