@@ -483,6 +483,25 @@ test("a handle of a token's group counts a lost session, and ends if the next to
   await assert.rejects(within("the end", end), { code: "Forbidden" });
 });
 
+test("messages() is told if a new session's token no longer names its group", async (t) => {
+  for (const roles of [[], [JOIN]]) {
+    const groups = ["unlisted", "kept.unlisted"];
+    const scene = await signIn(t, { roles, groups });
+    const all = read(scene.client.messages());
+    await scene.send(groups[1], 1);
+    await all.got(1);
+    scene.claims.groups = [];
+    await scene.loseSession();
+    // The groups are no longer the client's, so this loss reports nothing.
+    await scene.loseSession();
+    const reports = scene.client.events.rejoined.map(
+      ({ group, complete, error }) => [group, complete, error?.code],
+    );
+    const expected = groups.map((group) => [group, false, "Forbidden"]);
+    assert.deepEqual(reports, expected);
+  }
+});
+
 test("a handle without history counts a lost session before its next message, if its token has a group with history", async (t) => {
   const groups = ["mixed", "kept.mixed"];
   const scene = await signIn(t, { roles: [JOIN], groups });

@@ -43,7 +43,8 @@ export interface Rejoined {
    */
   complete: boolean;
   /**
-   * Set if the gateway refused the join. The client is no longer in the group.
+   * Set if the gateway refused the join, or the new session's token does not
+   * name a group that the old one did. The client is no longer in the group.
    */
   error?: Error;
 }
@@ -600,6 +601,8 @@ export class Membership {
       this.#rejoined ??= { group: this.name, complete: true };
       const isFilled = isSameLog && session.filledGroups.has(this.name);
       if (!isFilled || !cursor.progress?.isExact) this.#noteGap(reader);
+    } else if (wasInToken && !this.#isInToken) {
+      this.#noteUnnamed(reader);
     }
 
     if (this.#isInToken && position && cursor.isReplacedAt(position)) {
@@ -625,6 +628,16 @@ export class Membership {
     } else if (!progress) {
       cursor.advanceTo(0);
     }
+  }
+
+  /** `messages()` was in the group by a token, and the new one does not name it. */
+  #noteUnnamed(reader: Reader): void {
+    this.#rejoined ??= { group: this.name, complete: false };
+    this.#noteGap(reader);
+    // A handle or a join may still get the session into the group.
+    if (this.hasHandles || this.#isJoining(reader)) return;
+    const message = "the new session's token does not name the group";
+    this.#rejoined.error = new RefusedError("Forbidden", message);
   }
 
   #noteGap(reader: Reader): void {
@@ -714,7 +727,7 @@ export class Membership {
     const key = MEMBERSHIP_KEY_PREFIX + this.name;
     const isUsed =
       this.#isForHandles || this.#readers.length > 0 || this.#joins.size > 0;
-    if (!isUsed) {
+    if (!isUsed && !this.#rejoined) {
       this.#context.onUnused(this.name);
       this.#context.journal.set(key, undefined);
       return;
