@@ -118,8 +118,10 @@ def test_a_session_that_a_rate_limit_has_ended_slows_the_next_one():
 @pytest.mark.parametrize("gateway", [{"message_bytes_max": 4096}], indirect=True)
 def test_an_oversized_join_is_refused(device):
     client = device.start()
+    refused = client.group("plain", metadata={"state": "x" * 5000})
     with pytest.raises(Refused, match="message_bytes_max"):
-        joined(client.group("plain", metadata={"state": "x" * 5000}))
+        joined(refused)
+    # The refused reader still exists, and must not keep the group from the next one.
     joined(client.group("plain"))
 
 

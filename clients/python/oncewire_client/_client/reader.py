@@ -161,9 +161,6 @@ class AsyncReader:
                 self._in_hand = entry
                 if entry.frame is not None:
                     return entry
-        except Refused:
-            self._release()
-            raise
         finally:
             self._is_reading = False
 
@@ -204,6 +201,10 @@ class AsyncReader:
                     return result
                 must_sync = False
                 await self._caller.wait(result, deadline)
+            except Refused:
+                # The application may now ask for the group again, with a new reader.
+                self._release()
+                raise
             except StoreError as error:
                 # A reader waits for a full disk as it does for the network.
                 self._opening = engine.submit(self._join)
