@@ -6,7 +6,7 @@ import functools
 import logging
 from collections.abc import Awaitable, Callable
 
-from websockets.exceptions import ConnectionClosed, InvalidStatus
+from websockets.exceptions import ConnectionClosed, InvalidMessage, InvalidStatus
 
 from .._errors import CODE_PREFIXES, AccessDenied
 from .._message import from_json
@@ -65,6 +65,8 @@ class Link:
                 raise
             except InvalidStatus as error:
                 self._on_status(error)
+            except InvalidMessage:
+                self._report("the handshake got no valid HTTP response")
             except (OSError, ImportError) as error:
                 self._report(f"{type(error).__name__}: {error}")
             except Exception as error:  # noqa: BLE001
