@@ -359,11 +359,10 @@ pub fn detach_if_superseded(ctx: &mut LiveContext, validated: &ValidatedRecord) 
     if !ctx.handoffs.is_attaching(session) {
         return;
     }
-    let is_superseded = match &validated.record.body {
-        Body::Cluster(ClusterRecord::Attached { renewal, .. }) => renewal.is_some(),
-        _ => session.ownership.is_held_and_owned_by(author),
-    };
-    if is_superseded {
+    let body = &validated.record.body;
+    let is_attachment = matches!(body, Body::Cluster(ClusterRecord::Attached { .. }));
+    let has_executed = !is_attachment && session.ownership.is_held_and_owned_by(author);
+    if has_executed || body.renewal().is_some() {
         drop_socket(ctx, key);
     }
 }

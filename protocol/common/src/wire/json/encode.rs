@@ -160,17 +160,7 @@ impl Properties for Downstream {
                 groups,
                 removals,
                 interrupted,
-            } => {
-                system_event(object, "renewed")?;
-                object.serialize_entry("groups", &group_names(groups))?;
-                if *removals > 0 {
-                    object.serialize_entry("removals", removals)?;
-                }
-                if !interrupted.is_empty() {
-                    object.serialize_entry("interrupted", &group_names(interrupted))?;
-                }
-                Ok(())
-            }
+            } => renewed(object, groups, *removals, interrupted),
             Self::Unsubscribed {
                 subscription,
                 error,
@@ -533,6 +523,23 @@ fn content<M: SerializeMap>(object: &mut M, message: &Message) -> Result<(), M::
 fn system_event<M: SerializeMap>(object: &mut M, event: &str) -> Result<(), M::Error> {
     object.serialize_entry("type", "system")?;
     object.serialize_entry("event", event)
+}
+
+fn renewed<M: SerializeMap>(
+    object: &mut M,
+    groups: &[GroupName],
+    removals: u32,
+    interrupted: &[GroupName],
+) -> Result<(), M::Error> {
+    system_event(object, "renewed")?;
+    object.serialize_entry("groups", &group_names(groups))?;
+    if removals > 0 {
+        object.serialize_entry("removals", &removals)?;
+    }
+    if !interrupted.is_empty() {
+        object.serialize_entry("interrupted", &group_names(interrupted))?;
+    }
+    Ok(())
 }
 
 fn group_names(groups: &[GroupName]) -> Vec<&str> {

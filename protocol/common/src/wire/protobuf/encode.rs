@@ -55,38 +55,30 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                 position.as_deref(),
                 *message_bytes_max,
             );
-            DownstreamKind::System(schema::SystemMessage {
-                message: Some(System::Connected(connected)),
-            })
+            system(System::Connected(connected))
         }
-        Downstream::Ended(tombstone) => DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Ended(ended(tombstone))),
-        }),
-        Downstream::Disconnected { message } => DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Disconnected(schema::system_message::Disconnected {
+        Downstream::Ended(tombstone) => system(System::Ended(ended(tombstone))),
+        Downstream::Disconnected { message } => {
+            system(System::Disconnected(system_message::Disconnected {
                 reason: message.clone(),
-            })),
-        }),
+            }))
+        }
         Downstream::Renewed {
             groups,
             removals,
             interrupted,
-        } => DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Renewed(schema::system_message::Renewed {
-                groups: groups.iter().map(ToString::to_string).collect(),
-                removals: *removals,
-                interrupted: interrupted.iter().map(ToString::to_string).collect(),
-            })),
-        }),
+        } => system(System::Renewed(system_message::Renewed {
+            groups: groups.iter().map(ToString::to_string).collect(),
+            removals: *removals,
+            interrupted: interrupted.iter().map(ToString::to_string).collect(),
+        })),
         Downstream::Unsubscribed {
             subscription,
             error: cause,
-        } => DownstreamKind::System(schema::SystemMessage {
-            message: Some(System::Unsubscribed(schema::system_message::Unsubscribed {
-                subscription: subscription.clone(),
-                error: Some(error(cause)),
-            })),
-        }),
+        } => system(System::Unsubscribed(system_message::Unsubscribed {
+            subscription: subscription.clone(),
+            error: Some(error(cause)),
+        })),
         Downstream::Ack {
             ack_id,
             error,
@@ -141,6 +133,12 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
     }
     .encode_to_vec()
     .into()
+}
+
+fn system(message: system_message::Message) -> downstream_message::Message {
+    downstream_message::Message::System(schema::SystemMessage {
+        message: Some(message),
+    })
 }
 
 fn connected(
