@@ -2,8 +2,8 @@
 //! time, which must not.
 //!
 //! Three guarantees depend on time. A message is not sent after its time-to-live, nor skipped before. A
-//! detached session is kept for exactly its retention (checked in `heal.rs`). A request is remembered for
-//! exactly its deduplication window.
+//! detached session is kept for exactly its retention (checked in `retention.rs` and `heal.rs`). A request is
+//! remembered for exactly its deduplication window.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

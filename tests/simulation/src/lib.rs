@@ -18,7 +18,7 @@
 //! - every stream ends once, and a job's stream before the next attempt begins,
 //! - a revoked token allows nothing, and a renewal loses nothing that is still allowed,
 //! - no renewal leaves a group or a message that the suspended session has got or kept through a lost right,
-//! - nothing is kept or sent after it expires,
+//! - nothing is kept or sent after it expires, and a resume gives a session its whole retention again,
 //! - subscriptions keep all their messages, in the log or in pages, and don't keep the log from being trimmed,
 //! - no job is leased before its delay, during a pause, or before an earlier one of its ordered group has ended,
 //! - every gateway's delivery audit balances, and agrees with the *oracle*, a naive fold of the log.
@@ -65,6 +65,7 @@ mod publisher;
 mod random;
 mod raw;
 mod recorder;
+mod retention;
 mod rules;
 mod socket;
 mod subscriptions;

@@ -20,6 +20,7 @@ use crate::coverage::Path;
 use crate::fault_profile::ack_window_ids;
 use crate::log::{Appender, EPOCH, Log};
 use crate::node::HubLocation;
+use crate::retention::Resumes;
 use crate::world::{Event, HubEvent, World};
 
 /// The time limit for a graceful shutdown.
@@ -40,6 +41,7 @@ pub struct HubTask {
     finished_appends: VecDeque<(AppendId, Result<(), FailureCertainty>)>,
     /// Sockets that wait to resume, each with its session and the offset that was applied when it arrived.
     resuming: BTreeMap<u64, (ConnectionId, Option<Offset>)>,
+    resumes: Resumes,
     timer: Option<Time>,
     /// Checkpoints that are being written.
     pub(crate) write: Option<CheckpointWrite>,
@@ -86,6 +88,7 @@ impl HubTask {
             batch: Vec::new(),
             finished_appends: VecDeque::new(),
             resuming: BTreeMap::new(),
+            resumes: Resumes::default(),
             timer: None,
             write: None,
             trimmable: Offset(0),
@@ -336,6 +339,9 @@ impl World {
                 (resuming.connection_id.clone(), arrived_at),
             );
         }
+        if let Input::Evict(id) = &input {
+            node.resumes.note_displaced(id.clone());
+        }
         self.count_input(at, &input, outbox.as_ref());
         self.trace
             .line(self.now_us, || format!("  {at} <- {}", describe(&input)));
@@ -352,6 +358,7 @@ impl World {
                     self.schedule_for(at, (0, 0), HubEvent::CheckRules);
                 }
                 Output::Append { append, records } => {
+                    self.check_expiries(at, &records);
                     self.append(at, Appender::Hub(append), records);
                 }
                 Output::Opened {
@@ -364,6 +371,9 @@ impl World {
                     self.count_opened(is_live, resume.is_some(), &outcome);
                     if let Some((connection_id, arrived_at)) = resume.filter(|_| outcome.is_ok()) {
                         self.check_resume(at, &connection_id, arrived_at);
+                        let now = self.hub_time(at);
+                        let resumes = &mut self.nodes[at].task_mut().resumes;
+                        resumes.note_resumed(connection_id, now);
                     }
                     self.schedule_for(at, (0, 1), HubEvent::Attached { conn, outcome });
                 }
@@ -396,6 +406,16 @@ impl World {
                     self.cover(Path::OwnEndRead);
                     return self.end_process(at.node);
                 }
+            }
+        }
+    }
+
+    fn check_expiries(&mut self, at: HubLocation, records: &[Arc<Record>]) {
+        let resumes = &self.nodes[at].task().resumes;
+        let settings = &self.profile.settings[at.hub];
+        for record in records {
+            if let Some(what) = resumes.find_early_expiry(record, settings) {
+                return self.fail(Failure::Clock(what));
             }
         }
     }
