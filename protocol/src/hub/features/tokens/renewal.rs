@@ -195,8 +195,9 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
     }
     // These are stored, so they must not include what `skip_messages` finds: the outbox differs among gateways.
     let by_grant = Vec::from_iter(losses.by_grant.iter().cloned());
-    let removed = removed_groups(&session, &losses);
+    let mut removed = BTreeSet::new();
     if may_lose {
+        removed = removed_groups(&session, &losses);
         losses.skip_messages(&session);
         for group in &losses.lost {
             session.leave(group);
@@ -354,18 +355,12 @@ pub fn forbids_jobs(session: &Session, subscription: &SubscriptionName) -> bool 
 /// has got back.
 pub fn announce(ctx: &mut LiveContext, key: SessionKey, seen_removals: Option<u32>) {
     let session = &ctx.sessions[key];
-    let token = &session.features.token;
     let groups: Vec<GroupName> = session.groups.iter().cloned().collect();
     let mut removals = 0;
     let mut interrupted = Vec::new();
     if let Some(seen) = seen_removals {
-        removals = token.removal_count();
-        interrupted.clone_from(&groups);
-        if let Some(removed) = token.removed_since(seen) {
-            let removed = BTreeSet::from_iter(removed);
-            interrupted.retain(|group| removed.contains(group));
-            interrupted.shrink_to_fit();
-        }
+        removals = session.features.token.removal_count();
+        interrupted = interrupted_groups(session, seen);
     }
     let renewed = Downstream::Renewed {
         groups,
@@ -375,4 +370,19 @@ pub fn announce(ctx: &mut LiveContext, key: SessionKey, seen_removals: Option<u3
     let writer = session.outbox.lock().reply_first(renewed);
     ctx.wakers.extend(writer);
     streams::fail_forbidden(ctx, key);
+}
+
+/// Returns the session's groups that a renewal has taken away since the count of removals was `seen`. If the session no
+/// longer remembers all of those removals, any group may be among them, so this returns all.
+fn interrupted_groups(session: &Session, seen: u32) -> Vec<GroupName> {
+    let Some(removed) = session.features.token.removed_since(seen) else {
+        return session.groups.iter().cloned().collect();
+    };
+    let mut interrupted = Vec::new();
+    for group in BTreeSet::from_iter(removed) {
+        if session.groups.contains(group) {
+            interrupted.push(group.clone());
+        }
+    }
+    interrupted
 }
