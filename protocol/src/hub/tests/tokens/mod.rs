@@ -105,6 +105,10 @@ impl World {
 
     fn try_renew(&mut self, client: &Client, token: NewToken) -> Result<Client, OpenError> {
         let open_id = self.request_renewal(client, token);
+        self.complete_renewal(client, open_id)
+    }
+
+    fn complete_renewal(&mut self, client: &Client, open_id: OpenId) -> Result<Client, OpenError> {
         self.commit_all();
         let attachment = self.open_results.remove(&open_id).expect("an answer")?;
         Ok(Client {

@@ -6,10 +6,8 @@ use crate::log::Permission;
 /// Returns the `renewed` of a resume whose client has seen `seen` removals.
 fn answer(world: &mut World, client: &Client, token: NewToken, seen: u32) -> String {
     let open_id = world.request_renewal_with(client, token, Some(seen));
-    world.commit_all();
-    let attachment = world.open_results.remove(&open_id).unwrap().unwrap();
-    let id = client.id.clone();
-    world.read_texts(&Client { id, attachment }).remove(0)
+    let renewed = world.complete_renewal(client, open_id).unwrap();
+    world.read_texts(&renewed).remove(0)
 }
 
 fn with_groups(issued_at: u64, groups: &[&str]) -> NewToken {
