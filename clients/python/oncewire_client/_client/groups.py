@@ -156,15 +156,16 @@ class Groups:
                 self._changed.add(name)
 
     def on_renewed(
-        self, in_token: list[str], members: set[str], kept: set[str]
+        self, in_token: list[str], members: set[str], interrupted: set[str]
     ) -> None:
-        """`members` names the session's groups, and `kept` those that it never left."""
+        """The session is in `members`, and was out of `interrupted` for a while."""
         self._in_token = in_token
         for name in members | self._groups.keys():
             group = self._edit(name)
             if group.is_member and name not in members:
                 group.is_added_by_server = False
-            if group.is_member and name not in kept:
+                self._interrupt(group)
+            elif group.is_member and name in interrupted:
                 self._interrupt(group)
             group.is_member = name in members
 

@@ -173,8 +173,8 @@ class Session:
     def _on_renewed(self, url: ClientUrl, frame: Frame) -> None:
         self.state.removals = frame.get("removals", 0)
         members = set(frame.get("groups", []))
-        kept = members - set(frame.get("interrupted", []))
-        self.groups.on_renewed(url.groups, members, kept)
+        interrupted = set(frame.get("interrupted", []))
+        self.groups.on_renewed(url.groups, members, interrupted)
 
     def _on_ack(self, ack: Frame) -> None:
         error = ack.get("error", {}).get("name")
