@@ -688,3 +688,10 @@ fn a_stored_response_is_no_larger_than_what_nats_is_known_to_accept() {
         [1 << 20, 1000, 1 << 20]
     );
 }
+
+#[test]
+fn each_hub_hashes_names_with_a_key_of_its_own() {
+    let first = hub_config(&without_ids(), &hub_name());
+    let second = hub_config(&without_ids(), &hub_name());
+    assert_ne!(first.hash_key.0, second.hash_key.0);
+}
