@@ -34,6 +34,11 @@ const MANAGERS = {
   "yarn-1": "yarn/bin/yarn.js",
   "yarn-4": "@yarnpkg/cli-dist/bin/yarn.js",
 };
+const START_AND_STOP = `
+  require("oncewire").startGateway().then((gateway) => {
+    console.log(gateway.connectionString);
+    return gateway.stop();
+  });`;
 const here = (name) => path.join(import.meta.dirname, name);
 
 const home = await mkdtemp(path.join(os.tmpdir(), "oncewire-packages-"));
@@ -190,13 +195,16 @@ describe("the packages", { concurrency: true }, () => {
       const { cwd, run, paste } = folder(name);
       await mkdir(cwd);
       await paste("package.json", '{ "private": true }');
+      await paste("start.cjs", START_AND_STOP);
       const manager = `node "${here(`node_modules/${program}`)}"`;
       // Nothing listens on port 1. With another HOME, the manager's cache is removed after the test.
       const output = await run(`
         export HOME="${home}" npm_config_registry=http://127.0.0.1:1 YARN_ENABLE_NETWORK=0
         ${manager} add -D ${ARCHIVE}
-        ${manager} oncewire --version`);
+        ${manager} oncewire --version
+        ${manager} node start.cjs`);
       assert.match(output, VERSION_LINE);
+      assert.match(output, /^Endpoint=/m);
     });
   }
 
