@@ -26,7 +26,7 @@ impl Resumes {
         self.displaced.insert(id);
     }
 
-    /// Describes the fault if `record`, which the hub appends, lets a session expire too soon after its last resume.
+    /// Describes the violation if `record`, which the hub appends, lets a session expire too soon after its last resume.
     pub fn find_early_expiry(&self, record: &Record, settings: &HubConfig) -> Option<String> {
         let Body::Session(SessionRecord::Ended { reason, .. }) = &record.body else {
             return None;
@@ -37,9 +37,10 @@ impl Resumes {
         }
         let resumed_at = *self.last_resumed_at.get(id)?;
         if record.time <= resumed_at {
-            // The resume has overtaken this end.
+            // The hub decided on this end before the resume, and only appends it now.
             return None;
         }
+        // The client may have closed its socket without a code, which shortens the retention.
         let retention_seconds = settings
             .session_retention_seconds
             .min(settings.retention_after_close_seconds);
