@@ -340,6 +340,63 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
     });
   }
 
+  for (const [where, last] of [
+    ["within", "a part"],
+    ["within", "a message that has expired"],
+    ["before", "a message that has expired"],
+  ]) {
+    test(`gets no text twice if another group's place is ${where} the stream, and its own at ${last}`, async (t) => {
+      const scene = await Scene.start(t);
+      const { group, hub } = scene;
+      const quiet = `${group}.quiet`;
+      const options = consumerOptions();
+      options.claims = { groups: [group, quiet], roles: [] };
+      const entries = await options.store.open();
+      await options.store.close();
+      const first = await READERS["a token"](scene, options);
+      const writer = await connect(t, scene.gateway);
+      await writer.join(group);
+      const echoes = collect(writer);
+      const stream = await writer.openStream(group);
+      const textOf = (messages) => messages.map(({ data }) => data.text);
+      const write = async (text) => {
+        await stream.write({ text });
+        await until(`the part ${text}`, () => textOf(echoes).includes(text));
+      };
+      const processUpTo = async (count) => {
+        await until("the messages", () => first.messages.length === count);
+        for (const message of first.messages) await message.processed();
+      };
+
+      const split = where === "within" ? 2 : 0;
+      for (const text of "abcd".slice(0, split)) await write(text);
+      await hub.publish(quiet, { json: 1 });
+      await processUpTo(split + 1);
+      const oldPlace = entries.get(`place/${quiet}`);
+      for (const text of "abcd".slice(split)) await write(text);
+      await processUpTo(5);
+      if (last !== "a part") {
+        await hub.publish(group, { json: "typing" }, { ttlSeconds: 15 });
+        await processUpTo(6);
+        await until(
+          "its expiry",
+          async () => !(await dataIn(hub, group)).includes("typing"),
+        );
+      }
+      await scene.suspendTooLong(first.client);
+      // A kill leaves this behind, because a quiet group's place is stored later.
+      entries.set(`place/${quiet}`, oldPlace);
+      await write("e");
+
+      const { messages, gaps } = await READERS["a token"](scene, options);
+      await write("f");
+      await until("the last part", () => textOf(messages).includes("f"));
+      const isExact = where === "before";
+      assert.deepEqual(textOf(messages), isExact ? ["e", "f"] : ["f"]);
+      assert.equal(gaps(), isExact ? 0 : 1);
+    });
+  }
+
   test("does not get the input of a transaction again that close() has left unanswered", async (t) => {
     const scene = await Scene.start(t);
     const options = consumerOptions();

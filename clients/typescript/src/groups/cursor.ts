@@ -14,6 +14,13 @@ import { toPayload } from "../wire/payload.js";
 const EMPTY_CHECKSUM = 0x811c9dc5;
 
 /**
+ * What is new in a message, if anything. It is a `"gap"` if history has joined
+ * new parts of a stream with old ones, and the cursor does not know where the old
+ * text ends. Such a message is dropped, so that no text repeats.
+ */
+type News = MessageFrame | "gap" | undefined;
+
+/**
  * What a reader has received of a group. It is never changed, so an old one can
  * be stored when its message is processed.
  */
@@ -40,7 +47,7 @@ export interface Progress {
    * rewind omits expired messages, and adds unechoed ones.
    */
   readonly checksums: number[];
-  /** The stream of the last message, and the number of its next part. */
+  /** The last stream that had a message, and the number of its next part. */
   readonly streamId?: string;
   readonly nextNumber: number;
   /**
@@ -159,15 +166,13 @@ export class Cursor {
     this.overlap = { ...this.overlap, progress };
   }
 
-  /**
-   * Records a message. Returns it without the parts that the reader has had, or
-   * nothing if it has had all of it.
-   */
-  accept(frame: MessageFrame, revision: number): MessageFrame | undefined {
+  /** Records a message. Returns it without the parts that the reader has had. */
+  accept(frame: MessageFrame, revision: number): News {
     const news = this.overlap
       ? withoutOverlap(this.overlap, frame, revision)
       : frame;
-    if (news) this.progress = progressAfter(this.progress, news, revision);
+    if (!news || news === "gap") return news;
+    this.progress = progressAfter(this.progress, news, revision);
     return news;
   }
 }
@@ -231,17 +236,26 @@ function progressAfter(
   }
   const { stream } = frame;
   const parts = stream?.parts ?? 1;
-  const continuesStream =
+  const isNextPart =
     stream?.streamId === last.streamId &&
     stream?.streamSequenceId === last.nextNumber;
+  // Only messages other than parts have checksums.
+  const continuesStream = isNextPart && last.checksums.length === 0;
   const isNewRevision = revision !== last.revision;
 
   let { base, texts } = last;
   if (isNewRevision && parts === 1) {
     base = revision - 1;
-    texts = texts.slice(0, 1);
+    // These begin at the first part, and after the last interruption.
+    texts = texts.slice(0, 2);
   } else if (isNewRevision && !continuesStream) {
     base = last.revision;
+  }
+  if (stream) {
+    texts = textsAfter(isNextPart ? texts : [], frame, isNewRevision);
+  } else {
+    // If this message expires, history joins the parts around it.
+    texts = texts.slice(0, 1);
   }
   const checksums = isNewRevision ? [] : [...last.checksums];
   if (!isPart(frame)) checksums.push(checksumOf(frame));
@@ -252,9 +266,9 @@ function progressAfter(
     revision,
     isExact: last.isExact || isNewRevision,
     checksums,
-    streamId: stream?.streamId,
-    nextNumber: stream ? stream.streamSequenceId + parts : 0,
-    texts: textsAfter(continuesStream ? texts : [], frame, isNewRevision),
+    streamId: stream?.streamId ?? last.streamId,
+    nextNumber: stream ? stream.streamSequenceId + parts : last.nextNumber,
+    texts,
   };
 }
 
@@ -287,7 +301,7 @@ function withoutOverlap(
   overlap: Overlap,
   frame: MessageFrame,
   revision: number,
-): MessageFrame | undefined {
+): News {
   const { progress, repeats } = overlap;
   const { sequenceId } = frame;
   if (revision > progress.revision) {
@@ -322,20 +336,17 @@ function withoutOverlap(
 function trim(
   { streamId, nextNumber, texts }: Progress,
   frame: MessageFrame,
-): MessageFrame {
+): News {
   const { stream } = frame;
   if (!stream || stream.streamId !== streamId) return frame;
   const parts = stream.streamSequenceId + (stream.parts ?? 1) - nextNumber;
+  if (parts <= 0 || stream.streamSequenceId >= nextNumber) return frame;
   const had = texts.find(({ number }) => number === stream.streamSequenceId);
+  // Part 1 may be of a job's next attempt. It starts the stream anew anyway.
+  if (!had) return stream.streamSequenceId === 1 ? frame : "gap";
   const data = frame.data as string;
   // The checksum tells this stream from a later one with the same id.
-  if (
-    parts <= 0 ||
-    !had ||
-    textChecksum(data.slice(0, had.length)) !== had.checksum
-  ) {
-    return frame;
-  }
+  if (textChecksum(data.slice(0, had.length)) !== had.checksum) return frame;
   return {
     ...frame,
     data: data.slice(had.length),

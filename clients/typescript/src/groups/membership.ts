@@ -39,7 +39,8 @@ export interface Rejoined {
   group: string;
   /**
    * True if history has filled the gap between the two sessions. False means
-   * that messages may be missing.
+   * that messages may be missing. If a gap shows only in the rewound text of a
+   * stream, a second event with false follows.
    */
   complete: boolean;
   /**
@@ -288,7 +289,8 @@ export class Membership {
     const isStale = precedesLeave && frame.revision === undefined;
     for (const reader of this.#readers) {
       if (isStale && reader.kind === "handle") continue;
-      reader.read(frame, bytes, rewind);
+      const outcome = reader.read(frame, bytes, rewind);
+      if (outcome === "gap") this.#reportGap(reader);
     }
     if (frame.revision === undefined || !this.#messages) return;
     if (this.#messages.cursor.hasNoted(frame.sequenceId)) this.#store();
@@ -643,6 +645,13 @@ export class Membership {
   #noteGap(reader: Reader): void {
     if (this.#rejoined) this.#rejoined.complete = false;
     reader.noteGap();
+  }
+
+  /** Reports a gap that has shown only in the messages of a rewind. */
+  #reportGap(reader: Reader): void {
+    this.#rejoined ??= { group: this.name, complete: false };
+    this.#noteGap(reader);
+    this.reportRejoin();
   }
 
   /** Reports the outcome for the group, once no reader waits for its own. */

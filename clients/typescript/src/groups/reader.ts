@@ -120,9 +120,13 @@ export class Reader {
 
   /**
    * Tells the listener what is new in a message. `rewind` is the one that the
-   * message is part of.
+   * message is part of. Returns `"gap"` if the cursor has dropped new text.
    */
-  read(frame: MessageFrame, bytes: number, rewind: Rewind | undefined): void {
+  read(
+    frame: MessageFrame,
+    bytes: number,
+    rewind: Rewind | undefined,
+  ): "gap" | void {
     const { sequenceId, revision } = frame;
     if (this.#state === "closed") return;
     if (revision === undefined) return this.#give(frame, bytes);
@@ -141,6 +145,7 @@ export class Reader {
       this.#awaited--;
       if (this.#awaited === 0) this.cursor.advanceTo(rewind.revision);
     }
+    if (news === "gap") return news;
     if (news) this.#give(news, bytes);
   }
 
