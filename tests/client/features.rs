@@ -18,6 +18,7 @@ scenarios!(
     a_new_session_continues_from_history,
     a_rejoin_of_a_group_in_the_token_fills_the_gap,
     a_rejoin_after_a_restart_repeats_nothing,
+    a_rewind_of_a_long_stream_repeats_no_text,
     a_restart_reports_the_unprocessed_messages_of_a_lost_session,
     presence_survives_a_restart_of_the_watcher,
     a_stream_survives_cuts_at_each_step,
@@ -286,6 +287,28 @@ async fn a_rejoin_of_a_group_in_the_token_fills_the_gap(hub: &mut Hub) {
     assert!(is_rejoin_complete(&mut events).await);
     hub.publish("kept.a", ["end"]).await;
     assert_eq!(texts_until_end(&client).await, ["gap"]);
+}
+
+async fn a_rewind_of_a_long_stream_repeats_no_text(hub: &mut Hub) {
+    let token = Token::user("ann").group("rewound");
+    let (client, mut events) = Events::connect(hub.builder_for(&token)).await;
+    let writer = hub.bystander(&[]).await;
+    let mut stream = with_timeout(writer.open_stream("rewound")).await.unwrap();
+    // A rewind joins three of these parts into one message.
+    let text = "x".repeat(300_000);
+    for _ in 0..5 {
+        with_timeout(stream.write(text.clone())).await.unwrap();
+        with_timeout(client.next_message()).await.unwrap();
+    }
+    hub.set_refusing(true);
+    hub.end_session(&events.connection_id().await).await;
+    with_timeout(stream.write("missed")).await.unwrap();
+    with_timeout(stream.end()).await.unwrap();
+    hub.cut().await;
+
+    let next = with_timeout(client.next_message()).await.unwrap();
+    assert_eq!(next.stream().unwrap().number, 7);
+    assert!(!is_rejoin_complete(&mut events).await);
 }
 
 async fn connect_with_store(hub: &Hub) -> (Client, Events) {

@@ -82,7 +82,7 @@ pub async fn texts_until_end(client: &Client) -> Vec<String> {
     }
 }
 
-/// The hub `chat`. Groups named `kept.*` have history, and `room` has history and presence.
+/// The hub `chat`. Groups named `kept.*` have history, `rewound` also rewinds it on each join, and `room` has history and presence.
 pub struct Hub {
     pub setup: Setup,
     pub site: Site,
@@ -136,7 +136,7 @@ impl Hub {
             "{settings}
             [hubs.chat]
             retry_guard_seconds = 60
-            history = [{{ groups = 'kept.*' }}, {{ groups = 'room' }}]
+            history = [{{ groups = 'kept.*' }}, {{ groups = 'rewound', rewind_on_join = '20' }}, {{ groups = 'room' }}]
             presence = [{{ groups = 'room' }}]
             event_handlers = [{{ url_template = 'http://{handler_address}/', user_event_pattern = 'echo,held' }}]"
         );

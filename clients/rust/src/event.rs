@@ -50,6 +50,9 @@ pub enum Event {
         ///
         /// If the process ends before it has processed the lost session's messages, those are gone. The next
         /// process then gets this event again, with false.
+        ///
+        /// The client also emits this event with false when it drops rewound text of a stream, because it can't
+        /// separate that from text which it has delivered. This can happen in a group of the token too.
         is_complete: bool,
     },
     /// A request was refused for now, and will be sent again.

@@ -13,6 +13,7 @@ use oncewire_common::wire::{
 
 use super::Driver;
 use super::connection::Connection;
+use super::repeats::Novelty;
 use super::session::{Effect, Origin, Outstanding};
 use crate::command::{Ack, Received};
 use crate::error::{ConnectError, Error};
@@ -333,20 +334,29 @@ impl Driver {
             message.delivery().cloned()
         };
         let mut is_presence = false;
-        let mut arrival = None;
+        let mut novelty = Novelty::New;
+        let mut position = None;
         if let Sender::Group { group, .. } = &message.sender
             && message.delivery().is_none()
         {
             is_presence = self.watchers.on_message(group, &message.payload.bytes);
             if let Some(revision) = message.revision {
                 let group = group.clone();
-                arrival = self
+                let checked = self
                     .groups
                     .on_message(&group, revision, sequence_id, &mut message);
+                if let Some(checked) = checked {
+                    novelty = checked.novelty;
+                    position = checked.position;
+                }
+                if novelty == Novelty::Inseparable {
+                    self.session.emit(Event::Rejoined {
+                        group,
+                        is_complete: false,
+                    });
+                }
             }
         }
-        let is_repeat = arrival.as_ref().is_some_and(|arrival| arrival.is_repeat);
-        let position = arrival.and_then(|arrival| arrival.position);
         let received = Received {
             message,
             frame,
@@ -362,7 +372,7 @@ impl Driver {
             Some(delivery) => self
                 .workers
                 .on_delivery(&mut self.session, received, delivery),
-            None if is_presence || is_repeat => {}
+            None if is_presence || novelty != Novelty::New => {}
             None => return self.inbox.deliver(&mut self.session, received),
         }
         self.inbox

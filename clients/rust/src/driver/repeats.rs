@@ -19,6 +19,18 @@ fn extend_checksum(start: u32, data: &[u8]) -> u32 {
     })
 }
 
+/// Whether a message goes to the application.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Novelty {
+    /// It does, without any parts that the application has had.
+    New,
+    /// It is dropped, because the application has had all of it.
+    Repeat,
+    /// History has joined new parts of a stream with old ones, and the client does not know where the old text ends.
+    /// The message is dropped so that no text repeats, which leaves a gap.
+    Inseparable,
+}
+
 /// The end of what a group has delivered.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Tail {
@@ -32,7 +44,7 @@ pub(super) struct Tail {
     /// The stream of the last message that had one.
     #[prost(string, tag = 3)]
     stream_id: String,
-    /// The number of that stream's next part, or 0 if another message has followed.
+    /// The number of that stream's next part.
     #[prost(uint64, tag = 4)]
     next_number: u64,
     /// The text up to that part, from each place at which a rewind may begin to join it.
@@ -41,6 +53,9 @@ pub(super) struct Tail {
     /// The new session's first message with a later revision. No later one can overlap.
     #[prost(uint64, optional, tag = 6)]
     sequence_id: Option<u64>,
+    /// True if the last message was not of a stream. `base` must then move past it, or a rejoin would repeat it.
+    #[prost(bool, tag = 7)]
+    is_interrupted: bool,
 }
 
 /// The received text of a stream from the part `number` on.
@@ -68,24 +83,28 @@ impl Tail {
     pub fn push(&mut self, revision: u64, message: &Message) {
         let part = message.stream();
         let is_joined = part.is_some_and(|part| part.parts > 1);
-        let continues = part.is_some_and(|part| {
+        let is_next_part = part.is_some_and(|part| {
             part.number == self.next_number && part.stream_id.as_str() == self.stream_id
         });
+        let continues = is_next_part && !self.is_interrupted;
+        self.is_interrupted = part.is_none();
         let is_new_revision = revision != self.revision;
         if is_new_revision && !is_joined {
             self.base = revision.saturating_sub(1);
-            self.texts.truncate(1);
+            // These begin at the first part, and after the last interruption.
+            self.texts.truncate(2);
         } else if is_new_revision && !continues {
             self.base = self.revision;
         }
         self.revision = revision;
-        if !continues {
-            self.next_number = 0;
-            self.texts.clear();
-        }
         let Some(part) = part else {
+            // If this message expires, history joins the parts around it.
+            self.texts.truncate(1);
             return;
         };
+        if !is_next_part {
+            self.texts.clear();
+        }
         part.stream_id.as_str().clone_into(&mut self.stream_id);
         self.next_number = part.number.saturating_add(part.parts.into());
         if part.is_end || message.payload.kind != PayloadKind::Text {
@@ -105,34 +124,44 @@ impl Tail {
         }
     }
 
-    /// Removes from a new session's message the parts that this tail, a lost session's, has. Returns true if
-    /// it has all of them.
-    pub fn trim(&mut self, revision: u64, sequence_id: SequenceId, message: &mut Message) -> bool {
+    /// Removes from a new session's message the parts that this tail, a lost session's, has.
+    pub fn trim(
+        &mut self,
+        revision: u64,
+        sequence_id: SequenceId,
+        message: &mut Message,
+    ) -> Novelty {
         if revision > self.revision && *self.sequence_id.get_or_insert(sequence_id) != sequence_id {
-            return false;
+            return Novelty::New;
         }
         let Some(MessageDetail::Stream(part)) = message.detail.as_deref_mut() else {
-            return false;
+            return Novelty::New;
         };
         if revision <= self.base || part.stream_id.as_str() != self.stream_id {
-            return false;
+            return Novelty::New;
         }
         let end = part.number.saturating_add(part.parts.into());
-        if end <= self.next_number {
-            return revision <= self.revision;
+        if end <= self.next_number && revision <= self.revision {
+            return Novelty::Repeat;
         }
+        if end <= self.next_number || part.number >= self.next_number {
+            return Novelty::New;
+        }
+        let Some(text) = self.texts.iter().find(|text| text.number == part.number) else {
+            // Part 1 may be of a job's next attempt. It starts the stream anew anyway.
+            return match part.number {
+                1 => Novelty::New,
+                _ => Novelty::Inseparable,
+            };
+        };
         // The checksum tells this stream from a later one with the same id.
         let data = &message.payload.bytes;
-        let overlap = self.texts.iter().find(|text| {
-            text.number == part.number
-                && data.get(..text.bytes as usize).map(checksum) == Some(text.checksum)
-        });
-        if let Some(text) = overlap {
+        if data.get(..text.bytes as usize).map(checksum) == Some(text.checksum) {
             message.payload.bytes = data.slice(text.bytes as usize..);
             part.number = self.next_number;
             part.parts = (end - self.next_number) as u32;
         }
-        false
+        Novelty::New
     }
 }
 

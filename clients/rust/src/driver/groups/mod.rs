@@ -15,7 +15,7 @@ use std::ops::Range;
 
 use oncewire_common::wire::{ErrorName, GroupName, Message, Metadata, SequenceId, Upstream};
 
-use super::repeats::{Replay, Tail, checksum};
+use super::repeats::{Novelty, Replay, Tail, checksum};
 use super::session::{Origin, Session};
 use crate::command::Ack;
 use crate::error::Error;
@@ -137,33 +137,34 @@ impl Group {
         self.clear_repeats();
     }
 
-    /// Returns true if the application has had the message. If it has had only some of its parts, removes them.
-    fn is_repeat(&mut self, revision: u64, sequence_id: SequenceId, message: &mut Message) -> bool {
+    /// Checks whether the application has had the message. If it has had only some of its parts, removes them.
+    fn check(&mut self, revision: u64, sequence_id: SequenceId, message: &mut Message) -> Novelty {
         if let Some(replay) = &mut self.replay
             && replay.is_repeat(revision, sequence_id)
         {
-            return true;
+            return Novelty::Repeat;
         }
         if (self.first_known_revision..self.first_new_revision).contains(&revision) {
-            return true;
+            return Novelty::Repeat;
         }
-        if let Some(tail) = &mut self.lost_tail
-            && tail.trim(revision, sequence_id, message)
-        {
-            return true;
+        if let Some(tail) = &mut self.lost_tail {
+            let novelty = tail.trim(revision, sequence_id, message);
+            if novelty != Novelty::New {
+                return novelty;
+            }
         }
         if message.stream().is_some() {
-            return false;
+            return Novelty::New;
         }
         let Some(repeat) = self.repeats.iter_mut().find(|repeat| {
             repeat.revision == revision
                 && repeat.sequence_id.is_none_or(|id| id == sequence_id)
                 && repeat.checksum == checksum(&message.payload.bytes)
         }) else {
-            return false;
+            return Novelty::New;
         };
         repeat.sequence_id = Some(sequence_id);
-        true
+        Novelty::Repeat
     }
 
     /// Submits a rejoin. `rewind` is the position after which to get the group's messages, `WHOLE_EPOCH` or
@@ -205,8 +206,7 @@ fn epoch_of(position: &str) -> &str {
 pub(super) struct CheckedMessage {
     /// The message's position (`EPOCH.REVISION`), if the group's epoch is known.
     pub position: Option<String>,
-    /// True if the message repeats one from a lost session, and must not reach the application.
-    pub is_repeat: bool,
+    pub novelty: Novelty,
 }
 
 /// Tracks the client's groups, rejoins them in a new session, and detects repeated messages.
@@ -390,11 +390,9 @@ impl Groups {
             _ => revision..end,
         };
         group.received_start = Some(received.start);
-        if group.is_repeat(revision, sequence_id, message) {
-            return Some(CheckedMessage {
-                position,
-                is_repeat: true,
-            });
+        let novelty = group.check(revision, sequence_id, message);
+        if novelty != Novelty::New {
+            return Some(CheckedMessage { position, novelty });
         }
         let first = || GroupCursor::new(revision, false);
         let cursor = self.cursors.entry(name.clone()).or_insert_with(first);
@@ -407,10 +405,7 @@ impl Groups {
         }
         cursor.checksums.push(checksum(&message.payload.bytes));
         cursor.tail.push(revision, message);
-        Some(CheckedMessage {
-            position,
-            is_repeat: false,
-        })
+        Some(CheckedMessage { position, novelty })
     }
 
     /// Marks each joined group for a rejoin, and notes the messages that the rejoin will repeat. The rejoin

@@ -82,11 +82,11 @@ impl Fixture {
     /// Returns true if the message is for the application.
     fn receive(&mut self, revision: u64, sequence_id: SequenceId, text: &str) -> bool {
         let name = GroupName::new("g").unwrap();
-        !self
+        let message = &mut text_message(text);
+        let checked = self
             .groups
-            .on_message(&name, revision, sequence_id, &mut text_message(text))
-            .unwrap()
-            .is_repeat
+            .on_message(&name, revision, sequence_id, message);
+        checked.unwrap().novelty == Novelty::New
     }
 
     /// Receives the parts of a stream from `number` on, one for each letter. Returns those that are for
@@ -102,8 +102,10 @@ impl Fixture {
         })));
         let name = GroupName::new("g").unwrap();
         let arrival = self.groups.on_message(&name, revision, id, &mut message);
-        if arrival.unwrap().is_repeat {
-            return String::new();
+        match arrival.unwrap().novelty {
+            Novelty::New => {}
+            Novelty::Repeat => return String::new(),
+            Novelty::Inseparable => return "a gap".to_owned(),
         }
         let part = message.stream().unwrap();
         let text = std::str::from_utf8(&message.payload.bytes).unwrap();
@@ -180,6 +182,40 @@ fn a_joined_message_loses_the_parts_that_have_arrived() {
     }
     // Another attempt under the same id.
     assert_eq!(fixture.receive_parts(12, 3, 1, "abcde"), "1+5 abcde");
+}
+
+#[test]
+fn text_that_history_has_split_at_an_unknown_place_is_a_gap_and_no_repeat() {
+    for has_later_message in [false, true] {
+        let mut fixture = Fixture::new();
+        for (number, text) in [(1, "a"), (2, "b"), (3, "c"), (4, "d")] {
+            fixture.receive_parts(5 + number, number, number, text);
+        }
+        if has_later_message {
+            fixture.receive(10, 5, "expires");
+        }
+        fixture.lose_session();
+        fixture.groups.on_initial_rewind("e.20");
+        // A rewind splits a stream like this once its text exceeds 1 MiB.
+        assert_eq!(fixture.receive_parts(7, 1, 1, "ab"), "");
+        assert_eq!(fixture.receive_parts(11, 2, 3, "cde"), "a gap");
+        assert_eq!(fixture.receive_parts(21, 3, 6, "f"), "6+1 f");
+    }
+}
+
+#[test]
+fn text_is_not_repeated_whether_or_not_a_message_between_its_parts_has_expired() {
+    for (number, text) in [(1, "abcde"), (3, "cde")] {
+        let mut fixture = Fixture::new();
+        fixture.receive_parts(6, 1, 1, "a");
+        fixture.receive_parts(7, 2, 2, "b");
+        fixture.receive(8, 3, "typing");
+        fixture.receive_parts(9, 4, 3, "c");
+        fixture.receive_parts(10, 5, 4, "d");
+        fixture.lose_session();
+        fixture.groups.on_initial_rewind("e.20");
+        assert_eq!(fixture.receive_parts(11, 1, number, text), "5+1 e");
+    }
 }
 
 #[test]
