@@ -49,7 +49,7 @@ struct Watched {
     is_revoked: bool,
     has_publish_behind_revocation: bool,
     end: Option<(Offset, EndReason)>,
-    /// True if its end is one that leaves no tombstone.
+    /// True if its end is one that leaves no tombstone, or its tombstone has been dropped.
     is_exempt: bool,
     has_publish_behind_end: bool,
     /// The first tombstone that any gateway had for it.
@@ -75,6 +75,11 @@ impl Watched {
                 // has interrupted as a rollback. The publisher notices if either is said of another session.
                 self.is_exempt = *reason == EndReason::ClientClosed || *may_show_rollback;
             }
+            // Another end has overtaken the client's close, which then drops that end's tombstone.
+            Body::Session(SessionRecord::Ended {
+                reason: EndReason::ClientClosed,
+                ..
+            }) if self.end.is_some() => self.is_exempt = true,
             _ => {}
         }
         let execution = session.requests.get(&record.key.ack?.ack_id);
