@@ -2,7 +2,6 @@
 under asyncio. A program without the access key uses `Client` or `AsyncClient`.
 """
 
-from ._blocking import Hub
 from ._client.api import AsyncClient, AsyncFailedMessage, Client, FailedMessage
 from ._client.reader import AsyncReader, AsyncReceivedMessage, Reader, ReceivedMessage
 from ._errors import (
@@ -22,8 +21,9 @@ from ._errors import (
     Unavailable,
     WorkerStuck,
 )
-from ._hub import AsyncHub, SubscriptionSettings
-from ._job import AsyncJob, Job
+from ._hub.api import Hub
+from ._hub.job import AsyncJob, Job
+from ._hub.operations import AsyncHub, SubscriptionSettings
 from ._message import Message, stream_texts
 
 __all__ = [

@@ -28,7 +28,7 @@ from oncewire_client import (
     Unauthorized,
     Unavailable,
 )
-from oncewire_client._rest import Rest
+from oncewire_client._hub.rest import Rest
 from support import data_in
 from websockets.sync.client import connect as open_socket
 

@@ -7,7 +7,7 @@ import httpx
 import jwt
 import pytest
 from oncewire_client import Refused
-from oncewire_client._rest import Rest
+from oncewire_client._hub.rest import Rest
 from websockets.exceptions import ConnectionClosed, InvalidStatus
 from websockets.sync.client import connect as open_socket
 

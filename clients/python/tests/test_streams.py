@@ -8,7 +8,7 @@ import threading
 
 import pytest
 from oncewire_client import AsyncHub, Refused, StreamEnded, stream_texts
-from oncewire_client._stream import BUFFER_BYTES_MAX
+from oncewire_client._hub.stream import BUFFER_BYTES_MAX
 from support import PATIENCE_SECONDS, attempts_in, until
 
 

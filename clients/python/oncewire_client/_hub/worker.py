@@ -29,13 +29,13 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
-from ._errors import LeaseLost, OncewireError, Refused, Unavailable, WorkerStuck
-from ._lease import Lease, Moment, State, reason_of
-from ._message import from_json
-from ._process import ExitProbe, Process, RepeatWindow, exit_child
-from ._rest import Rest, segment
-from ._threads import Pool, in_thread, run_blocking
-from ._transport import BlockingTransport
+from .._errors import LeaseLost, OncewireError, Refused, Unavailable, WorkerStuck
+from .._message import from_json
+from .._threads import Pool, in_thread, run_blocking
+from .lease import Lease, Moment, State, reason_of
+from .process import ExitProbe, Process, RepeatWindow, exit_child
+from .rest import Rest, segment
+from .transport import BlockingTransport
 
 # The gateway's limits.
 PULL_MESSAGES_MAX = 100

@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import NoReturn
 
-from ._job import AsyncJob, Job
-from ._rest import Rest
-from ._threads import Pool, in_thread
-from ._worker import STOPPED, TICK_SECONDS, Attempt, Options, Worker
+from .._threads import Pool, in_thread
+from .job import AsyncJob, Job
+from .rest import Rest
+from .worker import STOPPED, TICK_SECONDS, Attempt, Options, Worker
 
 Handler = Callable[[Job], object]
 Hook = Callable[[Job], AbstractContextManager[object]]

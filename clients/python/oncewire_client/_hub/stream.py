@@ -11,13 +11,13 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from ._buffer import Buffer
-from ._errors import LeaseLost, OncewireError, StreamEnded
-from ._feeder import Source, check_source, feed_in_this_thread, feeding
-from ._lease import Lease, State, reason_of
-from ._rest import Rest, segment
-from ._threads import in_thread, run_blocking
-from ._transport import BlockingTransport
+from .._errors import LeaseLost, OncewireError, StreamEnded
+from .._threads import in_thread, run_blocking
+from .buffer import Buffer
+from .feeder import Source, check_source, feed_in_this_thread, feeding
+from .lease import Lease, State, reason_of
+from .rest import Rest, segment
+from .transport import BlockingTransport
 
 # The most JSON that one request has, unless a single part is larger. The iterator is
 # not read while this much is unacknowledged.

@@ -16,8 +16,8 @@ from collections.abc import (
 )
 from typing import Any
 
-from ._buffer import Buffer
-from ._threads import in_thread, wait_in_loop
+from .._threads import in_thread, wait_in_loop
+from .buffer import Buffer
 
 Chunks = Iterable[Any] | AsyncIterable[Any]
 Source = Chunks | Callable[[], Chunks | Awaitable[Chunks]]

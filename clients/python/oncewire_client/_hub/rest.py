@@ -16,9 +16,9 @@ from typing import Any
 import httpx
 import jwt
 
-from ._errors import UNKNOWN_PATH_CODE, OutcomeUnknown, Refused, Unavailable, refusal
-from ._message import from_json, to_json
-from ._transport import Transport
+from .._errors import UNKNOWN_PATH_CODE, OutcomeUnknown, Refused, Unavailable, refusal
+from .._message import from_json, to_json
+from .transport import Transport
 
 RESPONSE_SECONDS_MAX = 30.0
 CONNECT_SECONDS_MAX = 5.0

@@ -8,8 +8,8 @@ import threading
 from concurrent.futures import Future
 from typing import Any
 
-from ._message import BINARY, encode_data, to_json
-from ._threads import pending
+from .._message import BINARY, encode_data, to_json
+from .._threads import pending
 
 
 class Buffer:

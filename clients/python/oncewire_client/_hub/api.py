@@ -5,12 +5,12 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from ._handlers import Handler, Hook, ThreadWorker
-from ._hub import MessageState, Operations
-from ._rest import Listing, Rest
-from ._threads import blocking, run_blocking
-from ._transport import BlockingTransport
-from ._worker import GRACE_SECONDS, Options
+from .._threads import blocking, run_blocking
+from .handlers import Handler, Hook, ThreadWorker
+from .operations import MessageState, Operations
+from .rest import Listing, Rest
+from .transport import BlockingTransport
+from .worker import GRACE_SECONDS, Options
 
 P = ParamSpec("P")
 T = TypeVar("T")

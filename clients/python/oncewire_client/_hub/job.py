@@ -4,12 +4,12 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from ._feeder import Source
-from ._lease import Lease
-from ._message import MESSAGE_ID_KEY, Message, decode_data
-from ._rest import Rest
-from ._stream import StreamWriter
-from ._threads import blocking
+from .._message import MESSAGE_ID_KEY, Message, decode_data
+from .._threads import blocking
+from .feeder import Source
+from .lease import Lease
+from .rest import Rest
+from .stream import StreamWriter
 
 
 class JobFields:

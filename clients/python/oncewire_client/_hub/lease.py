@@ -9,9 +9,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from ._errors import STALE_CODE, LeaseLost, OncewireError, Refused
-from ._message import Message, encode_message
-from ._rest import RESPONSE_SECONDS_MAX, Rest, segment
+from .._errors import STALE_CODE, LeaseLost, OncewireError, Refused
+from .._message import Message, encode_message
+from .rest import RESPONSE_SECONDS_MAX, Rest, segment
 
 # The gateway refuses a longer reason.
 REASON_BYTES_MAX = 1024

@@ -8,11 +8,11 @@ from http import HTTPStatus
 from types import EllipsisType
 from typing import Any, Literal, Self, TypedDict, Unpack
 
-from ._errors import NotFound
-from ._feeder import Source
-from ._handlers import AsyncHandler, AsyncHook, TaskWorker
-from ._message import Message, encode_message, encode_send, from_json
-from ._rest import (
+from .._errors import NotFound
+from .._message import Message, encode_message, encode_send, from_json
+from .feeder import Source
+from .handlers import AsyncHandler, AsyncHook, TaskWorker
+from .rest import (
     EPOCH,
     MILLISECOND,
     Listing,
@@ -22,9 +22,9 @@ from ._rest import (
     request_identity,
     segment,
 )
-from ._stream import StreamWriter, stream_path
-from ._transport import AsyncTransport
-from ._worker import GRACE_SECONDS, Options, Worker
+from .stream import StreamWriter, stream_path
+from .transport import AsyncTransport
+from .worker import GRACE_SECONDS, Options, Worker
 
 MessageState = Literal["waiting", "leased", "delayed", "dead"]
 CLOCK_CHECKS_MAX = 20

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import httpx
 
-from ._threads import wait_in_loop
+from .._threads import wait_in_loop
 
 IDLE_CONNECTIONS_MAX = 20
 
