@@ -21,9 +21,9 @@ from ._errors import (
     Unavailable,
     WorkerStuck,
 )
-from ._hub.api import Hub
+from ._hub.api import AsyncHub, Hub
 from ._hub.job import AsyncJob, Job
-from ._hub.operations import AsyncHub, SubscriptionSettings
+from ._hub.operations import SubscriptionSettings
 from ._message import Message, stream_texts
 
 __all__ = [

@@ -1,19 +1,104 @@
-"""The blocking form of a hub."""
+"""`Hub` and `AsyncHub`."""
 
 import functools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from .._threads import blocking, run_blocking
-from .handlers import Handler, Hook, ThreadWorker
+from .handlers import AsyncHandler, AsyncHook, Handler, Hook, TaskWorker, ThreadWorker
 from .operations import MessageState, Operations
 from .rest import Listing, Rest
-from .transport import BlockingTransport
+from .transport import AsyncTransport, BlockingTransport
 from .worker import GRACE_SECONDS, Options
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+
+class AsyncHub(Operations):
+    """A client for one hub's REST API, for asyncio. It connects at its first request,
+    so it can be a global.
+
+    The connection string, `Endpoint=…;AccessKey=…;`, is read from ONCEWIRE_CONNECT
+    unless it is given. A call is retried for `retry_seconds`, which may be `math.inf`,
+    and takes effect at most once. It raises Refused, Unavailable or OutcomeUnknown.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        connection_string: str | None = None,
+        *,
+        retry_seconds: float = 60,
+    ) -> None:
+        super().__init__(Rest(name, connection_string, retry_seconds, AsyncTransport()))
+
+    async def history_after(
+        self, group: str, position: str | None = None
+    ) -> AsyncIterator[dict[str, Any]]:
+        """Yields a group's messages after a position, such as the `end` of `history`
+        or a job's `position`, or else all that are kept.
+
+        They are the gateway's JSON, oldest first. Raises Compacted if some may be gone.
+        """
+        listing = self._history_listing(group, position)
+        while page := await listing.next_page():
+            for message in page["value"]:
+                yield message
+
+    async def subscription_messages(
+        self, name: str, state: MessageState
+    ) -> AsyncIterator[dict[str, Any]]:
+        """Yields the messages in one state as the gateway's JSON, with `key`,
+        `attempts` and `reason`. It leases nothing.
+        """
+        listing = self._subscription_listing(name, state)
+        while page := await listing.next_page():
+            for message in page["value"]:
+                yield message
+
+    async def work(
+        self,
+        subscription: str,
+        handler: AsyncHandler,
+        *,
+        concurrency: int = 1,
+        worker: str | None = None,
+        around: AsyncHook | None = None,
+        grace_seconds: float = GRACE_SECONDS,
+        renew_for_seconds: float = math.inf,
+    ) -> None:
+        """Calls `handler` for each job of a subscription, up to `concurrency` at a
+        time, inside the context manager `around(job)`. Operators see the name `worker`
+        with its leases, by default the host and the process id.
+
+        A job is completed when the handler returns, and abandoned when it raises. Its
+        lease is renewed meanwhile, unless the event loop is blocked. The handler is
+        cancelled if the lease is lost, or once it has run for `renew_for_seconds`. The
+        worker outlasts outages, but raises a refusal, such as NotFound.
+
+        A handler counts towards `concurrency` until it returns. If all of them still
+        run `grace_seconds` after that time limit, this raises WorkerStuck. If they then
+        keep the main thread from exiting, the process is ended with the status 1.
+
+        Cancelling this call or closing the hub stops the worker. So does SIGTERM, which
+        then raises SystemExit, unless the program has its own handler. The worker
+        releases the jobs that it has not begun, and gives the others `grace_seconds`. A
+        second signal or cancellation ends that time, unless it comes within a second of
+        the first. A handler that still runs is then cancelled, and its job is abandoned
+        once it has stopped or the process exits.
+        """
+        options = Options(
+            subscription, concurrency, worker, grace_seconds, renew_for_seconds
+        )
+        await TaskWorker(self._rest, options, handler, around).run()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
 
 def _direct(

@@ -1,17 +1,15 @@
-"""The operations on a hub, and their form for asyncio."""
+"""The operations on a hub, written once for `Hub` and `AsyncHub`."""
 
-import math
 import uuid
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from http import HTTPStatus
 from types import EllipsisType
-from typing import Any, Literal, Self, TypedDict, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 
 from .._errors import NotFound
 from .._message import Message, encode_message, encode_send, from_json
 from .feeder import Source
-from .handlers import AsyncHandler, AsyncHook, TaskWorker
 from .rest import (
     EPOCH,
     MILLISECOND,
@@ -23,8 +21,7 @@ from .rest import (
     segment,
 )
 from .stream import StreamWriter, stream_path
-from .transport import AsyncTransport
-from .worker import GRACE_SECONDS, Options, Worker
+from .worker import Worker
 
 MessageState = Literal["waiting", "leased", "delayed", "dead"]
 CLOCK_CHECKS_MAX = 20
@@ -353,91 +350,6 @@ class Operations:
 
     async def _object(self, method: str, path: str, body: Any = None) -> dict[str, Any]:
         return dict((await self._rest.send(method, path, body)).json())
-
-
-class AsyncHub(Operations):
-    """A client for one hub's REST API, for asyncio. It connects at its first request,
-    so it can be a global.
-
-    The connection string, `Endpoint=…;AccessKey=…;`, is read from ONCEWIRE_CONNECT
-    unless it is given. A call is retried for `retry_seconds`, which may be `math.inf`,
-    and takes effect at most once. It raises Refused, Unavailable or OutcomeUnknown.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        connection_string: str | None = None,
-        *,
-        retry_seconds: float = 60,
-    ) -> None:
-        super().__init__(Rest(name, connection_string, retry_seconds, AsyncTransport()))
-
-    async def history_after(
-        self, group: str, position: str | None = None
-    ) -> AsyncIterator[dict[str, Any]]:
-        """Yields a group's messages after a position, such as the `end` of `history`
-        or a job's `position`, or else all that are kept.
-
-        They are the gateway's JSON, oldest first. Raises Compacted if some may be gone.
-        """
-        listing = self._history_listing(group, position)
-        while page := await listing.next_page():
-            for message in page["value"]:
-                yield message
-
-    async def subscription_messages(
-        self, name: str, state: MessageState
-    ) -> AsyncIterator[dict[str, Any]]:
-        """Yields the messages in one state as the gateway's JSON, with `key`,
-        `attempts` and `reason`. It leases nothing.
-        """
-        listing = self._subscription_listing(name, state)
-        while page := await listing.next_page():
-            for message in page["value"]:
-                yield message
-
-    async def work(
-        self,
-        subscription: str,
-        handler: AsyncHandler,
-        *,
-        concurrency: int = 1,
-        worker: str | None = None,
-        around: AsyncHook | None = None,
-        grace_seconds: float = GRACE_SECONDS,
-        renew_for_seconds: float = math.inf,
-    ) -> None:
-        """Calls `handler` for each job of a subscription, up to `concurrency` at a
-        time, inside the context manager `around(job)`. Operators see the name `worker`
-        with its leases, by default the host and the process id.
-
-        A job is completed when the handler returns, and abandoned when it raises. Its
-        lease is renewed meanwhile, unless the event loop is blocked. The handler is
-        cancelled if the lease is lost, or once it has run for `renew_for_seconds`. The
-        worker outlasts outages, but raises a refusal, such as NotFound.
-
-        A handler counts towards `concurrency` until it returns. If all of them still
-        run `grace_seconds` after that time limit, this raises WorkerStuck. If they then
-        keep the main thread from exiting, the process is ended with the status 1.
-
-        Cancelling this call or closing the hub stops the worker. So does SIGTERM, which
-        then raises SystemExit, unless the program has its own handler. The worker
-        releases the jobs that it has not begun, and gives the others `grace_seconds`. A
-        second signal or cancellation ends that time, unless it comes within a second of
-        the first. A handler that still runs is then cancelled, and its job is abandoned
-        once it has stopped or the process exits.
-        """
-        options = Options(
-            subscription, concurrency, worker, grace_seconds, renew_for_seconds
-        )
-        await TaskWorker(self._rest, options, handler, around).run()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
 
 
 def _round_up(moment: datetime) -> datetime:
