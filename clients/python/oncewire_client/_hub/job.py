@@ -6,10 +6,10 @@ from typing import Any
 
 from .._message import MESSAGE_ID_KEY, Message, decode_data
 from .._threads import blocking
-from .feeder import Source
 from .lease import Lease
 from .rest import Rest
 from .stream import StreamWriter
+from .stream_feeder import Source
 
 
 class JobFields:

@@ -9,7 +9,6 @@ from typing import Any, Literal, TypedDict, Unpack
 
 from .._errors import NotFound
 from .._message import Message, encode_message, encode_send, from_json
-from .feeder import Source
 from .rest import (
     EPOCH,
     MILLISECOND,
@@ -21,6 +20,7 @@ from .rest import (
     segment,
 )
 from .stream import StreamWriter, stream_path
+from .stream_feeder import Source
 from .worker import Worker
 
 MessageState = Literal["waiting", "leased", "delayed", "dead"]

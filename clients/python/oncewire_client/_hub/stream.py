@@ -13,10 +13,10 @@ from typing import Any
 
 from .._errors import LeaseLost, OncewireError, StreamEnded
 from .._threads import in_thread, run_blocking
-from .buffer import Buffer
-from .feeder import Source, check_source, feed_in_this_thread, feeding
 from .lease import Lease, State, reason_of
 from .rest import Rest, segment
+from .stream_buffer import Buffer
+from .stream_feeder import Source, check_source, feed_in_this_thread, feeding
 from .transport import BlockingTransport
 
 # The most JSON that one request has, unless a single part is larger. The iterator is

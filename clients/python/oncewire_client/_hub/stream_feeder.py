@@ -17,7 +17,7 @@ from collections.abc import (
 from typing import Any
 
 from .._threads import in_thread, wait_in_loop
-from .buffer import Buffer
+from .stream_buffer import Buffer
 
 Chunks = Iterable[Any] | AsyncIterable[Any]
 Source = Chunks | Callable[[], Chunks | Awaitable[Chunks]]
