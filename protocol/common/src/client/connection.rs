@@ -175,7 +175,7 @@ impl Client {
         }
         self.state = State::Idle;
         self.recovery_deadline = None;
-        self.apply_tombstone();
+        self.apply_ending();
         self.abandon_requests();
         if let Some(session) = self.session.take() {
             self.outputs.push_back(Output::SessionLost {

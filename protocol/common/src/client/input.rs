@@ -212,8 +212,8 @@ pub enum Outcome {
     /// A request with the same ack id was executed earlier. This counts as success.
     Duplicate,
     /// The gateway returned an error that is not retryable, or the retries are exhausted. The client itself
-    /// refuses a settlement that a lost session has not executed (`Stale`), and a publish that ends sessions
-    /// (`BadRequest`).
+    /// refuses a settlement that a lost session has not executed (`Stale`), and a request that a session has
+    /// not executed before one of the client's frames ended it (`BadRequest`).
     Refused {
         /// The gateway's error.
         error: AckError,

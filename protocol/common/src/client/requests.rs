@@ -83,8 +83,6 @@ pub(super) struct PendingRequest {
     pub(super) has_chosen_id: bool,
     /// True if this is a publish, and a later one has taken effect. It is not sent in another session.
     pub(super) is_overtaken: bool,
-    /// True if the request may have ended a session. See the module `tombstones`.
-    is_suspect: bool,
     /// True once the request has been sent in the current session.
     pub(super) is_sent: bool,
     /// The time of the latest send. Meaningless unless `is_sent`.
@@ -111,7 +109,6 @@ impl PendingRequest {
             kind,
             has_chosen_id: false,
             is_overtaken: false,
-            is_suspect: false,
             is_sent: false,
             sent_at: ClientTime::default(),
             wait_reason: WaitReason::Ack,
@@ -199,8 +196,6 @@ pub(super) struct RequestQueue {
     retry_at: Option<ClientTime>,
     /// The total size of the pending requests' frames.
     bytes: usize,
-    /// The number of pending requests that are suspects.
-    suspects: usize,
 }
 
 impl RequestQueue {
@@ -231,43 +226,6 @@ impl RequestQueue {
         }
     }
 
-    pub(super) fn is_suspect(&self, position: QueuePosition) -> bool {
-        self.queue
-            .get(&position)
-            .is_some_and(|pending| pending.is_suspect)
-    }
-
-    /// Makes the queue send one request at a time, until this one has an outcome.
-    pub(super) fn add_suspect(&mut self, position: QueuePosition) {
-        if let Some(pending) = self.queue.get_mut(&position)
-            && !pending.is_suspect
-        {
-            pending.is_suspect = true;
-            self.suspects += 1;
-        }
-    }
-
-    /// Returns true if the request must wait for the outcome of earlier ones, because there are suspects.
-    fn is_held(&self, position: QueuePosition) -> bool {
-        if self.suspects == 0 || self.queue.keys().next() == Some(&position) {
-            return false;
-        }
-        let Some(pending) = self.queue.get(&position) else {
-            return false;
-        };
-        if matches!(
-            pending.kind,
-            RequestKind::Publish | RequestKind::SessionBound
-        ) {
-            return true;
-        }
-        // The gateway could read a request that it has refused. Its retries may succeed only once a later
-        // `subscribe` has drained a backlog.
-        let first = self.queue.values().next();
-        let is_first_refused = first.is_some_and(|first| first.retry_pause_ms.is_some());
-        !is_first_refused && !pending.kind.may_overtake()
-    }
-
     /// Returns the groups that pending requests would join.
     pub(super) fn joining_groups(&self) -> impl Iterator<Item = &GroupName> {
         self.queue
@@ -294,7 +252,6 @@ impl RequestQueue {
         let position = QueuePosition(self.next_position);
         self.next_position += 1;
         self.bytes += pending.frame.data.len();
-        self.suspects += usize::from(pending.is_suspect);
         self.by_ack_id.insert(pending.ack_id, position);
         if let Some(deadline) = pending.deadline {
             self.deadlines.insert((deadline, position));
@@ -306,7 +263,6 @@ impl RequestQueue {
     pub(super) fn remove(&mut self, position: QueuePosition) -> Option<PendingRequest> {
         let pending = self.queue.remove(&position)?;
         self.bytes -= pending.frame.data.len();
-        self.suspects -= usize::from(pending.is_suspect);
         self.by_ack_id.remove(&pending.ack_id);
         if let Some(deadline) = pending.deadline {
             self.deadlines.remove(&(deadline, position));
@@ -392,17 +348,13 @@ impl RequestQueue {
         self.deadlines.clear();
         self.retry_at = None;
         self.bytes = 0;
-        self.suspects = 0;
         std::mem::take(&mut self.queue).into_values().collect()
     }
 }
 
 impl Client {
-    /// Sends a request and starts its ack timeout, if one is configured. Does nothing if it is held.
+    /// Sends a request and starts its ack timeout, if one is configured.
     pub(super) fn send_pending(&mut self, now: ClientTime, position: QueuePosition) {
-        if self.requests.is_held(position) {
-            return;
-        }
         let Some(pending) = self.requests.get_mut(position) else {
             return;
         };
@@ -498,21 +450,7 @@ impl Client {
                 }
             }
         };
-        self.complete_and_continue(now, position, outcome);
-    }
-
-    /// Completes a request, and sends those that were held behind it.
-    fn complete_and_continue(
-        &mut self,
-        now: ClientTime,
-        position: QueuePosition,
-        outcome: Outcome,
-    ) {
-        let had_suspects = self.requests.suspects > 0;
         self.complete_request(position, outcome);
-        if had_suspects && self.can_send() && !self.requests.is_backing_off() {
-            self.send_unsent_requests(now);
-        }
     }
 
     /// Removes a request, updates the groups to rejoin, and reports the outcome. A rejoin is reported only if
@@ -568,7 +506,7 @@ impl Client {
             if may_send {
                 self.send_pending(now, position);
             } else {
-                self.complete_and_continue(now, position, Outcome::Unknown);
+                self.complete_request(position, Outcome::Unknown);
             }
         }
         let ended_backoff = self.requests.retry_at.take_if(|retry_at| *retry_at <= now);
@@ -580,6 +518,7 @@ impl Client {
     /// Decides which requests stay queued for the next session after the current one is lost:
     ///
     /// * The session's tombstone, if there is one, decides first.
+    /// * If one of the client's frames has ended the session, a request that was sent and not executed fails.
     /// * A request that was definitely not executed stays, unless it is a publish that was overtaken. That would
     ///   reorder, so it is reported as `Unknown`.
     /// * A request that may have been executed is reported as `Unknown`, because the next session would not
@@ -590,7 +529,7 @@ impl Client {
     ///
     /// A group with a pending leave is removed from the groups to rejoin.
     pub(super) fn requeue_after_session_loss(&mut self) {
-        self.apply_tombstone();
+        self.apply_ending();
         for mut pending in self.requests.drain() {
             if let RequestKind::Leave(group) = &pending.kind {
                 self.groups.remove(group);

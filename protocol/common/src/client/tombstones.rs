@@ -4,10 +4,10 @@
 //! To ask for the tombstone is to resume. So the client keeps a session that has ended until the gateway has
 //! refused a resume, with or without a tombstone.
 //!
-//! A request that ends sessions itself would be sent for ever. The gateway doesn't say which request it was, so all
-//! that may have been are *suspects*. The next session gets them one at a time, and one that ends it alone fails.
+//! A request that ends sessions itself would be sent for ever. So if the gateway has closed a socket because of a
+//! frame, no request that the session was sent goes to the next one.
 
-use super::requests::{PendingRequest, QueuePosition, RequestKind};
+use super::requests::{PendingRequest, RequestKind};
 use super::{Client, Outcome, Output};
 use crate::wire::{AckError, CloseCode, ErrorName, Tombstone, decode_upstream};
 
@@ -66,14 +66,19 @@ impl Client {
         was_asking || !self.needs_tombstone()
     }
 
-    /// Completes the requests that the lost session's tombstone decides, and marks those that can be sent again as
-    /// not executed. Without a tombstone, nothing is known and nothing changes.
-    pub(super) fn apply_tombstone(&mut self) {
+    /// Completes the requests that the end of the session decides.
+    pub(super) fn apply_ending(&mut self) {
         let ending = std::mem::take(&mut self.ending);
-        let Some(tombstone) = ending.tombstone else {
-            return;
-        };
-        let mut unexecuted = Vec::new();
+        if let Some(tombstone) = ending.tombstone {
+            self.apply_tombstone(&tombstone);
+        }
+        if ending.is_frame_at_fault && self.settings.use_tombstones {
+            self.refuse_unexecuted();
+        }
+    }
+
+    /// Completes the requests that were executed, and marks those that can be sent again as not executed.
+    fn apply_tombstone(&mut self, tombstone: &Tombstone) {
         for position in self.requests.positions() {
             let Some(pending) = self.requests.get_mut(position) else {
                 continue;
@@ -83,40 +88,29 @@ impl Client {
             }
             match tombstone.was_executed(pending.ack_id) {
                 Some(true) => self.complete_request(position, Outcome::Done),
-                Some(false) => unexecuted.push(position),
+                Some(false) if pending.kind == RequestKind::Settlement => {
+                    // After `Stale`, a worker leaves a job to its next attempt.
+                    let message =
+                        "The session ended before the job was settled. The request had no effect.";
+                    self.complete_request(position, refusal(ErrorName::Stale, message));
+                }
+                Some(false) => pending.mark_not_executed(),
                 None => {}
             }
         }
-        let mut possible_culprits = 0;
-        if ending.is_frame_at_fault {
-            let requests = self.requests.iter();
-            possible_culprits = requests
-                .filter(|(_, pending)| pending.is_in_doubt())
-                .count();
-        }
-        for position in unexecuted {
-            self.on_not_executed(position, possible_culprits);
-        }
     }
 
-    /// Fails a request that the lost session has not executed, or leaves it for the next session.
-    /// `possible_culprits` is the number of requests that may have ended the session.
-    fn on_not_executed(&mut self, position: QueuePosition, possible_culprits: usize) {
-        let was_suspect = self.requests.is_suspect(position);
-        let Some(pending) = self.requests.get_mut(position) else {
-            return;
-        };
-        pending.mark_not_executed();
-        if pending.kind == RequestKind::Settlement {
-            // After `Stale`, a worker leaves a job to its next attempt.
-            let message =
-                "The session ended before the job was settled. The request had no effect.";
-            self.complete_request(position, refusal(ErrorName::Stale, message));
-        } else if was_suspect && possible_culprits == 1 {
-            let message = "The gateway ends a session that sends this request. It had no effect.";
-            self.complete_request(position, refusal(ErrorName::BadRequest, message));
-        } else if possible_culprits > 0 {
-            self.requests.add_suspect(position);
+    /// Fails the requests that the session was sent, and is known not to have executed.
+    fn refuse_unexecuted(&mut self) {
+        for position in self.requests.positions() {
+            let Some(pending) = self.requests.get_mut(position) else {
+                continue;
+            };
+            if pending.is_sent && !pending.is_in_doubt() {
+                let message = "The gateway ended the session because it could not accept one of its \
+                               frames. The request had no effect.";
+                self.complete_request(position, refusal(ErrorName::BadRequest, message));
+            }
         }
     }
 

@@ -396,63 +396,32 @@ fn a_publish_that_waits_for_its_retry_keeps_its_place() {
 }
 
 #[test]
-fn only_the_request_that_ends_sessions_fails() {
+fn after_a_bad_frame_the_requests_that_were_sent_and_not_executed_fail() {
     for code in [1003, 1007, 1009] {
         let mut harness = abc();
+        harness.receive(&failure(2, "TooManyRequests"));
         harness.close_with(code);
-        harness.refuse_resume(1, "[]");
-        harness.request(publish("d", 7));
-        harness.open_session("c2");
-        harness.expect(&["connected c2", &sent_publish("a", 4)]);
-
-        // An end for another reason proves nothing.
-        harness.lose_session("[]");
-        harness.open_session("c3");
-        harness.expect(&["connected c3", &sent_publish("a", 8)]);
-        harness.receive(&success(8));
-        harness.expect(&["8 done", &sent_publish("b", 9)]);
-
-        harness.close_with(code);
-        harness.refuse_resume(1, "[[8,8]]");
+        harness.request(publish("unsent", 4));
+        harness.refuse_resume(1, "[[1,1]]");
         harness.expect(&[
-            "9 refused: BadRequest",
-            "10 is now 12",
-            "11 is now 13",
-            "lost c3",
+            "1 done",
+            "2 refused: BadRequest",
+            "3 refused: BadRequest",
+            "4 is now 5",
+            "lost c1",
             "connect",
         ]);
-        harness.open_session("c4");
-        harness.request(publish("e", 14));
-        harness.expect(&["connected c4", &sent_publish("c", 12)]);
-        harness.receive(&success(12));
-        harness.expect(&["12 done", &sent_publish("d", 13), &sent_publish("e", 14)]);
+        harness.open_session("c2");
+        harness.expect(&["connected c2", &sent_publish("unsent", 5)]);
     }
 }
 
 #[test]
-fn a_suspect_that_a_full_backlog_refuses_holds_up_only_publishes() {
-    let mut harness = unanswered([publish("a", 1), publish("b", 2)]);
+fn after_a_bad_frame_a_request_that_the_tombstone_does_not_cover_is_unknown() {
+    let mut harness = unanswered([publish("a", 1), join("g", 2)]);
     harness.close_with(1007);
-    harness.refuse_resume(1, "[]");
-    harness.open_session("c2");
-    harness.request(join("g", 5));
-    harness.expect(&["connected c2", &sent_publish("a", 3)]);
-
-    harness.receive(&failure(3, "TooManyRequests"));
-    harness.wait_ms(settings().request_retry_ms);
-    harness.expect(&[&sent_publish("a", 3), &sent_join("g", 5)]);
-}
-
-#[test]
-fn a_suspect_does_not_hold_up_a_settlement_and_is_not_blamed_for_it() {
-    let mut harness = unanswered([publish("a", 1)]);
-    harness.close_with(1007);
-    harness.refuse_resume(1, "[]");
-    harness.open_session("c2");
-    harness.request(completion(3));
-    harness.close_with(1007);
-    harness.refuse_resume(1, "[]");
-    harness.expect(&["3 refused: Stale", "2 is now 4", "lost c2", "connect"]);
+    harness.refuse_resume(2, "[]");
+    harness.expect(&["1 unknown", "2 unknown", "lost c1", "connect"]);
 }
 
 #[test]
