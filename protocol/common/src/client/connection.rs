@@ -57,11 +57,9 @@ pub(super) struct OpenSocket {
     has_received: bool,
     /// The time of the next periodic ping, or `None` if periodic pings are disabled.
     ping_at: Option<ClientTime>,
-    /// The deadline for the `connected` message of a new session. The socket is abandoned if it passes.
-    connected_deadline: Option<ClientTime>,
-    /// True while requests wait for proof that the gateway has accepted the resume (`confirm_resume`). Any
-    /// frame other than `disconnected` and `ended` is such proof.
-    awaits_confirmation: bool,
+    /// The deadline for the frame that accepts the socket: `connected` for a new session and, with
+    /// `confirm_resume`, `renewed` for a resume. `None` once it has arrived, or if there is none to wait for.
+    accept_deadline: Option<ClientTime>,
     watchdog: Watchdog,
 }
 
@@ -115,8 +113,13 @@ impl Client {
 
     /// Returns true if a request can be sent now.
     pub fn can_send(&self) -> bool {
-        matches!(&self.state, State::Open(open) if !open.awaits_confirmation)
-            && (self.session.is_some() || self.settings.requests_before_connected)
+        let State::Open(open) = &self.state else {
+            return false;
+        };
+        match self.session {
+            Some(_) => open.accept_deadline.is_none(),
+            None => self.settings.requests_before_connected,
+        }
     }
 
     /// Returns the credentials for resuming the current session, or `None` if it can't be resumed.
@@ -187,8 +190,7 @@ impl Client {
     /// Handles a successful handshake. The pending requests are sent as follows:
     ///
     /// * For a resume, they are resent now.
-    /// * For a resume with `confirm_resume`, only a ping is sent now. They are resent once a frame has
-    ///   confirmed the resume.
+    /// * For a resume with `confirm_resume`, they wait for the `renewed` message.
     /// * For a new session, they wait for the `connected` message, unless `requests_before_connected` is set.
     pub(super) fn on_opened(&mut self, now: ClientTime, socket: SocketId) {
         let State::Connecting {
@@ -201,15 +203,14 @@ impl Client {
         if socket != expected_socket {
             return;
         }
-        let awaits_confirmation = self.settings.confirm_resume && self.session.is_some();
+        let awaits_acceptance = self.session.is_none() || self.settings.confirm_resume;
         self.state = State::Open(OpenSocket {
             socket,
             opened_at: now,
             last_received_at: now,
             has_received: false,
             ping_at: self.settings.ping_interval_ms.map(|ms| now.plus_ms(ms)),
-            connected_deadline: self.session.is_none().then_some(deadline),
-            awaits_confirmation,
+            accept_deadline: awaits_acceptance.then_some(deadline),
             watchdog: Watchdog::new(now),
         });
         if let Some(session) = self.session.as_mut() {
@@ -218,14 +219,22 @@ impl Client {
                     .sequence
                     .restart_ack_timer(now, self.settings.sequence_ack_ms);
             }
-            if awaits_confirmation {
-                self.send_message(&Upstream::Ping);
-                self.expect_response(now);
-            } else {
+            if !awaits_acceptance {
                 self.on_resumed(now);
             }
         } else if self.can_send() {
             self.send_unsent_requests(now);
+        }
+    }
+
+    /// Handles a `renewed` message, which shows that the session goes on.
+    fn on_renewed(&mut self, now: ClientTime) {
+        self.ending = Ending::default();
+        if self.session.is_some()
+            && let State::Open(open) = &mut self.state
+            && open.accept_deadline.take().is_some()
+        {
+            self.on_resumed(now);
         }
     }
 
@@ -276,13 +285,6 @@ impl Client {
             _ => return,
         }
         self.recovery_deadline = None;
-        let confirms_resume = !matches!(
-            received,
-            ServerMessage::Control(Downstream::Disconnected { .. } | Downstream::Ended(_))
-        );
-        if confirms_resume {
-            self.ending = Ending::default();
-        }
         match received {
             ServerMessage::Message {
                 message,
@@ -320,25 +322,18 @@ impl Client {
             ServerMessage::Control(Downstream::Disconnected { message }) => {
                 self.outputs.push_back(Output::Disconnected { message });
             }
+            ServerMessage::Control(Downstream::Renewed { .. }) => self.on_renewed(now),
             ServerMessage::Control(
                 response @ (Downstream::InvokeResponse(_)
                 | Downstream::InvokeFailed { .. }
                 | Downstream::StreamAck { .. }
                 | Downstream::StreamNack { .. }
                 | Downstream::StreamClosed { .. }
-                | Downstream::Unsubscribed { .. }
-                | Downstream::Renewed { .. }),
+                | Downstream::Unsubscribed { .. }),
             ) => self.outputs.push_back(Output::Response(response)),
             ServerMessage::Control(Downstream::Pong) | ServerMessage::Unknown => {}
         }
         self.on_traffic(now, socket);
-        if confirms_resume
-            && let State::Open(open) = &mut self.state
-            && open.awaits_confirmation
-        {
-            open.awaits_confirmation = false;
-            self.on_resumed(now);
-        }
     }
 
     /// Handles the loss of a socket or a failed attempt: reconnects, pauses, or abandons the session.
@@ -456,8 +451,7 @@ impl Client {
             sequence: SequenceTracker::default(),
         });
         if let State::Open(open) = &mut self.state {
-            open.connected_deadline = None;
-            open.awaits_confirmation = false;
+            open.accept_deadline = None;
         }
         let user_id = terms.user_id.clone();
         self.accept_terms(terms);
@@ -497,7 +491,7 @@ impl Client {
                 [
                     open.ping_at,
                     self.idle_deadline(open),
-                    open.connected_deadline,
+                    open.accept_deadline,
                     self.sequence_ack_deadline(),
                     watchdog,
                 ]
@@ -538,7 +532,7 @@ impl Client {
                     self.ack_timeout_doublings += 1;
                 }
                 if has_expired(self.idle_deadline(open))
-                    || has_expired(open.connected_deadline)
+                    || has_expired(open.accept_deadline)
                     || watchdog == Some(WatchdogAction::Reconnect)
                 {
                     self.abandon_socket(now);
@@ -577,10 +571,10 @@ impl Client {
         let mut settings = self.settings.watchdog?;
         let factor = 1 << self.ack_timeout_doublings;
         settings.ack_timeout_ms = settings.ack_timeout_ms.saturating_mul(factor);
-        let awaits_ack_since = if open.awaits_confirmation {
-            None
-        } else {
+        let awaits_ack_since = if self.can_send() {
             self.requests.awaits_gateway_since()
+        } else {
+            None
         };
         Some(open.watchdog.next_action(settings, awaits_ack_since))
     }

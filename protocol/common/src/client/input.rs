@@ -147,8 +147,7 @@ pub enum Output {
     ///
     /// * If it is off, this is output as soon as the socket opens. The gateway may still refuse the resume.
     ///   It then closes the socket with code 1008, and [`Output::SessionLost`] follows.
-    /// * If it is on, this is output when the socket receives its first frame other than a `disconnected`
-    ///   message.
+    /// * If it is on, this is output when the socket receives the `renewed` message.
     Recovered,
     /// The client has given up the session: the session could not be resumed, the gateway answered the resume
     /// with a different session, or the client was stopped. A new session follows unless the client was

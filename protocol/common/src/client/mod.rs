@@ -8,10 +8,10 @@
 //! the client guarantees:
 //!
 //! * Within a reliable session, each message is delivered once, in sequence id order.
-//! * A request with an ack id gets exactly one [`Outcome`]. After a timeout, a transient failure or a resume,
-//!   requests are resent in their original order and with the same ack id, so the gateway executes each at
-//!   most once. The outcome is [`Outcome::Unknown`] only if the session is lost, the client is stopped, or
-//!   the retries ([`ClientSettings::request_retries_max`]) run out without an ack.
+//! * A request with an ack id gets exactly one [`Outcome`], unless it is withdrawn. After a timeout, a transient
+//!   failure or a resume, requests are resent in their original order and with the same ack id, so the gateway
+//!   executes each at most once. The outcome is [`Outcome::Unknown`] only if the session is lost, the client is
+//!   stopped, or the retries ([`ClientSettings::request_retries_max`]) run out without an ack.
 //! * With [`ClientSettings::use_tombstones`], a publish also takes effect once and in order if its session is lost
 //!   and leaves a tombstone.
 
@@ -212,7 +212,7 @@ impl Client {
             return Ok(());
         };
         let frame = self.encode(&request);
-        if self.requests.contains(ack_id) {
+        if self.requests.find(ack_id).is_some() {
             return Err(RequestError::AckIdPending);
         }
         if self.requests.len() >= self.settings.pending_requests_max
@@ -239,6 +239,14 @@ impl Client {
             self.send_pending(now, position);
         }
         Ok(())
+    }
+
+    /// Forgets a pending request, so that it is not sent again. It gets no outcome, although
+    /// the gateway may have executed it.
+    pub fn withdraw(&mut self, ack_id: AckId) {
+        if let Some(position) = self.requests.find(ack_id) {
+            self.requests.remove(position);
+        }
     }
 
     /// Returns the next queued output.

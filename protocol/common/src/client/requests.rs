@@ -208,8 +208,8 @@ impl RequestQueue {
         self.bytes
     }
 
-    pub(super) fn contains(&self, ack_id: AckId) -> bool {
-        self.by_ack_id.contains_key(&ack_id)
+    pub(super) fn find(&self, ack_id: AckId) -> Option<QueuePosition> {
+        self.by_ack_id.get(&ack_id).copied()
     }
 
     /// Returns the pending requests, in queue order.
@@ -276,7 +276,7 @@ impl RequestQueue {
 
     /// Finds the request with this ack id, provided it was sent in the current session.
     pub(super) fn find_sent(&self, ack_id: AckId) -> Option<QueuePosition> {
-        let position = *self.by_ack_id.get(&ack_id)?;
+        let position = self.find(ack_id)?;
         self.queue.get(&position)?.is_sent.then_some(position)
     }
 

@@ -14,12 +14,12 @@ pub struct ClientSettings {
     /// opening, without having received a frame, counts as a failed attempt. After the loss of any other
     /// socket, the client resumes without a pause.
     pub connect_retry_ms: u64,
-    /// The timeout for one attempt, including the `connected` message of a new session.
+    /// The timeout for one attempt, including the `connected` message of a new session, and the `renewed`
+    /// message that `confirm_resume` waits for.
     pub connect_timeout_ms: u64,
-    /// If true, the client sends a ping when it resumes, and holds back its requests until a frame shows that
-    /// the gateway has accepted the resume. That costs a round trip. In return, a request that was submitted
-    /// while disconnected is not sent into a session that has already ended, which would make its outcome
-    /// unknown.
+    /// If true, a resume holds back the client's requests until the `renewed` message shows that the gateway has
+    /// accepted it. So a request that was submitted while disconnected is not sent into a session that has already
+    /// ended, which would make its outcome unknown. The driver must put `oncewire_client` in the URL of a new session.
     pub confirm_resume: bool,
     /// If true, each message is acknowledged on arrival. If false, only
     /// [`Client::acknowledge`](super::Client::acknowledge) acknowledges messages.
@@ -53,8 +53,7 @@ pub struct ClientSettings {
     pub pending_requests_max: usize,
     /// The maximum total size of the pending requests' frames, in bytes.
     pub pending_bytes_max: usize,
-    /// The interval of periodic pings. `None` disables them, but not the pings that `watchdog` and
-    /// `confirm_resume` send.
+    /// The interval of periodic pings. `None` disables them, but not the pings that `watchdog` sends.
     pub ping_interval_ms: Option<u64>,
     /// The idle timeout: the socket is abandoned if nothing arrives for this long. `None` disables it.
     pub idle_timeout_ms: Option<u64>,
@@ -74,8 +73,8 @@ pub struct ClientSettings {
     pub resend_to_new_session: bool,
     /// If true, the client asks for the tombstone of a session that ends with unanswered publishes or settlements,
     /// even beyond `recovery_window_ms`. A publish that was executed is then done, and one that was not is sent in
-    /// the next session, unless that has another user. The driver must put `oncewire_tombstone=on` in the URL of a
-    /// new session, and `requests_before_connected` must be off.
+    /// the next session, unless that has another user. The driver must put `oncewire_client` in the URL of a
+    /// new session, `confirm_resume` must be on, and `requests_before_connected` must be off.
     pub use_tombstones: bool,
     /// The close code sent on `Input::Stop`. `None` closes without a code. Only 1000 makes a gateway end the
     /// session immediately.

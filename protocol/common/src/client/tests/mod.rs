@@ -15,6 +15,8 @@ use super::{
 };
 use crate::wire::{AckId, FrameKind, GroupName, Metadata, Payload, PayloadKind, Upstream};
 
+const RENEWED: &str = r#"{"type":"system","event":"renewed","groups":[],"named":[]}"#;
+
 /// A client and its most recent socket.
 struct Harness {
     client: Client,

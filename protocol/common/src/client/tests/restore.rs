@@ -4,8 +4,6 @@ use super::*;
 use crate::client::{INPUT_ACK_ID_BASE, Recovery, SavedState};
 use crate::wire::{self, ConnectionId, ReconnectionToken, Settle};
 
-const PING: &str = r#"send {"type":"ping"}"#;
-
 fn settings() -> ClientSettings {
     ClientSettings {
         confirm_resume: true,
@@ -38,13 +36,14 @@ fn restored() -> Harness {
     harness.open();
     let ack_id = harness.client.allocate_ack_id();
     harness.request(publish("new", ack_id));
-    harness.expect(&[PING]);
+    harness.expect(&[]);
     harness
 }
 
 #[test]
 fn a_restored_client_resends_in_order_and_skips_what_was_processed() {
     let mut harness = restored();
+    harness.receive(RENEWED);
     harness.receive(&message(4, "processed"));
     harness.receive(&message(5, "next"));
     harness.expect(&[
@@ -55,6 +54,23 @@ fn a_restored_client_resends_in_order_and_skips_what_was_processed() {
     ]);
     harness.wait_ms(1_000);
     harness.expect(&[&sent_sequence_ack(4)]);
+}
+
+#[test]
+fn a_resume_without_renewed_times_out() {
+    let mut harness = restored();
+    harness.receive(r#"{"type":"pong"}"#);
+    harness.wait_ms(settings().connect_timeout_ms);
+    harness.expect(&["close", "connect to recover c1 with token-c1"]);
+}
+
+#[test]
+fn a_withdrawn_request_is_not_resent_and_gets_no_outcome() {
+    let mut harness = restored();
+    harness.client.withdraw(7);
+    harness.receive(RENEWED);
+    harness.receive(&success(7));
+    harness.expect(&["recovered", &sent_publish("new", 9)]);
 }
 
 #[test]
@@ -98,7 +114,7 @@ fn a_transaction_with_an_input_is_not_sent_in_another_session() {
     harness.expect(&["connect to recover c1 with token-c1"]);
     harness.open();
     harness.close_with(1008);
-    harness.expect(&[PING, &format!("{ack_id} notexecuted"), "lost c1"]);
+    harness.expect(&[&format!("{ack_id} notexecuted"), "lost c1"]);
 }
 
 #[test]

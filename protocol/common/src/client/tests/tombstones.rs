@@ -4,7 +4,6 @@ use super::*;
 use crate::client::{INPUT_ACK_ID_BASE, Recovery, SavedState, SessionTerms};
 use crate::wire::{self, ConnectionId, EventName, ReconnectionToken, Settle, UserId};
 
-const PING: &str = r#"send {"type":"ping"}"#;
 const ASK: &str = "connect to recover c1 with token-c1";
 
 fn settings() -> ClientSettings {
@@ -72,7 +71,7 @@ impl Harness {
         self.skip();
         self.open();
         self.receive(&ended(known_from, executed));
-        self.expect(&[PING]);
+        self.expect(&[]);
         self.close_with(1008);
     }
 
@@ -202,14 +201,7 @@ fn without_a_tombstone_the_outcomes_are_unknown() {
     harness.expect(&[ASK]);
     harness.open();
     harness.close_with(1008);
-    harness.expect(&[
-        PING,
-        "1 unknown",
-        "2 unknown",
-        "3 unknown",
-        "lost c1",
-        "connect",
-    ]);
+    harness.expect(&["1 unknown", "2 unknown", "3 unknown", "lost c1", "connect"]);
 }
 
 #[test]
@@ -277,7 +269,7 @@ fn a_resume_whose_session_ends_before_its_first_frame_is_followed_by_one_more() 
     harness.drop_and_resume();
     harness.close_with(1008);
     harness.wait_ms(1_000);
-    harness.expect(&[PING, ASK]);
+    harness.expect(&[ASK]);
     harness.refuse_resume(1, "[[1,1]]");
     harness.expect(&["1 done", "lost c1", "connect"]);
 }
@@ -289,8 +281,8 @@ fn if_the_end_is_cancelled_the_session_goes_on_and_is_asked_for_again() {
         harness.close_with(1008);
         harness.expect(&[ASK]);
         harness.open();
-        harness.receive(r#"{"type":"pong"}"#);
-        harness.expect(&[PING, "recovered", &sent_publish("a", 1)]);
+        harness.receive(RENEWED);
+        harness.expect(&["recovered", &sent_publish("a", 1)]);
     }
 }
 
@@ -302,7 +294,7 @@ fn a_suspended_session_is_asked_for_until_it_has_expired() {
         harness.expect(&[ASK]);
         harness.open();
         harness.close_with(4001);
-        harness.expect(&[PING]);
+        harness.expect(&[]);
         harness.wait_ms(1_000);
     }
     harness.refuse_resume(1, "[]");
@@ -330,7 +322,7 @@ fn a_tombstone_counts_even_if_no_close_frame_follows() {
     harness.drop_and_resume();
     harness.receive(&ended(1, "[[1,1]]"));
     harness.drop_socket();
-    harness.expect(&[PING, "1 done", "lost c1", "connect"]);
+    harness.expect(&["1 done", "lost c1", "connect"]);
 }
 
 #[test]
@@ -345,7 +337,7 @@ fn stopping_while_asking_reports_what_is_known() {
     harness.drop_and_resume();
     harness.receive(&ended(1, "[[1,1]]"));
     harness.input(Input::Stop);
-    harness.expect(&[PING, "close 1000", "1 done", "2 notexecuted", "lost c1"]);
+    harness.expect(&["close 1000", "1 done", "2 notexecuted", "lost c1"]);
 }
 
 #[test]
