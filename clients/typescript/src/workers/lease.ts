@@ -1,7 +1,7 @@
 /** A job, and the lease that keeps it from going to other workers. */
 import { checkOptions } from "../base/arguments.js";
 import { deferred, ignore, within } from "../base/async.js";
-import { type Moment, msSince } from "../base/clock.js";
+import type { Moment } from "../base/clock.js";
 import {
   ClosedError,
   OutcomeUnknownError,
@@ -11,28 +11,7 @@ import { abortWith, fromUtf8, toUtf8 } from "../base/host.js";
 import type { Envelope } from "../groups/inbox.js";
 import type { Request, Requests } from "../requests/requests.js";
 import type { MessageFrame, Response, Settlement } from "../wire/frames.js";
-import { LATE_SHARE } from "./credit.js";
-
-/**
- * A lease is renewed this often within its duration, so that one late renewal
- * does not lose it.
- */
-const RENEWALS_PER_LEASE = 3;
-
-/**
- * A renewal does not wait for the ack of the one before, which may be behind
- * other jobs on a slow link. This many keep a lease for four times its length.
- */
-const UNANSWERED_RENEWALS_MAX = 9;
-
-/** A job begins only while less than this share of its lease may be gone. */
-const BEGIN_SHARE = 1 / 2;
-
-/**
- * After this many slow renewals in a row, a job begins with less than half of
- * its lease. On a slow link, it would otherwise be kept and never begin.
- */
-const SLOW_RENEWALS_MAX = 2;
+import { LeaseTiming } from "./lease_timing.js";
 
 const REASON_BYTES_MAX = 1_024;
 
@@ -148,14 +127,13 @@ interface LeaseOwner {
 
 export class Lease {
   readonly job: Job;
+  readonly timing: LeaseTiming;
   /** What the job was given to. Absent while it has not begun. */
   holder: "loop" | "handler" | undefined;
   /** True while a handler runs, after which `work` settles the job if need be. */
   isInHandler = false;
   /** True once `renewForSeconds` has cancelled the job. */
   isOverdue = false;
-  /** The time from `#unhinderedSince` to the last renewal's ack, in leases. */
-  unhinderedShare = 0;
   readonly #delivery: Delivery;
   readonly #requests: Requests;
   readonly #owner: LeaseOwner;
@@ -164,25 +142,7 @@ export class Lease {
   readonly #ended = deferred();
   #finished = deferred();
   #timer: ReturnType<typeof setTimeout> | undefined;
-  /** A moment that precedes the grant, or the last renewal that has succeeded. */
-  #countedFrom: Moment;
-  /**
-   * When the job arrived, or a late renewal was answered. Until then, it may
-   * only have waited for the link.
-   */
-  #unhinderedSince = performance.now();
-  #unansweredRenewals = 0;
-  /** When their number was last 0. */
-  #renewingSince = 0;
-  #latestRenewal: Request | undefined;
   #nextAnswer = deferred();
-  /** How many renewals in a row have taken half of the lease or more. */
-  #slowRenewals = 0;
-  /** See `onOutage`. It lasts until a renewal is prompt. */
-  #mayBeExtended = false;
-  #tickedAt = Infinity;
-  /** The longest time between two ticks since the last prompt renewal. */
-  #blockedMs = 0;
   #graceSeconds = 0;
   #renewForMs = Infinity;
   #renewUntil = 0;
@@ -201,7 +161,7 @@ export class Lease {
     owner: LeaseOwner,
   ) {
     this.#delivery = delivery;
-    this.#countedFrom = grantedAfter;
+    this.timing = new LeaseTiming(delivery.waitSeconds * 1_000, grantedAfter);
     this.#requests = requests;
     this.#owner = owner;
     const settle = async (
@@ -247,22 +207,12 @@ export class Lease {
    * have it, or may get it soon.
    */
   get isInDoubt(): boolean {
-    const share = this.#slowRenewals < SLOW_RENEWALS_MAX ? BEGIN_SHARE : 1;
-    return this.isOpen && this.#msUntil(share) <= 0;
-  }
-
-  get lengthMs(): number {
-    return this.#delivery.waitSeconds * 1_000;
+    return this.isOpen && !this.timing.hasTimeToBegin;
   }
 
   /** What is left of `renewForSeconds`. */
   get msUntilLimit(): number {
     return Math.max(this.#renewUntil - performance.now(), 0);
-  }
-
-  /** The share of the lease that may be gone. */
-  get spentShare(): number {
-    return msSince(this.#countedFrom) / this.lengthMs;
   }
 
   /** True if it was settled, other than as complete, before any cancellation. */
@@ -302,7 +252,7 @@ export class Lease {
     this.#renewForMs = renewForSeconds * 1_000;
     this.#renewUntil = performance.now() + this.#renewForMs;
     // `renewForSeconds` does not limit a renewal that is due on arrival.
-    if (this.#msUntil(1 / RENEWALS_PER_LEASE) <= 0) void this.renew();
+    if (this.timing.msUntilRenewal <= 0) void this.renew();
     this.#tick();
   }
 
@@ -311,16 +261,8 @@ export class Lease {
    * or the job is no longer open.
    */
   renew(): Promise<void> {
-    if (this.#unansweredRenewals === 0) void this.#addRenewal();
+    if (!this.timing.isRenewing) void this.#addRenewal();
     return Promise.race([this.#nextAnswer.promise, this.finished]);
-  }
-
-  /**
-   * Notes that the gateway may be down. Its leases are then extended, so a
-   * running job goes on until a renewal is refused.
-   */
-  onOutage(): void {
-    this.#mayBeExtended = true;
   }
 
   /** Gives the job out. The time for which it has waited does not count. */
@@ -458,7 +400,7 @@ export class Lease {
     this.#stopRenewing();
     this.#timer = setTimeout(
       () => this.end(),
-      Math.min(this.lengthMs, 2 ** 31 - 1),
+      Math.min(this.timing.lengthMs, 2 ** 31 - 1),
     );
   }
 
@@ -487,10 +429,11 @@ export class Lease {
     if (this.#isStreamAborted) return addCause(error, ABANDONED);
     const { waitSeconds } = this.#delivery;
     this.#measureBlock();
+    const { blockedMs, lengthMs } = this.timing;
     // A shorter block leaves time for the next renewal.
-    if (this.#blockedMs < this.lengthMs / 2) return;
+    if (blockedMs < lengthMs / 2) return;
     if (error.message.includes(BLOCKED)) return;
-    const seconds = this.#blockedMs / 1_000;
+    const seconds = blockedMs / 1_000;
     addCause(
       error,
       `${BLOCKED} for ${seconds.toFixed(1)} s, so the lease of ${waitSeconds} s could not be renewed; move that work to a worker thread, or raise ackWaitSeconds`,
@@ -498,52 +441,29 @@ export class Lease {
     this.report(error);
   }
 
-  get #lateMs(): number {
-    return LATE_SHARE * this.lengthMs;
-  }
-
-  /** The time until this share of the lease may be gone. */
-  #msUntil(share: number): number {
-    return share * this.lengthMs - msSince(this.#countedFrom);
-  }
-
   #measureBlock(): void {
-    if (this.#hasEnded) return;
-    const now = performance.now();
-    this.#blockedMs = Math.max(this.#blockedMs, now - this.#tickedAt);
-    this.#tickedAt = now;
+    if (!this.#hasEnded) this.timing.onTick();
   }
 
   #tick(): void {
     if (this.#hasEnded) return;
-    this.#measureBlock();
-    const renewalMs = this.#msUntil(1 / RENEWALS_PER_LEASE);
-    const endMs = this.#msUntil(1);
+    const { timing } = this;
+    timing.onTick();
+    const renewalMs = timing.msUntilRenewal;
+    const endMs = timing.msUntilEnd;
     const limitMs = this.msUntilLimit;
     if (limitMs === 0 && this.holder && this.isOpen) return this.#onOverdue();
     const delays = [TICK_MS, renewalMs, endMs, limitMs].filter((ms) => ms > 0);
     clearTimeout(this.#timer);
     this.#timer = setTimeout(() => this.#tick(), Math.min(...delays));
     if (endMs <= 0) this.#onTimeUp();
-    if (renewalMs <= 0 && this.#mayAddRenewal()) this.#onRenewalDue();
-    if (this.#isRenewalLate()) this.#owner.onLate(this.#lateMs);
-  }
-
-  #isRenewalLate(): boolean {
-    if (this.#unansweredRenewals === 0) return false;
-    return performance.now() - this.#renewingSince >= this.#lateMs;
-  }
-
-  #mayAddRenewal(): boolean {
-    if (this.#unansweredRenewals === 0) return true;
-    if (this.#unansweredRenewals >= UNANSWERED_RENEWALS_MAX) return false;
-    const sentAt = this.#latestRenewal?.sentAt?.monotonic ?? Infinity;
-    return performance.now() - sentAt >= this.lengthMs / RENEWALS_PER_LEASE;
+    if (renewalMs <= 0 && timing.mayAddRenewal) this.#onRenewalDue();
+    if (timing.isRenewalLate) this.#owner.onLate(timing.lateMs);
   }
 
   /** Renewals go on, because the lease may have lasted, and the job still runs. */
   #onTimeUp(): void {
-    if (!this.holder || !this.isOpen || this.#mayBeExtended) return;
+    if (!this.holder || !this.isOpen || this.timing.mayBeExtended) return;
     if (this.job.signal.aborted) return;
     const error = new RefusedError("Stale", UNRENEWED);
     this.#explain(error);
@@ -576,10 +496,9 @@ export class Lease {
   }
 
   async #addRenewal(): Promise<void> {
-    if (this.#unansweredRenewals === 0) this.#renewingSince = performance.now();
-    this.#unansweredRenewals++;
+    this.timing.onRenewalAdded();
     await this.#sendRenewal();
-    this.#unansweredRenewals--;
+    this.timing.onRenewalAnswered();
     this.#nextAnswer.resolve();
     this.#nextAnswer = deferred();
   }
@@ -588,9 +507,10 @@ export class Lease {
     while (!this.#hasEnded) {
       try {
         const request = this.#submitRenewal();
-        this.#latestRenewal = request;
+        this.timing.latestRenewal = request;
         await request.result.promise;
-        return this.#onRenewed(request.sentAt!);
+        this.timing.onRenewed(request.sentAt!);
+        return this.#owner.onRenewed();
       } catch (error) {
         // A lease outlives its session. A renewal that follows the job's own
         // settlement is refused, which means nothing.
@@ -609,25 +529,6 @@ export class Lease {
     const { key, subscription } = this.job;
     const message = `job ${key} of ${subscription} ${MISSED}`;
     this.report(new RefusedError("Stale", message));
-  }
-
-  #measureUnhindered(): void {
-    const now = performance.now();
-    if (this.#isRenewalLate()) this.#unhinderedSince = now;
-    this.unhinderedShare = (now - this.#unhinderedSince) / this.lengthMs;
-  }
-
-  #onRenewed(sentAt: Moment): void {
-    this.#countedFrom = sentAt;
-    this.#measureUnhindered();
-    this.#owner.onRenewed();
-    if (this.#msUntil(BEGIN_SHARE) <= 0) {
-      this.#slowRenewals++;
-      return;
-    }
-    this.#slowRenewals = 0;
-    this.#mayBeExtended = false;
-    this.#blockedMs = 0;
   }
 }
 

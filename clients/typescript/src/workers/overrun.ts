@@ -27,7 +27,7 @@ export class Overrun {
   async withhold(worker: Worker, credit: number): Promise<void> {
     // The gateway counts an overdue lease until it runs out. Giving up its
     // credit much earlier would leave a healthy lane without jobs.
-    const heldMs = this.#lease.isOverdue ? this.#lease.lengthMs : 0;
+    const heldMs = this.#lease.isOverdue ? this.#lease.timing.lengthMs : 0;
     if (!(await this.#lasts(heldMs - HEAD_START_MS))) return;
     worker.withhold(credit);
     await this.#returned;

@@ -133,7 +133,7 @@ export class Worker {
   }
 
   take(lease: Lease): void {
-    this.#credit.onJob(lease.spentShare);
+    this.#credit.onJob(lease.timing.spentShare);
     lease.keep(this.#renewForSeconds);
     this.#leases.push(lease);
     this.updateCredit();
@@ -440,7 +440,7 @@ export class Subscriptions {
     this.#isAttached = false;
     for (const worker of this.#workers.values()) worker.detach();
     if (!mayBeOutage) return;
-    for (const lease of this.#leases) lease.onOutage();
+    for (const lease of this.#leases) lease.timing.mayBeExtended = true;
   }
 
   get isWorking(): boolean {
@@ -511,8 +511,8 @@ export class Subscriptions {
 
   #countJobsFrom(name: string, share: number): number {
     let count = 0;
-    for (const { job, unhinderedShare } of this.#leases) {
-      if (job.subscription === name && unhinderedShare >= share) count++;
+    for (const { job, timing } of this.#leases) {
+      if (job.subscription === name && timing.unhinderedShare >= share) count++;
     }
     return count;
   }
