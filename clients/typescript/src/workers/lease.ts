@@ -125,15 +125,41 @@ interface LeaseOwner {
   onRenewed(): void;
 }
 
+/**
+ * ```text
+ *            begin             settleBy
+ * waiting ---------> running ------------> settling
+ *    |                  ^                   |    ^
+ *    |                  '-------------------'    |
+ *    |              refused in a handler         |
+ *    '-------------------------------------------'
+ *                     settleBy
+ * ```
+ *
+ * The lease is renewed in those three states. It leaves them for one of these:
+ *
+ * - `ended`: its settlement has an answer, the gateway has taken it away, or
+ *   the loop or the client has stopped.
+ * - `overdue`: the job has run for `renewForSeconds`.
+ * - `streamAborted`: the job's stream was aborted, which abandons the job.
+ *
+ * The application can still try to settle it then, which changes no state.
+ */
+type State =
+  "waiting" | "running" | "settling" | "ended" | "overdue" | "streamAborted";
+
+/**
+ * Who has to settle a job that has begun. When a handler returns, its job passes
+ * to `work`.
+ */
+type Holder = "loop" | "handler" | "work";
+
 export class Lease {
   readonly job: Job;
   readonly timing: LeaseTiming;
-  /** What the job was given to. Absent while it has not begun. */
-  holder: "loop" | "handler" | undefined;
-  /** True while a handler runs, after which `work` settles the job if need be. */
-  isInHandler = false;
-  /** True once `renewForSeconds` has cancelled the job. */
-  isOverdue = false;
+  /** Absent if the job has not begun. */
+  holder: Holder | undefined;
+  #state: State = "waiting";
   readonly #delivery: Delivery;
   readonly #requests: Requests;
   readonly #owner: LeaseOwner;
@@ -146,11 +172,10 @@ export class Lease {
   #graceSeconds = 0;
   #renewForMs = Infinity;
   #renewUntil = 0;
-  #settling: Promise<void> | undefined;
-  #hasEnded = false;
-  #hasReported = false;
+  /** The answer to the latest settlement, unless a handler has got a refusal. */
+  #settlement: Promise<void> | undefined;
   #isGivenBack = false;
-  #isStreamAborted = false;
+  #hasReported = false;
   #hasReason = false;
 
   constructor(
@@ -199,7 +224,11 @@ export class Lease {
 
   /** True until the job is being settled, or the lease is no longer renewed. */
   get isOpen(): boolean {
-    return !this.#settling && !this.#hasEnded;
+    return this.#state === "waiting" || this.#state === "running";
+  }
+
+  get isOverdue(): boolean {
+    return this.#state === "overdue";
   }
 
   /**
@@ -266,7 +295,8 @@ export class Lease {
   }
 
   /** Gives the job out. The time for which it has waited does not count. */
-  begin(holder: Lease["holder"], graceSeconds: number): void {
+  begin(holder: Holder, graceSeconds: number): void {
+    this.#state = "running";
     this.holder = holder;
     this.#graceSeconds = graceSeconds;
     this.#renewUntil = performance.now() + this.#renewForMs;
@@ -283,23 +313,16 @@ export class Lease {
     if (outcome !== "complete" && !this.job.signal.aborted) {
       this.#isGivenBack = true;
     }
+    if (this.isOpen) this.#state = "settling";
     this.#finished.resolve();
-    this.#settling = response.then(
+    this.#settlement = response.then(
       () => this.end(),
       (error) => {
-        const isRefused = error instanceof RefusedError && !isStale(error);
-        if (isRefused && this.isInHandler && !this.#hasEnded) {
-          this.#settling = undefined;
-          this.#finished = deferred();
-          throw error;
-        }
-        this.#explain(error);
-        if (!this.#hasEnded && isStale(error)) this.end(error);
-        else this.end();
+        this.#onSettlementFailed(error);
         throw error;
       },
     );
-    return this.#settling;
+    return this.#settlement;
   }
 
   /**
@@ -320,7 +343,7 @@ export class Lease {
         closed.then(
           () => this.end(),
           (error) => {
-            this.#isStreamAborted = error.code === "UserError";
+            if (error.code === "UserError") this.#stopRenewing("streamAborted");
             this.end(error);
           },
         ),
@@ -336,7 +359,7 @@ export class Lease {
    * settled. It never rejects.
    */
   async giveBack(delaySeconds = 0): Promise<void> {
-    if (this.#settling) return this.#settling.then(ignore, ignore);
+    if (this.#settlement) return this.#settlement.then(ignore, ignore);
     const settling = this.holder
       ? this.job.abandon({ delaySeconds, reason: stoppedError() })
       : this.job.release({ delaySeconds });
@@ -348,7 +371,7 @@ export class Lease {
    * refuses that if the lease has already run out.
    */
   abandonIfOverdue(): void {
-    if (!this.isOverdue || this.#settling) return;
+    if (!this.isOverdue || this.#settlement) return;
     this.job.abandon({ reason: OVERDUE }).catch(ignore);
   }
 
@@ -368,7 +391,7 @@ export class Lease {
   async windDown(graceSeconds = this.#graceSeconds): Promise<void> {
     const over = Promise.race([this.ended, this.#cancelled.promise]);
     await within(graceSeconds * 1_000, over);
-    if (!this.#hasEnded) this.cancel(stoppedError());
+    if (this.#isRenewed) this.cancel(stoppedError());
     await this.settled();
   }
 
@@ -396,8 +419,8 @@ export class Lease {
    * client can abandon it when it closes.
    */
   letRunOut(): void {
-    if (this.#hasEnded) return;
-    this.#stopRenewing();
+    if (!this.#isRenewed) return;
+    this.#stopRenewing("ended");
     this.#timer = setTimeout(
       () => this.end(),
       Math.min(this.timing.lengthMs, 2 ** 31 - 1),
@@ -406,15 +429,33 @@ export class Lease {
 
   /** Stops renewing. With a reason, it also cancels the job. */
   end(reason?: unknown): void {
-    this.#stopRenewing();
+    if (this.#isRenewed) this.#stopRenewing("ended");
+    clearTimeout(this.#timer);
     this.#owner.onEnd();
     this.#explain(reason);
     if (reason) this.cancel(reason);
   }
 
-  #stopRenewing(): void {
+  get #isRenewed(): boolean {
+    return this.isOpen || this.#state === "settling";
+  }
+
+  #onSettlementFailed(error: unknown): void {
+    const isRefused = error instanceof RefusedError && !isStale(error);
+    if (isRefused && this.holder === "handler" && this.#isRenewed) {
+      this.#state = "running";
+      this.#settlement = undefined;
+      this.#finished = deferred();
+      return;
+    }
+    this.#explain(error);
+    if (this.#isRenewed && isStale(error)) this.end(error);
+    else this.end();
+  }
+
+  #stopRenewing(state: State): void {
     this.#measureBlock();
-    this.#hasEnded = true;
+    this.#state = state;
     clearTimeout(this.#timer);
     this.#finished.resolve();
     this.#ended.resolve();
@@ -426,7 +467,7 @@ export class Lease {
    */
   #explain(error: unknown): void {
     if (!isStale(error)) return;
-    if (this.#isStreamAborted) return addCause(error, ABANDONED);
+    if (this.#state === "streamAborted") return addCause(error, ABANDONED);
     const { waitSeconds } = this.#delivery;
     this.#measureBlock();
     const { blockedMs, lengthMs } = this.timing;
@@ -442,17 +483,17 @@ export class Lease {
   }
 
   #measureBlock(): void {
-    if (!this.#hasEnded) this.timing.onTick();
+    if (this.#isRenewed) this.timing.onTick();
   }
 
   #tick(): void {
-    if (this.#hasEnded) return;
+    if (!this.#isRenewed) return;
     const { timing } = this;
     timing.onTick();
     const renewalMs = timing.msUntilRenewal;
     const endMs = timing.msUntilEnd;
     const limitMs = this.msUntilLimit;
-    if (limitMs === 0 && this.holder && this.isOpen) return this.#onOverdue();
+    if (limitMs === 0 && this.#state === "running") return this.#onOverdue();
     const delays = [TICK_MS, renewalMs, endMs, limitMs].filter((ms) => ms > 0);
     clearTimeout(this.#timer);
     this.#timer = setTimeout(() => this.#tick(), Math.min(...delays));
@@ -463,7 +504,7 @@ export class Lease {
 
   /** Renewals go on, because the lease may have lasted, and the job still runs. */
   #onTimeUp(): void {
-    if (!this.holder || !this.isOpen || this.timing.mayBeExtended) return;
+    if (this.#state !== "running" || this.timing.mayBeExtended) return;
     if (this.job.signal.aborted) return;
     const error = new RefusedError("Stale", UNRENEWED);
     this.#explain(error);
@@ -483,8 +524,8 @@ export class Lease {
   }
 
   #onOverdue(): void {
-    this.isOverdue = true;
     this.leaveReason(OVERDUE);
+    this.#stopRenewing("overdue");
     this.end(new RefusedError("Stale", OVERDUE));
   }
 
@@ -504,7 +545,7 @@ export class Lease {
   }
 
   async #sendRenewal(): Promise<void> {
-    while (!this.#hasEnded) {
+    while (this.#isRenewed) {
       try {
         const request = this.#submitRenewal();
         this.timing.latestRenewal = request;
@@ -515,7 +556,7 @@ export class Lease {
         // A lease outlives its session. A renewal that follows the job's own
         // settlement is refused, which means nothing.
         if (error instanceof OutcomeUnknownError) continue;
-        if (!this.#settling) this.#onRenewalRefused(error);
+        if (!this.#settlement) this.#onRenewalRefused(error);
         return;
       }
     }
@@ -523,7 +564,7 @@ export class Lease {
 
   #onRenewalRefused(error: unknown): void {
     // No handler sees such a job, which may become a dead letter this way.
-    const isMissed = this.isOpen && !this.holder && isStale(error);
+    const isMissed = this.#state === "waiting" && isStale(error);
     this.end(error);
     if (!isMissed) return;
     const { key, subscription } = this.job;

@@ -154,7 +154,8 @@ class Runner implements Stoppable {
       this.#running.add(lease);
       const returned = this.#runJob(lease);
       await Promise.race([returned, lease.ended]);
-      if (lease.isInHandler) await this.#waitForOverrun(lease, returned);
+      const isRunning = lease.holder === "handler";
+      if (isRunning) await this.#waitForOverrun(lease, returned);
     };
     for (;;) {
       const lease = await this.#worker.next(begin);
@@ -186,7 +187,6 @@ class Runner implements Stoppable {
     const { job } = lease;
     const report = (error: unknown) => lease.report(error);
     try {
-      lease.isInHandler = true;
       await this.#handler(job);
       if (job.signal.aborted) throw job.signal.reason;
     } catch (reason) {
@@ -195,7 +195,7 @@ class Runner implements Stoppable {
       else lease.abandonIfOverdue();
       return;
     } finally {
-      lease.isInHandler = false;
+      lease.holder = "work";
     }
     if (lease.isOpen) job.complete().catch(report);
   }
