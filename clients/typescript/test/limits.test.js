@@ -282,14 +282,15 @@ test("nothing is sent or acknowledged before it is stored", async (t) => {
     [peer.frames, client.events.error[0].name],
     [[{ type: "ping" }], "StoreError"],
   );
+  const { oncewire_client, ...opening } = Object.fromEntries(peer.urls[0]);
+  assert.match(oncewire_client, /^[\da-f]{32}$/);
+  assert.deepEqual(opening, { access_token: "secret", route: "7" });
   const resume = {
     route: "7",
-    oncewire_order: "strict",
     awps_connection_id: "c1",
     awps_reconnection_token: "secret",
     oncewire_token: "secret",
     oncewire_removals: "0",
-    oncewire_guard: "off",
   };
   assert.deepEqual(Object.fromEntries(peer.urls[1]), {
     ...resume,

@@ -52,16 +52,13 @@ export function isPage(): boolean {
 
 /** Throws a `TypeError` if `text` is not a client URL. */
 export function parseClientUrl(text: string): ClientUrl {
-  const given = toWebSocketUrl(text);
+  const url = toWebSocketUrl(text);
   // The errors of `URL` and `WebSocket` would quote the access token.
-  if (!given) {
+  if (!url) {
     throw new TypeError(
       "getUrl must return a client URL, such as ws://HOST/client/hubs/HUB?access_token=TOKEN",
     );
   }
-  // After a `TooManyRequests`, the gateway then keeps later publishes from
-  // passing the refused one.
-  const url = withParameters(given, { oncewire_order: "strict" });
   const endpoint = withParameters(url, {
     access_token: undefined,
     oncewire_rewind: undefined,

@@ -14,9 +14,6 @@ const CLIENT_ID_KEY = "clientId";
 /** An owner that no URL names. */
 const NOBODY = "";
 
-/** The default of `message_bytes_max`, for a session that was told no limit. */
-const MESSAGE_BYTES_MAX = 1024 * 1024;
-
 /**
  * How long one attempt to have a tombstone forgotten may take, as a multiple of
  * `responseTimeoutMs`. All requests wait for it, so it must succeed on any link
@@ -79,8 +76,8 @@ export class Session {
   }
 
   /**
-   * The same for all sessions of a store. It tells the gateway whose `noEcho`
-   * messages a continuation must leave out.
+   * The same for all sessions of a store. It makes them extended sessions, and
+   * tells the gateway whose `noEcho` messages a continuation must leave out.
    */
   get clientId(): string {
     return this.#clientId;
@@ -93,8 +90,7 @@ export class Session {
 
   /** The size of the largest request. Only a session has a limit. */
   get messageBytesMax(): number {
-    if (!this.#current) return Infinity;
-    return this.#current.messageBytesMax ?? MESSAGE_BYTES_MAX;
+    return this.#current?.messageBytesMax ?? Infinity;
   }
 
   /**

@@ -181,8 +181,6 @@ export class Urls {
     opening.rewind = this.#owner.rewindOfToken(groups);
     const asking = withParameters(url, {
       oncewire_client: this.#session.clientId,
-      oncewire_tombstone: "on",
-      oncewire_limits: "on",
     });
     if (!opening.rewind) return asking;
     return withParameters(asking, { oncewire_rewind: opening.rewind });
@@ -211,9 +209,6 @@ export class Urls {
       // It lets the gateway notice that its log was rolled back. New messages
       // would otherwise be dropped here as redeliveries.
       oncewire_received: receivedId,
-      // This client keeps its ack ids, so the retry guard could only mistake a
-      // new message for a retry.
-      oncewire_guard: "off",
     });
   }
 

@@ -144,7 +144,7 @@ export interface ConnectedFrame extends Response {
    * The groups that `complete` speaks for, if the URL has asked for a rewind.
    */
   historyGroups?: string[];
-  /** The gateway's `message_bytes_max`, if the URL has asked for it. */
+  /** The gateway's `message_bytes_max`, in a session's first `connected`. */
   messageBytesMax?: number;
 }
 
