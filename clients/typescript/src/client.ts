@@ -711,10 +711,9 @@ export class OncewireClient {
     this.#events.emit("frame", { direction: "received", frame: shown, repeat });
     if (this.#isOver) return;
     this.#router.onFrame(frame, bytes);
-    this.#renewal.onFrame(frame);
-    if (frame.type === "system" && frame.event === "connected") {
-      this.#onConnected(frame);
-    }
+    if (frame.type !== "system") return;
+    if (frame.event === "connected") this.#onConnected(frame);
+    if (frame.event === "renewed") this.#renewal.onRenewed(frame);
   }
 
   #onConnected(frame: ConnectedFrame): void {
@@ -866,10 +865,7 @@ export class OncewireClient {
   #newConnection(): Connection {
     const owner: ConnectionOwner = {
       target: (failures) => this.#urls.target(failures),
-      onResumed: () => {
-        this.#renewal.onResumed();
-        this.#attach();
-      },
+      onResumed: () => this.#attach(),
       onFrame: (frame, bytes) => this.#onFrame(frame, bytes),
       onSent: (frame, repeat) =>
         this.#events.emit("frame", { direction: "sent", frame, repeat }),

@@ -25,6 +25,8 @@ async function setUp(t, options) {
     frames: [],
     urls: [],
     say: (frame) => peer.socket.send(JSON.stringify(frame)),
+    greetResume: () =>
+      peer.say({ type: "system", event: "renewed", groups: ["g"], named: [] }),
   };
   peer.ack = (ackId, name) =>
     peer.say({ type: "ack", ackId, success: !name, error: name && { name } });
@@ -41,7 +43,9 @@ async function setUp(t, options) {
     peer.socket = socket.on("error", () => {});
     if (peer.refuses?.()) return socket.terminate();
     peer.urls.push(new URL(url, "ws://peer").searchParams);
-    if (!url.includes("awps_"))
+    const isResume = url.includes("awps_");
+    if (isResume) peer.greetResume();
+    else
       peer.say({
         type: "system",
         event: "connected",
@@ -280,7 +284,7 @@ test("nothing is sent or acknowledged before it is stored", async (t) => {
   await until("the resume", () => client.events.connected.length === 2);
   assert.deepEqual(
     [peer.frames, client.events.error[0].name],
-    [[{ type: "ping" }], "StoreError"],
+    [[], "StoreError"],
   );
   const { oncewire_client, ...opening } = Object.fromEntries(peer.urls[0]);
   assert.match(oncewire_client, /^[\da-f]{32}$/);
@@ -298,7 +302,7 @@ test("nothing is sent or acknowledged before it is stored", async (t) => {
     oncewire_received: "1",
   });
   store.isFull = false;
-  await until("the publish and the ack", () => peer.frames.length === 3);
+  await until("the publish and the ack", () => peer.frames.length === 2);
   assert.doesNotMatch(JSON.stringify(client.events), /secret/);
 });
 
@@ -322,17 +326,16 @@ test("a gateway that answers pings but no publish is left, unless it waits for a
   await until("the redial", hasLeft);
 });
 
-test("a resume whose first frame takes longer than any handshake may is confirmed in the end", async (t) => {
+test("a resume that gets no renewed is given up, and a later one has more time", async (t) => {
   const { client, peer } = await setUp(t, { responseTimeoutMs: 100 });
-  // As behind a large message, of which a browser reveals no part.
-  peer.refuses = () => {
+  const { greetResume } = peer;
+  peer.greetResume = () => {
     const { socket } = peer;
-    socket.pause();
-    setTimeout(() => socket.resume(), 1_000);
-    return false;
+    setTimeout(() => socket === peer.socket && greetResume(), 300);
   };
   peer.socket.terminate();
   await until("the resume", () => client.events.connected.length > 1);
+  assert.match(client.events.disconnected[1].reason, /did not accept/);
 });
 
 test("backlog is reported at half an outbox, and a lost session's messages are dropped only at a whole one", async (t) => {
@@ -427,21 +430,6 @@ test("getUrl can return a response, with text or a JSON string, and an error sta
     await client.start();
     assert.match(client.events.error[0].message, /^getUrl.*502$/);
   }
-});
-
-test("a service that ignores the token of a resume is not asked to renew", async (t) => {
-  const { getUrl, peer } = await setUp(t);
-  const counted = t.mock.fn(getUrl);
-  const client = clientOf(t, undefined, { getUrl: counted });
-  await client.start();
-  peer.socket.terminate();
-  await until("the resume", () => client.frames("pong").length > 0);
-  assert.equal(peer.urls.at(-1).get("oncewire_token"), "secret");
-  const joining = client.join("g");
-  await until("the join", () => peer.ackIds().length > 0);
-  peer.ack(peer.ackIds()[0], "Forbidden");
-  await assert.rejects(joining, { code: "Forbidden" });
-  assert.equal(counted.mock.callCount(), 1);
 });
 
 test("mistakes that no retry can cure are reported at once", async (t) => {

@@ -58,7 +58,14 @@ async function startPeer(t) {
       if (frame.type === "ping") socket.send('{"type":"pong"}');
       else peer.frames.push(frame);
     });
-    if (query.has("awps_connection_id")) return;
+    if (query.has("awps_connection_id")) {
+      return peer.say({
+        type: "system",
+        event: "renewed",
+        groups: [],
+        named: [],
+      });
+    }
     peer.say({
       type: "system",
       event: "connected",

@@ -689,7 +689,7 @@ describe("a request that ends sessions", { concurrency: true }, () => {
 test("a producer that is killed at each step of the recovery, and outstays the retention, publishes 1,000 messages once each", async (t) => {
   const PER_STEP = 70;
   const steps = [
-    "sent ping",
+    "received system disconnected",
     "received system ended",
     "received system connected",
     "before storing the session with a predecessor",

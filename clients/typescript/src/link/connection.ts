@@ -69,10 +69,7 @@ export interface SocketEnd {
 export interface ConnectionOwner extends WatchedRequests {
   /** `failures` counts the attempts since the last socket that worked. */
   target(failures: number): Target;
-  /**
-   * Called before the first frame of a resumed session, which proves that the
-   * session still exists.
-   */
+  /** Called before the `renewed` with which a resume succeeds. */
   onResumed(): void;
   onFrame(frame: Downstream, bytes: number): void;
   onSent(frame: Upstream, isRepeat: boolean): void;
@@ -263,8 +260,6 @@ export class Connection {
           if (!this.#isRunning && !isResume) {
             attempt.socket?.close(CLOSE_NORMAL);
           }
-          // A resumed session gets no greeting, so a pong has to confirm it.
-          if (isCurrent() && isResume) attempt.watchdog.ping();
         },
         onMessage: (encoded) =>
           isCurrent() && this.#onMessage(attempt, encoded),
@@ -301,6 +296,7 @@ export class Connection {
       }
       attempt.isConfirmed = true;
       this.#closeAbandoned();
+      attempt.watchdog.start();
       if (attempt.isResume) this.#owner.onResumed();
     }
     if (this.#isRunning) this.#owner.onFrame(frame, encoded.length);
@@ -320,11 +316,10 @@ export class Connection {
     const attempt = this.#attempt;
     if (!attempt) return;
     attempt.ticks++;
-    // The pong that confirms a resume may wait behind a redelivered message.
-    if (attempt.isConfirmed || (attempt.isResume && attempt.isOpen)) {
+    if (attempt.isConfirmed) {
       const reason = attempt.watchdog.tick(attempt.socket!);
-      if (!reason) return;
-      return this.#drop(attempt, attempt.isConfirmed ? reason : NOT_ACCEPTED);
+      if (reason) this.#drop(attempt, reason);
+      return;
     }
     const limit = attempt.isResume
       ? RESUME_TICKS + this.#failures * TICKS_PER_TIMEOUT

@@ -4,7 +4,7 @@
  * socket is swapped for that. `RenewalSchedule` says when to ask for one.
  */
 import { type Deferred, deferred } from "../base/async.js";
-import type { Downstream, RenewedFrame } from "../wire/frames.js";
+import type { RenewedFrame } from "../wire/frames.js";
 import { CLOSE_SESSION_ENDED, CLOSE_TOKEN_REFUSED } from "../wire/socket.js";
 import type { ClientUrl } from "./client_url.js";
 import type { SocketEnd } from "./connection.js";
@@ -31,8 +31,8 @@ export interface RenewalOwner {
 export class Renewal {
   readonly #owner: RenewalOwner;
   readonly #schedule: RenewalSchedule;
-  /** `resuming` lasts from a socket's first frame until its `renewed`. */
-  #socket: "none" | "resuming" | "ready" = "none";
+  /** True while the session has a socket. */
+  #isReady = false;
   /** The URL whose token the session has. A restored session's is unknown. */
   #accepted: ClientUrl | undefined;
   /** False once that token is revoked, or has expired. */
@@ -43,8 +43,6 @@ export class Renewal {
   #named: ClientUrl | undefined;
   /** The groups of the latest `renewed`. */
   #groups: string[] | undefined;
-  /** True if a resume got no `renewed`, as from Azure's service. */
-  #isIgnored = false;
   /** True if the latest resume has followed a failed one. */
   #followsOutage = false;
   /** The offers that the gateway has refused in a row. */
@@ -54,7 +52,7 @@ export class Renewal {
   constructor(owner: RenewalOwner) {
     this.#owner = owner;
     this.#schedule = new RenewalSchedule({
-      isReady: () => this.#socket === "ready",
+      isReady: () => this.#isReady,
       canRenew: () => this.rights !== undefined,
       nextRequestId: () => owner.nextRequestId(),
       attempt: () => this.#attempt(),
@@ -63,7 +61,7 @@ export class Renewal {
 
   /** See `ClientUrl.rights`. Absent if they can't change in this session. */
   get rights(): string | undefined {
-    return this.#isIgnored ? undefined : this.#accepted?.rights;
+    return this.#accepted?.rights;
   }
 
   /** True if a resume must wait for `getUrl`. */
@@ -76,7 +74,7 @@ export class Renewal {
   }
 
   stop(): void {
-    this.#socket = "none";
+    this.#isReady = false;
     this.#schedule.stop();
   }
 
@@ -124,28 +122,21 @@ export class Renewal {
     this.#accept(url, undefined);
   }
 
-  onResumed(): void {
-    this.#socket = "resuming";
-  }
-
-  onFrame(frame: Downstream): void {
+  /** The latest resume has succeeded. */
+  onRenewed(frame: RenewedFrame): void {
     const url = this.#named;
-    if (this.#socket !== "resuming" || !url) return;
-    if (frame.type === "pong") {
-      this.#accept(url, undefined, true);
-    } else if (frame.type === "system" && frame.event === "renewed") {
-      const { groups = [] } = frame;
-      const before = this.#accepted?.groups ?? [];
-      const named = url.groups.filter((group) => !before.includes(group));
-      this.#accept(url, groups);
-      this.#owner.onRenewed(url, frame, named);
-    }
+    if (!url) return;
+    const { groups = [] } = frame;
+    const before = this.#accepted?.groups ?? [];
+    const named = url.groups.filter((group) => !before.includes(group));
+    this.#accept(url, groups);
+    this.#owner.onRenewed(url, frame, named);
   }
 
   /** The session's socket, or an attempt to open one, has ended. */
   onEnd(end: SocketEnd): void {
-    const wasReady = this.#socket === "ready";
-    this.#socket = "none";
+    const wasReady = this.#isReady;
+    this.#isReady = false;
     if (!end.hasSuccessor) this.#swapped?.resolve(false);
     if (end.code !== CLOSE_TOKEN_REFUSED) return;
     if (wasReady) this.#isUsable = false;
@@ -175,13 +166,12 @@ export class Renewal {
     return this.#schedule.isAttempting && url.rights !== this.rights;
   }
 
-  #accept(url: ClientUrl, groups?: string[], isIgnored = false): void {
+  #accept(url: ClientUrl, groups?: string[]): void {
     if (url === this.#offered) this.#offered = undefined;
-    this.#socket = "ready";
+    this.#isReady = true;
     this.#accepted = url;
     this.#isUsable = true;
     this.#groups = groups;
-    this.#isIgnored = isIgnored;
     this.#refusals = 0;
     this.#swapped?.resolve(true);
     this.#schedule.onReady(url, this.#followsOutage);
@@ -212,7 +202,7 @@ export class Renewal {
 
   async #renew(): Promise<boolean> {
     await this.#owner.askForUrl();
-    if (this.#socket !== "ready") return false;
+    if (!this.#isReady) return false;
     if (!this.#offered) return true;
     this.#swapped = deferred();
     this.#owner.swap();

@@ -83,18 +83,15 @@ export class Watchdog {
     return this.#unansweredPings > 0;
   }
 
-  ping(): void {
-    if (!this.isWaiting) this.#waitTicks = 0;
-    this.#unansweredPings++;
-    this.#since.ping = 0;
-    this.#isChecking = false;
-    this.#sendPing();
+  /** Begins to ask whether the socket has caught up, if that is in question. */
+  start(): void {
+    if (this.#patience.ticks > 0) this.#ping();
   }
 
   /** Gives the socket one timeout to answer, because the network has changed. */
   suspect(): void {
     this.#since.byte = Math.max(this.#since.byte, SUSPECT_TICKS);
-    if (!this.isWaiting) this.ping();
+    if (!this.isWaiting) this.#ping();
   }
 
   /** Called once the frame has been handled. */
@@ -139,8 +136,16 @@ export class Watchdog {
     // During a download, the gateway's own pings are stuck too. It hears that
     // the client is alive only because the client keeps pinging.
     const needsPing = isLate || this.isWaiting || since.frame >= IDLE_TICKS;
-    if (needsPing && since.ping >= TICKS_PER_TIMEOUT) this.ping();
+    if (needsPing && since.ping >= TICKS_PER_TIMEOUT) this.#ping();
     return undefined;
+  }
+
+  #ping(): void {
+    if (!this.isWaiting) this.#waitTicks = 0;
+    this.#unansweredPings++;
+    this.#since.ping = 0;
+    this.#isChecking = false;
+    this.#sendPing();
   }
 
   #endPatienceIfCaughtUp(): void {
@@ -152,7 +157,7 @@ export class Watchdog {
     }
     // A pong passes the messages that the gateway has not begun to write. So it
     // takes a second one, in time, to show that nothing large is left.
-    this.ping();
+    this.#ping();
     this.#isChecking = true;
   }
 

@@ -166,7 +166,7 @@ export type StreamFrame =
     }
   | { type: "streamClosed"; streamId: string; error?: ErrorDetail };
 
-/** The answer to a resume that names a token. */
+/** The first frame of each resume that succeeds. */
 export interface RenewedFrame {
   type: "system";
   event: "renewed";
