@@ -281,9 +281,9 @@ export class OncewireClient {
   /**
    * Opens a handle that has a group's messages. It may be called before
    * `start`, and any number of times for a group. A handle lives in memory:
-   * after a restart, ask for a `rewind`. Throws a `RefusedError` if an argument
-   * is invalid, and a `TypeError` if you have called `join` for the group and
-   * have not left it.
+   * after a restart, ask for a `rewind`. If the gateway refuses the join, the
+   * handle fails. Throws a `RefusedError` if an argument has the wrong type, and
+   * a `TypeError` if you have called `join` for the group and have not left it.
    */
   group<Json = any>(name: string, options: JoinOptions = {}): Group<Json> {
     checkOptions(options, ["rewind", "metadata"]);

@@ -34,7 +34,9 @@ export class Expiry {
   /** Calls `onEnd` when the time has run out, or later if the machine sleeps. */
   watch(onEnd: () => void): void {
     this.unwatch();
-    this.#timer = setTimeout(onEnd, Math.max(0, this.#leftMs));
+    // A longer timer would run out at once.
+    const delay = Math.min(this.#leftMs, 2 ** 31 - 1);
+    this.#timer = setTimeout(onEnd, Math.max(0, delay));
   }
 
   unwatch(): void {

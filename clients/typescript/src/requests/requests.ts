@@ -252,8 +252,8 @@ export class Requests {
   }
 
   /**
-   * Checks a request and queues it. Throws if it is invalid. Its result rejects
-   * if the gateway refuses it.
+   * Queues a request, unless `check` throws. Its result rejects if the gateway
+   * refuses it.
    */
   submit(frame: Upstream, options: SubmitOptions = {}): Request {
     if (this.#closedBy) throw this.#closedBy;
@@ -288,7 +288,8 @@ export class Requests {
   }
 
   /**
-   * Throws if a request is invalid, and otherwise returns its size in bytes.
+   * Returns a request's size in bytes. Throws if it is too large, or fails
+   * `validate`.
    */
   check(frame: Upstream): number {
     validate(frame);
@@ -302,8 +303,8 @@ export class Requests {
   }
 
   /**
-   * Returns true if a request would have to wait for a place. Throws if it is
-   * invalid.
+   * Returns true if a request would have to wait for a place. Throws as
+   * `check` does.
    */
   wouldWait(frame: Upstream, { latestOf }: SubmitOptions): boolean {
     const bytes = this.check(frame);

@@ -3,7 +3,7 @@ import { checkOptions } from "../base/arguments.js";
 import { MESSAGE_ID_KEY, toPublish } from "../translator.js";
 import type { Metadata, Publish } from "../wire/frames.js";
 import { toBytes } from "../wire/payload.js";
-import { validate } from "../wire/validation.js";
+import { checkMetadata, validate } from "../wire/validation.js";
 import type { Message, TransactionOptions } from "./options.js";
 import { type Call, identityOf, segment } from "./rest.js";
 
@@ -65,6 +65,8 @@ function encode(message: Message): Publish {
 }
 
 function headersOf(metadata: Metadata = {}): Record<string, string> {
+  // Invalid headers would fail in `fetch` or at a proxy, with a vaguer error.
+  checkMetadata(metadata);
   const headers: Record<string, string> = {};
   for (const [key, value] of Object.entries(metadata)) {
     const isSafe =

@@ -1,8 +1,12 @@
 /**
- * Checks requests before they are stored. The gateway answers a malformed frame
- * by ending the session, which would also cost the other requests and the
- * unprocessed messages. The limits are those of
- * `protocol/common/src/wire/limits.rs`.
+ * The gateway refuses an invalid request with `BadRequest`. These are the two
+ * cases in which it can't, so that the client has to check:
+ *
+ * - A value would arrive as another one. For example, JSON turns `NaN` into
+ *   `null`, and protobuf turns a number into a text, or replaces half of a
+ *   surrogate pair.
+ * - The frame has no ack id. The gateway would end the session. The limits are
+ *   those of `protocol/common/src/wire/limits.rs`.
  */
 import { RefusedError } from "../base/errors.js";
 import { toUtf8 } from "../base/host.js";
@@ -16,18 +20,13 @@ import type {
 import { toBytes } from "./payload.js";
 import { isAny } from "./protobuf.js";
 
-const GROUP_LENGTH_MAX = 1_024;
 const ID_BYTES_MAX = 1_024;
-const TTL_SECONDS_MAX = 300;
-const RELEASE_SECONDS_MAX = 43_200;
 const METADATA_BYTES_MAX = 8_192;
 /** The frame around the data is one level more. */
 const JSON_DEPTH_MAX = 63;
 const UINT32_MAX = 2 ** 32 - 1;
 
-const NAME = /^[A-Za-z][\w.-]{0,127}$/;
-/** As Unicode defines it. Not every Hermes has `\P{White_Space}`. */
-const NOT_WHITE_SPACE = /[^\s\x85]|\ufeff/;
+const EVENT_NAME = /^[A-Za-z][\w.-]{0,127}$/;
 const METADATA_KEY = /^[\w!#$%&'*+.^`|~-]{1,256}$/;
 const METADATA_VALUE = /^[\0-\x7f]{0,1024}$/;
 
@@ -35,70 +34,91 @@ export function check(isValid: unknown, rule: string): asserts isValid {
   if (!isValid) throw new RefusedError("BadRequest", rule);
 }
 
-/**
- * Throws a `RefusedError` with the code `BadRequest` if the gateway could not
- * decode the frame.
- */
+/** Throws a `RefusedError` with the code `BadRequest` in either case. */
 export function validate(frame: Upstream): void {
+  if ("group" in frame) checkText("group", frame.group);
+  if ("metadata" in frame) checkMetadataTexts(frame.metadata);
   switch (frame.type) {
     case "sendToGroup":
-      checkPublish(frame);
-      if (!frame.stream) return checkPayload(frame);
+      checkMessageOptions(frame);
+      if (!frame.stream) return checkHasData(frame);
+      // The stream's later frames have this id, and no ack id.
       checkId(frame.stream.streamId);
-      return checkInteger(
-        "idleTimeoutMs",
-        frame.stream.idleTimeoutMs,
-        UINT32_MAX,
-      );
+      return checkInteger("idleTimeoutMs", frame.stream.idleTimeoutMs);
     case "joinGroup":
-    case "leaveGroup":
-      checkGroup(frame.group);
-      checkMetadata(frame.metadata, { isOfMember: true });
-      return checkOptionalText("rewind", frame.rewind);
+      return checkText("rewind", frame.rewind);
     case "event":
+      checkText("event", frame.event);
+      return checkHasData(frame);
+    case "transaction":
+      for (const message of frame.messages) {
+        validate({ type: "sendToGroup", ...message });
+      }
+      return frame.settle.forEach(checkSettlement);
+    case "subscribe":
+      checkText("subscription", frame.subscription);
+      checkText("worker", frame.worker);
+      return checkInteger("credit", frame.credit);
+    case "settle":
+      return checkSettlement(frame);
+    // The remaining frames have no ack id.
     case "invoke":
-      if (frame.type === "invoke") checkId(frame.invocationId);
-      checkName(frame.event);
+      checkId(frame.invocationId);
+      checkEventName(frame.event);
       checkMetadata(frame.metadata);
       return checkPayload(frame);
-    case "transaction":
-      frame.messages.forEach(checkPublish);
-      frame.messages.forEach(checkPayload);
-      return frame.settle.forEach(checkSettlement);
     case "streamData":
       return checkPayload(frame);
     case "streamEnd":
-      checkOptionalText("message", frame.error?.message);
-      return checkOptionalText("userErrorCode", frame.error?.userErrorCode);
-    case "subscribe":
-      checkName(frame.subscription);
-      checkOptionalText("worker", frame.worker);
-      return checkInteger("credit", frame.credit, UINT32_MAX);
-    case "settle":
-      return checkSettlement(frame);
+      checkText("message", frame.error?.message);
+      return checkText("userErrorCode", frame.error?.userErrorCode);
   }
 }
 
-function checkPublish({ group, metadata, noEcho, ttlSeconds }: Publish): void {
-  checkGroup(group);
-  checkMetadata(metadata);
-  checkInteger("ttlSeconds", ttlSeconds, TTL_SECONDS_MAX);
+/** Half of a surrogate pair has no encoding in UTF-8. */
+export function isText(value: unknown): value is string {
+  return typeof value === "string" && !/[\ud800-\udfff]/u.test(value);
+}
+
+function checkText(name: string, value: string | undefined): void {
   check(
-    noEcho === undefined || typeof noEcho === "boolean",
-    "noEcho must be a boolean",
+    value === undefined || isText(value),
+    `${name} must be a well-formed string`,
   );
 }
 
-function checkSettlement({ outcome, delaySeconds }: Settlement): void {
-  const max = outcome === "release" ? RELEASE_SECONDS_MAX : UINT32_MAX;
-  checkInteger("delaySeconds", delaySeconds, max);
+function checkInteger(name: string, value = 0): void {
+  check(
+    Number.isInteger(value) && value >= 0 && value <= UINT32_MAX,
+    `${name} must be an unsigned 32-bit integer`,
+  );
 }
 
-export function checkPayload({ dataType, data }: Content): void {
+function checkMessageOptions({ noEcho = false, ttlSeconds }: Publish): void {
+  check(typeof noEcho === "boolean", "noEcho must be a boolean");
+  checkInteger("ttlSeconds", ttlSeconds);
+}
+
+function checkSettlement({ delaySeconds }: Settlement): void {
+  checkInteger("delaySeconds", delaySeconds);
+}
+
+function checkMetadataTexts(metadata: Metadata = {}): void {
+  for (const value of Object.values(metadata)) {
+    check(isText(value), "a metadata value must be a well-formed string");
+  }
+}
+
+/** The gateway takes a message with metadata and no data for an empty text. */
+function checkHasData({ dataType }: Content): void {
   check(
     dataType,
     "the data must be one of { text }, { json }, { binary } and { protobuf }, without other properties, and JSON must not be null",
   );
+}
+
+export function checkPayload({ dataType, data }: Content): void {
+  checkHasData({ dataType });
   check(
     dataType !== "json" || !isDeeper(data, JSON_DEPTH_MAX),
     `JSON may be nested ${JSON_DEPTH_MAX} levels deep`,
@@ -109,21 +129,29 @@ export function checkPayload({ dataType, data }: Content): void {
   );
 }
 
-function checkGroup(group: string): void {
-  const isValid =
-    isText(group) &&
-    group.length <= GROUP_LENGTH_MAX &&
-    NOT_WHITE_SPACE.test(group);
+export function checkMetadata(metadata: Metadata = {}): void {
+  let bytes = 0;
+  for (const [key, value] of Object.entries(metadata)) {
+    check(
+      METADATA_KEY.test(key),
+      "a metadata key must be a valid HTTP header name of up to 256 characters",
+    );
+    check(
+      METADATA_VALUE.test(value),
+      "a metadata value or message id must be up to 1024 ASCII characters",
+    );
+    bytes += key.length + value.length;
+  }
   check(
-    isValid,
-    `a group's name must not be blank, and may have ${GROUP_LENGTH_MAX} characters`,
+    bytes <= METADATA_BYTES_MAX,
+    `metadata may have ${METADATA_BYTES_MAX} bytes`,
   );
 }
 
-function checkName(name: string): void {
+function checkEventName(name: string): void {
   check(
-    isText(name) && NAME.test(name),
-    "a name must be a letter, followed by up to 127 letters, digits and _ . -",
+    isText(name) && EVENT_NAME.test(name),
+    "an event's name must be a letter, followed by up to 127 letters, digits and _ . -",
   );
 }
 
@@ -132,50 +160,6 @@ function checkId(id: string): void {
     isText(id) && id !== "" && toUtf8(id).length <= ID_BYTES_MAX,
     `an id must have 1 to ${ID_BYTES_MAX} bytes`,
   );
-}
-
-function checkMetadata(
-  metadata: Metadata = {},
-  { isOfMember = false } = {},
-): void {
-  let bytes = 0;
-  for (const [key, value] of Object.entries(metadata)) {
-    check(
-      METADATA_KEY.test(key),
-      "a metadata key must be a valid HTTP header name of up to 256 characters",
-    );
-    check(isText(value), "a metadata value must be a string");
-    check(
-      isOfMember || METADATA_VALUE.test(value),
-      "a metadata value or message id must be up to 1024 ASCII characters",
-    );
-    bytes += key.length + (isOfMember ? toUtf8(value).length : value.length);
-  }
-  check(
-    bytes <= METADATA_BYTES_MAX,
-    `metadata may have ${METADATA_BYTES_MAX} bytes`,
-  );
-}
-
-function checkInteger(
-  name: string,
-  value: number | undefined,
-  max: number,
-): void {
-  check(
-    value === undefined ||
-      (Number.isInteger(value) && value >= 0 && value <= max),
-    `${name} must be an integer from 0 to ${max}`,
-  );
-}
-
-function checkOptionalText(name: string, value: string | undefined): void {
-  check(value === undefined || isText(value), `${name} must be a string`);
-}
-
-/** Half of a surrogate pair has no encoding in UTF-8. */
-export function isText(value: unknown): value is string {
-  return typeof value === "string" && !/[\ud800-\udfff]/u.test(value);
 }
 
 function isDeeper(value: unknown, levels: number): boolean {

@@ -442,6 +442,7 @@ export class Lease {
 
   #onSettlementFailed(error: unknown): void {
     const isRefused = error instanceof RefusedError && !isStale(error);
+    if (isRefused) this.#isGivenBack = false;
     if (isRefused && this.holder === "handler" && this.#isRenewed) {
       this.#state = "running";
       this.#settlement = undefined;
