@@ -789,7 +789,8 @@ export class OncewireClient {
     this.#socketCount++;
     this.#isAttached = false;
     this.#router.detach();
-    this.#requests.detach(end.code);
+    this.#requests.detach();
+    this.#tombstones.onSocketEnd(end);
     this.#subscriptions.detach(!end.isDropped);
     this.#renewal.onEnd(end);
     this.#reporter.onEnd(end);
@@ -836,7 +837,7 @@ export class OncewireClient {
     if (connectionId === undefined) return;
     this.#session.lose();
     this.#renewal.onSessionLost();
-    if (tombstone) this.#tombstones.apply(tombstone);
+    this.#tombstones.onSessionLost(tombstone);
     const failed = this.#requests.onSessionLost();
     const unknown = failed.map(({ frame }) => toRequestInfo(frame));
     const inputs = failed.flatMap(({ input }) => input ?? []);

@@ -617,60 +617,71 @@ test("the time to live of a publish that was not executed counts as in the queue
 });
 
 describe("a request that ends sessions", { concurrency: true }, () => {
-  // The client would refuse these, so the relay makes them.
+  // The client would not send these, so the relay makes them.
   const spoilers = {
-    1007: { ttlSeconds: "soon" },
-    1009: { metadata: { padding: "x".repeat(1024 * 1024) } },
+    1003: () => Buffer.from("binary"),
+    1007: ({ ackId, ...frame }) => ({ ...frame, ttlSeconds: "soon" }),
+    1009: (frame) => ({ ...frame, padding: "x".repeat(1024 * 1024) }),
   };
-  for (const [code, spoiler] of Object.entries(spoilers)) {
-    test(`with ${code} is refused, and its neighbours are not`, async (t) => {
+  for (const [code, spoil] of Object.entries(spoilers)) {
+    test(`with ${code} fails with those that were sent and not executed`, async (t) => {
       const scene = await Scene.start(t);
       const { client, relay } = scene;
       await client.join("rejoined");
-      relay.up = (frame) => {
-        if (frame.data === 4) return { ...frame, ...spoiler };
-        // The first session executes none, so the culprit is not the oldest.
-        return client.events.sessionLost.length > 0 && frame;
-      };
-      numbers(6).forEach((json) => scene.publish(json));
+      relay.down = exceptAcks;
+      scene.track(client.join("executed"));
+      scene.publish(1);
+      await scene.arrived(1);
+      await scene.swallow(3, () => {
+        scene.publish(2);
+        scene.track(client.join("swallowed"));
+        scene.track(client.publish("values", { json: 0 }, { latest: true }));
+      });
+      relay.up = (frame) => frame.data === 3 && spoil(frame);
+      const stopListening = client.on("disconnected", () => {
+        stopListening();
+        relay.mend();
+        scene.publish(4);
+      });
+      scene.publish(3);
+      await until("the last call", () => scene.calls.length === 7);
       assert.deepEqual(await scene.outcomes(), [
-        ...["new", "new", "new"],
-        ...["BadRequest", "new", "new"],
+        ...["new", "duplicate"],
+        ...Array(4).fill("BadRequest"),
+        "new",
       ]);
-      assert.deepEqual(await scene.received(), [1, 2, 3, 5, 6]);
+      assert.deepEqual(await scene.received(), [1, 4]);
       assert.equal(client.events.disconnected[0].code, Number(code));
-      assert.equal(client.events.sessionLost.length, 2);
+      assert.equal(client.events.sessionLost.length, 1);
+      const rejoined = client.events.rejoined.map(({ group }) => group);
+      assert.deepEqual(rejoined, ["rejoined"]);
     });
   }
 
-  test("is refused also if it is of a kind that is always repeated", async (t) => {
-    const scene = await Scene.start(t);
-    scene.relay.up = (frame) =>
-      frame.group === "spoilt" ? { ...frame, group: 7 } : frame;
-    scene.track(scene.client.join("spoilt"));
-    scene.track(scene.client.publish("spoilt", { json: 0 }, { latest: true }));
-    scene.publish(1);
-    assert.deepEqual(await scene.outcomes(), [
-      "BadRequest",
-      "BadRequest",
-      "new",
-    ]);
-  });
-
-  test("is looked for without starving the worker that a suspect waits for", async (t) => {
+  test("is not repeated without a tombstone, whatever its kind", async (t) => {
     const scene = await Scene.start(t);
     const { client, relay } = scene;
-    const name = await subscriptions.create({ backlogMax: 1 });
-    await client.publish(name, { json: 1 });
-    relay.up = (frame) => frame.data === 2 && { ...frame, group: 7 };
-    scene.mendOnDisconnect();
-    scene.track(client.publish(name, { json: 2 }));
-    const done = [];
-    client.on("sessionLost", () => {
-      void client.work(name, ({ data }) => void done.push(data.json));
+    await scene.swallow(2, () => {
+      scene.track(client.join("swallowed"));
+      scene.publish(1, { latest: true });
     });
-    await until("both jobs", () => done.length === 2);
-    assert.deepEqual([await scene.outcomes(), done], [["new"], [1, 2]]);
+    relay.up = (frame) => frame.data === 2 && spoilers[1007](frame);
+    relay.down = (frame) => frame.event !== "ended" && frame;
+    scene.track(client.publish("other", { json: 2 }));
+    assert.deepEqual(await scene.outcomes(), ["BadRequest", LOST, LOST]);
+    assert.equal(client.events.sessionLost.length, 1);
+  });
+
+  test("fails nothing if the session has survived that close", async (t) => {
+    const scene = await Scene.start(t);
+    const { client, relay } = scene;
+    await scene.swallow(1, () => scene.publish(1));
+    relay.cut(1009);
+    await until("the resume", () => client.events.connected.length === 2);
+    scene.mendOnDisconnect();
+    await scene.closeSession();
+    assert.deepEqual(await scene.outcomes(), ["new"]);
+    assert.deepEqual(await scene.received(), [1]);
   });
 
   test("with its own echo is published once", async (t) => {

@@ -16,7 +16,6 @@ import { copyJson } from "../wire/payload.js";
 import { validate } from "../wire/validation.js";
 import { Expiry } from "./expiry.js";
 import { latestByGroup, LatestGate, publishesTo } from "./latest.js";
-import { Suspects } from "./suspects.js";
 
 /**
  * The largest `maxOutstanding`. The gateway stops reading from a session that
@@ -171,7 +170,6 @@ export class Requests {
   #nextAckId = 0;
   /** The ack ids of requests that were given up before they were sent. */
   #freeAckIds: number[] = [];
-  readonly #suspects = new Suspects<Request>();
   #isAttached = false;
   #retryTimer: ReturnType<typeof setTimeout> | undefined;
   #retries = 0;
@@ -337,10 +335,9 @@ export class Requests {
     this.#sendReady();
   }
 
-  /** Stops sending, because the socket has closed with `code`. */
-  detach(code: number): void {
+  /** Stops sending, because the socket has ended. */
+  detach(): void {
     this.#isAttached = false;
-    this.#suspects.onSocketEnd(code, this.#outstanding.filter(isInFlight));
     clearTimeout(this.#retryTimer);
     this.#retryTimer = undefined;
     for (const request of [...this.#outstanding]) {
@@ -382,7 +379,6 @@ export class Requests {
   hold(request: Request): void {
     request.phase = "held";
     request.copies = 0;
-    this.#passTurn();
   }
 
   /** Sends a request again as a new one, unless it has ended. */
@@ -407,7 +403,6 @@ export class Requests {
     }, backoff(this.#retries++));
     // Only publishes wait behind a refusal, so others need not wait any more.
     if (request.latestOf !== undefined) this.#sendReady();
-    this.#passTurn();
   }
 
   /** Ends a request with the gateway's final response. */
@@ -463,17 +458,14 @@ export class Requests {
    * Fails the requests that may have taken effect in the lost session, and
    * returns them. The others go to the next session, and so do those that are
    * safe to repeat: joins, leaves, and each group's newest publish with
-   * `latest`. Streams end with their session, and a request that ends sessions
-   * is refused.
+   * `latest`. Streams end with their session.
    */
   onSessionLost(): Request[] {
     for (const values of this.#latest().values()) {
       this.#drop(values.slice(0, -1));
     }
-    const isRepeatable = ({ frame, latestOf }: Request) =>
-      frame.type === "joinGroup" ||
-      frame.type === "leaveGroup" ||
-      latestOf !== undefined;
+    const isRepeatable = (request: Request) =>
+      isJoinOrLeave(request) || request.latestOf !== undefined;
     const isUnknown = (request: Request) =>
       request.copies > 0 && !isRepeatable(request);
     const isOver = (request: Request) =>
@@ -481,8 +473,6 @@ export class Requests {
       request.isRejoin ||
       streamIdOf(request.frame) !== undefined;
     const failed = this.failAll(isOver, new SessionLostError());
-    const { culprit } = this.#suspects;
-    if (culprit) this.#refuse(culprit, "the gateway can't read the request");
     for (const request of [...this.#outstanding, ...this.#waiting]) {
       request.copies = 0;
       // The next session has seen no frame that this one would have to match.
@@ -626,11 +616,6 @@ export class Requests {
     }
   }
 
-  /** Ends a request as if the gateway had found it invalid. */
-  #refuse(request: Request, message: string): void {
-    this.finish(request, { error: { name: "BadRequest", message } });
-  }
-
   /** Gives up publishes with `latest`. */
   #drop(requests: Request[]): void {
     for (const request of requests) {
@@ -676,7 +661,8 @@ export class Requests {
       ({ bytes, copies }) => bytes > max && copies === 0,
     );
     for (const request of oversized) {
-      this.#refuse(request, tooLarge(request.bytes, max));
+      const message = tooLarge(request.bytes, max);
+      this.finish(request, { error: { name: "BadRequest", message } });
     }
   }
 
@@ -782,18 +768,7 @@ export class Requests {
     this.#charge(request, -1);
     if (request.unsentAckId) this.#freeAckIds.push(request.unsentAckId);
     if (!request.scope) this.#journal.set(KEY_PREFIX + request.id, undefined);
-    this.#passTurn();
-    this.#suspects.delete(request);
     return true;
-  }
-
-  /**
-   * While requests go one at a time, sends the next, once the caller has
-   * finished with the one that was in flight.
-   */
-  #passTurn(): void {
-    if (this.#suspects.isEmpty) return;
-    void Promise.resolve().then(() => this.#sendReady());
   }
 
   #charge({ isUrgent, bytes }: Request, sign: 1 | -1): void {
@@ -824,9 +799,7 @@ export class Requests {
       isBehindRefusal ||= isOrdered && request.phase === "refused";
       // A refusal may last until an urgent request has drained a backlog.
       const isHeld = isBehindRefusal ? isOrdered : gate.holds(request);
-      const awaitsTurn =
-        !this.#suspects.isEmpty && this.#outstanding.some(isInFlight);
-      if (isHeld || awaitsTurn || !this.#isAttached) {
+      if (isHeld || !this.#isAttached) {
         this.#resumeCountdown(request);
         continue;
       }
@@ -863,6 +836,10 @@ export function failureOf(
 
 function tooLarge(bytes: number, max: number): string {
   return `the request has ${bytes} bytes, and the gateway's message_bytes_max allows ${max}`;
+}
+
+export function isJoinOrLeave({ frame }: Request): boolean {
+  return frame.type === "joinGroup" || frame.type === "leaveGroup";
 }
 
 function isInFlight({ phase }: Request): boolean {

@@ -6,8 +6,14 @@
 import { SessionLostError } from "../base/errors.js";
 import type { SocketEnd } from "../link/connection.js";
 import type { Session } from "../link/session.js";
-import type { Tombstone } from "../wire/frames.js";
-import { type Request, type Requests, startedStreamOf } from "./requests.js";
+import type { ErrorDetail, Tombstone } from "../wire/frames.js";
+import { CLOSE_UNREADABLE } from "../wire/socket.js";
+import {
+  isJoinOrLeave,
+  type Request,
+  type Requests,
+  startedStreamOf,
+} from "./requests.js";
 
 /** After `Stale`, a worker leaves the job to its next attempt. */
 const NOT_EXECUTED = {
@@ -20,10 +26,21 @@ export class Tombstones {
   readonly #requests: Requests;
   /** True after a 1008 without a tombstone, until a socket has a session. */
   #isAsking = false;
+  /**
+   * Set from a close for an unreadable frame until a socket has a session. Any
+   * request that was sent may be the cause, and would end the next session too.
+   */
+  #refusal: ErrorDetail | undefined;
 
   constructor(session: Session, requests: Requests) {
     this.#session = session;
     this.#requests = requests;
+  }
+
+  onSocketEnd({ code, reason }: SocketEnd): void {
+    if (!CLOSE_UNREADABLE.includes(code)) return;
+    const message = `the gateway could not read this or another request, and ended the session with ${code}: ${reason}`;
+    this.#refusal = { name: "BadRequest", message };
   }
 
   /**
@@ -51,21 +68,35 @@ export class Tombstones {
 
   onAttached(): void {
     this.#isAsking = false;
+    this.#refusal = undefined;
   }
 
   /**
-   * Ends the requests whose outcome the tombstone has, and leaves `copies` at 0
-   * in those that the next session can send. Call it in the step that gives
-   * the session up.
+   * Ends the requests whose outcome is known, and leaves `copies` at 0 in those
+   * that the next session can send.
    */
-  apply({ knownFrom, executed = [] }: Tombstone): void {
+  onSessionLost(tombstone: Tombstone | undefined): void {
+    if (tombstone) this.#apply(tombstone);
+    const error = this.#refusal;
+    if (!error) return;
+    // These would be repeated whatever the tombstone says.
+    for (const request of [...this.#requests.outstanding]) {
+      if (request.copies === 0 || request.isRejoin) continue;
+      if (request.latestOf !== undefined) {
+        this.#requests.fail(request, new SessionLostError());
+      } else if (isJoinOrLeave(request) && !wasExecuted(request, tombstone)) {
+        this.#requests.finish(request, { error });
+      }
+    }
+  }
+
+  #apply(tombstone: Tombstone): void {
     const known = this.#covered().filter(
-      ({ frame }) => frame.ackId! >= knownFrom,
+      ({ frame }) => frame.ackId! >= tombstone.knownFrom,
     );
     const unexecuted = [];
     for (const request of known) {
-      const ackId = request.frame.ackId!;
-      if (executed.some(([first, last]) => first <= ackId && ackId <= last)) {
+      if (wasExecuted(request, tombstone)) {
         this.#requests.finish(request, { duplicate: true });
       } else {
         unexecuted.push(request);
@@ -76,6 +107,8 @@ export class Tombstones {
     for (const request of unexecuted) {
       if (settlesJob(request) && request.copies > 0) {
         this.#requests.finish(request, { error: NOT_EXECUTED });
+      } else if (this.#refusal && request.copies > 0) {
+        this.#requests.finish(request, { error: this.#refusal });
       } else if (request.isOvertaken) {
         // A resend would reorder, so it fails with those that may have taken
         // effect.
@@ -100,6 +133,12 @@ function isCovered({ frame, scope }: Request): boolean {
   if (frame.type === "transaction") return frame.sequenceId === undefined;
   if (frame.type === "settle") return !scope;
   return frame.type === "sendToGroup" && startedStreamOf(frame) === undefined;
+}
+
+function wasExecuted({ frame }: Request, tombstone?: Tombstone): boolean {
+  const ackId = frame.ackId!;
+  const ranges = tombstone?.executed ?? [];
+  return ranges.some(([first, last]) => first <= ackId && ackId <= last);
 }
 
 function settlesJob({ frame }: Request): boolean {

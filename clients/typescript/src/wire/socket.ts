@@ -13,9 +13,8 @@ export const CLOSE_NORMAL = 1000;
 export const CLOSE_TO_RESUME = 4000;
 /** The gateway's code for a session that has ended. */
 export const CLOSE_SESSION_ENDED = 1008;
-/** The gateway's codes for a message that it can't read. They end the session. */
-export const CLOSE_INVALID_MESSAGE = 1007;
-export const CLOSE_TOO_LARGE = 1009;
+/** The gateway's codes for a frame that it can't read. They end the session. */
+export const CLOSE_UNREADABLE = [1003, 1007, 1009];
 /** The gateway's code for a session that waits for a newer token. */
 export const CLOSE_TOKEN_REFUSED = 4001;
 export const CLOSE_ABNORMAL = 1006;

@@ -96,7 +96,8 @@ function refuse(socket, status) {
 function forward(from, to, filter) {
   from.on("message", (data, isBinary) => {
     const passed = filter(isBinary ? data : JSON.parse(data));
-    if (passed) to.send(isBinary ? passed : JSON.stringify(passed));
+    if (passed)
+      to.send(Buffer.isBuffer(passed) ? passed : JSON.stringify(passed));
   });
   from.on("close", (code, reason) => {
     if (to.readyState !== WebSocket.OPEN) return;
