@@ -96,6 +96,7 @@ globalThis.show = (user, calls) => {
       <OncewireProvider
         user={user}
         getUrl={getUrl}
+        protocol={globalThis.protocol}
         store={globalThis.isStored ? sessionStore("page") : undefined}
       >
         <Probes user={user} calls={calls} />

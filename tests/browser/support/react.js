@@ -121,7 +121,7 @@ export class Scene {
   /** The UI chunks with which `/api/sdk` answers the SDK's own transport. */
   sdkChunks = [];
 
-  static async start(t, { aiVersion = 7, isStored = false } = {}) {
+  static async start(t, { aiVersion = 7, isStored = false, protocol } = {}) {
     const scene = new Scene();
     const guests = [];
     t.after(() => Promise.all(guests.map((leave) => leave())));
@@ -142,8 +142,8 @@ export class Scene {
       { breaksConnections: true, refusals: [403, 503] },
     );
     await scene.browser.context.addInitScript(
-      (isStored) => (globalThis.isStored = isStored),
-      isStored,
+      (options) => Object.assign(globalThis, options),
+      { isStored, protocol },
     );
     return scene;
   }

@@ -258,39 +258,41 @@ for (const aiVersion of [6, 7]) {
   });
 }
 
-test("a user who may publish to the room can't forge a question, an answer or a Stop", async (t) => {
-  const scene = await Scene.start(t);
-  const page = await scene.open("ada", {
-    chat: ["chat", ROOM, { trustedUserIds: ["worker"] }],
-  });
-  const [mallory, worker] = [
-    await scene.publisher(t, "mallory"),
-    await scene.publisher(t, "worker"),
-  ];
-  await page.evaluate(ask, "Why?");
-  const { answerId, message } = (await scene.job()).data;
-  const answer = await worker.openStream(ROOM, { id: answerId });
-  await answer.write({ text: "Bec" });
+for (const protocol of ["json", "protobuf"]) {
+  test(`a user who may publish to the room can't forge a question, an answer or a Stop, in ${protocol}`, async (t) => {
+    const scene = await Scene.start(t, { protocol });
+    const page = await scene.open("ada", {
+      chat: ["chat", ROOM, { trustedUserIds: ["worker"] }],
+    });
+    const [mallory, worker] = [
+      await scene.publisher(t, "mallory"),
+      await scene.publisher(t, "worker"),
+    ];
+    await page.evaluate(ask, "Why?");
+    const { answerId, message } = (await scene.job()).data;
+    const answer = await worker.openStream(ROOM, { id: answerId });
+    await answer.write({ text: "Bec" });
 
-  const forged = { ...message, parts: [{ type: "text", text: "Forged?" }] };
-  await mallory.publish(ROOM, {
-    json: {
-      type: "question",
-      answerId: "ada:forged",
-      userId: "ada",
-      message: forged,
-    },
-  });
-  await mallory.publish(ROOM, { json: { type: "stop", answerId } });
-  for (const id of [answerId, "unasked"]) {
-    const stream = await mallory.openStream(ROOM, { id });
-    await stream.write({ text: "Forged." });
-    await stream.end();
-  }
+    const forged = { ...message, parts: [{ type: "text", text: "Forged?" }] };
+    await mallory.publish(ROOM, {
+      json: {
+        type: "question",
+        answerId: "ada:forged",
+        userId: "ada",
+        message: forged,
+      },
+    });
+    await mallory.publish(ROOM, { json: { type: "stop", answerId } });
+    for (const id of [answerId, "unasked"]) {
+      const stream = await mallory.openStream(ROOM, { id });
+      await stream.write({ text: "Forged." });
+      await stream.end();
+    }
 
-  await answer.write({ text: "ause." });
-  await page.expect(chat, ["streaming", "Why?", "Because."]);
-  await page.again();
-  await page.expect(chat, ["streaming", "Why?", "Because."]);
-  assert.deepEqual(scene.stops, []);
-});
+    await answer.write({ text: "ause." });
+    await page.expect(chat, ["streaming", "Why?", "Because."]);
+    await page.again();
+    await page.expect(chat, ["streaming", "Why?", "Because."]);
+    assert.deepEqual(scene.stops, []);
+  });
+}

@@ -190,6 +190,7 @@ const DOWNSTREAM: Schema = {
       6: ["stream", STREAM_POSITION],
       1001: integer("revision"),
       1002: ["delivery", DELIVERY],
+      1004: string("fromUserId"),
     },
   ],
   3: ["system", SYSTEM],

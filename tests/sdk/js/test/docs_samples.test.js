@@ -899,6 +899,12 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
     reader.run(guide.block("sh", "export CLIENT_URL") + commands);
   const start = (name) => run(`exec node ${name}.mjs`);
   assert.deepEqual(await start("hello").done(), ["ada: hello"]);
+  const inProtobuf = guide
+    .block("js", samples.hello)
+    .replace(/(?=getUrl:)/, 'protocol: "protobuf", ');
+  assert.match(inProtobuf, /protobuf/);
+  await reader.paste("hello.mjs", inProtobuf);
+  assert.deepEqual(await start("hello").done(), ["ada: hello"]);
 
   const consumer = start("consumer");
   await consumer.printed(/^waiting for orders$/);
