@@ -136,7 +136,7 @@ impl Hub {
             "{settings}
             [hubs.chat]
             retry_guard_seconds = 60
-            history = [{{ groups = 'kept.*' }}, {{ groups = 'rewound', rewind_on_join = '20' }}, {{ groups = 'room' }}]
+            history = [{{ groups = 'kept.*' }}, {{ groups = 'rewound' }}, {{ groups = 'room' }}]
             presence = [{{ groups = 'room' }}]
             event_handlers = [{{ url_template = 'http://{handler_address}/', user_event_pattern = 'echo,held' }}]"
         );

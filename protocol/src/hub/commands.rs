@@ -282,12 +282,8 @@ fn rejection_outcome(
 /// If the action can select several sessions, their outboxes are assumed to be empty. Fails if the requested
 /// rewind is not possible.
 ///
-/// Returns `None` for other actions. If the action requests no rewind, the result depends on its groups:
-///
-/// * If one has a history rule that rewinds on every join by default, there is a plan.
-/// * If some have a history rule, but none rewinds by default, there is a plan only for an action that names
-///   one session. That plan delivers nothing, but lets the response report the position of the join.
-/// * If none has a history rule, there is no plan.
+/// Returns `None` for other actions. An action that requests no rewind has a plan only if it names one session, and one
+/// of its groups has a history rule. That plan delivers nothing, but lets the response report the position of the join.
 fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPlan>>, RewindError> {
     let Action::Add {
         selection,

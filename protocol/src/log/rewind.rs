@@ -113,20 +113,6 @@ impl Rewind {
     }
 }
 
-impl RewindStart {
-    /// Parses the `rewind_on_join` of a history rule. Returns `None` unless it is a count or a duration. A
-    /// count is capped at `REWIND_MESSAGES_MAX`.
-    pub fn of_rule(text: &str) -> Option<Self> {
-        match Rewind::parse(text).ok()? {
-            Rewind::Last(count) => Some(Self::Last(count.min(REWIND_MESSAGES_MAX))),
-            Rewind::Since(seconds) => Some(Self::Since(seconds)),
-            Rewind::After(_) | Rewind::AfterMessage(..) | Rewind::Epoch | Rewind::Continued(_) => {
-                None
-            }
-        }
-    }
-}
-
 impl fmt::Display for Rewind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,6 +1,6 @@
 //! Settings for history and log retention, and the checks that they need.
 
-use oncewire_protocol::log::{HistoryRule, LogRetention, Rewind};
+use oncewire_protocol::log::{HistoryRule, LogRetention};
 use oncewire_protocol::session::{GroupPattern, history_pool_bytes};
 use schemars::JsonSchema;
 use serde::de::Error;
@@ -20,7 +20,7 @@ const DEFAULT_HISTORY_BYTES: u64 = 64 * MIB;
 // The `table!` macro is not used here, because it needs a default for every key, and `groups` has none.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(extend("x-order" = ["groups", "messages_max", "seconds", "rewind_on_join"]))]
+#[schemars(extend("x-order" = ["groups", "messages_max", "seconds"]))]
 pub struct History {
     /// The groups that keep history: a name or a pattern. In a pattern, `?` matches one character and `*` any
     /// number of characters, but neither matches a dot. `**` matches dots too.
@@ -39,15 +39,6 @@ pub struct History {
     #[serde(default = "default_seconds")]
     #[schemars(range(min = 1, max = KEEP_SECONDS_MAX))]
     pub seconds: u32,
-
-    /// The earlier messages that a client gets if it joins without asking for a rewind: a number of messages
-    /// such as `"20"`, or a time such as `"90s"`, `"15m"` or `"2h"`. If unset, such a join gets no earlier
-    /// messages.
-    ///
-    /// Danger: a client that starts a new session and joins again gets these messages a second time.
-    #[serde(default, deserialize_with = "deserialize_default_rewind")]
-    #[schemars(required, example = &"20")]
-    pub rewind_on_join: Option<String>,
 }
 
 impl Config {
@@ -61,7 +52,6 @@ impl Config {
                 groups: section.groups.clone(),
                 messages_max: section.messages_max,
                 seconds: section.seconds,
-                rewind_on_join: section.rewind_on_join.clone().unwrap_or_default(),
             });
         }
         rules
@@ -181,21 +171,6 @@ pub(super) fn deserialize_group_pattern<'de, D: Deserializer<'de>>(
     Ok(pattern)
 }
 
-/// Deserializes `rewind_on_join`. Unlike a client's rewind, it can't be a position (`EPOCH.REVISION`), which
-/// is valid only in the log of one hub.
-fn deserialize_default_rewind<'de, D: Deserializer<'de>>(
-    input: D,
-) -> Result<Option<String>, D::Error> {
-    const ADVICE: &str = "must be a number of messages, or a time such as 90s, 15m or 2h";
-    let text = String::deserialize(input)?;
-    let is_valid = matches!(Rewind::parse(&text), Ok(Rewind::Last(_) | Rewind::Since(_)));
-    if is_valid {
-        Ok(Some(text))
-    } else {
-        Err(D::Error::custom(ADVICE))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use oncewire_protocol::log::Rules;
@@ -213,7 +188,7 @@ mod tests {
     fn the_history_rules_of_a_hub_replace_the_general_ones() {
         let config = load(&format!(
             "{ROOMS}\nhubs.off.history = []\n[hubs.Own]\nhistory_bytes_max = 1048576\n\
-             [[hubs.Own.history]]\ngroups = 'a'\nmessages_max = 5\nseconds = 6\nrewind_on_join = '2m'"
+             [[hubs.Own.history]]\ngroups = 'a'\nmessages_max = 5\nseconds = 6"
         ))
         .unwrap();
         let describe = |old: &Rules, hub| describe_rule_changes(old, &config.rules(hub));
@@ -225,8 +200,7 @@ mod tests {
         assert_eq!(
             describe(&config.rules("other"), "OWN"),
             "history_bytes_max: 67108864 -> 1048576, history[0].groups: room.** -> a, \
-             history[0].messages_max: 100 -> 5, history[0].seconds: 86400 -> 6, \
-             history[0].rewind_on_join: (off) -> 2m"
+             history[0].messages_max: 100 -> 5, history[0].seconds: 86400 -> 6"
         );
         assert_eq!(config.rules("off"), Rules::default());
     }
@@ -238,22 +212,8 @@ mod tests {
             ("groups = ''", "history[0].groups: must be"),
             (r"groups = 'a\b'", "history[0].groups: must be"),
             ("groups = '******'", "history[0].groups: must be"),
-            (
-                "groups = 'a'\nrewind_on_join = ''",
-                "history[0].rewind_on_join: must be",
-            ),
-            (
-                "groups = 'a'\nrewind_on_join = '1d'",
-                "history[0].rewind_on_join: must be",
-            ),
-            (
-                "groups = 'a'\nrewind_on_join = '0123456789abcdef.7'",
-                "history[0].rewind_on_join: must be",
-            ),
-            (
-                "groups = 'a'\nrewind_on_join = 20",
-                "must be a string in quotes",
-            ),
+            ("groups = 20", "must be a string in quotes"),
+            ("groups = 'a'\nrewind_on_join = '20'", "rewind_on_join"),
             (
                 "groups = 'a'\nmessages_max = 10001",
                 "history[0].messages_max = 10001 is out of range",
@@ -436,10 +396,7 @@ mod tests {
                 "",
             ),
             (
-                rules(
-                    log,
-                    &format!("{{ groups = 'a', messages_max = 101, rewind_on_join = '1' }}, {b}"),
-                ),
+                rules(log, &format!("{{ groups = 'a', messages_max = 101 }}, {b}")),
                 "",
             ),
             (

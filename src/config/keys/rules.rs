@@ -71,12 +71,10 @@ impl Config {
                 .min(spare_bytes)
                 .max(DEMO_HISTORY_BYTES_MIN);
             let groups = groups.clone();
-            let rewind_on_join = String::new();
             rules.history = vec![HistoryRule {
                 groups,
                 messages_max: 1000,
                 seconds: 86_400,
-                rewind_on_join,
             }];
         }
         if rules.presence.is_empty() {
@@ -165,12 +163,6 @@ fn keys_in_effect(rules: &Rules) -> Vec<(String, String)> {
             &rule.messages_max,
         );
         add(&format!("history[{index}].seconds"), &rule.seconds);
-        if !rule.rewind_on_join.is_empty() {
-            add(
-                &format!("history[{index}].rewind_on_join"),
-                &rule.rewind_on_join,
-            );
-        }
     }
     if let Some(retention) = log_retention {
         add("log_retention_seconds", &retention.seconds);

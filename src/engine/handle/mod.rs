@@ -100,9 +100,8 @@ impl HubHandle {
         self.open_with_rewind(session, None, false).await
     }
 
-    /// Like [`HubHandle::open`], with a rewind for the groups that the session starts in. If `rewind` is
-    /// `None`, each group uses the `rewind_on_join` of its history rule, if any. `has_waited` is true if an
-    /// earlier attempt failed with [`OpenError::Delayed`], and the caller has since waited for its delay.
+    /// Like [`HubHandle::open`], with a rewind for the groups that the session starts in. `has_waited` is
+    /// true if an earlier attempt failed with [`OpenError::Delayed`], and the caller has since waited for its delay.
     ///
     /// # Errors
     /// Also fails if the rewind is refused.

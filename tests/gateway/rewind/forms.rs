@@ -83,11 +83,11 @@ async fn each_form(deployment: &mut Deployment) {
 }
 
 with_history!(
-    the_default_of_a_rule_and_the_url_serve_clients_that_cannot_ask,
-    defaults_and_urls
+    the_url_and_the_application_serve_clients_that_cannot_ask,
+    urls_and_rest
 );
 
-async fn defaults_and_urls(deployment: &mut Deployment) {
+async fn urls_and_rest(deployment: &mut Deployment) {
     for (group, range) in [
         ("lobby", 0..3),
         ("room.1", 3..5),
@@ -98,7 +98,8 @@ async fn defaults_and_urls(deployment: &mut Deployment) {
     }
     let token = Token::user("late");
     let mut client = deployment.open(&token).await;
-    assert_eq!(summary(&client.request(join("lobby", 1)).await), (2, true));
+    let ack = client.request(rewind("lobby", 1, "2")).await;
+    assert_eq!(summary(&ack), (2, true));
     assert_eq!(summary(&client.request(join("room.1", 2)).await), (0, true));
     assert!(client.request(join("no-rule", 3)).await["position"].is_null());
     assert_eq!(numbers(&mut client).await, [2, 5]);
@@ -107,7 +108,9 @@ async fn defaults_and_urls(deployment: &mut Deployment) {
     let mut added = deployment.open(&Token::user("added")).await;
     assert_eq!(
         deployment
-            .rest("PUT", "users/added/groups/lobby", |request| request)
+            .rest("PUT", "users/added/groups/lobby?rewind=2", |request| {
+                request
+            })
             .await
             .status,
         200
@@ -117,8 +120,8 @@ async fn defaults_and_urls(deployment: &mut Deployment) {
     // The groups of a token each get their own rewind, merged in the order of publishing.
     let token = token.group("lobby").group("room.1").group("no-rule");
     let mut client = deployment.open(&token).await;
-    assert_eq!(summary(&client.connected), (2, true));
-    assert_eq!(numbers(&mut client).await, [2, 5]);
+    assert_eq!(summary(&client.connected), (0, true));
+    assert_eq!(numbers(&mut client).await, [0; 0]);
     let subprotocol = deployment.encoding.reliable();
     let name = "oncewire_rewind";
     let socket = deployment
@@ -157,7 +160,7 @@ async fn defaults_and_urls(deployment: &mut Deployment) {
         .await
         .unwrap();
     publish_numbers(deployment, "lobby", 7..8).await;
-    for (mut socket, expected) in [(raw, ["2", "5", "7"]), (asking, ["5", "6", "7"])] {
+    for (mut socket, expected) in [(raw, vec!["7"]), (asking, vec!["5", "6", "7"])] {
         for text in expected {
             socket.expect_frame(RawFrame::text(text)).await;
         }
@@ -282,15 +285,13 @@ async fn a_rewind_brings_at_most_a_thousand_messages_and_says_if_there_were_more
 
 #[tokio::test]
 async fn a_rewind_may_fill_half_the_outbox_and_only_one_from_a_position_is_refused() {
-    let settings = "hubs_max = 2\noutbox_messages_max = 20\nhistory = [{ groups = '**', rewind_on_join = '50' }]";
+    let settings = "hubs_max = 2\noutbox_messages_max = 20\nhistory = [{ groups = '**' }]";
     Deployment::run_with(Store::Memory, settings, async |deployment| {
         let positions = publish_numbers(deployment, "g", 0..30).await;
         expect_rewound(deployment, "g", "10", 20..30, true).await;
         expect_rewound(deployment, "g", "11", 20..30, false).await;
         expect_rewound(deployment, "g", "1h", 20..30, false).await;
         expect_refused(deployment, "g", &positions[18], "BadRequest").await;
-        let mut client = deployment.open(&Token::user("late").group("g")).await;
-        assert_eq!(numbers(&mut client).await, Vec::from_iter(20..30));
     })
     .await;
 }

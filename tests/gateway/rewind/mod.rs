@@ -20,7 +20,7 @@ macro_rules! with_history {
             $name,
             $scenario,
             "hubs_max = 2\nhistory_bytes_max = 8388608\nhistory = [\
-             { groups = 'short', messages_max = 3 }, { groups = 'lobby', rewind_on_join = '2' }, \
+             { groups = 'short', messages_max = 3 }, { groups = 'lobby' }, \
              { groups = 'brief', seconds = 1 }, { groups = 'room.**', messages_max = 10000 }]"
         );
     };

@@ -67,17 +67,11 @@ impl RulesPlan {
 
 /// Adds random rules for history, log retention and presence. Their limits are small enough to be reached.
 fn with_group_rules(random: &mut Random, mut rules: Rules) -> Rules {
-    // The honest clients and the worker expect no rewind.
-    for (groups, rewinds) in [
-        ("g?", &[""][..]),
-        ("results", &[""]),
-        ("room?", &["", "", "3", "2s"]),
-    ] {
+    for groups in ["g?", "results", "room?"] {
         let rule = HistoryRule {
             groups: groups.to_owned(),
             messages_max: random.pick(&[3, 10, 100]),
             seconds: random.pick(&[2, 10, LONG_SECONDS, LONG_SECONDS]),
-            rewind_on_join: random.pick(rewinds).to_owned(),
         };
         rules.history.extend(random.permille(900).then_some(rule));
     }

@@ -105,7 +105,6 @@ impl Features {
             return;
         }
         let groups = tokens::renewal::apply(ctx, key, renewal);
-        self.apply_join(ctx, key);
         ctx.update_session(|session| {
             for group in &groups {
                 session.join(group, None);

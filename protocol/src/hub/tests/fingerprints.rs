@@ -288,7 +288,6 @@ fn a_session_takes_32_kib_at_five_publishes_a_second_and_8_kib_afterwards() {
         groups: "g".to_owned(),
         messages_max: 1,
         seconds: 3_600,
-        rewind_on_join: String::new(),
     };
     let mut world = World::with_rules(Rules {
         history: vec![rule],

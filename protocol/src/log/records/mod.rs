@@ -338,9 +338,6 @@ impl Body {
     /// the record has no rewind.
     #[inline]
     pub fn rewind(&self) -> Option<(&RewindPlan, &[GroupName])> {
-        if let Some(renewal) = self.renewal() {
-            return Some((renewal.rewind.as_deref()?, &renewal.new_groups));
-        }
         let (Self::Session(
             SessionRecord::Opened(Opened { rewind, groups, .. })
             | SessionRecord::Joined { rewind, groups, .. },

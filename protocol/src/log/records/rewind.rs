@@ -15,8 +15,7 @@ use crate::log::{MessageRef, Offset};
 /// proposes the join computes the limits, and the fold takes them from the record (R5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub struct RewindPlan {
-    /// The start that the join asked for. If `None`, each group uses its default: the `rewind_on_join`
-    /// setting of the history rule that matches the group.
+    /// The start that the join asked for, if it asked for a rewind.
     #[cbor(n(0), decode_with = "cbor::strict")]
     pub start: Option<RewindStart>,
     /// The number of the join's groups that had a history rule when the record was proposed. If fewer have
@@ -48,13 +47,9 @@ pub enum Seen {
 }
 
 impl RewindPlan {
-    /// Returns true in two cases:
-    ///
-    /// * The join asked for a rewind.
-    /// * It did not, but one of its groups rewinds by default (`rewind_on_join`), and the session's outbox
-    ///   had space for such messages when the plan was made.
+    /// Returns true if the join asked for a rewind.
     pub fn is_wanted(&self) -> bool {
-        self.start.is_some() || self.messages_max > 0
+        self.start.is_some()
     }
 }
 

@@ -80,9 +80,6 @@ pub struct HistoryRule {
     /// The time for which a message is kept, in seconds.
     #[n(2)]
     pub seconds: u32,
-    /// The rewind of a join that asks for none. Empty if such a join gets no history.
-    #[n(3)]
-    pub rewind_on_join: String,
 }
 
 /// The amount of the log that stays readable. Records go when either limit is reached.

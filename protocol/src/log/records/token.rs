@@ -114,12 +114,6 @@ pub struct Renewal {
     /// The groups that the token or the handler names, sorted.
     #[n(2)]
     pub groups: Vec<GroupName>,
-    /// Those of `groups` that the previous token did not name, as far as the record's author knew.
-    #[n(3)]
-    pub new_groups: Vec<GroupName>,
-    /// Selects the messages from the history of `new_groups` that the session receives.
-    #[cbor(n(4), decode_with = "cbor::strict")]
-    pub rewind: Option<Box<RewindPlan>>,
     /// The connection state that the handler has set. `None` leaves it as it is, or clears it after a revocation.
     #[n(5)]
     pub state: Option<HandlerState>,
@@ -144,7 +138,6 @@ impl Renewal {
         size.add_field(size_of::<Self>())
             .add_roles(&self.roles)
             .add_groups(&self.groups)
-            .add_groups(&self.new_groups)
             .add_field(state_bytes)
     }
 }

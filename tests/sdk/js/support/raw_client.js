@@ -12,13 +12,18 @@ export class RawClient {
    * that the gateway does not speak; it is closed after test `t`.
    */
   static async connect(t, via, group, token = {}, offer = []) {
-    const client = new RawClient();
-    client.messages = [];
     const url = new URL(await clientUrl(via.endpoint, token));
     if (group) {
       url.searchParams.set("webpubsub_mode", "sendToGroup");
       url.searchParams.set("group", group);
     }
+    return RawClient.open(t, url, offer);
+  }
+
+  /** Connects to a whole URL. */
+  static async open(t, url, offer = []) {
+    const client = new RawClient();
+    client.messages = [];
     client.socket = new WebSocket(url, offer);
     client.socket.on("message", (data, isBinary) =>
       client.messages.push(isBinary ? data : data.toString()),

@@ -11,7 +11,6 @@ import { VERSIONS } from "../support/versions.js";
 const toml = `
 [[hubs."chat".history]]
 groups = "lobby"
-rewind_on_join = "3"
 
 [[hubs."chat".history]]
 groups = "room.**"
@@ -38,14 +37,12 @@ describe("rewind", { concurrency: 2 }, () => {
       const clients = [];
       for (const Sdk of Object.values(VERSIONS)) {
         const route = await deployment.route();
-        const url = `${await clientUrl(route.endpoint, { groups: ["room.1"] })}&oncewire_rewind=2`;
+        const url = `${await clientUrl(route.endpoint, { groups: ["room.1", "lobby"] })}&oncewire_rewind=3`;
         const client = await Client.connect(t, route, { Sdk, url });
-        await client.join("lobby");
         clients.push(Object.assign(client, { route }));
       }
-      const raw = await RawClient.connect(t, last, undefined, {
-        groups: ["lobby"],
-      });
+      const rawUrl = await clientUrl(last.endpoint, { groups: ["lobby"] });
+      const raw = await RawClient.open(t, `${rawUrl}&oncewire_rewind=3`);
       await send("6");
       assert.deepEqual(await raw.received(4), ["3", "4", "5", "6"]);
 
@@ -54,7 +51,8 @@ describe("rewind", { concurrency: 2 }, () => {
       await deployment.crash(last);
       await send("8");
       for (const client of clients) {
-        assert.deepEqual(await client.received("room.1", 5), [
+        assert.deepEqual(await client.received("room.1", 6), [
+          "3",
           "4",
           "5",
           "6",

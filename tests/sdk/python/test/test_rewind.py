@@ -4,7 +4,7 @@ from support.clients import client_url
 
 HISTORY = """
 [hubs."chat"]
-history = [{ groups = "lobby", rewind_on_join = "3" }, { groups = "room.**" }]
+history = [{ groups = "lobby" }, { groups = "room.**" }]
 """
 
 
@@ -21,14 +21,12 @@ async def test_a_late_client_gets_earlier_messages_once_also_after_a_resume(
 
     await send("12345")
     proxy = proxies.open(gateway)
-    late = await connect(
-        proxy, url=client_url(proxy.endpoint, groups=["room.1"]) + "&oncewire_rewind=2"
-    )
-    await late.join("lobby")
+    url = client_url(proxy.endpoint, groups=["room.1", "lobby"])
+    late = await connect(proxy, url=url + "&oncewire_rewind=2")
     await send("6")
     await late.received("room.1", 3)
     proxy.strike("cut_fin")
     await send("7")
     assert await late.received("room.1", 4) == list("4567")
-    assert await late.received("lobby", 5) == list("34567")
+    assert await late.received("lobby", 4) == list("4567")
     assert len(late.connections) == 1

@@ -247,7 +247,7 @@ impl History {
                 is_certain = false;
                 continue;
             };
-            let Some(start) = plan.start.or_else(|| default_start(rule)) else {
+            let Some(start) = plan.start else {
                 continue;
             };
             let range = Range {
@@ -452,12 +452,4 @@ fn largest<'a, K: Copy + Ord>(
 
 fn is_too_old(entry: &Entry, rule: &HistoryRule, time: Time) -> bool {
     entry.time.plus_seconds(rule.seconds.into()) <= time
-}
-
-/// Parses a rule's `rewind_on_join`, which the simulation gives as a count or in seconds.
-fn default_start(rule: &HistoryRule) -> Option<RewindStart> {
-    match rule.rewind_on_join.strip_suffix('s') {
-        Some(seconds) => seconds.parse().ok().map(RewindStart::Since),
-        None => rule.rewind_on_join.parse().ok().map(RewindStart::Last),
-    }
 }

@@ -19,8 +19,8 @@ use bytes::Bytes;
 use oncewire_protocol::log::{
     AckRecord, Audience, Body, BootId, ClusterRecord, CommandRecord, Configured, HistoryRecord,
     MessageRecord, MessageRef, NodeName, NotificationsSent, Offset, PresenceMessage, ProducerEpoch,
-    Record, Renewal, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord, Streamed,
-    Time, WebhookRecord,
+    Record, RewindPlan, RewindStart, Rules, Selection, Sent, SessionRecord, Streamed, Time,
+    WebhookRecord,
 };
 use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::{
@@ -491,8 +491,7 @@ impl Oracle {
                     if let Some(renewal) = record.body.renewal()
                         && let Some(groups) = self.tokens.renew(offset, session, renewal)?
                     {
-                        let id = session.id.clone();
-                        self.change_groups(offset, &id, renewal, groups);
+                        session.groups = groups;
                     }
                 }
             }
@@ -666,22 +665,6 @@ impl Oracle {
             if session.opened_by == boot && !session.subprotocol.is_reliable() {
                 session.set_holder(offset, None);
             }
-        }
-    }
-
-    /// Rewinds the groups that are new in a renewal, and leaves its session in `groups`.
-    fn change_groups(
-        &mut self,
-        offset: Offset,
-        id: &ConnectionId,
-        renewal: &Renewal,
-        groups: BTreeSet<GroupName>,
-    ) {
-        let own = Selection::unfiltered(Audience::Connection(id.clone()));
-        let plan = renewal.rewind.as_deref();
-        self.join(offset, &own, &renewal.new_groups, plan, false);
-        if let Some(session) = self.sessions.get_mut(id) {
-            session.groups = groups;
         }
     }
 

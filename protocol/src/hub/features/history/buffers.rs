@@ -156,7 +156,6 @@ pub struct HistoryView<'a> {
     pub(super) pruned: Mark,
     /// True if the hub's byte limit may have pruned a message that the group's rule would have kept.
     pub(super) has_evicted: bool,
-    pub(super) rule: &'a HistoryRule,
     /// The offsets of the first parts of the group's open streams. Only a rewind fills this in.
     pub(super) open_streams: Vec<Offset>,
 }
@@ -333,7 +332,6 @@ impl History {
             pruned: Mark::default(),
             has_evicted: false,
             open_streams: Vec::new(),
-            rule,
         };
         let mut count = 0;
         if let Some(buffer) = self.buffers.get(group) {

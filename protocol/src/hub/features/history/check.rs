@@ -38,8 +38,7 @@ impl<'a> RewindCheck<'a> {
     /// Returns the plan to store in the record of a join: where its rewind starts, and how much it may
     /// deliver.
     ///
-    /// * `asked` is the rewind that the join requests. If it is `None`, each group gets the default rewind of
-    ///   its history rule, if the rule has one.
+    /// * `asked` is the rewind that the join requests. Without one, the plan only lets the response name a position.
     /// * `groups` are the groups to join. A new session may have none.
     /// * `is_rewound` returns true for a group to rewind: one that the session is not in yet, or any for which
     ///   its client asks.
@@ -79,34 +78,25 @@ impl<'a> RewindCheck<'a> {
         {
             return Err(RewindError::NoHistory);
         }
-        let start = asked.map(|asked| self.start_of(asked, seen, groups, &views));
-        let is_wanted = asked.is_some()
-            || views
-                .iter()
-                .any(|(view, _)| !view.rule.rewind_on_join.is_empty());
-        let free = if is_wanted {
-            free()
-        } else {
-            OutboxLimits {
-                messages_max: 0,
-                bytes_max: 0,
-            }
-        };
-        // A rewind may fill at most half of the outbox's free space.
-        let plan = RewindPlan {
-            start: start.transpose()?,
+        let mut plan = RewindPlan {
+            start: None,
             group_count: views.len() as u32,
-            messages_max: u32::try_from(free.messages_max / 2).unwrap_or(u32::MAX),
-            bytes_max: free.bytes_max as u64 / 2,
+            messages_max: 0,
+            bytes_max: 0,
             seen,
         };
-        if !is_wanted {
+        let Some(asked) = asked else {
             return Ok(Some(Box::new(plan)));
-        }
+        };
+        plan.start = Some(self.start_of(asked, seen, groups, &views)?);
+        // A rewind may fill at most half of the outbox's free space.
+        let free = free();
+        plan.messages_max = u32::try_from(free.messages_max / 2).unwrap_or(u32::MAX);
+        plan.bytes_max = free.bytes_max as u64 / 2;
         let selected = select(&plan, &views, time, None);
         cost.set(cost.get() + selected.visited * VISIT_COST);
         // A client that continues from a position must not get a gap.
-        let is_from_position = matches!(asked, Some(Rewind::After(_) | Rewind::AfterMessage(..)));
+        let is_from_position = matches!(asked, Rewind::After(_) | Rewind::AfterMessage(..));
         if is_from_position && selected.is_clipped {
             return Err(RewindError::TooLarge);
         }

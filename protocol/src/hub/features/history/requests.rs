@@ -25,7 +25,6 @@ pub fn plan_rewind(
     asked: Option<&str>,
 ) -> Result<Option<Box<RewindPlan>>, RewindError> {
     let asked = asked.map(Rewind::parse).transpose()?;
-    let is_rewound = asked.is_some() || !batch.groups.contains(batch.session, group);
     let check = RewindCheck {
         state: batch.state,
         epoch: batch.epoch,
@@ -34,7 +33,7 @@ pub fn plan_rewind(
     check.plan(
         asked,
         std::slice::from_ref(group),
-        |_| is_rewound,
+        |_| true,
         || batch.session.outbox.lock().free_capacity(),
         &batch.cost.checks,
     )

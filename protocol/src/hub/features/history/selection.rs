@@ -69,12 +69,11 @@ pub fn select<'a>(
         is_clipped: false,
         visited: 0,
     };
+    let Some(start) = plan.start else {
+        return selected;
+    };
+    let count_max = count_max_of(plan, start);
     for (view, is_rewound) in views {
-        let of_rule = || RewindStart::of_rule(&view.rule.rewind_on_join);
-        let Some(start) = plan.start.or_else(of_rule) else {
-            continue;
-        };
-        let count_max = count_max_of(plan, start);
         let (mut messages, is_complete) =
             select_in_group(view, start, count_max, time, &mut selected.visited);
         selected.is_complete &= is_complete;

@@ -7,7 +7,6 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use crate::hub::base::ids::SessionKey;
-use crate::hub::features::history::check::RewindCheck;
 use crate::hub::features::streams;
 use crate::hub::input::NewToken;
 use crate::hub::output::OpenError;
@@ -77,10 +76,6 @@ fn build(
     if !are_groups_within_limits(session, &groups, permissions, groups_max, check_cost) {
         return Err(OpenError::TooManyGroups);
     }
-    let mut new_groups = groups.clone();
-    new_groups.retain(|group| !session.features.token.names(group));
-    let free = session.outbox.lock().free_capacity();
-    let rewind = RewindCheck::new(ctx).plan(None, &new_groups, |_| true, || free, check_cost);
     let refusal = session
         .features
         .token
@@ -89,8 +84,6 @@ fn build(
         token: new.token,
         roles: new.roles.as_slice().into(),
         groups,
-        new_groups,
-        rewind: rewind.map_err(OpenError::Rewind)?,
         state: new.state.clone(),
         state_renewals: new.state_renewals,
         is_required: refusal.is_some(),
@@ -216,7 +209,7 @@ pub fn apply(ctx: &mut ApplyContext, key: SessionKey, renewal: &Renewal) -> Vec<
 }
 
 /// Returns the groups that a renewal takes from the session. That includes a group which the session is no longer in, if
-/// only the old token names it. A later token would join it anew, and could rewind messages that the client has had.
+/// only the old token names it. A later token would join it anew, and its client must learn that it has missed messages.
 fn removed_groups(session: &Session, losses: &Losses) -> BTreeSet<GroupName> {
     let mut removed = losses.lost.clone();
     for group in session.features.token.named_groups() {

@@ -34,28 +34,24 @@ fn answered(world: &mut World, clients: &[Client]) -> usize {
 
 #[test]
 fn the_long_rewinds_of_one_user_take_turns_and_another_user_goes_first() {
-    for (rules, request) in [
-        (keep(1), rewind(1, "g", 1)),
-        (keep_and_rewind(1, "1"), join(1, "g")),
-    ] {
-        let (mut world, clients) = with_long_stream(rules);
-        let bob = [world.open_as("bob", "bob")];
-        for client in &clients {
-            world.send(client, [request.clone()]);
-        }
-        let mut count = answered(&mut world, &clients);
-        assert!((REWINDS_MAX..=REWINDS_MAX + 1).contains(&count), "{count}");
-        world.send(&bob[0], [request]);
-        world.wait_ms(REWIND_MS);
-        assert_eq!(answered(&mut world, &bob), 1);
-        for _ in 0..2 * REWINDS_MAX + 1 {
-            let more = answered(&mut world, &clients);
-            assert!(more <= 2, "{more}");
-            count += more;
-            world.wait_ms(REWIND_MS);
-        }
-        assert_eq!(count + answered(&mut world, &clients), clients.len());
+    let request = rewind(1, "g", 1);
+    let (mut world, clients) = with_long_stream(keep(1));
+    let bob = [world.open_as("bob", "bob")];
+    for client in &clients {
+        world.send(client, [request.clone()]);
     }
+    let mut count = answered(&mut world, &clients);
+    assert!((REWINDS_MAX..=REWINDS_MAX + 1).contains(&count), "{count}");
+    world.send(&bob[0], [request]);
+    world.wait_ms(REWIND_MS);
+    assert_eq!(answered(&mut world, &bob), 1);
+    for _ in 0..2 * REWINDS_MAX + 1 {
+        let more = answered(&mut world, &clients);
+        assert!(more <= 2, "{more}");
+        count += more;
+        world.wait_ms(REWIND_MS);
+    }
+    assert_eq!(count + answered(&mut world, &clients), clients.len());
 }
 
 #[test]
@@ -77,19 +73,19 @@ fn refused_rewinds_are_charged_too() {
 
 #[test]
 fn new_sessions_that_rewind_are_delayed_while_their_user_is_above_the_rate() {
-    let (mut world, _) = with_long_stream(keep_and_rewind(1, "1"));
-    let session = |id: &str, user| NewSession {
-        groups: vec![group("g")],
-        ..new_session_with_user(id, Subprotocol::JsonReliable, user)
+    let (mut world, _) = with_long_stream(keep(1));
+    let open = |world: &mut World, id: &str, user| {
+        let session = new_session_with_user(id, Subprotocol::JsonReliable, user);
+        world.open_rewound(session, &["g"], "1")
     };
     // Applying such a rewind costs about as much as checking it.
     for n in 0..=REWINDS_MAX / 2 {
-        world.open_with(session(&format!("n{n}"), "mallory"));
+        open(&mut world, &format!("n{n}"), "mallory").unwrap();
     }
-    let Err(OpenError::Delayed { delay_ms }) = world.try_open(session("late", "mallory")) else {
+    let Err(OpenError::Delayed { delay_ms }) = open(&mut world, "late", "mallory") else {
         panic!("the session is not delayed");
     };
-    world.open_with(session("bob", "bob"));
+    open(&mut world, "bob", "bob").unwrap();
     world.wait_ms(delay_ms);
-    world.open_with(session("late", "mallory"));
+    open(&mut world, "late", "mallory").unwrap();
 }

@@ -50,14 +50,14 @@ fn the_new_holder_acks_a_join_that_was_in_flight_before_its_messages() {
 fn the_fold_ignores_how_full_an_outbox_is_on_this_gateway() {
     let mut settings = settings();
     settings.outbox.messages_max = 8;
-    let mut cluster = Cluster::with_config(2, settings).with_rules(keep_and_rewind(10, "4"));
+    let mut cluster = Cluster::with_config(2, settings).with_rules(keep(10));
     let alice = cluster.open(A, "alice");
     for name in ["g", "g2"].repeat(4) {
         cluster
             .execute(A, send_action(to_group(name), "x"))
             .unwrap();
     }
-    cluster[A].command(add("alice", "g2", None));
+    cluster[A].command(add("alice", "g2", Some(Rewind::Last(4))));
     cluster[A].send(&alice, [acknowledge(4)]);
     cluster.commit_all();
     assert_eq!(

@@ -18,7 +18,6 @@ fn rule(groups: &str, messages_max: u32, seconds: u32) -> HistoryRule {
         groups: groups.to_owned(),
         messages_max,
         seconds,
-        rewind_on_join: String::new(),
     }
 }
 
@@ -33,13 +32,6 @@ fn rules(history: impl IntoIterator<Item = HistoryRule>) -> Rules {
 /// Returns rules under which each group whose name starts with `g` keeps messages for 30 seconds.
 fn keep(messages_max: u32) -> Rules {
     rules([rule("g**", messages_max, 30)])
-}
-
-fn keep_and_rewind(messages_max: u32, rewind_on_join: &str) -> Rules {
-    rules([HistoryRule {
-        rewind_on_join: rewind_on_join.to_owned(),
-        ..rule("g**", messages_max, 30)
-    }])
 }
 
 fn hub(rules: Rules) -> World {

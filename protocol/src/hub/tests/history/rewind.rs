@@ -264,16 +264,16 @@ fn at_most_a_thousand_messages_are_delivered() {
 #[test]
 fn a_rewind_takes_at_most_half_of_the_free_outbox_and_only_a_position_is_refused() {
     for mut world in [
-        with_outbox(6, 1_000, keep_and_rewind(10, "5")),
-        with_outbox(100, 6, keep_and_rewind(10, "5")),
+        with_outbox(6, 1_000, keep(10)),
+        with_outbox(100, 6, keep(10)),
     ] {
         world.say("g", "a b c d");
         assert_eq!(world.rewind_outcome("g", at(1)), "ack 1 BadRequest");
         assert_eq!(world.rewind_outcome("g", 3), "3");
         let alice = world.open("alice");
         assert_eq!(
-            world.round_trip(&alice, join(1, "g")),
-            ["ack 1 @10 +3 incomplete", "1 b@3", "2 c@4", "3 d@5"]
+            world.round_trip(&alice, rewind(1, "g", 5)),
+            ["ack 1 @10 +3 after 0 incomplete", "1 b@3", "2 c@4", "3 d@5"]
         );
         assert_eq!(world.rewind_outcome("g", 4), "3 incomplete");
         assert_eq!(world.rewind_outcome("g", "1h"), "3 incomplete");
@@ -282,7 +282,7 @@ fn a_rewind_takes_at_most_half_of_the_free_outbox_and_only_a_position_is_refused
 
 #[test]
 fn pipelined_joins_share_the_outbox() {
-    let mut world = with_outbox(8, 1_000, keep_and_rewind(10, "4"));
+    let mut world = with_outbox(8, 1_000, keep(10));
     let names = ["g1", "g2", "g3", "g4"];
     names.iter().for_each(|name| world.say(name, "a b c d"));
     let alice = world.open("alice");
@@ -291,7 +291,7 @@ fn pipelined_joins_share_the_outbox() {
         names
             .iter()
             .zip(1..)
-            .map(|(name, ack_id)| join(ack_id, name)),
+            .map(|(name, ack_id)| rewind(ack_id, name, 4)),
     );
     world.commit_all();
     let acks: Vec<_> = world
@@ -302,10 +302,10 @@ fn pipelined_joins_share_the_outbox() {
     assert_eq!(
         acks,
         [
-            "ack 1 @19 +4",
-            "ack 2 @20 +2 incomplete",
-            "ack 3 @21 +1 incomplete",
-            "ack 4 @22 +0 incomplete"
+            "ack 1 @19 +4 after 0",
+            "ack 2 @20 +2 after 4 incomplete",
+            "ack 3 @21 +1 after 6 incomplete",
+            "ack 4 @22 +0 after 7 incomplete"
         ]
     );
     assert!(world.ended.is_empty());
@@ -323,25 +323,26 @@ fn a_session_that_starts_in_a_group_with_history_learns_its_position() {
 }
 
 #[test]
-fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
-    let mut world = hub(keep_and_rewind(10, "1"));
+fn every_kind_of_join_may_ask_for_a_rewind() {
+    let mut world = hub(keep(10));
     world.say("g", "a b");
-    let by_token = world.open_with(NewSession {
-        groups: vec![group("g")],
-        ..new_session("token")
-    });
+    let by_token = world
+        .open_rewound(new_session("token"), &["g"], "1")
+        .unwrap();
     assert_eq!(world.read_frames(&by_token), ["connected @4 +1", "1 b@3"]);
     assert_eq!(world.hub.take_stats().redelivered, 0);
     assert_eq!(world.rewind_outcome("g", 0), "0");
     let alice = world.open("alice");
     let bob = world.open("bob");
-    assert_eq!(world.round_trip(&alice, join(None, "g")), ["1 b@3"]);
+    let mut without_ack = rewind(1, "g", 1);
+    *without_ack.ack_id_mut().unwrap() = None;
+    assert_eq!(world.round_trip(&alice, without_ack), ["1 b@3"]);
     let selection = Selection::unfiltered(Audience::All);
     world
         .execute(Action::Add {
             selection,
             groups: vec![group("g"), group("g")],
-            rewind: None,
+            rewind: Some(Rewind::Last(1)),
         })
         .unwrap();
     assert_eq!(world.read_frames(&bob), ["1 b@3"]);
@@ -351,12 +352,12 @@ fn the_default_serves_every_kind_of_join_unless_it_is_overridden() {
 
 #[test]
 fn a_member_gets_only_a_rewind_that_its_own_new_request_asks_for() {
-    let mut world = hub(keep_and_rewind(10, "5"));
+    let mut world = hub(keep(10));
     world.say("g", "a");
     let alice = world.open("alice");
     assert_eq!(
-        world.round_trip(&alice, join(1, "g")),
-        ["ack 1 @4 +1", "1 a@2"]
+        world.round_trip(&alice, rewind(1, "g", 5)),
+        ["ack 1 @4 +1 after 0", "1 a@2"]
     );
     assert_eq!(world.round_trip(&alice, join(2, "g")), ["ack 2 @5 +0"]);
     let added = world.execute(add("alice", "g", Some(Rewind::Last(5))));
@@ -775,7 +776,7 @@ fn sessions_share_a_rewound_message_only_while_an_outbox_holds_it() {
 
 #[test]
 fn adding_many_sessions_with_a_rewind_takes_several_batches() {
-    let mut world = hub(keep_and_rewind(100, "100"));
+    let mut world = hub(keep(100));
     world.say("g", &["x"; 100].join(" "));
     let clients: Vec<_> = (0..20)
         .map(|number| world.open(&number.to_string()))
@@ -783,7 +784,7 @@ fn adding_many_sessions_with_a_rewind_takes_several_batches() {
     world.command(Action::Add {
         selection: Selection::unfiltered(Audience::All),
         groups: vec![group("g")],
-        rewind: None,
+        rewind: Some(Rewind::Last(100)),
     });
     let (_, records) = world.store();
     world.hub.set_fold_steps_max(4_000);

@@ -179,14 +179,14 @@ fn an_answer_of_20_000_parts_is_one_message() {
 fn a_rewind_that_does_not_fit_leaves_out_the_whole_stream() {
     let mut config = settings();
     config.outbox.messages_max = 4;
-    let mut world = World::with_config(config, usize::MAX).with_history(keep_and_rewind(10, "5"));
+    let mut world = World::with_config(config, usize::MAX).with_history(keep(10));
     world.stream(1, "a");
     world.say("g", "x");
     world.stream(2, "b");
     let alice = world.open("alice");
     assert_eq!(
-        world.round_trip(&alice, join(1, "g")),
-        ["ack 1 @7 +1 incomplete", "1 x@4"]
+        world.round_trip(&alice, rewind(1, "g", 5)),
+        ["ack 1 @7 +1 after 0 incomplete", "1 x@4"]
     );
     assert_eq!(world.rewind_outcome("g", 5), "1 incomplete");
     assert_eq!(world.rewind_outcome("g", at(1)), "ack 1 BadRequest");

@@ -172,7 +172,6 @@ fn only_the_messages_that_nothing_else_keeps_count_as_retained() {
         groups: "h".to_owned(),
         messages_max: 2,
         seconds: 3_600,
-        rewind_on_join: String::new(),
     }]);
     world.create("q", over("g"));
     world.publish_numbers(0..3, 0);

@@ -15,7 +15,6 @@ fn world_with_history(settings: SubscriptionSettings, messages_max: u32) -> Worl
             groups: "**".to_owned(),
             messages_max,
             seconds: 3_600,
-            rewind_on_join: String::new(),
         }],
         history_bytes_max: 1 << 30,
         ..id_rules(60, 1_000)

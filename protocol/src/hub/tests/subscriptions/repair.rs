@@ -145,7 +145,6 @@ pub(super) fn with_history_and_ids() -> World {
             groups: "g".to_owned(),
             messages_max: 1_000,
             seconds: 3_600,
-            rewind_on_join: String::new(),
         }],
         history_bytes_max: 1 << 30,
         ..id_rules(3_600, 1_000)

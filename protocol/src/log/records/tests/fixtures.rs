@@ -58,8 +58,6 @@ fn token_records() -> Vec<(&'static str, Record)> {
         token: session_token(),
         roles: ["webpubsub.sendToGroup".to_owned()].into(),
         groups: vec![group_name("a"), group_name("b")],
-        new_groups: vec![group_name("b")],
-        rewind: None,
         state: Some(HandlerState(Bytes::from_static(b"state"))),
         is_required: false,
         state_renewals: Some(2),

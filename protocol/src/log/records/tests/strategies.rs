@@ -408,20 +408,16 @@ fn token() -> impl Strategy<Value = SessionToken> {
 
 fn renewal() -> impl Strategy<Value = Box<Renewal>> {
     let roles = vec(any::<String>(), 0..4);
-    (token(), roles, groups(), groups(), option::of(state())).prop_map(
-        |(token, roles, groups, new_groups, state)| {
-            Box::new(Renewal {
-                token,
-                roles: roles.into(),
-                groups,
-                new_groups,
-                rewind: None,
-                state,
-                is_required: token.id % 2 == 0,
-                state_renewals: (token.id % 3 == 0).then_some(1),
-            })
-        },
-    )
+    (token(), roles, groups(), option::of(state())).prop_map(|(token, roles, groups, state)| {
+        Box::new(Renewal {
+            token,
+            roles: roles.into(),
+            groups,
+            state,
+            is_required: token.id % 2 == 0,
+            state_renewals: (token.id % 3 == 0).then_some(1),
+        })
+    })
 }
 
 fn opened() -> impl Strategy<Value = Opened> {

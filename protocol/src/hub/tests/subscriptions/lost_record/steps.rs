@@ -259,7 +259,6 @@ fn rules(bits: u8) -> Rules {
                 groups: group.to_owned(),
                 messages_max: 1_000,
                 seconds: 36_000,
-                rewind_on_join: String::new(),
             });
         }
     }
