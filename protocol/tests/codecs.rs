@@ -625,9 +625,15 @@ fn message() -> impl Strategy<Value = Message> {
         payload(),
         metadata(),
         option::of(detail().prop_map(Box::new)),
+        option::of(any::<u64>()),
+        prop_oneof![Just(0), any::<u32>()],
     )
-        .prop_map(|(sender, payload, metadata, detail)| Message {
-            detail,
-            ..Message::new(sender, payload, metadata)
-        })
+        .prop_map(
+            |(sender, payload, metadata, detail, revision, part)| Message {
+                detail,
+                revision,
+                part,
+                ..Message::new(sender, payload, metadata)
+            },
+        )
 }

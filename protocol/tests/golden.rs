@@ -213,6 +213,7 @@ fn published_message(encoding_name: &str, frame: &Frame) -> Message {
             payload,
             metadata,
             revision: None,
+            part: 0,
             detail: None,
         },
         other => panic!("{other:?}"),

@@ -1574,6 +1574,7 @@ components:
                   required: [revision, time, dataType, data]
                   properties:
                     revision: { type: integer, description: The messages of one transaction or batch of stream parts share it. }
+                    part: { type: integer, description: The message's index among those that share its revision. Left out if 0. }
                     time: { type: string, format: date-time }
                     fromUserId: { type: string }
                     dataType: { type: string, enum: [json, text, binary, protobuf] }
@@ -1703,6 +1704,7 @@ components:
                         waitSeconds: { type: integer, description: How long the lease lasts unless it is renewed. }
                     group: { type: string }
                     revision: { type: integer }
+                    part: { type: integer }
                     position:
                       description: >-
                         Where the message was published, as `EPOCH.REVISION.PART`. A rewind from it brings exactly the
@@ -1740,6 +1742,7 @@ components:
                     until: { type: string, format: date-time, description: When the lease or the delay ends. }
                     group: { type: string }
                     revision: { type: integer }
+                    part: { type: integer }
                     time: { type: string, format: date-time, description: When the message was published or replayed. }
                     fromUserId: { type: string }
                     dataType: { type: string, enum: [json, text, binary, protobuf] }

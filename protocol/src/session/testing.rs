@@ -43,6 +43,7 @@ pub(crate) fn text_message(payload: &str) -> Message {
         },
         metadata: Metadata::default(),
         revision: None,
+        part: 0,
         detail: None,
     }
 }

@@ -168,7 +168,7 @@ pub fn decode(bytes: &[u8]) -> Value {
             ..
         } => json!({
             "type": "message", "group": message.group, "sequenceId": message.sequence_id,
-            "revision": message.revision,
+            "revision": message.revision, "part": message.part,
             "data": message.data.map(|data| data.text), "metadata": metadata(message.metadata),
             "stream": message.stream.map(StreamInfo::into_json),
             "delivery": message.delivery.map(|Delivery { id, subscription, attempt, wait_seconds, position }| json!({
@@ -310,6 +310,8 @@ struct DataMessage {
     revision: Option<u64>,
     #[prost(message, optional, tag = "1002")]
     delivery: Option<Delivery>,
+    #[prost(uint32, optional, tag = "1003")]
+    part: Option<u32>,
 }
 
 #[derive(Message)]

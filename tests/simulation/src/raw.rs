@@ -96,6 +96,7 @@ impl RawClient {
                     payload,
                     metadata: Metadata::default(),
                     revision: None,
+                    part: 0,
                     detail: None,
                 };
                 world.record(Seen::Delivered(message(session, &received, None)));

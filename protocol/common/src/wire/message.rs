@@ -463,6 +463,10 @@ pub struct Message {
     /// Set if the message belongs to a stream or comes from a subscription. Boxed, because most don't.
     #[cbor(n(4), decode_with = "cbor::strict")]
     pub detail: Option<Box<MessageDetail>>,
+    /// The message's index in the record that `revision` names, counted from 0 over all groups. Only a transaction
+    /// or a stream has several messages in one record. It is 0 without a revision. An Oncewire extension.
+    #[n(5)]
+    pub part: u32,
 }
 
 /// The fields that only some kinds of message have.
@@ -511,7 +515,14 @@ impl Message {
             metadata,
             revision: None,
             detail: None,
+            part: 0,
         }
+    }
+
+    /// Sets the message's place in the hub's log.
+    pub fn set_place(&mut self, revision: u64, part: u32) {
+        self.revision = Some(revision);
+        self.part = part;
     }
 
     /// Returns the message with this detail.
@@ -548,7 +559,7 @@ impl Message {
     }
 
     /// Joins messages of which each [`continues`](Self::continues) the one before. The result has the first one's
-    /// number and the last one's revision. Returns `None` if `parts` is empty.
+    /// number, and the last one's revision and part. Returns `None` if `parts` is empty.
     pub fn join(parts: &[&Self]) -> Option<Self> {
         let mut joined = Self::clone(parts.first()?);
         if parts.len() == 1 {
@@ -556,7 +567,9 @@ impl Message {
         }
         let texts: Vec<&[u8]> = parts.iter().map(|part| &*part.payload.bytes).collect();
         joined.payload.bytes = texts.concat().into();
-        joined.revision = parts.last()?.revision;
+        let last = parts.last()?;
+        joined.revision = last.revision;
+        joined.part = last.part;
         if let Some(MessageDetail::Stream(stream)) = joined.detail.as_deref_mut() {
             let counts = parts.iter().filter_map(|part| Some(part.stream()?.parts));
             stream.parts = counts.sum();

@@ -298,6 +298,7 @@ fn only_a_joined_message_has_parts() {
             payload: Payload::empty_text(),
             metadata: Metadata::default(),
             revision: None,
+            part: 0,
             detail: Some(Box::new(MessageDetail::Stream(part))),
         };
         let entry = json::encode_rest_message(&message, "");

@@ -67,7 +67,7 @@ impl<'a> MessageSource<'a> {
         }
         let (mut message, expires_at) = self.message(message_ref.part, time)?;
         if matches!(&message.sender, Sender::Group { group, .. } if has_history(group)) {
-            message.revision = Some(message_ref.offset.0);
+            message.set_place(message_ref.offset.0, message_ref.part);
         }
         Some(SharedMessage::new(message_ref, message, expires_at, budget))
     }

@@ -60,7 +60,7 @@ impl QueuedMessage {
             user_id: self.user_id.clone(),
         };
         let mut message = Message::new(sender, self.payload.clone(), self.metadata.clone());
-        message.revision = Some(self.origin.offset.0);
+        message.set_place(self.origin.offset.0, self.origin.part);
         message
     }
 

@@ -647,6 +647,7 @@ mod tests {
             payload,
             metadata: Metadata::default(),
             revision: None,
+            part: 0,
             detail: None,
         };
         SharedMessage::new(MessageRef::default(), message, None, budget)

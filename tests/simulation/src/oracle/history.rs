@@ -417,7 +417,9 @@ fn join(run: &[&Entry]) -> Delivery {
     let content = &mut joined.content;
     let texts: Vec<_> = run.iter().map(|it| &*it.delivery.content.payload).collect();
     content.payload = texts.concat().into();
-    content.revision = run[run.len() - 1].delivery.content.revision;
+    let last = &run[run.len() - 1].delivery.content;
+    content.revision = last.revision;
+    content.part = last.part;
     if let Some(MessageDetail::Stream(part)) = content.detail.as_deref_mut() {
         part.parts = run.len() as u32;
     }

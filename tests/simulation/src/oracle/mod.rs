@@ -122,6 +122,7 @@ pub struct Delivery {
 pub struct Content {
     pub payload: Bytes,
     pub revision: Option<u64>,
+    pub part: u32,
     pub detail: Option<Box<MessageDetail>>,
 }
 
@@ -132,6 +133,7 @@ impl Delivery {
             content: Content {
                 payload: payload.clone(),
                 revision: None,
+                part: 0,
                 detail: None,
             },
             expires_at: None,
@@ -165,6 +167,7 @@ impl Content {
         Self {
             payload: message.payload.bytes.clone(),
             revision: message.revision,
+            part: message.part,
             detail: message.detail.clone(),
         }
     }
@@ -806,7 +809,10 @@ impl Oracle {
         if let Audience::Group(group) = &to.audience {
             delivery.group = Some(group.clone());
             let has_history = history::rule_for(&self.rules, group).is_some();
-            delivery.content.revision = has_history.then_some(delivery.offset.0);
+            if has_history {
+                delivery.content.revision = Some(delivery.offset.0);
+                delivery.content.part = origin.part;
+            }
             if to.filter.is_none() && to.excluded.is_empty() {
                 self.history.push(Entry {
                     group: group.clone(),

@@ -36,6 +36,7 @@ fn text_message(text: &str) -> Message {
         },
         metadata: Metadata::default(),
         revision: None,
+        part: 0,
         detail: None,
     }
 }

@@ -461,6 +461,7 @@ fn message(frame: &Bytes, object: &Object<'_>) -> Result<ServerMessage, DecodeEr
         payload: payload(frame, object)?.ok_or(Property::Data.invalid())?,
         metadata: object.metadata(Property::Metadata)?.unwrap_or_default(),
         revision: object.integer(Property::Revision)?,
+        part: object.saturating_u32(Property::Part)?.unwrap_or(0),
         detail: MessageDetail::decode(stream_part(object)?, delivery(object)?),
     };
     Ok(ServerMessage::Message {

@@ -515,6 +515,9 @@ impl Properties for StreamErrorTexts<'_> {
 /// Writes all properties of a message except its delivery and those of its sender.
 fn content<M: SerializeMap>(object: &mut M, message: &Message) -> Result<(), M::Error> {
     optional(object, "revision", message.revision)?;
+    if message.part > 0 {
+        object.serialize_entry("part", &message.part)?;
+    }
     message.payload.write(object)?;
     metadata_field(object, &message.metadata)?;
     optional(object, "stream", message.stream().map(Object))

@@ -75,6 +75,7 @@ properties! {
     Name = "name",
     NoEcho = "noEcho",
     Outcome = "outcome",
+    Part = "part",
     Parts = "parts",
     Position = "position",
     Reason = "reason",

@@ -470,6 +470,7 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
         payload: payload(frame, data.data)?.ok_or(DecodeError::Property("data"))?,
         metadata: Metadata::new(&data.metadata)?,
         revision: data.revision,
+        part: data.part,
         detail: MessageDetail::decode(
             data.stream.map(stream_part).transpose()?,
             data.delivery.map(delivery),

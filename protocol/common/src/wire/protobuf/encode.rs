@@ -31,6 +31,7 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
         metadata: metadata(&message.metadata),
         stream: message.stream().map(stream_part),
         revision: message.revision,
+        part: message.part,
         delivery: message.delivery().map(delivery),
     };
     SharedBody::protobuf(data.encode_to_vec().into())

@@ -406,6 +406,9 @@ pub struct DataMessage {
     /// Set on a message from a subscription. An Oncewire extension.
     #[prost(message, optional, tag = "1002")]
     pub delivery: ::core::option::Option<Delivery>,
+    /// The message's index among those that share its revision. An Oncewire extension.
+    #[prost(uint32, tag = "1003")]
+    pub part: u32,
 }
 /// The lease that comes with a message from a subscription.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -146,6 +146,7 @@ impl Fixture {
             },
             metadata: Metadata::default(),
             revision: None,
+            part: 0,
             detail: None,
         };
         self.outbox.lock().deliver(&SharedMessage::new(

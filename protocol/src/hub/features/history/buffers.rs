@@ -427,7 +427,7 @@ impl History {
             let Some((mut message, expires_at)) = source.message(part, published_at) else {
                 continue;
             };
-            message.revision = Some(mark.offset.0);
+            message.set_place(mark.offset.0, part);
             // The payload may share a buffer of unknown size, which `history_bytes_max` does not count.
             message.payload.bytes = unshare(message.payload.bytes);
             let message_ref = MessageRef {

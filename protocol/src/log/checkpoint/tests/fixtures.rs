@@ -96,6 +96,7 @@ fn the_encoding_of_messages_is_stable() {
     let from_server = Message {
         sender: Sender::Server,
         revision: None,
+        part: 0,
         ..message()
     };
     let part = |message, expires_at| MessageCheckpoint {
@@ -610,6 +611,7 @@ fn message() -> Message {
         },
         metadata: Metadata::new([("k", "v")]).unwrap(),
         revision: Some(7),
+        part: 2,
         detail: None,
     }
 }

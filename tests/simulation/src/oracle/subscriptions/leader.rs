@@ -222,6 +222,7 @@ fn delivery(assigned: &Assigned, queued: &QueuedMessage, number: u64) -> (String
     };
     let mut message = Message::new(sender, queued.payload.clone(), queued.metadata.clone());
     message.revision = Some(queued.origin.offset.0);
+    message.part = queued.origin.part;
     (id, message.with_detail(MessageDetail::Delivery(detail)))
 }
 

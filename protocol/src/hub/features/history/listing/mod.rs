@@ -68,7 +68,7 @@ pub enum PageStart {
 #[derive(Debug)]
 pub struct HistoryPage {
     /// The messages, oldest first, each with its `revision` and the time at which it was published. Joined
-    /// parts of a stream have the last one's revision and the first one's time.
+    /// parts of a stream have the last one's place and the first one's time.
     pub messages: Vec<(Message, Time)>,
     /// The position right before the oldest message that is kept.
     pub first: Position,
@@ -151,14 +151,14 @@ enum Origin {
 }
 
 impl Listed {
-    /// Joins `part`, of the record at `offset`, to the message. Returns false if they can't be joined.
-    fn join(&mut self, part: &Message, offset: Offset, origin: &Origin) -> bool {
+    /// Joins `part`, which is at `place`, to the message. Returns false if they can't be joined.
+    fn join(&mut self, part: &Message, place: MessageRef, origin: &Origin) -> bool {
         let bytes = self.message.payload.bytes.len() + self.tail.len() + part.payload.bytes.len();
         if !part.continues(&self.message) || *origin != self.origin || bytes > JOINED_BYTES_MAX {
             return false;
         }
         self.tail.extend_from_slice(&part.payload.bytes);
-        self.message.revision = Some(offset.0);
+        self.message.set_place(place.offset.0, place.part);
         if let Some(MessageDetail::Stream(stream)) = self.message.detail.as_deref_mut() {
             stream.parts += 1;
         }
@@ -503,7 +503,7 @@ impl PageReader {
     fn push(&mut self, place: MessageRef, message: &Message, time: Time, origin: &Origin) -> bool {
         self.progress.next = place;
         if let Some(last) = self.messages.last_mut()
-            && last.join(message, place.offset, origin)
+            && last.join(message, place, origin)
         {
             self.message_bytes += message.payload.bytes.len();
             return true;
@@ -518,6 +518,7 @@ impl PageReader {
             self.messages.push(Listed {
                 message: Message {
                     revision: Some(place.offset.0),
+                    part: place.part,
                     ..message.clone()
                 },
                 tail: Vec::new(),
