@@ -53,7 +53,7 @@ proptest! {
             body.write_message(sequence_id, &mut sent);
             let sent = sent.split_off(b"earlier frames".len());
             let received = decode_downstream(encoding, kind(encoding), &frame_payload(&sent));
-            let message = without_user(encoding, message.clone());
+            let message = message.clone();
             prop_assert_eq!(received, Ok(ServerMessage::Message { message, sequence_id }));
         }
     }
@@ -132,14 +132,6 @@ fn kind(encoding: Encoding) -> FrameKind {
         Encoding::Json | Encoding::Raw => FrameKind::Text,
         Encoding::Protobuf => FrameKind::Binary,
     }
-}
-
-/// Removes the sender's user id for protobuf, which doesn't transmit it.
-fn without_user(encoding: Encoding, mut message: Message) -> Message {
-    if let (Encoding::Protobuf, Sender::Group { user_id, .. }) = (encoding, &mut message.sender) {
-        *user_id = None;
-    }
-    message
 }
 
 /// Reassembles the payload of one message from its frames.

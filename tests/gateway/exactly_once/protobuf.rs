@@ -168,7 +168,7 @@ pub fn decode(bytes: &[u8]) -> Value {
             ..
         } => json!({
             "type": "message", "group": message.group, "sequenceId": message.sequence_id,
-            "revision": message.revision, "part": message.part,
+            "revision": message.revision, "part": message.part, "fromUserId": message.from_user_id,
             "data": message.data.map(|data| data.text), "metadata": metadata(message.metadata),
             "stream": message.stream.map(StreamInfo::into_json),
             "delivery": message.delivery.map(|Delivery { id, subscription, attempt, wait_seconds, position }| json!({
@@ -312,6 +312,8 @@ struct DataMessage {
     delivery: Option<Delivery>,
     #[prost(uint32, optional, tag = "1003")]
     part: Option<u32>,
+    #[prost(string, optional, tag = "1004")]
+    from_user_id: Option<String>,
 }
 
 #[derive(Message)]

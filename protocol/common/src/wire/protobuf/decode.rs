@@ -460,7 +460,7 @@ fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, De
     let sender = match data.from.as_str() {
         "group" => Sender::Group {
             group: GroupName::new(data.group.as_deref().unwrap_or_default())?,
-            user_id: None,
+            user_id: data.from_user_id.as_deref().map(UserId::new),
         },
         "server" => Sender::Server,
         _ => return Ok(ServerMessage::Unknown),

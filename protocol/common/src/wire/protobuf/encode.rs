@@ -16,12 +16,11 @@ use crate::wire::{
     UserId,
 };
 
-/// Encodes the part of a published message that all receivers share, without a sequence id. The protobuf
-/// schema has no field for the publisher's user.
+/// Encodes the part of a published message that all receivers share, without a sequence id.
 pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
-    let (from, group) = match &message.sender {
-        Sender::Group { group, user_id: _ } => ("group", Some(group.to_string())),
-        Sender::Server => ("server", None),
+    let (from, group, user_id) = match &message.sender {
+        Sender::Group { group, user_id } => ("group", Some(group.to_string()), user_id.as_ref()),
+        Sender::Server => ("server", None, None),
     };
     let data = schema::DataMessage {
         from: from.into(),
@@ -32,6 +31,7 @@ pub(in crate::wire) fn encode_message(message: &Message) -> SharedBody {
         stream: message.stream().map(stream_part),
         revision: message.revision,
         part: message.part,
+        from_user_id: user_id.map(ToString::to_string),
         delivery: message.delivery().map(delivery),
     };
     SharedBody::protobuf(data.encode_to_vec().into())

@@ -409,6 +409,9 @@ pub struct DataMessage {
     /// The message's index among those that share its revision. An Oncewire extension.
     #[prost(uint32, tag = "1003")]
     pub part: u32,
+    /// The publisher's user, as `fromUserId` in JSON. An Oncewire extension.
+    #[prost(string, optional, tag = "1004")]
+    pub from_user_id: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The lease that comes with a message from a subscription.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
