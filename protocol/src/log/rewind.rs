@@ -24,7 +24,8 @@ pub enum Rewind {
     /// The newest messages that were published in the log's current epoch, and so none that a restore has brought
     /// back. Written as `epoch`.
     Epoch,
-    /// What a reader has missed since its session was lost. Written as `REWIND~EPOCH.REVISION`.
+    /// What a reader has missed since its session was lost. Written as `REWIND~POSITION`, and only in a
+    /// client's join. The part of that position, if it has one, makes no difference.
     Continued(Continuation),
 }
 
@@ -79,18 +80,28 @@ impl Continuation {
 }
 
 impl Rewind {
-    /// Parses the text of a rewind. Counts and seconds saturate at `u32::MAX`.
+    /// Parses the `rewind` of a client's join. Unlike other rewinds, it may be a continuation.
     ///
     /// # Errors
-    /// Returns [`RewindError::Invalid`] if the text has none of these forms.
+    /// Returns [`RewindError::Invalid`] if the text has none of the forms of a rewind.
+    pub fn parse_in_join(text: &str) -> Result<Self, RewindError> {
+        let Some((rewind, seen)) = text.split_once('~') else {
+            return Self::parse(text);
+        };
+        let (Self::After(seen) | Self::AfterMessage(seen, _)) = Self::parse(seen)? else {
+            return Err(RewindError::Invalid);
+        };
+        let continuation = Continuation::new(Self::parse(rewind)?, seen);
+        continuation
+            .map(Self::Continued)
+            .ok_or(RewindError::Invalid)
+    }
+
+    /// Parses the text of a rewind that is no continuation. Counts and seconds saturate at `u32::MAX`.
+    ///
+    /// # Errors
+    /// Returns [`RewindError::Invalid`] if the text has none of the other forms.
     pub fn parse(text: &str) -> Result<Self, RewindError> {
-        if let Some((rewind, seen)) = text.split_once('~') {
-            let seen = Position::parse(seen).ok_or(RewindError::Invalid)?;
-            let continuation = Continuation::new(Self::parse(rewind)?, seen);
-            return continuation
-                .map(Self::Continued)
-                .ok_or(RewindError::Invalid);
-        }
         let (digits, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
         let number = (!digits.is_empty()).then(|| digits.parse().unwrap_or(u32::MAX));
         match (number, unit) {
@@ -189,13 +200,21 @@ mod tests {
             "epoch",
         ] {
             let text = format!("{start}~{seen}");
-            assert_eq!(Rewind::parse(&text).unwrap().to_string(), text);
+            let continuation = Rewind::parse_in_join(&text).unwrap();
+            assert_eq!(continuation.to_string(), text);
+            let with_part = Rewind::parse_in_join(&format!("{text}.3"));
+            assert_eq!(with_part, Ok(continuation));
+            assert_eq!(Rewind::parse(&text), Err(RewindError::Invalid));
         }
         for start in ["", "all", "0000000000000013.7", "20~0000000000000012.9"] {
             let text = format!("{start}~{seen}");
-            assert_eq!(Rewind::parse(&text), Err(RewindError::Invalid), "{text}");
+            assert_eq!(
+                Rewind::parse_in_join(&text),
+                Err(RewindError::Invalid),
+                "{text}"
+            );
         }
-        assert_eq!(Rewind::parse("20~9"), Err(RewindError::Invalid));
+        assert_eq!(Rewind::parse_in_join("20~9"), Err(RewindError::Invalid));
     }
 
     #[test]

@@ -8,8 +8,10 @@ use crate::wire::GroupName;
 /// Returns true if `asked` continues a group with history that the session is in by its token. That needs no role,
 /// because the token gets the same messages in a new session, with `oncewire_rewind`.
 pub fn continues_token_group(batch: &Batch, group: &GroupName, asked: Option<&str>) -> bool {
-    matches!(asked.map(Rewind::parse), Some(Ok(Rewind::Continued(_))))
-        && batch.session.features.token.names(group)
+    matches!(
+        asked.map(Rewind::parse_in_join),
+        Some(Ok(Rewind::Continued(_)))
+    ) && batch.session.features.token.names(group)
         && batch.groups.contains(batch.session, group)
         && batch
             .state
@@ -24,7 +26,7 @@ pub fn plan_rewind(
     group: &GroupName,
     asked: Option<&str>,
 ) -> Result<Option<Box<RewindPlan>>, RewindError> {
-    let asked = asked.map(Rewind::parse).transpose()?;
+    let asked = asked.map(Rewind::parse_in_join).transpose()?;
     let check = RewindCheck {
         state: batch.state,
         epoch: batch.epoch,

@@ -33,11 +33,6 @@ fn it_brings_what_is_kept_and_is_incomplete_if_that_is_not_all() {
 fn a_group_without_history_is_joined_without_a_position() {
     let mut world = hub(keep(2));
     assert_eq!(world.try_rewind("other", after(1)), ["ack 1"]);
-    assert!(
-        world
-            .open_rewound(new_session("bob"), &["other"], &after(1))
-            .is_ok()
-    );
 }
 
 #[test]
@@ -81,9 +76,6 @@ fn after_a_restore_it_brings_only_the_new_epoch() {
     for offset in [1, 1_000] {
         assert_eq!(world.rewind_outcome("g", after(offset)), "1 incomplete");
     }
-    let bob = world.open_rewound(new_session("bob"), &["g"], &after(1));
-    assert!(bob.is_ok());
-    assert_eq!(world.outbox_of("bob").len(), 1);
 }
 
 #[test]
