@@ -51,6 +51,12 @@ impl RewindPlan {
     pub fn is_wanted(&self) -> bool {
         self.start.is_some()
     }
+
+    /// Returns true for the continuation of a group that has no history. Such a plan delivers and reports nothing. It
+    /// only shows that the join may have needed no role.
+    pub fn continues_without_history(&self) -> bool {
+        self.seen.is_some() && self.group_count == 0
+    }
 }
 
 /// A [`Rewind`](crate::log::Rewind) whose position, if it has one, is known to have the log's epoch.

@@ -45,7 +45,7 @@ impl<'a> RewindCheck<'a> {
     /// * `free` returns the free space in the session's outbox.
     /// * `cost` is increased by `VISIT_COST` for each message that the rewind looks at, even if it is refused.
     ///
-    /// Returns `None` if none of `groups` has a history rule, and `asked` is `None` or a continuation.
+    /// Returns `None` if `asked` is `None`, and none of `groups` has a history rule.
     ///
     /// Only a join that requests a rewind other than a continuation can fail. The errors are:
     ///
@@ -71,13 +71,6 @@ impl<'a> RewindCheck<'a> {
         let time = self.now.max(self.state.time());
         let views = views(self.state, groups, time, is_rewound);
         let seen = self.seen_by(asked);
-        if views.is_empty() && (asked.is_none() || seen.is_some()) {
-            return Ok(None);
-        }
-        if views.is_empty() && (!groups.is_empty() || self.state.rules.current().history.is_empty())
-        {
-            return Err(RewindError::NoHistory);
-        }
         let mut plan = RewindPlan {
             start: None,
             group_count: views.len() as u32,
@@ -86,8 +79,15 @@ impl<'a> RewindCheck<'a> {
             seen,
         };
         let Some(asked) = asked else {
-            return Ok(Some(Box::new(plan)));
+            return Ok((!views.is_empty()).then(|| Box::new(plan)));
         };
+        if plan.continues_without_history() {
+            return Ok(Some(Box::new(plan)));
+        }
+        let may_get_history = groups.is_empty() && !self.state.rules.current().history.is_empty();
+        if views.is_empty() && !may_get_history {
+            return Err(RewindError::NoHistory);
+        }
         plan.start = Some(self.start_of(asked, seen, groups, &views)?);
         // A rewind may fill at most half of the outbox's free space.
         let free = free();

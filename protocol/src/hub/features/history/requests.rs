@@ -5,18 +5,14 @@ use crate::hub::state::batch::Batch;
 use crate::log::{Rewind, RewindError, RewindPlan};
 use crate::wire::GroupName;
 
-/// Returns true if `asked` continues a group with history that the session is in by its token. That needs no role,
-/// because the token gets the same messages in a new session, with `oncewire_rewind`.
+/// Returns true if `asked` continues a group that the session is in by its token. That needs no role, because the token
+/// can get the same messages in a new session, with `oncewire_rewind`.
 pub fn continues_token_group(batch: &Batch, group: &GroupName, asked: Option<&str>) -> bool {
     matches!(
         asked.map(Rewind::parse_in_join),
         Some(Ok(Rewind::Continued(_)))
     ) && batch.session.features.token.names(group)
         && batch.groups.contains(batch.session, group)
-        && batch
-            .state
-            .history_view(group, batch.state.time())
-            .is_some()
 }
 
 /// Returns the plan for the record of a join to `group`. `asked` is the request's `rewind` field. Fails if that is

@@ -32,7 +32,9 @@ pub fn refusal(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<RewindE
 /// record's groups, or right after the record has opened the session.
 #[inline]
 pub fn apply(ctx: &mut ApplyContext, cache: &mut RewindCache, key: SessionKey) {
-    if let Some((plan, groups)) = ctx.record.body.rewind() {
+    if let Some((plan, groups)) = ctx.record.body.rewind()
+        && !plan.continues_without_history()
+    {
         deliver(ctx, cache, key, plan, groups);
     }
 }

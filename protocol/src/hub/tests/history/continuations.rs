@@ -50,19 +50,21 @@ fn only_a_member_by_its_token_needs_no_role() {
     for (client, request, is_forbidden) in [
         (&ann, rewind(1, "g", after(1)), false),
         (&ann, rewind(2, "g", at(1)), true),
-        (&ann, rewind(3, "other", after(1)), true),
+        (&ann, rewind(3, "other", after(1)), false),
         (&bob, rewind(1, "g", after(1)), true),
     ] {
         let frames = world.round_trip(client, request).join(", ");
         assert_eq!(frames.contains("Forbidden"), is_forbidden, "{frames}");
     }
 
-    // The first join is validated before the removal is applied, and the second after it.
-    let members = Selection::unfiltered(Audience::Group(group("g")));
-    world.command(Action::remove(members, vec![group("g")]));
-    for ack_id in [4, 5] {
-        let frames = world.round_trip(&ann, rewind(ack_id, "g", after(1)));
-        assert_eq!(frames, [format!("ack {ack_id} Forbidden")]);
+    for (name, ack_ids) in [("g", [4, 5]), ("other", [6, 7])] {
+        // The first join is validated before the removal is applied, and the second after it.
+        let members = Selection::unfiltered(Audience::Group(group(name)));
+        world.command(Action::remove(members, vec![group(name)]));
+        for ack_id in ack_ids {
+            let frames = world.round_trip(&ann, rewind(ack_id, name, after(1)));
+            assert_eq!(frames, [format!("ack {ack_id} Forbidden")]);
+        }
     }
 }
 
