@@ -112,7 +112,7 @@ pub(super) async fn read(api: &RestApi, request: &Request) -> Result<Response, R
 /// comes without `last`, or if a value is invalid.
 fn parse_start(query: &Query) -> Result<PageStart, RestError> {
     let last = query.number("last", 1..=i32::MAX as u32)?;
-    let before = parse_before(query)?;
+    let before = query.get("before")?;
     if before.is_some() && last.is_none() {
         return Err(RestError::bad_request("before", "before needs last."));
     }
@@ -125,10 +125,10 @@ fn parse_start(query: &Query) -> Result<PageStart, RestError> {
                 "since must be an RFC 3339 time, such as 2026-01-31T12:00:00Z.",
             )
         }),
-        (None, None, Some(count)) => Ok(match before {
-            Some(position) => PageStart::Before(position, count),
-            None => PageStart::Last(count),
-        }),
+        (None, None, Some(count)) => match before {
+            Some(text) => parse_before(text, count),
+            None => Ok(PageStart::Last(count)),
+        },
         _ => Err(RestError::bad_request(
             "Request",
             "Give at most one of from, since and last.",
@@ -153,17 +153,18 @@ fn parse_from(query: &Query) -> Result<Option<PageStart>, RestError> {
     }
 }
 
-/// Returns the position in the query parameter `before`, if that is given.
-fn parse_before(query: &Query) -> Result<Option<Position>, RestError> {
-    let Some(text) = query.get("before")? else {
-        return Ok(None);
-    };
-    Position::parse(text).map(Some).ok_or_else(|| {
-        RestError::bad_request(
+/// Returns the start of the last `count` messages before `text`, the value of the query parameter `before`.
+fn parse_before(text: &str, count: u32) -> Result<PageStart, RestError> {
+    match Rewind::parse(text) {
+        Ok(Rewind::After(position)) => Ok(PageStart::Before(position, count)),
+        Ok(Rewind::AfterMessage(position, part)) => {
+            Ok(PageStart::BeforeMessage(position, part, count))
+        }
+        _ => Err(RestError::bad_request(
             "before",
-            "before must be a position of the form EPOCH.REVISION.",
-        )
-    })
+            "before must be a position of the form EPOCH.REVISION or EPOCH.REVISION.PART.",
+        )),
+    }
 }
 
 /// Parses an RFC 3339 time, rounding down to milliseconds. A time before 1970 becomes 1970.

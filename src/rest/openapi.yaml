@@ -1285,8 +1285,8 @@ components:
     historyBefore:
       name: before
       in: query
-      description: With `last`, lists the messages before this position, such as the `before` of an earlier listing.
-      schema: { $ref: "#/components/schemas/Position" }
+      description: With `last`, lists the messages before this position, such as the `before` of an earlier listing, or a message's `EPOCH.REVISION.PART`.
+      schema: { type: string, pattern: '^[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})(\.(0|[1-9][0-9]{0,9}))?$' }
     historyPageSize:
       name: maxpagesize
       in: query

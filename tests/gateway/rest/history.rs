@@ -446,10 +446,12 @@ async fn from_may_name_one_message_of_a_transaction() {
             .list(&format!("from={position}.{part}&maxpagesize=1"))
             .await;
         assert_eq!(listed, numbers(part + 1..4));
+        let query = format!("last=5&before={position}.{part}&maxpagesize=1");
+        assert_eq!(site.list(&query).await, numbers(0..part));
     }
     for query in [
         format!("from={position}.x"),
-        format!("last=1&before={position}.0"),
+        format!("last=1&before={position}.x"),
     ] {
         assert_eq!(site.get(&query).await.status, 400, "{query}");
     }

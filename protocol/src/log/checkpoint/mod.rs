@@ -150,9 +150,22 @@ impl MessageRef {
 
     /// Returns the highest reference that precedes the record at `offset`, which must not be 0.
     pub fn before(offset: Offset) -> Self {
+        Self::last_of(Offset(offset.0.saturating_sub(1)))
+    }
+
+    /// Returns the highest reference within the record at `offset`.
+    pub fn last_of(offset: Offset) -> Self {
         Self {
-            offset: Offset(offset.0.saturating_sub(1)),
+            offset,
             part: u32::MAX,
+        }
+    }
+
+    /// Returns the highest reference that precedes this one.
+    pub fn previous(self) -> Self {
+        match self.part.checked_sub(1) {
+            Some(part) => Self { part, ..self },
+            None => Self::before(self.offset),
         }
     }
 

@@ -192,6 +192,7 @@ impl Listing {
             PageStart::Last(count) | PageStart::Before(_, count) => count as usize,
             PageStart::After(_)
             | PageStart::AfterMessage(..)
+            | PageStart::BeforeMessage(..)
             | PageStart::Since(_)
             | PageStart::Continue(_) => usize::MAX,
         };
@@ -221,7 +222,9 @@ impl Listing {
                     PageStart::Last(_) | PageStart::Before(..) => {
                         is_kept && end.is_some() && is_among_last(index)
                     }
-                    PageStart::AfterMessage(..) | PageStart::Continue(_) => false,
+                    PageStart::AfterMessage(..)
+                    | PageStart::BeforeMessage(..)
+                    | PageStart::Continue(_) => false,
                 }
         };
         let is_due = |index: &usize| {
@@ -249,7 +252,9 @@ impl Listing {
                     oldest.is_some_and(|index| Some(all[index].delivery.offset) < self.before);
                 is_below_before || (tally.has_surplus && in_range.count() == listed.len())
             }
-            PageStart::AfterMessage(..) | PageStart::Continue(_) => false,
+            PageStart::AfterMessage(..) | PageStart::BeforeMessage(..) | PageStart::Continue(_) => {
+                false
+            }
         };
         if has_too_many {
             Err("a message is before the start")

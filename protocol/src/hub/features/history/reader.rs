@@ -40,10 +40,7 @@ fn place_before(state: &HubState, rewound: &SharedMessage) -> MessageRef {
     let Some(first) = first_part(state, rewound) else {
         return MessageRef::at(Offset(0));
     };
-    match first.part.checked_sub(1) {
-        Some(part) => MessageRef { part, ..first },
-        None => MessageRef::before(first.offset),
-    }
+    first.previous()
 }
 
 /// Returns the place of a rewound message, or of its first part if it is joined.

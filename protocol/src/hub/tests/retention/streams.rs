@@ -107,6 +107,37 @@ fn walking_back_splits_no_stream_and_no_transaction() {
 }
 
 #[test]
+fn a_listing_before_a_message_ends_inside_its_transaction() {
+    for mut world in worlds() {
+        let alice = world.open("alice");
+        send(&mut world, "g", "older");
+        let items = [("g", "a"), ("other", "x"), ("g", "b"), ("g", "c")];
+        let position = write(&mut world, &alice, [transaction(1, &items, None)]);
+        let before = |part, count| list(&world, PageStart::BeforeMessage(position, part, count));
+        assert_eq!(before(0, 1), ["older"]);
+        assert_eq!(before(2, 1), ["a"]);
+        assert_eq!(before(3, 1), ["a", "b"]);
+        assert_eq!(before(3, 3), ["older", "a", "b"]);
+    }
+}
+
+#[test]
+fn a_listing_before_a_joined_message_leaves_out_all_of_its_parts() {
+    for mut world in worlds() {
+        let alice = world.open("alice");
+        send(&mut world, "g", "question");
+        write(&mut world, &alice, [start("s"), part("s", 1, "a")]);
+        let position = write(&mut world, &alice, [part("s", 2, "b"), part("s", 3, "c")]);
+        let page = read(&world, PageStart::Last(1), 10).unwrap();
+        let (joined, _) = &page.messages[0];
+        assert_eq!(joined.revision, Some(position.revision().0));
+        assert_eq!(joined.part, 1);
+        let start = PageStart::BeforeMessage(position, joined.part, 1);
+        assert_eq!(list(&world, start), ["question"]);
+    }
+}
+
+#[test]
 fn a_position_within_a_stream_leaves_out_its_parts_unless_other_messages_lie_between() {
     for mut world in worlds() {
         let alice = world.open("alice");

@@ -43,9 +43,9 @@ pub(super) struct Progress {
     pub(super) seed: u64,
     /// The offset at which the search has ended, if older messages may be kept.
     pub(super) older: Option<Offset>,
-    /// The last offset that the listing may include. It is `u64::MAX`, unless the listing begins with a search or
-    /// passes a hole.
-    pub(super) until: Offset,
+    /// The last place that the listing may include. Its offset is `u64::MAX`, unless the listing begins with a search
+    /// or passes a hole.
+    pub(super) until: MessageRef,
     /// Set if there is no retained log and `until` is fixed: the number of buffered messages that remain to be
     /// listed. While the buffer has as many, none was pruned, and so the listing may pass holes.
     pub(super) buffered: Option<usize>,
@@ -59,12 +59,12 @@ impl Progress {
         };
         for message in messages {
             let offset = message.place.offset;
-            if offset > self.until {
+            if message.place > self.until {
                 search.pass(&message);
             } else if !search.is_satisfied() || offset == self.next.offset {
                 self.next = message.place;
                 if search.take(&message) {
-                    self.until = before(offset);
+                    self.until = MessageRef::before(offset);
                 }
             } else if !message.is_expired {
                 return self.end_search(true);
@@ -91,7 +91,8 @@ impl Cursor {
             filter,
             seed,
             older,
-            until,
+            until_offset,
+            until_part,
             buffered,
             now,
         ] = text.split(':').collect::<Vec<_>>()[..]
@@ -115,7 +116,10 @@ impl Cursor {
             },
             seed: seed.parse().ok()?,
             older: parse_optional(older)?.map(Offset),
-            until: Offset(until.parse().ok()?),
+            until: MessageRef {
+                offset: Offset(until_offset.parse().ok()?),
+                part: until_part.parse().ok()?,
+            },
             buffered: parse_optional(buffered)?,
         };
         Some(Self {
@@ -133,11 +137,12 @@ impl fmt::Display for Cursor {
         let search = optional_text(progress.search.as_ref());
         let filter = optional_text(progress.filter.as_ref());
         let older = optional_text(progress.older.map(|offset| offset.0));
+        let until = format!("{}:{}", progress.until.offset.0, progress.until.part);
         let buffered = optional_text(progress.buffered);
         write!(
             f,
-            "{}:{}:{since}:{search}:{filter}:{}:{older}:{}:{buffered}:{}",
-            self.position, progress.next.part, progress.seed, progress.until.0, self.now.0
+            "{}:{}:{since}:{search}:{filter}:{}:{older}:{until}:{buffered}:{}",
+            self.position, progress.next.part, progress.seed, self.now.0
         )
     }
 }

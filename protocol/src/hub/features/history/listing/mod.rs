@@ -60,6 +60,9 @@ pub enum PageStart {
     /// Like `Last`, for the records before the position. If that lies within a stream, and no other message lies
     /// between it and the stream's first part, that stream is left out.
     Before(Position, u32),
+    /// Like `Before`, for the messages before the one with this index in the record at this position. The last field
+    /// is the count.
+    BeforeMessage(Position, u32, u32),
     /// At the end of an earlier page.
     Continue(Box<Cursor>),
 }
@@ -191,13 +194,20 @@ impl PageReader {
             filter: Some(Filter::new(FOLLOWED_STREAMS_MAX)),
             seed: now.0,
             older: None,
-            until: Offset(u64::MAX),
+            until: MessageRef::last_of(Offset(u64::MAX)),
             buffered: None,
         };
         let exactly_from = |next| Progress {
             next,
             since: None,
             filter: None,
+            ..all.clone()
+        };
+        let last_before = |place: MessageRef, count| Progress {
+            // The search looks at the place's own record, to learn whether it is within a stream.
+            next: MessageRef::after(place.offset),
+            search: Some(Search::new(count)),
+            until: place.previous(),
             ..all.clone()
         };
         let (required_offset, progress) = match start {
@@ -223,21 +233,19 @@ impl PageReader {
             PageStart::Last(count) => (
                 Offset(0),
                 Progress {
-                    next: MessageRef::at(all.until),
+                    next: MessageRef::at(all.until.offset),
                     search: Some(Search::new(count)),
                     ..all
                 },
             ),
-            PageStart::Before(position, count) => (
-                offset_of(position),
-                Progress {
-                    // The search looks at the position's own record, to learn whether it is within a stream.
-                    next: MessageRef::after(offset_of(position)),
-                    search: Some(Search::new(count)),
-                    until: before(offset_of(position)),
-                    ..all
-                },
-            ),
+            PageStart::Before(position, count) => {
+                let offset = offset_of(position);
+                (offset, last_before(MessageRef::at(offset), count))
+            }
+            PageStart::BeforeMessage(position, part, count) => {
+                let offset = offset_of(position);
+                (offset, last_before(MessageRef { offset, part }, count))
+            }
             PageStart::Continue(cursor) => {
                 now = now.max(cursor.now);
                 (before(offset_of(cursor.position)), cursor.progress)
@@ -279,7 +287,7 @@ impl PageReader {
             .ok_or(PageError::NotKept)?;
         let expected_count = self.progress.buffered.take();
         let Progress { next, until, .. } = self.progress;
-        let remaining = sources.buffered(next, MessageRef::after(until));
+        let remaining = sources.buffered(next, MessageRef::after(until.offset));
         let has_lost_none = expected_count.is_some_and(|count| count == remaining.count());
         // Only a listing that has no message yet, or has lost none since its last page, may pass holes.
         if self.progress.since.is_some() || has_lost_none {
@@ -294,7 +302,10 @@ impl PageReader {
         }
 
         self.search_in_buffer(&sources);
-        let end = self.end.unwrap_or(sources.applied).min(self.progress.until);
+        let end = self
+            .end
+            .unwrap_or(sources.applied)
+            .min(self.progress.until.offset);
         self.end = Some(end);
         if let Some(scan) = self.search_in_log(&sources) {
             return Ok(self.start_scan(scan));
@@ -325,7 +336,7 @@ impl PageReader {
         if progress.search.is_none() {
             return;
         }
-        progress.until = progress.until.min(sources.applied);
+        progress.until = progress.until.min(MessageRef::last_of(sources.applied));
         progress.next = progress.next.min(MessageRef::after(sources.applied));
         if progress.next <= sources.buffer_start {
             return;
@@ -375,9 +386,9 @@ impl PageReader {
             progress.next = after_end;
             return;
         }
-        let has_fixed_end = progress.until == end;
+        let has_fixed_end = progress.until.offset == end;
         if !sources.has_log() && (has_fixed_end || sources.has_holes_after(progress.next)) {
-            progress.until = end;
+            progress.until = progress.until.min(MessageRef::last_of(end));
             progress.buffered = Some(sources.buffered(progress.next, after_end).count());
         }
     }
@@ -481,6 +492,9 @@ impl PageReader {
     /// Offers the page the group's next message. Returns false if the page is full, so that the next page starts
     /// with this message.
     fn offer(&mut self, found: &Found, message: &Message, time: Time, origin: &Origin) -> bool {
+        if found.place > self.progress.until {
+            return true;
+        }
         let is_wanted = match &self.progress.filter {
             Some(filter) => filter.passes(found),
             None => !found.is_expired,
