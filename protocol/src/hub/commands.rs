@@ -278,7 +278,7 @@ fn rejection_outcome(
 }
 
 /// Builds the rewind plan to store in the record of an action that adds sessions to groups. The plan says
-/// where the rewind starts and how much it may deliver: at most half of the free space in a session's outbox.
+/// where the rewind starts and how much it may deliver, by the free space in a session's outbox.
 /// If the action can select several sessions, their outboxes are assumed to be empty. Fails if the requested
 /// rewind is not possible.
 ///
@@ -299,12 +299,11 @@ fn plan_rewind(ctx: &LiveContext, action: &Action) -> Result<Option<Box<RewindPl
         None
     };
     let is_new = |group: &GroupName| session.is_none_or(|session| !session.groups.contains(group));
-    let free = || {
-        session.map_or(ctx.config.outbox, |session| {
-            session.outbox.lock().free_capacity()
-        })
+    let limits = || match session {
+        Some(session) => session.outbox.lock().rewind_limits(),
+        None => ctx.config.outbox.for_rewind(0, 0),
     };
-    let plan = RewindCheck::new(ctx).plan(*rewind, groups, is_new, free, &Cell::new(0))?;
+    let plan = RewindCheck::new(ctx).plan(*rewind, groups, is_new, limits, &Cell::new(0))?;
     Ok(plan.filter(|plan| plan.is_wanted() || session.is_some()))
 }
 

@@ -154,8 +154,10 @@ pub enum RewindError {
          gateway's configuration"
     )]
     NoHistory,
-    /// The messages after a position exceed half of the free space in the session's outbox, by count or by bytes.
-    #[error("the rewind would take more than half of the free space in the connection's outbox")]
+    /// The messages after a position exceed a rewind's share of the session's outbox, by count or by bytes.
+    #[error(
+        "the rewind would take more than half of the free space in the connection's outbox, or its last quarter"
+    )]
     TooLarge,
     /// The group's history does not reach back to the requested position, or that position is not from this
     /// log. The value is a position that the client can rewind from without a gap. For a join of one group,

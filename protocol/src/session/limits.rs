@@ -13,6 +13,24 @@ pub struct OutboxLimits {
     pub bytes_max: usize,
 }
 
+impl OutboxLimits {
+    /// Returns how much a rewind may add to an outbox that has this many messages and bytes.
+    pub fn for_rewind(self, messages: usize, bytes: usize) -> Self {
+        Self {
+            messages_max: rewind_share(self.messages_max, messages),
+            bytes_max: rewind_share(self.bytes_max, bytes),
+        }
+    }
+}
+
+/// A rewind takes at most half of what is free, and never the last quarter. Without that reserve, the rewinds of many
+/// groups would fill the outbox half by half, and the next live message would end the session.
+fn rewind_share(limit: usize, used: usize) -> usize {
+    let free = limit.saturating_sub(used);
+    let above_reserve = free.saturating_sub(limit / 4);
+    above_reserve.min(free / 2)
+}
+
 /// Limits on a socket's pending requests and replies. The socket is not read while any limit is reached (R9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestLimits {

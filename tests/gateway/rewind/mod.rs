@@ -1,6 +1,7 @@
 //! History and rewind, through gateway processes. Each scenario runs in JSON and in protobuf.
 
 mod compacted;
+mod continuations;
 mod forms;
 mod jobs;
 mod load;

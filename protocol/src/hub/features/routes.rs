@@ -265,7 +265,8 @@ pub fn plan_opening(
     groups: &[GroupName],
     cost: &Cell<usize>,
 ) -> Result<Option<Box<RewindPlan>>, RewindError> {
-    RewindCheck::new(ctx).plan(asked, groups, |_| true, || ctx.config.outbox, cost)
+    let limits = || ctx.config.outbox.for_rewind(0, 0);
+    RewindCheck::new(ctx).plan(asked, groups, |_| true, limits, cost)
 }
 
 /// Returns the error for a socket whose `Opened` or `Attached` record the fold has ignored, if a feature is the cause.

@@ -363,13 +363,10 @@ impl Outbox {
         self.limits
     }
 
-    /// Returns how many more messages, and how many more bytes, can be queued within the outbox's normal (not
-    /// doubled) limits.
-    pub fn free_capacity(&self) -> OutboxLimits {
-        OutboxLimits {
-            messages_max: self.limits.messages_max.saturating_sub(self.entries.len()),
-            bytes_max: self.limits.bytes_max.saturating_sub(self.content_bytes),
-        }
+    /// Returns how much a rewind may add now, by the outbox's normal (not doubled) limits.
+    pub fn rewind_limits(&self) -> OutboxLimits {
+        self.limits
+            .for_rewind(self.entries.len(), self.content_bytes)
     }
 
     /// Returns the payload and metadata of the queued messages, in bytes.

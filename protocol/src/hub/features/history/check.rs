@@ -42,7 +42,7 @@ impl<'a> RewindCheck<'a> {
     /// * `groups` are the groups to join. A new session may have none.
     /// * `is_rewound` returns true for a group to rewind: one that the session is not in yet, or any for which
     ///   its client asks.
-    /// * `free` returns the free space in the session's outbox.
+    /// * `limits` returns how much a rewind may add to the session's outbox.
     /// * `cost` is increased by `VISIT_COST` for each message that the rewind looks at, even if it is refused.
     ///
     /// Returns `None` if `asked` is `None`, and none of `groups` has a history rule.
@@ -54,8 +54,8 @@ impl<'a> RewindCheck<'a> {
     /// * `TooMany`: the rewind asks for a count above `REWIND_MESSAGES_MAX`.
     /// * `Compacted`: the rewind starts at a position whose epoch is not the log's, or after which a
     ///   rewound group may have pruned messages.
-    /// * `TooLarge`: the messages after a position would fill more than half of the outbox's free space. A
-    ///   count, a time or the epoch gives the newest messages that fit instead.
+    /// * `TooLarge`: the messages after a position exceed `limits`. A count, a time or the epoch
+    ///   gives the newest messages that fit instead.
     ///
     /// A position that this gateway's fold has not reached is accepted here, because the gateway may lag. The
     /// fold checks the position when it applies the join. By then it has read every earlier record, so it can
@@ -65,7 +65,7 @@ impl<'a> RewindCheck<'a> {
         asked: Option<Rewind>,
         groups: &[GroupName],
         is_rewound: impl Fn(&GroupName) -> bool,
-        free: impl FnOnce() -> OutboxLimits,
+        limits: impl FnOnce() -> OutboxLimits,
         cost: &Cell<usize>,
     ) -> Result<Option<Box<RewindPlan>>, RewindError> {
         let time = self.now.max(self.state.time());
@@ -89,10 +89,9 @@ impl<'a> RewindCheck<'a> {
             return Err(RewindError::NoHistory);
         }
         plan.start = Some(self.start_of(asked, seen, groups, &views)?);
-        // A rewind may fill at most half of the outbox's free space.
-        let free = free();
-        plan.messages_max = u32::try_from(free.messages_max / 2).unwrap_or(u32::MAX);
-        plan.bytes_max = free.bytes_max as u64 / 2;
+        let limits = limits();
+        plan.messages_max = u32::try_from(limits.messages_max).unwrap_or(u32::MAX);
+        plan.bytes_max = limits.bytes_max as u64;
         let selected = select(&plan, &views, time, None);
         cost.set(cost.get() + selected.visited * VISIT_COST);
         // A client that continues from a position must not get a gap.

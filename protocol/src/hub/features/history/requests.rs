@@ -17,6 +17,8 @@ pub fn continues_token_group(batch: &Batch, group: &GroupName, asked: Option<&st
 
 /// Returns the plan for the record of a join to `group`. `asked` is the request's `rewind` field. Fails if that is
 /// malformed, and otherwise like [`RewindCheck::plan`].
+///
+/// A join with a rewind is the last of its batch, so the outbox already has the messages of all earlier rewinds.
 pub fn plan_rewind(
     batch: &Batch,
     group: &GroupName,
@@ -32,7 +34,7 @@ pub fn plan_rewind(
         asked,
         std::slice::from_ref(group),
         |_| true,
-        || batch.session.outbox.lock().free_capacity(),
+        || batch.session.outbox.lock().rewind_limits(),
         &batch.cost.checks,
     )
 }

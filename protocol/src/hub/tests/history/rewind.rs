@@ -304,8 +304,8 @@ fn pipelined_joins_share_the_outbox() {
         [
             "ack 1 @19 +4 after 0",
             "ack 2 @20 +2 after 4 incomplete",
-            "ack 3 @21 +1 after 6 incomplete",
-            "ack 4 @22 +0 after 7 incomplete"
+            "ack 3 @21 +0 after 6 incomplete",
+            "ack 4 @22 +0 after 6 incomplete"
         ]
     );
     assert!(world.ended.is_empty());
