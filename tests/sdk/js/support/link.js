@@ -17,6 +17,8 @@ class Direction {
   delayMs = 0;
   /** While true, nothing passes, not even the end of a connection, and nothing is lost. */
   isStalled = false;
+  /** It stalls once this many more bytes have passed. */
+  bytesUntilStall = Infinity;
   /** The bytes that have passed, on all connections. */
   bytes = 0;
 }
@@ -57,7 +59,12 @@ export class Link {
   /** Makes the link fast again. */
   mend() {
     this.isRefusing = false;
-    this.set({ bytesPerSecond: Infinity, delayMs: 0, isStalled: false });
+    this.set({
+      bytesPerSecond: Infinity,
+      delayMs: 0,
+      isStalled: false,
+      bytesUntilStall: Infinity,
+    });
   }
 
   /** Drops each connection, with whatever is under way. */
@@ -127,8 +134,11 @@ function forward(from, to, direction) {
 async function pass(chunk, to, direction) {
   let rest = chunk;
   while (rest.length > 0 && !to.destroyed) {
-    const { bytesPerSecond } = direction;
-    const pieceBytes = Math.ceil(bytesPerSecond / PIECES_PER_SECOND);
+    const { bytesPerSecond, bytesUntilStall } = direction;
+    const pieceBytes = Math.min(
+      Math.ceil(bytesPerSecond / PIECES_PER_SECOND),
+      bytesUntilStall,
+    );
     const piece = rest.subarray(0, Math.min(pieceBytes, rest.length));
     rest = rest.subarray(piece.length);
     if (bytesPerSecond !== Infinity) {
@@ -137,6 +147,11 @@ async function pass(chunk, to, direction) {
     await whileStalled(to, direction);
     await new Promise((resolve) => to.write(piece, resolve));
     direction.bytes += piece.length;
+    direction.bytesUntilStall -= piece.length;
+    if (direction.bytesUntilStall <= 0) {
+      direction.bytesUntilStall = Infinity;
+      direction.isStalled = true;
+    }
   }
 }
 
