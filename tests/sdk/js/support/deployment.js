@@ -61,7 +61,6 @@ export class Deployment {
         : { toml, args, disk: true };
       deployment.gateways.push(await Gateway.start(scope, options));
     }
-    deployment.proxies = ProxyProcess.start(scope);
     return deployment;
   }
 
@@ -70,6 +69,7 @@ export class Deployment {
    * then `route.gateway`.
    */
   async route() {
+    this.proxies ??= ProxyProcess.start(this.scope);
     const route = new Route(await this.proxies.open(this.gateways[0]));
     let turn = this.routeCount++;
     const sockets = new Set();
