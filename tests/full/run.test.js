@@ -221,9 +221,9 @@ test("the real steps pass on the seeds of their date, and none of the next", (t)
     "worlds-0": /--seeds 5000 --from 208190000$/,
     "worlds-cluster-5000": /--seeds 5000 --from 208195000 --cluster$/,
     "worlds-regressions": /--seeds 1 --from 106\n.* --from 719\n/,
-    "typescript-random": /seed 208190000$/,
-    "typescript-random-2": /seed 208190001$/,
-    "python-random": /seed 208190000$/,
+    "conformance-typescript": /seed 208190000$/,
+    "conformance-typescript-2": /seed 208190001$/,
+    "conformance-python": /seed 208190000$/,
     "python-fleet": /seed 208190000$/,
   };
   for (const [step, output] of Object.entries(expected)) {

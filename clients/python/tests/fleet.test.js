@@ -11,14 +11,14 @@ import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
 import { Link } from "../../../tests/sdk/js/support/link.js";
 import { page } from "../../../tests/sdk/js/support/pages.js";
 import { freePort } from "../../../tests/sdk/js/support/ports.js";
-import { Dice } from "../../typescript/test/random/dice.js";
+import { Dice } from "../../../tests/conformance/world/dice.js";
 import {
   IS_FULL_SIZE,
   numbers,
   until,
   within,
 } from "../../typescript/test/support/scene.js";
-import { Folder, Hub, kill, SEED, serve } from "./faults/support.js";
+import { Folder, Hub, kill, SEED, serve } from "./support.js";
 
 const KIOSKS = IS_FULL_SIZE ? 20 : 3;
 const FAULTS_PER_CRASH = 3;

@@ -15,7 +15,7 @@ import {
   repositoryFile,
   startCommand,
 } from "../../../tests/sdk/js/support/processes.js";
-import { Dice } from "./random/dice.js";
+import { Dice } from "../../../tests/conformance/world/dice.js";
 import { Relay } from "./support/relay.js";
 import {
   CONFIG,

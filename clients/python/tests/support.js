@@ -8,9 +8,9 @@ import path from "node:path";
 import {
   repositoryFile,
   startCommand,
-} from "../../../../tests/sdk/js/support/processes.js";
+} from "../../../tests/sdk/js/support/processes.js";
 
-export { Hub } from "../../../typescript/dist/server.js";
+export { Hub } from "../../typescript/dist/server.js";
 
 export const SEED = process.env.ONCEWIRE_SEED ?? 1;
 

@@ -5,7 +5,6 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 const PAGE = "<!doctype html><title>Blocked</title>";
 const HTML_STATUSES = [200, 401, 403, 404, 429, 502];
-const HOUR_MS = 3_600_000;
 
 /** Each answers one request. `url` is the right answer, and `earlier` has those of earlier requests. */
 const FAILURES = {
@@ -39,8 +38,8 @@ const FAILURES = {
   "has an old cache"({ response, earlier, dice }) {
     response.end(dice.pick(earlier));
   },
-  async "sends an expired token"({ response, sign }) {
-    response.end(await sign({ issuedAt: new Date(Date.now() - 2 * HOUR_MS) }));
+  "sends an expired token"({ response, sign }) {
+    response.end(sign({ ageSeconds: 7_200 }));
   },
   async "is slow"({ response, url, dice }) {
     await sleep(dice.pick([100, 700, 3_500]));
@@ -48,17 +47,12 @@ const FAILURES = {
   },
 };
 
-/** `getUrl` itself does these, without a request. */
-const THROWS = "throws";
-const REJECTS = "rejects";
-
-export const ROUTE_FAILURES = [...Object.keys(FAILURES), THROWS, REJECTS];
+export const ROUTE_FAILURES = Object.keys(FAILURES);
 
 export class TokenRoute {
   /** One of `ROUTE_FAILURES`, and the number of calls that it has yet to spoil. */
   #failure = { name: undefined, calls: 0 };
   #earlier = [];
-  #address;
   #owner;
   /** Called once, before the next good answer. */
   beforeAnswer;
@@ -67,11 +61,9 @@ export class TokenRoute {
   static async start(t, { sign, dice, note }) {
     const route = new TokenRoute();
     route.#owner = { sign, dice, note };
-    const server = http.createServer((request, response) =>
-      route.#answer(request.headers["x-failure"], response),
-    );
+    const server = http.createServer((_, response) => route.#answer(response));
     await once(server.listen(0, "127.0.0.1"), "listening");
-    route.#address = `http://127.0.0.1:${server.address().port}/`;
+    route.url = `http://127.0.0.1:${server.address().port}/`;
     t.after(() => {
       server.close();
       server.closeAllConnections();
@@ -88,17 +80,11 @@ export class TokenRoute {
     this.beforeAnswer = undefined;
   }
 
-  getUrl = () => {
+  #answer(response) {
+    const { sign, dice, note } = this.#owner;
     const failure = this.#failure.calls-- > 0 ? this.#failure.name : "";
-    this.#owner.note(`  getUrl ${failure || "works"}`);
-    if (failure === THROWS) throw new Error("thrown");
-    if (failure === REJECTS) return Promise.reject("not even an error");
-    return fetch(this.#address, { headers: { "x-failure": failure } });
-  };
-
-  async #answer(failure, response) {
-    const { sign, dice } = this.#owner;
-    const url = await sign();
+    note(`  the route ${failure || "works"}`);
+    const url = sign();
     if (failure) {
       const earlier = this.#earlier;
       return FAILURES[failure]({ response, url, earlier, sign, dice });

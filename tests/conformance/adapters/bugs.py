@@ -1,4 +1,4 @@
-"""Deliberate bugs, which random.test.js must catch. Each function puts one into the client."""
+"""Deliberate bugs, which python.test.js must catch. Each function puts one into the client."""
 
 from oncewire_client._client.inbox import Inbox
 from oncewire_client._client.outbox import Outbox

@@ -1,0 +1,129 @@
+/**
+ * The promise to readers: across lost sessions and restarts, a reader gets each message of its group once and in order.
+ * If any may be missing, the client reports a gap. And it reports none without one of the causes in `causeOf`.
+ */
+import { lastMessageOf } from "./run.js";
+
+export function* checkReading(run) {
+  for (const reader of run.readers.values()) {
+    const problems = [
+      ...checkMessages(reader),
+      ...checkMissing(reader, run),
+      ...checkGaps(reader, run),
+    ];
+    yield* problems.map((text) => `${reader.name} ${text}`);
+  }
+}
+
+function readyAt(reader) {
+  return reader.ready[0] ?? Infinity;
+}
+
+function* checkMessages(reader) {
+  let last = -1;
+  for (const { message } of reader.received) {
+    const { id, group, place, noEcho, sentAt } = message;
+    if (place === undefined) yield `has ${id}, which nobody else has`;
+    if (group !== reader.group) yield `has ${id}, which is of another group`;
+    if (place < last) yield `has ${id} too late`;
+    last = place;
+    const isAskedFor = reader.rewind && sentAt < readyAt(reader);
+    if (noEcho && !isAskedFor) {
+      yield `has ${id}, which its client has published with noEcho`;
+    }
+  }
+}
+
+/** A gap must be reported after the missing message was sent, so that what the application then loads has it. */
+function* checkMissing(reader, run) {
+  let previous;
+  for (const next of reader.received) {
+    const from = previous ? previous.message.place + 1 : 0;
+    const deadline = deadlineOf(reader, next.time, run);
+    for (const message of run.log.slice(from, next.message.place ?? 0)) {
+      if (deadline === Infinity) break;
+      if (!isOwed(reader, message, { previous, next }, run)) continue;
+      const isInTime = (time) => message.sentAt < time && time <= deadline;
+      if (reader.gap.some(isInTime)) continue;
+      yield `has missed ${message.id}, and was told of no gap`;
+    }
+    previous = next;
+  }
+}
+
+/** A strict reader learns of a gap before its next message or `ready`. Another may learn of it after that message. */
+function deadlineOf(reader, nextAt, run) {
+  if (reader.isStrict) return Math.max(nextAt, readyAt(reader));
+  return run.settledAfter(nextAt);
+}
+
+/** `previous` and `next` are what the reader has received before and after the message. */
+function isOwed(reader, message, { previous, next }, run) {
+  if (message.group !== reader.group) return false;
+  if (message.noEcho || message.optional) return false;
+  if (message.stream && !run.features.includes("streams")) return false;
+
+  const staysFrom = (since) =>
+    !reader.end.some((time) => since < time && time < next.time);
+  const joinedAt = reader.ready.findLast((time) => time < message.sentAt);
+  if (joinedAt !== undefined && staysFrom(joinedAt)) return true;
+  if (!reader.isStrict || !previous || !staysFrom(previous.time)) return false;
+  return isInRewind(message, reader.received[0].message, run);
+}
+
+/** Returns true if a rewind that begins with `first` must also have `message`, which is later. */
+function isInRewind(message, first, run) {
+  if (message.partial) return false;
+  // The reader may have had the last ones of these equal messages.
+  if (message.id === first.id) return false;
+  return beginningOf(message, run).place >= first.place;
+}
+
+/** History keeps or drops a stream as one message, at the place of its first part. */
+function beginningOf(message, run) {
+  if (!message.stream) return message;
+  return run.log.find(({ stream }) => stream === message.stream);
+}
+
+function* checkGaps(reader, run) {
+  for (const time of reader.gap) {
+    if (causeOf(reader, time, run)) continue;
+    yield `was told of a gap without a cause, in event ${time + 1}`;
+  }
+}
+
+/** Returns what allows a gap at `time`, if anything does. */
+function causeOf(reader, time, run) {
+  const { group } = reader;
+  if (reader.rewind && time < readyAt(reader)) return "its first rewind";
+  if (group.rightsAt < time) return "a change of its rights";
+
+  const settledAt = run.settledBefore(time);
+  const loss = run.between("sessionEnd", settledAt, time);
+  if (!loss) return undefined;
+  if (group.historyMax === 0) return "no history";
+
+  const needed = ["history"];
+  if (group.inToken) needed.push("tokenHistory");
+  if (run.between("stop", settledAt, time)) needed.push("restartHistory");
+  if (!needed.every((feature) => run.features.includes(feature))) {
+    return "a feature that the client lacks";
+  }
+
+  const last = lastMessageOf(reader, loss.time);
+  if (reader.rewind && !last) return "a rewind that has not begun";
+  const sent = run.log.filter(
+    (message) => message.group === group && message.sentAt < time,
+  );
+  const seen = last?.place ?? reader.openedAfter;
+  const unseen = sent.filter(({ place }) => place > seen);
+  if (unseen.some(({ partial }) => partial)) return "a partial send";
+
+  const kept = sent
+    .filter((one) => !one.partial && beginningOf(one, run) === one)
+    .slice(-group.historyMax);
+  if (unseen.some((message) => !kept.includes(beginningOf(message, run)))) {
+    return "the limit of history";
+  }
+  return undefined;
+}

@@ -1,0 +1,41 @@
+/** `Client` and `AsyncClient`. The deliberate bugs of `adapters/bugs.py` show that the worlds and the judge can fail. */
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+
+import { repositoryFile } from "../sdk/js/support/processes.js";
+import { describeWorlds, sharedDeployment } from "./suite.js";
+import { killInHandler, loseTombstone } from "./world/scenes.js";
+import { World } from "./world/world.js";
+
+/** By function of `bugs.py`, a step that provokes the bug, and what the judge must then say. The worlds take these steps too. */
+const BUGS = {
+  take_unknown_for_not_executed: [loseTombstone, /was published twice/],
+  save_the_place_too_early: [killInHandler, /and was told of no gap/],
+};
+
+process.env.PYTHONPATH = repositoryFile("clients/python");
+// Otherwise each of the many starts may compile all its modules.
+process.env.PYTHONDONTWRITEBYTECODE = "";
+
+function adapter(...args) {
+  const python = repositoryFile("clients/python/.venv/bin/python");
+  const script = repositoryFile("tests/conformance/adapters/python.py");
+  return [python, script, ...args];
+}
+
+describeWorlds({
+  Client: adapter("Client"),
+  AsyncClient: adapter("AsyncClient"),
+});
+
+describe("the judge catches", { concurrency: true }, () => {
+  for (const [bug, [step, verdict]] of Object.entries(BUGS)) {
+    test(`the bug ${bug}`, async (t) => {
+      const world = new World(await sharedDeployment(1), bug, bug);
+      await world.prepare(t, adapter("Client", bug));
+      await world.start({ isConsumer: true });
+      await step(world);
+      await assert.rejects(world.settle(), verdict);
+    });
+  }
+});

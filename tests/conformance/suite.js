@@ -1,0 +1,77 @@
+/**
+ * Declares the tests that put a client through each kind of world. `ONCEWIRE_SEED` selects other worlds, and
+ * `ONCEWIRE_FULL_SIZE=1` more and longer ones. A seed repeats the steps, but not their timing.
+ */
+import path from "node:path";
+import { after, describe, test } from "node:test";
+
+import {
+  Deployment,
+  DEPLOYMENTS,
+  IS_FULL_SIZE,
+} from "../sdk/js/support/deployment.js";
+import { KINDS, play } from "./world/kinds.js";
+import { CONFIG, World } from "./world/world.js";
+
+const SEED = process.env.ONCEWIRE_SEED ?? 1;
+const WORLDS_OF_EACH_KIND = IS_FULL_SIZE ? 12 : 1;
+const ROUNDS = IS_FULL_SIZE ? 4 : 2;
+/** A world mostly waits. */
+const WORLDS_AT_ONCE = 16;
+
+/** By number of gateways, a promise of the deployment that the worlds share. */
+const deployments = new Map();
+const cleanups = [];
+after(() => Promise.all(cleanups.map((cleanup) => cleanup())));
+
+/** `adapters` has, by name, the command of each form of the client. They take turns, and so do the deployments. */
+export function describeWorlds(adapters) {
+  const forms = Object.entries(adapters);
+  const places = Object.entries(DEPLOYMENTS);
+  describe(`seed ${SEED}`, { concurrency: WORLDS_AT_ONCE }, () => {
+    for (let pass = 0; pass < WORLDS_OF_EACH_KIND; pass++) {
+      for (const [index, kind] of KINDS.entries()) {
+        const number = pass * KINDS.length + index + 1;
+        const turn = pass + index;
+        const [where, count] = places[turn % places.length];
+        const [form, command] =
+          forms[Math.floor(turn / places.length) % forms.length];
+        test(`world ${number}, ${form} with ${kind.name} ${where}`, (t) =>
+          testWorld(t, { number, kind, count, command }));
+      }
+    }
+  });
+}
+
+async function testWorld(t, { number, kind, count, command }) {
+  const deployment = kind.needsOwnGateways
+    ? await Deployment.start(t, count, { toml: CONFIG })
+    : await sharedDeployment(count);
+  const world = new World(deployment, `w${number}`, `${SEED} ${number}`);
+  try {
+    await world.prepare(t, command);
+    if (kind.isConsumer && !world.has("store")) {
+      return t.skip("the client has no store");
+    }
+    await play(world, kind, ROUNDS);
+  } catch (error) {
+    const lines = [error.message, commandFor(number), ...world.trace];
+    throw new Error(lines.join("\n"), { cause: error });
+  }
+}
+
+/** Returns the deployment with `count` gateways, which ends after the last test of the file. */
+export function sharedDeployment(count) {
+  if (!deployments.has(count)) {
+    const scope = { after: (cleanup) => cleanups.push(cleanup) };
+    deployments.set(count, Deployment.start(scope, count, { toml: CONFIG }));
+  }
+  return deployments.get(count);
+}
+
+/** Returns the command that repeats one world. */
+function commandFor(number) {
+  const size = IS_FULL_SIZE ? "ONCEWIRE_FULL_SIZE=1 " : "";
+  const file = `tests/conformance/${path.basename(process.argv[1])}`;
+  return `${size}ONCEWIRE_SEED=${SEED} node --test --test-name-pattern="world ${number}," ${file}`;
+}

@@ -1,0 +1,297 @@
+/** One user's client, with a link, a token route and groups of its own, and a record of all that happens to it. */
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import http from "node:http";
+
+import { Link } from "../../sdk/js/support/link.js";
+import { until } from "../../sdk/js/support/waiting.js";
+import { judge } from "../judge/judge.js";
+import { Application } from "./application.js";
+import { Dice } from "./dice.js";
+import { Hub } from "./hub.js";
+import { Readers } from "./readers.js";
+import { Sender } from "./sender.js";
+import { TokenRoute } from "./token_route.js";
+
+const RESPONSE_TIMEOUT_MS = 500;
+
+/** The ways in which a token gives a group. */
+export const ACCESS = ["named", "role", "both"];
+
+/** By the first part of a group's name, how many messages its history keeps. */
+export const HISTORY_MAX = { plain: 0, short: 20, long: 100 };
+
+/** The gateways' configuration. No session may expire because the machine is slow. */
+export const CONFIG = `
+session_retention_seconds = 600
+[[hubs."chat".history]]
+groups = "short.**"
+messages_max = ${HISTORY_MAX.short}
+[[hubs."chat".history]]
+groups = "long.**"
+messages_max = ${HISTORY_MAX.long}
+`;
+
+/** A consumer's world does not use these features, because what they open ends with the process. */
+const NOT_FOR_CONSUMERS = ["handles", "leave", "jobs"];
+
+export class World {
+  /** Lines for the report of a failure. */
+  trace = [];
+  /** See `judge.js`. */
+  events = [];
+  /** By group, one of `ACCESS`, or `"none"`. */
+  rights = {};
+  hasChangedRights = false;
+  #startedAt = performance.now();
+  /** What has gone wrong outside of what the judge sees. */
+  #failures = [];
+  /** While this is set, it gets the path of each of the client's connections, which then fail. */
+  #onIntercepted;
+
+  /** `user` is a name that no other world on the deployment has. */
+  constructor(deployment, user, seed) {
+    this.deployment = deployment;
+    this.hub = new Hub(deployment.gateways[0].endpoint);
+    this.user = user;
+    this.seed = seed;
+    this.dice = new Dice(seed);
+    this.groups = Object.keys(HISTORY_MAX).map((kind) => `${kind}.${user}`);
+    this.queue = `jobs-${user}`;
+  }
+
+  /** Starts the adapter `command`, but not yet its client. All ends after test `t`. */
+  async prepare(t, command) {
+    const { groups, queue } = this;
+    this.application = await Application.create(t, this, command);
+    this.record({ event: "client", features: this.application.features });
+    this.sender = await Sender.start(t, this, [...groups, queue]);
+    await this.#startLink(t);
+    this.route = await TokenRoute.start(t, {
+      sign: (life) => this.hub.clientUrl({ ...this.#claims(), ...life }),
+      dice: new Dice(`${this.seed} route`),
+      note: (text) => this.note(text),
+    });
+  }
+
+  /** Starts the client, and waits until it reads all groups. */
+  async start({ isConsumer = false, access = ACCESS }) {
+    const { dice, groups, queue } = this;
+    this.isConsumer = isConsumer;
+    this.tokenSeconds = dice.pick([3_600, 3_600, 4]);
+    this.record({ event: "group", group: queue, historyMax: 0 });
+    for (const group of groups) {
+      this.rights[group] = dice.pick(access);
+      const historyMax = HISTORY_MAX[group.split(".")[0]];
+      const inToken = this.#isOnlyInToken(group);
+      this.record({ event: "group", group, historyMax, inToken });
+    }
+    this.readers = new Readers(this);
+    if (this.can("jobs")) await this.#createSubscription();
+
+    const protocol = dice.pick(["json", "protobuf"]);
+    const settings = {
+      route: this.route.url,
+      protocol: this.has("protobuf") ? protocol : "json",
+      responseTimeoutMs: RESPONSE_TIMEOUT_MS,
+      outstandingMax: dice.pick([100, 100, 2]),
+      isConsumer,
+    };
+    const { rights, tokenSeconds } = this;
+    this.note(JSON.stringify({ ...settings, tokenSeconds, ...rights }));
+    await this.application.start(settings);
+  }
+
+  /** Returns true if the adapter has announced the feature. */
+  has(feature) {
+    return this.application.features.includes(feature);
+  }
+
+  /** Returns true if this world uses it, too. */
+  can(feature) {
+    if (this.isConsumer && NOT_FOR_CONSUMERS.includes(feature)) return false;
+    return this.has(feature);
+  }
+
+  record(event) {
+    this.events.push(event);
+  }
+
+  note(text) {
+    const seconds = (performance.now() - this.#startedAt) / 1_000;
+    this.trace.push(`${seconds.toFixed(3).padStart(8)} ${text}`);
+  }
+
+  /** Makes the next wait or check fail. */
+  fail(text) {
+    this.note(`FAILURE: ${text}`);
+    this.#failures.push(text);
+  }
+
+  /** Runs a callback's code, whose exceptions would otherwise reach no test. */
+  guard(action) {
+    try {
+      action();
+    } catch (error) {
+      this.fail(error.message);
+    }
+  }
+
+  /** Waits for a condition, but not after a failure. */
+  until(what, condition) {
+    return until(what, () => {
+      assert.ok(this.#failures.length === 0, this.#failures.join("\n"));
+      return condition();
+    });
+  }
+
+  setAccess(group, access) {
+    this.note(`the access to ${group} is now ${access}`);
+    this.record({ event: "rights", group });
+    this.hasChangedRights = true;
+    this.rights[group] = access;
+    if (this.has("strictGaps")) return;
+    // A token can take the group's own reader out and put it back, which is no gap.
+    this.readers.of(group).isExcused = true;
+    this.readers.of(group).onEnd();
+  }
+
+  async revoke() {
+    this.note("the tokens are revoked");
+    if (!this.has("renewal")) this.record({ event: "sessionEnd" });
+    await this.hub.revokeTokens(this.user);
+  }
+
+  async endSession(connectionId = this.application.connectionId) {
+    this.note(`the server ends the session ${connectionId}`);
+    this.record({ event: "sessionEnd", connectionId });
+    await this.hub.request("DELETE", `connections/${connectionId}`);
+  }
+
+  /** Keeps the client from the gateways, until `action` has run with the URL of its next connection. */
+  async intercept(action) {
+    let path;
+    this.#onIntercepted = (one) => (path ??= one);
+    this.link.cut();
+    this.link.mend();
+    await this.until("the client's next connection", () => path);
+    await action(new URL(path, this.hub.endpoint));
+    this.#onIntercepted = undefined;
+  }
+
+  /** Ends the faults, waits until the client has caught up, and checks everything so far. */
+  async settle() {
+    const { application } = this;
+    this.note("the faults end");
+    this.link.mend();
+    this.route.mend();
+    await this.#restoreRights();
+    application.database?.release();
+    await application.restart();
+    await application.awaitAnswers();
+    await this.#awaitMarkers();
+    this.record({ event: "settled" });
+    await this.#awaitJobs();
+    await this.check();
+  }
+
+  /** Closes the client, whatever is under way. */
+  async close() {
+    await this.application.stop("close");
+    await this.check();
+  }
+
+  /** Throws if the client has broken a promise so far. */
+  async check() {
+    const before = [...this.events];
+    await this.sender.catchUp();
+    const later = this.events.slice(before.length);
+    const logged = later.filter(({ event }) => event === "logged");
+    const violations = [...this.#failures, ...judge([...before, ...logged])];
+    assert.ok(violations.length === 0, violations.join("\n"));
+  }
+
+  #isOnlyInToken(group) {
+    const access = this.rights[group];
+    return access === "named" || (access === "both" && this.can("handles"));
+  }
+
+  #claims() {
+    const roles = [`oncewire.subscribe.${this.queue}`];
+    const groups = [];
+    for (const [group, access] of Object.entries(this.rights)) {
+      if (access === "none") continue;
+      roles.push(`webpubsub.sendToGroup.${group}`);
+      if (access !== "named") roles.push(`webpubsub.joinLeaveGroup.${group}`);
+      if (access !== "role") groups.push(group);
+    }
+    const { user, link, tokenSeconds: seconds } = this;
+    return { user, roles, groups, seconds, endpoint: link.endpoint };
+  }
+
+  /** The link leads each connection to any of the gateways. */
+  async #startLink(t) {
+    const interceptor = http.createServer(({ url }, response) => {
+      this.#onIntercepted?.(url);
+      response.writeHead(502).end();
+    });
+    await once(interceptor.listen(0, "127.0.0.1"), "listening");
+    t.after(() => interceptor.close());
+    const dice = new Dice(`${this.seed} gateways`);
+    const get = () =>
+      this.#onIntercepted
+        ? `127.0.0.1:${interceptor.address().port}`
+        : dice.pick(this.deployment.gateways).address;
+    this.link = await Link.start(t);
+    Object.defineProperty(this.link, "upstream", { get });
+  }
+
+  #createSubscription() {
+    const body = {
+      groups: [this.queue],
+      ordered: true,
+      ackWaitSeconds: 5,
+      backoffSeconds: [0],
+      deliveriesMax: 100,
+    };
+    return this.hub.request("PUT", `subscriptions/${this.queue}`, { body });
+  }
+
+  /** Gives back each group that was taken, so that a strict reader must show what it has missed. */
+  async #restoreRights() {
+    if (!this.hasChangedRights || !this.has("strictGaps")) return;
+    for (const group of this.groups) {
+      if (this.rights[group] === "none") this.setAccess(group, "role");
+    }
+    await this.revoke();
+  }
+
+  /** Waits until each reader has a new message. One that is told of a gap meanwhile needs another. */
+  async #awaitMarkers() {
+    const gapsOf = new Map(this.readers.owed.map((one) => [one, one.gapCount]));
+    const first = this.sender.lastId + 1;
+    await this.sender.send(this.groups);
+    for (let [reader, gapCount] of gapsOf) {
+      await this.until(`a new message for ${reader.name}`, async () => {
+        if (reader.hasEnded || reader.highestId >= first) return true;
+        if (reader.gapCount === gapCount) return false;
+        gapCount = reader.gapCount;
+        await this.sender.send([reader.group]);
+      });
+    }
+  }
+
+  async #awaitJobs() {
+    const jobs = this.events.filter(
+      ({ event, group }) => event === "send" && group === this.queue,
+    );
+    if (jobs.length === 0) return;
+    await this.until("the jobs", async () => {
+      const path = `subscriptions/${this.queue}`;
+      const { completed } = await this.hub.request("GET", path);
+      const hasBegun = ({ id }) =>
+        this.events.some((one) => one.event === "job" && one.id === id);
+      return completed === jobs.length && jobs.every(hasBegun);
+    });
+  }
+}
