@@ -23,8 +23,8 @@ import { Events } from "./events.js";
 import { type Group, openGroup } from "./groups/group.js";
 import { Groups, type GroupsOwner } from "./groups/groups.js";
 import { Inbox, type Message, ORPHANS_KEY } from "./groups/inbox.js";
+import type { JoinOptions } from "./groups/join.js";
 import { JoinRetries } from "./groups/join_retries.js";
-import type { JoinOptions } from "./groups/membership.js";
 import { type Presence, Watchers } from "./groups/presence.js";
 import { parseWatermark } from "./groups/watermark.js";
 import { invoke } from "./invocation.js";
@@ -164,7 +164,8 @@ export class OncewireClient {
       acknowledge: (sequenceId) => this.#acknowledge(sequenceId),
       onBacklog: (backlog) => this.#events.emit("backlog", backlog),
       clientId: () => this.#session.clientId,
-      onSkipped: (places, mayRepeat) => this.#groups.skipTo(places, mayRepeat),
+      onSkipped: (places) => this.#groups.skipTo(places),
+      onStoreLost: () => this.#groups.onStoreLost(),
     });
     this.#groups = this.#newGroups();
     this.#joinRetries = new JoinRetries(
@@ -591,16 +592,15 @@ export class OncewireClient {
     this.#groups.restore(stored, restored);
     this.#subscriptions.restore(stored);
     if (watermark) this.#inbox.onCommitted(watermark);
-    if (!hasSession) this.#groups.onSessionLost(false);
-    else if (stored.get(ORPHANS_KEY)) this.#groups.rejoinMessages();
+    if (hasSession) this.#groups.onRestored(stored);
+    else this.#groups.onSessionLost(false);
     this.#journal.set(ORPHANS_KEY, undefined);
 
-    const requests = restored.filter(({ isRejoin }) => !isRejoin);
-    for (const { input, result } of requests) {
+    for (const { input, result } of restored) {
       // Its outcome tells whether its input must be given out again.
       if (input) this.#router.holdUntil(result.promise);
     }
-    const pending = requests.map(({ frame, result }) => {
+    const pending = restored.map(({ frame, result }) => {
       const outcome = result.promise.then((response) => ({
         ...publishResult(response),
         ...invokeResult(response),
@@ -720,7 +720,7 @@ export class OncewireClient {
     // A resumed session that publishes streams is greeted again.
     if (this.#session.current) return;
     const { position, rewound, complete } = frame;
-    const { url, rewind } = this.#urls.onOpened();
+    const url = this.#urls.onOpened();
     if (this.#session.changesUser(frame, url)) {
       const error = new SessionLostError();
       this.#groups.disown(error);
@@ -734,7 +734,7 @@ export class OncewireClient {
     // A watermark must name a session that the store knows.
     this.#router.holdUntil(this.#journal.flush());
     if (!this.#continuesGroups) this.#groups.clear();
-    this.#groups.onNewSession(frame, url.groups, rewind);
+    this.#groups.onNewSession(frame);
     this.#greeting = { position, rewound, complete };
     this.#renewal.onSession(url);
     this.#attach();
@@ -887,6 +887,7 @@ export class OncewireClient {
       onRejoined: (rejoined) => this.#events.emit("rejoined", rejoined),
       storePlace: (name, place) => this.#inbox.storePlace(name, place),
       storedId: () => this.#inbox.storedId,
+      afterMessage: (id, action) => this.#inbox.afterMessage(id, action),
     };
     const outlastsClient = this.#settings.acknowledge === "processed";
     return new Groups(this.#journal, this.#requests, owner, outlastsClient);
@@ -897,11 +898,11 @@ export class OncewireClient {
       askForUrl: () => this.#urls.ask(),
       swap: () => this.#connection.swap(),
       nextRequestId: () => this.#requests.nextId,
-      onRenewed: (url, frame, named) => {
-        const { groups = [], removals, interrupted = [] } = frame;
+      onRenewed: (url, frame) => {
+        const { groups = [], removals } = frame;
         this.#session.claim(url);
         this.#session.noteRemovals(removals);
-        const lost = this.#groups.onRenewed(groups, named, interrupted);
+        const lost = this.#groups.onRenewed(frame);
         this.#events.emit("renewed", { groups, lost });
       },
       onRefused: (reason) => this.#onRefused(new HandshakeError(401, reason)),
@@ -912,8 +913,6 @@ export class OncewireClient {
   #newUrls(): Urls {
     return new Urls(this.#settings, this.#session, this.#renewal, {
       sequenceIds: () => this.#inbox,
-      rewindOfToken: (groups) =>
-        this.#continuesGroups ? this.#groups.rewindOfToken(groups) : undefined,
       onInvalid: (error) => this.#started.reject(error),
       onForeign: () => this.#onForeignUrl(),
       onError: (error) => this.#onUrlError(error),

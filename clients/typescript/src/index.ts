@@ -3,7 +3,7 @@ export { OncewireClient } from "./client.js";
 export * from "./base/errors.js";
 export type { Metadata, StreamPosition } from "./wire/frames.js";
 export type { Group } from "./groups/group.js";
-export type { JoinOptions, Rejoined } from "./groups/membership.js";
+export type { JoinOptions, Rejoined } from "./groups/join.js";
 export type {
   Backlog,
   Envelope,

@@ -1,6 +1,6 @@
 /** The options, results and events of `OncewireClient`. */
 import type { Backlog, Message } from "./groups/inbox.js";
-import type { JoinResult, Rejoined } from "./groups/membership.js";
+import type { JoinResult, Rejoined } from "./groups/join.js";
 import type { UrlResult } from "./link/token_route.js";
 import type {
   MessageOptions,
@@ -54,7 +54,8 @@ export interface ClientOptions {
   /**
    * Returns the last `message.watermark` that the application has committed to
    * its own database, if any. `start` calls it once, and the messages up to
-   * that one are not given out again. It needs `acknowledge: "processed"`.
+   * that one are not given out again. If it is of another store, each group
+   * reports a gap. It needs `acknowledge: "processed"`.
    */
   watermark?(): string | null | undefined | Promise<string | null | undefined>;
   /**
@@ -210,9 +211,9 @@ export interface SessionLost {
    */
   unknown: RequestSummary[];
   /**
-   * The groups that the session had joined, and those of its token. The
-   * client continues them. If `start` found the session lost, it does so only
-   * with `acknowledge: "processed"`.
+   * The groups that the session had joined, and those that its token or the
+   * `connect` handler names. The client continues them. If `start` found the
+   * session lost, it does so only with `acknowledge: "processed"`.
    */
   groups: string[];
   /**

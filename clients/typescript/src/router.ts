@@ -4,9 +4,9 @@
  */
 import { ignore } from "./base/async.js";
 import { LONG_AGO, type Moment } from "./base/clock.js";
-import { revisionOf } from "./groups/cursor.js";
 import type { Groups } from "./groups/groups.js";
 import type { GroupMessage, Inbox } from "./groups/inbox.js";
+import { formatPosition } from "./groups/place.js";
 import type { Request, Requests } from "./requests/requests.js";
 import type { Streams } from "./streams/streams.js";
 import { toEnvelope } from "./translator.js";
@@ -91,19 +91,13 @@ export class Router {
       if (!response.duplicate && LOGGED.includes(frame.type)) {
         this.#loggedAfter = request.sentAt ?? LONG_AGO;
       }
-      groups.onPosition(response.position);
       if (request.input) inbox.onCommitted(request.input.watermark);
     }
-    const lastWaiting = this.#waiting.at(-1)?.frame;
-    const receivedId = lastWaiting?.sequenceId ?? inbox.receivedId;
     if (frame.type === "leaveGroup" && !response.error) {
-      groups.onLeft(frame.group, receivedId);
+      const lastWaiting = this.#waiting.at(-1)?.frame;
+      groups.onLeft(frame.group, lastWaiting?.sequenceId ?? inbox.receivedId);
     }
-    // An ack precedes its rewind, unless it answers a repeated request.
-    const after = response.duplicate
-      ? this.#findRewind(request, response)
-      : receivedId;
-    groups.onOutcome(request, response, after);
+    groups.onOutcome(request, response);
     streams.onOutcome(request, response);
   }
 
@@ -123,36 +117,13 @@ export class Router {
   }
 
   toGroupMessage(frame: MessageFrame): GroupMessage {
-    const { groups } = this.#parts;
+    const position = this.#parts.groups.positionOf(frame);
     return {
       ...toEnvelope(frame),
       revision: frame.revision,
       stream: frame.stream,
-      position: groups.positionOf(frame),
+      position: position && formatPosition(position),
     };
-  }
-
-  /**
-   * Returns the sequence id before the `rewind_on_join` of a repeated join,
-   * whose ack does not say that. The rewind waits here, maybe behind messages
-   * from before a leave. It ends an ascending run that is long enough.
-   * Returns 0 if there is none.
-   */
-  #findRewind({ frame: join }: Request, ack: Response): number {
-    const { rewound, position } = ack;
-    if (join.type !== "joinGroup" || !rewound || !position) return 0;
-    let after = 0;
-    let run: MessageFrame[] = [];
-    for (const { frame } of this.#waiting) {
-      const { group, revision, delivery } = frame;
-      if (group !== join.group || revision === undefined || delivery) continue;
-      if (revision > revisionOf(position)) break;
-      if (revision < (run.at(-1)?.revision ?? 0)) run = [];
-      run.push(frame);
-      const first = run.at(-rewound);
-      if (first) after = first.sequenceId - 1;
-    }
-    return after;
   }
 
   #routeWaiting(): void {

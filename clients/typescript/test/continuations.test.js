@@ -148,24 +148,3 @@ test("a publish outlasts a lost session on a link that is slower than responseTi
   link.isRefusing = false;
   await within("the ack", published);
 });
-
-test("an unanswered join of a token's quiet group causes no gap in its busy one", async (t) => {
-  const [quiet, busy] = ["kept.joining", "kept.pruned"];
-  const relay = await Relay.start(t, [gateway]);
-  const claims = { roles: ["webpubsub.joinLeaveGroup"], groups: [quiet, busy] };
-  const getUrl = () => hub.clientUrl({ ...claims, endpoint: relay.endpoint });
-  const client = await connect(t, undefined, { getUrl });
-  const messages = collect(client);
-  // History keeps 20.
-  for (let count = 0; count < 22; count++) await send(busy, "read");
-  await until("the messages", () => messages.length === 22);
-
-  relay.up = (frame) => frame.type !== "joinGroup" && frame;
-  client.join(quiet).catch(() => {});
-  await endSession(client.connectionId);
-  const isOfBusy = ({ group }) => group === busy;
-  const rejoined = await until("the rejoin", () =>
-    client.events.rejoined.find(isOfBusy),
-  );
-  assert.equal(rejoined.complete, true);
-});

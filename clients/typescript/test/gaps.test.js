@@ -259,23 +259,6 @@ describe("a lost renewed", { concurrency: true }, () => {
     assert.deepEqual([await handle.got(1), handle.gaps], [[1], 0]);
   });
 
-  test("does not let rewind_on_join repeat messages", async (t) => {
-    const group = "lobby.named";
-    const scene = await signIn(t, { groups: [group] });
-    const handle = await open(scene.client, group);
-    const all = read(scene.client.messages());
-    await scene.send(group, 1);
-    await handle.got(1);
-    await takeAndGiveBack(
-      scene,
-      group,
-      () => (scene.claims.groups = []),
-      () => (scene.claims.groups = [group]),
-    );
-    assert.deepEqual(await handle.got(3), [1, 2, 3]);
-    assert.deepEqual(await all.got(3), [1, 2, 3]);
-  });
-
   test("is a gap in a rewind whose ack was lost, and the list stops loading", async (t) => {
     const group = "kept.unanswered";
     const scene = await signIn(t, { roles: [JOIN] });
@@ -433,7 +416,8 @@ describe("a handle whose join has no ack", { concurrency: true }, () => {
     relay.mend();
     relay.cut();
     await within("the join", handle.ready);
-    assert.deepEqual([await handle.got(2), handle.gaps], [[1, 2], 1]);
+    await send(group, 3);
+    assert.deepEqual([await handle.got(3), handle.gaps], [[1, 3], 1]);
   });
 
   test("continues in a new session, if a filter has favoured its revoked one", async (t) => {
@@ -485,10 +469,10 @@ test("a handle of a token's group counts a lost session, and ends if the next to
 
 test("messages() is told if a new session's token no longer names its group", async (t) => {
   for (const roles of [[], [JOIN]]) {
-    const groups = ["unlisted", "kept.unlisted"];
+    const groups = ["kept.unlisted", "unlisted"];
     const scene = await signIn(t, { roles, groups });
     const all = read(scene.client.messages());
-    await scene.send(groups[1], 1);
+    await scene.send(groups[0], 1);
     await all.got(1);
     scene.claims.groups = [];
     await scene.loseSession();
@@ -516,7 +500,7 @@ test("a handle without history counts a lost session before its next message, if
   assert.deepEqual([await handle.got(2), handle.gaps], [[2], 1]);
 });
 
-test("messages() does not get a group's old messages again by the rewind of the token's other groups", async (t) => {
+test("messages() does not get a group's old messages again if it has left it, and the next token names it", async (t) => {
   const [quiet, left] = ["kept.quiet", "kept.left"];
   const scene = await signIn(t, { roles: [JOIN], groups: [quiet, left] });
   const all = read(scene.client.messages());
@@ -583,14 +567,13 @@ test("messages() repeats nothing if a new session has its group only by the toke
   assert.deepEqual(rejoined, { group, complete: true });
 });
 
-test("a handle that is opened between two sessions gets rewind_on_join, and not also the token's rewind", async (t) => {
+test("a handle that is opened between two sessions gets its rewind, and not also that of messages()", async (t) => {
   const group = "lobby.between";
   const scene = await signIn(t, { roles: [JOIN], groups: ["kept.another"] });
   const { client, claims, send } = scene;
   const first = await open(client, group);
   await send(group, 1);
   await send(group, 2);
-  // The token's rewind begins here, so it waits for the acks of the new session.
   const another = await open(client, "kept.another");
   await send("kept.another", 0);
   await another.got(0);
@@ -598,7 +581,7 @@ test("a handle that is opened between two sessions gets rewind_on_join, and not 
   let second;
   await scene.loseSession(async () => {
     first.close();
-    second = read(client.group(group));
+    second = read(client.group(group, { rewind: 20 }));
     await send(group, 3);
   });
   await within("the join", second.ready);
@@ -606,17 +589,17 @@ test("a handle that is opened between two sessions gets rewind_on_join, and not 
   assert.deepEqual([await second.got(4), second.gaps], [[1, 2, 3, 4], 0]);
 });
 
-test("a handle whose ack was lost gets rewind_on_join without what an earlier handle had yet to get", async (t) => {
+test("a handle whose ack was lost gets its rewind without what an earlier handle had yet to get", async (t) => {
   const group = "lobby.reopened";
   const { client, relay, send } = await signIn(t, { roles: [JOIN] });
   await send(group, 1);
-  const first = await open(client, group);
+  const first = await open(client, group, { rewind: 20 });
   await first.got(1);
   const lost = [];
   relay.down = (frame) => void lost.push(frame);
   await send(group, 2);
   first.close();
-  const second = read(client.group(group));
+  const second = read(client.group(group, { rewind: 20 }));
   await until("the join", () => lost.some(({ rewound }) => rewound));
   relay.cut();
   relay.mend();

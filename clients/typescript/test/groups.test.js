@@ -145,20 +145,20 @@ test("group handles", async (t) => {
   }
 
   await t.test(
-    "a handle that replaces another gets rewind_on_join, or its own rewind without leaving",
+    "a handle that replaces another gets its own rewind without leaving",
     async (t) => {
       const [client, group] = [await connect(t, gateway), "lobby.replaced"];
       await publishAll(producer, group, numbers(2));
       let handle = client.group(group);
-      for (const [options, expected, leaves] of [
-        [{ rewind: "1" }, [2], 0],
-        [{}, [1, 2], 1],
+      for (const [options, expected] of [
+        [{ rewind: "1" }, [2]],
+        [{ rewind: "2" }, [1, 2]],
       ]) {
         await handle.ready;
         handle.close();
         handle = client.group(group, options);
         await assertValues(read(handle), expected);
-        assert.equal(client.frames("leaveGroup").length, leaves);
+        assert.equal(client.frames("leaveGroup").length, 0);
       }
     },
   );
@@ -240,9 +240,9 @@ test("group handles", async (t) => {
         ["kept.quiet", "lobby.busy"],
       ];
       await publishAll(producer, "kept.quiet", [1]);
-      await publishAll(producer, "lobby.busy", [2, 3]);
       const options = { store: memoryStore(), claims: { groups, roles: [] } };
       const first = await connect(t, route, options);
+      await publishAll(producer, "lobby.busy", [2, 3]);
       await assertValues(collect(first), [2, 3]);
       await first.suspend();
 
@@ -252,6 +252,7 @@ test("group handles", async (t) => {
         publishAll(producer, "kept.quiet", [4]),
       );
       await assertValues(messages, [4]);
+      await until("the rejoins", () => client.events.rejoined.length === 2);
       assert.deepEqual(
         new Set(client.events.rejoined),
         new Set(groups.map((group) => ({ group, complete: true }))),
@@ -287,6 +288,7 @@ test("group handles", async (t) => {
       await loseSession(route, client, () =>
         publishAll(producer, "mixed", [2]),
       );
+      await until("the rejoins", () => client.events.rejoined.length === 2);
       assert.deepEqual(client.events.rejoined, [
         { group: "kept.mixed", complete: true },
         { group: "mixed", complete: false },

@@ -513,46 +513,42 @@ async function acceptJoin(peer, fields) {
   return join;
 }
 
-test("a rejoin keeps the metadata, and a joined message loses the parts that have arrived", async (t) => {
+test("a rejoin keeps the metadata, and continues after the last part of the last message", async (t) => {
   const { client, peer } = await setUp(t);
-  const deliver = (sequenceId, revision, streamSequenceId, data) =>
+  const deliver = (sequenceId, revision, part) =>
     peer.say({
       type: "message",
       sequenceId,
       group: "g",
       dataType: "text",
-      data,
+      data: "",
       revision,
-      stream: { streamId: "s", streamSequenceId, parts: data.length },
+      part,
     });
   await Promise.all([
     client.join("g", { metadata: { name: "Ann" } }),
     acceptJoin(peer),
   ]);
   const messages = collect(client);
-  deliver(1, 6, 1, "a");
-  deliver(2, 7, 2, "é");
-  for (const [seen, revision, text] of [
-    [7, 9, "écd"],
-    [9, 9, "écd"],
-    [9, 10, "écde"],
+  deliver(1, 7);
+  for (const [expected, revision, part] of [
+    ["e.7.0~e.7", 7, 2],
+    ["e.7.2~e.11", 7, 2],
+    ["e.7.2~e.11", 12, undefined],
   ]) {
     peer.socket.close(1008);
     const { rewind, metadata } = await acceptJoin(peer, {
       position: "e.11",
       rewound: 2,
     });
-    assert.deepEqual([rewind, metadata], [`e.6~e.${seen}`, { name: "Ann" }]);
-    deliver(1, revision, 2, text);
+    assert.deepEqual([rewind, metadata], [expected, { name: "Ann" }]);
+    deliver(1, revision, part);
   }
-  // Another attempt under the same id.
-  deliver(3, 12, 1, "aécde");
   await until("the last message", () => messages.at(-1)?.revision === 12);
-  const parts = messages.map(
-    ({ stream, data }) =>
-      `${stream.streamSequenceId}+${stream.parts} ${data.text}`,
+  assert.deepEqual(
+    messages.map(({ position }) => position),
+    ["e.7.0", "e.7.2", "e.12.0"],
   );
-  assert.deepEqual(parts, ["1+1 a", "2+1 é", "3+2 cd", "5+1 e", "1+5 aécde"]);
 });
 
 test("a member gets each message once and in order, wherever the rejoin's ack arrives", async (t) => {
@@ -627,7 +623,7 @@ test("presence follows a member's metadata, and whether it is away", async (t) =
 test("a restart between a rejoin and its rewind drops exactly the repeats", async (t) => {
   const store = memoryStore();
   const { client, peer, getUrl } = await setUp(t, { store });
-  const deliver = (to, sequenceId, data) =>
+  const deliver = (to, sequenceId, data, part) =>
     to.say({
       type: "message",
       sequenceId,
@@ -635,6 +631,7 @@ test("a restart between a rejoin and its rewind drops exactly the repeats", asyn
       dataType: "text",
       data,
       revision: 2,
+      part,
     });
   const acceptJoin = async (count, fields) => {
     await until("the join", () => peer.ackIds().length === count);
@@ -651,8 +648,8 @@ test("a restart between a rejoin and its rewind drops exactly the repeats", asyn
     acceptJoin(1, { position: "e.1", rewound: 0 }),
   ]);
   const before = collect(client);
-  deliver(peer, 1, "expires");
-  deliver(peer, 2, "a");
+  deliver(peer, 1, "expires", 0);
+  deliver(peer, 2, "a", 1);
   await until("the messages", () => before.length === 2);
   peer.socket.close(1008);
   await acceptJoin(2, { position: "e.9", rewound: 3, rewoundAfter: 0 });
@@ -662,7 +659,9 @@ test("a restart between a rejoin and its rewind drops exactly the repeats", asyn
   const restarted = clientOf(t, undefined, { store, getUrl });
   await restarted.start();
   const messages = collect(restarted);
-  ["a", "a", "b"].forEach((text, index) => deliver(peer, index + 1, text));
+  ["a", "a", "b"].forEach((text, index) =>
+    deliver(peer, index + 1, text, index + 1),
+  );
   await until("the last message", () => messages.at(-1)?.data.text === "b");
   assert.deepEqual(
     messages.map(({ sequenceId }) => sequenceId),

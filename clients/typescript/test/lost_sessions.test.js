@@ -212,7 +212,6 @@ describe("the handshake of a new session", CONCURRENT, () => {
     const client = await scene.connect({ getUrl });
     await scene.loseSession(client, () => scene.send(...numbers(25)));
     await assertValues(collect(client), numbers(25).slice(5));
-    assert.equal(client.events.connected.at(-1).complete, false);
     assert.deepEqual([gapsOf(client), getUrl.mock.callCount()], [1, 2]);
   });
 });
@@ -321,6 +320,26 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
     });
   }
 
+  for (const how of ["a join", "a token"]) {
+    test(`is told of a gap in the group of ${how}, if its watermark is of another store`, async (t) => {
+      const scene = await Scene.start(t);
+      const first = await READERS[how](scene, consumerOptions());
+      await scene.send(1);
+      await assertValues(first.messages, [1]);
+      const { watermark } = first.messages[0];
+      await first.client.close();
+      await scene.send(2);
+
+      const options = { ...consumerOptions(), watermark: () => watermark };
+      const { client, messages } = await READERS[how](scene, options);
+      await scene.send(3);
+      await assertValues(messages, [3]);
+      assert.deepEqual(client.events.rejoined, [
+        { group: scene.group, complete: false },
+      ]);
+    });
+  }
+
   for (const [why, prefix, expected] of [
     ["the group has no history", "plain", [26]],
     ["the history is too short", "kept", numbers(26).slice(5)],
@@ -351,8 +370,6 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
       const quiet = `${group}.quiet`;
       const options = consumerOptions();
       options.claims = { groups: [group, quiet], roles: [] };
-      const entries = await options.store.open();
-      await options.store.close();
       const first = await READERS["a token"](scene, options);
       const writer = await connect(t, scene.gateway);
       await writer.join(group);
@@ -372,7 +389,6 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
       for (const text of "abcd".slice(0, split)) await write(text);
       await hub.publish(quiet, { json: 1 });
       await processUpTo(split + 1);
-      const oldPlace = entries.get(`place/${quiet}`);
       for (const text of "abcd".slice(split)) await write(text);
       await processUpTo(5);
       if (last !== "a part") {
@@ -384,16 +400,12 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
         );
       }
       await scene.suspendTooLong(first.client);
-      // A kill leaves this behind, because a quiet group's place is stored later.
-      entries.set(`place/${quiet}`, oldPlace);
       await write("e");
 
       const { messages, gaps } = await READERS["a token"](scene, options);
       await write("f");
       await until("the last part", () => textOf(messages).includes("f"));
-      const isExact = where === "before";
-      assert.deepEqual(textOf(messages), isExact ? ["e", "f"] : ["f"]);
-      assert.equal(gaps(), isExact ? 0 : 1);
+      assert.deepEqual([textOf(messages), gaps()], [["e", "f"], 0]);
     });
   }
 

@@ -229,7 +229,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
 
   for (const isJoined of [false, true]) {
     await t.test(
-      `rewind_on_join repeats nothing in a token's group that is ${isJoined ? "also" : "not"} joined`,
+      `a new session repeats nothing in a token's group that is ${isJoined ? "also" : "not"} joined`,
       async (t) => {
         const [route, group] = [await deployment.route(), `lobby.${isJoined}`];
         const [client, producer] = [
@@ -252,7 +252,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
   }
 
   await t.test(
-    "a rewind brings the messages that are older than those of the lost session",
+    "the server's rewind of a new session brings only what follows the lost one's messages",
     async (t) => {
       const [route, group] = [await deployment.route(), "kept.older"];
       const [client, producer] = [
@@ -276,7 +276,7 @@ onEachDeployment("lost sessions", async (t, deployment) => {
       await until("the last message", () => messages.at(-1).data.json === 4);
       assert.deepEqual(
         messages.map(({ data }) => data.json),
-        [3, 1, 2, 4],
+        [3, 4],
       );
     },
   );

@@ -23,8 +23,8 @@ import {
   until,
 } from "./support/scene.js";
 
-/** What a client sends for `store-3`: its requests, and the job that it held. */
-const REQUESTS_OF_3 = [
+/** What a client sends for `store-4`: its requests, and the job that it held. */
+const REQUESTS_OF_4 = [
   '{"type":"sendToGroup","group":"orders","dataType":"json","data":{"order":7},"metadata":{"oncewire-message-id":"order-7"},"ackId":4}',
   '{"type":"sendToGroup","group":"files","dataType":"binary","data":"AQID","ackId":5}',
   '{"type":"sendToGroup","group":"places","dataType":"text","data":"here","ackId":6}',
@@ -62,7 +62,7 @@ async function startPeer(t) {
       return peer.say({
         type: "system",
         event: "renewed",
-        groups: [],
+        groups: ["courier.1"],
         named: [],
       });
     }
@@ -89,11 +89,11 @@ test("a new store gets the version, and keeps it when its owner changes", async 
     const client = await connect(t, undefined, { store, getUrl: () => url });
     assert.equal(client.started.resumed, false);
     await client.suspend();
-    assert.equal((await entriesOf(store)).get("version"), "3");
+    assert.equal((await entriesOf(store)).get("version"), "4");
   }
 });
 
-for (const version of [undefined, "2", "4"]) {
+for (const version of [undefined, "3", "5"]) {
   test(`a store of version ${version} is refused, unlocked and left as it was`, async (t) => {
     const { getUrl, queries } = await startPeer(t);
     const directory = await temporaryDirectory(t);
@@ -125,13 +125,13 @@ for (const version of [undefined, "2", "4"]) {
   });
 }
 
-test("a store of version 3 is resumed", async (t) => {
+test("a store of version 4 is resumed", async (t) => {
   // The request with a time to live has expired by then, whatever today's date.
   const now = Date.now;
   const shift = Date.parse("2027-01-02") - now();
   t.mock.method(Date, "now", () => now() + shift);
   const directory = await temporaryDirectory(t);
-  const fixture = new URL("fixtures/store-3", import.meta.url);
+  const fixture = new URL("fixtures/store-4", import.meta.url);
   await cp(fixture, directory, { recursive: true });
   const peer = await startPeer(t);
   const client = await connect(t, undefined, {
@@ -159,16 +159,16 @@ test("a store of version 3 is resumed", async (t) => {
   const requests = peer.frames.filter(({ type }) => type !== "sequenceAck");
   assert.deepEqual(
     requests,
-    REQUESTS_OF_3.map((text) => JSON.parse(text)),
+    REQUESTS_OF_4.map((text) => JSON.parse(text)),
   );
 
-  // A new session continues the group from the stored cursor.
+  // A new session continues the group from the stored place.
   peer.frames.length = 0;
   peer.say({ type: "system", event: "ended", knownFrom: 2 ** 40 });
   peer.socket.close(1008);
   const rejoin = await until("the rejoin", () =>
     sent("joinGroup").find(({ group }) => group === "courier.1"),
   );
-  assert.equal(rejoin.rewind, "6e29dfbcc61296d9.5~6e29dfbcc61296d9.6");
+  assert.equal(rejoin.rewind, "6e29dfbcc61296d9.6.0~6e29dfbcc61296d9.6");
   assert.deepEqual(rejoin.metadata, { name: "Ada" });
 });

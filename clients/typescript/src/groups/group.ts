@@ -6,7 +6,7 @@ import { ASYNC_ITERATOR } from "../base/host.js";
 import type { MessageFrame, Metadata } from "../wire/frames.js";
 import type { Groups } from "./groups.js";
 import type { GroupMessage } from "./inbox.js";
-import type { JoinOptions, JoinResult } from "./membership.js";
+import type { JoinOptions, JoinResult } from "./join.js";
 import { StreamReader, type StreamText } from "./stream_reader.js";
 
 /**
@@ -44,7 +44,7 @@ export interface Group<Json = any> extends AsyncIterable<GroupMessage<Json>> {
   setMetadata(metadata: Metadata): Promise<void>;
   /**
    * Ends the iteration. The last handle to close leaves the group, unless
-   * the token has put the session into it.
+   * the token or the `connect` handler has put the session into it.
    */
   close(): void;
 }

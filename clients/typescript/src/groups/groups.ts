@@ -4,42 +4,29 @@
  * `messages()`.
  */
 import { ignore } from "../base/async.js";
-import { ClosedError, SessionLostError } from "../base/errors.js";
+import { ClosedError } from "../base/errors.js";
 import type { Request, Requests } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type {
   ConnectedFrame,
   MessageFrame,
   Metadata,
+  RenewedFrame,
   Response,
 } from "../wire/frames.js";
 import { AddedGroups } from "./added.js";
-import {
-  continuationAfter,
-  epochOf,
-  type Place,
-  revisionOf,
-} from "./cursor.js";
-import { PLACE_KEY_PREFIX } from "./inbox.js";
+import { ORPHANS_KEY, PLACE_KEY_PREFIX } from "./inbox.js";
+import { joinFrame, type JoinOptions } from "./join.js";
 import {
   type Context,
-  joinFrame,
-  type JoinOptions,
   Membership,
   MEMBERSHIP_KEY_PREFIX,
-  type NewSession,
-  type Rejoined,
   type StoredMembership,
 } from "./membership.js";
-import { type Listener, NO_MESSAGE, Reader } from "./reader.js";
+import { parsePosition, type Place, type Position } from "./place.js";
+import { type Listener, Reader } from "./reader.js";
 
-const EPOCH_KEY = "epoch";
-
-/**
- * How soon after a message the stored places of the token's quiet groups follow
- * it. All of a token's groups share one rewind, from the oldest of their places.
- */
-const CATCH_UP_MS = 100;
+const START_KEY = "start";
 
 /** Controls a reader that `Groups.open` has added. */
 export interface Handle {
@@ -47,33 +34,28 @@ export interface Handle {
   close(): void;
 }
 
-export interface GroupsOwner {
+export interface GroupsOwner extends Pick<
+  Context,
+  "onRejoined" | "storePlace" | "storedId" | "afterMessage"
+> {
   /** Takes a message for `messages()`. */
   onMessage(frame: MessageFrame, bytes: number): void;
-  onRejoined(rejoined: Rejoined): void;
-  /** See `Inbox.storePlace`. */
-  storePlace(name: string, place: Place | undefined): void;
-  /** The highest sequence id that can't come again after a restart. */
-  storedId(): number;
 }
 
 export class Groups {
   readonly #context: Context;
   readonly #memberships = new Map<string, Membership>();
   readonly #added: AddedGroups;
-  /** The first half of every position in the hub's log. */
-  #epoch: string | undefined;
-  /** The last message of this session that history keeps. */
-  #latest = NO_MESSAGE;
-  /** The rewind of the token's groups, until all its messages have arrived. */
-  #tokenRewind: { awaited: number; revision: number } | undefined;
+  /** Where the session began. It has one epoch, because a restore ends it. */
+  #start: Position | undefined;
+  /** See `onStoreLost`. It has the groups that have reported their gap. */
+  #toldOfLostStore: Set<string> | undefined;
   /**
    * For each group that was left, the last sequence id before the leave's ack.
    * Such a message can be routed later, if it waits for the ack of a join.
    */
   readonly #leftAfter = new Map<string, number>();
   #leaveTimer: ReturnType<typeof setTimeout> | undefined;
-  #catchUpTimer: ReturnType<typeof setTimeout> | undefined;
   /** See the constructor. */
   readonly #outlastsClient: boolean;
   /**
@@ -98,12 +80,12 @@ export class Groups {
     this.#outlastsClient = outlastsClient;
     this.#added = new AddedGroups(journal);
     this.#context = {
+      ...owner,
       journal,
       requests,
       messages: { onMessage: owner.onMessage },
-      storedId: owner.storedId,
-      storePlace: owner.storePlace,
-      onRejoined: owner.onRejoined,
+      sessionStart: () => this.#start,
+      takeLostPlace: (name) => this.#takeLostPlace(name),
       onHandleClosed: () => this.#leaveUnreadSoon(),
       onUnused: (name) => this.#memberships.delete(name),
     };
@@ -134,31 +116,35 @@ export class Groups {
       if (request.frame.type !== "joinGroup") continue;
       this.#membership(request.frame.group).restoreJoin(request);
     }
-    this.#epoch = stored.get(EPOCH_KEY);
+    this.#start = stored.get(START_KEY);
     this.#runPostponed();
   }
 
   /** See `InboxOwner.onSkipped`. */
-  skipTo(places: [string, unknown][], mayRepeat: boolean): void {
+  skipTo(places: [string, unknown][]): void {
     for (const [name, place] of places) {
-      if (place) this.#memberships.get(name)?.skipTo(place as Place, mayRepeat);
+      if (place) this.#membership(name).skipTo(place as Place);
     }
   }
 
-  /** See `Membership.rejoinMessages`. */
-  rejoinMessages(): void {
-    const { requests } = this.#context;
-    // These would bring their rewinds after the new ones.
-    requests.failAll(({ isRejoin }) => !!isRejoin, new SessionLostError());
+  /**
+   * The application has read with another store, and nothing tells what it has
+   * missed since. So each group has a gap when `messages()` enters it.
+   */
+  onStoreLost(): void {
+    this.#toldOfLostStore ??= new Set();
+  }
+
+  /** See `Membership.onRestored`. */
+  onRestored(stored: Stored): void {
     for (const membership of this.#memberships.values()) {
-      membership.onSessionLost(this.#epoch, false);
-      membership.rejoinMessages();
+      membership.onRestored(stored.get(ORPHANS_KEY) === true);
     }
   }
 
-  /** See `Membership.onInputUnknown`. */
+  /** The input of a transaction may or may not have had its effect. */
   onInputUnknown(name: string): void {
-    this.#memberships.get(name)?.onInputUnknown();
+    this.#memberships.get(name)?.onMessagesMissed();
   }
 
   /**
@@ -213,59 +199,45 @@ export class Groups {
     };
   }
 
-  positionOf({ revision }: MessageFrame): string | undefined {
-    if (revision === undefined || this.#epoch === undefined) return undefined;
-    return `${this.#epoch}.${revision}`;
+  /** Returns nothing for a message that history does not keep. */
+  positionOf({ revision, part = 0 }: MessageFrame): Position | undefined {
+    if (revision === undefined || !this.#start) return undefined;
+    return { epoch: this.#start.epoch, revision, part };
   }
 
-  /**
-   * Whether a message must wait for the ack of a join, which tells whose it is.
-   * After a resume, a rewind can precede its ack.
-   */
-  awaitsAck({ group, revision, delivery }: MessageFrame): boolean {
-    if (group === undefined || revision === undefined || delivery) return false;
-    return this.#memberships.get(group)?.awaitsAck ?? false;
+  /** See `Membership.awaitsAck`. After a resume, a rewind can precede its ack. */
+  awaitsAck(frame: MessageFrame): boolean {
+    if (frame.group === undefined || frame.delivery) return false;
+    return this.#memberships.get(frame.group)?.awaitsAck(frame) ?? false;
   }
 
   /** Gives a message to its readers. */
   route(frame: MessageFrame, bytes: number): void {
-    const { group, revision, sequenceId } = frame;
+    const { group, sequenceId } = frame;
     const { messages } = this.#context;
     if (group === undefined) return messages.onMessage(frame, bytes);
     const precedesLeave = sequenceId <= (this.#leftAfter.get(group) ?? 0);
     if (!precedesLeave && !this.#isAskedFor(group)) this.#added.add(group);
-    // Without history, a group that nobody has joined needs no cursor.
-    if (revision === undefined && !this.#memberships.has(group)) {
+    const position = this.positionOf(frame);
+    // Without history, a group that nobody has joined needs no reader.
+    if (!position && !this.#memberships.has(group)) {
       return messages.onMessage(frame, bytes);
     }
-    const membership = this.#membership(group);
-    membership.deliver(frame, bytes, precedesLeave);
-    if (revision === undefined) return;
-
-    this.#latest = { sequenceId, revision };
-    if (membership.isInToken) this.#onTokenMessage(revision);
-    if (this.#outlastsClient) this.#catchUpSoon();
+    this.#membership(group).deliver({ frame, bytes, position, precedesLeave });
   }
 
-  /** Learns the epoch from a position in any response. */
-  onPosition(position: string | undefined): void {
-    if (!position || epochOf(position) === this.#epoch) return;
-    this.#setEpoch(epochOf(position));
-  }
-
-  /**
-   * `precedingId` is the sequence id of the last message that is known to precede
-   * the request's effect.
-   */
-  onOutcome(request: Request, response: Response, precedingId: number): void {
+  onOutcome(request: Request, response: Response): void {
     const { frame } = request;
     if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
     const membership = this.#memberships.get(frame.group);
     if (!membership) return;
+    if (!this.#start && response.position) {
+      this.#setStart(parsePosition(response.position));
+    }
     if (frame.type === "leaveGroup") {
       membership.onLeaveOutcome(request, response);
     } else {
-      membership.onJoinOutcome(request, response, precedingId);
+      membership.onJoinOutcome(request, response);
       this.#leaveUnreadSoon();
     }
   }
@@ -285,15 +257,9 @@ export class Groups {
     return this.#memberships.get(name)?.needsNoRight(join) ?? false;
   }
 
-  /**
-   * See `RenewedFrame` and `RenewalOwner.onRenewed`. Returns the groups that
-   * the application has lost.
-   */
-  onRenewed(
-    groups: string[],
-    named: string[],
-    interrupted: string[],
-  ): string[] {
+  /** Returns the groups that the application has lost. */
+  onRenewed(frame: RenewedFrame): string[] {
+    const { groups = [], named = [], interrupted = [] } = frame;
     const present = new Set(groups);
     for (const name of interrupted) {
       this.#memberships.get(name)?.onInterrupted();
@@ -324,59 +290,23 @@ export class Groups {
    */
   onSessionLost(hasDropped: boolean): void {
     for (const membership of this.#memberships.values()) {
-      if (!this.#tokenRewind) membership.catchUp(this.#latest);
-      membership.onSessionLost(this.#epoch, hasDropped);
+      if (hasDropped) membership.onMessagesMissed();
+      membership.onSessionLost();
     }
-    this.#latest = NO_MESSAGE;
-    this.#tokenRewind = undefined;
     this.#leftAfter.clear();
     this.#added.clear();
-    this.#setEpoch(undefined);
   }
 
-  /** The `oncewire_rewind` that continues the token's groups in a new session. */
-  rewindOfToken(groups: string[]): string | undefined {
-    const cursors = groups
-      .flatMap((name) => this.#memberships.get(name)?.tokenReaders ?? [])
-      .map(({ cursor }) => cursor)
-      .filter(({ progress }) => progress);
-    const epoch = cursors[0]?.epoch;
-    if (epoch === undefined) return undefined;
-    return continuationAfter(
-      epoch,
-      cursors.map(({ progress }) => progress!),
-    );
-  }
-
-  /**
-   * Continues the groups of a lost session. `groups` are the token's, and
-   * `rewind` is the result of `rewindOfToken`.
-   */
-  onNewSession(
-    frame: ConnectedFrame,
-    groups: string[],
-    rewind: string | undefined,
-  ): void {
-    const { position, rewound = 0, complete, historyGroups } = frame;
-    this.onPosition(position);
-    const fillsGap = rewind !== undefined && complete;
-    const session: NewSession = {
-      epoch: this.#epoch,
-      position,
-      tokenGroups: new Set(groups),
-      filledGroups: new Set(fillsGap ? historyGroups : []),
-      hasRewind: rewind !== undefined,
-    };
-    for (const name of groups) this.#membership(name);
-    for (const membership of this.#memberships.values()) {
-      membership.onNewSession(session);
+  /** Continues the groups of a lost session, and starts the named ones. */
+  onNewSession({ groups = [], position, rewound }: ConnectedFrame): void {
+    this.#setStart(position ? parsePosition(position) : undefined);
+    const named = new Set(groups);
+    for (const name of named) this.#membership(name);
+    // A rewind that the URL has asked for begins before the session.
+    const firstPlace = rewound ? undefined : this.#start;
+    for (const [name, membership] of this.#memberships) {
+      membership.onNewSession(named.has(name), firstPlace);
     }
-
-    this.#tokenRewind = undefined;
-    if (position === undefined) return;
-    const revision = revisionOf(position);
-    if (rewound === 0) this.#onTokenRewound(revision);
-    else this.#tokenRewind = { awaited: rewound, revision };
   }
 
   /** Reports what a new session has decided without a request. */
@@ -402,15 +332,13 @@ export class Groups {
     this.#isClosed = true;
     this.#failure = failure;
     clearTimeout(this.#leaveTimer);
-    clearTimeout(this.#catchUpTimer);
     for (const membership of this.#memberships.values()) {
       membership.endHandles(failure);
     }
     this.#runPostponed();
-    if (this.#outlastsClient) return this.#catchUp();
-    if (keep) return;
+    if (keep || this.#outlastsClient) return;
     this.clear();
-    this.#setEpoch(undefined);
+    this.#setStart(undefined);
   }
 
   async #setMetadata(
@@ -439,34 +367,11 @@ export class Groups {
     this.#postponed = undefined;
   }
 
-  #onTokenMessage(revision: number): void {
-    const rewind = this.#tokenRewind;
-    if (!rewind) return;
-    rewind.awaited--;
-    if (rewind.awaited > 0 && revision <= rewind.revision) return;
-    this.#tokenRewind = undefined;
-    this.#onTokenRewound(rewind.revision);
-  }
-
-  /** The token's groups have caught up with the start of the session. */
-  #onTokenRewound(revision: number): void {
-    for (const membership of this.#memberships.values()) {
-      membership.onTokenRewound(revision);
-    }
-  }
-
-  #catchUpSoon(): void {
-    this.#catchUpTimer ??= setTimeout(() => {
-      this.#catchUpTimer = undefined;
-      this.#catchUp();
-    }, CATCH_UP_MS);
-  }
-
-  #catchUp(): void {
-    if (this.#tokenRewind) return;
-    for (const membership of this.#memberships.values()) {
-      if (membership.isInToken) membership.catchUp(this.#latest);
-    }
+  #takeLostPlace(name: string): boolean {
+    const told = this.#toldOfLostStore;
+    if (!told || told.has(name)) return false;
+    told.add(name);
+    return true;
   }
 
   /**
@@ -487,9 +392,9 @@ export class Groups {
     return this.#memberships.get(name)?.isAskedFor ?? false;
   }
 
-  #setEpoch(epoch: string | undefined): void {
-    this.#epoch = epoch;
-    this.#context.journal.set(EPOCH_KEY, epoch);
+  #setStart(start: Position | undefined): void {
+    this.#start = start;
+    this.#context.journal.set(START_KEY, start);
   }
 
   /** Returns a group's membership, which it adds if there is none. */

@@ -68,9 +68,9 @@ export interface GroupMessage<Json = any> extends Envelope<Json> {
    */
   readonly revision?: number;
   /**
-   * In a group with history that this client has joined, the `rewind` that
-   * brings the messages of later revisions, and the `before` of a REST listing
-   * of earlier ones.
+   * In a group with history, `EPOCH.REVISION.PART`. It is the `rewind` that
+   * brings exactly the later messages, and the `before` of a REST listing of the
+   * earlier ones.
    */
   readonly position?: string;
   /** Set if the message is a part of a stream, or its end. */
@@ -81,7 +81,7 @@ export interface Message<Json = any> extends GroupMessage<Json> {
   /** Increases within a session. Gaps are normal. */
   readonly sequenceId: number;
   /**
-   * An opaque text that stands for this message and all before it. It has a few
+   * An opaque text that stands for this message and all before it. It has about a
    * hundred characters for each group with history whose messages are under way.
    * See the option `watermark`.
    */
@@ -120,11 +120,10 @@ export interface InboxOwner {
   onBacklog(backlog: Backlog): void;
   /** See `Session.clientId`. */
   clientId(): string;
-  /**
-   * The previous client has processed more than the store knows. With
-   * `mayRepeat`, the current session may bring those messages again.
-   */
-  onSkipped(places: Watermark["places"], mayRepeat: boolean): void;
+  /** The previous client has processed more than the store knows. */
+  onSkipped(places: Watermark["places"]): void;
+  /** The application's watermark is of another store. */
+  onStoreLost(): void;
 }
 
 export class Inbox {
@@ -149,6 +148,8 @@ export class Inbox {
   readonly #placeEntries = new Map<string, Entry>();
   /** The message that `route` is giving to its readers. */
   #routing: Entry | undefined;
+  /** See `afterMessage`. */
+  #postponed: { sequenceId: number; action: () => void }[] = [];
   /**
    * The number of the current session, or else of the next one, and its highest
    * sequence ids that were received and stored as processed.
@@ -204,6 +205,7 @@ export class Inbox {
    */
   onSessionLost(): number {
     this.#ids = { session: this.#ids.session + 1, received: 0, stored: 0 };
+    this.#postponed = [];
     this.#setHasOrphans(this.#window.length > 0);
     return this.#dropIfFull();
   }
@@ -243,6 +245,15 @@ export class Inbox {
   ): void {
     const { session } = this.#ids;
     this.#add({ session, sequenceId, bytes, isProcessed: false }, deliver);
+    for (const postponed of this.#postponed.splice(0)) {
+      this.afterMessage(postponed.sequenceId, postponed.action);
+    }
+  }
+
+  /** Calls `action` once this session's messages up to an id have been routed. */
+  afterMessage(sequenceId: number, action: () => void): void {
+    if (sequenceId <= this.#ids.received) action();
+    else this.#postponed.push({ sequenceId, action });
   }
 
   /** Queues the message that is being routed for the application. */
@@ -349,13 +360,14 @@ export class Inbox {
    */
   onCommitted(text: string): void {
     const watermark = parseWatermark(text);
-    if (watermark.clientId !== this.#owner.clientId()) return;
+    if (watermark.clientId !== this.#owner.clientId()) {
+      return this.#owner.onStoreLost();
+    }
     if (!isAfter(watermark, this.#passed)) return;
     if (this.#window.length === 0) {
       const { session, sequenceId, places } = watermark;
-      const mayRepeat = session !== this.#ids.session;
       const entry = { session, sequenceId, bytes: 0, isProcessed: false };
-      return this.#add(entry, () => this.#owner.onSkipped(places, mayRepeat));
+      return this.#add(entry, () => this.#owner.onSkipped(places));
     }
     for (const entry of this.#window) {
       if (isAfter(entry, watermark)) break;

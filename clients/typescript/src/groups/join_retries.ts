@@ -6,6 +6,7 @@ import type { Renewal } from "../link/renewal.js";
 import type { Request, Requests } from "../requests/requests.js";
 import type { Response } from "../wire/frames.js";
 import type { Groups } from "./groups.js";
+import { groupOf } from "./join.js";
 
 /** A refusal stands after this many checks for new rights have failed. */
 const CHECKS_MAX = 3;
@@ -81,8 +82,4 @@ export class JoinRetries {
 
 function undoes(leave: Request, join: Request): boolean {
   return leave.id > join.id && groupOf(leave) === groupOf(join);
-}
-
-function groupOf({ frame }: Request): string | undefined {
-  return "group" in frame ? frame.group : undefined;
 }

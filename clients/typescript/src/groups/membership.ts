@@ -1,11 +1,10 @@
 /**
  * The session's membership in one group, which all readers of that group share.
- * The application either opens handles for it, or calls `join`. In a group of
- * the token, `messages()` reads in both cases.
+ * The application either opens handles for it, or calls `join`. If the token or
+ * the `connect` handler names the group, `messages()` reads in both cases.
  *
- * Each reader joins for itself, with its own rewind. In a new session, it joins
- * again from its cursor. Only a group of the token, which the session may lack
- * the right to join, is rewound by the new session's URL instead.
+ * Each reader has its own place. In a new session, it continues there by a
+ * *rejoin* of its own, whatever had put it into the group.
  */
 import { ClosedError, RefusedError } from "../base/errors.js";
 import {
@@ -15,40 +14,25 @@ import {
 } from "../requests/requests.js";
 import type { Journal } from "../stores/journal.js";
 import type {
+  ErrorDetail,
   MessageFrame,
   Metadata,
   Response,
   Upstream,
 } from "../wire/frames.js";
-import { check } from "../wire/validation.js";
-import { epochOf, type Place, revisionOf } from "./cursor.js";
+import { groupOf, joinFrame, optionsOf, type Rejoined } from "./join.js";
 import {
-  type Listener,
-  type MessageNumbers,
-  Reader,
-  type ReaderKind,
-  type Rewind,
-  type StoredReader,
-} from "./reader.js";
-
-type JoinError = Error & { code?: string };
+  continuationOf,
+  isBeyond,
+  parsePosition,
+  type Place,
+  type Position,
+} from "./place.js";
+import type { Arrival, Listener, Reader, StoredReader } from "./reader.js";
+import { Readers } from "./readers.js";
+import { type Rewind, rewindOf, withRewind } from "./rewinds.js";
 
 export const MEMBERSHIP_KEY_PREFIX = "membership/";
-
-export interface Rejoined {
-  group: string;
-  /**
-   * True if history has filled the gap between the two sessions. False means
-   * that messages may be missing. If a gap shows only in the rewound text of a
-   * stream, a second event with false follows.
-   */
-  complete: boolean;
-  /**
-   * Set if the gateway refused the join, or the new session's token does not
-   * name a group that the old one did. The client is no longer in the group.
-   */
-  error?: Error;
-}
 
 /** What the memberships of a client share. */
 export interface Context {
@@ -56,97 +40,64 @@ export interface Context {
   readonly requests: Requests;
   /** The listener of `messages()`. */
   readonly messages: Listener;
+  /** Where the session began. */
+  sessionStart(): Position | undefined;
   /** The highest sequence id that can't come again after a restart. */
   storedId(): number;
   /** See `Inbox.storePlace`. */
   storePlace(name: string, place: Place | undefined): void;
+  /** See `Inbox.afterMessage`. */
+  afterMessage(sequenceId: number, action: () => void): void;
+  /** True once for each group, if the places were lost with another store. */
+  takeLostPlace(name: string): boolean;
   onRejoined(rejoined: Rejoined): void;
   onHandleClosed(): void;
   /** Nobody has a use for this group any more. */
   onUnused(name: string): void;
 }
 
-export interface NewSession {
-  epoch: string | undefined;
-  /** Absent if no group of the token has history. */
-  position: string | undefined;
-  tokenGroups: Set<string>;
-  /** The token's groups for which the URL's rewind brings the whole gap. */
-  filledGroups: Set<string>;
-  /** True if the URL has asked for earlier messages of the token's groups. */
-  hasRewind: boolean;
-}
+/**
+ * For whom the client has joined the group.
+ *
+ * ```text
+ *    ┌─── ack of join() ──▶ messages ─── ack of leave() ───┐
+ *    │                        │  ▲                         ▼
+ * nobody              group() │  │ ack of join()        nobody
+ *    │                        ▼  │                         ▲
+ *    └────── group() ─────▶ handles ── ack of their leave ─┘
+ * ```
+ *
+ * - `nobody`: the session is not in the group, or the token, the `connect`
+ *   handler or the server has put it there.
+ * - `messages`: `messages()` continues the group in each new session.
+ * - `handles`: `messages()` reads the group only if it is named. The client
+ *   leaves it once all handles are closed, also those of an earlier page.
+ */
+type JoinedFor = "nobody" | "messages" | "handles";
 
 /** Handles are left out, because they end with their client. */
 export interface StoredMembership {
+  joinedFor: JoinedFor;
+  isNamed: boolean;
   messages?: StoredReader;
-  isInToken: boolean;
-  isForHandles: boolean;
-  hasHistory?: boolean;
   metadata?: Metadata;
-  /** Set until the application has been told. */
   rejoined?: Rejoined;
-  rewinds: { after: number; revision: number; isForMessages: boolean }[];
-}
-
-export interface JoinOptions {
-  /**
-   * Asks for earlier messages: a count (`20`), a time (`"15m"`) or a position.
-   * Default: the group's `rewind_on_join`.
-   */
-  rewind?: number | string;
-  /**
-   * The member's state for watchers, up to 1 KiB. A session has one for each
-   * group, and keeps it if a join has none.
-   */
-  metadata?: Metadata;
-}
-
-/** The properties are set for a group with history. */
-export interface JoinResult {
-  /** The join's place in the hub's log. */
-  position?: string;
-  /** The number of earlier messages that come first. */
-  rewound?: number;
-  /**
-   * The sequence id after which the rewind starts. From there on, the group's
-   * messages have no gap or repeat.
-   */
-  rewoundAfter?: number;
-  /** False if some of the messages that `rewind` asked for are gone. */
-  complete?: boolean;
-}
-
-/** A join that has no outcome yet. */
-interface Join {
-  reader: Reader;
-  /** True if the previous client has sent it. */
-  isRestored: boolean;
+  rewinds: readonly Rewind[];
 }
 
 export class Membership {
   readonly name: string;
   readonly #context: Context;
-  /**
-   * `messages()` comes first. The array is replaced, never changed, because a
-   * listener may open or close a handle.
-   */
-  #readers: readonly Reader[] = [];
-  readonly #joins = new Map<Request, Join>();
-  /** Oldest first. */
-  #rewinds: Rewind[] = [];
-  #isInToken = false;
-  /**
-   * True if the session may be in the group on behalf of handles, also those of
-   * an earlier page.
-   */
-  #isForHandles = false;
+  #joinedFor: JoinedFor = "nobody";
+  /** True if the token or the `connect` handler has put the session in. */
+  #isNamed = false;
+  readonly #readers = new Readers();
+  #rewinds: readonly Rewind[] = [];
+  #metadata: Metadata | undefined;
+  /** The event that is due when all readers have continued. */
+  #rejoined: Rejoined | undefined;
   /** True from a call of `join` until it fails, or until a call of `leave`. */
   #isJoinCalled = false;
-  #hasHistory: boolean | undefined;
-  #metadata: Metadata | undefined;
-  /** Set from a new session's start until all readers have continued. */
-  #rejoined: Rejoined | undefined;
   /** From a restart until a `join` returns: false if a rejoin was incomplete. */
   #isCompleteSinceRestart: boolean | undefined;
 
@@ -155,54 +106,49 @@ export class Membership {
     this.#context = context;
   }
 
-  get isInToken(): boolean {
-    return this.#isInToken;
-  }
-
   get isJoinCalled(): boolean {
     return this.#isJoinCalled;
   }
 
   get hasHandles(): boolean {
-    return this.#readers.some(({ isHandle }) => isHandle);
+    return this.#readers.handles.length > 0;
   }
 
   /** True if a new session would continue the group for the application. */
   get isContinued(): boolean {
-    return this.#isForMessages || this.#has("handle");
+    return this.#isForMessages || this.#readers.has("handle");
   }
 
-  /** True if the application or its token has asked for the group. */
+  /** True unless only the server has put the session into the group. */
   get isAskedFor(): boolean {
-    return this.#isForHandles || this.#isForMessages || this.#joins.size > 0;
-  }
-
-  /** True if a join that has no ack yet may have taken effect. */
-  get awaitsAck(): boolean {
-    const requests = [...this.#joins.keys()];
-    return requests.some(({ isRejoin, copies }) => isRejoin || copies > 0);
-  }
-
-  /** The readers that only the token keeps in the group. */
-  get tokenReaders(): Reader[] {
-    if (!this.#isInToken) return [];
-    return this.#readers.filter(({ state }) => state !== "joined");
-  }
-
-  get #messages(): Reader | undefined {
-    return this.#readers.find(({ isHandle }) => !isHandle);
+    return this.#joinedFor !== "nobody" || this.#isNamed || this.#isJoining;
   }
 
   get #isForMessages(): boolean {
-    return this.#isInToken || this.#messages?.state === "joined";
+    return this.#isNamed || this.#joinedFor === "messages";
+  }
+
+  get #isJoining(): boolean {
+    return this.#readers.joins.size > 0;
+  }
+
+  get #isLeaving(): boolean {
+    return this.#calls.some(({ frame }) => frame.type === "leaveGroup");
+  }
+
+  /** The application's joins and leaves that have no outcome yet. */
+  get #calls(): Request[] {
+    const { requests } = this.#context;
+    return requests
+      .filter(({ type }) => type === "joinGroup" || type === "leaveGroup")
+      .filter((call) => !call.isRejoin && groupOf(call) === this.name);
   }
 
   // What the application asks for
 
   /** Notes a join that was submitted for `messages()`. */
   joinMessages(request: Request): void {
-    const reader = this.#openMessages();
-    this.#joins.set(request, { reader, isRestored: false });
+    this.#readers.joins.set(request, undefined);
     this.#isJoinCalled = true;
   }
 
@@ -222,241 +168,223 @@ export class Membership {
 
   /** Adds a handle, which waits until `joinHandle` is called. */
   addHandle(reader: Reader): void {
-    this.#readers = [...this.#readers, reader];
+    this.#readers.addHandle(reader);
   }
 
   joinHandle(reader: Reader, frame: Upstream): void {
     if (reader.state === "closed") return;
+    this.#joinedFor = "handles";
     const isPresence = reader.kind === "presence";
-    // Only a new member gets the list of a presence, or `rewind_on_join`.
-    const wantsRewindOnJoin =
-      !reader.asksForRewind && this.#hasHistory !== false;
-    const mustBeNew = isPresence || (this.#isForHandles && wantsRewindOnJoin);
-    this.#isForHandles = true;
     // The previous client may have called `join`, or a leave may have no ack yet.
-    if (isPresence || !this.#isInToken) this.#closeMessages();
-    else this.#messages?.unjoin();
-
-    const isFirst = this.#readers.find(({ isHandle }) => isHandle) === reader;
-    if (mustBeNew && isFirst && !this.#isInToken) this.#leave();
-    this.#store();
+    if (isPresence || !this.#isNamed) this.#closeMessages();
+    // Only a new member gets the list of a presence.
+    if (isPresence && this.#readers.all[0] === reader) this.#leave();
     const request = this.#context.requests.submit(frame, { scope: "process" });
-    this.#joins.set(request, { reader, isRestored: false });
+    this.#readers.joins.set(request, reader);
+    this.#store();
   }
 
-  /** Closes a handle, and withdraws its join if that has not been sent. */
+  /** Closes a handle, and withdraws its joins that have not been sent. */
   closeHandle(reader: Reader): void {
     if (reader.state === "closed") return;
-    this.#remove(reader);
-    for (const [request, join] of this.#joins) {
-      if (join.reader !== reader) continue;
-      if (request.copies > 0 || request.isRejoin) continue;
-      this.#joins.delete(request);
-      const error = new ClosedError("the handle is closed");
-      this.#context.requests.fail(request, error);
+    this.#readers.close(reader);
+    for (const request of this.#readers.joinsOf(reader)) {
+      if (request.copies === 0) this.#withdraw(request);
     }
     this.#context.onHandleClosed();
   }
 
-  /**
-   * Leaves the group if the session is in it only for handles that are closed.
-   */
+  /** Leaves the group if the session is in it only for closed handles. */
   leaveIfUnread(): void {
-    if (!this.#isForHandles || this.hasHandles) return;
-    if (this.#isForMessages || this.#isJoinCalled || this.#isLeaving()) return;
+    if (this.#joinedFor !== "handles" || this.hasHandles) return;
+    if (this.#isNamed || this.#isJoining || this.#isLeaving) return;
     this.#leave();
   }
 
   // Messages
 
-  /**
-   * Offers a message to every reader. With `precedesLeave`, it has arrived
-   * before the ack of a leave that has been handled since.
-   */
-  deliver(frame: MessageFrame, bytes: number, precedesLeave: boolean): void {
-    // The server has added the session to the group.
-    if (!this.#isForHandles && !this.#messages) {
-      this.#openMessages();
+  awaitsAck(frame: MessageFrame): boolean {
+    return this.#readers.awaitsAck(frame);
+  }
+
+  /** Offers a message to every reader. */
+  deliver(arrival: Arrival): void {
+    const isForHandles =
+      this.#joinedFor === "handles" && !this.#readers.isJoiningMessages;
+    const state = this.#readers.messages?.state ?? "outside";
+    // The server has added the session, or the ack of a `join` has yet to come.
+    if (state === "outside" && !isForHandles) {
+      this.#openMessages().state = "reading";
       this.#store();
     }
-    if (frame.revision !== undefined && !this.#hasHistory) {
-      this.#hasHistory = true;
-      this.#store();
+    const { frame, position } = arrival;
+    const rewind =
+      position && rewindOf(this.#rewinds, frame.sequenceId, position.revision);
+    for (const reader of this.#readers.all) {
+      if (reader.read(arrival, rewind) !== "gap") continue;
+      this.#noteGap();
+      this.reportRejoin();
     }
-    const rewind = this.#rewindOf(frame);
-    // A handle would miss what followed the leave, and count no gap. Its cursor
-    // sees to the messages that history keeps, and a presence gets a new list.
-    const isStale = precedesLeave && frame.revision === undefined;
-    for (const reader of this.#readers) {
-      if (isStale && reader.kind === "handle") continue;
-      const outcome = reader.read(frame, bytes, rewind);
-      if (outcome === "gap") this.#reportGap(reader);
-    }
-    if (frame.revision === undefined || !this.#messages) return;
-    if (this.#messages.cursor.hasNoted(frame.sequenceId)) this.#store();
-    else this.#storePlace();
-  }
-
-  /** The rewind of the token's groups has arrived, up to `revision`. */
-  onTokenRewound(revision: number): void {
-    if (!this.#isInToken) return;
-    for (const { cursor } of this.tokenReaders) {
-      if (cursor.progress) cursor.advanceTo(revision);
-    }
-    this.#storePlace();
-  }
-
-  /**
-   * Moves the cursors up to the session's `latest` message. Messages arrive in
-   * the order of the log, so a later one shows that nothing before it is missing.
-   */
-  catchUp(latest: MessageNumbers): void {
-    if (this.#rejoined) return;
-    // Until a join has its ack, only the token is known to keep the session in.
-    if (this.#joins.size > 0 && !this.#isInToken) return;
-    if (this.#rewinds.some(({ after }) => after >= latest.sequenceId)) return;
-    for (const { state, cursor } of this.#readers) {
-      const isMember = state === "joined" || this.#isInToken;
-      if (isMember && cursor.progress) {
-        cursor.advanceTo(latest.revision - 1, latest.revision);
-      }
-    }
-    this.#storePlace();
-  }
-
-  /** Returns the rewind that a message is part of, or nothing if it is live. */
-  #rewindOf({ sequenceId, revision }: MessageFrame): Rewind | undefined {
-    if (revision === undefined) return undefined;
-    const latest = this.#rewinds
-      .filter(({ after }) => after < sequenceId)
-      .pop();
-    return latest && revision <= latest.revision ? latest : undefined;
-  }
-
-  #addRewind(rewind: Rewind): void {
-    const rewinds = [...this.#rewinds, rewind];
-    rewinds.sort((one, other) => one.revision - other.revision);
-    const storedId = this.#context.storedId();
-    while (rewinds[1] && rewinds[1].after <= storedId) rewinds.shift();
-    this.#rewinds = rewinds;
+    if (this.#readers.messages) this.#storePlace();
   }
 
   // The gateway's responses
 
-  /**
-   * `precedingId` is the sequence id of the last message that is known to precede
-   * the request's effect.
-   */
-  onJoinOutcome(
-    request: Request,
-    response: Response,
-    precedingId: number,
-  ): void {
-    const join = this.#joins.get(request);
-    this.#joins.delete(request);
-    if (!response.error) {
-      this.#metadata = optionsOf(request).metadata ?? this.#metadata;
-      if (join) this.#onAccepted(request, join, response, precedingId);
-    } else if (join && join.reader.state !== "closed") {
-      const error = failureOf(response.error, response.position);
-      if (request.isRejoin) this.#onRejoinRefused(request, join.reader, error);
-      else this.#onJoinRefused(request, join.reader, error);
-    }
+  onJoinOutcome(request: Request, response: Response): void {
+    const { error } = response;
+    if (!error) this.#metadata = optionsOf(request).metadata ?? this.#metadata;
+    if (!this.#readers.joins.has(request)) return this.#store();
+    const reader = this.#readers.joins.get(request);
+    this.#readers.joins.delete(request);
+
+    if (!reader) this.#onMessagesJoinOutcome(request, response);
+    else if (reader.state === "closed") this.#onLateOutcome(response, reader);
+    else if (request.isRejoin) this.#onRejoinOutcome(request, response, reader);
+    else this.#onHandleJoinOutcome(request, response, reader);
     this.#store();
     this.reportRejoin();
   }
 
-  /** True if a `Forbidden` would not end the reader of this join. */
-  needsNoRight(join: Request): boolean {
-    const isHandle = this.#joins.get(join)?.reader.isHandle ?? false;
-    return isHandle && this.#isGivenByToken(join);
+  /** True for a handle's join that adds nothing to being in a named group. */
+  needsNoRight(join: Request, reader = this.#readers.joins.get(join)): boolean {
+    const { rewind, metadata } = optionsOf(join);
+    const isPlain = rewind === undefined && metadata === undefined;
+    return this.#isNamed && isPlain && reader?.kind === "handle";
   }
 
   onLeaveOutcome(request: Request, { error }: Response): void {
-    const wasForHandles = request.scope !== undefined;
+    const isForHandles = request.scope !== undefined;
     if (!error) {
-      if (!wasForHandles) this.#resetMessages();
+      if (!isForHandles) this.#closeMessages();
+      // The group was named after the last handle had asked to leave it.
+      if (this.#isNamed) this.#rejoin(this.#openMessages());
       this.#metadata = undefined;
-      for (const reader of this.#readers) {
-        if (reader.isHandle) reader.onOutside();
+      for (const reader of this.#readers.all) {
+        if (this.#readers.isNew(reader)) reader.onEarlyInterruption();
       }
     }
-    const isIdle = !this.hasHandles && this.#joins.size === 0;
-    if (isIdle && (!error || wasForHandles)) this.#isForHandles = false;
+    if (!error || isForHandles) this.#releaseHandles();
     this.#store();
   }
 
-  #onAccepted(
-    request: Request,
-    { reader, isRestored }: Join,
-    response: Response,
-    precedingId: number,
-  ): void {
-    const { position, rewound, rewoundAfter, complete } = response;
-    this.#isForHandles ||= reader.isHandle;
-    this.#hasHistory = position !== undefined;
-
-    const after = rewoundAfter ?? precedingId;
-    const { rewind } = optionsOf(request);
-    const join = { rewind, response, after, isRestored };
-    if (request.isRejoin) {
-      if (!complete) this.#noteGap(reader);
-      reader.onRejoined(join);
-    } else {
-      reader.onJoined(join);
-    }
-
-    if (position !== undefined && rewound) {
-      this.#addRewind({ after, revision: revisionOf(position), reader });
-    }
+  /** The reader has been closed since it joined. A handle's leave is then due. */
+  #onLateOutcome(ack: Response, { isHandle }: Reader): void {
+    this.#noteRewind(ack);
+    if (ack.error || !isHandle) return;
+    if (this.#joinedFor === "nobody") this.#joinedFor = "handles";
   }
 
-  #onJoinRefused(request: Request, reader: Reader, error: JoinError): void {
-    if (!reader.isHandle) {
-      const wasMember = this.#isForMessages || reader.cursor.progress;
-      if (!wasMember) this.#resetMessages();
+  #onMessagesJoinOutcome(request: Request, response: Response): void {
+    if (response.error) {
       this.#isJoinCalled &&=
-        reader.state === "joined" || this.#isJoining(reader);
+        this.#joinedFor === "messages" || this.#readers.isJoiningMessages;
       return;
     }
-    if (error.code === "Forbidden" && this.#isGivenByToken(request)) {
-      reader.follow(this.#messages);
-      reader.onReady({});
-      return;
-    }
-    this.#end(reader, error);
+    // A handle has taken the group over from the previous client.
+    if (this.hasHandles) return this.#noteRewind(response);
+    const reader = this.#openMessages();
+    this.#joinedFor = "messages";
+    this.#checkForLostPlace();
+    this.#onAccepted(request, response, reader);
   }
 
-  /** The session needs no right to be in a group of its token. */
-  #isGivenByToken(join: Request): boolean {
-    const { rewind, metadata } = optionsOf(join);
-    return this.#isInToken && rewind === undefined && metadata === undefined;
-  }
-
-  #onRejoinRefused(request: Request, reader: Reader, error: JoinError): void {
-    if (!reader.isHandle && this.#isLeaving()) return;
-    this.#noteGap(reader);
-
-    if (error.code === "BadRequest" && optionsOf(request).rewind === "0") {
-      // The group has lost its history rule.
-      this.#submitRejoin(reader, undefined);
-    } else if (this.#isInToken && !reader.isHandle) {
-      // The token's rewind may repeat messages, which only this cursor knows.
-      reader.unjoin();
+  #onHandleJoinOutcome(join: Request, ack: Response, reader: Reader): void {
+    const { error, position } = ack;
+    if (!error) {
+      this.#onAccepted(join, ack, reader);
+      reader.reportJoin(ack);
+    } else if (error.name === "Forbidden" && this.needsNoRight(join, reader)) {
+      if (reader.state === "joining") reader.start();
+      if (reader.place) reader.reportJoin({});
+      else this.#submitRejoin(reader);
     } else {
-      if (this.#rejoined) this.#rejoined.error = error;
-      reader.reportGap();
-      this.#end(reader, error);
+      this.#end(reader, failureOf(error, position));
     }
+  }
+
+  #onRejoinOutcome(join: Request, ack: Response, reader: Reader): void {
+    const isAckLost = ack.duplicate || ack.error?.name === "AlreadyUsed";
+    // Another rejoin must not overtake the application's later requests.
+    if (isAckLost && this.#calls.length === 0) {
+      // A renewal may since have skipped the rewind, or have undone the join.
+      this.#noteRewind(ack);
+      return this.#submitRejoin(reader);
+    }
+    if (ack.error) return this.#onRejoinRefused(join, ack.error, reader);
+
+    if (reader.state === "continuing") {
+      if (!ack.complete) this.#noteGap(reader);
+      reader.continueAtJoin(ack);
+      this.#noteRewind(ack, reader);
+    } else {
+      this.#onAccepted(join, ack, reader);
+    }
+    // A handle without the right to join has waited for this ack.
+    if (!this.#readers.isNew(reader)) reader.listener.onJoined?.({});
+  }
+
+  #onRejoinRefused(join: Request, error: ErrorDetail, reader: Reader): void {
+    if (this.#isNamed && optionsOf(join).metadata) {
+      // Only the metadata needs a role.
+      this.#metadata = undefined;
+      return this.#submitRejoin(reader);
+    }
+    const failure = failureOf(error);
+    if (reader.isHandle || !this.#isLeaving) {
+      this.#noteGap(reader).error = failure;
+    }
+    reader.reportGap();
+    this.#end(reader, failure);
+  }
+
+  /** Takes the ack of any join but a continuation from the reader's place. */
+  #onAccepted(join: Request, ack: Response, reader: Reader): void {
+    const { rewind } = optionsOf(join);
+    this.#noteRewind(ack, reader, !join.isRejoin);
+    if (reader.state === "continuing") return;
+    if (reader.state !== "reading" || ack.position === undefined) {
+      reader.startAtJoin(ack, rewind);
+    } else if (!reader.place) {
+      this.#learnPlace(reader, ack, rewind);
+    }
+  }
+
+  /**
+   * Gives a place to a reader that was in the group before its join. It must not
+   * lose the earlier messages that the ack has overtaken.
+   */
+  #learnPlace(reader: Reader, ack: Response, rewind: string | undefined): void {
+    const { position, rewound, rewoundAfter } = ack;
+    const start = parsePosition(position!);
+    if (rewoundAfter !== undefined && !rewound) {
+      this.#context.afterMessage(rewoundAfter, () => {
+        if (reader.state !== "reading") return;
+        reader.place ??= start;
+        this.#storePlace();
+      });
+    } else if (rewound || !this.#isNamed || reader.isHandle) {
+      // Nothing before its join is owed to this reader.
+      reader.start({ ...start, rewind: rewind ?? position });
+    }
+  }
+
+  #noteRewind(ack: Response, reader?: Reader, mayRepeat = false): void {
+    const { position, rewound, rewoundAfter: after = 0 } = ack;
+    if (position === undefined || !rewound) return;
+    const { revision } = parsePosition(position);
+    const rewind = { after, revision, readerId: reader?.id, mayRepeat };
+    this.#rewinds = withRewind(this.#rewinds, rewind, this.#context.storedId());
   }
 
   // Renewals
 
-  /** A new token has put the session into the group. */
+  /** The session is in the group, and its token or handler names it. */
   onNamed(): void {
-    if (this.#has("presence")) return;
-    this.#isInToken = true;
-    this.#openMessages();
+    if (this.#isNamed || this.#readers.has("presence")) return;
+    this.#isNamed = true;
+    const reader = this.#openMessages();
+    if (reader.state === "outside") reader.start();
+    if (!reader.place && !this.#isLeaving) this.#submitRejoin(reader);
     this.#store();
   }
 
@@ -466,10 +394,13 @@ export class Membership {
    */
   onInterrupted(): void {
     if (!this.isContinued) return;
-    this.#rejoined ??= { group: this.name, complete: false };
-    this.#rejoined.complete = false;
-    for (const reader of this.#readers) {
-      if (reader.state !== "waiting" || this.awaitsAck) reader.interrupt();
+    this.#noteGap();
+    for (const reader of this.#readers.all) {
+      const hasJoined = this.#readers
+        .joinsOf(reader)
+        .some(({ copies }) => copies > 0);
+      if (hasJoined || !this.#readers.isNew(reader)) reader.noteGap();
+      else reader.onEarlyInterruption();
     }
     this.#store();
     this.reportRejoin();
@@ -480,193 +411,163 @@ export class Membership {
    * joins have yet to be answered. Returns true if the application had any.
    */
   onOutside(): boolean {
-    const lost = this.#readers.filter((reader) => {
-      if (!reader.isHandle) return this.#isForMessages && !this.#isLeaving();
-      return reader.state !== "waiting";
-    });
-    const ended = lost.filter((reader) => !this.#isJoining(reader));
-    const error = new RefusedError(
-      "Forbidden",
-      "the session is no longer in the group",
-    );
-    this.#isInToken = false;
-    for (const reader of ended) this.#end(reader, error);
-    for (const reader of this.#readers) reader.onOutside();
-    this.#isForHandles &&= this.hasHandles || this.#joins.size > 0;
-    if (this.#joins.size === 0) this.#metadata = undefined;
+    const message = "the session is no longer in the group";
+    let isLost = false;
+    for (const reader of this.#readers.all) {
+      if (this.#readers.isNew(reader)) {
+        reader.onEarlyInterruption();
+      } else if (this.#readers.joinsOf(reader).length > 0) {
+        if (reader.state === "reading") this.#noteGap(reader);
+      } else if (reader.state !== "outside") {
+        isLost ||= reader.isHandle || (this.#isForMessages && !this.#isLeaving);
+        this.#end(reader, new RefusedError("Forbidden", message));
+      }
+    }
+    this.#releaseHandles();
+    if (!this.#isJoining) this.#metadata = undefined;
     this.#store();
-    return ended.length > 0;
+    return isLost;
   }
 
   // From one session to the next
 
   /** The joins that are under way have failed, because they are another user's. */
   disown(error: Error): void {
-    const joins = [...this.#joins.values()];
-    this.#joins.clear();
+    const newReaders = this.#readers.all.filter((reader) =>
+      this.#readers.isNew(reader),
+    );
+    this.#readers.joins.clear();
     this.#metadata = undefined;
-    for (const { reader } of joins) {
-      const isNew = reader.state === "waiting" || reader.state === "following";
-      if (isNew) this.#end(reader, error);
-    }
+    this.#isJoinCalled &&= this.#joinedFor === "messages";
+    for (const reader of newReaders) this.#end(reader, error);
     this.#store();
   }
 
-  /**
-   * `epoch` is that of the session's log. With `hasDropped`, `messages()` has
-   * dropped some, so that its cursor is ahead of the application.
-   */
-  onSessionLost(epoch: string | undefined, hasDropped: boolean): void {
-    if (hasDropped) this.#messages?.cursor.reset();
-    for (const reader of this.#readers) reader.onSessionLost(epoch);
-    for (const request of this.#joins.keys()) {
-      if (request.isRejoin) this.#joins.delete(request);
+  /** `messages()` has missed something that no rejoin brings back. */
+  onMessagesMissed(): void {
+    if (this.#isForMessages) this.#noteGap();
+  }
+
+  onSessionLost(): void {
+    for (const reader of this.#readers.all) reader.skipThrough = 0;
+    for (const request of this.#readers.joins.keys()) {
+      if (request.isRejoin) this.#readers.joins.delete(request);
     }
     this.#rewinds = [];
     this.#store();
   }
 
-  onNewSession(session: NewSession): void {
-    const wasInToken = this.#isInToken;
-    this.#isInToken =
-      session.tokenGroups.has(this.name) && !this.#has("presence");
-    if (this.#isInToken) this.#openMessages();
-
-    for (const reader of this.#readers) {
-      // The token's rewind may reach back to before the reader's first message.
-      if (this.#isInToken) reader.cursor.dropOlder();
-      // A handle that asks for no rewind gets that of the token's group.
-      if (this.#isInToken && !reader.asksForRewind) reader.follow();
-      if (reader.state === "joined") {
-        this.#rejoin(reader);
-      } else if (reader.state === "following") {
-        // Only the token has let a handle follow, so now it needs a join.
-        if (reader.isHandle && !this.#isInToken) this.#rejoin(reader);
-        else this.#followOn(reader, session, wasInToken);
-      }
+  /** With `isNamed`, the session is in the group from `start` on. */
+  onNewSession(isNamed: boolean, start: Place | undefined): void {
+    const wasNamed = this.#isNamed;
+    this.#isNamed = isNamed && !this.#readers.has("presence");
+    this.#continueMessages(wasNamed, start);
+    for (const reader of this.#readers.handles) {
+      this.#continueHandle(reader, start);
     }
-    this.#isForHandles = this.hasHandles;
+    this.#releaseHandles();
     this.#store();
   }
 
-  /**
-   * Continues `messages()` from its stored place once more. The session has
-   * continued from a later one, and the messages in between have ended with the
-   * previous client.
-   */
-  rejoinMessages(): void {
-    const reader = this.#messages;
-    if (reader && this.#isForMessages) this.#rejoin(reader);
-    this.#store();
+  #continueMessages(wasNamed: boolean, start: Place | undefined): void {
+    const reader = this.#readers.messages;
+    const isJoined = this.#joinedFor === "messages";
+    const isWanted =
+      isJoined || this.#isNamed || this.#readers.isJoiningMessages;
+    if (reader && isWanted && (isJoined || wasNamed || reader.place)) {
+      this.#rejoin(reader);
+    } else if (this.#isNamed) {
+      const opened = this.#openMessages();
+      opened.start(start);
+      if (!start && this.#context.sessionStart()) this.#submitRejoin(opened);
+      this.#checkForLostPlace();
+    } else if (wasNamed) {
+      const rejoined = this.#noteGap();
+      this.#closeMessages();
+      // A handle may still get the session into the group.
+      if (this.hasHandles) return;
+      const message = "the new session's token does not name the group";
+      rejoined.error = new RefusedError("Forbidden", message);
+    } else if (reader?.place && this.#isPast(reader.place)) {
+      reader.state = "outside";
+    } else {
+      this.#closeMessages();
+    }
   }
 
-  /** The input of a transaction may or may not have had its effect. */
-  onInputUnknown(): void {
-    if (this.#isForMessages) {
-      this.#rejoined = { group: this.name, complete: false };
-    }
+  #continueHandle(reader: Reader, start: Place | undefined): void {
+    const isContinued = reader.hasRead && reader.place !== undefined;
+    if (isContinued || !this.#readers.isNew(reader))
+      return this.#rejoin(reader);
+    reader.onEarlyInterruption();
+    if (this.#isNamed && reader.state === "joining") reader.start(start);
+  }
+
+  /** False after a rollback of the log, which uses old revisions again. */
+  #isPast(place: Place): boolean {
+    const start = this.#context.sessionStart();
+    return start !== undefined && isBeyond(start, place);
   }
 
   #rejoin(reader: Reader): void {
     this.#rejoined ??= { group: this.name, complete: true };
-    // Each group of a token has a cursor if one of them has history.
-    const continuation =
-      this.#hasHistory === false ? undefined : reader.continuation();
-    if (!continuation?.isExact || !this.#hasHistory) this.#noteGap(reader);
-    // Without a rewind, the group's `rewind_on_join` could repeat messages.
-    const nothing = this.#hasHistory ? "0" : undefined;
-    this.#submitRejoin(reader, continuation?.rewind ?? nothing);
+    reader.state = reader.place ? "continuing" : "reading";
+    if (!reader.place) this.#noteGap(reader);
+    this.#submitRejoin(reader);
   }
 
-  #submitRejoin(reader: Reader, rewind: string | undefined): void {
+  /**
+   * A continuing reader joins from its place. Any other only learns its place
+   * from the ack. In a named group, only a continuation needs no role for that.
+   */
+  #submitRejoin(reader: Reader): void {
+    for (const earlier of this.#readers.joinsOf(reader)) {
+      if (earlier.isRejoin) this.#withdraw(earlier);
+    }
+    const start = this.#context.sessionStart();
+    let rewind;
+    if (reader.state === "continuing") {
+      rewind = continuationOf(reader.place!);
+    } else if (this.#isNamed && start) {
+      rewind = continuationOf({ ...start, rewind: "0" });
+    }
     const frame = joinFrame(this.name, { rewind, metadata: this.#metadata });
     const request = this.#context.requests.submit(frame, {
       isRejoin: true,
       isUrgent: true,
-      scope: reader.isHandle ? "process" : undefined,
+      scope: "process",
     });
-    this.#joins.set(request, { reader, isRestored: false });
+    this.#readers.joins.set(request, reader);
   }
 
-  /** Continues a reader that is in its group by the token or the server. */
-  #followOn(reader: Reader, session: NewSession, wasInToken: boolean): void {
-    const { cursor } = reader;
-    const { position } = session;
-    const isSameLog =
-      position !== undefined &&
-      cursor.epoch !== undefined &&
-      cursor.isContinuedAt(position);
-    // A handle that was opened since the last session has nothing to continue.
-    const isNew =
-      reader.isHandle && this.#isJoining(reader) && !cursor.progress;
-    if (wasInToken && this.#isInToken && !isNew) {
-      this.#rejoined ??= { group: this.name, complete: true };
-      const isFilled = isSameLog && session.filledGroups.has(this.name);
-      if (!isFilled || !cursor.progress?.isExact) this.#noteGap(reader);
-    } else if (wasInToken && !this.#isInToken) {
-      this.#noteUnnamed(reader);
-    }
-
-    if (this.#isInToken && position && cursor.isReplacedAt(position)) {
-      cursor.beginEpoch(epochOf(position));
-    } else if (!isSameLog) {
-      cursor.reset();
-      // Without a cursor, nothing tells which of the rewind's messages repeat.
-      if (wasInToken && session.hasRewind && position) {
-        reader.skipTo(revisionOf(position));
-      }
-    }
-    cursor.epoch = session.epoch;
-    const { progress } = cursor;
-    if (!this.#isInToken && !reader.isHandle && !progress) {
-      this.#resetMessages();
-    }
-    if (!this.#isInToken || position === undefined) return;
-    if (session.hasRewind && !wasInToken && !reader.isHandle) {
-      // That rewind is for other groups. In this one, it may bring what
-      // `messages()` has had, or what precedes that.
-      cursor.advanceTo(progress?.revision ?? revisionOf(position));
-      cursor.expectRepeats();
-    } else if (!progress) {
-      cursor.advanceTo(0);
-    }
+  #checkForLostPlace(): void {
+    if (!this.#context.takeLostPlace(this.name)) return;
+    this.#isCompleteSinceRestart = false;
+    this.#noteGap();
   }
 
-  /** `messages()` was in the group by a token, and the new one does not name it. */
-  #noteUnnamed(reader: Reader): void {
+  /** Notes a gap for the event `rejoined`, and for a reader. Returns the event. */
+  #noteGap(reader?: Reader): Rejoined {
     this.#rejoined ??= { group: this.name, complete: false };
-    this.#noteGap(reader);
-    // A handle or a join may still get the session into the group.
-    if (this.hasHandles || this.#isJoining(reader)) return;
-    const message = "the new session's token does not name the group";
-    this.#rejoined.error = new RefusedError("Forbidden", message);
-  }
-
-  #noteGap(reader: Reader): void {
-    if (this.#rejoined) this.#rejoined.complete = false;
-    reader.noteGap();
-  }
-
-  /** Reports a gap that has shown only in the messages of a rewind. */
-  #reportGap(reader: Reader): void {
-    this.#rejoined ??= { group: this.name, complete: false };
-    this.#noteGap(reader);
-    this.reportRejoin();
+    this.#rejoined.complete = false;
+    reader?.noteGap();
+    return this.#rejoined;
   }
 
   /** Reports the outcome for the group, once no reader waits for its own. */
   reportRejoin(): void {
     const rejoined = this.#rejoined;
     if (!rejoined) return;
-    if ([...this.#joins.keys()].some(({ isRejoin }) => isRejoin)) return;
+    if ([...this.#readers.joins.keys()].some(({ isRejoin }) => isRejoin))
+      return;
     this.#rejoined = undefined;
     this.#isCompleteSinceRestart &&= rejoined.complete;
     // The store is written only after this function, so a crash can repeat the
     // event but can't suppress it.
     this.#store();
-    for (const reader of this.#readers) reader.reportGap();
+    for (const reader of this.#readers.all) reader.reportGap();
     // A companion group concerns the application only if it is lost.
-    if (rejoined.error || !this.#has("presence")) {
+    if (rejoined.error || !this.#readers.has("presence")) {
       this.#context.onRejoined(rejoined);
     }
   }
@@ -674,47 +575,46 @@ export class Membership {
   // From one client to the next
 
   restore(record: StoredMembership, place: Place | undefined): void {
-    this.#isInToken = record.isInToken;
-    this.#isForHandles = record.isForHandles;
-    this.#hasHistory = record.hasHistory;
+    this.#joinedFor = record.joinedFor;
+    this.#isNamed = record.isNamed;
     this.#metadata = record.metadata;
     this.#rejoined = record.rejoined;
+    this.#rewinds = record.rewinds;
     this.#isCompleteSinceRestart = true;
-    if (record.messages) {
-      const reader = this.#openMessages();
-      reader.restore(record.messages);
-      if (place) reader.cursor.place = place;
-    }
-    this.#rewinds = record.rewinds.map(({ after, revision, isForMessages }) => {
-      const reader = isForMessages ? this.#messages : undefined;
-      return { after, revision, reader };
-    });
-  }
-
-  /** See `InboxOwner.onSkipped`. */
-  skipTo(place: Place, mayRepeat: boolean): void {
-    const cursor = this.#messages?.cursor;
-    if (!cursor) return;
-    cursor.place = place;
-    if (mayRepeat) cursor.expectRepeats();
-    this.#store();
+    if (!record.messages) return;
+    Object.assign(this.#openMessages(), record.messages, { place });
   }
 
   /** Takes over a join that the previous client has left without an outcome. */
   restoreJoin(request: Request): void {
-    this.#joins.set(request, {
-      reader: this.#openMessages(),
-      isRestored: true,
-    });
+    this.#readers.joins.set(request, undefined);
+  }
+
+  /** See `InboxOwner.onSkipped`. */
+  skipTo(place: Place): void {
+    this.#openMessages().place = place;
+    this.#store();
   }
 
   /**
-   * Forgets the membership of the previous client. Joins that are under way
-   * stay.
+   * The client resumes the previous one's session. `messages()` continues from
+   * its stored place if its rejoin has ended with that client, or with
+   * `hasOrphans`, if messages of an earlier session have.
    */
+  onRestored(hasOrphans: boolean): void {
+    const reader = this.#readers.messages;
+    if (!reader) return;
+    const isInterrupted = hasOrphans || this.#rejoined !== undefined;
+    const isWanted = this.#isForMessages || reader.state === "continuing";
+    if (!isInterrupted || !isWanted) return;
+    this.#rejoin(reader);
+    this.#store();
+  }
+
+  /** Forgets the previous client's membership. Joins that are under way stay. */
   clear(): void {
-    this.#resetMessages();
-    this.#isForHandles = this.hasHandles;
+    this.#closeMessages();
+    this.#releaseHandles();
     this.#metadata = undefined;
     this.#rejoined = undefined;
     this.#store();
@@ -722,80 +622,66 @@ export class Membership {
 
   /** Ends all handles, because the client has stopped. */
   endHandles(failure?: Error): void {
-    for (const reader of this.#readers) {
-      if (!reader.isHandle) continue;
-      this.#remove(reader);
+    for (const reader of this.#readers.handles) {
+      this.#readers.close(reader);
       reader.listener.onEnd?.(failure);
     }
-    this.#joins.clear();
+    this.#readers.joins.clear();
   }
 
   /** Stores the membership, or forgets it if nobody has a use for it. */
   #store(): void {
     this.#storePlace();
     const key = MEMBERSHIP_KEY_PREFIX + this.name;
-    const isUsed =
-      this.#isForHandles || this.#readers.length > 0 || this.#joins.size > 0;
-    if (!isUsed && !this.#rejoined) {
+    if (!this.isAskedFor && this.#readers.all.length === 0 && !this.#rejoined) {
       this.#context.onUnused(this.name);
       this.#context.journal.set(key, undefined);
       return;
     }
-    const messages = this.#messages;
+    const reader = this.#readers.messages;
     const record: StoredMembership = {
-      messages: messages?.toStored(),
-      isInToken: this.#isInToken,
-      isForHandles: this.#isForHandles,
-      hasHistory: this.#hasHistory,
+      joinedFor: this.#joinedFor,
+      isNamed: this.#isNamed,
+      messages: reader && {
+        state: reader.state,
+        skipThrough: reader.skipThrough,
+      },
       metadata: this.#metadata,
       rejoined: this.#rejoined && { ...this.#rejoined, error: undefined },
-      rewinds: this.#rewinds.map(({ after, revision, reader }) => ({
-        after,
-        revision,
-        isForMessages: reader === messages,
-      })),
+      rewinds: this.#rewinds,
     };
     this.#context.journal.set(key, record);
   }
 
   #storePlace(): void {
-    this.#context.storePlace(this.name, this.#messages?.cursor.place);
+    this.#context.storePlace(this.name, this.#readers.messages?.place);
   }
 
   // Readers and their requests
 
-  #has(kind: ReaderKind): boolean {
-    return this.#readers.some((reader) => reader.kind === kind);
+  #openMessages(): Reader {
+    return this.#readers.openMessages(this.#context.messages);
   }
 
-  /** Returns the reader of `messages()`, which it adds if there is none. */
-  #openMessages(): Reader {
-    const existing = this.#messages;
-    if (existing) return existing;
-    const reader = new Reader("messages", this.#context.messages);
-    this.#readers = [reader, ...this.#readers];
-    return reader;
+  /** Gives up a join, whether or not it has been sent. */
+  #withdraw(join: Request): void {
+    this.#readers.joins.delete(join);
+    this.#context.requests.fail(join, new ClosedError("the join is withdrawn"));
   }
 
   /** Stops reading for `messages()`, without leaving the group. */
   #closeMessages(): void {
-    const reader = this.#messages;
-    if (reader) this.#remove(reader);
-    this.#isInToken = false;
-    this.#isJoinCalled = false;
-    this.#store();
+    const reader = this.#readers.messages;
+    if (reader) this.#readers.close(reader);
+    if (this.#joinedFor === "messages") this.#joinedFor = "nobody";
+    this.#isNamed = false;
+    this.#isJoinCalled &&= this.#readers.isJoiningMessages;
   }
 
-  /**
-   * Takes `messages()` out of the group. If it is about to join, its reader
-   * stays, and starts anew.
-   */
-  #resetMessages(): void {
-    const reader = this.#messages;
-    if (!reader || !this.#isJoining(reader)) return this.#closeMessages();
-    reader.reset();
-    this.#isInToken = false;
-    this.#store();
+  /** The session is not in the group for closed handles any more. */
+  #releaseHandles(): void {
+    if (this.#joinedFor !== "handles" || this.hasHandles) return;
+    if (!this.#isJoining) this.#joinedFor = "nobody";
   }
 
   /** Ends a reader that can't be in the group. */
@@ -805,48 +691,9 @@ export class Membership {
     reader.listener.onEnd?.(error);
   }
 
-  #remove(reader: Reader): void {
-    reader.close();
-    this.#readers = this.#readers.filter((other) => other !== reader);
-  }
-
-  #isJoining(reader: Reader): boolean {
-    return [...this.#joins.values()].some((join) => join.reader === reader);
-  }
-
-  #isLeaving(): boolean {
-    const leaves = this.#context.requests.filter(
-      (frame) => frame.type === "leaveGroup" && frame.group === this.name,
-    );
-    return leaves.length > 0;
-  }
-
   /** Leaves on behalf of handles. */
   #leave(): void {
     const frame: Upstream = { type: "leaveGroup", group: this.name };
     this.#context.requests.submit(frame, { scope: "process" });
   }
-}
-
-/** Copies the metadata, which the application may change later. */
-export function joinFrame(
-  group: string,
-  { rewind, metadata }: JoinOptions,
-): Upstream & { rewind?: string } {
-  const isCount = typeof rewind === "number";
-  check(
-    !isCount || (Number.isSafeInteger(rewind) && rewind >= 0),
-    "rewind must be a number of messages, a time or a position",
-  );
-  return {
-    type: "joinGroup",
-    group,
-    rewind: isCount ? String(rewind) : rewind,
-    metadata: metadata && { ...metadata },
-  };
-}
-
-/** Returns what a join has asked for. */
-function optionsOf({ frame }: Request): JoinOptions & { rewind?: string } {
-  return frame.type === "joinGroup" ? frame : {};
 }

@@ -29,8 +29,8 @@ export function formatWatermark(watermark: Watermark): string {
 }
 
 /**
- * Throws a `TypeError` if `text` is no watermark. If that were ignored, as the
- * watermark of another store is, messages would be processed twice.
+ * Throws a `TypeError` if `text` is no watermark. If that were ignored, messages
+ * would be processed twice.
  */
 export function parseWatermark(text: string): Watermark {
   try {

@@ -15,6 +15,9 @@ const LIFE_MS_MIN = 1_000;
  */
 const DUE = { least: 2 / 3, spread: 1 / 6 };
 
+/** The claims that give rights. */
+const RIGHTS = ["role", "webpubsub.group"];
+
 /** A parsed result of `getUrl`. */
 export interface ClientUrl {
   readonly url: string;
@@ -23,8 +26,6 @@ export interface ClientUrl {
   readonly token?: string;
   /** The token's user. */
   readonly userId?: string;
-  /** The token's groups. */
-  readonly groups: string[];
   /**
    * True if the token had expired when it was read, by this machine's clock.
    */
@@ -67,13 +68,12 @@ export function parseClientUrl(text: string): ClientUrl {
   const token = parameterOf(url, "access_token") || undefined;
   const claims = claimsOf(token ?? "");
   const [userId] = textsOf(claims.sub);
-  const groups = textsOf(claims["webpubsub.group"]);
   const path = /^\w+:\/\/[^/?]+([^?]*)/.exec(url)![1]!;
   const hub =
     /\/hubs\/([^/]+)\/?$/.exec(path)?.[1] ?? parameterOf(url, "hub") ?? path;
   // Only their rights tell the anonymous visitors of a page apart.
-  const rights =
-    userId === undefined && isPage() ? [textsOf(claims.role), groups] : [];
+  const isVisitor = userId === undefined && isPage();
+  const rights = isVisitor ? RIGHTS.map((name) => textsOf(claims[name])) : [];
   const isExpired = Number(claims.exp) * 1000 < Date.now();
   const lifeMs = lifeOf(claims);
   return {
@@ -81,7 +81,6 @@ export function parseClientUrl(text: string): ClientUrl {
     endpoint,
     token,
     userId,
-    groups,
     isExpired,
     lifeMs,
     dueMs: lifeMs * (DUE.least + DUE.spread * Math.random()),

@@ -18,11 +18,8 @@ export interface RenewalOwner {
   swap(): void;
   /** The id that the next request will get. */
   nextRequestId(): number;
-  /**
-   * The session has the token of `url`. `named` are the groups that this token
-   * names and the previous one did not.
-   */
-  onRenewed(url: ClientUrl, frame: RenewedFrame, named: string[]): void;
+  /** The session has the token of `url`. */
+  onRenewed(url: ClientUrl, frame: RenewedFrame): void;
   /** The gateway keeps refusing the tokens that `getUrl` returns. */
   onRefused(reason: string): void;
   onError(error: Error): void;
@@ -126,11 +123,8 @@ export class Renewal {
   onRenewed(frame: RenewedFrame): void {
     const url = this.#named;
     if (!url) return;
-    const { groups = [] } = frame;
-    const before = this.#accepted?.groups ?? [];
-    const named = url.groups.filter((group) => !before.includes(group));
-    this.#accept(url, groups);
-    this.#owner.onRenewed(url, frame, named);
+    this.#accept(url, frame.groups ?? []);
+    this.#owner.onRenewed(url, frame);
   }
 
   /** The session's socket, or an attempt to open one, has ended. */

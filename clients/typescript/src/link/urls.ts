@@ -33,8 +33,6 @@ export interface UrlsOwner {
    * received.
    */
   sequenceIds(): { storedId: number; receivedId: number };
-  /** See `Groups.rewindOfToken`. */
-  rewindOfToken(groups: string[]): string | undefined;
   /** `getUrl` has returned something that is no client URL. */
   onInvalid(error: unknown): void;
   /** `getUrl` names another hub or user than the session has. */
@@ -63,8 +61,8 @@ export class Urls {
   #isFresh = false;
   /** When a resume next asks for the address, by `performance.now`. */
   #addressAt: number | undefined;
-  /** The current attempt's URL, and the rewind that it has added to that. */
-  #opening: { url?: ClientUrl; rewind?: string } = {};
+  /** The URL of the current attempt to open a session. */
+  #opening: ClientUrl | undefined;
 
   constructor(
     settings: Settings,
@@ -138,14 +136,9 @@ export class Urls {
     return { url, codec, isResume: current !== undefined };
   }
 
-  /**
-   * The current attempt has opened a session. Returns its URL, and the rewind
-   * that was added to it.
-   */
-  onOpened(): { url: ClientUrl; rewind: string | undefined } {
-    const { url, rewind } = this.#opening;
-    this.#opening = {};
-    return { url: url!, rewind };
+  /** The current attempt has opened a session. Returns its URL. */
+  onOpened(): ClientUrl {
+    return this.#opening!;
   }
 
   /**
@@ -164,13 +157,11 @@ export class Urls {
 
   async #openingUrl(failures: number): Promise<string> {
     const attempt = this.#attempts;
-    this.#opening = {};
-    const opening = this.#opening;
     const prefetched = this.#isPrefetched ? this.#latest : undefined;
     const clientUrl = prefetched ?? (await this.#fetch());
-    const { url, groups, isExpired } = clientUrl;
+    const { url, isExpired } = clientUrl;
     if (attempt !== this.#attempts) throw new Error(URL_IS_LATE);
-    opening.url = clientUrl;
+    this.#opening = clientUrl;
     // A browser hides the gateway's refusal. The token is tried all the same,
     // because the clock may be wrong.
     if (isExpired && failures > 0 && isPage()) {
@@ -178,12 +169,7 @@ export class Urls {
       this.#owner.onError(error);
     }
     this.#session.claim(clientUrl);
-    opening.rewind = this.#owner.rewindOfToken(groups);
-    const asking = withParameters(url, {
-      oncewire_client: this.#session.clientId,
-    });
-    if (!opening.rewind) return asking;
-    return withParameters(asking, { oncewire_rewind: opening.rewind });
+    return withParameters(url, { oncewire_client: this.#session.clientId });
   }
 
   async #resumeUrl(

@@ -90,7 +90,7 @@ export interface SubmitOptions {
 /** The part of a request that is stored. */
 interface StoredRequest extends Pick<
   SubmitOptions,
-  "state" | "input" | "isUrgent" | "isRejoin" | "latestOf" | "ttlSeconds"
+  "state" | "input" | "isUrgent" | "latestOf" | "ttlSeconds"
 > {
   frame: Upstream;
   /** See `Expiry.endsAt`. */
@@ -730,14 +730,12 @@ export class Requests {
 
   #store(request: Request): void {
     if (request.scope) return;
-    const { frame, state, input, isUrgent, isRejoin, latestOf, ttlSeconds } =
-      request;
+    const { frame, state, input, isUrgent, latestOf, ttlSeconds } = request;
     this.#journal.set(KEY_PREFIX + request.id, {
       frame,
       state,
       input,
       isUrgent,
-      isRejoin,
       latestOf,
       ttlSeconds,
       endsAt: request.expiry?.endsAt,
@@ -748,8 +746,11 @@ export class Requests {
   }
 
   #place(request: Request): void {
-    if (request.isRejoin) this.#outstanding.unshift(request);
-    else this.#outstanding.push(request);
+    let index = this.#outstanding.length;
+    if (request.isRejoin) {
+      index = this.#outstanding.filter(({ isRejoin }) => isRejoin).length;
+    }
+    this.#outstanding.splice(index, 0, request);
     this.#charge(request, 1);
   }
 

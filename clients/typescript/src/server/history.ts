@@ -5,6 +5,8 @@ import type { Metadata, StreamPosition } from "../wire/frames.js";
 export type StoredMessage<Json = any> = {
   /** The message's number in its hub. */
   revision: number;
+  /** Tells the messages of a revision apart. Absent if it is 0. */
+  part?: number;
   /** When it was published, in RFC 3339. */
   time: string;
   fromUserId?: string;

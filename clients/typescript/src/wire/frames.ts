@@ -124,6 +124,8 @@ export interface MessageFrame extends Content {
   group?: string;
   fromUserId?: string | null;
   revision?: number;
+  /** Tells the messages of a revision apart. Absent if it is 0. */
+  part?: number;
   stream?: StreamPosition;
   delivery?: {
     id: string;
@@ -140,10 +142,8 @@ export interface ConnectedFrame extends Response {
   connectionId: string;
   userId?: string | null;
   reconnectionToken: string;
-  /**
-   * The groups that `complete` speaks for, if the URL has asked for a rewind.
-   */
-  historyGroups?: string[];
+  /** The groups that the token or the `connect` handler names. */
+  groups?: string[];
   /** The gateway's `message_bytes_max`, in a session's first `connected`. */
   messageBytesMax?: number;
 }
@@ -172,6 +172,8 @@ export interface RenewedFrame {
   event: "renewed";
   /** All groups that the session is in. */
   groups?: string[];
+  /** The groups that the token or the `connect` handler names. */
+  named?: string[];
   /** The number of groups that renewals have taken from the session. */
   removals?: number;
   /**

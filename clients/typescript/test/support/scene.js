@@ -47,7 +47,6 @@ groups = "kept.**"
 messages_max = 20
 [[hubs."chat".history]]
 groups = "lobby.**"
-rewind_on_join = "20"
 [[hubs."chat".presence]]
 groups = "room.**"
 `;

@@ -1,0 +1,73 @@
+/** The options and results of a join, and its frame. */
+import type { Request } from "../requests/requests.js";
+import type { Metadata, Upstream } from "../wire/frames.js";
+import { check } from "../wire/validation.js";
+
+export interface JoinOptions {
+  /** Asks for earlier messages: a count (`20`), a time (`"15m"`) or a position. */
+  rewind?: number | string;
+  /**
+   * The member's state for watchers, up to 1 KiB. A session has one for each
+   * group, and keeps it if a join has none.
+   */
+  metadata?: Metadata;
+}
+
+/** The properties are set for a group with history. */
+export interface JoinResult {
+  /** The join's place in the hub's log. */
+  position?: string;
+  /** The number of earlier messages that come first. */
+  rewound?: number;
+  /**
+   * The sequence id after which the rewind starts. From there on, the group's
+   * messages have no gap or repeat.
+   */
+  rewoundAfter?: number;
+  /** False if some of the messages that `rewind` asked for are gone. */
+  complete?: boolean;
+}
+
+export interface Rejoined {
+  group: string;
+  /**
+   * True if history has filled the gap between the two sessions. False means
+   * that messages may be missing. If a gap shows only in the rewound messages,
+   * a second event with false follows.
+   */
+  complete: boolean;
+  /**
+   * Set if the gateway refused the join, or the new session's token does not
+   * name a group that the old one did. The client is no longer in the group.
+   */
+  error?: Error;
+}
+
+/** Copies the metadata, which the application may change later. */
+export function joinFrame(
+  group: string,
+  { rewind, metadata }: JoinOptions,
+): Upstream & { rewind?: string } {
+  const isCount = typeof rewind === "number";
+  check(
+    !isCount || (Number.isSafeInteger(rewind) && rewind >= 0),
+    "rewind must be a number of messages, a time or a position",
+  );
+  return {
+    type: "joinGroup",
+    group,
+    rewind: isCount ? String(rewind) : rewind,
+    metadata: metadata && { ...metadata },
+  };
+}
+
+/** Returns what a join has asked for. */
+export function optionsOf({
+  frame,
+}: Request): JoinOptions & { rewind?: string } {
+  return frame.type === "joinGroup" ? frame : {};
+}
+
+export function groupOf({ frame }: Request): string | undefined {
+  return "group" in frame ? frame.group : undefined;
+}

@@ -1,0 +1,75 @@
+/** The readers of one group, and their joins that have no answer yet. */
+import type { Request } from "../requests/requests.js";
+import type { MessageFrame } from "../wire/frames.js";
+import { type Listener, Reader, type ReaderKind } from "./reader.js";
+
+export class Readers {
+  /** Each join's reader. Those of `join()` get theirs with their ack. */
+  readonly joins = new Map<Request, Reader | undefined>();
+  /**
+   * `messages()` comes first. The array is replaced, never changed, because a
+   * listener may open or close a handle.
+   */
+  #all: readonly Reader[] = [];
+
+  get all(): readonly Reader[] {
+    return this.#all;
+  }
+
+  get messages(): Reader | undefined {
+    return this.#all.find(({ isHandle }) => !isHandle);
+  }
+
+  get handles(): Reader[] {
+    return this.#all.filter(({ isHandle }) => isHandle);
+  }
+
+  /** True while a `join()` has no ack. */
+  get isJoiningMessages(): boolean {
+    return this.joinsOf(undefined).length > 0;
+  }
+
+  has(kind: ReaderKind): boolean {
+    return this.#all.some((reader) => reader.kind === kind);
+  }
+
+  joinsOf(reader: Reader | undefined): Request[] {
+    const joins = [...this.joins.keys()];
+    return joins.filter((join) => this.joins.get(join) === reader);
+  }
+
+  /** True for a handle whose first join has no ack. */
+  isNew(reader: Reader): boolean {
+    return this.joinsOf(reader).some(({ isRejoin }) => !isRejoin);
+  }
+
+  /** Whether a message must wait for the ack of a join. */
+  awaitsAck({ revision }: MessageFrame): boolean {
+    for (const [{ copies, isRejoin }, reader] of this.joins) {
+      // The ack tells whose rewind a kept message is part of.
+      if (revision !== undefined && copies > 0) return true;
+      // It also tells whether there is a rewind, which would replace the others.
+      const isDue = reader?.awaitsRewind && (copies > 0 || isRejoin);
+      if (revision === undefined && isDue) return true;
+    }
+    return false;
+  }
+
+  addHandle(reader: Reader): void {
+    this.#all = [...this.#all, reader];
+  }
+
+  /** Returns the reader of `messages()`, which it adds if there is none. */
+  openMessages(listener: Listener): Reader {
+    const existing = this.messages;
+    if (existing) return existing;
+    const reader = new Reader("messages", listener);
+    this.#all = [reader, ...this.#all];
+    return reader;
+  }
+
+  close(reader: Reader): void {
+    reader.state = "closed";
+    this.#all = this.#all.filter((other) => other !== reader);
+  }
+}
