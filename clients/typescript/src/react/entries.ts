@@ -156,55 +156,29 @@ export class Entries {
     }
   }
 
-  /**
-   * Returns the position before which to read the next older page: that of the
-   * list's second revision, if it has one. The page then includes the oldest
-   * revision, because the list may begin inside a transaction.
-   */
+  /** Returns the position before which to read the next older page. */
   before(): string | undefined {
-    const [oldest] = this.#entries.values();
-    for (const { revision, position } of this.#entries.values()) {
-      if (revision !== oldest?.revision) return position;
-    }
-    return undefined;
+    return this.list().find(({ position }) => position)?.position;
   }
 
   /**
-   * Puts the messages of a listing in front, except for those that the list
-   * has. Returns the number of new entries.
+   * Puts the messages of a listing in front, except for the beginnings of the
+   * list's streams. Returns the number of new entries.
    */
   prepend(messages: GroupMessage[]): number {
     const page = new Entries();
     for (const message of messages) page.add(message);
     const known = this.list();
-    const edge = known[0]?.revision ?? Infinity;
     const knownStreams = new Set(known.map(({ stream }) => stream?.id));
-    const isAtEdge = ({ revision, stream }: Entry) =>
-      revision === edge && !stream;
-    // The messages of a transaction share a revision, and the list may have
-    // only the last of them.
-    let missingAtEdge =
-      page.list().filter(isAtEdge).length - known.filter(isAtEdge).length;
 
     const older: Entry[] = [];
     for (const entry of page.list()) {
-      const { revision = 0, stream } = entry;
-      if (!stream) {
-        if (revision < edge || (revision === edge && missingAtEdge > 0)) {
-          older.push(entry);
-        }
-        if (revision === edge) missingAtEdge--;
-        continue;
+      const { stream } = entry;
+      if (stream && !isFinal(stream)) {
+        // It is the known stream with this id, or one of its failed attempts.
+        if (knownStreams.has(stream.id)) continue;
+        this.#setUnfinished(stream.id, entry.key, true);
       }
-      // A stream with a known id is the known stream or one of its failed
-      // attempts, unless it ended before the list begins.
-      if (
-        knownStreams.has(stream.id) &&
-        !(isFinal(stream) && revision < edge)
-      ) {
-        continue;
-      }
-      if (!isFinal(stream)) this.#setUnfinished(stream.id, entry.key, true);
       older.push(entry);
     }
     const all = [...older, ...known].slice(-ENTRIES_MAX);

@@ -14,6 +14,7 @@ import { toPayload } from "../wire/payload.js";
 export interface HistoryPage {
   value: (Content & {
     revision: number;
+    part?: number;
     fromUserId?: string;
     metadata?: Metadata;
     stream?: StreamPosition;
@@ -71,7 +72,7 @@ export async function readPage(
   const [epoch] = page.end.split(".");
   const messages: GroupMessage[] = [];
   for (const message of page.value) {
-    const { revision, fromUserId, metadata = {}, stream } = message;
+    const { revision, part = 0, fromUserId, metadata = {}, stream } = message;
     messages.push({
       group,
       data: toPayload(message),
@@ -79,7 +80,7 @@ export async function readPage(
       fromUserId,
       stream,
       revision,
-      position: `${epoch}.${revision}`,
+      position: `${epoch}.${revision}.${part}`,
     });
   }
   return { messages, before: page.before ?? undefined };
