@@ -115,7 +115,7 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
     };
     for stream in STREAMS {
         let mut config = call("INFO", stream, "")["config"].take();
-        config["metadata"]["format"] = "4".into();
+        config["metadata"]["format"] = "5".into();
         call("UPDATE", stream, &config.to_string());
     }
     let snapshot = || {
@@ -127,7 +127,7 @@ async fn streams_of_an_older_layout_are_refused_and_stay_untouched() {
         }
         streams
     };
-    let text = "format version 4 is unknown; this build reads version 5";
+    let text = "format version 5 is unknown; this build reads version 6";
     let before = snapshot();
     let tool = NatsStore::connect_as_tool(settings(&nats)).await;
     assert!(fails_with(tool, text));
