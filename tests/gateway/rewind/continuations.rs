@@ -95,7 +95,7 @@ async fn a_hundred_groups_that_missed_more_than_the_outbox_holds_get_gaps_and_ke
         let start = publish_numbers(deployment, "elsewhere", 0..1)
             .await
             .remove(0);
-        let mut token = Token::bare();
+        let mut token = Token::user("late");
         for group in &groups {
             publish_numbers(deployment, group, 0..3).await;
             token = token.group(group);

@@ -106,15 +106,10 @@ async fn urls_and_rest(deployment: &mut Deployment) {
     expect_rewound(deployment, "lobby", "0", 0..0, true).await;
 
     let mut added = deployment.open(&Token::user("added")).await;
-    assert_eq!(
-        deployment
-            .rest("PUT", "users/added/groups/lobby?rewind=2", |request| {
-                request
-            })
-            .await
-            .status,
-        200
-    );
+    let id = added.connected["connectionId"].as_str().unwrap();
+    let path = format!("groups/lobby/connections/{id}?rewind=2");
+    let response = deployment.rest("PUT", &path, |request| request).await;
+    assert_eq!(response.status, 200);
     assert_eq!(numbers(&mut added).await, [2, 5]);
 
     // The groups of a token each get their own rewind, merged in the order of publishing.
