@@ -488,7 +488,7 @@ async function features(t, deployment, application, protocol) {
   );
 
   await t.test(
-    "invalid requests are refused before they can end the session",
+    "invalid requests are refused, and the session goes on",
     async (t) => {
       const client = await open(t);
       const nested = (depth) =>
@@ -537,6 +537,12 @@ async function features(t, deployment, application, protocol) {
       await assert.rejects(client.invoke("no spaces", text), {
         code: "BadRequest",
       });
+      for (const call of [
+        () => client.invoke("quote", { json: nested(64) }),
+        () => client.invoke("quote", { protobuf: Uint8Array.of(8, 7) }),
+        () => client.invoke("quote", text, { metadata: { "a b": "" } }),
+      ])
+        await assert.rejects(call, { code: "BadRequest" }, String(call));
       await assert.rejects(client.invoke("quote", text, { id: "" }), {
         code: "BadRequest",
       });

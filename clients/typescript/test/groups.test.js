@@ -442,7 +442,7 @@ test("group handles", async (t) => {
         code: "Forbidden",
       });
       assert.throws(() => handle.streams(), /one iteration/);
-      assert.throws(() => client.group(""), { code: "BadRequest" });
+      assert.throws(() => client.group(7), { code: "BadRequest" });
       assert.throws(
         () => clientOf(t, gateway, { acknowledge: "processed" }).group("g"),
         TypeError,
