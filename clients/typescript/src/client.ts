@@ -41,11 +41,8 @@ import { Urls } from "./link/urls.js";
 import type * as Api from "./options.js";
 import { MESSAGE_OPTIONS, publishRequest } from "./publish.js";
 import { Reporter } from "./reporter.js";
-import {
-  Requests,
-  STATE_KEY,
-  type SubmitOptions,
-} from "./requests/requests.js";
+import type { SubmitOptions } from "./requests/request.js";
+import { Requests, STATE_KEY } from "./requests/requests.js";
 import { Tombstones } from "./requests/tombstones.js";
 import { Router } from "./router.js";
 import { type Settings, settingsOf } from "./settings.js";

@@ -1,7 +1,7 @@
 /** Turns a call of `publish` into a request. */
 import { checkOptions } from "./base/arguments.js";
 import type { PublishOptions } from "./options.js";
-import type { SubmitOptions } from "./requests/requests.js";
+import type { SubmitOptions } from "./requests/request.js";
 import { toPublish } from "./translator.js";
 import type { Upstream } from "./wire/frames.js";
 import type { Payload } from "./wire/payload.js";

@@ -4,7 +4,7 @@ import { ignore } from "./base/async.js";
 import { OutcomeUnknownError } from "./base/errors.js";
 import type { Inbox, Message } from "./groups/inbox.js";
 import type { PublishResult, Transaction } from "./options.js";
-import type { SubmitOptions } from "./requests/requests.js";
+import type { SubmitOptions } from "./requests/request.js";
 import { publishResult, toPublish } from "./translator.js";
 import type { Response, Upstream } from "./wire/frames.js";
 import type { AbandonOptions, Job, Lease } from "./workers/lease.js";

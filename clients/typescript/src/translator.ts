@@ -4,7 +4,7 @@
  */
 import type { Envelope } from "./groups/inbox.js";
 import type * as Api from "./options.js";
-import { streamIdOf } from "./requests/requests.js";
+import { streamIdOf } from "./requests/request.js";
 import type {
   Content,
   Metadata,

@@ -5,7 +5,8 @@
  */
 import { ignore } from "../base/async.js";
 import { ClosedError } from "../base/errors.js";
-import type { Request, Requests } from "../requests/requests.js";
+import type { Request } from "../requests/request.js";
+import type { Requests } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type {
   ConnectedFrame,

@@ -1,5 +1,5 @@
 /** The options and results of a join, and its frame. */
-import type { Request } from "../requests/requests.js";
+import type { Request } from "../requests/request.js";
 import type { Metadata, Upstream } from "../wire/frames.js";
 import { check } from "../wire/validation.js";
 

@@ -3,7 +3,8 @@
  * try. A publish fails at once, since later ones may have passed it.
  */
 import type { Renewal } from "../link/renewal.js";
-import type { Request, Requests } from "../requests/requests.js";
+import type { Request } from "../requests/request.js";
+import type { Requests } from "../requests/requests.js";
 import type { Response } from "../wire/frames.js";
 import type { Groups } from "./groups.js";
 import { groupOf } from "./join.js";

@@ -7,11 +7,8 @@
  * *rejoin* of its own, whatever had put it into the group.
  */
 import { ClosedError, RefusedError } from "../base/errors.js";
-import {
-  failureOf,
-  type Request,
-  type Requests,
-} from "../requests/requests.js";
+import type { Request } from "../requests/request.js";
+import { failureOf, type Requests } from "../requests/requests.js";
 import type { Journal } from "../stores/journal.js";
 import type {
   ErrorDetail,

@@ -1,5 +1,5 @@
 /** The readers of one group, and their joins that have no answer yet. */
-import type { Request } from "../requests/requests.js";
+import type { Request } from "../requests/request.js";
 import type { MessageFrame } from "../wire/frames.js";
 import { type Listener, Reader, type ReaderKind } from "./reader.js";
 

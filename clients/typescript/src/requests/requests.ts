@@ -4,7 +4,7 @@
  * the gateway executes it once.
  */
 import { backoff, type Deferred, deferred, ignore } from "../base/async.js";
-import { type Moment, now } from "../base/clock.js";
+import { now } from "../base/clock.js";
 import {
   OutcomeUnknownError,
   RefusedError,
@@ -16,6 +16,17 @@ import { copyJson } from "../wire/payload.js";
 import { validate } from "../wire/validation.js";
 import { Expiry } from "./expiry.js";
 import { latestByGroup, LatestGate, publishesTo } from "./latest.js";
+import {
+  isExpired,
+  isInFlight,
+  isJoinOrLeave,
+  isOrderedPublish,
+  isPlainPublish,
+  type Request,
+  startedStreamOf,
+  streamIdOf,
+  type SubmitOptions,
+} from "./request.js";
 
 /**
  * The largest `maxOutstanding`. The gateway stops reading from a session that
@@ -45,48 +56,6 @@ const KEY_PREFIX = "request/";
 const NEXT_ID_KEY = "nextId";
 export const STATE_KEY = "state";
 
-/** The message that a transaction acknowledges. */
-export interface Input {
-  readonly group?: string;
-  /** See `Message.watermark`. */
-  readonly watermark: string;
-}
-
-export interface SubmitOptions {
-  /**
-   * The application's state, to be stored with the request. For a transaction
-   * with an input, it is stored with its success.
-   */
-  state?: unknown;
-  input?: Input;
-  /**
-   * Exempt from the limits. A worker must be able to settle while its publishes
-   * are held back by the queue that it drains.
-   */
-  isUrgent?: boolean;
-  /**
-   * Goes before all other requests, because it restores a group of a lost
-   * session.
-   */
-  isRejoin?: boolean;
-  /**
-   * How long the request is worth sending, if not for as long as the session.
-   * Such a request is not stored.
-   */
-  scope?: "socket" | "process";
-  /** The group, if this is a publish with `latest`. */
-  latestOf?: string;
-  /** The frame's time to live, if the time until it is sent counts. */
-  ttlSeconds?: number;
-  /**
-   * Called when the request gets its place. Changes to the journal are stored
-   * in the same write as the request.
-   */
-  onAdmit?(): void;
-  /** Called with the successful response, before the next frame is handled. */
-  onSuccess?(): void;
-}
-
 /** The part of a request that is stored. */
 interface StoredRequest extends Pick<
   SubmitOptions,
@@ -99,33 +68,6 @@ interface StoredRequest extends Pick<
   isCounting?: boolean;
   hasState?: boolean;
   isOvertaken?: boolean;
-}
-
-export interface Request extends SubmitOptions {
-  frame: Upstream;
-  expiry?: Expiry;
-  /**
-   * Set until a request with an expiry is sent in this session. The gateway
-   * takes a resend with another time to live for another request. So the time
-   * that is left is `fixed` in the stored frame, before that is sent.
-   */
-  countdown?: "running" | "fixed";
-  id: number;
-  /** An ack id from the counter, until the request is first sent. */
-  unsentAckId?: number;
-  bytes: number;
-  result: Deferred<Response>;
-  phase: "waiting" | "storing" | "ready" | "sent" | "refused" | "held";
-  /** The copies that were written to a socket and may have taken effect. */
-  copies: number;
-  /** When the first of them was written, unless an earlier client did that. */
-  sentAt?: Moment;
-  /** True if it was made with a `state`, which the store may have already. */
-  hasState?: boolean;
-  /** True for a plain publish once a later one has taken effect. */
-  isOvertaken?: boolean;
-  /** The ticks since it was sent on this socket. */
-  age: number;
 }
 
 export interface RequestsOwner {
@@ -837,40 +779,4 @@ export function failureOf(
 
 function tooLarge(bytes: number, max: number): string {
   return `the request has ${bytes} bytes, and the gateway's message_bytes_max allows ${max}`;
-}
-
-export function isJoinOrLeave({ frame }: Request): boolean {
-  return frame.type === "joinGroup" || frame.type === "leaveGroup";
-}
-
-function isInFlight({ phase }: Request): boolean {
-  return phase === "sent";
-}
-
-/** Whether a request waits behind a refused publish. */
-function isOrderedPublish({ frame, isUrgent }: Request): boolean {
-  if (isUrgent) return false;
-  return frame.type === "sendToGroup" || frame.type === "transaction";
-}
-
-function isPlainPublish(request: Request): boolean {
-  return (
-    isOrderedPublish(request) &&
-    request.latestOf === undefined &&
-    startedStreamOf(request.frame) === undefined
-  );
-}
-
-function isExpired({ countdown, expiry }: Request): boolean {
-  return countdown !== undefined && expiry?.secondsLeft === 0;
-}
-
-/** Returns the id of the stream that a frame starts, continues or ends. */
-export function streamIdOf(frame: Upstream): string | undefined {
-  return "streamId" in frame ? frame.streamId : startedStreamOf(frame);
-}
-
-/** Returns the id of the stream that a frame starts. */
-export function startedStreamOf(frame: Upstream): string | undefined {
-  return frame.type === "sendToGroup" ? frame.stream?.streamId : undefined;
 }

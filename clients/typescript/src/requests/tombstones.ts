@@ -8,12 +8,8 @@ import type { SocketEnd } from "../link/connection.js";
 import type { Session } from "../link/session.js";
 import type { ErrorDetail, Tombstone } from "../wire/frames.js";
 import { CLOSE_UNREADABLE } from "../wire/socket.js";
-import {
-  isJoinOrLeave,
-  type Request,
-  type Requests,
-  startedStreamOf,
-} from "./requests.js";
+import { isJoinOrLeave, type Request, startedStreamOf } from "./request.js";
+import type { Requests } from "./requests.js";
 
 /** After `Stale`, a worker leaves the job to its next attempt. */
 const NOT_EXECUTED = {

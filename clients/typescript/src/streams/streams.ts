@@ -7,12 +7,11 @@ import { type Deferred, deferred, ignore, optional } from "../base/async.js";
 import { ClosedError, RefusedError } from "../base/errors.js";
 import { reasonOf } from "../base/host.js";
 import {
-  failureOf,
   type Request,
-  type Requests,
   startedStreamOf,
   streamIdOf,
-} from "../requests/requests.js";
+} from "../requests/request.js";
+import { failureOf, type Requests } from "../requests/requests.js";
 import type { Journal, Stored } from "../stores/journal.js";
 import type {
   Content,

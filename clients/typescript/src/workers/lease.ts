@@ -9,7 +9,8 @@ import {
 } from "../base/errors.js";
 import { abortWith, fromUtf8, toUtf8 } from "../base/host.js";
 import type { Envelope } from "../groups/inbox.js";
-import type { Request, Requests } from "../requests/requests.js";
+import type { Request } from "../requests/request.js";
+import type { Requests } from "../requests/requests.js";
 import type { MessageFrame, Response, Settlement } from "../wire/frames.js";
 import { LeaseTiming } from "./lease_timing.js";
 

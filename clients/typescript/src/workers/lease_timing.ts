@@ -1,6 +1,6 @@
 /** What a worker knows about the time of a lease, and when it renews that. */
 import { type Moment, msSince } from "../base/clock.js";
-import type { Request } from "../requests/requests.js";
+import type { Request } from "../requests/request.js";
 import { LATE_SHARE } from "./credit.js";
 
 /**
