@@ -46,6 +46,22 @@ export interface SubmitOptions {
   onSuccess?(): void;
 }
 
+/**
+ * ```text
+ * waiting --> storing --> ready --> sent --> (an outcome)
+ *                ^          ^        | |
+ *                |          '-refused' |
+ *                '--------held---------'
+ * ```
+ *
+ * - `waiting`: for a place among the outstanding requests.
+ * - `refused`: for now, as with `TooManyRequests`. A timer makes it ready.
+ * - `held`: a forbidden join, while the client looks for new rights.
+ *
+ * When a socket ends, the sent and the refused requests are ready again.
+ */
+type Phase = "waiting" | "storing" | "ready" | "sent" | "refused" | "held";
+
 export interface Request extends SubmitOptions {
   frame: Upstream;
   expiry?: Expiry;
@@ -60,7 +76,7 @@ export interface Request extends SubmitOptions {
   unsentAckId?: number;
   bytes: number;
   result: Deferred<Response>;
-  phase: "waiting" | "storing" | "ready" | "sent" | "refused" | "held";
+  phase: Phase;
   /** The copies that were written to a socket and may have taken effect. */
   copies: number;
   /** When the first of them was written, unless an earlier client did that. */
@@ -107,4 +123,15 @@ export function streamIdOf(frame: Upstream): string | undefined {
 /** Returns the id of the stream that a frame starts. */
 export function startedStreamOf(frame: Upstream): string | undefined {
   return frame.type === "sendToGroup" ? frame.stream?.streamId : undefined;
+}
+
+/** Returns the groups to which a request publishes. */
+export function groupsOf({ frame }: Request): string[] {
+  if (frame.type === "sendToGroup") return [frame.group];
+  if (frame.type !== "transaction") return [];
+  return frame.messages.map(({ group }) => group);
+}
+
+export function publishesTo(request: Request, group: string): boolean {
+  return groupsOf(request).includes(group);
 }

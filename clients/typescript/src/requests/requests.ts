@@ -15,13 +15,13 @@ import type { Response, Upstream } from "../wire/frames.js";
 import { copyJson } from "../wire/payload.js";
 import { validate } from "../wire/validation.js";
 import { Expiry } from "./expiry.js";
-import { latestByGroup, LatestGate, publishesTo } from "./latest.js";
+import { SendingOrder } from "./order.js";
 import {
   isExpired,
   isInFlight,
   isJoinOrLeave,
-  isOrderedPublish,
   isPlainPublish,
+  publishesTo,
   type Request,
   startedStreamOf,
   streamIdOf,
@@ -181,7 +181,7 @@ export class Requests {
       }
     }
     // The application may have published while the store was being read.
-    for (const values of this.#latest().values()) {
+    for (const values of this.#latest()) {
       this.#drop(values.slice(1, -1));
     }
     const nextId = stored.get<number>(NEXT_ID_KEY);
@@ -403,7 +403,7 @@ export class Requests {
    * `latest`. Streams end with their session.
    */
   onSessionLost(): Request[] {
-    for (const values of this.#latest().values()) {
+    for (const values of this.#latest()) {
       this.#drop(values.slice(0, -1));
     }
     const isRepeatable = (request: Request) =>
@@ -416,25 +416,7 @@ export class Requests {
       streamIdOf(request.frame) !== undefined;
     const failed = this.failAll(isOver, new SessionLostError());
     for (const request of [...this.#outstanding, ...this.#waiting]) {
-      request.copies = 0;
-      // The next session has seen no frame that this one would have to match.
-      if (request.expiry && !request.countdown) {
-        this.#startCountdown(request);
-        this.#store(request);
-      }
-      if (
-        request.frame.type !== "transaction" ||
-        request.frame.sequenceId === undefined
-      ) {
-        continue;
-      }
-      // The new session numbers its messages anew.
-      delete request.frame.sequenceId;
-      if (request.phase === "waiting") continue;
-      request.frame.ackId = this.#nextAckId++;
-      this.#nextId++;
-      this.#journal.set(NEXT_ID_KEY, this.#nextId);
-      this.#store(request);
+      this.#carryOver(request);
     }
     return failed.filter((request) => isUnknown(request) && !request.scope);
   }
@@ -461,7 +443,7 @@ export class Requests {
 
   /** Fails all requests and forgets the state, which are another user's. */
   disown(error: Error): void {
-    for (const values of this.#latest().values()) this.#drop(values);
+    for (const values of this.#latest()) this.#drop(values);
     this.failAll(() => true, error);
     this.#journal.set(STATE_KEY, undefined);
   }
@@ -505,8 +487,37 @@ export class Requests {
     this.failAll(() => true, error);
   }
 
-  #latest(): Map<string, Request[]> {
-    return latestByGroup([...this.#outstanding, ...this.#waiting]);
+  /** Makes a request of the lost session ready for the next. */
+  #carryOver(request: Request): void {
+    request.copies = 0;
+    // The next session has seen no frame that this one would have to match.
+    if (request.expiry && !request.countdown) {
+      this.#startCountdown(request);
+      this.#store(request);
+    }
+    const { frame } = request;
+    if (frame.type !== "transaction" || frame.sequenceId === undefined) return;
+    // The next session numbers its messages anew.
+    delete frame.sequenceId;
+    if (request.phase === "waiting") return;
+    frame.ackId = this.#nextAckId++;
+    this.#nextId++;
+    this.#journal.set(NEXT_ID_KEY, this.#nextId);
+    this.#store(request);
+  }
+
+  /**
+   * Returns each group's publishes with `latest`. The first is in flight, and
+   * the second waits for its outcome.
+   */
+  #latest(): Iterable<Request[]> {
+    const groups = new Map<string, Request[]>();
+    for (const request of [...this.#outstanding, ...this.#waiting]) {
+      const group = request.latestOf;
+      if (group === undefined) continue;
+      groups.set(group, [...(groups.get(group) ?? []), request]);
+    }
+    return groups.values();
   }
 
   /** Returns the value that waits behind the group's one in flight. */
@@ -720,29 +731,14 @@ export class Requests {
     this.#used.bytes += sign * bytes;
   }
 
-  /**
-   * The gateway keeps a refused publish's place only for a few seconds, so
-   * later ones must not rely on that. A stream's parts and end wait for the ack
-   * of its start, because their responses could not be told from those of an
-   * earlier stream with that id.
-   */
   #sendReady(): void {
     this.#expireOverdue();
     if (this.#isAttached) this.#refuseOversized();
-    let isBehindRefusal = false;
+    const order = new SendingOrder();
+    // Fixing a time to live takes a write, which later requests must not pass.
     let isBehindWrite = false;
-    const starting = new Set<string | undefined>();
-    const gate = new LatestGate();
     for (const request of [...this.#outstanding]) {
-      if ("streamId" in request.frame && starting.has(request.frame.streamId)) {
-        continue;
-      }
-      starting.add(startedStreamOf(request.frame));
-      const isOrdered = isOrderedPublish(request);
-      isBehindRefusal ||= isOrdered && request.phase === "refused";
-      // A refusal may last until an urgent request has drained a backlog.
-      const isHeld = isBehindRefusal ? isOrdered : gate.holds(request);
-      if (isHeld || !this.#isAttached) {
+      if (!this.#isAttached || order.holds(request)) {
         this.#resumeCountdown(request);
         continue;
       }

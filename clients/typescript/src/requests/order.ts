@@ -1,0 +1,50 @@
+/** The rules by which a request waits for earlier ones in the queue. */
+import {
+  groupsOf,
+  isOrderedPublish,
+  type Request,
+  startedStreamOf,
+} from "./request.js";
+
+/** One pass through the queue. */
+export class SendingOrder {
+  /** The streams whose start has no ack. */
+  readonly #starting = new Set<string | undefined>();
+  /** The groups that have a value of `latest` without an outcome. */
+  readonly #busy = new Set<string>();
+  #isBehindRefusal = false;
+  /** True once a plain request has to wait for such a value. */
+  #isBehindValue = false;
+
+  /** Returns true if a request has to wait. Call it for each, oldest first. */
+  holds(request: Request): boolean {
+    const { frame } = request;
+    // The responses to a stream's parts and end could not be told from those of
+    // an earlier stream with that id.
+    if ("streamId" in frame && this.#starting.has(frame.streamId)) return true;
+    this.#starting.add(startedStreamOf(frame));
+
+    // The gateway keeps a refused publish's place only for a while. All else
+    // goes on, because the refusal may last until a worker has made room.
+    const isOrdered = isOrderedPublish(request);
+    if (isOrdered && request.phase === "refused") this.#isBehindRefusal = true;
+    if (this.#isBehindRefusal) return isOrdered;
+
+    return this.#waitsForValue(request);
+  }
+
+  /**
+   * A publish waits for the outcome of its group's earlier values, also of one
+   * in flight: a new session would send that again, and so put it last.
+   */
+  #waitsForValue(request: Request): boolean {
+    const groups = groupsOf(request);
+    if (request.isUrgent && groups.length === 0) return false;
+    if (this.#isBehindValue) return true;
+    const isBusy = groups.some((group) => this.#busy.has(group));
+    // Plain requests keep their order, so all wait behind one that does.
+    if (request.latestOf === undefined) this.#isBehindValue = isBusy;
+    else this.#busy.add(request.latestOf);
+    return isBusy;
+  }
+}
