@@ -326,16 +326,19 @@ test("a gateway that answers pings but no publish is left, unless it waits for a
   await until("the redial", hasLeft);
 });
 
-test("a resume that gets no renewed is given up, and a later one has more time", async (t) => {
+test("a resume that gets no renewed is given up, without a ping", async (t) => {
   const { client, peer } = await setUp(t, { responseTimeoutMs: 100 });
   const { greetResume } = peer;
+  const frames = [];
   peer.greetResume = () => {
-    const { socket } = peer;
-    setTimeout(() => socket === peer.socket && greetResume(), 300);
+    peer.greetResume = greetResume;
+    peer.socket.on("message", (text) => frames.push(String(text)));
   };
   peer.socket.terminate();
   await until("the resume", () => client.events.connected.length > 1);
-  assert.match(client.events.disconnected[1].reason, /did not accept/);
+  const reasons = client.events.disconnected.map(({ reason }) => reason);
+  assert.match(reasons.join(), /did not accept/);
+  assert.deepEqual(frames, []);
 });
 
 test("backlog is reported at half an outbox, and a lost session's messages are dropped only at a whole one", async (t) => {
