@@ -6,7 +6,8 @@ use oncewire_protocol::log::Fingerprint;
 use oncewire_protocol::wire::{
     Downstream, Encoding, FrameKind, GroupName, Message, Payload, PayloadKind, Sender, SequenceId,
     ServerMessage, StreamAction, TransactionMessage, Upstream, UserId, decode_downstream,
-    decode_upstream, encode_downstream, encode_message, encode_upstream, raw as raw_frames,
+    decode_invalid, decode_upstream, encode_downstream, encode_message, encode_upstream,
+    raw as raw_frames,
 };
 
 use crate::frames::{Frame, frames};
@@ -71,8 +72,14 @@ pub fn raw(data: &[u8]) {
 fn upstream(encoding: Encoding, data: &[u8]) {
     let frame = Bytes::copy_from_slice(data);
     assert!(decode_upstream(encoding, other_kind(encoding), &frame).is_err());
-    let Ok(request) = decode_upstream(encoding, kind(encoding), &frame) else {
-        return;
+    let request = match decode_upstream(encoding, kind(encoding), &frame) {
+        Ok(request) => request,
+        Err(error) => {
+            // Each `BadRequest` must name a property.
+            let invalid = decode_invalid(encoding, kind(encoding), &frame, &error);
+            assert!(invalid.is_none() || error.property().is_some(), "{error}");
+            return;
+        }
     };
     let original = normalize_request(request.clone());
     for encoding in ENVELOPE_ENCODINGS {

@@ -33,7 +33,9 @@
 //!   can resume it on a new socket with a reconnection token, within the session's retention period.
 //! * A session has its roles from an access token. A renewal is a resume that replaces this token. A session is
 //!   suspended while it needs one: its token is revoked, or has expired and the session may not outlive it.
-//! * A tombstone is what remains of an ended session whose client has asked for one: the newest ack ids that it executed.
+//! * A session is extended if its URL had `oncewire_client`. Its client retries each refused publish in order, and keeps its
+//!   ack ids. Such a session has no retry guard, outlives an invalid request, and is told its groups on each socket.
+//! * A tombstone is what remains of an extended session that has ended: the newest ack ids that it executed.
 //! * A sequence id numbers a message within the session that receives it. The client confirms receipt with
 //!   a sequence ack. Until then the message stays in the session's outbox.
 //! * A subscription is a durable queue of the messages of some groups. Its messages are divided into extents.
@@ -92,6 +94,9 @@
 //! So a publish takes effect even if its session has ended since the append began, for example by the application's close.
 //! Only what it would change in that session is lost.
 //!
+//! An extended session's invalid request is queued and refused like any other, if its ack id can be read. Every other frame
+//! that can't be decoded ends its session.
+//!
 //! A record's condition may depend only on hub-wide state or on the record's own session, and its effect on
 //! other sessions only on hub-wide state, so that all gateways reach the same result. Hub-wide state never
 //! depends on a session or on local configuration. An ignored record leaves no request id, message id or ack
@@ -119,7 +124,8 @@
 //! The newest valid attachment of a socket takes over immediately. Further input from an older socket changes
 //! nothing. A record that was already appended for the older socket still takes effect, and its ack goes to
 //! the new socket. Across gateways, the newest attachment is the last `Attached` record in the log, and a
-//! socket's requests wait for that socket's own `Attached` record.
+//! socket's requests wait for that socket's own `Attached` record. An extended session's socket gets nothing before that
+//! record, so the groups that it is told are never older than its resume.
 //!
 //! ## R7: A session has at most one batch in flight
 //!
@@ -128,7 +134,7 @@
 //! Later publishes are refused until the failed publishes have been retried or have timed out. A duplicate
 //! request waits for the outcome of the original. The set of pending requests outlives the socket.
 //!
-//! With `oncewire_order=strict`, a refused publish stays refused once a later one has overtaken it, until the client has been
+//! In an extended session, a refused publish stays refused once a later one has overtaken it, until the client has been
 //! told on its current socket. The later publish's record lists the refused ack ids, so this holds on every gateway.
 //!
 //! An executed ack id is not executed again while the session's ack window has it. A repeat gets `Duplicate` only if the

@@ -559,6 +559,7 @@ fn downstream() -> impl Strategy<Value = Downstream> {
                 reconnection_token: token.map(ReconnectionToken),
                 position: None,
                 message_bytes_max: None,
+                groups: None,
             }
         }),
         any::<String>().prop_map(|message| Downstream::Disconnected { message }),

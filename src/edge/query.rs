@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::str::FromStr;
 
 use oncewire_protocol::hub::ResumeOptions;
-use oncewire_protocol::log::{ClientKey, Rewind, RewindError};
+use oncewire_protocol::log::{Rewind, RewindError};
 use oncewire_protocol::wire::GroupName;
 use oncewire_protocol::wire::raw::RawTarget;
 use xxhash_rust::xxh3::xxh3_64;
@@ -16,6 +16,8 @@ use crate::query::{Parameter, parameters};
 const PARAMETERS_MAX: usize = 256;
 /// The minimum length of `oncewire_client`. Whoever guesses that id can hide messages from the client's continuations.
 const CLIENT_ID_BYTES_MIN: usize = 16;
+/// The start of the names of the parameters that Oncewire adds.
+const EXTENSION_PREFIX: &str = "oncewire_";
 
 /// Returns the hash by which a session recognises its access token. It need not resist an attacker: a resume with the
 /// same token gains nothing over one without any.
@@ -50,23 +52,18 @@ pub(super) struct Query<'a> {
     /// `parse` stores even an empty or non-UTF-8 value, because the effect depends on the request: a new
     /// session is refused for such a value, while a resume ignores the parameter.
     rewind: Option<Cow<'a, str>>,
-    /// The `oncewire_limits` of a new session: `on` or `off`.
-    limits: Option<Cow<'a, str>>,
     /// The `oncewire_sequence` of a resume: a sequence ack.
     sequence: Option<Cow<'a, str>>,
     /// The `oncewire_received` of a resume: the highest sequence id that the client has received.
     received: Option<Cow<'a, str>>,
     /// The `oncewire_removals` of a resume: the `removals` of the last `renewed` that the client has received.
     removals: Option<Cow<'a, str>>,
-    /// The `oncewire_guard` of a resume: `on` or `off`. With `off`, the client says that it retries requests
-    /// only under their original ack ids, and so needs no retry guard.
-    guard: Option<Cow<'a, str>>,
-    /// The `oncewire_order` parameter, whose only valid value is `strict`. See `is_order_strict`.
-    order: Option<Cow<'a, str>>,
-    /// The `oncewire_tombstone` of a new session, `on` or `off`, or of a resume, `forget`.
-    tombstone: Option<Cow<'a, str>>,
+    /// True for `oncewire_tombstone=forget` in a resume.
+    pub forgets_tombstone: bool,
     /// The `oncewire_client` of a new session: a random id that the client keeps across its sessions.
     client: Option<Cow<'a, str>>,
+    /// The names of the ignored parameters that begin with `oncewire_`. They are probably mistakes.
+    pub unknown: Vec<Cow<'a, str>>,
 }
 
 impl<'a> Query<'a> {
@@ -88,11 +85,17 @@ impl<'a> Query<'a> {
             } = parameter;
             if name.eq_ignore_ascii_case("oncewire_rewind") {
                 parsed.rewind = Some(value);
+            } else if name.eq_ignore_ascii_case("oncewire_tombstone")
+                && value.eq_ignore_ascii_case("forget")
+            {
+                parsed.forgets_tombstone = true;
             } else if let Some(field) = parsed.field_mut(&name) {
                 if !is_utf8 {
                     return Err(UpgradeError::BadQuery);
                 }
                 *field = if value.is_empty() { None } else { Some(value) };
+            } else if is_extension(&name) {
+                parsed.unknown.push(name);
             }
         }
         Ok(parsed)
@@ -107,14 +110,10 @@ impl<'a> Query<'a> {
             ("webpubsub_mode", &mut self.mode),
             ("group", &mut self.group),
             ("noEcho", &mut self.no_echo),
-            ("oncewire_limits", &mut self.limits),
             ("oncewire_token", &mut self.oncewire_token),
             ("oncewire_sequence", &mut self.sequence),
             ("oncewire_received", &mut self.received),
             ("oncewire_removals", &mut self.removals),
-            ("oncewire_guard", &mut self.guard),
-            ("oncewire_order", &mut self.order),
-            ("oncewire_tombstone", &mut self.tombstone),
             ("oncewire_client", &mut self.client),
         ];
         let (_, field) = fields
@@ -128,53 +127,23 @@ impl<'a> Query<'a> {
         self.rewind.as_deref().map(Rewind::parse).transpose()
     }
 
-    /// Returns true for `oncewire_limits=on`, which asks for the size of the largest message in `connected`.
-    pub(super) fn wants_limits(&self) -> Result<bool, UpgradeError> {
-        Ok(switch(self.limits.as_deref(), "oncewire_limits")? == Some(true))
-    }
-
-    /// Returns true for `oncewire_order=strict`, which keeps a client's publishes in order under
-    /// backpressure. If one of them is refused because a subscription's backlog is full, the client's later
-    /// publishes are refused too, so that they can't overtake its retry of the refused one.
-    pub(super) fn is_order_strict(&self) -> Result<bool, UpgradeError> {
-        match self.order.as_deref() {
-            Some(text) if !text.eq_ignore_ascii_case("strict") => {
-                Err(UpgradeError::BadParameter("oncewire_order"))
-            }
-            order => Ok(order.is_some()),
-        }
-    }
-
-    /// Returns true for `oncewire_tombstone=on`.
-    pub(super) fn wants_tombstone(&self) -> Result<bool, UpgradeError> {
-        Ok(switch(self.tombstone.as_deref(), "oncewire_tombstone")? == Some(true))
-    }
-
-    /// Returns true for `oncewire_tombstone=forget`.
-    pub(super) fn forgets_tombstone(&self) -> bool {
-        let value = self.tombstone.as_deref();
-        value.is_some_and(|text| text.eq_ignore_ascii_case("forget"))
-    }
-
-    /// Returns the key of the id in `oncewire_client`, if there is one.
-    pub(super) fn client(&self) -> Result<Option<ClientKey>, UpgradeError> {
+    /// Returns the id in `oncewire_client`, if there is one.
+    pub(super) fn client_id(&self) -> Result<Option<String>, UpgradeError> {
         match self.client.as_deref() {
             Some(id) if id.len() < CLIENT_ID_BYTES_MIN => {
                 Err(UpgradeError::BadParameter("oncewire_client"))
             }
-            id => Ok(id.map(ClientKey::of)),
+            id => Ok(id.map(str::to_owned)),
         }
     }
 
     /// Parses the optional parameters of a resume: `oncewire_sequence`, `oncewire_received`,
-    /// `oncewire_guard`, `oncewire_token` and `oncewire_removals`.
+    /// `oncewire_token` and `oncewire_removals`.
     pub(super) fn resume_options(&self) -> Result<ResumeOptions, UpgradeError> {
-        let is_guard_off = switch(self.guard.as_deref(), "oncewire_guard")? == Some(false);
         Ok(ResumeOptions {
             acknowledges_slowly: false,
             acknowledged: number(self.sequence.as_deref(), "oncewire_sequence")?,
             received: number(self.received.as_deref(), "oncewire_received")?,
-            is_guard_off,
             token_id: self.oncewire_token.as_deref().map(token_id),
             seen_removals: number(self.removals.as_deref(), "oncewire_removals")?,
         })
@@ -203,14 +172,10 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Parses the value of the parameter `name`, which is `on` or `off`.
-fn switch(value: Option<&str>, name: &'static str) -> Result<Option<bool>, UpgradeError> {
-    match value {
-        None => Ok(None),
-        Some(text) if text.eq_ignore_ascii_case("on") => Ok(Some(true)),
-        Some(text) if text.eq_ignore_ascii_case("off") => Ok(Some(false)),
-        Some(_) => Err(UpgradeError::BadParameter(name)),
-    }
+/// Returns true if a parameter's name has the prefix of Oncewire's extensions.
+fn is_extension(name: &str) -> bool {
+    let prefix = name.get(..EXTENSION_PREFIX.len());
+    prefix.is_some_and(|prefix| prefix.eq_ignore_ascii_case(EXTENSION_PREFIX))
 }
 
 /// Parses the value of the parameter `name` as a number.
@@ -231,8 +196,8 @@ mod tests {
     #[test]
     fn a_client_id_must_be_too_long_to_guess() {
         let id = "x".repeat(CLIENT_ID_BYTES_MIN);
-        let client = |id: &str| parsed(&format!("oncewire_client={id}")).client();
-        assert_eq!(client(&id), Ok(Some(ClientKey::of(&id))));
+        let client = |id: &str| parsed(&format!("oncewire_client={id}")).client_id();
+        assert_eq!(client(&id), Ok(Some(id.clone())));
         assert_eq!(
             client(&id[1..]),
             Err(UpgradeError::BadParameter("oncewire_client"))

@@ -25,6 +25,8 @@ use crate::telemetry::{
 const AT_CAPACITY_RETRY_SECONDS: u64 = 5;
 /// The maximum number of characters of a client-supplied hub name to log.
 const HUB_CHARS_MAX: usize = 128;
+/// The same for the name of an unknown parameter.
+const PARAMETER_CHARS_MAX: usize = 64;
 
 /// The reason for responding with an error status instead of upgrading.
 ///
@@ -46,8 +48,8 @@ pub(super) enum UpgradeError {
     TooManyParameters(usize),
     #[error("the query parameter {0} is not valid")]
     BadParameter(&'static str),
-    #[error("oncewire_tombstone needs a reliable subprotocol")]
-    UnreliableTombstone,
+    #[error("oncewire_client needs a reliable subprotocol")]
+    UnreliableExtension,
     #[error("the hub name is missing")]
     NoHub,
     #[error("the hub name is not valid")]
@@ -96,7 +98,7 @@ impl UpgradeError {
             | Self::BadQuery
             | Self::TooManyParameters(_)
             | Self::BadParameter(_)
-            | Self::UnreliableTombstone
+            | Self::UnreliableExtension
             | Self::BadMode => StatusCode::BAD_REQUEST,
             Self::NoHub | Self::BadHub | Self::BadGroup | Self::TooManyGroups => {
                 StatusCode::BAD_REQUEST
@@ -199,7 +201,7 @@ impl RequestInfo {
 /// - a missing or invalid access token;
 /// - an unsupported protocol.
 ///
-/// Also reports delayed resumes, dropped `disconnected` events, and `connect` handlers that choose a
+/// Also reports delayed resumes, dropped `disconnected` events, unknown parameters, and `connect` handlers that choose a
 /// subprotocol that the client did not offer.
 pub struct RefusalReporter {
     counters: Arc<Counters>,
@@ -214,6 +216,7 @@ pub struct RefusalReporter {
     dropped_disconnect_throttle: LogThrottle,
     /// Throttles warnings about `connect` handlers that choose a subprotocol that the client did not offer.
     subprotocol_throttle: KeyedLogThrottle<HubName>,
+    unknown_parameter_throttle: KeyedLogThrottle<String>,
 }
 
 impl RefusalReporter {
@@ -234,6 +237,9 @@ impl RefusalReporter {
             ),
             subprotocol_throttle: KeyedLogThrottle::new(
                 "a connect handler chose a subprotocol not on offer",
+            ),
+            unknown_parameter_throttle: KeyedLogThrottle::new(
+                "ignoring an unknown query parameter",
             ),
         }
     }
@@ -283,6 +289,19 @@ impl RefusalReporter {
     pub(super) fn report_unoffered_subprotocol(&self, hub: &HubName) {
         if self.subprotocol_throttle.should_log(hub, Instant::now()) {
             tracing::warn!(%hub, "the connect handler chose a subprotocol that the client did not offer");
+        }
+    }
+
+    /// Warns that a client's URL has a parameter with this name, which has no effect. Its value may be a secret.
+    pub(super) fn report_unknown_parameter(&self, name: &str, request_info: &RequestInfo) {
+        let start = name.chars().take(PARAMETER_CHARS_MAX);
+        let parameter: String = start.flat_map(char::escape_debug).collect();
+        if self
+            .unknown_parameter_throttle
+            .should_log(&parameter, Instant::now())
+        {
+            let hub = &request_info.hub;
+            tracing::warn!(hub, parameter, "ignoring an unknown query parameter");
         }
     }
 
@@ -356,7 +375,7 @@ fn metric_label(refusal: &UpgradeError) -> UpgradeRefusal {
         UpgradeError::BadQuery
         | UpgradeError::TooManyParameters(_)
         | UpgradeError::BadParameter(_)
-        | UpgradeError::UnreliableTombstone
+        | UpgradeError::UnreliableExtension
         | UpgradeError::BadGroup
         | UpgradeError::BadGroupInPath
         | UpgradeError::BadEventId

@@ -88,20 +88,21 @@ async fn a_binary_frame_closes_with_1003_and_ends_the_session() {
 #[tokio::test]
 async fn an_invalid_message_closes_with_1007_and_ends_the_session() {
     let gateway = Gateway::start().await;
-    for text in [
-        r#"{"type":"sendToGroup","group":"g","data":1,"ttlSeconds":301}"#,
-        r#"{"type":"nonsense"}"#,
-        r#"{"type":"joinGroup"}"#,
-        r#"{"type":"joinGroup","group":"g","ackId":"1"}"#,
+    for (text, property) in [
+        (
+            r#"{"type":"sendToGroup","group":"g","data":1,"ttlSeconds":301}"#,
+            "ttlSeconds",
+        ),
+        (r#"{"type":"nonsense"}"#, "type"),
+        (r#"{"type":"joinGroup"}"#, "group"),
+        (r#"{"type":"joinGroup","group":"g","ackId":"1"}"#, "ackId"),
     ] {
         let mut subscriber = member_with_unacked_message(&gateway).await;
         let identity = subscriber.identity();
         subscriber.send_text(text).await;
         let reason = subscriber.expect_close_reason(1007).await;
-        assert_eq!(
-            reason, "The client message is not a valid JSON protocol message.",
-            "{text}"
-        );
+        let start = "The client message is not a valid JSON protocol message.";
+        assert_eq!(reason, format!("{start} Check the property `{property}`."));
         gateway.expect_unrecoverable(&identity).await;
     }
 }

@@ -327,6 +327,35 @@ async fn a_supervised_process_does_not_start_without_a_supervisor() {
 }
 
 #[tokio::test]
+async fn invalid_frames_and_unknown_parameters_are_logged_without_their_values() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut dev = Dev::start(directory.path()).await;
+    let token = Token::user("ann").key(DEVELOPMENT_KEY);
+    for (property, value) in [("ttlSeconds", json!(301)), ("dataType", json!("secret"))] {
+        let connector = Connector::new(dev.address)
+            .query("oncewire_tombstone", "on")
+            .query("oncewire_cleint", "secret")
+            .query("oncewire_rewind", "0")
+            .query("other", "1");
+        let mut ann = connector.session(RELIABLE, &token).await;
+        let mut request = publish("news", 1, "a secret");
+        request[property] = value;
+        ann.send(request).await;
+        ann.expect_close(1007).await;
+    }
+    signal("TERM", dev.supervisor.id().unwrap());
+
+    let (_, _, log) = dev.end().await;
+    let count = |text: &str| log.lines().filter(|line| line.contains(text)).count();
+    assert_eq!(count("Check the property `ttlSeconds`"), 1, "{log}");
+    assert_eq!(count("Check the property `dataType`"), 1, "{log}");
+    assert_eq!(count(r#"parameter="oncewire_tombstone""#), 1, "{log}");
+    assert_eq!(count(r#"parameter="oncewire_cleint""#), 1, "{log}");
+    assert_eq!(count(" parameter="), 2, "{log}");
+    assert!(!log.contains("secret"), "{log}");
+}
+
+#[tokio::test]
 async fn refused_requests_are_logged_escaped_throttled_and_without_payloads() {
     let directory = tempfile::tempdir().unwrap();
     let mut dev = Dev::start(directory.path()).await;

@@ -39,19 +39,6 @@ fn group_names() -> [(String, String); 2] {
     [(full.clone(), full + "é"), (half.clone(), half + "x")]
 }
 
-#[tokio::test]
-async fn connected_names_the_message_limit_only_if_the_url_asks() {
-    let gateway = Gateway::with(|config| config.message_bytes_max = 1234).await;
-    let connector = || gateway.connector().token(&Token::bare()).offer(RELIABLE);
-    for (value, limit) in [("on", Some(&json!(1234))), ("off", None), ("", None)] {
-        let opening = connector().query("oncewire_limits", value).open();
-        let connected = opening.await.unwrap().read().await;
-        assert_eq!(connected.get("messageBytesMax"), limit, "{connected}");
-    }
-    let status = connector().query("oncewire_limits", "yes").status().await;
-    assert_eq!(status, 400);
-}
-
 /// Sends a JSON message and asserts that it is accepted, with a response of type `answer`.
 async fn expect_json_accepted(gateway: &Gateway, message: Value, answer: &str) {
     let mut socket = gateway.reliable("a").await;
@@ -65,11 +52,9 @@ async fn expect_json_refused(gateway: &Gateway, message: Value) {
     let mut socket = gateway.reliable("a").await;
     let identity = socket.identity();
     socket.send(message.clone()).await;
-    assert_eq!(
-        socket.expect_close_reason(1007).await,
-        "The client message is not a valid JSON protocol message.",
-        "{message}"
-    );
+    let reason = socket.expect_close_reason(1007).await;
+    let start = "The client message is not a valid JSON protocol message. Check the property";
+    assert!(reason.starts_with(start), "{message}: {reason}");
     gateway.expect_unrecoverable(&identity).await;
 }
 
@@ -202,10 +187,10 @@ async fn expect_protobuf_refused(gateway: &Gateway, message: &[u8]) {
     for subprotocol in [PROTOBUF, PROTOBUF_RELIABLE] {
         let mut socket = gateway.protobuf(subprotocol, &Token::user("a")).await;
         socket.send_binary(message).await;
-        let received = socket.next_frame_or_close().await;
-        let reason =
+        let reason = socket.expect_close_reason(1007).await;
+        let start =
             "The client message is not a valid protobuf.webpubsub.azure.v1 protocol message.";
-        assert_eq!(received, Err((1007, reason.to_owned())), "{message:02x?}");
+        assert!(reason.starts_with(start), "{message:02x?}: {reason}");
     }
 }
 

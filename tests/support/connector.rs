@@ -73,6 +73,11 @@ impl Connector {
         self
     }
 
+    /// Makes a new session extended.
+    pub fn extended(self) -> Self {
+        self.query("oncewire_client", "the-id-of-a-client")
+    }
+
     /// Adds a header.
     pub fn header(mut self, name: &'static str, value: &str) -> Self {
         self.headers.push((name, value.to_owned()));

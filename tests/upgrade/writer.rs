@@ -489,7 +489,7 @@ impl Story {
     async fn ask_for_tombstones(&mut self, handler: &Handler) {
         for user in ["ida", "joe"] {
             let connector = self.application.connector(Token::user(user));
-            let connector = connector.query("oncewire_tombstone", "on");
+            let connector = connector.extended();
             let mut socket = connector.open().await.unwrap();
             socket.read_connected().await;
             self.note_session(user, &socket);
@@ -512,11 +512,7 @@ impl Story {
             .role("webpubsub.sendToGroup.diary.una");
         let connector = self.application.connector(token);
         let connector = connector.query("oncewire_client", UNAS_CLIENT);
-        let mut una = connector
-            .query("oncewire_order", "strict")
-            .open()
-            .await
-            .unwrap();
+        let mut una = connector.open().await.unwrap();
         una.read_connected().await;
         self.note_session("una", &una);
         assert_eq!(outcome(&mut una, courier_publish(1)).await, "Forbidden");

@@ -319,7 +319,7 @@ impl Log {
             state: None,
             rewind: None,
             token: Box::default(),
-            wants_tombstone: false,
+            gets_tombstone: false,
             client: None,
         };
         self.sessions[number].opened = self.end;

@@ -279,9 +279,7 @@ impl Dispatcher<'_> {
             Purpose::Open { open_id, token, .. } => {
                 sockets::on_open_resolved(ctx, &record.body);
                 match record.body.connection_id() {
-                    Some(id) if takes_effect => {
-                        sockets::attach_first(ctx, id, &record.body, open_id, token)
-                    }
+                    Some(id) if takes_effect => sockets::attach_first(ctx, id, open_id, token),
                     _ => {
                         let error = routes::open_error(ctx, validated);
                         ctx.refuse_open(open_id, error.unwrap_or(OpenError::Unavailable));

@@ -185,10 +185,7 @@ pub struct NewSession {
     pub producer: Option<ProducerEpoch>,
     /// The access token.
     pub token: SessionToken,
-    /// True if the client asks for a tombstone: see [`Hub::tombstone`](super::Hub::tombstone). Only on reliable
-    /// subprotocols.
-    pub wants_tombstone: bool,
-    /// The client, if it names itself.
+    /// The client, if it names itself. That makes the session extended, and needs a reliable subprotocol.
     pub client: Option<ClientKey>,
 }
 
@@ -243,9 +240,6 @@ pub struct ResumeOptions {
     /// `acknowledged`. It acknowledges nothing, and only serves to detect a rollback (R12), after which the
     /// client would drop new messages up to this id as duplicates.
     pub received: Option<SequenceId>,
-    /// True if the client retries only under its original ack ids. It then needs no retry guard, which could
-    /// mistake a new request for a retry.
-    pub is_guard_off: bool,
     /// True if the client is known to take several seconds to send a sequence ack.
     pub acknowledges_slowly: bool,
     /// The `SessionToken::id` of the access token that the client names, if it names one.

@@ -97,14 +97,6 @@ pub struct Attachment {
 }
 
 impl Attachment {
-    /// Declares that the client retries each refused publish, in order and under its old ack id. Normally, a
-    /// publish that is refused because a subscription has reached a limit of its backlog does not affect later
-    /// ones. After this call they are refused too, so that they can't overtake its retry. Call this before
-    /// passing any of the socket's requests to the hub.
-    pub fn require_strict_order(&self) {
-        self.outbox.lock().is_order_strict = true;
-    }
-
     /// Compresses the messages to this socket, which has negotiated `permessage-deflate`.
     pub fn enable_compression(&self) {
         let mut outbox = self.outbox.lock();

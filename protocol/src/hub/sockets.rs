@@ -41,7 +41,6 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         state,
         producer,
         token: access_token,
-        wants_tombstone,
         client,
     } = session;
     if !ctx.role.is_live() {
@@ -86,7 +85,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
         state,
         rewind,
         token: Box::new(access_token),
-        wants_tombstone: wants_tombstone && routes::can_leave_tombstone(ctx),
+        gets_tombstone: client.is_some() && routes::can_leave_tombstone(ctx),
         client,
     };
     let user_id = &opened.identity.user_id;
@@ -163,11 +162,9 @@ pub fn on_session_added(ctx: &mut LiveContext, key: SessionKey) {
 }
 
 /// Attaches the socket that opened a session, and announces the session to the client and the application.
-/// `opened` is the session's `Opened` record.
 pub fn attach_first(
     ctx: &mut LiveContext,
     id: &ConnectionId,
-    opened: &Body,
     open_id: OpenId,
     token: Option<ReconnectionToken>,
 ) {
@@ -176,7 +173,7 @@ pub fn attach_first(
     };
     attach(ctx, key, open_id);
     count_outgoing(ctx, key);
-    let position = routes::position_of_new_session(ctx, &ctx.sessions[key], opened);
+    let position = routes::position_of_new_session(ctx, &ctx.sessions[key]);
     let session = &mut ctx.sessions[key];
     let SessionIdentity {
         connection_id,
@@ -189,6 +186,7 @@ pub fn attach_first(
         reconnection_token: token,
         position,
         message_bytes_max: None,
+        groups: session.features.named_groups_to_announce(),
     });
     let id = EventId::FromCounter(session.events.next_number());
     let connected = ConnectedEvent {
@@ -283,6 +281,7 @@ fn attach(ctx: &mut LiveContext, key: SessionKey, open_id: OpenId) -> AttachId {
     let outbox = Arc::clone(&ctx.sessions[key].outbox);
     let attach_id = outbox.lock().attach();
     outbox.lock().set_attached_at(ctx.now);
+    outbox.lock().is_extended = ctx.sessions[key].features.is_extended();
     suspension::set_timer(ctx, key);
     routes::on_attached(ctx, key);
     let attachment = Attachment {
@@ -329,6 +328,8 @@ pub fn on_closed(ctx: &mut LiveContext, handle: SessionHandle, end: SocketEnd) {
     let can_resume = session.identity.subprotocol.is_reliable() && !outbox.is_unannounced();
     if let SocketEnd::Violation(close) = end {
         ctx.wakers.extend(outbox.close(CloseRequest::Now(close)));
+        let refusals = &mut ctx.stats.refusals;
+        refusals.record_violation(ctx.now, session.ids(), close);
     } else {
         outbox.detach(attach_id);
     }

@@ -244,8 +244,14 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
             format!("closed {stream_id}{error}")
         }
         ServerMessage::Control(Downstream::Pong) => "pong".to_owned(),
-        ServerMessage::Control(Downstream::Connected { position, .. }) => {
-            format!("connected{}", summarize_position(position.as_deref()))
+        ServerMessage::Control(Downstream::Connected {
+            position, groups, ..
+        }) => {
+            format!(
+                "connected{}{}",
+                summarize_position(position.as_deref()),
+                summarize_groups("named", &groups.unwrap_or_default())
+            )
         }
         ServerMessage::Control(Downstream::Disconnected { message }) => {
             format!("disconnected {message}")
@@ -258,32 +264,34 @@ fn summarize(kind: FrameKind, payload: &[u8]) -> String {
         }
         ServerMessage::Control(Downstream::Renewed {
             groups,
+            named,
             interrupted,
             ..
         }) => {
-            let list = |groups: &[crate::wire::GroupName]| {
-                Vec::from_iter(groups.iter().map(|group| group.as_str())).join(" ")
-            };
-            if interrupted.is_empty() {
-                return format!("renewed [{}]", list(&groups));
-            }
             format!(
-                "renewed [{}] interrupted [{}]",
-                list(&groups),
-                list(&interrupted)
+                "renewed [{}]{}{}",
+                join_names(&groups),
+                summarize_groups("named", &named.unwrap_or_default()),
+                summarize_groups("interrupted", &interrupted)
             )
         }
         other => format!("{other:?}"),
     }
 }
 
+fn join_names(groups: &[GroupName]) -> String {
+    Vec::from_iter(groups.iter().map(GroupName::as_str)).join(" ")
+}
+
+fn summarize_groups(label: &str, groups: &[GroupName]) -> String {
+    if groups.is_empty() {
+        return String::new();
+    }
+    format!(" {label} [{}]", join_names(groups))
+}
+
 fn summarize_position(fields: Option<&PositionFields>) -> String {
-    let Some(PositionFields {
-        position,
-        rewind,
-        history_groups,
-    }) = fields
-    else {
+    let Some(PositionFields { position, rewind }) = fields else {
         return String::new();
     };
     let mut summary = format!(" @{}", position.split_once('.').unwrap().1);
@@ -296,9 +304,6 @@ fn summarize_position(fields: Option<&PositionFields>) -> String {
     }
     if let Some(after @ 1..) = rewind.after {
         summary += &format!(" after {after}");
-    }
-    for group in history_groups {
-        summary += &format!(" in {}", group.as_str());
     }
     summary
 }

@@ -65,7 +65,6 @@ impl Fixture {
                 state: None,
                 producer: None,
                 token: Default::default(),
-                wants_tombstone: false,
                 client: None,
             };
             sockets.push(hub.open(session).await.unwrap());

@@ -146,7 +146,6 @@ mod tests {
             state: None,
             producer: None,
             token: Default::default(),
-            wants_tombstone: false,
             client: None,
         }
     }

@@ -399,7 +399,8 @@ config_tables! {
         #[serde(skip)]
         is_key_public: bool = false;
 
-        /// True if the refused requests of clients are logged, as with the `dev` command. Not a key of the TOML file.
+        /// True if the refused requests and unknown parameters of clients are logged, as with the `dev` command. Not a
+        /// key of the TOML file.
         #[serde(skip)]
         logs_refusals: bool = false;
 

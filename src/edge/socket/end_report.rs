@@ -54,9 +54,9 @@ fn classify(end: ReadEnd, gateway_close_cause: Option<&GatewayCloseCause>) -> En
         code: None,
         text: None,
     };
-    let with_frame = |end, Close { code, reason }: Close| {
-        let code = Some(code as u16);
-        let text = Some(reason);
+    let with_frame = |end, close: Close| {
+        let code = Some(close.code as u16);
+        let text = Some(close.reason);
         EndReport {
             end,
             closed_by: "gateway",

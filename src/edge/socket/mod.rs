@@ -286,7 +286,6 @@ mod tests {
             state: None,
             producer: None,
             token: Default::default(),
-            wants_tombstone: false,
             client: None,
         };
         let socket = engine

@@ -182,8 +182,7 @@ mod tests {
             rewind: None,
             raw_target: None,
             token: Default::default(),
-            wants_tombstone: false,
-            client: None,
+            client_id: None,
         };
         build_connect_event(
             &request.body(()).unwrap().into_parts().0,

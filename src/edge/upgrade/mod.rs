@@ -100,6 +100,14 @@ fn describe(request: &Request, path_hub: Option<&str>) -> RequestInfo {
     RequestInfo::new(request, hub.into_owned())
 }
 
+/// Logs each parameter of the request that looks like one of Oncewire's, but is ignored.
+fn report_unknown_parameters(shared: &Shared, head: &Parts, request_info: &RequestInfo) {
+    let query = Query::parse(head.uri.query().unwrap_or_default()).unwrap_or_default();
+    for name in &query.unknown {
+        shared.refusals.report_unknown_parameter(name, request_info);
+    }
+}
+
 /// Responds to an upgrade request. `path_hub` is the hub name from the path. It is empty if the path lacks
 /// the name, and `None` on the routes that take the name from the query string.
 async fn respond(shared: Arc<Shared>, path_hub: Option<&str>, request: Request) -> Response {
@@ -197,6 +205,9 @@ impl Handshake {
     /// Starts the timeout, and takes the connection's guards from `head`.
     fn new(shared: &Arc<Shared>, head: &mut Parts, request_info: RequestInfo) -> Self {
         let config = shared.edge.engine.current_config().get();
+        if config.logs_refusals {
+            report_unknown_parameters(shared, head, &request_info);
+        }
         Self {
             deadline: Instant::now() + config.request_timeout(),
             handshake_slot: head.extensions.remove(),
@@ -231,8 +242,6 @@ impl Handshake {
             websocket_key,
             mut selection,
             kind,
-            is_order_strict,
-            wants_limits,
         } = self.with_deadline(validation).await?;
         let on_upgrade = head
             .extensions
@@ -241,10 +250,11 @@ impl Handshake {
         self.refuse_if_closing()?;
         let outcome = match kind {
             UpgradeKind::NewSession(params) => {
+                let is_extended = params.client_id.is_some();
                 let client = self.open_session(&head, params, selection, None).await?;
                 // The application's `connect` event handler may have chosen another subprotocol.
                 selection = client.selection.clone();
-                if wants_limits {
+                if is_extended {
                     let limit = self.message_bytes_max(&client.hub);
                     client.socket.attachment().announce_limit(limit);
                 }
@@ -257,9 +267,6 @@ impl Handshake {
             UpgradeKind::MalformedResume => resume::refuse_malformed(self),
         };
         if let Outcome::Attached(client) = &outcome {
-            if is_order_strict {
-                client.socket.attachment().require_strict_order();
-            }
             self.negotiate_compression(&head, client);
         }
         let subprotocol_name = selection.offered_name.as_deref();

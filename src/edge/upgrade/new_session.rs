@@ -19,8 +19,8 @@ use std::time::Duration;
 use axum::http::request;
 use oncewire_protocol::hub::OpenError;
 use oncewire_protocol::log::{
-    Disconnected, EventSubject, HandlerState, Permission, ProducerEpoch, REWIND_MESSAGES_MAX,
-    Rewind, SessionIdentity,
+    ClientKey, Disconnected, EventSubject, HandlerState, Permission, ProducerEpoch,
+    REWIND_MESSAGES_MAX, Rewind, SessionIdentity,
 };
 use oncewire_protocol::session::{Account, Permissions, tagged_connection_id};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, ReconnectionToken, Subprotocol};
@@ -361,19 +361,19 @@ impl PendingSession {
     }
 
     /// Returns the session's initial state. A reliable session gets a reconnection token. Fails if the session may
-    /// not outlive its access token, and that has expired since it was verified, or if it asks for a tombstone that it could
-    /// never get.
+    /// not outlive its access token, and that has expired since it was verified, or if it asks to be extended
+    /// without being reliable.
     fn to_new_session(&self, handle: &HubHandle) -> Result<NewSession, UpgradeError> {
         let NewSessionParams {
             hub,
             roles,
             groups,
             token,
-            wants_tombstone,
+            client_id,
             ..
         } = &self.params;
-        if *wants_tombstone && !self.selection.subprotocol.is_reliable() {
-            return Err(UpgradeError::UnreliableTombstone);
+        if client_id.is_some() && !self.selection.subprotocol.is_reliable() {
+            return Err(UpgradeError::UnreliableExtension);
         }
         if token
             .expires_at
@@ -390,16 +390,19 @@ impl PendingSession {
             .acceptance
             .as_ref()
             .and_then(|acceptance| acceptance.state.clone());
+        let identity = self.identity();
+        let client = client_id
+            .as_deref()
+            .map(|id| ClientKey::of(identity.user_id.as_ref(), id));
         Ok(NewSession {
-            identity: self.identity(),
+            identity,
             roles: roles.clone(),
             groups: groups.clone(),
             reconnection_token,
             state,
             producer: ProducerEpoch::from_roles(roles, handle.epoch()),
             token: *token,
-            wants_tombstone: *wants_tombstone,
-            client: self.params.client,
+            client,
         })
     }
 

@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, HeaderName, Method, Version, request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use oncewire_protocol::hub::ResumeOptions;
-use oncewire_protocol::log::{ClientKey, Rewind, SessionToken, UserHash};
+use oncewire_protocol::log::{Rewind, SessionToken, UserHash};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, Subprotocol, UserId, negotiate};
 
@@ -35,12 +35,6 @@ pub(super) struct UpgradeRequest {
     pub selection: SubprotocolSelection,
     /// A new session or a resume.
     pub kind: UpgradeKind,
-    /// True if the URL has `oncewire_order=strict`. If a publish of such a client is refused because a
-    /// subscription's backlog is full, its later publishes are refused too, so that they can't overtake the
-    /// retry of the first one.
-    pub is_order_strict: bool,
-    /// True if the URL has `oncewire_limits=on`.
-    pub wants_limits: bool,
 }
 
 /// The subprotocol selected for a socket.
@@ -85,10 +79,8 @@ pub(super) struct NewSessionParams {
     pub raw_target: Option<RawTarget>,
     /// The access token. A client without one gets a blank token, issued just before the `connect` handler is asked.
     pub token: SessionToken,
-    /// True if the URL has `oncewire_tombstone=on`.
-    pub wants_tombstone: bool,
-    /// The client that the URL names with `oncewire_client`.
-    pub client: Option<ClientKey>,
+    /// The id in `oncewire_client`, which makes the session extended.
+    pub client_id: Option<String>,
 }
 
 /// The parameters of a resume. The reconnection token has yet to be verified against the epoch of the hub's
@@ -141,8 +133,6 @@ pub(super) async fn validate(
         websocket_key,
         selection,
         kind,
-        is_order_strict: query.is_order_strict()?,
-        wants_limits: query.wants_limits()?,
     })
 }
 
@@ -224,7 +214,7 @@ fn parse_resume(
             reconnection_token: token.clone().into_owned(),
             access_token: query.oncewire_token.as_deref().map(str::to_owned),
             options: query.resume_options()?,
-            forgets_tombstone: query.forgets_tombstone(),
+            forgets_tombstone: query.forgets_tombstone,
         }));
     }
     Ok(UpgradeKind::MalformedResume)
@@ -270,14 +260,12 @@ pub(super) async fn authenticate(
                 issued_at: Some(engine::issue_time()),
                 ..SessionToken::default()
             },
-            wants_tombstone: false,
-            client: None,
+            client_id: None,
         },
     };
     params.raw_target = query.raw_target()?;
     params.rewind = query.rewind()?;
-    params.wants_tombstone = query.wants_tombstone()?;
-    params.client = query.client()?;
+    params.client_id = query.client_id()?;
     Ok(params)
 }
 
@@ -331,8 +319,7 @@ pub(super) async fn verify(
         rewind: None,
         raw_target: None,
         token,
-        wants_tombstone: false,
-        client: None,
+        client_id: None,
     })
 }
 

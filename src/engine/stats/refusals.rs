@@ -128,6 +128,7 @@ mod tests {
             connection_id: ConnectionId::new("c"),
             user: Some(user.to_string()),
             request: RequestSummary {
+                property: None,
                 name,
                 group: None,
                 subscription: None,

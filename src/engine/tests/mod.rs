@@ -204,7 +204,6 @@ fn session(id: &str, groups: &[&str]) -> NewSession {
         state: None,
         producer: None,
         token: Default::default(),
-        wants_tombstone: false,
         client: None,
     }
 }

@@ -1,7 +1,7 @@
 //! The rules of a single gateway's hubs, and hubs with lasting state.
 
 use oncewire_protocol::log::{
-    Audience, Body, MESSAGE_ID_KEY, Producer, Rewind, Selection, Sent, TransactionItem,
+    Audience, Body, ClientKey, MESSAGE_ID_KEY, Producer, Rewind, Selection, Sent, TransactionItem,
 };
 use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::{ConnectionId, GroupName};
@@ -414,7 +414,7 @@ async fn a_hub_is_kept_until_its_last_producer_is_removed() {
 async fn leave_tombstone(engine: &Engine) {
     let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
     let asking = NewSession {
-        wants_tombstone: true,
+        client: Some(ClientKey::of(None, "client")),
         ..session("c1", &[])
     };
     let _socket = hub.open(asking).await.unwrap();

@@ -76,15 +76,7 @@ on_every_store!(
 async fn follow_a_slow_worker(deployment: &mut Deployment) {
     let count = scaled_count(20, 500);
     create(deployment, json!({"backlogMax": 3, "outstandingMax": 1})).await;
-    let token = Token::user("producer");
-    let encoding = deployment.encoding;
-    let strict = |connector: Connector| {
-        connector
-            .token(&token)
-            .offer(encoding.reliable())
-            .query("oncewire_order", "strict")
-    };
-    let mut producer = Client::open(deployment.try_connect(strict).await.unwrap(), encoding).await;
+    let mut producer = deployment.open_extended(&Token::user("producer")).await;
     let mut worker = deployment.open(&worker_token()).await;
     let produce = async {
         let mut refused = Vec::from_iter(0..count);

@@ -179,6 +179,11 @@ impl Client {
         self.socket.expect_close(code).await;
     }
 
+    /// Asserts that the next event is a close frame with `code`, and returns its reason.
+    pub async fn expect_close_reason(mut self, code: u16) -> String {
+        self.socket.expect_close_reason(code).await
+    }
+
     /// Returns the next frame, whatever its type.
     pub async fn read(&mut self) -> Value {
         match (self.encoding, self.socket.next().await) {

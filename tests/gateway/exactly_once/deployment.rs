@@ -59,6 +59,13 @@ impl Deployment {
         Client::open(socket, self.encoding).await
     }
 
+    /// Opens an extended session.
+    pub async fn open_extended(&self, token: &Token) -> Client {
+        let subprotocol = self.encoding.reliable();
+        let configure = |connector: Connector| connector.token(token).offer(subprotocol).extended();
+        Client::open(self.connect(configure).await, self.encoding).await
+    }
+
     /// Opens a reliable session in `group` and cuts its socket. Its messages wait for [`Self::texts`].
     pub async fn absent_member(&self, group: &str) -> Identity {
         self.open(&Token::user("member").group(group)).await.cut()

@@ -18,6 +18,7 @@ pub(crate) use on_every_store;
 mod backpressure;
 pub mod client;
 pub mod deployment;
+mod extended;
 mod handler;
 mod invocations;
 mod jobs;

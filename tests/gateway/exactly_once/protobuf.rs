@@ -186,6 +186,7 @@ pub fn decode(bytes: &[u8]) -> Value {
         } => json!({
             "connectionId": connected.connection_id, "reconnectionToken": connected.reconnection_token,
             "position": connected.position, "rewound": connected.rewound, "complete": connected.complete,
+            "groups": connected.groups, "messageBytesMax": connected.message_bytes_max,
         }),
         Downstream {
             system:
@@ -207,6 +208,9 @@ pub fn decode(bytes: &[u8]) -> Value {
             ..
         } => {
             let mut frame = json!({"type": "system", "event": "renewed", "groups": renewed.groups});
+            if !renewed.named.is_empty() {
+                frame["named"] = json!(renewed.named);
+            }
             if renewed.removals > 0 {
                 frame["removals"] = json!(renewed.removals);
             }
@@ -366,6 +370,8 @@ struct Renewed {
     removals: u32,
     #[prost(string, repeated, tag = "3")]
     interrupted: Vec<String>,
+    #[prost(string, repeated, tag = "4")]
+    named: Vec<String>,
 }
 
 #[derive(Message)]
@@ -388,6 +394,10 @@ struct Connected {
     rewound: Option<u32>,
     #[prost(bool, optional, tag = "1003")]
     complete: Option<bool>,
+    #[prost(string, repeated, tag = "1005")]
+    groups: Vec<String>,
+    #[prost(uint32, optional, tag = "1006")]
+    message_bytes_max: Option<u32>,
 }
 
 #[derive(Message)]

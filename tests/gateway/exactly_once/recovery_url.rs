@@ -1,4 +1,4 @@
-//! The parameters `oncewire_sequence`, `oncewire_received` and `oncewire_guard` of a resume.
+//! The parameters `oncewire_sequence` and `oncewire_received` of a resume.
 
 use super::deployment::Deployment;
 use crate::support::*;
@@ -17,7 +17,6 @@ async fn resume_with_parameters(deployment: &mut Deployment) {
     for invalid in [
         ("oncewire_sequence", "-1"),
         ("oncewire_received", "1.5"),
-        ("oncewire_guard", "no"),
         ("oncewire_removals", "4294967296"),
     ] {
         assert!(
@@ -28,18 +27,14 @@ async fn resume_with_parameters(deployment: &mut Deployment) {
             "{invalid:?}"
         );
     }
-    let query = [
-        ("oncewire_sequence", "2"),
-        ("oncewire_received", "3"),
-        ("oncewire_guard", "off"),
-    ];
+    let query = [("oncewire_sequence", "2"), ("oncewire_received", "3")];
     let mut ann = deployment.resume_with(&ann, &query).await.unwrap();
     assert_eq!(ann.message().await["data"], "c");
-    ann.send(publish("g", 4, "c")).await;
+    ann.send(publish("g", 4, "d")).await;
     let message = ann.message().await;
     assert_eq!(
         (message["data"].as_str(), message["sequenceId"].as_u64()),
-        (Some("c"), Some(4))
+        (Some("d"), Some(4))
     );
 
     let ann = ann.cut();
@@ -52,7 +47,6 @@ async fn resume_with_parameters(deployment: &mut Deployment) {
 }
 
 on_every_store!(
-    a_resume_acknowledges_turns_the_guard_off_and_reveals_a_rollback,
-    resume_with_parameters,
-    "retry_guard_seconds = 60"
+    a_resume_acknowledges_and_reveals_a_rollback,
+    resume_with_parameters
 );

@@ -279,6 +279,19 @@ impl ConnectHandler {
 }
 
 #[tokio::test]
+async fn an_extended_session_is_told_the_groups_from_connect() {
+    let (handler, deployment) = ConnectHandler::deploy().await;
+    handler.answer(StatusCode::OK, json!({"groups": ["a"]}));
+    let ann = deployment.open_extended(&issued_at(1)).await;
+    assert_eq!(ann.connected["groups"], json!(["a"]));
+
+    handler.answer(StatusCode::OK, json!({"groups": ["b"]}));
+    let mut ann = deployment.name_token(&ann.cut(), &issued_at(2)).await;
+    let renewed = json!({"type": "system", "event": "renewed", "groups": ["b"], "named": ["b"]});
+    assert_eq!(ann.read().await, renewed);
+}
+
+#[tokio::test]
 async fn the_roles_and_groups_from_connect_count_as_the_tokens() {
     let (handler, deployment) = ConnectHandler::deploy().await;
     let rights = json!({"roles": ["webpubsub.sendToGroup"], "groups": ["a"]});

@@ -1,4 +1,4 @@
-//! `oncewire_tombstone=on`, and the `ended` message that a resume of such a session gets.
+//! The tombstones of extended sessions, and the `ended` message that a resume gets from them.
 
 use std::sync::Arc;
 
@@ -19,19 +19,10 @@ fn ended(executed: Value) -> Value {
 }
 
 impl Deployment {
-    async fn try_open_asking(&self, subprotocol: &str, value: &str) -> Result<Socket, Refused> {
+    /// Opens an extended session, and publishes under each of `ack_ids`.
+    async fn open_publishing(&self, ack_ids: &[u64]) -> Client {
         let token = Token::user("ann").claim("iat", json!(1_577_836_800));
-        self.try_connect(|connector| {
-            let connector = connector.token(&token).offer(subprotocol);
-            connector.query("oncewire_tombstone", value)
-        })
-        .await
-    }
-
-    /// Opens a session that asks for a tombstone, and publishes under each of `ack_ids`.
-    async fn open_asking(&self, ack_ids: &[u64]) -> Client {
-        let socket = self.try_open_asking(self.encoding.reliable(), "on").await;
-        let mut client = Client::open(socket.unwrap(), self.encoding).await;
+        let mut client = self.open_extended(&token).await;
         for &ack_id in ack_ids {
             client.expect(publish("g", ack_id, "text"), "ok").await;
         }
@@ -74,7 +65,7 @@ impl Deployment {
 }
 
 async fn ask_after_a_close_by_the_server(deployment: &mut Deployment) {
-    let ann = deployment.open_asking(&[1, 2, 3, 5]).await.cut();
+    let ann = deployment.open_publishing(&[1, 2, 3, 5]).await.cut();
     deployment.close_connection(&ann).await;
 
     // Each gateway is asked, also with an access token that would renew nothing.
@@ -87,7 +78,11 @@ async fn ask_after_a_close_by_the_server(deployment: &mut Deployment) {
     }
 
     let forged = Identity {
-        reconnection_token: deployment.open_asking(&[]).await.cut().reconnection_token,
+        reconnection_token: deployment
+            .open_publishing(&[])
+            .await
+            .cut()
+            .reconnection_token,
         ..ann.clone()
     };
     deployment.resume(&forged).await.expect_close(1008).await;
@@ -106,7 +101,7 @@ async fn ask_after_a_close_by_the_server(deployment: &mut Deployment) {
 }
 
 async fn end_in_other_ways(deployment: &mut Deployment) {
-    let mut offender = deployment.open_asking(&[1]).await;
+    let mut offender = deployment.open_publishing(&[1]).await;
     offender.send(publish("g", 2, &"x".repeat(2_000))).await;
     let identity = offender.identity();
     offender.expect_close(1009).await;
@@ -114,7 +109,7 @@ async fn end_in_other_ways(deployment: &mut Deployment) {
         .expect_tombstone(&identity, &[], json!([[1, 1]]))
         .await;
 
-    let revoked = deployment.open_asking(&[7]).await;
+    let revoked = deployment.open_publishing(&[7]).await;
     let identity = revoked.identity();
     let response = deployment.rest("POST", "users/ann/:revokeTokens", |request| request);
     assert_eq!(response.await.status, 204);
@@ -125,16 +120,11 @@ async fn end_in_other_ways(deployment: &mut Deployment) {
 }
 
 async fn leave_none(deployment: &mut Deployment) {
-    let socket = deployment
-        .try_open_asking(deployment.encoding.reliable(), "off")
-        .await;
-    let silent = Client::open(socket.unwrap(), deployment.encoding)
-        .await
-        .cut();
+    let silent = deployment.open(&Token::user("ann")).await.cut();
     deployment.close_connection(&silent).await;
     deployment.resume(&silent).await.expect_close(1008).await;
 
-    let rolled_back = deployment.open_asking(&[1]).await.cut();
+    let rolled_back = deployment.open_publishing(&[1]).await.cut();
     let evidence = [("oncewire_received", "5")];
     let resumed = deployment.resume_with(&rolled_back, &evidence).await;
     resumed.unwrap().expect_close(1008).await;
@@ -144,12 +134,6 @@ async fn leave_none(deployment: &mut Deployment) {
         .await
         .expect_close(1008)
         .await;
-
-    let encoding = deployment.encoding;
-    for (subprotocol, value) in [(encoding.unreliable(), "on"), (encoding.reliable(), "yes")] {
-        let opened = deployment.try_open_asking(subprotocol, value).await;
-        assert!(matches!(opened, Err(Refused(400))), "{subprotocol} {value}");
-    }
 }
 
 on_every_store!(
@@ -162,7 +146,7 @@ on_every_store!(
     "message_bytes_max = 1000"
 );
 on_every_store!(
-    only_a_reliable_session_that_asks_and_shows_no_rollback_leaves_one,
+    only_an_extended_session_that_shows_no_rollback_leaves_one,
     leave_none
 );
 
@@ -176,7 +160,7 @@ async fn a_closed_hub_is_started_for_its_tombstone_but_not_for_a_forged_token() 
         config.session_retention_seconds = 1;
     })
     .await;
-    let connector = gateway.connector().query("oncewire_tombstone", "on");
+    let connector = gateway.connector().extended();
     let mut ann = connector.session(RELIABLE, &Token::user("ann")).await;
     ann.request_ok(publish("g", 1, "text")).await;
     let identity = ann.identity();

@@ -1,5 +1,7 @@
 //! WebSocket close codes and reasons.
 
+use std::borrow::Cow;
+
 use super::limits::CLOSE_REASON_BYTES_MAX;
 
 /// The close codes that the gateway sends. After 1008 the official clients open a new session instead of
@@ -36,14 +38,30 @@ pub enum CloseCode {
 pub struct Close {
     /// The status code.
     pub code: CloseCode,
-    /// A human-readable reason of at most [`CLOSE_REASON_BYTES_MAX`] bytes.
+    /// A human-readable reason.
     pub reason: &'static str,
+    /// The protocol's name for the property that has made the client's message invalid.
+    pub property: Option<&'static str>,
 }
 
 impl Close {
     const fn new(code: CloseCode, reason: &'static str) -> Self {
         assert!(reason.len() <= CLOSE_REASON_BYTES_MAX);
-        Self { code, reason }
+        Self {
+            code,
+            reason,
+            property: None,
+        }
+    }
+
+    /// Returns the text of the close frame, which has at most [`CLOSE_REASON_BYTES_MAX`] bytes.
+    pub fn text(&self) -> Cow<'static, str> {
+        let Some(property) = self.property else {
+            return Cow::Borrowed(self.reason);
+        };
+        let mut text = format!("{} Check the property `{property}`.", self.reason);
+        text.truncate(text.floor_char_boundary(CLOSE_REASON_BYTES_MAX));
+        Cow::Owned(text)
     }
 
     /// The gateway is shutting down, or is isolated from its cluster. A reliable client may resume later or

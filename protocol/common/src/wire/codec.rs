@@ -28,6 +28,27 @@ pub fn decode_upstream(
     }
 }
 
+/// Returns the [`Upstream::Invalid`] for a frame that [`decode_upstream`] has refused with `error`. Returns `None` if
+/// no ack can report that error, because the frame can't be parsed or has no valid ack id.
+#[cold]
+pub fn decode_invalid(
+    encoding: Encoding,
+    kind: FrameKind,
+    data: &Bytes,
+    error: &DecodeError,
+) -> Option<Upstream> {
+    let (kind, ack_id) = match (encoding, kind) {
+        (Encoding::Json, FrameKind::Text) => json::identify(data)?,
+        (Encoding::Protobuf, FrameKind::Binary) => protobuf::identify(data)?,
+        _ => return None,
+    };
+    Some(Upstream::Invalid {
+        kind,
+        error: error.clone(),
+        ack_id: Some(ack_id),
+    })
+}
+
 /// Decodes one message from the gateway, for use in clients. Raw frames have no sender, so they are
 /// attributed to [`Sender::Server`](super::Sender::Server).
 ///

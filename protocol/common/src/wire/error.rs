@@ -129,7 +129,8 @@ impl AckError {
 }
 
 /// The reason why a frame is not a valid message of its subprotocol. If a client sent the frame, the gateway
-/// ends its session with the close frame from [`DecodeError::close`].
+/// ends its session with the close frame from [`DecodeError::close`], or refuses it as
+/// [`Upstream::Invalid`](super::Upstream::Invalid).
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// A binary frame on a JSON subprotocol.
@@ -138,33 +139,59 @@ pub enum DecodeError {
     /// A text frame on a protobuf subprotocol.
     #[error("the protobuf subprotocols require binary frames")]
     ProtobufRequiresBinary,
-    /// The bytes are malformed: not protobuf, not UTF-8, or not a JSON object with a string `type`.
+    /// The bytes are malformed: not protobuf, not UTF-8, or not a JSON object.
     #[error("malformed message")]
     Malformed,
     /// The message type is not part of the subprotocol.
-    #[error("unknown message type")]
+    #[error("property `type` is not a known message type")]
     UnknownType,
+    /// A JSON message has too many levels of arrays and objects.
+    #[error("property `data`, or another one, is nested too deeply")]
+    TooDeep,
     /// A property is missing or invalid. Holds the protocol's name for the property, never text from the
     /// client.
     #[error("property `{0}` is missing or invalid")]
     Property(&'static str),
-    /// A group or event name is invalid.
-    #[error(transparent)]
-    Name(#[from] NameError),
+    /// The group or event name in this property is invalid.
+    #[error("property `{0}` is invalid: {1}")]
+    Name(&'static str, NameError),
     /// The metadata is invalid.
-    #[error(transparent)]
+    #[error("property `metadata` is invalid: {0}")]
     Metadata(#[from] MetadataError),
 }
 
 impl DecodeError {
+    pub(super) fn group(error: NameError) -> Self {
+        Self::Name("group", error)
+    }
+
+    pub(super) fn event(error: NameError) -> Self {
+        Self::Name("event", error)
+    }
+
+    /// Returns the name of the property that is at fault, unless the whole frame is.
+    pub fn property(&self) -> Option<&'static str> {
+        match self {
+            Self::JsonRequiresText | Self::ProtobufRequiresBinary | Self::Malformed => None,
+            Self::UnknownType => Some("type"),
+            Self::TooDeep => Some("data"),
+            Self::Property(property) | Self::Name(property, _) => Some(property),
+            Self::Metadata(_) => Some("metadata"),
+        }
+    }
+
     /// Returns the close frame for this error: code 1003 for a wrong frame kind, otherwise 1007.
     pub fn close(&self, encoding: Encoding) -> Close {
-        match (self, encoding) {
+        let close = match (self, encoding) {
             (Self::JsonRequiresText, _) => Close::JSON_REQUIRES_TEXT,
             (Self::ProtobufRequiresBinary, _) => Close::PROTOBUF_REQUIRES_BINARY,
             (_, Encoding::Json) => Close::INVALID_JSON_MESSAGE,
             (_, Encoding::Protobuf) => Close::INVALID_PROTOBUF_MESSAGE,
             (_, Encoding::Raw) => Close::INVALID_TEXT,
+        };
+        Close {
+            property: self.property(),
+            ..close
         }
     }
 }

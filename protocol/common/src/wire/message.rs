@@ -3,8 +3,9 @@
 use minicbor::{Decode, Encode};
 
 use super::{
-    AckError, AckId, ConnectionId, Delivery, ErrorName, EventName, GroupName, Metadata, Payload,
-    PayloadKind, Settle, StreamAction, StreamId, StreamPart, Tombstone, UserId,
+    AckError, AckId, ConnectionId, DecodeError, Delivery, ErrorName, EventName, GroupName,
+    Metadata, Payload, PayloadKind, RequestKind, Settle, StreamAction, StreamId, StreamPart,
+    Tombstone, UserId,
 };
 use crate::cbor;
 
@@ -143,6 +144,16 @@ pub enum Upstream {
         /// Set if the client wants an ack.
         ack_id: Option<AckId>,
     },
+    /// A request that could not be decoded, and that the gateway refuses with `BadRequest`. It comes from
+    /// [`decode_invalid`](super::decode_invalid), and is encoded as a `sendToGroup` without a group.
+    Invalid {
+        /// The kind of request that the client has tried to send.
+        kind: RequestKind,
+        /// What is wrong with it.
+        error: DecodeError,
+        /// The id for the ack.
+        ack_id: Option<AckId>,
+    },
 }
 
 /// One publish of an [`Upstream::Transaction`].
@@ -183,6 +194,19 @@ impl Upstream {
         ) || matches!(self, Self::Transaction { settlements, .. } if !settlements.is_empty())
     }
 
+    /// Returns true for a `sendToGroup` or a transaction, whether or not it is valid.
+    pub fn is_publish(&self) -> bool {
+        matches!(
+            self,
+            Self::SendToGroup { .. }
+                | Self::Transaction { .. }
+                | Self::Invalid {
+                    kind: RequestKind::SendToGroup | RequestKind::Transaction,
+                    ..
+                }
+        )
+    }
+
     /// Returns the request's ack id, if the client wants an ack.
     pub fn ack_id(&self) -> Option<AckId> {
         match self {
@@ -195,7 +219,8 @@ impl Upstream {
             | Self::Settle { ack_id, .. }
             | Self::Event { ack_id, .. }
             | Self::Stream { ack_id, .. }
-            | Self::GroupState { ack_id, .. } => *ack_id,
+            | Self::GroupState { ack_id, .. }
+            | Self::Invalid { ack_id, .. } => *ack_id,
             Self::SequenceAck { .. }
             | Self::Ping
             | Self::Invoke { .. }
@@ -215,7 +240,8 @@ impl Upstream {
             | Self::Settle { ack_id, .. }
             | Self::Event { ack_id, .. }
             | Self::Stream { ack_id, .. }
-            | Self::GroupState { ack_id, .. } => Some(ack_id),
+            | Self::GroupState { ack_id, .. }
+            | Self::Invalid { ack_id, .. } => Some(ack_id),
             Self::SequenceAck { .. }
             | Self::Ping
             | Self::Invoke { .. }
@@ -236,11 +262,15 @@ pub enum Downstream {
         user_id: Option<UserId>,
         /// The secret needed to resume the session. Set only on reliable subprotocols.
         reconnection_token: Option<ReconnectionToken>,
-        /// Set if a group that the session starts in has history, or if the client's URL asked for a rewind.
+        /// Set in the first `connected` of an extended session. For other sessions, set if a group that the session
+        /// starts in has history, or if the client's URL asked for a rewind.
         position: Option<Box<PositionFields>>,
-        /// The largest message that the gateway accepts from the client, in bytes. Set in a session's first
-        /// `connected` if the client's URL asked for it. An Oncewire extension.
+        /// The largest message that the gateway accepts from the client, in bytes. Set in the first
+        /// `connected` of an extended session.
         message_bytes_max: Option<u32>,
+        /// The groups that the token or the `connect` handler names, sorted. Set like `message_bytes_max`, but
+        /// protobuf decodes an empty list as `None`.
+        groups: Option<Vec<GroupName>>,
     },
     /// Answers the resume of a session that has ended and left a tombstone. The gateway then closes the socket
     /// with 1008. An Oncewire extension.
@@ -259,10 +289,14 @@ pub enum Downstream {
         /// was fenced.
         error: AckError,
     },
-    /// Answers a resume that names an access token, before any message. An Oncewire extension.
+    /// The first message after a resume, if the session is extended or the resume names an access token. An Oncewire
+    /// extension.
     Renewed {
         /// All groups that the session is in, sorted.
         groups: Vec<GroupName>,
+        /// The groups that the token or the `connect` handler names, sorted. Set if the session is extended, but
+        /// protobuf decodes an empty list as `None`.
+        named: Option<Vec<GroupName>>,
         /// The number of groups that renewals have taken from the session. It is 0 unless the resume has asked for it
         /// with `oncewire_removals`.
         removals: u32,
@@ -346,11 +380,9 @@ pub struct PositionFields {
     /// * With the error `Compacted`, it is the position right before the oldest message that the group's
     ///   history still has.
     pub position: String,
-    /// The outcome of the rewind. Set for a join that took effect, and in a `connected` message.
+    /// The outcome of the rewind. Set for a join that took effect, and in a `connected` message if one of the
+    /// session's groups has history.
     pub rewind: Option<RewindOutcome>,
-    /// The groups that `rewind` speaks for: those of a new session's groups that have history. Empty except in the
-    /// `connected` message of a client that has asked for a rewind, because other clients may not expect a long one.
-    pub history_groups: Vec<GroupName>,
 }
 
 impl PositionFields {
@@ -360,7 +392,6 @@ impl PositionFields {
         rewound: Option<u32>,
         complete: Option<bool>,
         after: Option<SequenceId>,
-        history_groups: Vec<GroupName>,
     ) -> Option<Box<Self>> {
         let rewind = rewound.map(|rewound| RewindOutcome {
             rewound,
@@ -370,7 +401,6 @@ impl PositionFields {
         Some(Box::new(Self {
             position: position?,
             rewind,
-            history_groups,
         }))
     }
 }

@@ -18,6 +18,7 @@ mod names;
 mod payload;
 mod protobuf;
 pub mod raw;
+mod request_kind;
 mod shared_body;
 mod stream;
 mod subprotocol;
@@ -28,7 +29,8 @@ mod tombstone;
 
 pub use close::{Close, CloseCode};
 pub use codec::{
-    decode_downstream, decode_upstream, encode_downstream, encode_message, encode_upstream,
+    decode_downstream, decode_invalid, decode_upstream, encode_downstream, encode_message,
+    encode_upstream,
 };
 pub use error::{AckError, DecodeError, ErrorName};
 pub use frame::{COMPRESSED_BIT, FrameKind, Opcode, frame_header_bytes, write_frame_header};
@@ -45,6 +47,7 @@ pub use names::{
     StreamId, SubscriptionName, UserId, WorkerName,
 };
 pub use payload::{Metadata, MetadataBuilder, MetadataError, Payload, PayloadKind, unshare};
+pub use request_kind::RequestKind;
 pub use shared_body::{CompressedSizes, DeflatedBody, SharedBody, UnwrittenBytes};
 pub use stream::{StreamAction, StreamError, StreamLease, StreamOptions, StreamPart};
 pub use subprotocol::{Encoding, Subprotocol, negotiate};

@@ -169,41 +169,38 @@ fn an_ack_says_where_its_rewind_starts_even_at_0() {
 }
 
 #[test]
-fn connected_names_the_groups_with_history() {
+fn connected_and_renewed_name_the_groups_of_the_token() {
     let groups = ["a", "b"].map(|name| GroupName::new(name).unwrap());
     let connected = Downstream::Connected {
         connection_id: ConnectionId::new("c"),
         user_id: None,
         reconnection_token: None,
-        position: PositionFields::decode(
-            Some("e.1".into()),
-            Some(0),
-            Some(true),
-            None,
-            groups.into(),
-        ),
+        position: None,
         message_bytes_max: None,
+        groups: Some(groups.to_vec()),
     };
-    let cases: [(_, _, &[u8]); 2] = [
-        (
-            Encoding::Json,
-            FrameKind::Text,
-            br#","historyGroups":["a","b"]}"#,
-        ),
-        (
-            Encoding::Protobuf,
-            FrameKind::Binary,
-            b"\xea\x3e\x01a\xea\x3e\x01b",
-        ),
+    let renewed = Downstream::Renewed {
+        groups: groups.to_vec(),
+        named: Some(groups[1..].to_vec()),
+        removals: 0,
+        interrupted: Vec::new(),
+    };
+    let json = (Encoding::Json, FrameKind::Text);
+    let protobuf = (Encoding::Protobuf, FrameKind::Binary);
+    let cases: [(_, _, &[u8]); 4] = [
+        (&connected, json, br#","groups":["a","b"]}"#),
+        (&connected, protobuf, b"\xea\x3e\x01a\xea\x3e\x01b"),
+        (&renewed, json, br#","groups":["a","b"],"named":["b"]}"#),
+        (&renewed, protobuf, b"\x0a\x01a\x0a\x01b\x22\x01b"),
     ];
-    for (encoding, kind, ending) in cases {
+    for (message, (encoding, kind), ending) in cases {
         let mut out = BytesMut::new();
-        encode_downstream(encoding, &connected, &mut out);
+        encode_downstream(encoding, message, &mut out);
         assert!(out.ends_with(ending), "{out:?}");
         // The length 126 announces two more bytes of header.
         let header_bytes = if out[1] == 126 { 4 } else { 2 };
         let decoded = decode_downstream(encoding, kind, &out.freeze().slice(header_bytes..));
-        assert_eq!(decoded, Ok(ServerMessage::Control(connected.clone())));
+        assert_eq!(decoded, Ok(ServerMessage::Control(message.clone())));
     }
 }
 
@@ -219,6 +216,7 @@ fn a_tombstone_and_the_message_limit_have_their_wire_forms() {
         reconnection_token: None,
         position: None,
         message_bytes_max: Some(100),
+        groups: None,
     };
     let json = (Encoding::Json, FrameKind::Text);
     let protobuf = (Encoding::Protobuf, FrameKind::Binary);
@@ -569,4 +567,88 @@ fn the_notice_to_a_former_worker_has_the_documented_form() {
             Ok(ServerMessage::Control(notice.clone()))
         );
     }
+}
+
+/// Returns the kind, the faulty property and the ack id of an invalid frame, if an ack can refuse it.
+fn invalid(encoding: Encoding, frame: &[u8]) -> Option<(&'static str, &'static str, u64)> {
+    let frame = Bytes::copy_from_slice(frame);
+    let error = decode(encoding, frame.clone()).unwrap_err();
+    let frame_kind = match encoding {
+        Encoding::Json => FrameKind::Text,
+        Encoding::Protobuf | Encoding::Raw => FrameKind::Binary,
+    };
+    match decode_invalid(encoding, frame_kind, &frame, &error)? {
+        Upstream::Invalid {
+            kind,
+            error,
+            ack_id,
+        } => Some((kind.name(), error.property().unwrap(), ack_id.unwrap())),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn the_ack_id_of_an_invalid_request_is_found_behind_its_fault() {
+    let depth = 100_000;
+    let deep = format!(
+        r#"{{"type":"event","event":"e","data":{}{},"ackId":7}}"#,
+        "[".repeat(depth),
+        "]".repeat(depth)
+    );
+    for (text, kind, property) in [
+        (
+            r#"{"group":" ","type":"JOINGROUP","ackId":7}"#,
+            "joinGroup",
+            "group",
+        ),
+        (
+            r#"{"messages":[{"group":"g"},1],"type":"transaction","ackId":7}"#,
+            "transaction",
+            "messages",
+        ),
+        (r#"{"type":"nope","ackId":7}"#, "unknown", "type"),
+        (r#"{"type":[],"ackId":7}"#, "unknown", "type"),
+        (r#"{"ackId":7}"#, "unknown", "type"),
+        (&deep, "event", "data"),
+    ] {
+        let found = invalid(Encoding::Json, text.as_bytes());
+        assert_eq!(found, Some((kind, property, 7)), "{text:.80}");
+    }
+    // A transaction with a message that has no group, and then with the ack id.
+    let found = invalid(Encoding::Protobuf, b"\xca\x3e\x04\x12\x00\x08\x07");
+    assert_eq!(found, Some(("transaction", "group", 7)));
+}
+
+#[test]
+fn no_ack_can_refuse_a_frame_that_is_unparsable_or_has_no_valid_ack_id() {
+    for text in [
+        r#"{"ackId":7,"type":"joinGroup""#,
+        r#"[{"ackId":7}]"#,
+        r#"{"type":"joinGroup"}"#,
+        r#"{"type":"joinGroup","ackId":null}"#,
+        r#"{"type":"joinGroup","ackId":-7}"#,
+        r#"{"type":"transaction","messages":[{"ackId":7}]}"#,
+    ] {
+        assert_eq!(invalid(Encoding::Json, text.as_bytes()), None, "{text}");
+    }
+    for frame in [
+        // A join without a group or an ack id.
+        &b"\x32\x00"[..],
+        // A transaction with an ack id and an invalid message, whose last field is cut off.
+        b"\xca\x3e\x05\x08\x07\x12\x00\x18",
+    ] {
+        assert_eq!(invalid(Encoding::Protobuf, frame), None, "{frame:02x?}");
+    }
+}
+
+#[test]
+fn a_close_names_the_longest_property_in_full_and_repeats_nothing_from_the_client() {
+    let longest = DecodeError::Property("stream_sequence_id").close(Encoding::Protobuf);
+    assert!(longest.text().ends_with("`stream_sequence_id`."));
+
+    let error = decode(Encoding::Json, r#"{"type":"event","event":"$","data":1}"#).unwrap_err();
+    assert_eq!(
+        error.close(Encoding::Json).text(),
+        "The client message is not a valid JSON protocol message. Check the property `event`."
+    );
 }

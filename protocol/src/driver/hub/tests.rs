@@ -105,7 +105,6 @@ impl Fixture {
             state: None,
             producer: None,
             token: Default::default(),
-            wants_tombstone: false,
             client: None,
         };
         self.driver.handle(

@@ -37,9 +37,10 @@ impl PongQueue {
 /// Encodes the frame for a close that the gateway initiates.
 pub fn close(close: &Close) -> Bytes {
     let mut out = BytesMut::new();
-    write_frame_header(Opcode::Close, 2 + close.reason.len(), &mut out);
+    let text = close.text();
+    write_frame_header(Opcode::Close, 2 + text.len(), &mut out);
     out.put_u16(close.code as u16);
-    out.extend_from_slice(close.reason.as_bytes());
+    out.extend_from_slice(text.as_bytes());
     out.freeze()
 }
 

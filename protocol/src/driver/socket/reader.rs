@@ -6,7 +6,9 @@ use super::link::{Link, PeerClose};
 use crate::hub::{Attachment, Input, SocketEnd};
 use crate::session::{CloseRequest, Ping, Request};
 use crate::wire::raw::{self, RawTarget};
-use crate::wire::{Close, CloseCode, DecodeError, Encoding, FrameKind, decode_upstream};
+use crate::wire::{
+    Close, CloseCode, DecodeError, Encoding, FrameKind, Upstream, decode_invalid, decode_upstream,
+};
 
 /// The decoder for one client's messages.
 #[derive(Debug)]
@@ -67,7 +69,8 @@ impl SocketReader {
     ///   (R12), which the hub must handle.
     ///
     /// # Errors
-    /// Fails if the message cannot be decoded. `batch.end` is then set to a protocol violation.
+    /// Fails if the message cannot be decoded, and the hub can't refuse it with an ack. `batch.end` is then set to
+    /// a protocol violation.
     pub fn decode_into(
         &self,
         attachment: &Attachment,
@@ -88,10 +91,31 @@ impl SocketReader {
                 Ok(())
             }
             Err(error) => {
-                batch.end = Some(ReadEnd::Violation(error.close(self.encoding)));
-                Err(error)
+                let Some(message) = self.to_invalid(attachment, kind, data, &error) else {
+                    batch.end = Some(ReadEnd::Violation(error.close(self.encoding)));
+                    return Err(error);
+                };
+                let bytes = data.len();
+                batch.requests.push(Request { message, bytes });
+                Ok(())
             }
         }
+    }
+
+    /// Returns the request by which the hub refuses an invalid message. Only an extended session outlives one, because
+    /// Azure's clients expect the close.
+    #[cold]
+    fn to_invalid(
+        &self,
+        attachment: &Attachment,
+        kind: FrameKind,
+        data: &Bytes,
+        error: &DecodeError,
+    ) -> Option<Upstream> {
+        if !attachment.outbox.lock().is_extended {
+            return None;
+        }
+        decode_invalid(self.encoding, kind, data, error)
     }
 }
 

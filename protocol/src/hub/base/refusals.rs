@@ -3,7 +3,8 @@
 use super::messages::MessageSource;
 use crate::log::{Body, MessageRecord, SessionRecord, SubscriptionRecord, Time, WorkerChange};
 use crate::wire::{
-    AckError, ConnectionId, Downstream, ErrorName, GroupName, StreamAction, Upstream, UserId,
+    AckError, Close, CloseCode, ConnectionId, Downstream, ErrorName, GroupName, StreamAction,
+    Upstream, UserId,
 };
 
 /// The maximum number of entries in a [`Refusals`].
@@ -18,12 +19,15 @@ const TEXT_BYTES_MAX: usize = 256;
 /// What a request has asked for. Its names are cut to `TEXT_BYTES_MAX`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestSummary {
-    /// The request's type, such as `sendToGroup`. All requests for a stream have the type `stream`.
+    /// The request's type, such as `sendToGroup`. All valid requests for a stream have the type `stream`, and one that
+    /// has ended its session has the type `frame`.
     pub name: &'static str,
     /// The group. The groups of a transaction are separated by commas.
     pub group: Option<String>,
     /// The subscription. For a transaction, that of its first settlement.
     pub subscription: Option<String>,
+    /// The property that has made the request invalid.
+    pub property: Option<&'static str>,
 }
 
 impl RequestSummary {
@@ -44,11 +48,17 @@ impl RequestSummary {
             name,
             group: (!names.is_empty()).then(|| shorten(&names.join(", "))),
             subscription: None,
+            property: None,
         }
     }
 
     fn with_subscription(mut self, subscription: Option<&str>) -> Self {
         self.subscription = subscription.map(shorten);
+        self
+    }
+
+    fn with_property(mut self, property: Option<&'static str>) -> Self {
+        self.property = property;
         self
     }
 
@@ -87,6 +97,9 @@ impl RequestSummary {
             Upstream::CancelInvocation { .. } => Self::new("cancelInvocation", []),
             Upstream::SequenceAck { .. } => Self::new("sequenceAck", []),
             Upstream::Ping => Self::new("ping", []),
+            Upstream::Invalid { kind, error, .. } => {
+                Self::new(kind.name(), []).with_property(error.property())
+            }
         }
     }
 
@@ -214,6 +227,23 @@ impl Refusals {
             request,
             error: AckError::new(error.name, shorten(&error.message)),
         });
+    }
+
+    /// Adds the frame that has ended a session with `close`, if that reports an invalid message.
+    #[cold]
+    pub(in crate::hub) fn record_violation(
+        &mut self,
+        time: Time,
+        session: (&ConnectionId, Option<&UserId>),
+        close: Close,
+    ) {
+        if close.code != CloseCode::InvalidMessage {
+            return;
+        }
+        let request = RequestSummary::new("frame", []).with_property(close.property);
+        let message = format!("The session ends with close code 1007. {}", close.text());
+        let error = AckError::new(ErrorName::BadRequest, message);
+        self.record(time, session, request, &error);
     }
 
     /// Returns the index of the oldest entry that matches, if `max` entries do.

@@ -10,8 +10,8 @@
 //! waiting for it to shrink a subscription's full backlog.
 //!
 //! A publish fails if its append fails. A refusal because of a subscription's full backlog counts as a
-//! failure too, but only if retries are already expected, or if the client has asked for strict order, with
-//! `oncewire_order=strict` in its URL.
+//! failure too, but only if retries are already expected, or if the session is extended. Such a session has *strict*
+//! order, because its client retries every refused publish.
 //!
 //! This state is kept in memory only, because it may arise while the log can't be written.
 
@@ -26,7 +26,7 @@ use crate::wire::{AckError, AckId, ErrorName};
 /// The time to wait for the retry that is next in order, in milliseconds. Other publishes are refused
 /// meanwhile. The Python client pauses up to 3.2 s between retries.
 pub const RETRY_WAIT_MS: u64 = 4_000;
-/// Replaces [`RETRY_WAIT_MS`] for a client that has asked for strict order. Such a client has promised to
+/// Replaces [`RETRY_WAIT_MS`] for a session with strict order. Its client has promised to
 /// retry, so the timeout only keeps it from being blocked for good if it gives up on a publish. The time that
 /// a slow link needs for the expected publishes is added, because the retry may have to wait behind them.
 pub const STRICT_RETRY_WAIT_MS: u64 = 60_000;
@@ -61,7 +61,7 @@ pub struct RetryOrder {
     /// Set if the latest failure was a refusal because of a subscription's backlog. The publishes that
     /// `admit` refuses then get this same error.
     backlog_error: Option<AckError>,
-    /// The socket of the refused publishes, if its client has asked for strict order. The order is enforced
+    /// The socket of the refused publishes, if the session has strict order. The order is enforced
     /// only for this socket. On its next socket, the client itself resends the publishes in order, and some
     /// may never arrive here because another gateway has executed them meanwhile.
     strict_socket: Option<AttachId>,
@@ -142,7 +142,7 @@ impl Attempt {
 
 impl RetryOrder {
     /// Creates an order that expects no retries yet. `is_attached` is true if the session has a socket.
-    /// `strict_socket` is the socket of the refused publishes, if its client has asked for strict order.
+    /// `strict_socket` is the socket of the refused publishes, if the session has strict order.
     pub fn new(now: Time, is_attached: bool, strict_socket: Option<AttachId>) -> Self {
         let paused_at = (!is_attached).then_some(now);
         Self {

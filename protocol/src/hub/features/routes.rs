@@ -286,12 +286,11 @@ pub fn open_error(ctx: &LiveContext, validated: &ValidatedRecord) -> Option<Open
 pub fn position_of_new_session(
     ctx: &LiveContext,
     session: &Session,
-    opened: &Body,
 ) -> Option<Box<PositionFields>> {
-    positions::of_new_session(ctx, session, opened)
+    positions::of_new_session(session, *ctx.epoch)
 }
 
-/// Returns true if a new session that asks for a tombstone can get one.
+/// Returns true if a new extended session can get a tombstone.
 pub fn can_leave_tombstone(ctx: &LiveContext) -> bool {
     ctx.config.ack_window_ids > 0 && tombstones::has_room(ctx.budget)
 }
@@ -336,12 +335,16 @@ pub fn on_resumed(
     options: ResumeOptions,
 ) {
     let features = &mut ctx.sessions[key].features;
-    features.retry_guard.is_off = options.is_guard_off;
     features.retry_guard.on_resume(ctx.now);
     features.resume_token = Some(Box::new(token));
     retry_guard::schedule_ping(ctx, key);
-    if options.token_id.is_some() {
+    let names_token = options.token_id.is_some();
+    if names_token || ctx.sessions[key].features.is_extended() {
         tokens::renewal::announce(ctx, key, options.seen_removals);
+    }
+    // This is repeated for an unchanged token, because the socket that has renewed the session may not have got this far.
+    if names_token {
+        streams::fail_forbidden(ctx, key);
     }
 }
 

@@ -16,7 +16,7 @@ use super::{HubRules, HubState, Shared};
 use crate::hub::base::config::HubConfig;
 use crate::log::{ClientKey, MessageRef, Opened, Proposer, SessionCheckpoint, Time};
 use crate::session::{AckWindow, Arrival, SharedMessage};
-use crate::wire::{ConnectionId, ReconnectionToken, Upstream};
+use crate::wire::{ConnectionId, GroupName, ReconnectionToken, Upstream};
 
 /// Each feature's state for one session. `save` decides which of it is stored.
 #[derive(Debug, Default)]
@@ -47,9 +47,9 @@ pub struct SessionFeatures {
     /// True if a `subscribe` request on the current socket has made the session a worker. When that socket
     /// ends, the session must be removed from the workers of its subscriptions.
     pub has_workers: bool,
-    /// True if the session's client has asked for a tombstone.
-    pub wants_tombstone: bool,
-    /// The session's client, if it has named itself.
+    /// True if the session is extended, and the hub had room for its tombstone when it opened.
+    pub gets_tombstone: bool,
+    /// The session's client, if the session is extended.
     pub client: Option<ClientKey>,
     /// The session's refused publishes. Created by the first one.
     pub refusals: Option<Box<Refusals>>,
@@ -59,9 +59,24 @@ impl SessionFeatures {
     pub fn new(opened: &Opened) -> Self {
         let mut features = Self::default();
         *features.token = TokenState::new(opened);
-        features.wants_tombstone = opened.wants_tombstone;
+        features.gets_tombstone = opened.gets_tombstone;
         features.client = opened.client;
         features
+    }
+
+    /// Returns true if the session's URL had `oncewire_client`. Its client then retries each refused publish in order, and
+    /// always under the same ack id.
+    #[inline]
+    pub fn is_extended(&self) -> bool {
+        self.client.is_some()
+    }
+
+    /// Returns the groups that the session's token names, sorted, if the session is extended.
+    pub fn named_groups_to_announce(&self) -> Option<Vec<GroupName>> {
+        if !self.is_extended() {
+            return None;
+        }
+        Some(self.token.named_groups().cloned().collect())
     }
 
     /// Returns the client to name in a message's record, so that its continuations leave the message out. Only a
@@ -96,7 +111,7 @@ impl SessionFeatures {
                 .then(|| Box::new(Invocations::restore(&stored.invocations, responses))),
             retry_guard: RetryGuard::restore(std::mem::take(&mut stored.unconfirmed)),
             streams: SessionStreams::restore(std::mem::take(&mut stored.ended_streams)),
-            wants_tombstone: stored.wants_tombstone,
+            gets_tombstone: stored.gets_tombstone,
             client: stored.client,
             refusals: Refusals::restore(&stored.overtaken),
             ..Self::default()
@@ -114,7 +129,7 @@ impl SessionFeatures {
         {
             (checkpoint.invocations, checkpoint.responses) = invocations.to_checkpoint();
         }
-        checkpoint.wants_tombstone = self.wants_tombstone;
+        checkpoint.gets_tombstone = self.gets_tombstone;
         checkpoint.client = self.client;
         if let Some(refusals) = &self.refusals {
             checkpoint.overtaken = refusals.to_checkpoint();

@@ -55,7 +55,7 @@ pub struct Tombstones {
     owed_handoffs: BTreeMap<u64, Vec<Handoff>>,
 }
 
-/// Returns true if a new session may ask for a tombstone. It may not while this hub's tombstones are what fills the pool
+/// Returns true if a new session may get a tombstone. It may not while this hub's tombstones are what fills the pool
 /// for hub-wide state (R9).
 pub fn has_room(budget: &MemoryBudget) -> bool {
     let account = budget.account(Principal::TOMBSTONES);
@@ -332,7 +332,7 @@ impl Tombstones {
 fn leaves_tombstone(ended: &EndedSession) -> bool {
     // No other session can be resumed, and gateways need not agree on its sequence ids.
     let is_reliable = ended.session.identity.subprotocol.is_reliable();
-    if !is_reliable || !ended.session.features.wants_tombstone {
+    if !is_reliable || !ended.session.features.gets_tombstone {
         return false;
     }
     match ended.cause {

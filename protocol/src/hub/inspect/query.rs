@@ -91,8 +91,7 @@ impl Hub {
             return self.features.tombstones.look_up(id, last_seen, now);
         };
         let session = &self.sessions[key];
-        if session.features.wants_tombstone && session.meets(Condition::ResumableWith(subprotocol))
-        {
+        if session.features.gets_tombstone && session.meets(Condition::ResumableWith(subprotocol)) {
             return TombstoneLookup::Pending;
         }
         TombstoneLookup::Absent

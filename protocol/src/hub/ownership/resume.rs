@@ -22,6 +22,9 @@
 //! gateway is the holder. By then the gateway has caught up, so an id that is still unknown proves that the
 //! log has lost records (R12).
 //!
+//! The socket of an extended session always waits in that way. Its first message lists the session's groups, which
+//! the client or the application may have changed through another gateway.
+//!
 //! A socket that brings a new access token always waits for its record, also on a single gateway, because that
 //! record renews the session.
 
@@ -35,7 +38,7 @@ use crate::hub::output::OpenError;
 use crate::hub::sessions::{end, expiry};
 use crate::hub::state::context::{LiveContext, RecordOptions};
 use crate::hub::state::handoffs::PendingAttachment;
-use crate::hub::state::session::Phase;
+use crate::hub::state::session::{Phase, Session};
 use crate::hub::{requests, sockets};
 use crate::log::{Body, ClusterRecord, Renewal, SessionIdentity};
 use crate::wire::{ConnectionId, Subprotocol};
@@ -48,8 +51,8 @@ use crate::wire::{ConnectionId, Subprotocol};
 ///   until its `Attached` record has been applied.
 /// * If the client keeps resuming without acknowledging a message, the answer is `TooEarly`. The driver must
 ///   wait and submit the resume again.
-/// * If the log is shared and the resume names a sequence id that this gateway does not know, the socket
-///   waits for its `Attached` record too.
+/// * If the log is shared, and the session is extended or the resume names a sequence id that this gateway does not
+///   know, the socket waits for its `Attached` record too.
 /// * Otherwise the socket is attached at once. In a shared log, it is unconfirmed at first.
 pub fn resume(ctx: &mut LiveContext, request: ResumeRequest) {
     let Some(key) = try_resume(ctx, request, !ctx.state.is_shared()) else {
@@ -69,20 +72,32 @@ fn try_resume(
     request: ResumeRequest,
     is_caught_up: bool,
 ) -> Option<SessionKey> {
-    let may_lag = |ctx: &LiveContext, key: SessionKey| {
-        let is_unknown = |id| !ctx.sessions[key].outbox.lock().verify_sequence_id(id);
-        !is_caught_up && request.options.last_seen().is_some_and(is_unknown)
-    };
     match validate_resume(ctx, &request, is_caught_up) {
-        Ok(Attach::Now(key)) if !may_lag(ctx, key) => {
+        Ok(Attach::Now(key)) if is_caught_up || !must_catch_up(&ctx.sessions[key], &request) => {
             sockets::attach_resumed(ctx, key, request);
             return Some(key);
         }
-        Ok(Attach::Now(_) | Attach::AfterRecord) => wait_for_record(ctx, request, None),
+        Ok(Attach::Now(key)) => {
+            // The client has come in time, so a slow log must not cost it the session.
+            if !ctx.sessions[key].outbox.lock().is_attached() {
+                expiry::start_retention(ctx, key, ctx.now);
+            }
+            wait_for_record(ctx, request, None);
+        }
+        Ok(Attach::AfterRecord) => wait_for_record(ctx, request, None),
         Ok(Attach::AfterRenewal(renewal)) => wait_for_record(ctx, request, Some(renewal)),
         Err(error) => ctx.refuse_open(request.open_id, error),
     }
     None
+}
+
+/// Returns true if a holder that may lag can't attach the resume's socket before it has caught up with the log.
+fn must_catch_up(session: &Session, request: &ResumeRequest) -> bool {
+    if session.features.is_extended() {
+        return true;
+    }
+    let is_unknown = |id| !session.outbox.lock().verify_sequence_id(id);
+    request.options.last_seen().is_some_and(is_unknown)
 }
 
 /// A renewal, with the other fields of its record.

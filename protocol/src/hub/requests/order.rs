@@ -47,13 +47,9 @@ pub fn forget(session: &mut Session, ack_id: Option<AckId>) {
 
 /// Remembers a publish that has been refused for good, in case its client sends it again without knowing that.
 pub fn remember_refusal(batch: &mut Batch, request: &Upstream) {
-    let is_publish = matches!(
-        request,
-        Upstream::SendToGroup { .. } | Upstream::Transaction { .. }
-    );
     if let Some(ack_id) = request.ack_id()
-        && is_publish
-        && is_strict(batch.session)
+        && request.is_publish()
+        && batch.session.features.is_extended()
     {
         let refusals = batch.session.features.refusals.get_or_insert_default();
         refusals.insert(batch.slots.socket(), ack_id);
@@ -72,13 +68,13 @@ pub fn expect_retry(batch: &mut Batch, ack: Option<AckKey>, body: &Body) {
 /// Handles a publish that a subscription's backlog has refused with `error`.
 ///
 /// A full backlog refuses publishes only to its subscription's groups, and many clients don't retry after that
-/// error. So the retry is expected only if the client has asked for strict order, by which it promises to retry, or
+/// error. So the retry is expected only if the session is extended, because its client promises to retry, or
 /// if the session is already waiting for the retry of another publish.
 pub fn on_backlog_full(batch: &mut Batch, ack: Option<AckKey>, body: &Body, error: &AckError) {
     let socket = batch.slots.socket();
     let order = batch.session.local.retry_order.as_ref();
     let is_waiting = order.is_some_and(|order| !order.is_finished(batch.now, socket));
-    if !is_waiting && !is_strict(batch.session) {
+    if !is_waiting && !batch.session.features.is_extended() {
         return;
     }
     if let Some(attempt) = attempt(batch.session, ack, body) {
@@ -108,22 +104,17 @@ pub fn on_batch_failed(session: &mut Session, now: Time) {
 /// Returns a request of the batch that is being validated as an attempt, if its order is kept.
 fn attempt(session: &Session, ack: Option<AckKey>, body: &Body) -> Option<Attempt> {
     let attempt = Attempt::new(ack?.ack_id, body, session.requests.batch_number())?;
-    if is_strict(session) {
+    if session.features.is_extended() {
         return Some(attempt.ignoring_content());
     }
     Some(attempt)
 }
 
-/// Returns true if the client has asked for strict order, and so retries a refused publish without limit.
-pub fn is_strict(session: &Session) -> bool {
-    session.outbox.lock().is_order_strict
-}
-
 /// Returns the session's expected retries, which may be none yet. The failed publishes came from `socket`.
 fn expected_retries(session: &mut Session, socket: AttachId, now: Time) -> &mut RetryOrder {
     session.local.retry_order.get_or_insert_with(|| {
-        let outbox = session.outbox.lock();
-        let strict_socket = outbox.is_order_strict.then_some(socket);
-        Box::new(RetryOrder::new(now, outbox.is_attached(), strict_socket))
+        let is_attached = session.outbox.lock().is_attached();
+        let strict_socket = session.features.is_extended().then_some(socket);
+        Box::new(RetryOrder::new(now, is_attached, strict_socket))
     })
 }

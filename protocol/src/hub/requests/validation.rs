@@ -142,6 +142,10 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
                 "Group state: not offered by this gateway.",
             ));
         }
+        Upstream::Invalid { error, .. } => {
+            let message = format!("The request is invalid: {error}.");
+            return Err(Refusal::bad_request(message));
+        }
         // These never enter a batch.
         Upstream::Invoke { .. } | Upstream::CancelInvocation { .. } | Upstream::Ping => {
             return Ok(Slot::Response(None));
@@ -289,7 +293,7 @@ fn check_backlogs(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result
     };
     let subscription = reached.subscription.name();
     if reached.limit == BacklogLimit::Group
-        && order::is_strict(batch.session)
+        && batch.session.features.is_extended()
         && backlogs.may_be_deadlock(&reached, batch.now)
     {
         return Err(Refusal::Invalid(deadlock_error(subscription)));

@@ -50,7 +50,7 @@ pub fn end_session(
     let session = &ctx.sessions[key];
     let mut outbox = session.outbox.lock();
     // A client gives up its tombstone if its resumes seem to be refused without one. After a cut, it asks again.
-    let must_cut = session.features.wants_tombstone && outbox.may_look_refused();
+    let must_cut = session.features.gets_tombstone && outbox.may_look_refused();
     let request = match close {
         Some(close) if !must_cut => CloseRequest::Now(close),
         Some(_) | None => CloseRequest::Abort,

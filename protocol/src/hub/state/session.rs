@@ -316,7 +316,7 @@ impl Session {
             responses: Vec::new(),
             receipts: Default::default(),
             ended_streams: Vec::new(),
-            wants_tombstone: false,
+            gets_tombstone: false,
             client: None,
             overtaken: Vec::new(),
         };

@@ -1,7 +1,7 @@
 //! The limits on a subscription's backlog, and workers in a full log.
 
 use super::harness::*;
-use super::workers::{put, settle, settling, status, subscribe, world_with};
+use super::workers::{put, settle, settling, status, subscribe, worker_session, world_with};
 use crate::hub::{
     Action, BacklogFull, BacklogLimit, CommandError, HubConfig, STRICT_RETRY_WAIT_MS,
 };
@@ -25,6 +25,18 @@ fn with_backlog_max(backlog_max: u64) -> (World, Client) {
             ..Default::default()
         },
     )
+}
+
+/// Returns a world whose backlog takes one message, and an extended session in it.
+fn with_strict_order() -> (World, Client) {
+    let backlog = SubscriptionSettings {
+        backlog_max: Some(1),
+        ..Default::default()
+    };
+    let mut world = World::new();
+    world.execute(put(backlog)).unwrap();
+    let worker = world.open_with(extended(worker_session("worker")));
+    (world, worker)
 }
 
 fn byte_limit(backlog_bytes_max: u64) -> SubscriptionSettings {
@@ -203,8 +215,7 @@ fn a_publish_without_ack_id_and_the_output_of_a_completion_are_exempt() {
 
 #[test]
 fn with_strict_order_nothing_overtakes_a_refused_publish() {
-    let (mut world, ann) = with_backlog_max(1);
-    ann.attachment.require_strict_order();
+    let (mut world, ann) = with_strict_order();
     let first = acks(
         &mut world,
         &ann,
@@ -244,8 +255,7 @@ fn with_strict_order_nothing_overtakes_a_refused_publish() {
 
 #[test]
 fn with_strict_order_a_publish_that_is_slow_to_arrive_does_not_overtake() {
-    let (mut world, ann) = with_backlog_max(1);
-    ann.attachment.require_strict_order();
+    let (mut world, ann) = with_strict_order();
     acks(&mut world, &ann, [publish(1, "in", "a")]);
     let large = "x".repeat(700_000);
     // The client sends the same three publishes twice, at 20 kB/s.
@@ -273,8 +283,7 @@ fn with_strict_order_a_publish_that_is_slow_to_arrive_does_not_overtake() {
 
 #[test]
 fn strict_order_does_not_wait_for_a_publish_that_is_forbidden_or_from_an_earlier_socket() {
-    let (mut world, ann) = with_backlog_max(1);
-    ann.attachment.require_strict_order();
+    let (mut world, ann) = with_strict_order();
     acks(
         &mut world,
         &ann,

@@ -16,7 +16,7 @@ pub(super) use super::summary::{ended_summary, record_summary};
 use crate::hub::checkpoint::inventory::Inventory;
 use crate::hub::output::CommandResult;
 use crate::log::{
-    Audience, BootId, CheckpointChange, DeliveryCounts, Disconnected, FailureCertainty,
+    Audience, BootId, CheckpointChange, ClientKey, DeliveryCounts, Disconnected, FailureCertainty,
     HandlerReply, IdempotencyKey, LogEpoch, MESSAGE_ID_KEY, MessageIdRules, Offset, Permission,
     PresenceNotification, ProducerEpoch, Record, RequestDigest, Rules, Selection, Sent,
     SessionIdentity, Time,
@@ -440,6 +440,13 @@ impl World {
         client
     }
 
+    /// [`World::open`] for an extended session.
+    pub fn open_extended(&mut self, id: &str) -> Client {
+        let client = self.open_with(extended(new_session(id)));
+        assert_eq!(self.read_frames(&client).len(), 1);
+        client
+    }
+
     /// [`World::open`] with groups from the token.
     pub fn open_in(&mut self, id: &str, groups: &[&str]) -> Client {
         let client = self.open_with(NewSession {
@@ -727,8 +734,15 @@ pub(super) fn new_session(id: &str) -> NewSession {
         state: None,
         producer: None,
         token: Default::default(),
-        wants_tombstone: false,
         client: None,
+    }
+}
+
+/// Returns `session` as it would be with `oncewire_client` in its URL.
+pub(super) fn extended(session: NewSession) -> NewSession {
+    NewSession {
+        client: Some(ClientKey::of(session.identity.user_id.as_ref(), "client")),
+        ..session
     }
 }
 

@@ -11,6 +11,7 @@ mod commands;
 mod debts;
 mod determinism;
 mod eviction;
+mod extended;
 mod fingerprints;
 mod fold;
 mod harness;

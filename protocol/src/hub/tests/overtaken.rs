@@ -16,16 +16,17 @@ fn grant() -> Action {
     Action::change_permission(id, Permission::SendToGroup, group("g"), true)
 }
 
-fn strict(client: Client) -> Client {
-    client.attachment.require_strict_order();
+fn resume(world: &mut World, client: &Client) -> Client {
+    let client = world.resume(client);
+    assert_eq!(world.read_frames(&client), ["renewed []"]);
     client
 }
 
 /// Returns a hub that has refused the ack ids from 1 to `count`, and then granted the right.
 fn after_refusals(count: u64) -> (World, Client) {
     let mut world = World::new();
-    let ann = strict(world.open_with(without_roles()));
-    assert_eq!(world.read_frames(&ann), ["connected"]);
+    let ann = world.open_with(extended(without_roles()));
+    assert_eq!(world.read_frames(&ann), ["connected @2"]);
     for ack_id in 1..=count {
         let frames = world.round_trip(&ann, publish(ack_id, "g", "first"));
         assert_eq!(frames, [format!("ack {ack_id} Forbidden")]);
@@ -44,7 +45,7 @@ fn the_resend_is_refused_on_each_later_socket_also_after_restarts() {
         World::restart_from_checkpoint,
     ] {
         interrupt(&mut world);
-        let ann = strict(world.resume(&ann));
+        let ann = resume(&mut world, &ann);
         assert_eq!(
             world.round_trip(&ann, publish(1, "g", "first")),
             ["ack 1 Forbidden"]
@@ -59,17 +60,20 @@ fn the_resend_is_refused_on_each_later_socket_also_after_restarts() {
 #[test]
 fn another_gateway_refuses_the_resend_too() {
     let mut cluster = Cluster::new(2);
-    let ann = strict(cluster.open_with(A, without_roles()));
+    let ann = cluster.open_with(A, extended(without_roles()));
     let first = || transaction(1, &[("g", "first")], None);
     cluster[A].send(&ann, [first()]);
     cluster.execute(B, grant()).unwrap();
     cluster[A].send(&ann, [publish(2, "g", "second")]);
     cluster.commit_all();
 
-    let ann = strict(cluster.move_to(B, &ann));
+    let ann = cluster.move_to(B, &ann);
     cluster[B].send(&ann, [first()]);
     cluster.commit_all();
-    assert_eq!(cluster[B].read_frames(&ann), ["ack 1 Forbidden"]);
+    assert_eq!(
+        cluster[B].read_frames(&ann),
+        ["renewed []", "ack 1 Forbidden"]
+    );
     cluster.expect_equal_folds();
 }
 
@@ -78,7 +82,7 @@ fn the_resend_succeeds_if_no_later_publish_was_stored() {
     let (mut world, ann) = after_refusals(1);
     world.send(&ann, [publish(2, "g", "second")]);
     world.fail(FailureCertainty::Definite);
-    let ann = strict(world.resume(&ann));
+    let ann = resume(&mut world, &ann);
     assert_eq!(world.round_trip(&ann, publish(1, "g", "first")), ["ack 1"]);
 }
 
@@ -88,7 +92,7 @@ fn a_client_that_has_seen_the_refusal_may_try_again() {
     world.round_trip(&ann, publish(3, "g", "second"));
     assert_eq!(world.round_trip(&ann, publish(1, "g", "first")), ["ack 1"]);
 
-    let ann = strict(world.resume(&ann));
+    let ann = resume(&mut world, &ann);
     for expected in ["ack 2 Forbidden", "ack 2"] {
         assert_eq!(world.round_trip(&ann, publish(2, "g", "first")), [expected]);
     }
@@ -101,7 +105,7 @@ fn only_the_newest_refusals_are_remembered() {
     world.round_trip(&ann, publish(1_001, "g", "third"));
     assert!(world.log.last().unwrap().overtaken.is_empty());
 
-    let ann = strict(world.resume(&ann));
+    let ann = resume(&mut world, &ann);
     assert_eq!(world.round_trip(&ann, publish(1, "g", "first")), ["ack 1"]);
     assert_eq!(
         world.round_trip(&ann, publish(2, "g", "first")),
@@ -110,7 +114,7 @@ fn only_the_newest_refusals_are_remembered() {
 }
 
 #[test]
-fn without_strict_order_nothing_is_remembered() {
+fn a_session_that_is_not_extended_remembers_nothing() {
     let mut world = World::new();
     let ann = world.open_with(without_roles());
     world.round_trip(&ann, publish(1, "g", "first"));

@@ -364,7 +364,7 @@ impl LogWriter {
                         state: None,
                         rewind: None,
                         token: Default::default(),
-                        wants_tombstone: true,
+                        gets_tombstone: true,
                         client: None,
                     })),
                 )

@@ -1,18 +1,9 @@
-//! The optional parameters of a resume: a sequence ack, the last id received, and turning the guard off.
+//! The optional parameters of a resume: a sequence ack, and the last id received.
 
 use super::cluster::*;
 use super::harness::*;
-use crate::hub::{GUARD_PING_INTERVAL_MS, OpenId, ResumeOptions};
+use crate::hub::{OpenId, ResumeOptions};
 use crate::wire::Subprotocol;
-
-const GUARD_OFF: ResumeOptions = ResumeOptions {
-    acknowledged: None,
-    received: None,
-    is_guard_off: true,
-    acknowledges_slowly: false,
-    token_id: None,
-    seen_removals: None,
-};
 
 fn acknowledging(id: u64) -> ResumeOptions {
     ResumeOptions {
@@ -164,29 +155,4 @@ fn a_holder_that_knows_the_id_does_not_wait_for_the_log() {
     }
     let ann = resume(&mut cluster[A], &ann, acknowledging(1));
     assert_eq!(cluster[A].read_frames(&ann), ["2 b"]);
-}
-
-#[test]
-fn without_the_guard_an_equal_message_is_new_and_the_old_ack_id_is_a_duplicate() {
-    let mut cluster = Cluster::new(2).with_rules(guard_rules(10));
-    let ann = cluster.open(A, "ann");
-    cluster[A].send(&ann, [publish(1, "h", "a")]);
-    cluster.commit_all();
-    let ann = move_to(&mut cluster, B, &ann, GUARD_OFF);
-    cluster[B].send(&ann, [publish(2, "h", "a"), publish(1, "h", "a")]);
-    cluster.commit_all();
-    assert_eq!(cluster[B].read_frames(&ann), ["ack 2", "ack 1 Duplicate"]);
-}
-
-#[test]
-fn without_the_guard_the_first_pong_clears_the_suspects() {
-    let mut world = World::with_rules(guard_rules(10));
-    let ann = world.open("ann");
-    world.round_trip(&ann, publish(1, "g", "a"));
-    let ann = resume(&mut world, &ann, GUARD_OFF);
-    world.wait_ms(GUARD_PING_INTERVAL_MS);
-    let [ping] = world.read_frames(&ann).try_into().unwrap();
-    world.pong(&ann, &ping);
-    let ann = world.resume(&ann);
-    assert_eq!(world.round_trip(&ann, publish(2, "g", "a")), ["ack 2"]);
 }

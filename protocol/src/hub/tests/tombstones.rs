@@ -15,13 +15,6 @@ use TombstoneLookup::{Absent, Pending};
 
 const WEEK_MS: u64 = 7 * 24 * 3_600_000;
 
-fn asking(id: &str) -> NewSession {
-    NewSession {
-        wants_tombstone: true,
-        ..new_session(id)
-    }
-}
-
 fn found(
     known_from: u64,
     executed: impl IntoIterator<Item = RangeInclusive<u64>>,
@@ -58,15 +51,15 @@ impl World {
         self.commit_all();
     }
 
-    fn open_asking_as(&mut self, id: &str, user: &str) -> Client {
-        let mut session = asking(id);
+    fn open_extended_as(&mut self, id: &str, user: &str) -> Client {
+        let mut session = extended(new_session(id));
         session.identity.user_id = Some(UserId::new(user));
         self.open_with(session)
     }
 
     /// Opens a session of `user` that asks for a tombstone, and a moment later closes it as the application.
     fn leave_tombstone(&mut self, id: &str, user: &str) {
-        self.open_asking_as(id, user);
+        self.open_extended_as(id, user);
         self.wait_ms(1);
         self.execute(close_action(id)).unwrap();
     }
@@ -75,7 +68,7 @@ impl World {
 #[test]
 fn an_expired_session_leaves_its_executed_ids_through_restarts() {
     let mut world = World::new();
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     world.publish_under(&ann, 1..=57);
     world.send(&ann, [join(58, "g")]);
     world.fail(FailureCertainty::Definite);
@@ -127,11 +120,11 @@ fn a_session_that_did_not_ask_costs_no_record_and_leaves_none() {
 #[test]
 fn a_normal_close_leaves_none_and_a_violation_leaves_one() {
     let mut world = World::new();
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     world.close_normally(&ann);
     assert_eq!(world.tombstone("ann"), Absent);
 
-    let bob = world.open_with(asking("bob"));
+    let bob = world.open_with(extended(new_session("bob")));
     world.send(&bob, [publish(1, "g", "text")]);
     world.close(&bob, SocketEnd::Violation(Close::MESSAGE_TOO_LARGE));
     assert_eq!(world.tombstone("bob"), Pending);
@@ -143,7 +136,7 @@ fn a_normal_close_leaves_none_and_a_violation_leaves_one() {
 fn a_session_that_showed_a_rollback_leaves_none() {
     for restarts in [false, true] {
         let mut world = World::new();
-        world.open_with(asking("ann"));
+        world.open_with(extended(new_session("ann")));
         let options = ResumeOptions {
             received: Some(5),
             ..ResumeOptions::default()
@@ -161,7 +154,7 @@ fn a_session_that_showed_a_rollback_leaves_none() {
 #[test]
 fn a_client_that_has_received_more_than_its_ended_session_assigned_gets_none() {
     let mut world = World::new();
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     world.send_from_app(Selection::unfiltered(Audience::All), "one");
     world.expire(&ann);
     let ask = |seen| {
@@ -178,7 +171,7 @@ fn only_the_highest_sixteen_ranges_are_listed() {
     let odd_ids = |count: u64| (0..count).map(|index| 2 * index + 1);
     for (count, known_from) in [(16, 1), (17, 2), (40, 48)] {
         let mut world = World::new();
-        let ann = world.open_with(asking("ann"));
+        let ann = world.open_with(extended(new_session("ann")));
         world.publish_under(&ann, odd_ids(count).rev());
         world.expire(&ann);
         let listed = odd_ids(count).filter(|id| *id >= known_from);
@@ -196,7 +189,7 @@ fn known_from_is_above_the_ids_that_the_window_has_forgotten() {
         ..settings()
     };
     let mut world = World::with_config(settings, usize::MAX);
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     // The high id is forgotten too, and must not raise the mark.
     world.publish_under(&ann, [1 << 52, 100, 10, 20, 30, 40, 50]);
     world.restart_from_checkpoint();
@@ -209,7 +202,7 @@ fn known_from_is_above_the_ids_that_the_window_has_forgotten() {
 #[test]
 fn ids_from_two_to_the_52_on_are_not_listed_and_displace_no_range() {
     let mut world = World::new();
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     let end = 1 << 52;
     world.publish_under(&ann, [0, 1, end - 1, end, u64::MAX]);
     world.publish_under(&ann, (1..40).map(|index| end + 2 * index));
@@ -221,7 +214,7 @@ fn ids_from_two_to_the_52_on_are_not_listed_and_displace_no_range() {
 fn a_batch_behind_the_applications_close_is_delivered_and_listed() {
     let mut world = World::new();
     let bob = world.open_in("bob", &["g"]);
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     world.command(close_action("ann"));
     world.send(
         &ann,
@@ -242,7 +235,7 @@ fn a_batch_behind_the_applications_close_is_delivered_and_listed() {
 fn a_batch_in_doubt_that_arrives_after_the_handoff_takes_no_effect() {
     let mut world = World::new();
     world.open_in("bob", &["g"]);
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     world.send(&ann, [publish(1, "g", "delayed")]);
     let (_, delayed) = world.fail(FailureCertainty::Indefinite);
     world.execute(close_action("ann")).unwrap();
@@ -258,7 +251,7 @@ fn a_batch_in_doubt_that_arrives_after_the_handoff_takes_no_effect() {
 fn the_handoff_waits_for_an_older_append_that_keeps_the_batch_from_being_fenced() {
     let mut world = World::new();
     let bob = world.open_in("bob", &["g"]);
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     world.send(&bob, [publish(1, "other", "older")]);
     let older = world.appends.pop_front().unwrap();
     world.send(&ann, [publish(1, "g", "delayed")]);
@@ -285,7 +278,7 @@ fn an_overflow_with_a_batch_in_flight_leaves_a_tombstone_that_lists_it() {
         },
         usize::MAX,
     );
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     for text in ["one", "two"] {
         world.command(send_action(Selection::unfiltered(Audience::All), text));
     }
@@ -307,16 +300,16 @@ fn a_resume_that_overflows_before_its_first_frame_does_not_look_refused() {
         messages_max: 1,
         bytes_max: 1 << 20,
     };
-    for (wants_tombstone, expected) in [(true, "cut"), (false, "close 1008")] {
+    let sessions = [
+        (extended(new_session("ann")), "cut"),
+        (new_session("ann"), "close 1008"),
+    ];
+    for (session, expected) in sessions {
         let config = HubConfig {
             outbox,
             ..settings()
         };
         let mut cluster = Cluster::with_config(2, config);
-        let session = NewSession {
-            wants_tombstone,
-            ..new_session("ann")
-        };
         let ann = cluster.open_with(A, session);
         for _ in 0..3 {
             cluster[B].command(send_action(Selection::unfiltered(Audience::All), "x"));
@@ -346,11 +339,11 @@ fn a_resumed_socket_that_has_acknowledged_all_its_messages_is_told_of_an_overflo
         ..settings()
     };
     let mut world = World::with_config(config, usize::MAX);
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     let ann = world.resume(&ann);
     let send = || send_action(Selection::unfiltered(Audience::All), "x");
     world.execute(send()).unwrap();
-    assert_eq!(world.read_frames(&ann), ["1 x"]);
+    assert_eq!(world.read_frames(&ann), ["renewed []", "1 x"]);
     world.send(&ann, [acknowledge(1)]);
 
     for _ in 0..2 {
@@ -362,7 +355,7 @@ fn a_resumed_socket_that_has_acknowledged_all_its_messages_is_told_of_an_overflo
 #[test]
 fn a_restart_makes_a_provisional_tombstone_final_with_the_records_after_its_checkpoint() {
     let mut world = World::new();
-    let ann = world.open_with(asking("ann"));
+    let ann = world.open_with(extended(new_session("ann")));
     world.command(close_action("ann"));
     world.send(&ann, [publish(1, "g", "late")]);
     world.store();
@@ -377,7 +370,7 @@ fn a_restart_makes_a_provisional_tombstone_final_with_the_records_after_its_chec
 #[test]
 fn every_gateway_waits_for_an_owner_that_has_not_read_the_end() {
     let mut cluster = Cluster::new(3);
-    let ann = cluster.open_with(A, asking("ann"));
+    let ann = cluster.open_with(A, extended(new_session("ann")));
     cluster[B].command(close_action("ann"));
     cluster.store_next_append(B);
     cluster[A].send(&ann, [publish(1, "g", "late")]);
@@ -392,7 +385,7 @@ fn every_gateway_waits_for_an_owner_that_has_not_read_the_end() {
 #[test]
 fn a_handoff_from_before_the_end_does_not_make_a_tombstone_final() {
     let mut cluster = Cluster::new(2);
-    let ann = cluster.open_with(A, asking("ann"));
+    let ann = cluster.open_with(A, extended(new_session("ann")));
     cluster.request_resume(B, &ann);
     cluster.store_next_append(B);
     cluster.catch_up(A);
@@ -413,7 +406,7 @@ fn a_handoff_from_before_the_end_does_not_make_a_tombstone_final() {
 #[test]
 fn a_tombstone_is_final_once_its_owner_is_gone() {
     let mut cluster = Cluster::new(2);
-    let ann = cluster.open_with(B, asking("ann"));
+    let ann = cluster.open_with(B, extended(new_session("ann")));
     cluster[B].send(&ann, [publish(1, "g", "too late")]);
     cluster[A].command(close_action("ann"));
     cluster.store_next_append(A);
@@ -430,7 +423,7 @@ fn a_tombstone_is_final_once_its_owner_is_gone() {
 #[test]
 fn an_orphan_that_the_leader_expires_leaves_a_tombstone() {
     let mut cluster = Cluster::new(2);
-    let ann = cluster.open_with(B, asking("ann"));
+    let ann = cluster.open_with(B, extended(new_session("ann")));
     cluster[B].send(&ann, [publish(1, "g", "text")]);
     cluster.commit_all();
     cluster.declare_gone(A, B);
@@ -444,7 +437,7 @@ fn an_orphan_that_the_leader_expires_leaves_a_tombstone() {
 fn a_new_epoch_forgets_tombstones_and_its_start_leaves_none() {
     let mut world = World::new();
     world.leave_tombstone("old", "ann");
-    world.open_with(asking("live"));
+    world.open_with(extended(new_session("live")));
     world.start();
     let booted = Hub::booted_record_after(BootId(2), world.now, false, 0, Some(LogEpoch(1)));
     world.log.push(Arc::new(booted));
@@ -503,7 +496,7 @@ fn the_order_in_which_one_record_ends_sessions_does_not_decide_which_tombstones_
     let kept_after_opening = |ids: &[String]| {
         let mut world = World::new();
         for id in ids {
-            world.open_asking_as(id, "ann");
+            world.open_extended_as(id, "ann");
         }
         let close = Action::Close {
             selection: Selection::unfiltered(Audience::User(UserId::new("ann"))),
@@ -549,7 +542,7 @@ fn manual_100_000_tombstones_take_at_most_17_mb() {
     while world.hub.tombstone_count() < COUNT {
         random = random.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645);
         let id = format!("{random:032x}");
-        let client = world.open_asking_as(&id, &id);
+        let client = world.open_extended_as(&id, &id);
         world.publish_under(&client, [1]);
         world.execute(close_action(&id)).unwrap();
     }

@@ -131,10 +131,10 @@ pub struct SessionCheckpoint {
     /// The ack ids that were executed before those in `executed_acks`.
     #[n(26)]
     pub older_acks: OlderAcks,
-    /// True if the session's client has asked for a tombstone.
+    /// True if the session is extended, and the hub had room for its tombstone when it opened.
     #[cbor(n(27), skip_if = "cbor::is_false")]
-    pub wants_tombstone: bool,
-    /// The session's client, if it has named itself.
+    pub gets_tombstone: bool,
+    /// The session's client, if the session is extended.
     #[n(28)]
     pub client: Option<ClientKey>,
     /// The ack ids in the [`Record::overtaken`](crate::log::Record::overtaken) of the session's latest records, oldest first.

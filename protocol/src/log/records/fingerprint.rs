@@ -23,7 +23,7 @@
 //! Numbers and flags take 8 bytes, little-endian. A string is its length as a number, then its bytes.
 //! Metadata is the number of entries, then the key and value strings of each, sorted by key. "Has X"
 //! is a flag that says whether the request has the optional field X. The "others" are pings, sequence acks,
-//! cancellations of invocations, a stream's requests after its start, and `Upstream::GroupState`.
+//! cancellations of invocations, a stream's requests after its start, invalid requests, and `Upstream::GroupState`.
 
 use minicbor::{Decode, Encode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
@@ -126,9 +126,10 @@ impl Fingerprint {
                     None => head.finish(&[]),
                 }
             }
-            Upstream::SequenceAck { .. } | Upstream::Ping | Upstream::CancelInvocation { .. } => {
-                head.tag(5).finish(&[])
-            }
+            Upstream::SequenceAck { .. }
+            | Upstream::Ping
+            | Upstream::CancelInvocation { .. }
+            | Upstream::Invalid { .. } => head.tag(5).finish(&[]),
             Upstream::Stream {
                 stream_id,
                 action: StreamAction::Start(options),

@@ -3,8 +3,8 @@
 use std::num::NonZeroU64;
 
 use minicbor::{Decode, Encode};
-use xxhash_rust::xxh3::xxh3_64;
 
+use super::fingerprint::strong_hash;
 use crate::wire::{ConnectionId, Subprotocol, UserId};
 
 /// The attributes of a session that never change. Used in records, checkpoints and events.
@@ -25,15 +25,19 @@ pub struct SessionIdentity {
     pub custom_subprotocol: Option<String>,
 }
 
-/// The hash of the random id by which a client names itself in all of its sessions, with `oncewire_client`. History keeps
-/// it with the client's `noEcho` messages, so that a continuation can leave them out.
+/// The hash of a client's user, and of the random id by which it names itself in all of its sessions, with
+/// `oncewire_client`. History keeps it with the client's `noEcho` messages, so that a continuation can leave them out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct ClientKey(NonZeroU64);
 
 impl ClientKey {
-    /// Returns the key of a client's id.
-    pub fn of(id: &str) -> Self {
-        Self(NonZeroU64::MIN | xxh3_64(id.as_bytes()))
+    /// Returns the key of a client's id, in a session of `user_id`. Another user who learns the id can't get the same key.
+    pub fn of(user_id: Option<&UserId>, id: &str) -> Self {
+        let input = match user_id.map(UserId::as_str) {
+            Some(user) => format!("{}:{user}{id}", user.len()),
+            None => format!(":{id}"),
+        };
+        Self(NonZeroU64::MIN | strong_hash(input.as_bytes()) as u64)
     }
 }

@@ -208,10 +208,10 @@ pub struct Opened {
     /// The session's token.
     #[n(7)]
     pub token: Box<SessionToken>,
-    /// True if the session's client has asked for a tombstone.
+    /// True if the session is extended, and the hub had room for its tombstone when it opened.
     #[cbor(n(8), skip_if = "cbor::is_false")]
-    pub wants_tombstone: bool,
-    /// The session's client, if it has named itself.
+    pub gets_tombstone: bool,
+    /// The session's client, if the session is extended.
     #[n(9)]
     pub client: Option<ClientKey>,
 }

@@ -98,10 +98,8 @@ pub struct Outbox {
     /// True once `free` has dropped the messages, usually because the session is ending. Ids are still
     /// assigned, but messages are not stored.
     is_freed: bool,
-    /// True once a socket has asked for strict order: after a publish is refused because a subscription's
-    /// backlog is full, later publishes are refused too, so that they can't overtake its retry. The flag
-    /// stays set when that socket is lost, because the socket's queued requests may still be executed.
-    pub(crate) is_order_strict: bool,
+    /// A copy of `SessionFeatures::is_extended` for the socket's reader, which has no access to the session.
+    pub(crate) is_extended: bool,
     subprotocol: Subprotocol,
     /// True if another gateway holds the session.
     is_remote: bool,
@@ -155,7 +153,7 @@ impl Outbox {
             request_bytes: 0,
             attach_id: AttachId::default(),
             socket: Socket::default(),
-            is_order_strict: false,
+            is_extended: false,
             is_freed: false,
             charge: MemoryCharge::default(),
             observers: None,

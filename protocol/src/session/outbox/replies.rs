@@ -74,10 +74,16 @@ impl Replies {
         }
     }
 
-    /// Returns the place ahead of everything that has not been handed to the writer.
+    /// Returns the place ahead of everything that has not been handed to the writer, except `Renewed`, which must stay
+    /// its socket's first message.
     pub fn place_first(&self) -> ReplyPlace {
+        let next = self.queue.get(self.sent).map(|reply| &reply.content);
+        let is_renewed = matches!(
+            next,
+            Some(ReplyContent::Message(Downstream::Renewed { .. }))
+        );
         ReplyPlace {
-            index: self.sent,
+            index: self.sent + usize::from(is_renewed),
             after_deliveries: 0,
         }
     }
@@ -242,11 +248,19 @@ impl Reply {
             // The names are shared with the session's memberships.
             Downstream::Renewed {
                 groups,
+                named,
                 interrupted,
                 ..
-            } => size_of_val(groups.as_slice()) + size_of_val(interrupted.as_slice()),
+            } => {
+                size_of_val(groups.as_slice())
+                    + size_of_val(named.as_deref().unwrap_or_default())
+                    + size_of_val(interrupted.as_slice())
+            }
+            Downstream::Connected { groups, .. } => {
+                size_of_val(groups.as_deref().unwrap_or_default())
+            }
             Downstream::Ended(tombstone) => size_of_val(tombstone.executed.as_slice()),
-            Downstream::Connected { .. } | Downstream::Pong => 0,
+            Downstream::Pong => 0,
         };
         size_of::<Self>() + text_bytes
     }

@@ -295,7 +295,7 @@ impl Outbox {
         self.insert_reply(place, ReplyContent::Message(message))
     }
 
-    /// Like `reply`, but ahead of all messages and replies that have not been handed to the writer.
+    /// Like `reply`, but ahead of all messages and replies that have not been handed to the writer, except `Renewed`.
     pub fn reply_first(&mut self, message: Downstream) -> Option<Waker> {
         let place = self.socket.replies.place_first();
         self.insert_reply(place, ReplyContent::Message(message))

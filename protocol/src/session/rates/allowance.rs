@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::bucket::{Bucket, NS_PER_MS, Rate};
 use crate::log::Time;
 use crate::session::Request;
-use crate::wire::{Upstream, UserId};
+use crate::wire::{RequestKind, Upstream, UserId};
 
 /// The memory limit for the buckets of a hub's users, in bytes. Above it, the buckets that would refill
 /// soonest are dropped.
@@ -143,7 +143,15 @@ impl Cost {
             Upstream::JoinGroup { .. }
             | Upstream::LeaveGroup { .. }
             | Upstream::Subscribe { .. }
-            | Upstream::Unsubscribe { .. } => (0, 1),
+            | Upstream::Unsubscribe { .. }
+            | Upstream::Invalid {
+                kind:
+                    RequestKind::JoinGroup
+                    | RequestKind::LeaveGroup
+                    | RequestKind::Subscribe
+                    | RequestKind::Unsubscribe,
+                ..
+            } => (0, 1),
             Upstream::Transaction {
                 messages,
                 settlements,

@@ -476,7 +476,6 @@ pub fn rewind_refusal(ack_id: AckId, error: RewindError) -> Downstream {
         RewindError::Compacted(first) => Some(Box::new(PositionFields {
             position: first.to_string(),
             rewind: None,
-            history_groups: Vec::new(),
         })),
         _ => None,
     };

@@ -50,7 +50,6 @@ impl Rejection {
             Box::new(PositionFields {
                 position: at.to_text(),
                 rewind: None,
-                history_groups: Vec::new(),
             })
         });
         Downstream::Ack {

@@ -137,7 +137,6 @@ async fn open_session(
         state: None,
         producer: None,
         token: Default::default(),
-        wants_tombstone: false,
         client: None,
     };
     let handle = engine.get_or_create_hub(hub).await.unwrap();

@@ -425,8 +425,7 @@ async fn pending_session(shared: &Arc<Shared>) -> PendingSession {
         rewind: None,
         raw_target: None,
         token: Default::default(),
-        wants_tombstone: false,
-        client: None,
+        client_id: None,
     };
     let selected = SubprotocolSelection {
         subprotocol: Subprotocol::JsonReliable,

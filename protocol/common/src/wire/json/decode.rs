@@ -14,11 +14,11 @@ use crate::wire::limits::{
 };
 use crate::wire::payload::should_share_frame;
 use crate::wire::{
-    AckError, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName, GroupName,
-    InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
-    PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction,
-    StreamError, StreamId, StreamLease, StreamOptions, StreamPart, Tombstone, TransactionMessage,
-    Upstream, UserId,
+    AckError, AckId, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName,
+    GroupName, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
+    PayloadKind, PositionFields, ReconnectionToken, RequestKind, Sender, ServerMessage, Settle,
+    StreamAction, StreamError, StreamId, StreamLease, StreamOptions, StreamPart, Tombstone,
+    TransactionMessage, Upstream, UserId,
 };
 
 /// Decodes a message from a client.
@@ -26,7 +26,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
     let mut object = Object::default();
     object.parse(frame)?;
     let kind = message_type(&object)?;
-    match RequestKind::from_type(&kind).ok_or(DecodeError::UnknownType)? {
+    match RequestKind::from_type(&kind) {
         RequestKind::JoinGroup => {
             // A `rewind` that is not a string becomes an empty string, which is not a valid rewind either.
             // Only the join is then refused, when it is validated. A decoding error would end the whole
@@ -72,7 +72,7 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         RequestKind::Ack if object.non_null_text(Property::AckId).is_none() => {
             sequence_ack(&object)
         }
-        RequestKind::Ack => Err(DecodeError::UnknownType),
+        RequestKind::Ack | RequestKind::Unknown => Err(DecodeError::UnknownType),
         RequestKind::Ping => Ok(Upstream::Ping),
         RequestKind::Invoke => invoke(frame, &object),
         RequestKind::CancelInvocation => Ok(Upstream::CancelInvocation {
@@ -91,6 +91,15 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
             ack_id: ack_id(&object)?,
         }),
     }
+}
+
+/// Returns the kind and the ack id of a request, whatever its other properties are.
+pub(in crate::wire) fn identify(frame: &Bytes) -> Option<(RequestKind, AckId)> {
+    let mut object = Object::default();
+    object.scan(frame).ok()?;
+    let ack_id = ack_id(&object).ok()??;
+    let name = message_type(&object).unwrap_or_default();
+    Some((RequestKind::from_type(&name), ack_id))
 }
 
 /// Decodes a message from the gateway, as a client does.
@@ -143,59 +152,6 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                 .transpose()?,
         })),
         _ => Ok(ServerMessage::Unknown),
-    }
-}
-
-/// The kind of a request, from its `type` property.
-#[derive(Clone, Copy)]
-enum RequestKind {
-    JoinGroup,
-    LeaveGroup,
-    SendToGroup,
-    Transaction,
-    Subscribe,
-    Unsubscribe,
-    Settle,
-    Event,
-    SequenceAck,
-    /// An older name for `SequenceAck`.
-    Ack,
-    Ping,
-    Invoke,
-    CancelInvocation,
-    StreamData,
-    StreamEnd,
-    /// Azure's requests to set a group's state, and to start or stop watching that state. Decoded only so
-    /// that it can be refused.
-    GroupState,
-}
-
-impl RequestKind {
-    fn from_type(name: &str) -> Option<Self> {
-        const TYPES: [(&str, RequestKind); 18] = [
-            ("sendToGroup", RequestKind::SendToGroup),
-            ("sequenceAck", RequestKind::SequenceAck),
-            ("joinGroup", RequestKind::JoinGroup),
-            ("leaveGroup", RequestKind::LeaveGroup),
-            ("event", RequestKind::Event),
-            ("ping", RequestKind::Ping),
-            ("ack", RequestKind::Ack),
-            ("transaction", RequestKind::Transaction),
-            ("settle", RequestKind::Settle),
-            ("subscribe", RequestKind::Subscribe),
-            ("unsubscribe", RequestKind::Unsubscribe),
-            ("invoke", RequestKind::Invoke),
-            ("cancelInvocation", RequestKind::CancelInvocation),
-            ("streamData", RequestKind::StreamData),
-            ("streamEnd", RequestKind::StreamEnd),
-            ("setGroupState", RequestKind::GroupState),
-            ("subscribeGroupState", RequestKind::GroupState),
-            ("unsubscribeGroupState", RequestKind::GroupState),
-        ];
-        TYPES
-            .into_iter()
-            .find(|(type_name, _)| type_name.eq_ignore_ascii_case(name))
-            .map(|(_, kind)| kind)
     }
 }
 
@@ -481,6 +437,7 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
                 .map(|token| ReconnectionToken(token.into_owned())),
             position: position(object)?,
             message_bytes_max: object.saturating_u32(Property::MessageBytesMax)?,
+            groups: group_list(object, Property::Groups)?,
         },
         "ended" => Downstream::Ended(tombstone(object)?),
         "disconnected" => Downstream::Disconnected {
@@ -490,9 +447,10 @@ fn system(object: &Object<'_>) -> Result<ServerMessage, DecodeError> {
                 .into_owned(),
         },
         "renewed" => Downstream::Renewed {
-            groups: group_list(object, Property::Groups)?,
+            groups: group_list(object, Property::Groups)?.unwrap_or_default(),
+            named: group_list(object, Property::Named)?,
             removals: object.saturating_u32(Property::Removals)?.unwrap_or(0),
-            interrupted: group_list(object, Property::Interrupted)?,
+            interrupted: group_list(object, Property::Interrupted)?.unwrap_or_default(),
         },
         "unsubscribed" => Downstream::Unsubscribed {
             subscription: subscription(object)?,
@@ -522,31 +480,34 @@ fn position(object: &Object<'_>) -> Result<Option<Box<PositionFields>>, DecodeEr
         rewound.map_err(|_| Property::Rewound.invalid())?,
         object.boolean(Property::Complete)?,
         object.integer(Property::RewoundAfter)?,
-        group_list(object, Property::HistoryGroups)?,
     ))
 }
 
-fn group_list(object: &Object<'_>, property: Property) -> Result<Vec<GroupName>, DecodeError> {
+fn group_list(
+    object: &Object<'_>,
+    property: Property,
+) -> Result<Option<Vec<GroupName>>, DecodeError> {
     let Some(text) = object.non_null_text(property) else {
-        return Ok(Vec::new());
+        return Ok(None);
     };
     let names: Vec<String> = serde_json::from_str(text).map_err(|_| property.invalid())?;
-    names.iter().map(|name| Ok(GroupName::new(name)?)).collect()
+    let mut groups = Vec::with_capacity(names.len());
+    for name in &names {
+        groups.push(GroupName::new(name).map_err(|_| property.invalid())?);
+    }
+    Ok(Some(groups))
 }
 
 fn message_type<'a>(object: &Object<'a>) -> Result<Cow<'a, str>, DecodeError> {
-    match object.string(Property::Type) {
-        Ok(Some(name)) => Ok(name),
-        _ => Err(DecodeError::Malformed),
-    }
+    object.required_string(Property::Type)
 }
 
 fn group(object: &Object<'_>) -> Result<GroupName, DecodeError> {
-    Ok(GroupName::new(&object.required_string(Property::Group)?)?)
+    GroupName::new(&object.required_string(Property::Group)?).map_err(DecodeError::group)
 }
 
 fn event_name(object: &Object<'_>) -> Result<EventName, DecodeError> {
-    Ok(EventName::new(&object.required_string(Property::Event)?)?)
+    EventName::new(&object.required_string(Property::Event)?).map_err(DecodeError::event)
 }
 
 /// Reads a user id. `null`, an empty string and a missing property all mean no user.

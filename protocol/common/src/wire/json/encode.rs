@@ -135,6 +135,7 @@ impl Properties for Downstream {
                 reconnection_token,
                 position,
                 message_bytes_max,
+                groups,
             } => {
                 system_event(object, "connected")?;
                 object.serialize_entry("userId", &user_id.as_ref().map(UserId::as_str))?;
@@ -143,6 +144,7 @@ impl Properties for Downstream {
                     object.serialize_entry("reconnectionToken", &token.0)?;
                 }
                 optional(object, "messageBytesMax", *message_bytes_max)?;
+                optional(object, "groups", groups.as_deref().map(group_names))?;
                 position_fields(object, position.as_deref())
             }
             Self::Ended(tombstone) => {
@@ -158,9 +160,10 @@ impl Properties for Downstream {
             }
             Self::Renewed {
                 groups,
+                named,
                 removals,
                 interrupted,
-            } => renewed(object, groups, *removals, interrupted),
+            } => renewed(object, groups, named.as_deref(), *removals, interrupted),
             Self::Unsubscribed {
                 subscription,
                 error,
@@ -326,6 +329,10 @@ impl Properties for Upstream {
             } => stream_request(object, stream_id, action, *ack_id),
             Self::GroupState { group, ack_id } => {
                 group_request(object, "subscribeGroupState", group, *ack_id)
+            }
+            Self::Invalid { ack_id, .. } => {
+                object.serialize_entry("type", "sendToGroup")?;
+                optional(object, "ackId", *ack_id)
             }
         }
     }
@@ -531,11 +538,13 @@ fn system_event<M: SerializeMap>(object: &mut M, event: &str) -> Result<(), M::E
 fn renewed<M: SerializeMap>(
     object: &mut M,
     groups: &[GroupName],
+    named: Option<&[GroupName]>,
     removals: u32,
     interrupted: &[GroupName],
 ) -> Result<(), M::Error> {
     system_event(object, "renewed")?;
     object.serialize_entry("groups", &group_names(groups))?;
+    optional(object, "named", named.map(group_names))?;
     if removals > 0 {
         object.serialize_entry("removals", &removals)?;
     }
@@ -583,12 +592,7 @@ fn position_fields<M: SerializeMap>(
     object: &mut M,
     fields: Option<&PositionFields>,
 ) -> Result<(), M::Error> {
-    let Some(PositionFields {
-        position,
-        rewind,
-        history_groups,
-    }) = fields
-    else {
+    let Some(PositionFields { position, rewind }) = fields else {
         return Ok(());
     };
     object.serialize_entry("position", position)?;
@@ -596,10 +600,6 @@ fn position_fields<M: SerializeMap>(
         object.serialize_entry("rewound", &rewind.rewound)?;
         object.serialize_entry("complete", &rewind.is_complete)?;
         optional(object, "rewoundAfter", rewind.after)?;
-    }
-    if !history_groups.is_empty() {
-        let names = Vec::from_iter(history_groups.iter().map(GroupName::as_str));
-        object.serialize_entry("historyGroups", &names)?;
     }
     Ok(())
 }

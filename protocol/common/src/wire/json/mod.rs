@@ -11,7 +11,7 @@ mod object;
 mod tests;
 
 pub use decode::decode_json_content;
-pub(super) use decode::{decode_downstream, decode_upstream};
+pub(super) use decode::{decode_downstream, decode_upstream, identify};
 pub(super) use document::is_payload;
 pub use encode::encode_rest_message;
 pub(super) use encode::{encode_downstream, encode_message, encode_upstream, write_success_ack};

@@ -62,7 +62,6 @@ properties! {
     FromUserId = "fromUserId",
     Group = "group",
     Groups = "groups",
-    HistoryGroups = "historyGroups",
     Id = "id",
     IdleTimeoutMs = "idleTimeoutMs",
     Interrupted = "interrupted",
@@ -73,6 +72,7 @@ properties! {
     Messages = "messages",
     Metadata = "metadata",
     Name = "name",
+    Named = "named",
     NoEcho = "noEcho",
     Outcome = "outcome",
     Part = "part",
@@ -124,20 +124,25 @@ impl<'a> Object<'a> {
     /// # Errors
     /// Fails if the message is not a single JSON object, or is nested too deeply.
     pub(super) fn parse(&mut self, message: &'a [u8]) -> Result<(), DecodeError> {
-        let text = std::str::from_utf8(message).map_err(|_| DecodeError::Malformed)?;
+        self.scan(message)?;
         // Only a transaction may exceed the depth limit, by two levels: the `messages` array and the element
         // of that array that holds a payload. Receivers get each message without those two levels, so what
         // they get is within the limit.
-        let must_be_transaction = exceeds_depth(message, JSON_DEPTH_MAX);
-        if must_be_transaction && exceeds_depth(message, JSON_DEPTH_MAX + 2) {
-            return Err(DecodeError::Malformed);
+        if exceeds_depth(message, JSON_DEPTH_MAX)
+            && (!self.is_transaction() || exceeds_depth(message, JSON_DEPTH_MAX + 2))
+        {
+            return Err(DecodeError::TooDeep);
         }
+        Ok(())
+    }
+
+    /// Like `parse`, at any depth. `serde_json` skips nested values without recursion.
+    #[inline]
+    pub(super) fn scan(&mut self, message: &'a [u8]) -> Result<(), DecodeError> {
+        let text = std::str::from_utf8(message).map_err(|_| DecodeError::Malformed)?;
         let mut deserializer = serde_json::Deserializer::from_str(text);
         if deserializer.deserialize_map(ObjectVisitor(self)).is_err() || deserializer.end().is_err()
         {
-            return Err(DecodeError::Malformed);
-        }
-        if must_be_transaction && !self.is_transaction() {
             return Err(DecodeError::Malformed);
         }
         Ok(())

@@ -118,13 +118,13 @@ fn decode_errors_identify_the_problem() {
     for (text, error) in [
         ("", Malformed),
         ("[]", Malformed),
-        (r#"{"type":7}"#, Malformed),
+        (r#"{"type":7}"#, Property("type")),
         (r#"{"type":"nope"}"#, UnknownType),
         (r#"{"type":"ack","ackId":1,"sequenceId":2}"#, UnknownType),
         (r#"{"type":"joinGroup"}"#, Property("group")),
         (
             r#"{"type":"joinGroup","group":" "}"#,
-            Name(NameError::Blank),
+            Name("group", NameError::Blank),
         ),
         (
             r#"{"type":"joinGroup","group":"a","ackId":"1"}"#,
@@ -132,7 +132,7 @@ fn decode_errors_identify_the_problem() {
         ),
         (
             r#"{"type":"event","event":"1st","data":1}"#,
-            Name(EventName::new("1st").unwrap_err()),
+            Name("event", EventName::new("1st").unwrap_err()),
         ),
         (r#"{"type":"event","event":"e"}"#, Property("data")),
         (
@@ -168,7 +168,10 @@ fn group_length_counts_utf16_units_after_unescaping() {
         "\u{1F600}".repeat(GROUP_NAME_UTF16_MAX / 2) + "x",
         "a".repeat(GROUP_NAME_UTF16_MAX + 1),
     ] {
-        assert_eq!(join(&too_long), Err(DecodeError::Name(NameError::TooLong)));
+        assert_eq!(
+            join(&too_long),
+            Err(DecodeError::Name("group", NameError::TooLong))
+        );
     }
 }
 

@@ -17,19 +17,50 @@ use crate::wire::payload::should_share_frame;
 use crate::wire::{
     AckError, AckId, ConnectionId, DecodeError, Delivery, Downstream, ErrorName, EventName,
     GroupName, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
-    PayloadKind, PositionFields, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction,
-    StreamError, StreamId, StreamLease, StreamOptions, StreamPart, Tombstone, TransactionMessage,
-    Upstream, UserId, json,
+    PayloadKind, PositionFields, ReconnectionToken, RequestKind, Sender, ServerMessage, Settle,
+    StreamAction, StreamError, StreamId, StreamLease, StreamOptions, StreamPart, Tombstone,
+    TransactionMessage, Upstream, UserId, json,
 };
 
 /// The field number of `transaction` in `UpstreamMessage`.
 const TRANSACTION_FIELD: u32 = 1001;
 
-/// Decodes a message from a client. It is read field by field, so that a transaction's messages and
-/// settlements can be decoded one at a time, which limits their memory (see `TransactionItems`).
+/// Decodes a message from a client.
 pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, DecodeError> {
-    let mut decoded = schema::UpstreamMessage::default();
     let mut items = TransactionItems::default();
+    let request = parse(frame, &mut items)?;
+    to_upstream(frame, request, items)
+}
+
+/// Returns the kind and the ack id of a request, whatever its other fields are.
+pub(in crate::wire) fn identify(frame: &Bytes) -> Option<(RequestKind, AckId)> {
+    let (kind, ack_id) = match parse(frame, &mut TransactionItems::default()).ok()? {
+        Request::SendToGroup(request) => (RequestKind::SendToGroup, request.ack_id),
+        Request::Transaction(request) => (RequestKind::Transaction, request.ack_id),
+        Request::JoinGroup(request) => (RequestKind::JoinGroup, request.ack_id),
+        Request::LeaveGroup(request) => (RequestKind::LeaveGroup, request.ack_id),
+        Request::Event(request) => (RequestKind::Event, request.ack_id),
+        Request::Subscribe(request) => (RequestKind::Subscribe, request.ack_id),
+        Request::Unsubscribe(request) => (RequestKind::Unsubscribe, request.ack_id),
+        Request::Settle(request) => (RequestKind::Settle, request.ack_id),
+        Request::SetGroupState(request) => (RequestKind::GroupState, request.ack_id),
+        Request::SubscribeGroupState(request) => (RequestKind::GroupState, request.ack_id),
+        Request::UnsubscribeGroupState(request) => (RequestKind::GroupState, request.ack_id),
+        Request::SequenceAck(_)
+        | Request::Ping(_)
+        | Request::InvokeEvent(_)
+        | Request::CancelInvocation(_)
+        | Request::StreamData(_)
+        | Request::StreamEnd(_) => return None,
+    };
+    Some((kind, ack_id?))
+}
+
+/// Parses a frame field by field, so that a transaction's messages and settlements can be moved to `items` one at a
+/// time, which limits their memory.
+#[inline(always)]
+fn parse(frame: &Bytes, items: &mut TransactionItems) -> Result<Request, DecodeError> {
+    let mut decoded = schema::UpstreamMessage::default();
     let mut fields = frame.clone();
     while !fields.is_empty() {
         let (number, wire_type) = encoding::decode_key(&mut fields).map_err(malformed)?;
@@ -47,14 +78,13 @@ pub(in crate::wire) fn decode_upstream(frame: &Bytes) -> Result<Upstream, Decode
         let mut transaction = if let Some(Request::Transaction(earlier)) = decoded.message.take() {
             earlier
         } else {
-            items = TransactionItems::default();
+            *items = TransactionItems::default();
             schema::Transaction::default()
         };
         items.merge(frame, body, &mut transaction)?;
         decoded.message = Some(Request::Transaction(transaction));
     }
-    let request = decoded.message.ok_or(DecodeError::UnknownType)?;
-    to_upstream(frame, request, items)
+    decoded.message.ok_or(DecodeError::UnknownType)
 }
 
 /// Validates a request that was decoded from `frame`. `items` belong to it if it is a transaction.
@@ -65,12 +95,7 @@ fn to_upstream(
     items: TransactionItems,
 ) -> Result<Upstream, DecodeError> {
     match request {
-        Request::Transaction(transaction) => Ok(Upstream::Transaction {
-            messages: items.messages,
-            sequence_id: transaction.sequence_id,
-            settlements: items.settlements,
-            ack_id: transaction.ack_id,
-        }),
+        Request::Transaction(transaction) => items.into_request(&transaction),
         Request::Subscribe(schema::Subscribe {
             subscription,
             ack_id,
@@ -94,7 +119,7 @@ fn to_upstream(
             settle: settle(request)?,
         }),
         Request::JoinGroup(join) => Ok(Upstream::JoinGroup {
-            group: GroupName::new(&join.group)?,
+            group: group_name(&join.group)?,
             ack_id: join.ack_id,
             rewind: join.rewind.map(Into::into),
             metadata: MetadataBuilder::for_member()
@@ -102,7 +127,7 @@ fn to_upstream(
                 .unwrap_or_else(|_| Metadata::invalid()),
         }),
         Request::LeaveGroup(leave) => Ok(Upstream::LeaveGroup {
-            group: GroupName::new(&leave.group)?,
+            group: group_name(&leave.group)?,
             ack_id: leave.ack_id,
         }),
         Request::SendToGroup(send) => send_to_group(frame, send),
@@ -117,7 +142,7 @@ fn to_upstream(
             }
             Ok(Upstream::Invoke {
                 invocation_id: operation_id(invoke.invocation_id, "invocation_id")?,
-                event: EventName::new(&invoke.event)?,
+                event: event_name(&invoke.event)?,
                 payload: payload(frame, invoke.data)?,
                 metadata: Metadata::new(&invoke.metadata)?,
             })
@@ -138,7 +163,7 @@ fn to_upstream(
         | Request::SubscribeGroupState(schema::SubscribeGroupState { group, ack_id })
         | Request::UnsubscribeGroupState(schema::UnsubscribeGroupState { group, ack_id }) => {
             Ok(Upstream::GroupState {
-                group: GroupName::new(&group)?,
+                group: group_name(&group)?,
                 ack_id,
             })
         }
@@ -155,7 +180,7 @@ fn user_event(frame: &Bytes, event: schema::Event) -> Result<Upstream, DecodeErr
     }
     let (payload, metadata) = content(frame, event.data, &event.metadata)?;
     Ok(Upstream::Event {
-        event: EventName::new(&event.event)?,
+        event: event_name(&event.event)?,
         payload,
         metadata,
         ack_id: event.ack_id,
@@ -181,13 +206,14 @@ struct TransactionItems {
     messages: Vec<TransactionMessage>,
     /// At most one more than `TRANSACTION_SETTLEMENTS_MAX`, for the same reason.
     settlements: Vec<Settle>,
+    /// The error of the first invalid item. Parsing goes on after it, because the ack id may follow.
+    error: Option<DecodeError>,
 }
 
 impl TransactionItems {
     /// Decodes an encoded transaction, one field at a time. `fields` is the slice of `frame` that holds it.
     ///
-    /// The ack id and the sequence id are stored in `transaction`. Each message and settlement is validated
-    /// and added to its list in `self`, or dropped if that list is already above its limit.
+    /// The ack id and the sequence id are stored in `transaction`, and the messages and settlements in `self`.
     fn merge(
         &mut self,
         frame: &Bytes,
@@ -200,20 +226,45 @@ impl TransactionItems {
             transaction
                 .merge_field(number, wire_type, &mut fields, context)
                 .map_err(malformed)?;
-            if let Some(item) = transaction.messages.pop() {
-                let message = transaction_message(frame, item)?;
-                if self.messages.len() <= TRANSACTION_MESSAGES_MAX {
-                    self.messages.push(message);
-                }
-            }
-            if let Some(entry) = transaction.settle.pop() {
-                let settlement = settle(entry)?;
-                if self.settlements.len() <= TRANSACTION_SETTLEMENTS_MAX {
-                    self.settlements.push(settlement);
-                }
+            if let Err(error) = self.take_item(frame, transaction) {
+                self.error.get_or_insert(error);
             }
         }
         Ok(())
+    }
+
+    /// Validates the message or settlement in `transaction`, if any, and moves it to its list. Drops it if that list is
+    /// already above its limit.
+    fn take_item(
+        &mut self,
+        frame: &Bytes,
+        transaction: &mut schema::Transaction,
+    ) -> Result<(), DecodeError> {
+        if let Some(item) = transaction.messages.pop() {
+            let message = transaction_message(frame, item)?;
+            if self.messages.len() <= TRANSACTION_MESSAGES_MAX {
+                self.messages.push(message);
+            }
+        }
+        if let Some(entry) = transaction.settle.pop() {
+            let settlement = settle(entry)?;
+            if self.settlements.len() <= TRANSACTION_SETTLEMENTS_MAX {
+                self.settlements.push(settlement);
+            }
+        }
+        Ok(())
+    }
+
+    fn into_request(self, transaction: &schema::Transaction) -> Result<Upstream, DecodeError> {
+        if let Some(error) = self.error {
+            return Err(error);
+        }
+        Ok(Upstream::Transaction {
+            messages: self.messages,
+            sequence_id: transaction.sequence_id,
+            settlements: self.settlements,
+            ack_id: transaction.ack_id,
+        })
     }
 }
 
@@ -221,7 +272,7 @@ fn transaction_message(
     frame: &Bytes,
     item: schema::transaction::Item,
 ) -> Result<TransactionMessage, DecodeError> {
-    let group = GroupName::new(&item.group)?;
+    let group = group_name(&item.group)?;
     let (payload, metadata) = content(frame, item.data, &item.metadata)?;
     let no_echo = item.no_echo.unwrap_or(false);
     Ok(TransactionMessage {
@@ -283,7 +334,6 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             message: Some(System::Connected(connected)),
         })) => {
             let user_id = (!connected.user_id.is_empty()).then(|| UserId::new(&connected.user_id));
-            let history_groups = group_list(&connected.history_groups)?;
             Downstream::Connected {
                 connection_id: ConnectionId::new(&connected.connection_id),
                 user_id,
@@ -293,9 +343,9 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                     connected.rewound,
                     connected.complete,
                     None,
-                    history_groups,
                 ),
                 message_bytes_max: connected.message_bytes_max,
+                groups: optional_group_list(&connected.groups)?,
             }
         }
         Some(DownstreamKind::System(schema::SystemMessage {
@@ -316,6 +366,7 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
             message: Some(System::Renewed(renewed)),
         })) => Downstream::Renewed {
             groups: group_list(&renewed.groups)?,
+            named: optional_group_list(&renewed.named)?,
             removals: renewed.removals,
             interrupted: group_list(&renewed.interrupted)?,
         },
@@ -331,7 +382,6 @@ pub(in crate::wire) fn decode_downstream(frame: &Bytes) -> Result<ServerMessage,
                 ack.rewound,
                 ack.complete,
                 ack.rewound_after,
-                Vec::new(),
             ),
         },
         Some(DownstreamKind::Pong(schema::Pong {})) => Downstream::Pong,
@@ -377,7 +427,7 @@ fn tombstone(ended: &system_message::Ended) -> Result<Tombstone, DecodeError> {
 
 /// Decodes a publish, or the start of a stream if the request has a `stream` field.
 fn send_to_group(frame: &Bytes, send: schema::SendToGroup) -> Result<Upstream, DecodeError> {
-    let group = GroupName::new(&send.group)?;
+    let group = group_name(&send.group)?;
     if let Some(stream) = send.stream {
         let options = StreamOptions {
             group,
@@ -416,6 +466,14 @@ fn stream_request(
         action,
         ack_id,
     })
+}
+
+fn group_name(name: &str) -> Result<GroupName, DecodeError> {
+    GroupName::new(name).map_err(DecodeError::group)
+}
+
+fn event_name(name: &str) -> Result<EventName, DecodeError> {
+    EventName::new(name).map_err(DecodeError::event)
 }
 
 fn stream_id(id: String) -> Result<StreamId, DecodeError> {
@@ -459,7 +517,7 @@ fn delivery(
 fn message(frame: &Bytes, data: schema::DataMessage) -> Result<ServerMessage, DecodeError> {
     let sender = match data.from.as_str() {
         "group" => Sender::Group {
-            group: GroupName::new(data.group.as_deref().unwrap_or_default())?,
+            group: group_name(data.group.as_deref().unwrap_or_default())?,
             user_id: data.from_user_id.as_deref().map(UserId::new),
         },
         "server" => Sender::Server,
@@ -491,15 +549,22 @@ fn operation_id(id: String, property: &'static str) -> Result<String, DecodeErro
     Ok(id)
 }
 
-/// Converts the error of a failed response. Fails if the response lacks its error field.
 fn group_list(names: &[String]) -> Result<Vec<GroupName>, DecodeError> {
     let mut groups = Vec::with_capacity(names.len());
     for name in names {
-        groups.push(GroupName::new(name)?);
+        groups.push(group_name(name)?);
     }
     Ok(groups)
 }
 
+fn optional_group_list(names: &[String]) -> Result<Option<Vec<GroupName>>, DecodeError> {
+    if names.is_empty() {
+        return Ok(None);
+    }
+    group_list(names).map(Some)
+}
+
+/// Converts the error of a failed response. Fails if the response lacks its error field.
 fn required_error(error: Option<schema::Error>) -> Result<AckError, DecodeError> {
     let error = error.ok_or(DecodeError::Property("error"))?;
     Ok(AckError {

@@ -10,8 +10,8 @@ use super::generated::{self as schema, downstream_message, message_data, system_
 use super::is_any;
 use crate::wire::limits::STREAM_IDLE_MS_DEFAULT;
 use crate::wire::{
-    AckError, AckId, ConnectionId, Delivery, Downstream, EventName, Message, Metadata, Outcome,
-    Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, SequenceId, Settle,
+    AckError, AckId, ConnectionId, Delivery, Downstream, EventName, GroupName, Message, Metadata,
+    Outcome, Payload, PayloadKind, PositionFields, ReconnectionToken, Sender, SequenceId, Settle,
     SharedBody, StreamAction, StreamId, StreamPart, Tombstone, TransactionMessage, Upstream,
     UserId,
 };
@@ -48,6 +48,7 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
             reconnection_token,
             position,
             message_bytes_max,
+            groups,
         } => {
             let connected = connected(
                 connection_id,
@@ -55,6 +56,7 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
                 reconnection_token.as_ref(),
                 position.as_deref(),
                 *message_bytes_max,
+                groups.as_deref().unwrap_or_default(),
             );
             system(System::Connected(connected))
         }
@@ -66,12 +68,14 @@ pub(in crate::wire) fn encode_downstream(message: &Downstream) -> Bytes {
         }
         Downstream::Renewed {
             groups,
+            named,
             removals,
             interrupted,
         } => system(System::Renewed(system_message::Renewed {
-            groups: groups.iter().map(ToString::to_string).collect(),
+            groups: group_names(groups),
+            named: group_names(named.as_deref().unwrap_or_default()),
             removals: *removals,
-            interrupted: interrupted.iter().map(ToString::to_string).collect(),
+            interrupted: group_names(interrupted),
         })),
         Downstream::Unsubscribed {
             subscription,
@@ -148,8 +152,8 @@ fn connected(
     token: Option<&ReconnectionToken>,
     fields: Option<&PositionFields>,
     message_bytes_max: Option<u32>,
+    groups: &[GroupName],
 ) -> system_message::Connected {
-    let groups = fields.iter().flat_map(|fields| &fields.history_groups);
     let (position, rewound, complete) = position_fields(fields);
     system_message::Connected {
         connection_id: connection_id.to_string(),
@@ -158,9 +162,13 @@ fn connected(
         position,
         rewound,
         complete,
-        history_groups: groups.map(|group| group.as_str().to_owned()).collect(),
+        groups: group_names(groups),
         message_bytes_max,
     }
+}
+
+fn group_names(groups: &[GroupName]) -> Vec<String> {
+    groups.iter().map(ToString::to_string).collect()
 }
 
 fn ended(tombstone: &Tombstone) -> system_message::Ended {
@@ -295,6 +303,10 @@ fn to_request(message: &Upstream) -> Request {
                 ack_id: *ack_id,
             })
         }
+        Upstream::Invalid { ack_id, .. } => Request::SendToGroup(schema::SendToGroup {
+            ack_id: *ack_id,
+            ..schema::SendToGroup::default()
+        }),
     }
 }
 
@@ -325,10 +337,7 @@ fn invoke(id: &str, event: &EventName, payload: Option<&Payload>, entries: &Meta
 
 /// Returns the values of the fields `position`, `rewound` and `complete`.
 fn position_fields(fields: Option<&PositionFields>) -> (Option<String>, Option<u32>, Option<bool>) {
-    let Some(PositionFields {
-        position, rewind, ..
-    }) = fields
-    else {
+    let Some(PositionFields { position, rewind }) = fields else {
         return (None, None, None);
     };
     (

@@ -444,17 +444,17 @@ pub mod system_message {
         pub user_id: ::prost::alloc::string::String,
         #[prost(string, optional, tag = "3")]
         pub reconnection_token: ::core::option::Option<::prost::alloc::string::String>,
-        /// As in the ack of a join. Set if the URL asked for a rewind.
+        /// As in the ack of a join. An extended session always gets `position`.
         #[prost(string, optional, tag = "1001")]
         pub position: ::core::option::Option<::prost::alloc::string::String>,
         #[prost(uint32, optional, tag = "1002")]
         pub rewound: ::core::option::Option<u32>,
         #[prost(bool, optional, tag = "1003")]
         pub complete: ::core::option::Option<bool>,
-        /// The groups that `complete` speaks for. Set only if the URL asked for a rewind.
+        /// The groups that the token or the `connect` handler names. Only for an extended session.
         #[prost(string, repeated, tag = "1005")]
-        pub history_groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-        /// The largest message that the gateway accepts, in bytes. Set only if the URL asked for limits.
+        pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The largest message that the gateway accepts, in bytes. Only for an extended session.
         #[prost(uint32, optional, tag = "1006")]
         pub message_bytes_max: ::core::option::Option<u32>,
     }
@@ -471,7 +471,7 @@ pub mod system_message {
         #[prost(message, optional, tag = "2")]
         pub error: ::core::option::Option<super::Error>,
     }
-    /// Answers a resume that names an access token.
+    /// Answers a resume, if the session is extended or the resume names an access token.
     #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
     pub struct Renewed {
         /// All groups that the session is in.
@@ -483,6 +483,9 @@ pub mod system_message {
         /// The groups that the session may have been out of since it had the count in `oncewire_removals`.
         #[prost(string, repeated, tag = "3")]
         pub interrupted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+        /// The groups that the token or the `connect` handler names. Only for an extended session.
+        #[prost(string, repeated, tag = "4")]
+        pub named: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     }
     /// Answers the resume of a session that has ended. From `known_from` on, an ack id below 2^52 was executed
     /// if and only if it is listed.

@@ -9,7 +9,7 @@ mod generated;
 #[cfg(test)]
 mod tests;
 
-pub(super) use decode::{decode_downstream, decode_upstream};
+pub(super) use decode::{decode_downstream, decode_upstream, identify};
 pub(super) use encode::{encode_downstream, encode_message, encode_upstream};
 
 use bytes::Bytes;

@@ -36,10 +36,10 @@ fn decode_errors_identify_the_problem() {
         (&b"\xff"[..], DecodeError::Malformed),
         (b"", DecodeError::UnknownType),
         (b"\x62\x00", DecodeError::UnknownType),
-        (b"\x32\x00", DecodeError::Name(NameError::Blank)),
+        (b"\x32\x00", DecodeError::Name("group", NameError::Blank)),
         (
             b"\x2a\x07\x0a\x011\x12\x02\x0a\x00",
-            DecodeError::Name(EventName::new("1").unwrap_err()),
+            DecodeError::Name("event", EventName::new("1").unwrap_err()),
         ),
         (b"\x0a\x03\x0a\x01g", DecodeError::Property("data")),
         (

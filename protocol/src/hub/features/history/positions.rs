@@ -12,24 +12,20 @@ use crate::log::{
 use crate::session::Rejection;
 use crate::wire::{Downstream, ErrorName, GroupName, PositionFields};
 
-/// Returns the fields of the `connected` message of the session that the record `opened` has just opened, if
-/// it has a receipt.
-pub fn of_new_session(
-    ctx: &LiveContext,
-    session: &Session,
-    opened: &Body,
-) -> Option<Box<PositionFields>> {
-    let receipts = session.features.receipts.as_ref()?;
-    let receipt = receipts.join_without_ack_at(session.opened_offset)?;
-    let mut fields = to_fields(receipt, *ctx.epoch);
-    if let Some((plan, groups)) = opened.rewind()
-        && plan.start.is_some()
-    {
-        let has_history =
-            |group: &&GroupName| ctx.state.rules.history_rule(group.as_str()).is_some();
-        fields.history_groups = groups.iter().filter(has_history).cloned().collect();
-    }
-    Some(fields)
+/// Returns the fields of the `connected` message of a session that has just opened. Without a receipt, only an extended
+/// session gets a position, so that its client always knows the epoch.
+pub fn of_new_session(session: &Session, epoch: LogEpoch) -> Option<Box<PositionFields>> {
+    let offset = session.opened_offset;
+    let receipts = session.features.receipts.as_ref();
+    let receipt = match receipts.and_then(|receipts| receipts.join_without_ack_at(offset)) {
+        Some(receipt) => receipt,
+        None if session.features.is_extended() => Receipt {
+            offset,
+            rewind: None,
+        },
+        None => return None,
+    };
+    Some(to_fields(receipt, epoch))
 }
 
 /// Returns a receipt as the fields of an ack or a `connected` message.
@@ -38,7 +34,6 @@ fn to_fields(receipt: Receipt, epoch: LogEpoch) -> Box<PositionFields> {
     Box::new(PositionFields {
         position,
         rewind: receipt.rewind,
-        history_groups: Vec::new(),
     })
 }
 

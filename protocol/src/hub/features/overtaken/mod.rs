@@ -4,7 +4,7 @@
 //! sends both again, and "first" would now follow "second". So the record of "second" lists the ack id of "first", and the
 //! session refuses the next copy of that on each later socket.
 //!
-//! A client that has seen the refusal may try again as usual. All this applies only with `oncewire_order=strict`.
+//! A client that has seen the refusal may try again as usual. All this applies only to extended sessions.
 
 pub mod session;
 

@@ -47,9 +47,6 @@ pub struct RetryGuard {
     list: Option<Box<Unconfirmed>>,
     /// True while the hub has a timer set to send the session's next ping.
     pub has_timer: bool,
-    /// True if the client asked to turn the guard off when it last resumed. There is no guard period then, so
-    /// no suspect can be claimed, and the next pong makes the guard forget them all.
-    pub is_off: bool,
 }
 
 /// The unconfirmed requests of a session.
@@ -154,14 +151,10 @@ impl RetryGuard {
         }
     }
 
-    /// Returns the last time at which a request may arrive and still claim a suspect, or time 0 if the guard
-    /// is off. `period_ms` is the length of the guard period.
+    /// Returns the last time at which a request may arrive and still claim a suspect. `period_ms` is the length of the
+    /// guard period.
     fn period_end(&self, period_ms: u64) -> Time {
-        if self.is_off {
-            Time(0)
-        } else {
-            self.period_start.plus_ms(period_ms)
-        }
+        self.period_start.plus_ms(period_ms)
     }
 
     /// Returns true if `socket` is the one whose requests are being executed.

@@ -511,6 +511,7 @@ fn update_socket(ctx: &mut LiveContext, key: SessionKey, has_open_streams: bool)
             reconnection_token: Some(*token),
             position: None,
             message_bytes_max: None,
+            groups: None,
         };
         ctx.wakers.extend(outbox.reply_first(connected));
     }

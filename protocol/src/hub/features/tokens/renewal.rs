@@ -7,7 +7,6 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use crate::hub::base::ids::SessionKey;
-use crate::hub::features::streams;
 use crate::hub::input::NewToken;
 use crate::hub::output::OpenError;
 use crate::hub::state::context::{ApplyContext, LiveContext, RecordOptions};
@@ -341,8 +340,8 @@ pub fn forbids_jobs(session: &Session, subscription: &SubscriptionName) -> bool 
     session.features.token.is_renewed() && !session.permissions.allows_subscription(subscription)
 }
 
-/// Tells a socket that has named its token which groups its session is in, and ends the streams that the session may no
-/// longer write. This is repeated for an unchanged token, because the client may have missed it the first time.
+/// Tells a resumed socket which groups its session is in. This is repeated for an unchanged token, because the client may
+/// have missed it the first time.
 ///
 /// With `seen_removals`, the answer also names the groups that renewals have taken away since then, and that the session
 /// has got back.
@@ -357,12 +356,12 @@ pub fn announce(ctx: &mut LiveContext, key: SessionKey, seen_removals: Option<u3
     }
     let renewed = Downstream::Renewed {
         groups,
+        named: session.features.named_groups_to_announce(),
         removals,
         interrupted,
     };
     let writer = session.outbox.lock().reply_first(renewed);
     ctx.wakers.extend(writer);
-    streams::fail_forbidden(ctx, key);
 }
 
 /// Returns the session's groups that a renewal has taken away since the count of removals was `seen`. If the session no

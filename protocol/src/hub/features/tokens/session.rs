@@ -160,7 +160,7 @@ impl TokenState {
     }
 
     /// Returns the groups that the token names, in sort order.
-    pub(super) fn named_groups(&self) -> impl Iterator<Item = &GroupName> {
+    pub fn named_groups(&self) -> impl Iterator<Item = &GroupName> {
         self.first_group.iter().chain(&self.details().other_groups)
     }
 

@@ -26,7 +26,7 @@ use crate::hub::base::ids::SessionKey;
 use crate::hub::base::timer::Timers;
 use crate::log::Time;
 use crate::session::{BatchShares, LoadShare, Principal, Rate};
-use crate::wire::Upstream;
+use crate::wire::{RequestKind, Upstream};
 use rates::Rates;
 use turns::{TurnPlace, Turns};
 
@@ -83,7 +83,12 @@ impl Waits {
             | Upstream::Ping => Self::ForTurn,
             Upstream::JoinGroup { .. }
             | Upstream::LeaveGroup { .. }
-            | Upstream::GroupState { .. } => Self::ForTurnAndRate,
+            | Upstream::GroupState { .. }
+            | Upstream::Invalid {
+                kind: RequestKind::JoinGroup | RequestKind::LeaveGroup | RequestKind::GroupState,
+                ..
+            } => Self::ForTurnAndRate,
+            Upstream::Invalid { .. } => Self::ForTurn,
         }
     }
 }

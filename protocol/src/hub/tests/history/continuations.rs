@@ -14,7 +14,7 @@ fn after(offset: u64) -> String {
 
 fn of_client(id: &str, client: &str) -> NewSession {
     NewSession {
-        client: Some(ClientKey::of(client)),
+        client: Some(ClientKey::of(None, client)),
         ..new_session(id)
     }
 }

@@ -335,8 +335,7 @@ fn a_gateway_that_does_not_lead_refuses_the_group_too() {
 #[test]
 fn a_worker_that_imports_jobs_into_its_own_group_is_only_slowed_down() {
     let mut world = world_with(with_bytes_max(2 << 20));
-    let worker = world.open("worker");
-    worker.attachment.require_strict_order();
+    let worker = world.open_extended("worker");
     world.add_worker("worker", 16, u64::MAX);
     for ack_id in 1..=400 {
         let request = || publish(ack_id, "a", &numbered(0, 10_000));
@@ -357,8 +356,7 @@ fn a_client_that_always_retries_gets_a_final_error_once_one_job_has_blocked_its_
         ack_wait_seconds: 600,
         ..ordered()
     });
-    let worker = world.open("worker");
-    worker.attachment.require_strict_order();
+    let worker = world.open_extended("worker");
     world.add_worker("worker", 100, u64::MAX);
     world.flood("a", 0);
     let request = || publish(1, "a", "x");
@@ -381,8 +379,7 @@ fn a_publish_that_is_too_large_for_the_room_does_not_wait_for_ever_for_its_own_j
         ack_wait_seconds: 600,
         ..with_bytes_max(10_000)
     });
-    let worker = world.open("worker");
-    worker.attachment.require_strict_order();
+    let worker = world.open_extended("worker");
     world.add_worker("worker", 100, u64::MAX);
     world.publish_jobs("a1");
     let request = || publish(1, "a", &numbered(0, 6_000));

@@ -162,10 +162,10 @@ fn a_grant_that_was_taken_back_is_a_lost_right() {
 #[test]
 fn the_session_that_ends_leaves_a_tombstone() {
     let mut world = World::new();
-    let ann = world.open_with(NewSession {
-        wants_tombstone: true,
-        ..session_with("ann", naming(&["a"], token(1, &[SEND])))
-    });
+    let ann = world.open_with(extended(session_with(
+        "ann",
+        naming(&["a"], token(1, &[SEND])),
+    )));
     world.round_trip(&ann, publish(Some(1), "g", "once"));
     world.revoke_before(2);
     world.add_where(IN_A, "secret");

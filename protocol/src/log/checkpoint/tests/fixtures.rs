@@ -138,7 +138,7 @@ fn the_encoding_of_history_pages_is_stable() {
         previous: mark(5),
         holder: 11,
         stream: Some(Offset(4)),
-        unechoed_by: Some(ClientKey::of("client")),
+        unechoed_by: Some(ClientKey::of(None, "client")),
     };
     let page = vec![
         Some(HistoryItem::Message(Arc::new(message))),
@@ -440,7 +440,7 @@ pub(super) fn chunk() -> ChunkCheckpoint {
 
 fn chunk_with_tombstones() -> ChunkCheckpoint {
     let mut session = session();
-    session.wants_tombstone = true;
+    session.gets_tombstone = true;
     session.older_acks.forgotten_max = Some(300);
     let provisional = TombstoneCheckpoint {
         connection_id: ConnectionId::new("c3"),
@@ -567,8 +567,8 @@ fn session() -> SessionCheckpoint {
             time: Time(7),
             delivery: DeliveryId::parse("0000000000000001.2.3.4"),
         }],
-        wants_tombstone: false,
-        client: Some(ClientKey::of("client")),
+        gets_tombstone: false,
+        client: Some(ClientKey::of(None, "client")),
         overtaken: vec![3, 1],
     }
 }

@@ -210,7 +210,7 @@ fn session() -> impl Strategy<Value = SessionCheckpoint> {
                     member_metadata: Vec::new(),
                     is_away: false,
                     token: Default::default(),
-                    wants_tombstone: false,
+                    gets_tombstone: false,
                     client: None,
                     overtaken: Vec::new(),
                 }

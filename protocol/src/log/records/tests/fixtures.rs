@@ -131,12 +131,12 @@ fn client_records() -> Vec<(&'static str, Record)> {
         state: None,
         rewind: None,
         token: Box::new(session_token()),
-        wants_tombstone: false,
+        gets_tombstone: false,
         client: None,
     };
     let opened_with_tombstone = Opened {
-        wants_tombstone: true,
-        client: Some(ClientKey::of("client")),
+        gets_tombstone: true,
+        client: Some(ClientKey::of(None, "client")),
         ..opened.clone()
     };
     let opened = fixture_record(
@@ -160,7 +160,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
         state: None,
         rewind: None,
         token: Default::default(),
-        wants_tombstone: false,
+        gets_tombstone: false,
         client: None,
     };
     let published = Published {
@@ -174,7 +174,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
             bytes: Bytes::from_static(b"{\"n\": 1.0}"),
         },
         metadata,
-        client: Some(ClientKey::of("client")),
+        client: Some(ClientKey::of(None, "client")),
     };
     let published_bare = Published {
         publisher: None,
@@ -430,7 +430,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
         state: state(),
         rewind: None,
         token: Default::default(),
-        wants_tombstone: false,
+        gets_tombstone: false,
         client: None,
     };
     let reply = HandlerReply {

@@ -446,7 +446,7 @@ fn opened() -> impl Strategy<Value = Opened> {
             state,
             rewind: None,
             token: Box::new(token),
-            wants_tombstone: false,
+            gets_tombstone: false,
             client: None,
         },
     )

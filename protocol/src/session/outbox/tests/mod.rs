@@ -753,5 +753,6 @@ fn connected() -> Downstream {
         reconnection_token: None,
         position: None,
         message_bytes_max: None,
+        groups: None,
     }
 }

@@ -150,6 +150,7 @@ impl World {
             reconnection_token: None,
             position: None,
             message_bytes_max: None,
+            groups: None,
         };
         let _ = world.outbox.reply(connected);
         world.queue.push_back(Item::Connected);
