@@ -99,8 +99,9 @@ class Relay:
                 if mask and len(payload) > self.frame_bytes_max:
                     origin.sendall(b"\x88\x02" + (1009).to_bytes(2))
                     break
-                if head[0] == TEXT_FRAME:
-                    frame = json.loads(apply_mask(payload, mask) if mask else payload)
+                text = apply_mask(payload, mask) if mask else payload
+                if head[0] == TEXT_FRAME and text.startswith(b"{"):
+                    frame = json.loads(text)
                     is_lost = self.loses(frame)
                     self.frames.append(frame)
                     if is_lost:

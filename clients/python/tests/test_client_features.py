@@ -12,10 +12,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 from device import JOIN, SEND, joined, read
 from oncewire import start_gateway
-from oncewire_client import AccessDenied, AsyncClient, Refused
+from oncewire_client import AccessDenied, AsyncClient, Message, Refused
 from oncewire_client._client.outbox import Outbox
 from oncewire_client._client.store import Store
-from support import BINARY, PATIENCE_SECONDS, data_in
+from support import BINARY, PATIENCE_SECONDS, data_in, until
 from websockets.sync.client import connect
 
 
@@ -66,11 +66,25 @@ def test_a_connect_handler_gives_the_groups_and_roles(device, handler, admin):
     admin.revoke_tokens("ada")
     client.publish("room.a", 2)
     assert read(reader, 1) == [2]
-    gaps = reader.gaps
     with device.lost_session():
         admin.publish("room.a", "missed")
     client.publish("room.a", 3)
-    assert (read(reader, 1), reader.gaps) == ([3], gaps + 1)
+    assert (read(reader, 2), reader.gaps) == (["missed", 3], 0)
+
+
+def test_a_group_that_only_a_renewals_handler_names_is_continued(
+    device, handler, admin
+):
+    device.claims["roles"] = [SEND]
+    client = device.connect()
+    handler.answer = {"groups": ["room.a"]}
+    admin.revoke_tokens("ada")
+    client.publish("plain", "renewed")
+    reader = joined(client.group("room.a"))
+    with device.lost_session():
+        admin.publish("room.a", "missed")
+    client.publish("room.a", "back")
+    assert (read(reader, 1), reader.gaps) == (["missed"], 0)
 
 
 def test_a_connect_handler_can_refuse_a_fixed_url(device, handler):
@@ -113,6 +127,33 @@ def test_a_session_that_a_rate_limit_has_ended_slows_the_next_one():
     for _ in range(100):
         outbox.add(b"{}")
     assert len(outbox.due(1000)) == 100
+
+
+@pytest.mark.parametrize("gateway", [{"outbox_messages_max": 600}], indirect=True)
+def test_100_groups_that_have_missed_more_than_the_outbox_keep_their_session(
+    device, relay, admin
+):
+    names = [f"room.{number}" for number in range(100)]
+    device.claims |= {"roles": [], "groups": names}
+    client = device.start()
+    readers = [client.group(name) for name in names]
+    for reader in readers:
+        joined(reader)
+    sessions = {client.connection_id}
+    with device.lost_session():
+        for number in range(90):
+            admin.transaction(Message(name, number) for name in names)
+    until(lambda: client.connection_id not in sessions)
+    sessions.add(client.connection_id)
+    for reader in readers:
+        joined(reader)
+    admin.transaction(Message(name, "end") for name in names)
+    for reader in readers:
+        numbers = list(iter(lambda: read(reader, 1)[0], "end"))  # noqa: B023
+        assert numbers == list(range(90 - len(numbers), 90))
+        assert reader.gaps == (len(numbers) < 90)
+    assert any(reader.gaps for reader in readers)
+    assert client.connection_id in sessions
 
 
 @pytest.mark.parametrize("gateway", [{"message_bytes_max": 4096}], indirect=True)

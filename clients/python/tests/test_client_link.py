@@ -4,6 +4,7 @@ import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from device import joined, read
@@ -79,6 +80,35 @@ def test_a_proxys_errors_do_not_refuse_a_fixed_url(device, relay, short_backoff)
     answers += [b"", b"no HTTP\r\n"]
     relay.answer = lambda _: answers.pop() if answers else None
     assert device.start(device.url()).publish("plain", 1)
+
+
+def test_each_session_of_a_store_has_the_same_client_id(device, relay):
+    client = device.connect()
+    with device.lost_session():
+        client.close()
+    device.connect()
+    device.connect(store=None)
+    queries = [parse_qs(urlsplit(line.split()[1]).query) for line in relay.requests]
+    opening = [query for query in queries if "access_token" in query]
+    assert {tuple(sorted(query)) for query in opening} == {
+        ("access_token", "oncewire_client")
+    }
+    first, second, other = [query["oncewire_client"] for query in opening]
+    assert first == second != other
+
+
+def test_a_resume_is_confirmed_only_by_renewed(device, relay):
+    client = device.connect(response_seconds=0.2)
+    relay.go_offline()
+    until(lambda: not client.is_connected)
+    client.enqueue("plain", 1)
+    relay.frames.clear()
+    relay.lose("system")
+    relay.answer = lambda request_line: None
+    until(lambda: len(relay.seen("pong")) > 1)
+    assert (client.is_connected, relay.seen("sendToGroup")) == (False, [])
+    relay.heal()
+    client.flush(PATIENCE_SECONDS)
 
 
 def test_a_resume_needs_no_get_url(device, relay):

@@ -19,7 +19,7 @@ from oncewire_client import (
     Unauthorized,
     Unavailable,
 )
-from oncewire_client._client import api
+from oncewire_client._client import api, outbox, wire
 from support import PATIENCE_SECONDS, data_in, until
 
 
@@ -49,25 +49,59 @@ def test_data_ids_and_metadata_are_those_of_hub(device):
     assert client.failed() == []
 
 
-def test_a_message_that_would_end_the_session_is_never_sent(device, relay):
+def test_what_no_frame_can_carry_is_never_sent(device, relay):
     client = device.start()
-    for mistake in [
-        {"group": " "},
-        {"group": "😀" * 513},
-        {"data": None},
-        {"data": "\ud800"},
-        {"data": float("nan")},
-        {"data": json.loads("[" * 64 + "]" * 64)},
-        {"message_id": "é"},
-        {"metadata": {"a b": "c"}},
-        {"metadata": {"a": 1}},
-        {"metadata": dict.fromkeys("abcdefgh", "x" * 1024)},
-    ]:
+    for data in ("\ud800", float("nan"), object()):
         with pytest.raises((TypeError, ValueError)):
-            client.enqueue(**{"group": "a", "data": 1} | mistake)
+            client.enqueue("a", data)
     with pytest.raises(Refused, match="message_bytes_max"):
         client.publish("a", "x" * 2**20)
     assert relay.seen("sendToGroup") == []
+
+
+def test_an_invalid_message_is_refused_alone_and_keeps_the_session(device, admin):
+    client = device.connect()
+    session = client.connection_id
+    mistakes = [
+        ("group", {"group": " "}),
+        ("group", {"group": "😀" * 513}),
+        ("data", {"data": None}),
+        ("nested", {"data": json.loads("[" * 64 + "]" * 64)}),
+        ("metadata", {"message_id": "é"}),
+        ("metadata", {"metadata": {"a b": "c"}}),
+        ("metadata", {"metadata": {"a": 1}}),
+        ("metadata", {"metadata": dict.fromkeys("abcdefgh", "x" * 1024)}),
+    ]
+    for number, (_, mistake) in enumerate(mistakes):
+        client.enqueue(**{"group": "room.a", "data": "invalid"} | mistake)
+        client.enqueue("room.a", number)
+    assert published(client, admin) == list(range(len(mistakes)))
+    for (word, _), message in zip(mistakes, client.failed(), strict=True):
+        assert message.error.code == "BadRequest"
+        assert word in str(message.error)
+    assert client.connection_id == session
+
+
+def test_a_bad_frame_fails_what_its_session_has_not_executed(
+    device, relay, admin, monkeypatch
+):
+    def garble(frame, ack_id):
+        return b"garbage" if b"garbled" in frame else wire.with_ack_id(frame, ack_id)
+
+    monkeypatch.setattr(outbox, "with_ack_id", garble)
+    client = device.connect()
+    relay.lose("ack")
+    client.enqueue("room.a", "executed")
+    until(lambda: relay.seen("ack"))
+    relay.go_offline()
+    until(lambda: not client.is_connected)
+    enqueue(client, ["garbled", "behind it"])
+    relay.heal()
+    client.flush(PATIENCE_SECONDS)
+    client.enqueue("room.a", "later")
+    assert published(client, admin) == ["executed", "later"]
+    failed = [(message.data, message.error.code) for message in client.failed()]
+    assert failed == [("garbled", "BadRequest"), ("behind it", "BadRequest")]
 
 
 def test_a_message_that_a_proxy_refuses_does_not_block_the_queue(device, relay, admin):
@@ -269,6 +303,16 @@ def test_sqlites_name_for_memory_is_no_store(device, relay, tmp_path, monkeypatc
     with pytest.raises(Unavailable), device.start(store=":memory:") as client:
         client.enqueue("room.a", 1)
     assert list(tmp_path.iterdir()) == []
+
+
+def test_a_store_of_an_earlier_version_is_refused_unchanged(device):
+    device.start().close()
+    with closing(sqlite3.connect(device.store)) as database:
+        database.execute("PRAGMA user_version = 4")
+    content = device.store.read_bytes()
+    with pytest.raises(StoreError, match="version"):
+        device.start()
+    assert device.store.read_bytes() == content
 
 
 def test_another_programs_file_is_refused_unchanged(device):

@@ -166,6 +166,98 @@ def test_a_session_can_be_lost_inside_a_transaction(
     assert reader.gaps == 0
 
 
+def test_one_join_continues_inside_a_transaction_of_equal_messages(
+    device, relay, admin, access
+):
+    reader = joined(device.start().group("room.a"))
+    relay.loses = lambda frame: frame.get("part", 0) >= 3
+    admin.transaction([Message("room.a", "same")] * 6)
+    read(reader, 3)
+    with device.lost_session():
+        relay.frames.clear()
+    assert (read(reader, 3), reader.gaps) == (["same"] * 3, 0)
+    assert rest_of(reader, admin, "room.a") == []
+    # The gateway has not sent the first three again.
+    assert [message.get("part") for message in relay.seen("message")] == [3, 4, 5, None]
+
+
+def test_a_session_can_be_lost_inside_a_stream(device, relay, admin):
+    def append(first, *texts):
+        parts = [{"dataType": "text", "data": text} for text in texts]
+        body = {"from": first, "parts": parts}
+        admin.request("POST", "groups/room.a/streams/answer/:append", body)
+
+    reader = joined(device.start().group("room.a"))
+    send(admin, "room.a", 1)
+    relay.loses = lambda frame: frame.get("data") == "c"
+    append(1, "a", "b", "c")
+    device.has_stored(3)
+    with device.lost_session():
+        relay.frames.clear()
+        send(admin, "room.a", 2)
+        append(4, "d")
+    assert (read(reader, 2), reader.gaps) == ([1, 2], 0)
+    assert rest_of(reader, admin, "room.a") == []
+    assert [message["data"] for message in relay.seen("message")] == [
+        "c",
+        2,
+        "d",
+        "end",
+    ]
+
+
+def test_a_last_message_that_history_has_dropped_is_no_gap(device, admin, access):
+    reader = joined(device.start().group("short"))
+    admin.transaction([Message("short", 1), Message("short", 2)])
+    assert read(reader, 2) == [1, 2]
+    with device.lost_session():
+        send(admin, "short", 3, 4)
+    assert (read(reader, 2), reader.gaps) == ([3, 4], 0)
+
+
+@pytest.mark.parametrize(
+    ("group", "expected"), [("room.a", (["missed"], 0)), ("plain", ([], 1))]
+)
+def test_a_tokens_group_is_continued_from_connected_without_a_role(
+    device, relay, admin, group, expected
+):
+    device.claims |= {"roles": [], "groups": [group]}
+    relay.lose("joinGroup")
+    client = device.connect()
+    with device.lost_session():
+        send(admin, group, "missed")
+    reader = client.group(group)
+    assert (rest_of(reader, admin, group), reader.gaps) == expected
+    assert all(ack["success"] for ack in relay.seen("ack"))
+
+
+def test_a_rewind_in_the_url_is_read_once(device, admin):
+    device.claims |= {"roles": [], "groups": ["room.a"]}
+    send(admin, "room.a", 1, 2)
+    reader = device.start(lambda: f"{device.url()}&oncewire_rewind=5").group("room.a")
+    assert read(reader, 2) == [1, 2]
+    with device.lost_session():
+        send(admin, "room.a", 3)
+    assert (rest_of(reader, admin, "room.a"), reader.gaps) == ([3], 0)
+
+
+def test_an_invalid_join_is_refused_and_keeps_the_session(device):
+    client = device.connect()
+    session = client.connection_id
+    for word, mistake in [
+        ("group", {"name": " "}),
+        ("rewind", {"rewind": "yesterday"}),
+        ("metadata", {"metadata": {"a b": "c"}}),
+    ]:
+        with pytest.raises(Refused, match=f"{word}.*BadRequest"):
+            joined(client.group(**{"name": "room.a"} | mistake))
+    for name in ("", "\ud800", None):
+        with pytest.raises(ValueError):
+            client.group(name)
+    joined(client.group("room.a"))
+    assert client.connection_id == session
+
+
 def test_a_join_whose_ack_is_lost_rewinds_once(device, relay, admin, access):
     send(admin, "room.a", 1)
     relay.lose("ack", "message")

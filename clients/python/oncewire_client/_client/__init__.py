@@ -8,7 +8,8 @@ To learn the protocol, read these modules beside docs/reference/protocol.md:
 
     session   opens and resumes a session, and hands each frame to outbox or groups
     outbox    publishes once and in order: ack ids, refusals and tombstones
-    groups    reads once and in order: joins, continuations and gaps
+    groups    keeps the session in its groups: joins, leaves and refusals
+    group     reads one of them once and in order: continuations and gaps
     place     says how far a group was read
     link      dials, renews the token, and dials again
 
@@ -20,5 +21,5 @@ The other modules are about Python, threads and storage:
     engine        the thread that runs the steps
     store, inbox  SQLite, and the messages that wait in it for a reader
     socket        one WebSocket, and when it counts as dead
-    wire          client URLs, and the checks of a frame
+    wire          client URLs, stored frames, and the errors in acks
 """

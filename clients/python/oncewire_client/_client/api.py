@@ -18,7 +18,7 @@ from .._errors import (
     Unauthorized,
     Unavailable,
 )
-from .._message import Message
+from .._message import Message, to_json
 from .._threads import blocking, in_thread, log, run_blocking
 from .answer import Answer
 from .caller import BlockingCaller, Caller, deadline_after
@@ -26,14 +26,7 @@ from .engine import Engine
 from .inbox import DIRECT
 from .link import Link, UrlSource
 from .reader import AsyncReader, BlockingContent, Content, OnGap, Reader
-from .wire import (
-    REWIND,
-    ClientUrl,
-    check_group,
-    check_metadata,
-    encode_publish,
-    error_of,
-)
+from .wire import ClientUrl, encode_publish, error_of
 
 QUEUE_MAX = 100_000
 CLOSE_FLUSH_SECONDS = 5
@@ -217,12 +210,13 @@ class AsyncClient:
         member's state for presence. The reader calls `on_gap()` where messages may be
         missing, before it gives you the next one.
         """
-        check_group(name)
+        # The store needs a name that has a UTF-8 form, and differs from that of `messages`.
+        if not isinstance(name, str) or not name.encode():
+            raise ValueError("a group's name must be a string that is not empty")
         start = None if rewind is None else str(rewind)
-        if start is not None and not REWIND.fullmatch(start):
-            raise ValueError("rewind must be a count, a time or a position")
         state = None if metadata is None else dict(metadata)
-        check_metadata(state or {})
+        # What JSON can't express must raise here, because in a step it would stop the client.
+        to_json(state)
 
         def join() -> None:
             self._session.groups.open(name, start, state)

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from .._message import from_json
 from .answer import Answer
 from .store import Store
+from .wire import Frame
 
 UNREAD_MAX = 30_000
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
@@ -63,10 +64,13 @@ class Inbox:
             [entry.name, entry.number, entry.key],
         )
 
-    def is_all_in_history(self, name: str) -> bool:
+    def all(self, name: str) -> list[Frame | None]:
+        """Returns the unprocessed messages, and None for each gap."""
         self.save()
-        rows = self._store.execute("SELECT frame FROM inbox WHERE name = ?", [name])
-        return all(frame and "revision" in from_json(frame) for (frame,) in rows)
+        rows = self._store.execute(
+            "SELECT frame FROM inbox WHERE name = ? ORDER BY number", [name]
+        )
+        return [frame and from_json(frame) for (frame,) in rows]
 
     def clear(self, name: str) -> None:
         self._arrivals.pop(name, None)

@@ -16,7 +16,7 @@ from .socket import PING, RESPONSE_TICKS, Socket, Watchdog, dial
 from .wire import ClientUrl, Frame, backoff
 
 CLOSE_NORMAL = 1000
-CLOSE_FOR_BAD_FRAME = (1007, 1009)
+CLOSE_FOR_BAD_FRAME = (1003, 1007, 1009)
 CLOSE_SESSION_ENDED = 1008
 CLOSE_TO_RESUME = 4000
 CLOSE_TOKEN_REFUSED = 4001
@@ -98,11 +98,9 @@ class Link:
         watchdog = Watchdog(socket, self._patience)
         self._tombstone = None
         self._engine.outgoing = asyncio.Queue()
-        # A resume without a token gets no greeting, so a pong has to confirm it.
-        self._engine.outgoing.put_nowait(PING)
         writer = asyncio.create_task(self._write(socket))
         tasks = [
-            asyncio.create_task(self._read(socket, url, watchdog)),
+            asyncio.create_task(self._read(socket, watchdog)),
             asyncio.create_task(self._watch(watchdog)),
             asyncio.create_task(self._unblock_requests(socket, url)),
         ]
@@ -120,7 +118,7 @@ class Link:
             for task in (writer, *tasks):
                 task.cancel()
 
-    async def _read(self, socket: Socket, url: ClientUrl, watchdog: Watchdog) -> None:
+    async def _read(self, socket: Socket, watchdog: Watchdog) -> None:
         batch_bytes = 0
         with contextlib.suppress(ConnectionClosed):
             while True:
@@ -134,7 +132,7 @@ class Link:
                 elif frame.get("event") != "disconnected":
                     self._has_asked_for_tombstone = False
                     on_frame = self._session.on_frame
-                    self._engine.post(functools.partial(on_frame, url, frame, encoded))
+                    self._engine.post(functools.partial(on_frame, frame, encoded))
                 batch_bytes += len(encoded)
                 if batch_bytes > BATCH_BYTES_MAX:
                     # Waiting for a step keeps a slow disk from filling the memory.
@@ -157,7 +155,10 @@ class Link:
                 self._last_problem = None
             groups.postponed.clear()
             sizes = [len(outbox.window[ack_id].frame) for ack_id in outbox.in_flight]
-            if watchdog.tick(bool(sizes or groups.in_flight), max(sizes, default=0)):
+            awaits_answer = (
+                bool(sizes or groups.in_flight) or not self._session.is_attached
+            )
+            if watchdog.tick(awaits_answer, max(sizes, default=0)):
                 self._engine.outgoing.put_nowait(PING)
 
     async def _unblock_requests(self, socket: Socket, url: ClientUrl) -> None:

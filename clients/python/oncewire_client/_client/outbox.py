@@ -18,7 +18,15 @@ from .._errors import OutcomeUnknown, QueueFull, Unavailable
 from .._message import from_json
 from .answer import Answer, log_later
 from .store import Store
-from .wire import TEMPORARY_ERRORS, Frame, backoff, error_of, with_ack_id
+from .wire import (
+    BAD_FRAME,
+    TEMPORARY_ERRORS,
+    Frame,
+    backoff,
+    error_of,
+    was_executed,
+    with_ack_id,
+)
 
 WINDOW_MAX = 100
 WINDOW_BYTES_MAX = 2 * 1024 * 1024
@@ -26,7 +34,6 @@ WINDOW_BYTES_MAX = 2 * 1024 * 1024
 # many times fewer messages in flight, until the queue is empty.
 SLOWDOWN = 4
 ACK_ID_MAX = 2**52
-UNREADABLE = "The gateway or a proxy closes each socket that carries this message."
 
 
 @dataclass
@@ -35,8 +42,6 @@ class Publish:
     frame: bytes
     copies: int = 0
     """How often this process has sent it, not counting sends that got `TooManyRequests`."""
-    strikes: int = 0
-    """How often it was in flight when a socket was closed for a bad frame."""
 
 
 class Outbox:
@@ -50,6 +55,8 @@ class Outbox:
         """The oldest messages in their order, by ack id."""
         self.in_flight: set[int] = set()
         """The ack ids that this socket has carried, and not answered."""
+        self._rejected: set[int] = set()
+        """Those that were in flight when a socket was closed for a bad frame."""
         for id_, ack_id, frame in store.execute(
             "SELECT * FROM outbox ORDER BY id LIMIT ?", [WINDOW_MAX]
         ):
@@ -126,15 +133,11 @@ class Outbox:
         self._fill_window(frame_bytes_max)
         if not self.window:
             self._in_flight_max = WINDOW_MAX
-        # A close code does not say which frame was bad, so the suspects go one by one.
-        has_suspects = any(publish.strikes for publish in self.window.values())
         frames = []
-        for ack_id, publish in list(self.window.items()):
-            if len(self.in_flight) >= (1 if has_suspects else self._in_flight_max):
+        for ack_id, publish in self.window.items():
+            if len(self.in_flight) >= self._in_flight_max:
                 break
-            if publish.strikes > 1:
-                self._fail(self.window.pop(ack_id), "Unknown", UNREADABLE)
-            elif ack_id not in self.in_flight:
+            if ack_id not in self.in_flight:
                 self.in_flight.add(ack_id)
                 publish.copies += 1
                 frames.append(with_ack_id(publish.frame, ack_id))
@@ -159,18 +162,25 @@ class Outbox:
 
     def on_socket_end(self, is_for_bad_frame: bool) -> None:
         if is_for_bad_frame:
-            for ack_id in self.in_flight:
-                self.window[ack_id].strikes += 1
+            self._rejected |= self.in_flight
         self.in_flight.clear()
+
+    def on_resumed(self) -> None:
+        """The gateway ends a session for a bad frame. So if the session is still there,
+        a proxy has closed the socket, and will never let the largest frame pass.
+        """
+        if self._rejected:
+            largest = max(self._rejected, key=lambda id_: len(self.window[id_].frame))
+            self._fail(self.window.pop(largest), "Unknown", BAD_FRAME)
+            self._rejected.clear()
 
     def on_session_lost(self, tombstone: Frame | None) -> None:
         """Leaves only those messages in the window that the next session can send."""
         if self._retries:
             self._in_flight_max = max(1, self._in_flight_max // SLOWDOWN)
             self._retry_at = None
-        executed = tombstone.get("executed", []) if tombstone else []
         for ack_id in list(self.window):
-            if any(first <= ack_id <= last for first, last in executed):
+            if was_executed(ack_id, tombstone):
                 self._succeed(self.window.pop(ack_id), is_new=True)
         for ack_id, publish in list(self.window.items()):
             is_known = tombstone is not None and ack_id >= tombstone["knownFrom"]
@@ -179,8 +189,9 @@ class Outbox:
             if not is_known or is_overtaken:
                 reason = "The session was lost before the message was answered."
                 self._fail(self.window.pop(ack_id), "Unknown", reason)
-            elif publish.strikes > 1:
-                self._fail(self.window.pop(ack_id), "BadRequest", UNREADABLE)
+            elif ack_id in self._rejected:
+                self._fail(self.window.pop(ack_id), "BadRequest", BAD_FRAME)
+        self._rejected.clear()
 
     def on_new_session(self) -> None:
         """Gives the window consecutive ack ids, because a tombstone keeps only 16 ranges."""

@@ -4,7 +4,7 @@ waits or touches the network.
 
 import logging
 import secrets
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from .._errors import AccessDenied
 from .._message import to_json
@@ -24,6 +24,8 @@ RESTART_ID_GAP = 2**24
 class State:
     """What the store keeps of the session."""
 
+    client_id: str = field(default_factory=lambda: secrets.token_urlsafe(16))
+    """The `oncewire_client` of each new session."""
     owner: list[str | None] | None = None
     """The hub and the user in the store's first URL."""
     user: str | None = None
@@ -37,7 +39,7 @@ class State:
     """
     ack_id: int = 0
     sequence_id: int = 0
-    frame_bytes_max: int = 1024 * 1024
+    frame_bytes_max: int = 0
     removals: int = 0
     """The `removals` of the last `renewed`. With it, the gateway can tell which groups a
     token has taken away for a while, if the answer to that token was lost.
@@ -81,10 +83,7 @@ class Session:
         """Returns the address that resumes the session, or else opens a new one."""
         if not self.can_resume:
             return url.with_parameters(
-                access_token=url.token,
-                oncewire_order="strict",
-                oncewire_tombstone="on",
-                oncewire_limits="on",
+                access_token=url.token, oncewire_client=self.state.client_id
             )
         return url.with_parameters(
             **(self.state.keys or {}),
@@ -92,37 +91,32 @@ class Session:
             oncewire_removals=self.state.removals,
             oncewire_sequence=self.state.sequence_id,
             oncewire_received=self.state.sequence_id,
-            oncewire_order="strict",
-            # The guard is for clients that retry under a new ack id.
-            oncewire_guard="off",
             # This removes a rewind that the application has put into its URL.
             oncewire_rewind=None,
         )
 
-    def on_frame(self, url: ClientUrl, frame: Frame, encoded: bytes) -> None:
+    def on_frame(self, frame: Frame, encoded: bytes) -> None:
         match frame["type"], frame.get("event"):
             case "message", _:
                 self._on_message(frame, encoded)
             case "ack", _:
                 self._on_ack(frame)
             case "system", "connected" if not self.can_resume:
-                self._on_connected(url, frame)
+                self._on_connected(frame)
             case "system", "renewed":
-                self._on_renewed(url, frame)
-        self.is_attached = self.can_resume
+                self._on_renewed(frame)
 
     def on_socket_end(self, is_for_bad_frame: bool) -> None:
         self.is_attached = False
         self.outbox.on_socket_end(is_for_bad_frame)
-        self.groups.on_socket_end()
+        self.groups.on_socket_end(is_for_bad_frame)
 
     def on_lost(self, tombstone: Frame | None) -> None:
         """Keeps the keys, so that a restart can ask for the tombstone again."""
         log_later(logging.INFO, "The session %s is lost", self.connection_id)
         self.can_resume = False
         self.outbox.on_session_lost(tombstone)
-        # A restore begins a new epoch, and also deletes all tombstones.
-        self.groups.on_session_lost(is_same_epoch=tombstone is not None)
+        self.groups.on_session_lost(tombstone)
 
     def finish_step(self) -> list[bytes]:
         """Saves what has changed, and returns the frames to send after the commit."""
@@ -147,13 +141,14 @@ class Session:
             frames += self.outbox.due(self.state.frame_bytes_max)
         return frames
 
-    def _on_connected(self, url: ClientUrl, frame: Frame) -> None:
+    def _on_connected(self, frame: Frame) -> None:
         lost = self.state
         if lost.keys and lost.user != frame.get("userId"):
             raise AccessDenied("The new session has another user than the store.")
         if lost.keys:
             self.inbox.add_gap(DIRECT)
         self.state = State(
+            client_id=lost.client_id,
             owner=lost.owner,
             user=frame.get("userId"),
             keys={
@@ -161,31 +156,29 @@ class Session:
                 "awps_reconnection_token": frame["reconnectionToken"],
             },
             predecessor=lost.keys if self.outbox.window else None,
-            frame_bytes_max=frame.get("messageBytesMax", lost.frame_bytes_max),
+            frame_bytes_max=frame["messageBytesMax"],
         )
         self.can_resume = True
+        self.is_attached = True
         self._owes_sequence_ack = False
         self.outbox.on_new_session()
-        self.groups.on_new_session(url.groups)
-        if "position" in frame:
-            self.groups.on_position(frame["position"])
+        self.groups.on_connected(frame)
 
-    def _on_renewed(self, url: ClientUrl, frame: Frame) -> None:
+    def _on_renewed(self, frame: Frame) -> None:
         self.state.removals = frame.get("removals", 0)
-        members = set(frame.get("groups", []))
-        interrupted = set(frame.get("interrupted", []))
-        self.groups.on_renewed(url.groups, members, interrupted)
+        self.is_attached = True
+        self.outbox.on_resumed()
+        interrupted = frame.get("interrupted", [])
+        self.groups.on_attached(frame["groups"], frame["named"], interrupted)
 
     def _on_ack(self, ack: Frame) -> None:
         error = ack.get("error", {}).get("name")
         reason = ack.get("error", {}).get("message", "")
-        if "position" in ack and error is None:
-            self.groups.on_position(ack["position"])
         if ack["ackId"] in self.outbox.in_flight:
             self.outbox.on_ack(ack["ackId"], error, reason)
             self.wants_rights |= error == "Forbidden"
         elif ack["ackId"] in self.groups.in_flight:
-            self.groups.on_ack(ack, error, reason)
+            self.groups.on_ack(ack, error, reason, self.state.sequence_id)
             self.wants_rights |= bool(self.groups.forbidden)
 
     def _on_message(self, message: Frame, encoded: bytes) -> None:

@@ -64,8 +64,7 @@ class Watchdog:
         self.patience = patience
         self._socket = socket
         self._buffered = 0
-        # The link sends a ping as soon as a socket is open.
-        self._pings = 1
+        self._pings = 0
         self._pongs = 0
         self._since_ping = 0
         self._since_frame = 0
@@ -78,11 +77,9 @@ class Watchdog:
             self._unanswered_ticks = 0
             return
         self._pongs += 1
-        # The first ping goes before any upload, so its pong says nothing about those.
-        if self._pongs > 1:
-            self.patience = 0
+        self.patience = 0
 
-    def tick(self, awaits_ack: bool, upload_bytes: int) -> bool:
+    def tick(self, awaits_answer: bool, upload_bytes: int) -> bool:
         """Returns whether to ping. Raises TimeoutError if the socket is dead."""
         buffered = self._socket.transport.get_write_buffer_size()
         has_moved = self._socket.has_received or buffered < self._buffered
@@ -96,7 +93,7 @@ class Watchdog:
         if self._silent_ticks > max(RESPONSE_TICKS, upload_ticks, self.patience):
             self.patience = min(2 * self._silent_ticks, PATIENCE_TICKS_MAX)
             raise TimeoutError("the gateway did not answer a ping")
-        if awaits_ack and not awaits_pong:
+        if awaits_answer and not awaits_pong:
             self._unanswered_ticks += 1
         if self._unanswered_ticks > ACK_TICKS:
             raise TimeoutError("the gateway did not answer a request")
@@ -104,7 +101,7 @@ class Watchdog:
         # During a long download, only these pings tell the gateway that we are alive.
         self._since_ping += 1
         self._since_frame += 1
-        interval = RESPONSE_TICKS if awaits_ack or awaits_pong else IDLE_TICKS
+        interval = RESPONSE_TICKS if awaits_answer or awaits_pong else IDLE_TICKS
         is_due = self.patience > 0 or self._since_frame >= interval
         if not is_due or self._since_ping < RESPONSE_TICKS:
             return False

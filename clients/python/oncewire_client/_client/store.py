@@ -11,7 +11,7 @@ from .._errors import StoreError
 from .answer import Answer
 
 APPLICATION_ID = int.from_bytes(b"Once")
-VERSION = 4
+VERSION = 5
 # A reader writes one page to the log for each message, so pages are small.
 PAGE_BYTES = 1024
 # SQLite moves its log into the file at this size, as it does with its default pages.

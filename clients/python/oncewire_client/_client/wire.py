@@ -1,12 +1,7 @@
-"""Client URLs, and the checks of a frame. The gateway ends a session that sends a
-malformed frame, so the client refuses one before it is stored.
-"""
+"""Client URLs, the frames that the client stores, and the errors in acks."""
 
-import hashlib
-import json
 import random
 import re
-from collections.abc import Mapping
 from typing import Any
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
@@ -21,13 +16,7 @@ Frame = dict[str, Any]
 TEMPORARY_ERRORS = ("TooManyRequests", "InternalServerError")
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 2.0
-
-GROUP_LENGTH_MAX = 1024
-JSON_DEPTH_MAX = 63
-METADATA_BYTES_MAX = 8192
-METADATA_VALUE_LENGTH_MAX = 1024
-METADATA_KEY = re.compile(r"[\w!#$%&'*+.^`|~-]{1,256}", re.ASCII)
-REWIND = re.compile(r"\d{1,10}[smh]?|epoch|[0-9a-f]{16}(\.\d{1,20}){1,2}", re.ASCII)
+BAD_FRAME = "The socket was closed for a bad frame, which may have been this request."
 
 
 class ClientUrl:
@@ -49,9 +38,7 @@ class ClientUrl:
         in_path = re.search(r"/hubs/([^/]+)/?$", parts.path)
         hub = unquote(in_path[1]) if in_path else dict(query).get("hub", "")
         self.owner = [hub.lower(), claims.get("sub")]
-        groups = claims.get("webpubsub.group") or []
-        self.groups: list[str] = [groups] if isinstance(groups, str) else groups
-        self.rights = digest(claims if claims.get("role") else self.token)
+        self.rights = claims if claims.get("role") else self.token
         """Equal for tokens with the same rights. A token without roles equals only
         itself, because a `connect` handler may give it any rights.
         """
@@ -67,47 +54,19 @@ class ClientUrl:
 
 def encode_publish(message: Message) -> bytes:
     """Returns a `sendToGroup` without an ack id. Raises TypeError or ValueError."""
-    check_group(message.group)
-    if message.data is None:
-        raise ValueError("a client can't publish None")
     if isinstance(message.data, str):
-        # This raises for half of a surrogate pair.
+        # This raises for half of a surrogate pair, which the gateway would replace.
         message.data.encode()
-    _check_depth(message.data, JSON_DEPTH_MAX)
-    fields = encode_message(message)
-    metadata = fields.get("metadata", {})
-    check_metadata(metadata)
-    for value in metadata.values():
-        if not value.isascii() or len(value) > METADATA_VALUE_LENGTH_MAX:
-            raise ValueError(
-                f"a metadata value or message id may have {METADATA_VALUE_LENGTH_MAX} ASCII characters"
-            )
-    return to_json({"type": "sendToGroup", **fields})
+    return to_json({"type": "sendToGroup", **encode_message(message)})
 
 
 def with_ack_id(frame: bytes, ack_id: int) -> bytes:
     return b'%s,"ackId":%d}' % (frame.removesuffix(b"}"), ack_id)
 
 
-def check_group(name: str) -> None:
-    if not isinstance(name, str):
-        raise TypeError("a group's name must be a string")
-    if not name.strip() or len(name.encode("utf-16-le")) > 2 * GROUP_LENGTH_MAX:
-        raise ValueError(
-            f"a group's name must not be blank, and may have {GROUP_LENGTH_MAX} characters"
-        )
-
-
-def check_metadata(metadata: Mapping[str, str]) -> None:
-    size = 0
-    for key, value in metadata.items():
-        if not isinstance(key, str) or not isinstance(value, str):
-            raise TypeError("the keys and values of metadata must be strings")
-        if not METADATA_KEY.fullmatch(key):
-            raise ValueError(f"the metadata key {key!r} is not a valid header name")
-        size += len(key) + len(value.encode())
-    if size > METADATA_BYTES_MAX:
-        raise ValueError(f"metadata may have {METADATA_BYTES_MAX} bytes")
+def was_executed(ack_id: int, tombstone: Frame | None) -> bool:
+    ranges = tombstone.get("executed", []) if tombstone else []
+    return any(first <= ack_id <= last for first, last in ranges)
 
 
 def error_of(name: str, message: str) -> Refused | OutcomeUnknown:
@@ -131,11 +90,6 @@ def backoff(failures: int) -> float:
     return min(longest, BACKOFF_SECONDS_MAX) * random.uniform(0.5, 1)
 
 
-def digest(value: object) -> str:
-    text = json.dumps(value, sort_keys=True)
-    return hashlib.blake2b(text.encode(), digest_size=12).hexdigest()
-
-
 def _lasting_claims(token: str | None) -> dict[str, Any]:
     if token is None:
         return {}
@@ -147,14 +101,3 @@ def _lasting_claims(token: str | None) -> dict[str, Any]:
     for name in ("iat", "nbf", "exp", "jti"):
         claims.pop(name, None)
     return claims
-
-
-def _check_depth(value: object, levels: int) -> None:
-    if isinstance(value, dict):
-        value = list(value.values())
-    if not isinstance(value, list | tuple):
-        return
-    if levels == 0:
-        raise ValueError(f"JSON may be nested {JSON_DEPTH_MAX} levels deep")
-    for child in value:
-        _check_depth(child, levels - 1)

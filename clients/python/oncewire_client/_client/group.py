@@ -1,0 +1,221 @@
+"""Puts each message of one group into the inbox once and in order, or else a gap.
+
+Within a session, sequence ids are enough for that. When the client may have missed
+messages, as after a lost session, it *continues* the group:
+
+1. It drops the group's live messages, which would overtake the missed ones.
+2. It joins again, with a rewind that starts at the group's place.
+3. The ack says after which sequence id to stop dropping (`rewoundAfter`), and whether
+   history had every missed message (`complete`). If not, the reader gets a gap.
+"""
+
+import enum
+from dataclasses import dataclass
+
+from .inbox import Inbox
+from .place import Place
+from .wire import Frame
+
+
+class Wish(enum.StrEnum):
+    """What the application has asked for."""
+
+    NOTHING = enum.auto()
+    """The group has had no reader, so its messages wait for the first."""
+    JOIN = enum.auto()
+    REFUSED = enum.auto()
+    """The gateway has refused the join. Only a new reader asks again."""
+    LEAVE = enum.auto()
+
+
+#              enters                 the session or the group is lost
+#      NEW -------------> LIVE ----------------------------------------> INTERRUPTED
+#       |                 ^  ^                                             |  ^  |
+#       |                 |  +---- continues, or enters with a gap --------+  |  |
+#       |   first message |                                                   |  |
+#       +---------> REWINDING -------- lost, or the rewind is too short ------+  |
+#   ack of `rewind`       ^                                                      |
+#                         +------------------- ack of `rewind` ------------------+
+#
+#      any state --- leave() ---> LEFT --- ack of a join ---> LIVE or REWINDING
+class State(enum.StrEnum):
+    NEW = enum.auto()
+    """The session has never been in the group, so nothing can be missing."""
+    LIVE = enum.auto()
+    """Each message goes into the inbox."""
+    INTERRUPTED = enum.auto()
+    """Messages may be missing. A gap is reported only once the session is in the group
+    again. If `on_gap` reloaded the application's state before, it would miss later changes.
+    """
+    REWINDING = enum.auto()
+    """The join with the reader's `rewind` has its ack, but no message yet."""
+    LEFT = enum.auto()
+    """Messages that are still under way are dropped."""
+
+
+@dataclass
+class Group:
+    """What the store keeps of a group."""
+
+    name: str
+    wish: Wish = Wish.NOTHING
+    state: State = State.NEW
+    place: Place | None = None
+    """No message up to here is new."""
+    joined_at: Place | None = None
+    """The position of a join. Gaps up to here have been reported."""
+    drop_through: int = 0
+    """The last `rewoundAfter` of this session."""
+    rewind: str | None = None
+    """The first reader's `rewind`, until its first message arrives."""
+    is_added_by_server: bool = False
+    """True if the client may have no role to join, and must then wait for the server."""
+
+    def __post_init__(self) -> None:
+        """Restores the types that JSON has lost."""
+        self.wish = Wish(self.wish)
+        self.state = State(self.state)
+        self.place = self.place and Place(*self.place)
+        self.joined_at = self.joined_at and Place(*self.joined_at)
+
+    @property
+    def start(self) -> Place | None:
+        """Where a continuation would start."""
+        return self.place or self.joined_at
+
+    def will_continue(self, is_named: bool) -> bool:
+        if self.state is not State.INTERRUPTED or self.start is None:
+            return False
+        return is_named or (self.wish is Wish.JOIN and not self.is_added_by_server)
+
+    def needs_request(self, is_named: bool) -> bool:
+        if self.state is State.LEFT:
+            return self.wish in (Wish.JOIN, Wish.LEAVE)
+        is_wanted = is_named or self.wish is Wish.JOIN
+        return is_wanted and self.state in (State.NEW, State.INTERRUPTED)
+
+    def awaits_ack(self, is_named: bool) -> bool:
+        """True if messages are dropped until the ack of a join. Without that ack,
+        nothing tells rewound messages from live ones.
+        """
+        if self.rewind:
+            return self.state is not State.REWINDING
+        return self.state is State.LEFT or self.will_continue(is_named)
+
+    def continuation(self) -> str:
+        seen = self.start
+        if self.place and self.joined_at and self.place.epoch == self.joined_at.epoch:
+            seen = max(self.place, self.joined_at)
+        return f"{self.start}~{seen}"
+
+    def on_new_session(self, position: Place) -> None:
+        self.drop_through = 0
+        if self.state is State.LEFT:
+            self.state = State.NEW
+        if self.start and not self.start.is_before(position):
+            # The hub's storage was rolled back, so it uses these revisions again.
+            self._forget_place()
+
+    def interrupt(self) -> None:
+        if self.state in (State.LIVE, State.REWINDING):
+            self.state = State.INTERRUPTED
+
+    def enter(self, inbox: Inbox) -> None:
+        """The session is in the group, and no rewind will bring what it has missed."""
+        if self.state is State.INTERRUPTED:
+            inbox.add_gap(self.name)
+        if self.state is not State.REWINDING:
+            self.state = State.LIVE
+
+    def on_awaited_ack(self, ack: Frame, inbox: Inbox) -> None:
+        has_asked_for_messages = self.rewind or self.state is State.INTERRUPTED
+        if has_asked_for_messages and not ack.get("complete"):
+            inbox.add_gap(self.name)
+        self.drop_through = ack.get("rewoundAfter", 0)
+        self.state = State.LIVE
+        if "position" not in ack:
+            # The group has no history.
+            self.rewind = None
+            self._forget_place()
+            return
+
+        self.place = self.start
+        self.joined_at = Place.parse(ack["position"])
+        if self.rewind and ack["rewound"]:
+            self.state = State.REWINDING
+        elif self.rewind and self.place:
+            # An empty rewind does not bring the messages that were dropped for it.
+            self.rewind = None
+            self.interrupt()
+        elif not ack["rewound"]:
+            self.rewind = None
+            self.place = self.joined_at
+
+    def on_other_ack(self, ack: Frame, sequence_id: int, inbox: Inbox) -> None:
+        """This ack may have overtaken messages, so its position can't be the place."""
+        self.enter(inbox)
+        if "position" not in ack:
+            self._forget_place()
+        elif self.start is None and ack.get("rewoundAfter", 0) <= sequence_id:
+            self.joined_at = Place.parse(ack["position"])
+
+    def rely_on_server(self) -> None:
+        """Without the role to join, the client can get nothing from history."""
+        self.is_added_by_server = True
+        if self.rewind:
+            self.rewind = None
+            self.state = State.INTERRUPTED
+
+    def on_refused(self) -> None:
+        if self.rewind:
+            # This reader got nothing, so the next one's rewind must still apply.
+            self.wish = Wish.NOTHING
+        elif self.wish is not Wish.NOTHING:
+            self.wish = Wish.REFUSED
+        self.rewind = None
+
+    def accepts(self, message: Frame, epoch: str, inbox: Inbox) -> bool:
+        """Moves the place, and returns whether the reader gets the message."""
+        if message["sequenceId"] <= self.drop_through:
+            return False
+        place = _place_of(message, epoch)
+        if self.state is State.REWINDING and not self._begin_rewind(place, inbox):
+            return False
+        if place and self.place and not self.place.is_before(place):
+            return False
+        self.enter(inbox)
+        self.place = place or self.place
+        return True
+
+    def _begin_rewind(self, first: Place | None, inbox: Inbox) -> bool:
+        """Chooses between the rewind and the messages that have waited for a reader.
+
+        The one that starts earlier is kept. For example, if 3 and 4 have waited, a
+        rewind of 2, 3 and 4 replaces them. After a rewind of 4 alone, this returns
+        False, and the group continues from its place.
+        """
+        self.rewind = None
+        self.state = State.LIVE
+        if self.place is None:
+            return True
+        waiting = [_place_of(entry, self.place.epoch) for entry in inbox.all(self.name)]
+        oldest = next(filter(None, waiting), self.place)
+        if first is None or oldest.is_before(first):
+            self.interrupt()
+            return False
+        self.place = None
+        inbox.clear(self.name)
+        if None in waiting:
+            inbox.add_gap(self.name)
+        return True
+
+    def _forget_place(self) -> None:
+        self.place = None
+        self.joined_at = None
+
+
+def _place_of(message: Frame | None, epoch: str) -> Place | None:
+    """Returns None for a gap, and for a message that history does not keep."""
+    if message is None or "revision" not in message:
+        return None
+    return Place(epoch, message["revision"], message.get("part", 0))

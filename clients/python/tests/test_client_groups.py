@@ -1,0 +1,117 @@
+"""`Client`'s groups under orders of frames that a real gateway produces only by chance."""
+
+import itertools
+import json
+
+import pytest
+from oncewire_client import Refused
+from oncewire_client._client.groups import Groups
+from oncewire_client._client.inbox import Inbox
+from oncewire_client._client.store import Store
+
+EPOCH = "5f1c0a7be2d94c03"
+
+
+class Script:
+    """Plays the gateway for the group `a`. A message's data is its revision."""
+
+    def __init__(self):
+        store = Store(None)
+        self.inbox = Inbox(store)
+        self.groups = Groups(store, self.inbox, itertools.count(1).__next__)
+
+    def connect(self, revision, named=()):
+        self.groups.on_socket_end(is_for_bad_frame=False)
+        self.groups.on_session_lost(None)
+        self.groups.on_connected({"position": f"{EPOCH}.{revision}", "groups": named})
+        self.sequence_id = 0
+
+    def request(self):
+        [frame] = self.groups.due(1000)
+        return json.loads(frame)
+
+    def ack(self, request, revision, **fields):
+        ack = {"ackId": request["ackId"], "position": f"{EPOCH}.{revision}"}
+        ack |= {"rewound": 0, "complete": True} | fields
+        self.groups.on_ack(ack, None, "", self.sequence_id)
+
+    def send(self, *revisions):
+        for revision in revisions:
+            self.sequence_id += 1
+            message = {
+                "group": "a",
+                "sequenceId": self.sequence_id,
+                "revision": revision,
+            }
+            if self.groups.accepts(message):
+                self.inbox.add("a", "key", json.dumps(message).encode())
+
+    def received(self):
+        return [entry["revision"] if entry else "gap" for entry in self.inbox.all("a")]
+
+
+@pytest.fixture
+def script():
+    script = Script()
+    script.connect(10)
+    return script
+
+
+def test_an_ack_does_not_hide_the_messages_that_it_has_overtaken(script):
+    script.groups.open("a", None, None)
+    script.ack(script.request(), 20)
+    script.send(15)
+    assert script.received() == [15]
+
+
+def test_losing_the_messages_that_an_ack_has_overtaken_is_a_gap(script):
+    script.groups.on_attached(["a"], ["a"], [])
+    script.ack(script.request(), 20, rewoundAfter=1)
+    script.connect(30, ["a"])
+    assert script.received() == ["gap"]
+
+
+def test_a_continuation_that_brought_nothing_yet_is_asked_for_again(script):
+    script.groups.open("a", None, None)
+    script.ack(script.request(), 20)
+    script.connect(30)
+    script.ack(script.request(), 31, rewound=2, rewoundAfter=0)
+    script.connect(40)
+    assert script.request()["rewind"] == f"{EPOCH}.20~{EPOCH}.31"
+
+
+def test_live_messages_are_dropped_until_the_ack_and_through_rewound_after(script):
+    script.connect(10, ["a"])
+    script.send(11)
+    script.connect(20, ["a"])
+    request = script.request()
+    script.send(21)
+    script.ack(request, 23, rewound=3, rewoundAfter=2)
+    script.send(22, 12, 21, 22)
+    assert script.received() == [11, 12, 21, 22]
+
+
+def test_an_empty_rewind_does_not_lose_what_was_dropped_for_it(script):
+    script.connect(10, ["a"])
+    script.groups.open("a", "0", None)
+    request = script.request()
+    script.send(11)
+    script.ack(request, 12, rewoundAfter=1)
+    assert script.request()["rewind"] == f"{EPOCH}.10~{EPOCH}.12"
+
+
+def test_revisions_that_a_rollback_uses_again_are_no_repeats(script):
+    script.send(15)
+    script.connect(12)
+    script.send(13)
+    assert script.received() == [15, "gap", 13]
+
+
+def test_a_join_is_refused_if_its_session_has_ended_for_a_bad_frame(script):
+    script.groups.open("a", None, None)
+    script.request()
+    script.groups.on_socket_end(is_for_bad_frame=True)
+    script.connect(20)
+    assert script.groups.due(1000) == []
+    with pytest.raises(Refused, match="bad frame"):
+        script.groups.raise_if_refused("a")
