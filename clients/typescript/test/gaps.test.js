@@ -402,7 +402,7 @@ describe("a handle whose join has no ack", { concurrency: true }, () => {
     const scene = await signIn(t, claims, { maxOutstanding: 1 });
     const { client, relay, send } = scene;
     // The handle's join waits for the place of this one.
-    relay.up = withoutJoins;
+    relay.up = (frame) => frame.group !== "other" && frame;
     client.group("other");
     const handle = read(client.group(group));
     await scene.loseSession();

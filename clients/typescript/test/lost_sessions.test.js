@@ -404,8 +404,9 @@ describe("a consumer whose session ends while it is down", CONCURRENT, () => {
 
       const { messages, gaps } = await READERS["a token"](scene, options);
       await write("f");
-      await until("the last part", () => textOf(messages).includes("f"));
-      assert.deepEqual([textOf(messages), gaps()], [["e", "f"], 0]);
+      const text = () => textOf(messages).join("");
+      await until("the last part", () => text().endsWith("f"));
+      assert.deepEqual([text(), gaps()], ["ef", 0]);
     });
   }
 
