@@ -700,8 +700,8 @@ describe("a request that ends sessions", { concurrency: true }, () => {
 test("a producer that is killed at each step of the recovery, and outstays the retention, publishes 1,000 messages once each", async (t) => {
   const PER_STEP = 70;
   const steps = [
-    "received system disconnected",
     "received system ended",
+    "session lost",
     "received system connected",
     "before storing the session with a predecessor",
     "after storing the session with a predecessor",

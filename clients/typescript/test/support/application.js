@@ -46,7 +46,10 @@ async function start(more) {
     ...options,
     ...more,
   });
-  client.on("sessionLost", () => console.log("session lost"));
+  client.on("sessionLost", () => {
+    console.log("session lost");
+    reach("session lost");
+  });
   client.on("frame", ({ direction, frame }) =>
     reach(
       `${direction} ${frame.type} ${frame.data ?? frame.messages?.[0].data ?? frame.event ?? ""}`.trim(),
