@@ -262,6 +262,15 @@ const ACCEPTED = {
     [sent(3, PART), read(4)],
     { lacks: "streams" },
   ],
+  "a gap before a join that follows another reader's leave": [
+    [
+      { event: "open", reader: "old", group: "g" },
+      { ...END, reader: "old" },
+      GAP,
+      READY,
+    ],
+    { first: [] },
+  ],
   "nothing between a leave and a join": [[END, sent(3), READY, read(4)]],
   "an invalid publish that fails alone": [
     [INVALID, publish(3), ends(0, "BadRequest"), logged(3), acked(3)],

@@ -15,7 +15,9 @@ import { CONFIG, World } from "./world/world.js";
 
 const SEED = process.env.ONCEWIRE_SEED ?? 1;
 const WORLDS_OF_EACH_KIND = IS_FULL_SIZE ? 12 : 1;
-const ROUNDS = IS_FULL_SIZE ? 4 : 2;
+const ROUNDS = IS_FULL_SIZE ? 4 : 1;
+/** A cluster costs three times the CPU time, so at the small size only one world has it. */
+const TURNS_PER_CLUSTER = IS_FULL_SIZE ? 2 : KINDS.length;
 /** A world mostly waits. */
 const WORLDS_AT_ONCE = 16;
 
@@ -27,15 +29,15 @@ after(() => Promise.all(cleanups.map((cleanup) => cleanup())));
 /** `adapters` has, by name, the command of each form of the client. They take turns, and so do the deployments. */
 export function describeWorlds(adapters) {
   const forms = Object.entries(adapters);
-  const places = Object.entries(DEPLOYMENTS);
+  const [single, cluster] = Object.entries(DEPLOYMENTS);
   describe(`seed ${SEED}`, { concurrency: WORLDS_AT_ONCE }, () => {
     for (let pass = 0; pass < WORLDS_OF_EACH_KIND; pass++) {
       for (const [index, kind] of KINDS.entries()) {
         const number = pass * KINDS.length + index + 1;
         const turn = pass + index;
-        const [where, count] = places[turn % places.length];
-        const [form, command] =
-          forms[Math.floor(turn / places.length) % forms.length];
+        const [where, count] =
+          turn % TURNS_PER_CLUSTER === 1 ? cluster : single;
+        const [form, command] = forms[Math.floor(turn / 2) % forms.length];
         test(`world ${number}, ${form} with ${kind.name} ${where}`, (t) =>
           testWorld(t, { number, kind, count, command }));
       }

@@ -95,7 +95,11 @@ function* checkGaps(reader, run) {
 /** Returns what allows a gap at `time`, if anything does. */
 function causeOf(reader, time, run) {
   const { group } = reader;
-  if (reader.rewind && time < readyAt(reader)) return "its first rewind";
+  if (time < readyAt(reader)) {
+    if (reader.rewind) return "its first rewind";
+    const hasLeft = (other) => other.group === group && other.end[0] < time;
+    if ([...run.readers.values()].some(hasLeft)) return "an earlier leave";
+  }
   if (group.rightsAt < time) return "a change of its rights";
 
   const settledAt = run.settledBefore(time);
