@@ -1,5 +1,6 @@
 //! Property tests of the codecs: messages round-trip, field order and unknown fields don't matter, and
-//! arbitrary input is handled safely.
+//! arbitrary input is handled safely. Every kind of frame round-trips with all of its fields in both JSON and protobuf,
+//! so the two carry the same facts.
 
 #![allow(
     clippy::unwrap_used,
@@ -13,9 +14,10 @@ use oncewire_protocol::wire::limits::{
 use oncewire_protocol::wire::{
     AckError, AckId, ConnectionId, Delivery, Downstream, Encoding, ErrorName, EventName, FrameKind,
     GroupName, InvokeResponse, Message, MessageDetail, Metadata, MetadataBuilder, Outcome, Payload,
-    PayloadKind, ReconnectionToken, Sender, ServerMessage, Settle, StreamAction, StreamError,
-    StreamId, StreamOptions, StreamPart, TransactionMessage, Upstream, UserId, decode_downstream,
-    decode_upstream, encode_downstream, encode_message, encode_upstream,
+    PayloadKind, PositionFields, ReconnectionToken, RewindOutcome, Sender, ServerMessage, Settle,
+    StreamAction, StreamError, StreamId, StreamOptions, StreamPart, Tombstone, TransactionMessage,
+    Upstream, UserId, decode_downstream, decode_upstream, encode_downstream, encode_message,
+    encode_upstream,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -550,27 +552,95 @@ fn ack_error() -> impl Strategy<Value = AckError> {
     (name, any::<String>()).prop_map(|(name, message)| AckError { name, message })
 }
 
+/// Protobuf can't tell an empty list from none, and both mean the same. So this never gives an empty one.
+fn named_groups() -> impl Strategy<Value = Option<Vec<GroupName>>> {
+    option::of(vec(group(), 1..3))
+}
+
+fn position_fields(
+    after: impl Strategy<Value = Option<u64>>,
+) -> impl Strategy<Value = Option<Box<PositionFields>>> {
+    let outcome = (any::<u32>(), any::<bool>(), after).prop_map(|(rewound, is_complete, after)| {
+        RewindOutcome {
+            rewound,
+            is_complete,
+            after,
+        }
+    });
+    let fields = (any::<String>(), option::of(outcome))
+        .prop_map(|(position, rewind)| Box::new(PositionFields { position, rewind }));
+    option::of(fields)
+}
+
+fn connected() -> impl Strategy<Value = Downstream> {
+    let identity = (any::<String>(), user(), option::of(any::<String>()));
+    let limit = option::of(any::<u32>());
+    (identity, position_fields(Just(None)), limit, named_groups()).prop_map(
+        |((id, user_id, token), position, message_bytes_max, groups)| Downstream::Connected {
+            connection_id: ConnectionId::new(&id),
+            user_id,
+            reconnection_token: token.map(ReconnectionToken),
+            position,
+            message_bytes_max,
+            groups,
+        },
+    )
+}
+
+fn renewed() -> impl Strategy<Value = Downstream> {
+    let removals = prop_oneof![Just(0), any::<u32>()];
+    (
+        vec(group(), 0..3),
+        named_groups(),
+        removals,
+        vec(group(), 0..3),
+    )
+        .prop_map(
+            |(groups, named, removals, interrupted)| Downstream::Renewed {
+                groups,
+                named,
+                removals,
+                interrupted,
+            },
+        )
+}
+
+fn ended() -> impl Strategy<Value = Downstream> {
+    (any::<AckId>(), vec(1..1_000_u64, 0..4)).prop_map(|(known_from, lengths)| {
+        let mut executed = Vec::new();
+        let mut first = 1;
+        for length in lengths {
+            executed.push(first..=first + length - 1);
+            first += length + 1;
+        }
+        Downstream::Ended(Tombstone {
+            known_from,
+            executed,
+        })
+    })
+}
+
+fn ack() -> impl Strategy<Value = Downstream> {
+    let position = position_fields(option::of(any::<u64>()));
+    (any::<AckId>(), option::of(ack_error()), position).prop_map(|(ack_id, error, position)| {
+        Downstream::Ack {
+            ack_id,
+            error,
+            position,
+        }
+    })
+}
+
 fn downstream() -> impl Strategy<Value = Downstream> {
     prop_oneof![
-        (any::<String>(), user(), option::of(any::<String>())).prop_map(|(id, user_id, token)| {
-            Downstream::Connected {
-                connection_id: ConnectionId::new(&id),
-                user_id,
-                reconnection_token: token.map(ReconnectionToken),
-                position: None,
-                message_bytes_max: None,
-                groups: None,
-            }
-        }),
+        connected(),
+        renewed(),
+        ended(),
+        ack(),
         any::<String>().prop_map(|message| Downstream::Disconnected { message }),
         (any::<String>(), ack_error()).prop_map(|(subscription, error)| Downstream::Unsubscribed {
             subscription,
             error
-        }),
-        (any::<AckId>(), option::of(ack_error())).prop_map(|(ack_id, error)| Downstream::Ack {
-            ack_id,
-            error,
-            position: None
         }),
         Just(Downstream::Pong),
         (
