@@ -25,7 +25,7 @@ use crate::telemetry::{
 const AT_CAPACITY_RETRY_SECONDS: u64 = 5;
 /// The maximum number of characters of a client-supplied hub name to log.
 const HUB_CHARS_MAX: usize = 128;
-/// The same for the name of an unknown parameter.
+/// The maximum number of characters of an unknown parameter's name to log.
 const PARAMETER_CHARS_MAX: usize = 64;
 
 /// The reason for responding with an error status instead of upgrading.
@@ -292,7 +292,8 @@ impl RefusalReporter {
         }
     }
 
-    /// Warns that a client's URL has a parameter with this name, which has no effect. Its value may be a secret.
+    /// Warns that a client's URL has a parameter with this name, which has no effect. Its value is not logged, because
+    /// it may be a secret.
     pub(super) fn report_unknown_parameter(&self, name: &str, request_info: &RequestInfo) {
         let start = name.chars().take(PARAMETER_CHARS_MAX);
         let parameter: String = start.flat_map(char::escape_debug).collect();

@@ -24,8 +24,8 @@ pub enum Rewind {
     /// The newest messages that were published in the log's current epoch, and so none that a restore has brought
     /// back. Written as `epoch`.
     Epoch,
-    /// What a reader has missed since its session was lost. Written as `REWIND~POSITION`, and only in a
-    /// client's join. The part of that position, if it has one, makes no difference.
+    /// What a reader has missed since its session was lost. Written as `REWIND~POSITION`, and valid only in a
+    /// client's join. If `POSITION` has a part, that is ignored.
     Continued(Continuation),
 }
 
@@ -97,10 +97,10 @@ impl Rewind {
             .ok_or(RewindError::Invalid)
     }
 
-    /// Parses the text of a rewind that is no continuation. Counts and seconds saturate at `u32::MAX`.
+    /// Parses the text of any rewind except a continuation. Counts and seconds saturate at `u32::MAX`.
     ///
     /// # Errors
-    /// Returns [`RewindError::Invalid`] if the text has none of the other forms.
+    /// Returns [`RewindError::Invalid`] for a continuation, and for a text that is not a rewind.
     pub fn parse(text: &str) -> Result<Self, RewindError> {
         let (digits, unit) = text.split_at(text.bytes().take_while(u8::is_ascii_digit).count());
         let number = (!digits.is_empty()).then(|| digits.parse().unwrap_or(u32::MAX));

@@ -145,7 +145,8 @@ pub enum Upstream {
         ack_id: Option<AckId>,
     },
     /// A request that could not be decoded, and that the gateway refuses with `BadRequest`. It comes from
-    /// [`decode_invalid`](super::decode_invalid), and is encoded as a `sendToGroup` without a group.
+    /// [`decode_invalid`](super::decode_invalid). Its original frame is not kept, so it is encoded as another invalid
+    /// one: a `sendToGroup` without a group.
     Invalid {
         /// The kind of request that the client has tried to send.
         kind: RequestKind,
@@ -268,8 +269,8 @@ pub enum Downstream {
         /// The largest message that the gateway accepts from the client, in bytes. Set in the first
         /// `connected` of an extended session.
         message_bytes_max: Option<u32>,
-        /// The groups that the token or the `connect` handler names, sorted. Set like `message_bytes_max`, but
-        /// protobuf decodes an empty list as `None`.
+        /// The groups that the token or the `connect` handler names, sorted. Set in the first `connected` of an
+        /// extended session, but protobuf decodes an empty list as `None`.
         groups: Option<Vec<GroupName>>,
     },
     /// Answers the resume of a session that has ended and left a tombstone. The gateway then closes the socket

@@ -19,8 +19,8 @@ const TEXT_BYTES_MAX: usize = 256;
 /// What a request has asked for. Its names are cut to `TEXT_BYTES_MAX`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestSummary {
-    /// The request's type, such as `sendToGroup`. All valid requests for a stream have the type `stream`, and one that
-    /// has ended its session has the type `frame`.
+    /// The request's type, such as `sendToGroup`. All valid requests for a stream have the type `stream`. An invalid
+    /// frame that has ended its session has the type `frame`.
     pub name: &'static str,
     /// The group. The groups of a transaction are separated by commas.
     pub group: Option<String>,

@@ -114,7 +114,7 @@ pub struct Stats {
     pub invocations_replayed: u64,
     /// Invocations that were answered with an error.
     pub invocations_failed: u64,
-    /// Joins with a rewind, whether the join asked for it or a history rule gave it one by default.
+    /// Joins with a rewind.
     pub rewinds: u64,
     /// Messages that the joins counted in `rewinds` delivered from history.
     pub rewound_messages: u64,

@@ -342,7 +342,7 @@ pub fn on_resumed(
     if names_token || ctx.sessions[key].features.is_extended() {
         tokens::renewal::announce(ctx, key, options.seen_removals);
     }
-    // This is repeated for an unchanged token, because the socket that has renewed the session may not have got this far.
+    // An unchanged token needs this too, because the socket that has renewed the session may have ended before this call.
     if names_token {
         streams::fail_forbidden(ctx, key);
     }

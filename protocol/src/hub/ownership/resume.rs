@@ -91,7 +91,7 @@ fn try_resume(
     None
 }
 
-/// Returns true if a holder that may lag can't attach the resume's socket before it has caught up with the log.
+/// Returns true if the resume's socket must wait until this gateway has caught up with the log.
 fn must_catch_up(session: &Session, request: &ResumeRequest) -> bool {
     if session.features.is_extended() {
         return true;

@@ -53,7 +53,7 @@ impl RewindPlan {
     }
 
     /// Returns true for the continuation of a group that has no history. Such a plan delivers and reports nothing. It
-    /// only shows that the join may have needed no role.
+    /// only marks the join as a continuation, which needs no role in a group of the token.
     pub fn continues_without_history(&self) -> bool {
         self.seen.is_some() && self.group_count == 0
     }

@@ -136,7 +136,8 @@ impl<'a> Object<'a> {
         Ok(())
     }
 
-    /// Like `parse`, at any depth. `serde_json` skips nested values without recursion.
+    /// Like `parse`, but without a limit on the depth. That is safe, because `serde_json` skips nested values without
+    /// recursion.
     #[inline]
     pub(super) fn scan(&mut self, message: &'a [u8]) -> Result<(), DecodeError> {
         let text = std::str::from_utf8(message).map_err(|_| DecodeError::Malformed)?;

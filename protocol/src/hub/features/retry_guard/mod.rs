@@ -38,7 +38,8 @@ impl Feature for GuardUpkeep {
     }
 
     /// Adds the record's request to its session's unconfirmed requests, if the session is reliable and the
-    /// request has an ack id. An extended session needs no guard, because its client keeps its ack ids. Two kinds of record are tracked:
+    /// request has an ack id. An extended session needs no guard, because its client keeps its ack ids. Two kinds of
+    /// record are tracked:
     ///
     /// * While the guard is on: publishes, transactions, and events that a handler has handled.
     /// * Even if it is off: `RetrySuppressed` records. Such a record logs a retry that the guard has recognised,

@@ -340,8 +340,8 @@ pub fn forbids_jobs(session: &Session, subscription: &SubscriptionName) -> bool 
     session.features.token.is_renewed() && !session.permissions.allows_subscription(subscription)
 }
 
-/// Tells a resumed socket which groups its session is in. This is repeated for an unchanged token, because the client may
-/// have missed it the first time.
+/// Tells a resumed socket which groups its session is in. This is sent even if no token has changed them, because the
+/// client may have missed an earlier answer.
 ///
 /// With `seen_removals`, the answer also names the groups that renewals have taken away since then, and that the session
 /// has got back.

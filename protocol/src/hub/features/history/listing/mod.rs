@@ -60,8 +60,7 @@ pub enum PageStart {
     /// Like `Last`, for the records before the position. If that lies within a stream, and no other message lies
     /// between it and the stream's first part, that stream is left out.
     Before(Position, u32),
-    /// Like `Before`, for the messages before the one with this index in the record at this position. The last field
-    /// is the count.
+    /// Like `Before`, for the messages before one message. The fields are its position, its part, and the count.
     BeforeMessage(Position, u32, u32),
     /// At the end of an earlier page.
     Continue(Box<Cursor>),
