@@ -47,9 +47,12 @@ export class Groups {
   readonly #context: Context;
   readonly #memberships = new Map<string, Membership>();
   readonly #added: AddedGroups;
-  /** Where the session began. It has one epoch, because a restore ends it. */
+  /**
+   * Where the session began. All its messages have this epoch, because a restore
+   * ends the session.
+   */
   #start: Position | undefined;
-  /** See `onStoreLost`. It has the groups that have reported their gap. */
+  /** Set by `onStoreLost`. It has the groups that have reported that gap. */
   #toldOfLostStore: Set<string> | undefined;
   /**
    * For each group that was left, the last sequence id before the leave's ack.
@@ -86,7 +89,7 @@ export class Groups {
       requests,
       messages: { onMessage: owner.onMessage },
       sessionStart: () => this.#start,
-      takeLostPlace: (name) => this.#takeLostPlace(name),
+      takeLostStoreGap: (name) => this.#takeLostStoreGap(name),
       onHandleClosed: () => this.#leaveUnreadSoon(),
       onUnused: (name) => this.#memberships.delete(name),
     };
@@ -129,8 +132,9 @@ export class Groups {
   }
 
   /**
-   * The application has read with another store, and nothing tells what it has
-   * missed since. So each group has a gap when `messages()` enters it.
+   * The application's watermark is from a store that has been lost, and nothing
+   * tells what it has missed since. So each group reports a gap when
+   * `messages()` begins to read it.
    */
   onStoreLost(): void {
     this.#toldOfLostStore ??= new Set();
@@ -200,13 +204,13 @@ export class Groups {
     };
   }
 
-  /** Returns nothing for a message that history does not keep. */
+  /** Returns a message's position, if history keeps the message. */
   positionOf({ revision, part = 0 }: MessageFrame): Position | undefined {
     if (revision === undefined || !this.#start) return undefined;
     return { epoch: this.#start.epoch, revision, part };
   }
 
-  /** See `Membership.awaitsAck`. After a resume, a rewind can precede its ack. */
+  /** See `Readers.awaitsAck`. After a resume, a rewind can precede its ack. */
   awaitsAck(frame: MessageFrame): boolean {
     if (frame.group === undefined || frame.delivery) return false;
     return this.#memberships.get(frame.group)?.awaitsAck(frame) ?? false;
@@ -303,14 +307,15 @@ export class Groups {
     this.#setStart(position ? parsePosition(position) : undefined);
     const named = new Set(groups);
     for (const name of named) this.#membership(name);
-    // A rewind that the URL has asked for begins before the session.
+    // If the URL has asked for a rewind, earlier messages follow. The session's
+    // start is then no place, because a reader would drop them.
     const firstPlace = rewound ? undefined : this.#start;
     for (const [name, membership] of this.#memberships) {
       membership.onNewSession(named.has(name), firstPlace);
     }
   }
 
-  /** Reports what a new session has decided without a request. */
+  /** Reports the outcome of each group that does not wait for a rejoin's ack. */
   onAttached(): void {
     for (const membership of [...this.#memberships.values()]) {
       membership.reportRejoin();
@@ -368,7 +373,7 @@ export class Groups {
     this.#postponed = undefined;
   }
 
-  #takeLostPlace(name: string): boolean {
+  #takeLostStoreGap(name: string): boolean {
     const told = this.#toldOfLostStore;
     if (!told || told.has(name)) return false;
     told.add(name);

@@ -57,14 +57,14 @@ export interface Envelope<Json = any> {
    * same id.
    */
   readonly id?: string;
-  /** The publisher's user. The protobuf subprotocol does not carry it. */
+  /** The publisher's user, if it has one. */
   readonly fromUserId?: string;
 }
 
 export interface GroupMessage<Json = any> extends Envelope<Json> {
   /**
    * In a group with history, the message's number in its hub. The messages of
-   * one transaction share it.
+   * a transaction share one, and so can those of a stream.
    */
   readonly revision?: number;
   /**

@@ -3,8 +3,8 @@
  * The application either opens handles for it, or calls `join`. If the token or
  * the `connect` handler names the group, `messages()` reads in both cases.
  *
- * Each reader has its own place. In a new session, it continues there by a
- * *rejoin* of its own, whatever had put it into the group.
+ * Each reader has its own place. In a new session, it continues there by a join
+ * of its own, its *rejoin*. That is so for a named group too.
  */
 import { ClosedError, RefusedError } from "../base/errors.js";
 import type { Request } from "../requests/request.js";
@@ -45,8 +45,8 @@ export interface Context {
   storePlace(name: string, place: Place | undefined): void;
   /** See `Inbox.afterMessage`. */
   afterMessage(sequenceId: number, action: () => void): void;
-  /** True once for each group, if the places were lost with another store. */
-  takeLostPlace(name: string): boolean;
+  /** After `Groups.onStoreLost`, returns true once for each group. */
+  takeLostStoreGap(name: string): boolean;
   onRejoined(rejoined: Rejoined): void;
   onHandleClosed(): void;
   /** Nobody has a use for this group any more. */
@@ -91,11 +91,14 @@ export class Membership {
   readonly #readers = new Readers();
   #rewinds: readonly Rewind[] = [];
   #metadata: Metadata | undefined;
-  /** The event that is due when all readers have continued. */
+  /** The event `rejoined` that is due when all readers have continued. */
   #rejoined: Rejoined | undefined;
   /** True from a call of `join` until it fails, or until a call of `leave`. */
   #isJoinCalled = false;
-  /** From a restart until a `join` returns: false if a rejoin was incomplete. */
+  /**
+   * Set from a restart until a call of `join` returns. It is false if the group
+   * has had a gap in that time.
+   */
   #isCompleteSinceRestart: boolean | undefined;
 
   constructor(name: string, context: Context) {
@@ -154,8 +157,8 @@ export class Membership {
   }
 
   /**
-   * Returns the result of a `join`. After a restart, the rejoin precedes the
-   * application's own, which must not hide its gap.
+   * Returns the result of a `join`. After a restart, the client rejoins before
+   * the application calls `join`, so that call also reports the rejoin's gap.
    */
   resultOfJoin(response: Response): Response {
     const isComplete = this.#isCompleteSinceRestart ?? true;
@@ -172,9 +175,10 @@ export class Membership {
     if (reader.state === "closed") return;
     this.#joinedFor = "handles";
     const isPresence = reader.kind === "presence";
-    // The previous client may have called `join`, or a leave may have no ack yet.
+    // `messages()` may still be reading, because the previous client has called
+    // `join`, or because a leave has no ack yet.
     if (isPresence || !this.#isNamed) this.#closeMessages();
-    // Only a new member gets the list of a presence.
+    // Only a new member gets the list of a presence, so leave before the join.
     if (isPresence && this.#readers.all[0] === reader) this.#leave();
     const request = this.#context.requests.submit(frame, { scope: "process" });
     this.#readers.joins.set(request, reader);
@@ -264,7 +268,10 @@ export class Membership {
     this.#store();
   }
 
-  /** The reader has been closed since it joined. A handle's leave is then due. */
+  /**
+   * Takes the ack of a join whose reader has been closed meanwhile. If that was a
+   * handle, the session is now in the group for it, and will have to leave.
+   */
   #onLateOutcome(ack: Response, { isHandle }: Reader): void {
     this.#noteRewind(ack);
     if (ack.error || !isHandle) return;
@@ -273,15 +280,16 @@ export class Membership {
 
   #onMessagesJoinOutcome(request: Request, response: Response): void {
     if (response.error) {
-      this.#isJoinCalled &&=
+      const hasOtherJoin =
         this.#joinedFor === "messages" || this.#readers.isJoiningMessages;
+      if (!hasOtherJoin) this.#isJoinCalled = false;
       return;
     }
     // A handle has taken the group over from the previous client.
     if (this.hasHandles) return this.#noteRewind(response);
     const reader = this.#openMessages();
     this.#joinedFor = "messages";
-    this.#checkForLostPlace();
+    this.#noteGapIfStoreLost();
     this.#onAccepted(request, response, reader);
   }
 
@@ -301,9 +309,10 @@ export class Membership {
 
   #onRejoinOutcome(join: Request, ack: Response, reader: Reader): void {
     const isAckLost = ack.duplicate || ack.error?.name === "AlreadyUsed";
-    // Another rejoin must not overtake the application's later requests.
+    // After a lost ack, the reader joins again, because a renewal may since have
+    // skipped the rewind or undone the join. It can't while the application has
+    // later joins or leaves, which the new join would overtake.
     if (isAckLost && this.#calls.length === 0) {
-      // A renewal may since have skipped the rewind, or have undone the join.
       this.#noteRewind(ack);
       return this.#submitRejoin(reader);
     }
@@ -334,7 +343,7 @@ export class Membership {
     this.#end(reader, failure);
   }
 
-  /** Takes the ack of any join but a continuation from the reader's place. */
+  /** Takes the ack of a join that does not continue the reader at its place. */
   #onAccepted(join: Request, ack: Response, reader: Reader): void {
     const { rewind } = optionsOf(join);
     this.#noteRewind(ack, reader, !join.isRejoin);
@@ -416,7 +425,8 @@ export class Membership {
       } else if (this.#readers.joinsOf(reader).length > 0) {
         if (reader.state === "reading") this.#noteGap(reader);
       } else if (reader.state !== "outside") {
-        isLost ||= reader.isHandle || (this.#isForMessages && !this.#isLeaving);
+        const isWanted = this.#isForMessages && !this.#isLeaving;
+        if (reader.isHandle || isWanted) isLost = true;
         this.#end(reader, new RefusedError("Forbidden", message));
       }
     }
@@ -435,7 +445,7 @@ export class Membership {
     );
     this.#readers.joins.clear();
     this.#metadata = undefined;
-    this.#isJoinCalled &&= this.#joinedFor === "messages";
+    if (this.#joinedFor !== "messages") this.#isJoinCalled = false;
     for (const reader of newReaders) this.#end(reader, error);
     this.#store();
   }
@@ -471,13 +481,14 @@ export class Membership {
     const isJoined = this.#joinedFor === "messages";
     const isWanted =
       isJoined || this.#isNamed || this.#readers.isJoiningMessages;
-    if (reader && isWanted && (isJoined || wasNamed || reader.place)) {
+    const wasInGroup = isJoined || wasNamed || reader?.place !== undefined;
+    if (reader && isWanted && wasInGroup) {
       this.#rejoin(reader);
     } else if (this.#isNamed) {
       const opened = this.#openMessages();
       opened.start(start);
       if (!start && this.#context.sessionStart()) this.#submitRejoin(opened);
-      this.#checkForLostPlace();
+      this.#noteGapIfStoreLost();
     } else if (wasNamed) {
       const rejoined = this.#noteGap();
       this.#closeMessages();
@@ -485,7 +496,8 @@ export class Membership {
       if (this.hasHandles) return;
       const message = "the new session's token does not name the group";
       rejoined.error = new RefusedError("Forbidden", message);
-    } else if (reader?.place && this.#isPast(reader.place)) {
+    } else if (reader?.place && this.#precedesSession(reader.place)) {
+      // Only the server had put the lost session into the group.
       reader.state = "outside";
     } else {
       this.#closeMessages();
@@ -494,14 +506,15 @@ export class Membership {
 
   #continueHandle(reader: Reader, start: Place | undefined): void {
     const isContinued = reader.hasRead && reader.place !== undefined;
-    if (isContinued || !this.#readers.isNew(reader))
+    if (isContinued || !this.#readers.isNew(reader)) {
       return this.#rejoin(reader);
+    }
     reader.onEarlyInterruption();
     if (this.#isNamed && reader.state === "joining") reader.start(start);
   }
 
   /** False after a rollback of the log, which uses old revisions again. */
-  #isPast(place: Place): boolean {
+  #precedesSession(place: Place): boolean {
     const start = this.#context.sessionStart();
     return start !== undefined && isBeyond(start, place);
   }
@@ -514,8 +527,9 @@ export class Membership {
   }
 
   /**
-   * A continuing reader joins from its place. Any other only learns its place
-   * from the ack. In a named group, only a continuation needs no role for that.
+   * A continuing reader joins from its place. Any other joins only to learn its
+   * place from the ack. In a named group, it asks for a continuation of no
+   * messages, because that needs no role.
    */
   #submitRejoin(reader: Reader): void {
     for (const earlier of this.#readers.joinsOf(reader)) {
@@ -537,8 +551,8 @@ export class Membership {
     this.#readers.joins.set(request, reader);
   }
 
-  #checkForLostPlace(): void {
-    if (!this.#context.takeLostPlace(this.name)) return;
+  #noteGapIfStoreLost(): void {
+    if (!this.#context.takeLostStoreGap(this.name)) return;
     this.#isCompleteSinceRestart = false;
     this.#noteGap();
   }
@@ -555,10 +569,11 @@ export class Membership {
   reportRejoin(): void {
     const rejoined = this.#rejoined;
     if (!rejoined) return;
-    if ([...this.#readers.joins.keys()].some(({ isRejoin }) => isRejoin))
-      return;
+    if (this.#readers.isRejoining) return;
     this.#rejoined = undefined;
-    this.#isCompleteSinceRestart &&= rejoined.complete;
+    if (this.#isCompleteSinceRestart && !rejoined.complete) {
+      this.#isCompleteSinceRestart = false;
+    }
     // The store is written only after this function, so a crash can repeat the
     // event but can't suppress it.
     this.#store();
@@ -594,9 +609,10 @@ export class Membership {
   }
 
   /**
-   * The client resumes the previous one's session. `messages()` continues from
-   * its stored place if its rejoin has ended with that client, or with
-   * `hasOrphans`, if messages of an earlier session have.
+   * The client resumes the previous one's session. `messages()` must rejoin from
+   * its stored place if that client stopped during a rejoin. It must also with
+   * `hasOrphans`: that client had unprocessed messages of an earlier session,
+   * which this session won't bring again.
    */
   onRestored(hasOrphans: boolean): void {
     const reader = this.#readers.messages;
@@ -672,7 +688,7 @@ export class Membership {
     if (reader) this.#readers.close(reader);
     if (this.#joinedFor === "messages") this.#joinedFor = "nobody";
     this.#isNamed = false;
-    this.#isJoinCalled &&= this.#readers.isJoiningMessages;
+    if (!this.#readers.isJoiningMessages) this.#isJoinCalled = false;
   }
 
   /** The session is not in the group for closed handles any more. */

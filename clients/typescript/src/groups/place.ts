@@ -15,12 +15,13 @@ export interface Place extends Position {
   /** A later revision, up to which the reader has been told of its gaps. */
   readonly seen?: number;
   /**
-   * Set until the reader's first message: it starts with this rewind of its join
-   * at `revision`.
+   * Set until the reader's first message. It is the rewind that the reader's join
+   * has asked for, and `revision` is that of the join.
    */
   readonly rewind?: string;
 }
 
+/** Parses the position of an ack or of `connected`, which has no part. */
 export function parsePosition(text: string): Position {
   const [epoch, revision] = text.split(".");
   return { epoch: epoch!, revision: Number(revision) };
@@ -48,8 +49,9 @@ export function placeAfter(position: Position, previous?: Place): Place {
 }
 
 /**
- * Whether messages may be missing before a reader's first one. A count or a time
- * that a new session has asked for again may no longer reach back to the join.
+ * Whether messages may be missing before a reader's first one. Say that it has
+ * joined with a rewind of 5, and lost its session before the first of those. The
+ * new session asks for 5 again, which may no longer reach back to the join.
  */
 export function skipsStart(first: Position, place: Place): boolean {
   const isRelative = /^\d+[smh]?$/.test(place.rewind ?? "");

@@ -19,16 +19,21 @@ export type ReaderKind = "messages" | "handle" | "presence";
 
 /**
  * ```text
- * a handle ──▶ joining ── ack ──▶ ┌─────────┐ ── new session ──▶ continuing
- *                                 │ reading │ ◀────── ack ───────────┘
- * with a rewind ──▶ waiting ────▶ │         │ ── new session ──▶ outside
- * messages() ───────────────────▶ └─────────┘ ◀── message or ack ────┘
+ *                                    ┌─────────┐
+ * a handle ──▶ joining ──── ack ───▶ │         │ ── rejoin ──▶ continuing
+ *                 ▲                  │         │ ◀──── ack ────────┘
+ *                 └── interrupted ── │         │
+ * a handle                           │ reading │
+ * with a rewind ──▶ waiting ─ ack ─▶ │         │ ── new session ──▶ outside
+ *                                    │         │ ◀── message or ack ───┘
+ * messages() ──────────────────────▶ └─────────┘
  * ```
  *
  * - `joining`: its first join has no ack. It gets only the messages that history
  *   does not keep, because after a resume they can precede that ack.
  * - `waiting`: the same, but it gets nothing that would overtake its rewind.
- * - `reading`: it gets each message beyond its place.
+ * - `reading`: it gets each message beyond its place. A handle of a named group
+ *   can be here before its ack: see `onEarlyInterruption`.
  * - `continuing`: it gets nothing until the ack of the join from its place.
  * - `outside`: the server had added an earlier session to the group. The place
  *   remains, in case the server adds this one with a rewind.
@@ -45,8 +50,8 @@ export interface Listener {
   /** Messages may be missing, but none from here on. */
   onGap?(): void;
   /**
-   * The reader can't be in the group, or without an error, the client has
-   * stopped.
+   * The reader has ended. With an error, it can't be in the group, or the client
+   * has failed. Without one, the application has stopped the client.
    */
   onEnd?(error?: Error): void;
 }
@@ -66,7 +71,10 @@ export type StoredReader = Pick<Reader, "state" | "skipThrough">;
 
 export class Reader {
   readonly kind: ReaderKind;
-  /** That of `messages()` is the same for all clients of a store. */
+  /**
+   * Tells whose a `Rewind` is. The id of `messages()` is fixed, because its
+   * rewinds outlast the client.
+   */
   readonly id: string;
   readonly listener: Listener;
   state: ReaderState;
@@ -108,7 +116,7 @@ export class Reader {
 
   /**
    * Gives a message to the listener if it is new. `rewind` is the one that the
-   * message is part of. Returns `"gap"` if it shows that others may be missing.
+   * message is part of. Returns `"gap"` if earlier messages may be missing.
    */
   read(arrival: Arrival, rewind?: Rewind): "gap" | void {
     const { frame, bytes, position, precedesLeave } = arrival;
@@ -149,8 +157,10 @@ export class Reader {
   /** Takes the ack of the join from its place. */
   continueAtJoin(response: Response): void {
     const place = this.place!;
-    // This rewind leaves out the messages that a restore has brought back.
+    // After a restore, the reader starts anew with the rewind `epoch`, which
+    // leaves out the messages that the restore has brought back.
     this.startAtJoin(response, "epoch");
+    // Otherwise it stays at its place until the rewound messages arrive.
     if (response.rewound && this.place?.epoch === place.epoch) {
       this.place = { ...place, seen: this.place.revision };
     }
@@ -172,7 +182,7 @@ export class Reader {
     this.#isGapDue = true;
   }
 
-  /** Tells the listener of a noted gap, which must have ended. */
+  /** Tells the listener of a noted gap. Call it only once that has ended. */
   reportGap(): void {
     if (!this.#isGapDue) return;
     this.#isGapDue = false;

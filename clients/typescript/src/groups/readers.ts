@@ -4,7 +4,10 @@ import type { MessageFrame } from "../wire/frames.js";
 import { type Listener, Reader, type ReaderKind } from "./reader.js";
 
 export class Readers {
-  /** Each join's reader. Those of `join()` get theirs with their ack. */
+  /**
+   * Each join's reader. A join from `join()` has none, because the reader of
+   * `messages()` is opened only by its ack.
+   */
   readonly joins = new Map<Request, Reader | undefined>();
   /**
    * `messages()` comes first. The array is replaced, never changed, because a
@@ -29,6 +32,10 @@ export class Readers {
     return this.joinsOf(undefined).length > 0;
   }
 
+  get isRejoining(): boolean {
+    return [...this.joins.keys()].some(({ isRejoin }) => isRejoin);
+  }
+
   has(kind: ReaderKind): boolean {
     return this.#all.some((reader) => reader.kind === kind);
   }
@@ -46,11 +53,15 @@ export class Readers {
   /** Whether a message must wait for the ack of a join. */
   awaitsAck({ revision }: MessageFrame): boolean {
     for (const [{ copies, isRejoin }, reader] of this.joins) {
-      // The ack tells whose rewind a kept message is part of.
-      if (revision !== undefined && copies > 0) return true;
-      // It also tells whether there is a rewind, which would replace the others.
-      const isDue = reader?.awaitsRewind && (copies > 0 || isRejoin);
-      if (revision === undefined && isDue) return true;
+      const isSent = copies > 0;
+      if (revision !== undefined) {
+        // The ack tells whether a kept message is part of a rewind, and whose.
+        if (isSent) return true;
+      } else if (reader?.awaitsRewind) {
+        // The reader skips any other message only if it precedes a rewind. The
+        // ack tells whether there is one.
+        if (isSent || isRejoin) return true;
+      }
     }
     return false;
   }

@@ -9,7 +9,10 @@ export interface Rewind {
   readonly revision: number;
   /** See `Reader.id`. Absent if the rewind is for nobody. */
   readonly readerId?: string;
-  /** True if the application has asked for it, also for what it has had. */
+  /**
+   * True if the application has asked for the rewind. Its reader then also gets
+   * the messages that it has had before.
+   */
   readonly mayRepeat: boolean;
 }
 

@@ -56,7 +56,7 @@ export class Renewal {
     });
   }
 
-  /** See `ClientUrl.rights`. Absent if they can't change in this session. */
+  /** See `ClientUrl.rights`. Absent while the session's token is unknown, or if it has none. */
   get rights(): string | undefined {
     return this.#accepted?.rights;
   }

@@ -83,7 +83,10 @@ export class Watchdog {
     return this.#unansweredPings > 0;
   }
 
-  /** Begins to ask whether the socket has caught up, if that is in question. */
+  /**
+   * Call it at the socket's first frame. If an earlier socket has left some
+   * patience, this pings, because only pongs can end that patience.
+   */
   start(): void {
     if (this.#patience.ticks > 0) this.#ping();
   }

@@ -10,7 +10,7 @@ import {
 export class SendingOrder {
   /** The streams whose start has no ack. */
   readonly #starting = new Set<string | undefined>();
-  /** The groups that have a value of `latest` without an outcome. */
+  /** The groups whose *value*, a publish with `latest`, has no outcome yet. */
   readonly #busy = new Set<string>();
   #isBehindRefusal = false;
   /** True once a plain request has to wait for such a value. */
@@ -19,13 +19,14 @@ export class SendingOrder {
   /** Returns true if a request has to wait. Call it for each, oldest first. */
   holds(request: Request): boolean {
     const { frame } = request;
-    // The responses to a stream's parts and end could not be told from those of
-    // an earlier stream with that id.
+    // A stream's parts and end wait for the ack of its start. Their responses
+    // could otherwise not be told from those of an earlier stream with that id.
     if ("streamId" in frame && this.#starting.has(frame.streamId)) return true;
     this.#starting.add(startedStreamOf(frame));
 
-    // The gateway keeps a refused publish's place only for a while. All else
-    // goes on, because the refusal may last until a worker has made room.
+    // Publishes wait behind a refused one, because the gateway keeps its place
+    // only for a while. Other requests go on, because the refusal may last until
+    // a worker has made room.
     const isOrdered = isOrderedPublish(request);
     if (isOrdered && request.phase === "refused") this.#isBehindRefusal = true;
     if (this.#isBehindRefusal) return isOrdered;

@@ -75,7 +75,8 @@ export class Tombstones {
     if (tombstone) this.#apply(tombstone);
     const error = this.#refusal;
     if (!error) return;
-    // These would be repeated whatever the tombstone says.
+    // The next session would otherwise repeat joins, leaves and publishes with
+    // `latest`, whatever the tombstone says.
     for (const request of [...this.#requests.outstanding]) {
       if (request.copies === 0 || request.isRejoin) continue;
       if (request.latestOf !== undefined) {

@@ -34,7 +34,7 @@ export function check(isValid: unknown, rule: string): asserts isValid {
   if (!isValid) throw new RefusedError("BadRequest", rule);
 }
 
-/** Throws a `RefusedError` with the code `BadRequest` in either case. */
+/** Throws a `RefusedError` with the code `BadRequest` in those two cases. */
 export function validate(frame: Upstream): void {
   if ("group" in frame) checkText("group", frame.group);
   if ("metadata" in frame) checkMetadataTexts(frame.metadata);

@@ -144,7 +144,7 @@ interface LeaseOwner {
  * - `overdue`: the job has run for `renewForSeconds`.
  * - `streamAborted`: the job's stream was aborted, which abandons the job.
  *
- * The application can still try to settle it then, which changes no state.
+ * The application can still try to settle the job then, but that changes no state.
  */
 type State =
   "waiting" | "running" | "settling" | "ended" | "overdue" | "streamAborted";

@@ -1,4 +1,4 @@
-/** What a worker knows about the time of a lease, and when it renews that. */
+/** How much of a lease may be gone, and when the worker must renew it. */
 import { type Moment, msSince } from "../base/clock.js";
 import type { Request } from "../requests/request.js";
 import { LATE_SHARE } from "./credit.js";
@@ -44,7 +44,7 @@ export class LeaseTiming {
    */
   #unhinderedSince = performance.now();
   #unansweredRenewals = 0;
-  /** When their number was last 0. */
+  /** When `#unansweredRenewals` was last 0. */
   #renewingSince = 0;
   /** How many renewals in a row have taken half of the lease or more. */
   #slowRenewals = 0;
