@@ -210,7 +210,7 @@ class AsyncClient:
         member's state for presence. The reader calls `on_gap()` where messages may be
         missing, before it gives you the next one.
         """
-        # The store needs a name that has a UTF-8 form, and differs from that of `messages`.
+        # The store keeps names in UTF-8, and uses the empty one for `messages()`.
         if not isinstance(name, str) or not name.encode():
             raise ValueError("a group's name must be a string that is not empty")
         start = None if rewind is None else str(rewind)

@@ -38,6 +38,7 @@ class Wish(enum.StrEnum):
 #                         +------------------- ack of `rewind` ------------------+
 #
 #      any state --- leave() ---> LEFT --- ack of a join ---> LIVE or REWINDING
+#                                   +----- a new session ---> NEW
 class State(enum.StrEnum):
     NEW = enum.auto()
     """The session has never been in the group, so nothing can be missing."""
@@ -45,7 +46,7 @@ class State(enum.StrEnum):
     """Each message goes into the inbox."""
     INTERRUPTED = enum.auto()
     """Messages may be missing. A gap is reported only once the session is in the group
-    again. If `on_gap` reloaded the application's state before, it would miss later changes.
+    again. If `on_gap` reloaded the application's state earlier, it would miss later changes.
     """
     REWINDING = enum.auto()
     """The join with the reader's `rewind` has its ack, but no message yet."""
@@ -75,8 +76,10 @@ class Group:
         """Restores the types that JSON has lost."""
         self.wish = Wish(self.wish)
         self.state = State(self.state)
-        self.place = self.place and Place(*self.place)
-        self.joined_at = self.joined_at and Place(*self.joined_at)
+        if self.place:
+            self.place = Place(*self.place)
+        if self.joined_at:
+            self.joined_at = Place(*self.joined_at)
 
     @property
     def start(self) -> Place | None:
@@ -84,11 +87,13 @@ class Group:
         return self.place or self.joined_at
 
     def will_continue(self, is_named: bool) -> bool:
+        """True if the next join asks for the messages that the group has missed."""
         if self.state is not State.INTERRUPTED or self.start is None:
             return False
         return is_named or (self.wish is Wish.JOIN and not self.is_added_by_server)
 
     def needs_request(self, is_named: bool) -> bool:
+        """True if a join or a leave has to be sent."""
         if self.state is State.LEFT:
             return self.wish in (Wish.JOIN, Wish.LEAVE)
         is_wanted = is_named or self.wish is Wish.JOIN
@@ -103,6 +108,9 @@ class Group:
         return self.state is State.LEFT or self.will_continue(is_named)
 
     def continuation(self) -> str:
+        """Returns the rewind from `start`. After its `~` comes the position up to which
+        gaps have been reported.
+        """
         seen = self.start
         if self.place and self.joined_at and self.place.epoch == self.joined_at.epoch:
             seen = max(self.place, self.joined_at)
@@ -128,6 +136,7 @@ class Group:
             self.state = State.LIVE
 
     def on_awaited_ack(self, ack: Frame, inbox: Inbox) -> None:
+        """Takes the ack of the join for which `awaits_ack` was true."""
         has_asked_for_messages = self.rewind or self.state is State.INTERRUPTED
         if has_asked_for_messages and not ack.get("complete"):
             inbox.add_gap(self.name)
@@ -152,7 +161,10 @@ class Group:
             self.place = self.joined_at
 
     def on_other_ack(self, ack: Frame, sequence_id: int, inbox: Inbox) -> None:
-        """This ack may have overtaken messages, so its position can't be the place."""
+        """Takes the ack of a join while messages were not dropped. It may have overtaken
+        some of them, so its position can't be the place. `sequence_id` is that of the
+        session's last message.
+        """
         self.enter(inbox)
         if "position" not in ack:
             self._forget_place()
@@ -199,13 +211,15 @@ class Group:
         if self.place is None:
             return True
         waiting = [_place_of(entry, self.place.epoch) for entry in inbox.all(self.name)]
-        oldest = next(filter(None, waiting), self.place)
+        kept = [place for place in waiting if place]
+        oldest = kept[0] if kept else self.place
         if first is None or oldest.is_before(first):
             self.interrupt()
             return False
         self.place = None
         inbox.clear(self.name)
         if None in waiting:
+            # The rewind brings back neither a gap nor a message that history does not keep.
             inbox.add_gap(self.name)
         return True
 

@@ -15,6 +15,7 @@ from .place import Place
 from .store import Store
 from .wire import BAD_FRAME, TEMPORARY_ERRORS, Frame, error_of, was_executed
 
+# The most joins and leaves that are in flight at a time.
 JOINS_MAX = 100
 
 
@@ -75,7 +76,7 @@ class Groups:
         self._ask_anew(name)
 
     def is_readable(self, name: str) -> bool:
-        """A rewind may bring older messages than those in the inbox."""
+        """False while a rewind is due, which may bring older messages than the inbox has."""
         return name not in self._groups or self._groups[name].rewind is None
 
     def is_joined(self, name: str) -> bool:
@@ -100,7 +101,7 @@ class Groups:
             group.on_new_session(position)
         for name in frame["groups"]:
             group = self._edit(name)
-            # With a rewind in the URL, earlier messages follow.
+            # With a rewind in the URL, earlier messages follow, which a place would drop.
             if group.state is State.NEW and not frame.get("rewound"):
                 group.place = group.place or position
         self.on_attached(frame["groups"], frame["groups"], [])
@@ -196,7 +197,7 @@ class Groups:
 
     def _rewind_for(self, group: Group) -> str | None:
         is_named = group.name in self._named
-        if group.rewind and "." in group.rewind:
+        if group.rewind and _is_position(group.rewind):
             # The gateway refuses a position that is too old, except in a continuation.
             return f"{group.rewind}~{group.rewind}"
         if group.will_continue(is_named) and not group.rewind:
@@ -235,6 +236,7 @@ class Groups:
         group.on_refused()
 
     def _depends_on_server(self, group: Group) -> bool:
+        """True if a forbidden join is no error, because the server adds the client."""
         if group.name in self._named or group.name in self._metadata:
             return False
         return group.name in self._members or group.is_added_by_server
@@ -281,3 +283,7 @@ class Groups:
         if name not in self._groups:
             self._groups[name] = Group(name)
         return self._groups[name]
+
+
+def _is_position(rewind: str) -> bool:
+    return "." in rewind

@@ -56,7 +56,7 @@ class Outbox:
         self.in_flight: set[int] = set()
         """The ack ids that this socket has carried, and not answered."""
         self._rejected: set[int] = set()
-        """Those that were in flight when a socket was closed for a bad frame."""
+        """The ack ids that were in flight when a socket was closed for a bad frame."""
         for id_, ack_id, frame in store.execute(
             "SELECT * FROM outbox ORDER BY id LIMIT ?", [WINDOW_MAX]
         ):
