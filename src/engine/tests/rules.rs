@@ -410,7 +410,7 @@ async fn a_hub_is_kept_until_its_last_producer_is_removed() {
     }
 }
 
-/// Opens a session that asks for a tombstone, and closes it as the application.
+/// Opens an extended session, and closes it as the application.
 async fn leave_tombstone(engine: &Engine) {
     let hub = engine.get_or_create_hub(&hub_name()).await.unwrap();
     let asking = NewSession {

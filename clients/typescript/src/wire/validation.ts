@@ -109,7 +109,7 @@ function checkMetadataTexts(metadata: Metadata = {}): void {
   }
 }
 
-/** The gateway takes a message with metadata and no data for an empty text. */
+/** Without data, a message that has metadata would arrive as an empty text. */
 function checkHasData({ dataType }: Content): void {
   check(
     dataType,

@@ -166,7 +166,7 @@ impl<'a> MessageSource<'a> {
         None
     }
 
-    /// Returns the client that has published the message at index `part` with `noEcho`, if it has named itself.
+    /// Returns the client that has published the message at index `part` with `noEcho`, if its session was extended.
     pub fn unechoed_by(self, part: u32) -> Option<ClientKey> {
         match self {
             Self::Published(published) => published.client,

@@ -57,7 +57,7 @@ impl World {
         self.open_with(session)
     }
 
-    /// Opens a session of `user` that asks for a tombstone, and a moment later closes it as the application.
+    /// Opens an extended session of `user`, and a moment later closes it as the application.
     fn leave_tombstone(&mut self, id: &str, user: &str) {
         self.open_extended_as(id, user);
         self.wait_ms(1);

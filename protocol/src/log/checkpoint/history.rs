@@ -69,7 +69,7 @@ pub struct HistoryMessage {
     /// For a message of a stream, the offset of the stream's first message.
     #[n(7)]
     pub stream: Option<Offset>,
-    /// The client that has published the message with `noEcho`, if it has named itself.
+    /// The client that has published the message with `noEcho`, if its session was extended.
     #[n(8)]
     pub unechoed_by: Option<ClientKey>,
 }

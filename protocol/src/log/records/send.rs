@@ -30,7 +30,7 @@ pub struct Published {
     /// The metadata sent with the payload.
     #[n(6)]
     pub metadata: Metadata,
-    /// The publisher's client, if it has named itself and `no_echo` is set.
+    /// The publisher's client, if its session is extended and `no_echo` is set.
     #[n(7)]
     pub client: Option<ClientKey>,
 }

@@ -34,7 +34,7 @@ pub struct Stream {
     /// session's stream, which the session remembers.
     #[n(4)]
     pub remember_seconds: u32,
-    /// The publisher's client, if it has named itself and the stream has `no_echo`.
+    /// The publisher's client, if its session is extended and the stream has `no_echo`.
     #[n(5)]
     pub client: Option<ClientKey>,
 }

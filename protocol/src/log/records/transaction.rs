@@ -30,7 +30,7 @@ pub struct Transaction {
     /// The outcomes of deliveries. The transaction is ignored unless all of their leases are current.
     #[n(4)]
     pub settlements: Vec<Settlement>,
-    /// The publisher's client, if it has named itself and an item has `no_echo`.
+    /// The publisher's client, if its session is extended and an item has `no_echo`.
     #[n(5)]
     pub client: Option<ClientKey>,
 }
