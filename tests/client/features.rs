@@ -15,10 +15,10 @@ use crate::support::{Token, with_timeout};
 scenarios!(
     content_arrives_unchanged_and_an_id_is_published_once,
     bad_requests_get_typed_errors_and_keep_the_session,
+    the_next_process_reports_an_invalid_request_in_its_store,
     a_new_session_continues_from_history,
     a_rejoin_of_a_group_in_the_token_fills_the_gap,
     a_rejoin_after_a_restart_repeats_nothing,
-    a_rewind_of_a_long_stream_repeats_no_text,
     a_restart_reports_the_unprocessed_messages_of_a_lost_session,
     presence_survives_a_restart_of_the_watcher,
     a_stream_survives_cuts_at_each_step,
@@ -50,10 +50,7 @@ async fn content_arrives_unchanged_and_an_id_is_published_once(hub: &mut Hub) {
         (text.text(), text.id(), text.group()),
         (Some("grüß"), Some("m-1"), Some("g"))
     );
-    assert_eq!(
-        text.user_id(),
-        (hub.setup != Setup::Protobuf).then_some("ann")
-    );
+    assert_eq!(text.user_id(), Some("ann"));
     assert_eq!(text.metadata().get_ignoring_case("key"), Some("value"));
     assert_eq!(messages[1].json::<Value>().unwrap(), json!({"a": [1]}));
     assert_eq!(
@@ -93,15 +90,28 @@ async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
     for (group, content) in [
         (" ", Content::text("blank group")),
         ("g", Content::text("x").metadata("a b", "")),
-        ("g", Content::text("x").ttl_seconds(301)),
         ("g", Content::text("x").id("")),
-        ("g", Value::Null.into()),
     ] {
         assert!(matches!(
             client.publish(group, content).await,
             Err(Error::Invalid(_))
         ));
     }
+    for (content, property) in [
+        (Content::text("x").ttl_seconds(301), "ttl"),
+        (Value::Null.into(), "data"),
+    ] {
+        let error = with_timeout(client.publish("g", content))
+            .await
+            .unwrap_err();
+        assert_eq!(error.name(), Some(ErrorName::BadRequest), "{error}");
+        assert!(error.to_string().contains(property), "{error}");
+    }
+    let without_ack = client.invoke("echo", Value::Null).await;
+    assert!(
+        matches!(without_ack, Err(Error::Invalid(_))),
+        "{without_ack:?}"
+    );
     let with_state = client
         .invoke("event", Content::text("x").state("lost"))
         .await;
@@ -158,6 +168,30 @@ async fn bad_requests_get_typed_errors_and_keep_the_session(hub: &mut Hub) {
         client.publish("g", "late").await,
         Err(Error::SessionLost(_))
     ));
+}
+
+async fn the_next_process_reports_an_invalid_request_in_its_store(hub: &mut Hub) {
+    let observer = hub.bystander(&["g"]).await;
+    let (client, _events) = connect_with_store(hub).await;
+    hub.stall(Direction::ClientToServer);
+    for content in [
+        "before".into(),
+        Content::text("x").ttl_seconds(301),
+        "end".into(),
+    ] {
+        client.try_publish("g", content).unwrap();
+    }
+    with_timeout(client.suspend()).await.unwrap();
+    hub.cut().await;
+
+    let (client, mut events) = connect_with_store(hub).await;
+    assert!(client.is_resumed());
+    let failure = events.find(|event| match event {
+        Event::Failed { error, .. } => error.name(),
+        _ => None,
+    });
+    assert_eq!(failure.await, ErrorName::BadRequest);
+    assert_eq!(texts_until_end(&observer).await, ["before"]);
 }
 
 #[test]
@@ -255,20 +289,12 @@ async fn a_new_session_continues_from_history(hub: &mut Hub) {
     hub.site.wipe().await;
     hub.publish("kept.a", ["before the rejoin"]).await;
     hub.cut().await;
-    assert!(!is_rejoin_complete(&mut events).await);
+    assert!(!events.is_rejoin_complete().await);
     hub.publish("kept.a", ["after the rejoin", "end"]).await;
     assert_eq!(
         texts_until_end(&client).await,
         ["before the rejoin", "after the rejoin"]
     );
-}
-
-async fn is_rejoin_complete(events: &mut Events) -> bool {
-    let is_complete = events.find(|event| match event {
-        Event::Rejoined { is_complete, .. } => Some(is_complete),
-        _ => None,
-    });
-    is_complete.await
 }
 
 /// Ends the session, and publishes the text `gap` before the client can open another.
@@ -284,31 +310,9 @@ async fn a_rejoin_of_a_group_in_the_token_fills_the_gap(hub: &mut Hub) {
         Events::connect(hub.builder_for(&Token::user("ann").group("kept.a"))).await;
     with_timeout(client.join("kept.a")).await.unwrap();
     end_session_with_gap(hub, &mut events).await;
-    assert!(is_rejoin_complete(&mut events).await);
+    assert!(events.is_rejoin_complete().await);
     hub.publish("kept.a", ["end"]).await;
     assert_eq!(texts_until_end(&client).await, ["gap"]);
-}
-
-async fn a_rewind_of_a_long_stream_repeats_no_text(hub: &mut Hub) {
-    let token = Token::user("ann").group("rewound");
-    let (client, mut events) = Events::connect(hub.builder_for(&token)).await;
-    let writer = hub.bystander(&[]).await;
-    let mut stream = with_timeout(writer.open_stream("rewound")).await.unwrap();
-    // A rewind joins three of these parts into one message.
-    let text = "x".repeat(300_000);
-    for _ in 0..5 {
-        with_timeout(stream.write(text.clone())).await.unwrap();
-        with_timeout(client.next_message()).await.unwrap();
-    }
-    hub.set_refusing(true);
-    hub.end_session(&events.connection_id().await).await;
-    with_timeout(stream.write("missed")).await.unwrap();
-    with_timeout(stream.end()).await.unwrap();
-    hub.cut().await;
-
-    let next = with_timeout(client.next_message()).await.unwrap();
-    assert_eq!(next.stream().unwrap().number, 7);
-    assert!(!is_rejoin_complete(&mut events).await);
 }
 
 async fn connect_with_store(hub: &Hub) -> (Client, Events) {
@@ -331,7 +335,7 @@ async fn a_rejoin_after_a_restart_repeats_nothing(hub: &mut Hub) {
     end_session_with_gap(hub, &mut events).await;
 
     let (client, mut events) = connect_with_store(hub).await;
-    assert!(!is_rejoin_complete(&mut events).await);
+    assert!(!events.is_rejoin_complete().await);
     hub.publish("kept.a", ["new", "end"]).await;
     assert_eq!(texts_until_end(&client).await, ["new"]);
 }
@@ -342,11 +346,11 @@ async fn a_restart_reports_the_unprocessed_messages_of_a_lost_session(hub: &mut 
     hub.publish("kept.a", ["unprocessed"]).await;
     drop(with_timeout(client.next_message()).await.unwrap());
     end_session_with_gap(hub, &mut events).await;
-    assert!(is_rejoin_complete(&mut events).await);
+    assert!(events.is_rejoin_complete().await);
     with_timeout(client.suspend()).await.unwrap();
 
     let (client, mut events) = connect_with_store(hub).await;
-    assert!(!is_rejoin_complete(&mut events).await);
+    assert!(!events.is_rejoin_complete().await);
     hub.publish("kept.a", ["end"]).await;
     assert_eq!(texts_until_end(&client).await, ["gap"]);
 }

@@ -1,5 +1,7 @@
 //! Runs the programs of docs/clients/oncewire-rust.md and of the crate's README.
 
+use serde_json::json;
+
 use super::support::{Setup, run};
 use crate::support::with_timeout;
 
@@ -90,6 +92,27 @@ fn the_payments_add_up_although_their_consumers_are_killed() {
             let receipt = with_timeout(observer.next_message()).await.unwrap();
             assert_eq!(receipt.text().unwrap(), format!("received {amount}"));
         }
+    });
+}
+
+#[test]
+fn the_ledger_stops_once_if_it_has_lost_its_store() {
+    run(Setup::Json, async |hub| {
+        let mut ledger = hub.spawn("sample ledger");
+        ledger.wait_for("balance 0").await;
+        let client = hub.bystander(&[]).await;
+        let pay = |amount: u64| with_timeout(client.publish("payments", json!(amount)));
+        pay(1).await.unwrap();
+        ledger.wait_for("balance 1").await;
+        ledger.kill().await;
+        std::fs::remove_dir_all(hub.site.path("ledger-session")).unwrap();
+        pay(10).await.unwrap();
+
+        assert!(!hub.spawn("sample ledger").is_successful().await);
+        let mut ledger = hub.spawn("sample ledger");
+        ledger.wait_for("balance 1").await;
+        pay(100).await.unwrap();
+        assert_eq!(ledger.line().await, "balance 101");
     });
 }
 

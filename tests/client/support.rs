@@ -82,7 +82,7 @@ pub async fn texts_until_end(client: &Client) -> Vec<String> {
     }
 }
 
-/// The hub `chat`. Groups named `kept.*` have history, `rewound` also rewinds it on each join, and `room` has history and presence.
+/// The hub `chat`. Groups named `kept.*` have history, `short` keeps two messages, and `room` has history and presence.
 pub struct Hub {
     pub setup: Setup,
     pub site: Site,
@@ -136,7 +136,7 @@ impl Hub {
             "{settings}
             [hubs.chat]
             retry_guard_seconds = 60
-            history = [{{ groups = 'kept.*' }}, {{ groups = 'rewound' }}, {{ groups = 'room' }}]
+            history = [{{ groups = 'kept.*' }}, {{ groups = 'short', messages_max = 2 }}, {{ groups = 'room' }}]
             presence = [{{ groups = 'room' }}]
             event_handlers = [{{ url_template = 'http://{handler_address}/', user_event_pattern = 'echo,held' }}]"
         );
@@ -381,13 +381,18 @@ impl Process {
         self.child.kill().await.unwrap();
     }
 
-    pub async fn succeeds(mut self) {
+    pub async fn succeeds(self) {
+        assert!(self.is_successful().await);
+    }
+
+    /// Waits for the program's end.
+    pub async fn is_successful(mut self) -> bool {
         while with_timeout(self.lines.next_line())
             .await
             .unwrap()
             .is_some()
         {}
-        assert!(with_timeout(self.child.wait()).await.unwrap().success());
+        with_timeout(self.child.wait()).await.unwrap().success()
     }
 }
 
@@ -413,6 +418,15 @@ impl Events {
 
     pub async fn wait_for(&mut self, is_wanted: impl Fn(&Event) -> bool) {
         self.find(|event| is_wanted(&event).then_some(())).await;
+    }
+
+    /// Returns whether the next rejoin is complete.
+    pub async fn is_rejoin_complete(&mut self) -> bool {
+        self.find(|event| match event {
+            Event::Rejoined { is_complete, .. } => Some(is_complete),
+            _ => None,
+        })
+        .await
     }
 
     /// Returns the id of the next new session.

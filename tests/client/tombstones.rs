@@ -315,7 +315,8 @@ fn the_next_process_asks_after_the_session_has_expired_and_the_gateway_has_crash
 }
 
 #[test]
-fn the_limit_comes_with_the_session_and_a_publish_above_a_lowered_one_fails_alone() {
+fn the_limit_comes_with_the_session_and_a_publish_above_a_lowered_one_fails_what_was_sent_with_it()
+{
     const RAISED: &str = "message_bytes_max = 3000000";
     run_with(Setup::Json, RAISED, async |hub| {
         let paste = "x".repeat(2_000_000);
@@ -343,15 +344,20 @@ fn the_limit_comes_with_the_session_and_a_publish_above_a_lowered_one_fails_alon
         hub.site.crash().await;
         let observer = hub.bystander(&["g"]).await;
         let client = with_timeout(builder(hub).connect()).await.unwrap();
-        let mut acks = enqueue(&client, 0..2).await;
+        let executed = enqueue(&client, 0..2).await;
+        // The resumed session still has the old limit, so this ends it with 1009.
         let large = client.try_publish("g", "x".repeat(1000)).unwrap();
-        acks.extend(enqueue(&client, 2..4).await);
-        let result = with_timeout(large).await;
+        let next = client.try_publish("g", "sent with it").unwrap();
+        for result in with_timeout(join_all([large, next])).await {
+            assert_eq!(result.unwrap_err().name(), Some(ErrorName::BadRequest));
+        }
+        assert_all_succeed(executed).await;
+        assert_all_succeed(enqueue(&client, 2..4).await).await;
+        let result = client.publish("g", "x".repeat(1000)).await;
         assert!(
             matches!(result, Err(Error::TooLarge { limit: 1000, .. })),
             "{result:?}"
         );
-        assert_all_succeed(acks).await;
         assert_rest(hub, &observer, 0..4).await;
     });
 }
@@ -547,10 +553,6 @@ fn a_rejoin_is_incomplete_after_a_send_that_history_does_not_keep() {
             .await;
         hub.cut().await;
 
-        let is_complete = events.find(|event| match event {
-            Event::Rejoined { is_complete, .. } => Some(is_complete),
-            _ => None,
-        });
-        assert!(!is_complete.await);
+        assert!(!events.is_rejoin_complete().await);
     });
 }

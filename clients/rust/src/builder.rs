@@ -84,8 +84,9 @@ impl Builder {
     /// application has processed. This is for an application that saves each `Message::watermark` in its own
     /// database, together with the message's effect. Pass `None` if it has saved none yet.
     ///
-    /// The watermark is ignored unless it belongs to the session that is saved in the client's store. After a
-    /// call of this method, `connect` fails unless [`Acknowledge::Processed`] is set.
+    /// A watermark from another store shows that the messages after it are lost with that store's session. The
+    /// client then reports [`Event::SessionLost`] once, and a gap in each group. A watermark from an earlier session of
+    /// this store is ignored. After a call of this method, `connect` fails unless [`Acknowledge::Processed`] is set.
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
         self.watermark = watermark.into();
         self.uses_watermark = true;
@@ -166,8 +167,8 @@ impl Builder {
     }
 
     /// Makes the client stop with [`Error::SessionLost`] when its session is lost. By default it opens a new
-    /// session and joins its groups again. In each group that keeps history, it then asks for the messages
-    /// after the last one that this process has received.
+    /// session and joins its groups again. In each group that keeps history, also one of the token, it then asks for
+    /// the messages after the last one that this process has received.
     pub fn stop_on_session_loss(mut self) -> Self {
         self.settings.stop_on_session_loss = true;
         self
@@ -226,18 +227,21 @@ impl Builder {
         let store = self.store.map(StoreWriter::new);
         let mut snapshot = match &store {
             Some(store) => store.load().await.map_err(Error::store)?,
-            None => Snapshot::default(),
+            None => Snapshot::new(),
         };
         if snapshot.session.recovery.is_some() || !snapshot.session.requests.is_empty() {
             settings.protocol = snapshot.protocol;
         }
         if let Some(recovery) = &snapshot.session.recovery
-            && let Some(watermark) = self.watermark
+            && let Some(watermark) = &self.watermark
             && recovery.connection_id == watermark.connection_id
         {
             snapshot.session.acknowledged =
                 snapshot.session.acknowledged.max(watermark.sequence_id);
         }
+        let foreign_watermark = self
+            .watermark
+            .filter(|watermark| watermark.client_id != snapshot.client_id);
 
         let (command_sender, commands) = mpsc::unbounded_channel();
         let (messages, inbox) = mpsc::unbounded_channel();
@@ -255,7 +259,12 @@ impl Builder {
             has_dropped: snapshot.has_passed_messages.into(),
         });
         let restored_state = snapshot.state.clone();
-        let dialer = Dialer::new(self.get_url, self.tls, settings.protocol);
+        let dialer = Dialer::new(
+            self.get_url,
+            self.tls,
+            settings.protocol,
+            snapshot.client_id,
+        );
         let setup = Setup {
             settings,
             terms,
@@ -265,6 +274,7 @@ impl Builder {
             messages,
             reading: Arc::clone(&reading),
             stop_reason,
+            foreign_watermark,
             ready,
             on_event: self.on_event,
             on_frame: self.on_frame,

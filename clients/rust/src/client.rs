@@ -117,10 +117,11 @@ impl Client {
     /// publishes for 30 s, the publish fails with the name `BadRequest`.
     ///
     /// # Errors
-    /// Fails if the content is invalid or too large, the gateway refuses it, or the client stops. Fails with
+    /// Fails if the content is invalid or too large, the gateway refuses it, or the client stops. What only the
+    /// gateway checks, such as the time to live, fails with the name `BadRequest`. Fails with
     /// [`Error::OutcomeUnknown`] if the gateway answers `AlreadyUsed`, or if the session is lost before the ack
     /// arrives, and either no tombstone tells the outcome or a later publish has overtaken this one. Fails with the
-    /// name `BadRequest` if it ends sessions itself, and with [`Error::SessionLost`] if the next session is another
+    /// name `BadRequest` if a frame of this client has ended the session first, and with [`Error::SessionLost`] if the next session is another
     /// user's.
     pub async fn publish(&self, group: &str, content: impl Into<Content>) -> Result<Ack, Error> {
         self.enqueue(group, content).await?.await

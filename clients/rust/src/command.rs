@@ -129,7 +129,7 @@ pub(crate) struct Received {
     /// The data of the WebSocket frame that carried the message.
     pub frame: Bytes,
     pub watermark: Watermark,
-    /// The message's position (`EPOCH.REVISION`), if its group keeps history and this client has joined it.
+    /// The message's position (`EPOCH.REVISION.PART`), if its group keeps history.
     pub position: Option<String>,
 }
 

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use oncewire_common::wire::{
     GroupName, MESSAGE_ID_KEY, Metadata, Payload, PayloadKind, TransactionMessage,
 };
+use serde_json::value::RawValue;
 
 use crate::error::Error;
 
@@ -36,7 +37,7 @@ impl Content {
         Self::new(PayloadKind::Binary, bytes)
     }
 
-    /// Serializes `value` as JSON. A client can't send a bare `null`.
+    /// Serializes `value` as JSON. The gateway refuses a bare `null`.
     ///
     /// # Errors
     /// Fails with [`Error::Invalid`] if `value` has no JSON form.
@@ -89,16 +90,15 @@ impl Content {
 
     /// Validates and returns the payload and the metadata. The id, if any, is added to the metadata.
     pub(crate) fn into_parts(self) -> Result<(Payload, Metadata), Error> {
+        // The encoder trusts the data type, so other data could change the rest of the frame.
+        let data = &self.payload.bytes;
         let is_valid = match self.payload.kind {
-            PayloadKind::Text => Payload::text(self.payload.bytes.clone()).is_some(),
-            PayloadKind::Json => Payload::json(self.payload.bytes.clone()).is_some(),
+            PayloadKind::Text => str::from_utf8(data).is_ok(),
+            PayloadKind::Json => serde_json::from_slice::<&RawValue>(data).is_ok(),
             PayloadKind::Binary | PayloadKind::Any => true,
         };
         if !is_valid {
-            return Err(Error::invalid(
-                "data",
-                "it does not have its data type, is null, or is nested too deeply",
-            ));
+            return Err(Error::invalid("data", "it does not have its data type"));
         }
         let mut entries = self.metadata;
         if let Some(id) = self.id {

@@ -28,7 +28,8 @@ pub enum Event {
     /// The gateway has accepted a resume. Nothing was lost.
     Resumed,
     /// The session has ended, so messages may be missing. This is reported before the store forgets the
-    /// session, so a crash can repeat the report but not lose it.
+    /// session, so a crash can repeat the report but not lose it. It is also reported for the session of another
+    /// store's [watermark](crate::Builder::watermark).
     SessionLost {
         /// The id of the lost session.
         connection_id: ConnectionId,
@@ -39,20 +40,18 @@ pub enum Event {
         /// still outstanding were not executed, and are sent in the next session.
         unknown: Vec<Upstream>,
     },
-    /// After a lost session, the new one has joined a group again.
+    /// After a lost session, the new one is in a group again that the application has joined or that the token names.
     Rejoined {
         /// The group.
         group: GroupName,
-        /// True if the group's history has supplied all messages that were published between the loss of the
-        /// session and the rejoin. False means that some may be missing, such as a send with a filter, which
-        /// history does not keep. It is also false if the history has
-        /// supplied no message at all, because the client then can't tell whether a rewind took place.
+        /// True if the group's history supplies all messages that were published between the loss of the session
+        /// and the rejoin. False means that some may be missing, such as a send with a filter, which history does
+        /// not keep. It is also false in these cases:
         ///
-        /// If the process ends before it has processed the lost session's messages, those are gone. The next
-        /// process then gets this event again, with false.
-        ///
-        /// The client also emits this event with false when it drops rewound text of a stream, because it can't
-        /// separate that from text which it has delivered. This can happen in a group of the token too.
+        /// * The process has started from a store, and has yet to receive a message of the group.
+        /// * An earlier process has ended before it had processed a lost session's messages.
+        /// * The [watermark](crate::Builder::watermark) is from another store.
+        /// * Only the lost session's token has named the group, so the new session is not in it.
         is_complete: bool,
     },
     /// A request was refused for now, and will be sent again.

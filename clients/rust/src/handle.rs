@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use oncewire_common::wire::{AckId, Upstream, decode_upstream, encode_upstream};
+use oncewire_common::wire::{AckId, Upstream, encode_upstream};
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot};
 
 use crate::command::{Ack, AckIdSource, Capacity, Command, Reply, Submission};
@@ -76,14 +76,15 @@ impl Handle {
         response.await.unwrap_or_else(|_| Err(self.stop_error()))
     }
 
-    /// Validates a request, and returns the size of its frame, in bytes. Fails if the frame is too large or
-    /// invalid, because the gateway would end the session on receiving such a frame.
+    /// Returns the size of a request's frame, in bytes. Fails if that frame would end the session, because it is too
+    /// large, or is invalid in a way that no ack can report.
     pub fn check(&self, request: &Upstream) -> Result<usize, Error> {
         let protocol = self.settings.protocol;
         let encoding = protocol.subprotocol().encoding();
         let frame = encode_upstream(encoding, request);
         self.terms.check_size(frame.len())?;
-        decode_upstream(encoding, protocol.frame_kind(), &frame)
+        protocol
+            .decode_request(&frame)
             .map_err(|error| Error::invalid("request", error))?;
         Ok(frame.len())
     }

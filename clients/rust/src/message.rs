@@ -28,8 +28,7 @@ impl Message {
         }
     }
 
-    /// Returns the publisher's user id, if it has one. Always returns `None` with the protobuf encoding,
-    /// which does not carry the id.
+    /// Returns the publisher's user id, if it has one.
     pub fn user_id(&self) -> Option<&str> {
         match &self.received.message.sender {
             Sender::Group { user_id, .. } => user_id.as_ref().map(|user_id| user_id.as_str()),
@@ -79,9 +78,8 @@ impl Message {
         self.received.message.revision
     }
 
-    /// Returns the message's position, `EPOCH.REVISION`. Pass it to
-    /// [`Client::join_with_rewind`](crate::Client::join_with_rewind) to get the messages of later revisions.
-    /// Returns `None` unless the group keeps history and this client has joined it.
+    /// Returns the message's position, `EPOCH.REVISION.PART`, if its group keeps history. Pass it to
+    /// [`Client::join_with_rewind`](crate::Client::join_with_rewind) to get exactly the later messages.
     pub fn position(&self) -> Option<&str> {
         self.received.position.as_deref()
     }
@@ -92,13 +90,12 @@ impl Message {
         self.received.message.stream()
     }
 
-    /// Returns the message's watermark: the id of its session, and its sequence id in that session.
+    /// Returns the message's watermark: the ids of its client and its session, and its sequence id in that session.
     pub fn watermark(&self) -> &Watermark {
         &self.received.watermark
     }
 
-    /// Returns the frame that carried the message, for tools that pass it on unchanged. After a lost session,
-    /// it can also have parts of a stream that the client has removed from the message as repeats.
+    /// Returns the frame that carried the message, for tools that pass it on unchanged.
     pub fn frame(&self) -> &Bytes {
         &self.received.frame
     }

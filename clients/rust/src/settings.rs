@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use oncewire_common::client::{ClientSettings, WatchdogSettings};
-use oncewire_common::wire::{FrameKind, Subprotocol};
+use oncewire_common::wire::{
+    DecodeError, FrameKind, Subprotocol, Upstream, decode_invalid, decode_upstream,
+};
 
 /// The highest allowed value of [`Builder::max_outstanding`](crate::Builder::max_outstanding).
 pub const OUTSTANDING_MAX: u32 = 512;
@@ -43,11 +46,15 @@ impl Protocol {
         }
     }
 
-    pub(crate) fn frame_kind(self) -> FrameKind {
-        match self {
+    /// Reads a request's frame as the gateway does. One that it refuses with `BadRequest` is `Upstream::Invalid`.
+    pub(crate) fn decode_request(self, frame: &Bytes) -> Result<Upstream, DecodeError> {
+        let encoding = self.subprotocol().encoding();
+        let kind = match self {
             Self::Json => FrameKind::Text,
             Self::Protobuf => FrameKind::Binary,
-        }
+        };
+        decode_upstream(encoding, kind, frame)
+            .or_else(|error| decode_invalid(encoding, kind, frame, &error).ok_or(error))
     }
 }
 

@@ -29,6 +29,7 @@ use tokio_tungstenite::tungstenite::{self, ClientRequestBuilder, Message};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 use tokio_util::either::Either;
 use url::Url;
+use uuid::Uuid;
 
 use crate::error::ConnectError;
 use crate::settings::Protocol;
@@ -81,6 +82,7 @@ pub(crate) struct Dialer {
     /// The application's TLS configuration, or else the system's, which is loaded on first use.
     tls: OnceCell<Arc<ClientConfig>>,
     protocol: Protocol,
+    client_id: Uuid,
 }
 
 impl Dialer {
@@ -88,12 +90,14 @@ impl Dialer {
         get_url: UrlSource,
         tls: Option<Arc<ClientConfig>>,
         protocol: Protocol,
+        client_id: Uuid,
     ) -> Arc<Self> {
         Arc::new(Self {
             get_url,
             last_url: Mutex::new(None),
             tls: OnceCell::new_with(tls),
             protocol,
+            client_id,
         })
     }
 
@@ -109,7 +113,7 @@ impl Dialer {
         let connect = async move {
             tokio::time::sleep(delay).await;
             let url = dialer.client_url(resume.is_some(), should_keep_url).await?;
-            dialer.handshake(Self::with_parameters(url, resume)).await
+            dialer.handshake(dialer.with_parameters(url, resume)).await
         };
         Socket::Connecting(connect.boxed())
     }
@@ -132,7 +136,7 @@ impl Dialer {
             received: 0,
         };
         let url = self.client_url(true, true).await.ok()?;
-        let mut url = Self::with_parameters(url, Some(resume));
+        let mut url = self.with_parameters(url, Some(resume));
         let mut resumed = self.handshake(url.clone()).await.ok()?;
         let close = CloseFrame {
             code: CloseCode::Normal,
@@ -175,38 +179,31 @@ impl Dialer {
         }
     }
 
-    /// Adds this client's query parameters. For a resume, replaces the access token with the parameters of the
+    /// Adds the client's id for a new session. For a resume, replaces the access token with the parameters of the
     /// resume.
-    fn with_parameters(mut url: Url, resume: Option<Resume>) -> Url {
-        // Ask the gateway not to let later publishes overtake one that it has refused with `TooManyRequests`.
-        url.query_pairs_mut()
-            .append_pair("oncewire_order", "strict");
-        if let Some(Resume {
+    fn with_parameters(&self, mut url: Url, resume: Option<Resume>) -> Url {
+        let Some(Resume {
             recovery,
             processed,
             received,
         }) = resume
-        {
-            let pairs: Vec<_> = url
-                .query_pairs()
-                .into_owned()
-                .filter(|(key, _)| key != "access_token")
-                .collect();
+        else {
             url.query_pairs_mut()
-                .clear()
-                .extend_pairs(pairs)
-                .append_pair("awps_connection_id", recovery.connection_id.as_str())
-                .append_pair("awps_reconnection_token", &recovery.reconnection_token.0)
-                .append_pair("oncewire_sequence", &processed.to_string())
-                .append_pair("oncewire_received", &received.to_string())
-                // This client resends a request under its original ack id, so it needs no retry guard, which
-                // could mistake a new message for a retry.
-                .append_pair("oncewire_guard", "off");
-        } else {
-            url.query_pairs_mut()
-                .append_pair("oncewire_tombstone", "on")
-                .append_pair("oncewire_limits", "on");
-        }
+                .append_pair("oncewire_client", &self.client_id.simple().to_string());
+            return url;
+        };
+        let pairs: Vec<_> = url
+            .query_pairs()
+            .into_owned()
+            .filter(|(key, _)| key != "access_token")
+            .collect();
+        url.query_pairs_mut()
+            .clear()
+            .extend_pairs(pairs)
+            .append_pair("awps_connection_id", recovery.connection_id.as_str())
+            .append_pair("awps_reconnection_token", &recovery.reconnection_token.0)
+            .append_pair("oncewire_sequence", &processed.to_string())
+            .append_pair("oncewire_received", &received.to_string());
         url
     }
 

@@ -4,16 +4,20 @@ use std::fmt;
 use std::str::FromStr;
 
 use oncewire_common::wire::{ConnectionId, SequenceId};
+use uuid::Uuid;
 
 use crate::error::Error;
 
-/// Identifies a message by its session and its sequence id. The text form is `CONNECTIONID:SEQUENCEID`.
+/// Identifies a message by its client, its session and its sequence id. The text form is
+/// `CLIENTID:CONNECTIONID:SEQUENCEID`.
 ///
 /// To process each message exactly once, process them in order, and save the watermark of each in the same
 /// database transaction as its effect. After a restart, pass the saved one to
 /// [`Builder::watermark`](crate::Builder::watermark).
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Watermark {
+    /// The id in the store of the client that has received the message.
+    pub(crate) client_id: Uuid,
     /// The session. Each session numbers its messages from 1.
     pub connection_id: ConnectionId,
     /// The message's sequence id. The ids increase, with gaps.
@@ -22,7 +26,8 @@ pub struct Watermark {
 
 impl fmt::Display for Watermark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.connection_id, self.sequence_id)
+        let client_id = self.client_id.simple();
+        write!(f, "{client_id}:{}:{}", self.connection_id, self.sequence_id)
     }
 }
 
@@ -30,14 +35,16 @@ impl FromStr for Watermark {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let parts = text
-            .rsplit_once(':')
-            .and_then(|(id, number)| Some((id, number.parse().ok()?)));
-        let (connection_id, sequence_id) =
-            parts.ok_or_else(|| Error::invalid("watermark", "expected CONNECTIONID:SEQUENCEID"))?;
-        Ok(Self {
-            connection_id: ConnectionId::new(connection_id),
-            sequence_id,
-        })
+        let parse = || {
+            let (client_id, rest) = text.split_once(':')?;
+            let (connection_id, sequence_id) = rest.rsplit_once(':')?;
+            Some(Self {
+                client_id: client_id.parse().ok()?,
+                connection_id: ConnectionId::new(connection_id),
+                sequence_id: sequence_id.parse().ok()?,
+            })
+        };
+        parse()
+            .ok_or_else(|| Error::invalid("watermark", "expected CLIENTID:CONNECTIONID:SEQUENCEID"))
     }
 }

@@ -101,7 +101,9 @@ impl Driver {
             AckIdSource::Counter | AckIdSource::Given(_) => None,
         };
         self.has_raw_subscription |= matches!(request, Upstream::Subscribe { .. });
-        self.groups.on_request(&request);
+        if let Upstream::JoinGroup { group, .. } = &request {
+            self.groups.on_joining(group);
+        }
         let has_state = state.is_some();
         self.inbox.set_state(&mut self.session, state);
         let origin = Origin::Application {
@@ -144,7 +146,6 @@ impl Driver {
                 group,
                 ack_id: None,
             };
-            self.groups.on_request(&leave);
             self.session.submit(leave, Origin::Cleanup);
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use oncewire_common::wire::{ConnectionId, SequenceId};
+use oncewire_common::wire::SequenceId;
 use tokio::sync::mpsc;
 
 use super::session::Session;
@@ -20,7 +20,7 @@ const UNREAD_SHARE_DIVISOR: usize = 32;
 
 /// A received message that can't be acknowledged yet, because it or an earlier message is unprocessed.
 struct InboxEntry {
-    sequence_id: SequenceId,
+    watermark: Watermark,
     /// The size with which the message counts against `backlog_bytes_max`.
     bytes: usize,
     is_processed: bool,
@@ -124,14 +124,8 @@ impl Inbox {
         if !self.is_unattended() || self.entry_bytes < self.bytes_max / UNREAD_SHARE_DIVISOR {
             return;
         }
-        let Some(connection_id) = session.protocol.connection_id().cloned() else {
-            return;
-        };
         while let Some(entry) = self.entries.front() {
-            let message = Watermark {
-                connection_id: connection_id.clone(),
-                sequence_id: entry.sequence_id,
-            };
+            let message = entry.watermark.clone();
             self.mark_processed(session, &message, None);
             self.last_passed = Some(message);
         }
@@ -140,10 +134,9 @@ impl Inbox {
     /// Notes a new message as unprocessed. Reports `Event::Backlog` if `entry_bytes` has reached half of
     /// `bytes_max`, unless `has_warned` is set.
     pub fn track(&mut self, session: &mut Session, received: &Received) {
-        let sequence_id = received.watermark.sequence_id;
         let bytes = received.backlog_bytes();
         self.entries.push_back(InboxEntry {
-            sequence_id,
+            watermark: received.watermark.clone(),
             bytes,
             is_processed: false,
             state: None,
@@ -199,7 +192,7 @@ impl Inbox {
             entry.state = state;
         }
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.is_processed) {
-            self.processed = entry.sequence_id;
+            self.processed = entry.watermark.sequence_id;
             self.entry_bytes -= entry.bytes;
             self.set_state(session, entry.state);
             if let Some(waiter) = entry.waiter {
@@ -260,20 +253,15 @@ impl Inbox {
         }
         let index = self
             .entries
-            .binary_search_by_key(&message.sequence_id, |entry| entry.sequence_id);
+            .binary_search_by_key(&message.sequence_id, |entry| entry.watermark.sequence_id);
         index.map_err(|_| Error::invalid("transaction", "its message is already acknowledged"))
     }
 
     /// Notes which messages of a lost session are unprocessed. Call it before [`Inbox::on_session_lost`].
-    pub fn track_leftovers(&mut self, connection_id: &ConnectionId) {
+    pub fn track_leftovers(&mut self) {
         self.has_untracked_leftovers = self.has_unprocessed_messages();
         let unprocessed = self.entries.iter().filter(|entry| !entry.is_processed);
-        self.leftovers = unprocessed
-            .map(|entry| Watermark {
-                connection_id: connection_id.clone(),
-                sequence_id: entry.sequence_id,
-            })
-            .collect();
+        self.leftovers = unprocessed.map(|entry| entry.watermark.clone()).collect();
     }
 
     /// Clears `entries`, and fails the waiting transactions with `error`. If any entries have a `state`, the

@@ -18,7 +18,6 @@ mod inbox;
 mod invocations;
 mod outputs;
 mod predecessors;
-mod repeats;
 mod session;
 mod snapshot;
 mod store_writer;
@@ -41,9 +40,10 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use oncewire_common::client::{Input, Outcome, Output};
-use oncewire_common::wire::{Upstream, encode_upstream};
+use oncewire_common::wire::{ConnectionId, Upstream, encode_upstream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
+use uuid::Uuid;
 
 use crate::command::{Capacity, Command, Reading, Received, Reply, UnreadBytes};
 use crate::error::Error;
@@ -51,6 +51,7 @@ use crate::event::Event;
 use crate::settings::Settings;
 use crate::socket::Dialer;
 use crate::terms::SharedTerms;
+use crate::watermark::Watermark;
 use connection::Connection;
 use groups::Groups;
 use inbox::Inbox;
@@ -78,6 +79,8 @@ pub(crate) struct Setup {
     pub messages: mpsc::UnboundedSender<(Received, UnreadBytes)>,
     pub reading: Arc<Reading>,
     pub stop_reason: Arc<OnceLock<Error>>,
+    /// The application's watermark, if it is from another store.
+    pub foreign_watermark: Option<Watermark>,
     /// Tells `Builder::connect` that the client has a session: true if the stored session was resumed, and
     /// false if a new one was opened.
     pub ready: Reply<bool>,
@@ -104,6 +107,10 @@ struct Stop {
 /// The state of the client's task.
 pub(crate) struct Driver {
     settings: Settings,
+    /// See `Snapshot::client_id`.
+    client_id: Uuid,
+    /// See `Snapshot::foreign_session`.
+    foreign_session: Option<ConnectionId>,
     terms: SharedTerms,
     commands: mpsc::UnboundedReceiver<Command>,
     connection: Connection,
@@ -164,7 +171,10 @@ impl Driver {
             setup.on_event,
             capacity_for,
         );
-        Self {
+        let has_foreign_watermark = setup.foreign_watermark.is_some();
+        let mut driver = Self {
+            client_id: snapshot.client_id,
+            foreign_session: snapshot.foreign_session,
             terms: setup.terms,
             commands: setup.commands,
             connection: Connection::new(setup.dialer, settings.keep_url_for, setup.on_frame),
@@ -175,7 +185,7 @@ impl Driver {
                 processed,
                 snapshot.state,
             ),
-            groups: Groups::new(snapshot.groups),
+            groups: Groups::restore(snapshot.groups, snapshot.epoch, has_foreign_watermark),
             watchers: Watchers::new(snapshot.watched),
             invocations: Invocations::default(),
             streams: Streams::default(),
@@ -196,16 +206,38 @@ impl Driver {
             stop: None,
             stop_reason: setup.stop_reason,
             settings,
+        };
+        if let Some(watermark) = setup.foreign_watermark {
+            driver.on_foreign_watermark(watermark.connection_id);
+        }
+        driver
+    }
+
+    /// Reports the loss of the session that has delivered another store's watermark, unless an earlier process has.
+    fn on_foreign_watermark(&mut self, connection_id: ConnectionId) {
+        if self.foreign_session.as_ref() == Some(&connection_id) {
+            return;
+        }
+        self.foreign_session = Some(connection_id.clone());
+        self.session.is_dirty = true;
+        let reason = "the watermark is from another store";
+        self.session.emit(Event::SessionLost {
+            connection_id,
+            reason: reason.to_owned(),
+            unknown: Vec::new(),
+        });
+        if self.settings.stop_on_session_loss {
+            self.request_stop(Error::SessionLost(reason.to_owned()));
         }
     }
 
     pub async fn run(mut self) {
         self.session.handle(Input::Start);
         let stop = loop {
-            std::future::poll_fn(|context| self.poll_iteration(context)).await;
             if let Some(stop) = self.stop.take() {
                 break stop;
             }
+            std::future::poll_fn(|context| self.poll_iteration(context)).await;
         };
         self.shut_down(stop).await;
     }
@@ -323,10 +355,13 @@ impl Driver {
     fn start_write(&mut self, delay: Duration, mut effects: Vec<Effect>) -> Option<Write> {
         let store = self.store.as_ref()?;
         let snapshot = Snapshot {
+            client_id: self.client_id,
+            foreign_session: self.foreign_session.clone(),
             protocol: self.settings.protocol,
             session: self.session.saved_state(self.inbox.processed),
             predecessors: self.predecessors.stored(),
             groups: self.groups.stored(self.inbox.has_unprocessed_messages()),
+            epoch: self.groups.epoch.clone(),
             watched: self.watchers.stored(),
             jobs: self.workers.stored(),
             last_job: self.workers.last_job,
@@ -464,7 +499,7 @@ impl Driver {
         self.session.outstanding.clear();
         self.inbox.on_session_lost(&mut self.session, reason);
         self.workers.on_session_lost();
-        self.groups = Groups::new(Default::default());
+        self.groups = Groups::default();
         self.watchers = Watchers::new(Vec::new());
     }
 }

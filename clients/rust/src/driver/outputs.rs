@@ -13,7 +13,6 @@ use oncewire_common::wire::{
 
 use super::Driver;
 use super::connection::Connection;
-use super::repeats::Novelty;
 use super::session::{Effect, Origin, Outstanding};
 use crate::command::{Ack, Received};
 use crate::error::{ConnectError, Error};
@@ -72,12 +71,16 @@ impl Driver {
                 received = ServerMessage::Unknown;
             }
             ServerMessage::Control(Downstream::Connected {
+                connection_id,
                 reconnection_token,
                 position,
+                groups,
                 ..
             }) => {
-                if let Some(fields) = position {
-                    self.groups.on_initial_rewind(&fields.position);
+                if self.session.protocol.connection_id() != Some(connection_id) {
+                    let named = groups.as_deref().unwrap_or_default();
+                    self.groups
+                        .on_connected(&mut self.session, position.as_deref(), named);
                 }
                 token = reconnection_token.clone();
                 self.session.is_dirty = true;
@@ -115,12 +118,9 @@ impl Driver {
 
     /// Returns true if `received` shows that a session which an earlier process has given up still exists.
     fn resumes_predecessor(&self, received: &ServerMessage) -> bool {
-        let is_refusal = matches!(
-            received,
-            ServerMessage::Control(Downstream::Ended(_) | Downstream::Disconnected { .. })
-        );
+        let is_renewed = matches!(received, ServerMessage::Control(Downstream::Renewed { .. }));
         let id = self.session.protocol.connection_id();
-        !is_refusal && id.is_some_and(|id| self.predecessors.contains(id))
+        is_renewed && id.is_some_and(|id| self.predecessors.contains(id))
     }
 
     /// Gives a resumed predecessor up again, because the store no longer says which of its messages are processed. No
@@ -220,6 +220,7 @@ impl Driver {
         let was_established = self.connection.is_established();
         drop_socket(&mut self.connection);
         self.is_ignoring_messages = false;
+        self.groups.on_socket_lost(&mut self.session);
         self.workers.on_disconnected();
         if was_established {
             self.session.emit(Event::Disconnected {
@@ -266,7 +267,7 @@ impl Driver {
         if let Some(ready) = self.ready.take() {
             self.session.reply(ready, Ok(is_resumed));
         }
-        self.groups.rejoin(&mut self.session);
+        self.groups.catch_up(&mut self.session);
         self.workers.resubscribe(&mut self.session);
         self.streams.resend(&mut self.session);
         self.invocations.resend(&mut self.session);
@@ -279,7 +280,7 @@ impl Driver {
         let mut unknown = std::mem::take(&mut self.unknown);
         unknown.extend(self.invocations.on_session_lost(session, &error));
         self.streams.on_session_lost(session, &error);
-        self.inbox.track_leftovers(&connection_id);
+        self.inbox.track_leftovers();
         self.inbox.on_session_lost(session, &error);
         self.groups.on_session_lost();
         self.watchers.on_session_lost();
@@ -317,14 +318,15 @@ impl Driver {
         self.streams.on_session_lost(&mut self.session, &error);
     }
 
-    /// Passes a received message to a worker, a roster or the application, or drops it if a rejoin has
-    /// repeated it. Unless it goes to the application as an ordinary message, it is marked as processed at
+    /// Passes a received message to a worker, a roster or the application, or drops it if its group does not
+    /// accept it. Unless it goes to the application as an ordinary message, it is marked as processed at
     /// once.
-    fn on_message(&mut self, mut message: Message, sequence_id: SequenceId, frame: Bytes) {
+    fn on_message(&mut self, message: Message, sequence_id: SequenceId, frame: Bytes) {
         let Some(connection_id) = self.session.protocol.connection_id().cloned() else {
             return;
         };
         let watermark = Watermark {
+            client_id: self.client_id,
             connection_id,
             sequence_id,
         };
@@ -333,29 +335,16 @@ impl Driver {
         } else {
             message.delivery().cloned()
         };
-        let mut is_presence = false;
-        let mut novelty = Novelty::New;
+        let mut is_for_application = true;
         let mut position = None;
         if let Sender::Group { group, .. } = &message.sender
             && message.delivery().is_none()
         {
-            is_presence = self.watchers.on_message(group, &message.payload.bytes);
-            if let Some(revision) = message.revision {
-                let group = group.clone();
-                let checked = self
+            is_for_application = !self.watchers.on_message(group, &message.payload.bytes)
+                && self
                     .groups
-                    .on_message(&group, revision, sequence_id, &mut message);
-                if let Some(checked) = checked {
-                    novelty = checked.novelty;
-                    position = checked.position;
-                }
-                if novelty == Novelty::Inseparable {
-                    self.session.emit(Event::Rejoined {
-                        group,
-                        is_complete: false,
-                    });
-                }
-            }
+                    .accept(&self.session, group, sequence_id, &message);
+            position = self.groups.position_of(&message);
         }
         let received = Received {
             message,
@@ -372,8 +361,8 @@ impl Driver {
             Some(delivery) => self
                 .workers
                 .on_delivery(&mut self.session, received, delivery),
-            None if is_presence || novelty != Novelty::New => {}
-            None => return self.inbox.deliver(&mut self.session, received),
+            None if is_for_application => return self.inbox.deliver(&mut self.session, received),
+            None => {}
         }
         self.inbox
             .mark_processed(&mut self.session, &watermark, None);
@@ -458,6 +447,7 @@ impl Driver {
         session.is_dirty |= !matches!(origin, Origin::Subscribe | Origin::Renew);
         if let Upstream::LeaveGroup { group, .. } = &request {
             self.watchers.on_left(group);
+            self.groups.on_left(session, group, &result);
         }
         if result.as_ref().is_ok_and(|ack| !ack.is_duplicate) {
             self.workers.on_executed(&request, submitted_at);
@@ -474,7 +464,9 @@ impl Driver {
                     group, metadata, ..
                 } = &request
                 {
-                    self.groups.on_joined(session, group, metadata, &result);
+                    let is_own = submitted_at.is_some();
+                    self.groups
+                        .on_joined(session, group, metadata, is_own, &result);
                 }
                 self.workers.on_outcome(session, &request, &result);
                 if result.is_ok()

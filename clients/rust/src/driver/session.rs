@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 use oncewire_common::client::{self, ClientTime, Frame, Input, SavedState, SocketId};
-use oncewire_common::wire::{AckId, PositionFields, SequenceId, Upstream};
+use oncewire_common::wire::{AckId, GroupName, PositionFields, SequenceId, Upstream};
 use tokio::time::Instant;
 
 use crate::command::{Ack, Capacity, Reply};
@@ -199,6 +199,37 @@ impl Session {
         }
         self.outstanding
             .shift_insert(index, new_ack_id, outstanding);
+    }
+
+    /// Removes the outstanding rejoins, so that the next socket does not send them again.
+    pub fn withdraw_rejoins(&mut self) {
+        self.outstanding.retain(|ack_id, outstanding| {
+            let is_rejoin = matches!(outstanding.origin, Origin::Rejoin);
+            if is_rejoin {
+                self.protocol.withdraw(*ack_id);
+            }
+            !is_rejoin
+        });
+    }
+
+    /// Returns true if a join or leave of the group is outstanding.
+    pub fn is_joining_or_leaving(&self, name: &GroupName) -> bool {
+        self.requests().any(|request| {
+            matches!(request, Upstream::JoinGroup { group, .. } | Upstream::LeaveGroup { group, .. } if group == name)
+        })
+    }
+
+    /// Returns true if a join of the group that asks for a rewind is outstanding.
+    pub fn is_rewinding(&self, name: &GroupName) -> bool {
+        self.requests().any(|request| {
+            matches!(request, Upstream::JoinGroup { group, rewind: Some(_), .. } if group == name)
+        })
+    }
+
+    fn requests(&self) -> impl Iterator<Item = &Upstream> {
+        self.outstanding
+            .values()
+            .map(|outstanding| &outstanding.request)
     }
 
     /// Queues `action`, to run once the current state is in the store.

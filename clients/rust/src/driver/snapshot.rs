@@ -6,24 +6,31 @@ use std::io;
 use bytes::Bytes;
 use oncewire_common::client::{Recovery, SavedState, SessionTerms};
 use oncewire_common::wire::{
-    AckId, ConnectionId, GroupName, ReconnectionToken, UserId, decode_upstream, encode_upstream,
+    AckId, ConnectionId, GroupName, ReconnectionToken, UserId, encode_upstream,
 };
 use prost::Message as _;
+use uuid::Uuid;
 
-use super::groups::Group;
+use super::groups::StoredGroup;
 use crate::settings::Protocol;
 
 /// The version of the stored format. Raise it for a change that an older client must not ignore.
-const FORMAT_VERSION: u32 = 2;
+const FORMAT_VERSION: u32 = 3;
 
 /// The state that a later process needs to continue the session.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Snapshot {
+    /// The random id by which the client names itself in all of its sessions, and in its watermarks.
+    pub client_id: Uuid,
+    /// The session of the last watermark from another store, whose loss has been reported.
+    pub(super) foreign_session: Option<ConnectionId>,
     pub protocol: Protocol,
     pub session: SavedState,
     /// The lost sessions whose tombstones the gateway has yet to forget, oldest first.
     pub(super) predecessors: Vec<Recovery>,
-    pub(super) groups: BTreeMap<GroupName, Group>,
+    pub(super) groups: BTreeMap<GroupName, StoredGroup>,
+    /// The log's epoch in the latest session.
+    pub(super) epoch: Option<String>,
     /// All companion groups that the client has joined, or is joining, to keep a roster (`Client::watch`),
     /// and has not left yet. These names end in `!presence`, unlike those of the watched groups. They are
     /// saved so that the next process does not pass their presence messages to the application as ordinary
@@ -60,7 +67,7 @@ struct Stored {
     #[prost(bytes = "bytes", repeated, tag = 6)]
     requests: Vec<Bytes>,
     #[prost(btree_map = "string, message", tag = 7)]
-    groups: BTreeMap<String, Group>,
+    groups: BTreeMap<String, StoredGroup>,
     /// The names of all companion groups that were joined for a roster. See `Snapshot::watched`.
     #[prost(string, repeated, tag = 8)]
     watched: Vec<String>,
@@ -86,6 +93,12 @@ struct Stored {
     state_ack_ids: Vec<u64>,
     #[prost(message, repeated, tag = 17)]
     predecessors: Vec<StoredRecovery>,
+    #[prost(bytes = "vec", tag = 18)]
+    client_id: Vec<u8>,
+    #[prost(string, optional, tag = 19)]
+    foreign_session: Option<String>,
+    #[prost(string, optional, tag = 20)]
+    epoch: Option<String>,
     /// The format's version. This field has the highest tag, and so is written last. A value that was cut
     /// short lacks it.
     #[prost(uint32, tag = 100)]
@@ -129,6 +142,14 @@ struct StoredTerms {
 }
 
 impl Snapshot {
+    /// Returns the state of a client that has never run.
+    pub fn new() -> Self {
+        Self {
+            client_id: Uuid::new_v4(),
+            ..Self::default()
+        }
+    }
+
     pub(super) fn encode(self) -> Vec<u8> {
         let SavedState {
             recovery,
@@ -172,6 +193,9 @@ impl Snapshot {
                 user_id: terms.user_id.map(|user_id| user_id.to_string()),
                 message_bytes_max: terms.message_bytes_max,
             }),
+            client_id: self.client_id.into(),
+            foreign_session: self.foreign_session.map(|id| id.to_string()),
+            epoch: self.epoch,
             version: FORMAT_VERSION,
         };
         stored.encode_to_vec()
@@ -191,15 +215,9 @@ impl Snapshot {
         } else {
             Protocol::Json
         };
-        let request = |frame| {
-            decode_upstream(
-                protocol.subprotocol().encoding(),
-                protocol.frame_kind(),
-                frame,
-            )
-            .ok()
-        };
-        let group = |(name, group): (String, Group)| Some((GroupName::new(&name).ok()?, group));
+        let request = |frame| protocol.decode_request(frame).ok();
+        let group =
+            |(name, group): (String, StoredGroup)| Some((GroupName::new(&name).ok()?, group));
         let session = SavedState {
             recovery: stored.connection_id.map(|id| Recovery {
                 connection_id: ConnectionId::new(&id),
@@ -216,6 +234,9 @@ impl Snapshot {
             }),
         };
         Some(Self {
+            client_id: Uuid::from_slice(&stored.client_id).ok()?,
+            foreign_session: stored.foreign_session.as_deref().map(ConnectionId::new),
+            epoch: stored.epoch,
             protocol,
             session,
             groups: stored
@@ -255,6 +276,9 @@ mod tests {
             ack_id: Some(6),
         }];
         Snapshot {
+            client_id: Uuid::from_bytes(*b"0123456789abcdef"),
+            foreign_session: Some(ConnectionId::new("f")),
+            epoch: Some("e".into()),
             protocol,
             predecessors: vec![recovery.clone()],
             session: SavedState {
@@ -269,7 +293,7 @@ mod tests {
                     message_bytes_max: Some(1000),
                 }),
             },
-            groups: [(group.clone(), Group::default())].into(),
+            groups: [(group.clone(), StoredGroup::default())].into(),
             watched: vec![group],
             jobs: [("delivery".into(), "subscription".into())].into(),
             last_job: 43,
@@ -296,7 +320,7 @@ mod tests {
     /// Never change these bytes: users have such values in their stores.
     #[test]
     fn a_value_of_version_0_1_0_is_read() {
-        let fields: [&[u8]; 11] = [
+        let fields: [&[u8]; 12] = [
             b"\x12\x01c\x1a\x01t\x20\x29\x28\x07",
             b"\x32\x2b",
             br#"{"type":"leaveGroup","group":"g","ackId":6}"#,
@@ -307,7 +331,8 @@ mod tests {
             b"\x58\x01\x60\x2b",
             b"\x6a\x01\x06\x72\x08\x0a\x03ann\x10\xe8\x07\x7a\x01\x05",
             b"\x82\x01\x01\x06\x8a\x01\x06\x0a\x01c\x12\x01t",
-            b"\xa0\x06\x02",
+            b"\x92\x01\x100123456789abcdef\x9a\x01\x01f\xa2\x01\x01e",
+            b"\xa0\x06\x03",
         ];
         let snapshot = Snapshot::decode(&fields.concat()).unwrap();
         assert_eq!(snapshot, sample(Protocol::Json));
@@ -315,10 +340,10 @@ mod tests {
 
     #[test]
     fn an_earlier_or_newer_format_is_refused() {
-        for version in [1, FORMAT_VERSION + 1] {
+        for version in [FORMAT_VERSION - 1, FORMAT_VERSION + 1] {
             let stored = Stored {
                 version,
-                ..Stored::default()
+                ..Stored::decode(&Snapshot::new().encode()[..]).unwrap()
             };
             let error = Snapshot::decode(&stored.encode_to_vec()).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);

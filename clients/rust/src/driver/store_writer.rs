@@ -18,16 +18,14 @@ impl StoreWriter {
         Self(Arc::new(Mutex::new(store)))
     }
 
-    /// Reads the snapshot from the store, and writes the same value back. An empty store yields the default
+    /// Reads the snapshot from the store, and writes the same value back. An empty store yields a new
     /// snapshot. The write reveals a store that can't be written, and makes durable what a crashed process
     /// had written but not synced.
     pub async fn load(&self) -> io::Result<Snapshot> {
         let store = Arc::clone(&self.0);
         let load = move || {
             let mut store = store.lock();
-            let value = store
-                .load()?
-                .unwrap_or_else(|| Snapshot::default().encode());
+            let value = store.load()?.unwrap_or_else(|| Snapshot::new().encode());
             let snapshot = Snapshot::decode(&value)?;
             store.save(&value)?;
             Ok(snapshot)

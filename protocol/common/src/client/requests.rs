@@ -53,7 +53,7 @@ impl RequestKind {
             Upstream::Transaction { settlements, .. } if !settlements.is_empty() => {
                 Self::Settlement
             }
-            Upstream::SendToGroup { .. } | Upstream::Transaction { .. } => Self::Publish,
+            _ if request.is_publish() => Self::Publish,
             _ => Self::Other,
         }
     }

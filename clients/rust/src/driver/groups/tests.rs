@@ -1,25 +1,48 @@
 //! Rejoins and repeats, with the gateway's answers given by hand.
 
+use std::collections::BTreeSet;
 use std::sync::mpsc;
 
-use oncewire_common::client::SavedState;
+use oncewire_common::client::{Input, Output, SavedState};
 use oncewire_common::wire::{
-    MessageDetail, Payload, PayloadKind, RewindOutcome, Sender, StreamId, StreamPart,
+    ConnectionId, Downstream, ErrorName, Payload, RewindOutcome, Sender, ServerMessage,
 };
 
 use super::*;
 use crate::settings::Settings;
 
-fn joined_at(position: &str, rewound: u32) -> Ack {
+fn name() -> GroupName {
+    GroupName::new("g").unwrap()
+}
+
+/// Returns the ack of a join whose `rewound` messages follow the sequence id `after`.
+fn ack(position: &str, rewound: u32, after: SequenceId) -> Result<Ack, Error> {
     let rewind = Some(RewindOutcome {
         rewound,
         is_complete: true,
-        after: Some(0),
+        after: Some(after),
     });
-    Ack {
+    Ok(Ack {
         is_duplicate: false,
         position: Some(position.into()),
         rewind,
+    })
+}
+
+fn forbidden() -> Result<Ack, Error> {
+    Err(Error::Refused {
+        name: ErrorName::Forbidden,
+        message: String::new(),
+        position: None,
+    })
+}
+
+fn join(rewind: Option<&str>) -> Upstream {
+    Upstream::JoinGroup {
+        group: name(),
+        ack_id: None,
+        rewind: rewind.map(Into::into),
+        metadata: member_metadata(),
     }
 }
 
@@ -27,20 +50,7 @@ fn member_metadata() -> Metadata {
     Metadata::new([("name", "Ann")]).unwrap()
 }
 
-fn text_message(text: &str) -> Message {
-    Message {
-        sender: Sender::Server,
-        payload: Payload {
-            kind: PayloadKind::Text,
-            bytes: text.to_owned().into(),
-        },
-        metadata: Metadata::default(),
-        revision: None,
-        part: 0,
-        detail: None,
-    }
-}
-
+/// The groups of a client whose state machine has an open session throughout.
 struct Fixture {
     groups: Groups,
     session: Session,
@@ -48,366 +58,338 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// Joins a group at revision 5.
-    fn new() -> Self {
+    /// Opens a session at revision 4, which starts in the groups `named`.
+    fn new(named: &[GroupName]) -> Self {
         let (sender, events) = mpsc::channel();
         let on_event = Box::new(move |event: Event| drop(sender.send(event)));
-        let session = Session::new(
+        let mut session = Session::new(
             &Settings::default(),
             SavedState::default(),
             &BTreeSet::new(),
             Some(on_event),
             |_| None,
         );
-        let mut groups = Groups::new(BTreeMap::new());
-        let name = GroupName::new("g").unwrap();
-        groups.on_request(&Upstream::JoinGroup {
-            group: name.clone(),
-            ack_id: None,
-            rewind: None,
-            metadata: Metadata::default(),
+        session.handle(Input::Start);
+        let Some(Output::Connect { socket, .. }) = session.protocol.poll_output() else {
+            panic!("no attempt to connect")
+        };
+        session.handle(Input::Opened { socket });
+        let received = ServerMessage::Control(Downstream::Connected {
+            connection_id: ConnectionId::new("c"),
+            user_id: None,
+            reconnection_token: None,
+            position: None,
+            message_bytes_max: None,
+            groups: None,
         });
-        groups.on_joined(
-            &session,
-            &name,
-            &member_metadata(),
-            &Ok(joined_at("e.5", 0)),
-        );
-        Self {
-            groups,
+        session.handle(Input::Received { socket, received });
+        let mut fixture = Self {
+            groups: Groups::default(),
             session,
             events,
-        }
+        };
+        fixture.connect("e.4", named);
+        fixture
     }
 
-    /// Returns true if the message is for the application.
-    fn receive(&mut self, revision: u64, sequence_id: SequenceId, text: &str) -> bool {
-        let name = GroupName::new("g").unwrap();
-        let message = &mut text_message(text);
-        let checked = self
-            .groups
-            .on_message(&name, revision, sequence_id, message);
-        checked.unwrap().novelty == Novelty::New
+    /// Joins the group at revision 5.
+    fn joined() -> Self {
+        let mut fixture = Self::new(&[]);
+        fixture.request(join(None));
+        fixture.answer(ack("e.5", 0, 0));
+        fixture
     }
 
-    /// Receives the parts of a stream from `number` on, one for each letter. Returns those that are for
-    /// the application, as `NUMBER+PARTS TEXT`.
-    fn receive_parts(&mut self, revision: u64, id: SequenceId, number: u64, text: &str) -> String {
-        let mut message = text_message(text);
-        message.detail = Some(Box::new(MessageDetail::Stream(StreamPart {
-            stream_id: StreamId::new("s"),
-            number,
-            is_end: false,
-            error: None,
-            parts: text.len() as u32,
-        })));
-        let name = GroupName::new("g").unwrap();
-        let arrival = self.groups.on_message(&name, revision, id, &mut message);
-        match arrival.unwrap().novelty {
-            Novelty::New => {}
-            Novelty::Repeat => return String::new(),
-            Novelty::Inseparable => return "a gap".to_owned(),
-        }
-        let part = message.stream().unwrap();
-        let text = std::str::from_utf8(&message.payload.bytes).unwrap();
-        format!("{}+{} {text}", part.number, part.parts)
-    }
-
-    fn restart(&mut self) {
-        self.groups = Groups::new(self.groups.stored(false));
+    fn connect(&mut self, position: &str, named: &[GroupName]) {
+        let fields = PositionFields {
+            position: position.into(),
+            rewind: None,
+        };
+        self.groups
+            .on_connected(&mut self.session, Some(&fields), named);
+        self.groups.catch_up(&mut self.session);
     }
 
     fn lose_session(&mut self) {
+        self.groups.on_socket_lost(&mut self.session);
         self.groups.on_session_lost();
-        self.groups.rejoin(&mut self.session);
     }
 
-    /// Answers the outstanding join, and returns its rewind.
-    fn answer(&mut self, result: Result<Ack, Error>) -> Option<String> {
-        let request = self.session.outstanding.pop().unwrap().1.request;
+    /// Replaces the session with one that opens at revision 20.
+    fn replace_session(&mut self) {
+        self.lose_session();
+        self.connect("e.20", &[]);
+    }
+
+    fn resume(&mut self) {
+        self.groups.on_socket_lost(&mut self.session);
+        self.groups.catch_up(&mut self.session);
+    }
+
+    fn restart(&mut self) {
+        let stored = self.groups.stored(false);
+        self.groups = Groups::restore(stored, self.groups.epoch.clone(), false);
+        self.resume();
+    }
+
+    /// Submits a request of the application.
+    fn request(&mut self, request: Upstream) {
+        self.groups.on_joining(&name());
+        self.session.submit(request, Origin::Cleanup);
+    }
+
+    /// Answers the only outstanding request, and returns its rewind.
+    #[track_caller]
+    fn answer(&mut self, result: Result<Ack, Error>) -> String {
+        let (groups, session) = (&mut self.groups, &mut self.session);
+        assert_eq!(session.outstanding.len(), 1);
+        let (_, outstanding) = session.outstanding.pop().unwrap();
         let Upstream::JoinGroup {
             rewind, metadata, ..
-        } = request.clone()
+        } = outstanding.request.clone()
         else {
-            panic!("{request:?}")
+            groups.on_left(session, &name(), &result);
+            return String::new();
         };
-        assert_eq!(metadata, member_metadata());
-        self.groups.on_rejoined(&mut self.session, request, result);
-        rewind.as_deref().map(str::to_owned)
-    }
-
-    fn pass_gap_check(&mut self) {
-        let rewind = self.answer(Ok(joined_at("e.21", 0))).unwrap();
-        assert!(rewind.starts_with("0~e."), "{rewind}");
-    }
-
-    /// Loses the session, and checks the rejoin's rewind and its report.
-    #[track_caller]
-    fn assert_rejoin(&mut self, rewind: &str, rewound: u32, expected: bool) {
-        self.lose_session();
-        assert_eq!(
-            self.answer(Ok(joined_at("e.20", rewound))).as_deref(),
-            Some(rewind)
-        );
-        if expected {
-            self.pass_gap_check();
+        match outstanding.origin {
+            Origin::Rejoin => groups.on_rejoined(session, outstanding.request, result),
+            _ => groups.on_joined(session, &name(), &metadata, true, &result),
         }
-        let event = self.events.try_recv().unwrap();
-        assert!(matches!(event, Event::Rejoined { is_complete, .. } if is_complete == expected));
+        rewind.as_deref().unwrap_or_default().to_owned()
     }
-}
 
-#[test]
-fn a_rejoin_continues_after_the_join_or_before_the_last_revision() {
-    let mut fixture = Fixture::new();
-    fixture.assert_rejoin("e.5", 0, true);
-    fixture.receive(7, 1, "a");
-    fixture.assert_rejoin("e.6", 1, true);
-}
-
-#[test]
-fn a_joined_message_loses_the_parts_that_have_arrived() {
-    let mut fixture = Fixture::new();
-    fixture.receive_parts(6, 1, 1, "a");
-    fixture.receive_parts(7, 2, 2, "b");
-    fixture.assert_rejoin("e.6", 1, true);
-    assert_eq!(fixture.receive_parts(9, 1, 2, "bcd"), "3+2 cd");
-    // The client can't tell where revisions begin within a joined message.
-    fixture.assert_rejoin("e.6", 1, true);
-    assert_eq!(fixture.receive_parts(9, 1, 2, "bcd"), "");
-    fixture.lose_session();
-    fixture.groups.on_initial_rewind("e.20");
-    for _ in 0..2 {
-        fixture.restart();
-        assert_eq!(fixture.receive_parts(10, 1, 1, "abcde"), "5+1 e");
+    /// Returns true if the message is for the application.
+    fn receive(&mut self, sequence_id: SequenceId, revision: u64, part: u32) -> bool {
+        let mut message = Message::new(Sender::Server, Payload::empty_text(), Metadata::default());
+        message.revision = Some(revision);
+        message.part = part;
+        self.groups
+            .accept(&self.session, &name(), sequence_id, &message)
     }
-    // Another attempt under the same id.
-    assert_eq!(fixture.receive_parts(12, 3, 1, "abcde"), "1+5 abcde");
-}
 
-#[test]
-fn text_that_history_has_split_at_an_unknown_place_is_a_gap_and_no_repeat() {
-    for has_later_message in [false, true] {
-        let mut fixture = Fixture::new();
-        for (number, text) in [(1, "a"), (2, "b"), (3, "c"), (4, "d")] {
-            fixture.receive_parts(5 + number, number, number, text);
-        }
-        if has_later_message {
-            fixture.receive(10, 5, "expires");
-        }
-        fixture.lose_session();
-        fixture.groups.on_initial_rewind("e.20");
-        // A rewind splits a stream like this once its text exceeds 1 MiB.
-        assert_eq!(fixture.receive_parts(7, 1, 1, "ab"), "");
-        assert_eq!(fixture.receive_parts(11, 2, 3, "cde"), "a gap");
-        assert_eq!(fixture.receive_parts(21, 3, 6, "f"), "6+1 f");
-    }
-}
-
-#[test]
-fn text_is_not_repeated_whether_or_not_a_message_between_its_parts_has_expired() {
-    for (number, text) in [(1, "abcde"), (3, "cde")] {
-        let mut fixture = Fixture::new();
-        fixture.receive_parts(6, 1, 1, "a");
-        fixture.receive_parts(7, 2, 2, "b");
-        fixture.receive(8, 3, "typing");
-        fixture.receive_parts(9, 4, 3, "c");
-        fixture.receive_parts(10, 5, 4, "d");
-        fixture.lose_session();
-        fixture.groups.on_initial_rewind("e.20");
-        assert_eq!(fixture.receive_parts(11, 1, number, text), "5+1 e");
-    }
-}
-
-#[test]
-fn a_member_gets_each_message_once_and_in_order_wherever_the_ack_arrives() {
-    // Revisions 8 and 9 arrive live, and then the rewind.
-    let revisions = [8, 9, 7, 8, 9, 10];
-    for ack_index in 0..revisions.len() {
-        let mut fixture = Fixture::new();
-        fixture.lose_session();
-        let mut received = Vec::new();
-        for (index, revision) in revisions.into_iter().enumerate() {
-            if index == ack_index {
-                let mut ack = joined_at("e.9", 3);
-                ack.rewind.as_mut().unwrap().after = Some(2);
-                fixture.answer(Ok(ack));
-                if !fixture.session.outstanding.is_empty() {
-                    fixture.pass_gap_check();
-                }
-            }
-            if fixture.receive(revision, index as u64 + 1, "a") {
-                received.push(revision);
+    /// Receives a message of each revision, with the sequence ids from `first_id` on. Returns the accepted ones.
+    fn receive_all(&mut self, first_id: SequenceId, revisions: &[u64]) -> Vec<u64> {
+        let mut accepted = Vec::new();
+        for (sequence_id, &revision) in (first_id..).zip(revisions) {
+            if self.receive(sequence_id, revision, 0) {
+                accepted.push(revision);
             }
         }
-        let Ok(Event::Rejoined { is_complete, .. }) = fixture.events.try_recv() else {
-            panic!("no rejoin")
-        };
-        let first = if is_complete { 7 } else { 8 };
-        assert_eq!(received, Vec::from_iter(first..=10), "{ack_index}");
-        assert_eq!(is_complete, ack_index == 0);
+        accepted
+    }
+
+    /// Returns whether each rejoin that has been reported since the last call is complete.
+    fn reports(&self) -> Vec<bool> {
+        let reports = self.events.try_iter().filter_map(|event| match event {
+            Event::Rejoined { is_complete, .. } => Some(is_complete),
+            _ => None,
+        });
+        reports.collect()
     }
 }
 
 #[test]
-fn a_rejoin_after_an_unanswered_one_is_not_complete() {
-    let mut fixture = Fixture::new();
-    fixture.lose_session();
-    fixture.receive(9, 1, "a");
-    fixture.answer(Err(Error::SessionLost(String::new())));
-    fixture.assert_rejoin("e.8", 1, false);
+fn a_rejoin_continues_after_the_join_the_last_empty_rejoin_or_the_last_message() {
+    let mut fixture = Fixture::joined();
+    fixture.replace_session();
+    assert_eq!(fixture.answer(ack("e.8", 0, 0)), "e.5~e.5");
+    fixture.replace_session();
+    assert_eq!(fixture.answer(ack("e.12", 3, 0)), "e.8~e.8");
+    assert!(fixture.receive(1, 9, 0) && fixture.receive(2, 9, 2));
+    fixture.replace_session();
+    assert!(matches!(
+        &fixture.session.outstanding[0].request,
+        Upstream::JoinGroup { metadata, .. } if *metadata == member_metadata()
+    ));
+    assert_eq!(fixture.answer(ack("e.21", 1, 0)), "e.9.2~e.9.2");
+    assert_eq!(fixture.reports(), [true; 3]);
 }
 
 #[test]
-fn a_restarted_client_rewinds_only_what_no_earlier_process_can_have_had() {
-    for (revisions, rewind, expected) in [
-        (7..7, "0", false),
-        (7..8, "e.7", false),
-        (7..9, "e.7", true),
-    ] {
-        let mut fixture = Fixture::new();
-        fixture.receive(7, 1, "a");
-        fixture.restart();
-        for revision in revisions {
-            fixture.receive(revision, revision, "b");
-        }
-        fixture.assert_rejoin(rewind, 1, expected);
-    }
-}
-
-#[test]
-fn only_repeats_are_dropped_also_after_a_restart() {
-    let mut fixture = Fixture::new();
-    fixture.receive(7, 1, "expires");
-    fixture.receive(7, 2, "a");
-    fixture.assert_rejoin("e.6", 3, true);
-    for _ in 0..2 {
-        let is_new =
-            [(1, "not echoed"), (2, "a"), (3, "a")].map(|(id, text)| fixture.receive(7, id, text));
-        assert_eq!(is_new, [true, false, true]);
-        fixture.restart();
-    }
-}
-
-#[test]
-fn the_rewind_of_a_new_sessions_initial_groups_repeats_nothing_of_the_same_epoch() {
-    for (is_joined, epoch) in [(true, "e"), (false, "e"), (true, "other"), (false, "other")] {
-        let mut fixture = Fixture::new();
-        if !is_joined {
-            fixture.groups = Groups::new(BTreeMap::new());
-            fixture.groups.on_initial_rewind("e.5");
-        }
-        assert!(fixture.receive(6, 1, "a") && fixture.receive(7, 2, "b"));
-        fixture.lose_session();
-        fixture.groups.on_initial_rewind(&format!("{epoch}.20"));
-        fixture.restart();
-        let rewound = [(6, 1, "a"), (7, 2, "b"), (7, 3, "c"), (8, 4, "d")];
-        let is_new = rewound.map(|(revision, id, text)| fixture.receive(revision, id, text));
-        assert_eq!(is_new, [epoch != "e", epoch != "e", true, true]);
-    }
-}
-
-#[test]
-fn nothing_is_dropped_after_a_rollback_that_keeps_the_epoch() {
-    for (position, is_rollback) in [("e.8", false), ("e.7", true), ("e.3", true)] {
-        let mut fixture = Fixture::new();
-        assert!(fixture.receive(6, 1, "a") && fixture.receive(7, 2, "b"));
-        fixture.groups.on_session_lost();
-        fixture.groups.on_initial_rewind(position);
-        fixture.groups.rejoin(&mut fixture.session);
-        assert_eq!(
-            [fixture.receive(6, 1, "a"), fixture.receive(7, 2, "b")],
-            [is_rollback; 2]
-        );
-        let rewind = fixture.answer(Ok(joined_at("e.20", 0)));
-        assert_eq!(
-            rewind.as_deref(),
-            Some(if is_rollback { "0" } else { "e.6" })
-        );
-    }
-}
-
-#[test]
-fn a_rewind_brings_the_messages_that_no_session_has_received() {
-    let mut fixture = Fixture::new();
-    // For each session, the revisions that arrive and those of them that are new.
-    let sessions: [(&[u64], &[u64]); 5] = [
-        (&[100], &[100]),
-        (&[98, 99, 100], &[98, 99]),
-        (&[99, 100, 101], &[101]),
-        (&[110], &[110]),
-        (&[105, 110, 111], &[105, 111]),
+fn a_message_is_new_if_its_revision_and_part_are_greater() {
+    let mut fixture = Fixture::joined();
+    let messages = [
+        (1, 7, 1),
+        (2, 7, 1),
+        (3, 7, 0),
+        (4, 6, 2),
+        (5, 7, 2),
+        (6, 8, 0),
     ];
-    for (revisions, expected) in sessions {
-        let new = revisions
-            .iter()
-            .copied()
-            .filter(|&revision| fixture.receive(revision, revision, "a"));
-        assert_eq!(Vec::from_iter(new), expected);
+    let is_new = messages.map(|(id, revision, part)| fixture.receive(id, revision, part));
+    assert_eq!(is_new, [true, false, false, false, true, true]);
+}
+
+#[test]
+fn a_member_gets_each_message_once_and_in_order_wherever_the_ack_overtakes() {
+    // Revisions 21 and 22 arrive live, and then the rewind.
+    let revisions = [21, 22, 7, 21, 22, 24];
+    for ack_index in 0..=2 {
+        let mut fixture = Fixture::new(&[name()]);
         fixture.lose_session();
-        fixture.groups.on_initial_rewind("e.200");
+        fixture.connect("e.20", &[name()]);
+        assert!(fixture.receive_all(1, &revisions[..ack_index]).is_empty());
+        assert_eq!(fixture.answer(ack("e.23", 3, 2)), "e.4~e.4");
+        let accepted = fixture.receive_all(ack_index as u64 + 1, &revisions[ack_index..]);
+        assert_eq!(accepted, [7, 21, 22, 24]);
+        assert_eq!(fixture.reports(), [true]);
     }
 }
 
 #[test]
-fn an_initial_rewind_does_not_repeat_what_an_earlier_process_has_received() {
-    let mut fixture = Fixture::new();
-    fixture.receive(6, 1, "a");
+fn a_rejoin_is_made_again_if_its_socket_ends_or_its_rewind_comes_before_its_ack() {
+    for is_socket_lost in [true, false] {
+        let mut fixture = Fixture::joined();
+        fixture.replace_session();
+        let first_ack_id = fixture.session.outstanding[0].request.ack_id();
+        assert!(!fixture.receive(1, 7, 0));
+        if is_socket_lost {
+            fixture.resume();
+        } else {
+            fixture.answer(ack("e.21", 2, 0));
+        }
+        assert_ne!(
+            fixture.session.outstanding[0].request.ack_id(),
+            first_ack_id
+        );
+        assert_eq!(fixture.answer(ack("e.22", 2, 2)), "e.5~e.5");
+        assert_eq!(fixture.receive_all(2, &[8, 7, 8]), [7, 8]);
+        assert_eq!(fixture.reports(), [true]);
+    }
+}
+
+#[test]
+fn a_restarted_client_continues_only_from_a_message_of_its_own() {
+    for (revisions, rewind, is_complete) in [(&[][..], "0~e.0", false), (&[8], "e.8.0~e.8.0", true)]
+    {
+        let mut fixture = Fixture::joined();
+        fixture.receive(1, 7, 0);
+        fixture.restart();
+        // This ack overtakes the messages that the earlier process has left.
+        fixture.request(join(None));
+        fixture.answer(ack("e.10", 0, 0));
+        fixture.receive_all(2, revisions);
+        fixture.replace_session();
+        assert_eq!(fixture.answer(ack("e.21", 0, 0)), rewind);
+        assert_eq!(fixture.reports(), [is_complete]);
+    }
+}
+
+#[test]
+fn a_restarted_client_drops_what_the_earlier_one_would_have_dropped() {
+    let mut fixture = Fixture::joined();
+    fixture.replace_session();
+    fixture.answer(ack("e.22", 2, 1));
     fixture.restart();
-    fixture.receive(7, 2, "b");
-    fixture.lose_session();
-    fixture.groups.on_initial_rewind("e.20");
-    assert!(!fixture.receive(6, 1, "a") && !fixture.receive(7, 2, "b"));
+    assert_eq!(fixture.receive_all(1, &[21, 7, 21]), [7, 21]);
+
+    fixture.replace_session();
+    fixture.restart();
+    assert!(fixture.receive_all(1, &[31, 30]).is_empty());
+    assert_eq!(fixture.answer(ack("e.33", 0, 3)), "0~e.0");
+    assert_eq!(fixture.receive_all(3, &[31, 34]), [34]);
+    assert_eq!(fixture.reports(), [true, false]);
 }
 
 #[test]
-fn a_new_epoch_is_read_from_its_start_also_if_another_session_is_lost_first() {
-    let mut fixture = Fixture::new();
-    fixture.receive(30, 1, "a");
-    fixture.lose_session();
-    let refusal = Error::Refused {
-        name: ErrorName::Compacted,
-        message: String::new(),
-        position: Some("new.1".into()),
-    };
-    assert_eq!(fixture.answer(Err(refusal)).as_deref(), Some("e.29"));
+fn a_new_epoch_resets_the_place_with_its_first_message() {
+    let mut fixture = Fixture::joined();
+    fixture.receive(1, 30, 0);
     for _ in 0..2 {
-        let rewind = fixture.answer(Ok(joined_at("new.40", 2)));
-        assert_eq!(rewind.as_deref(), Some("epoch"));
         fixture.lose_session();
+        fixture.connect("new.20", &[]);
+        assert_eq!(fixture.answer(ack("new.21", 2, 0)), "e.30.0~e.30.0");
     }
-    assert!(fixture.receive(10, 1, "b") && fixture.receive(30, 2, "a"));
-    fixture.answer(Ok(joined_at("new.50", 2)));
+    assert!(fixture.receive(1, 10, 0));
     fixture.lose_session();
-    let rewind = fixture.answer(Ok(joined_at("new.60", 1)));
-    assert_eq!(rewind.as_deref(), Some("new.29"));
+    fixture.connect("new.25", &[]);
+    assert_eq!(fixture.answer(ack("new.26", 1, 0)), "new.10.0~new.10.0");
 }
 
 #[test]
-fn a_member_by_its_token_gets_no_message_of_a_new_epoch_twice() {
-    let mut fixture = Fixture::new();
-    fixture.receive(30, 1, "a");
-    fixture.groups.on_session_lost();
-    fixture.groups.on_initial_rewind("new.9");
-    fixture.groups.rejoin(&mut fixture.session);
-    assert!(fixture.receive(10, 1, "live"));
-    let mut ack = joined_at("new.11", 1);
-    ack.rewind.as_mut().unwrap().after = Some(1);
-    assert_eq!(fixture.answer(Ok(ack)).as_deref(), Some("epoch"));
-    assert!(!fixture.receive(10, 2, "live"));
+fn a_rollback_that_keeps_the_epoch_is_a_gap_and_hides_no_message() {
+    let mut fixture = Fixture::joined();
+    fixture.receive(1, 30, 0);
+    fixture.replace_session();
+    assert_eq!(fixture.answer(ack("e.21", 0, 0)), "0~e.0");
+    assert!(fixture.receive(1, 22, 0));
+    assert_eq!(fixture.reports(), [false]);
 }
 
 #[test]
-fn a_refused_rewind_is_followed_by_an_empty_one_and_only_then_by_none() {
-    let mut fixture = Fixture::new();
-    fixture.lose_session();
-    for expected in [Some("e.5"), Some("0"), None] {
-        let refusal = Error::Refused {
-            name: ErrorName::BadRequest,
-            message: String::new(),
-            position: None,
-        };
-        assert_eq!(fixture.answer(Err(refusal)).as_deref(), expected);
-    }
+fn a_rewind_that_the_application_asks_for_is_not_dropped() {
+    let mut fixture = Fixture::joined();
+    fixture.receive(1, 7, 0);
+    fixture.request(join(Some("2")));
+    fixture.answer(ack("e.9", 2, 2));
+    assert_eq!(fixture.receive_all(2, &[8, 7, 8]), [8, 7, 8]);
+
+    // After a resume, the rewind comes before the ack.
+    fixture.request(join(Some("2")));
+    assert_eq!(fixture.receive_all(5, &[7, 8]), [7, 8]);
+
+    // The new session executes it before the rejoin would be.
+    fixture.replace_session();
+    assert_eq!(fixture.answer(ack("e.21", 2, 0)), "2");
+    assert_eq!(fixture.receive_all(1, &[7, 8]), [7, 8]);
     assert!(fixture.session.outstanding.is_empty());
+    assert_eq!(fixture.reports(), [false]);
+}
+
+#[test]
+fn a_session_that_is_lost_before_the_asked_rewind_has_arrived_leaves_a_gap() {
+    let mut fixture = Fixture::joined();
+    fixture.request(join(Some("20")));
+    fixture.answer(ack("e.9", 2, 1));
+    fixture.receive(1, 8, 0);
+    fixture.replace_session();
+    fixture.answer(ack("e.21", 0, 0));
+    assert_eq!(fixture.reports(), [false]);
+}
+
+#[test]
+fn a_group_is_rejoined_after_a_waiting_leave_only_if_that_is_refused() {
+    for (result, rejoin_count) in [(Ok(Ack::default()), 0), (forbidden(), 1)] {
+        let mut fixture = Fixture::joined();
+        fixture.lose_session();
+        fixture.request(Upstream::LeaveGroup {
+            group: name(),
+            ack_id: None,
+        });
+        fixture.connect("e.20", &[]);
+        fixture.answer(result);
+        assert_eq!(fixture.session.outstanding.len(), rejoin_count);
+    }
+}
+
+#[test]
+fn a_refused_rejoin_ends_the_group_unless_the_token_names_it() {
+    for named in [&[][..], &[name()]] {
+        let mut fixture = Fixture::joined();
+        fixture.lose_session();
+        fixture.connect("e.20", named);
+        fixture.answer(forbidden());
+        assert!(matches!(
+            fixture.events.try_recv(),
+            Ok(Event::Failed { .. })
+        ));
+        assert_eq!(fixture.session.outstanding.len(), named.len());
+    }
+}
+
+#[test]
+fn only_some_rejoins_wait_for_their_acks_at_a_time() {
+    let names = (0..=REJOINS_MAX).map(|number| GroupName::new(&number.to_string()).unwrap());
+    let names = Vec::from_iter(names);
+    let mut fixture = Fixture::new(&names);
+    fixture.lose_session();
+    fixture.connect("e.20", &names);
+    let Fixture {
+        groups, session, ..
+    } = &mut fixture;
+    for waiting in [REJOINS_MAX, REJOINS_MAX, REJOINS_MAX - 1] {
+        assert_eq!(session.outstanding.len(), waiting);
+        let (_, first) = session.outstanding.shift_remove_index(0).unwrap();
+        groups.on_rejoined(session, first.request, ack("e.21", 0, 0));
+    }
 }

@@ -1,0 +1,173 @@
+//! One group: why the session is in it, its place, and which of its messages go to the application.
+
+use std::collections::BTreeMap;
+
+use oncewire_common::wire::{GroupName, Metadata, SequenceId, Upstream};
+
+use super::place::Place;
+use crate::command::Ack;
+
+/// ```text
+///            session lost            rejoin submitted
+/// Reading ----------------> Behind -------------------> Rejoining
+///    ^                        ^                          |     |
+///    |                        +------- socket lost ------+     |
+///    +------------------------- ack of that rejoin ------------+
+/// ```
+///
+/// A session that is a member already gets live messages before the rejoin's rewind, and again in it. So only
+/// `Reading` passes messages on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    /// The messages after the sequence id `after`, the rejoin's `rewoundAfter`, go to the application.
+    Reading { after: SequenceId },
+    /// The group needs a rejoin.
+    Behind,
+    /// A rejoin waits for its ack. `last_dropped` is the last message that has arrived meanwhile, or 0.
+    Rejoining { last_dropped: SequenceId },
+}
+
+impl Default for State {
+    fn default() -> Self {
+        Self::Reading { after: 0 }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Group {
+    pub state: State,
+    /// `None` while this process does not know it.
+    pub place: Option<Place>,
+    /// True once a join of the application has succeeded, in any session.
+    pub is_joined: bool,
+    /// True if the latest session's token or `connect` handler names the group.
+    pub is_named: bool,
+    /// The metadata of the last successful join, which a rejoin repeats.
+    pub metadata: BTreeMap<String, String>,
+    /// The `rewoundAfter` of the last rewind that the application has asked for in this session, or 0. That rewind
+    /// goes back, so the messages before it don't count for the place.
+    pub asked_after: SequenceId,
+    /// True if the application has yet to be told of a gap that no rejoin can fill.
+    pub has_gap: bool,
+}
+
+impl Group {
+    /// Returns true if the session is in the group, or a rejoin is to put it there.
+    pub fn is_member(&self) -> bool {
+        self.is_joined || self.is_named
+    }
+
+    pub fn is_rejoining(&self) -> bool {
+        matches!(self.state, State::Rejoining { .. })
+    }
+
+    /// Returns the join that continues the group at its place. `epoch` is the current session's.
+    pub fn rejoin(&self, name: &GroupName, epoch: Option<&str>) -> Upstream {
+        let rewind = match &self.place {
+            Some(place) => Some(format!("{place}~{place}")),
+            // This brings no messages, but its ack says where the rewind of an earlier process ends.
+            None => epoch.map(|epoch| format!("0~{epoch}.0")),
+        };
+        Upstream::JoinGroup {
+            group: name.clone(),
+            ack_id: None,
+            rewind: rewind.map(Into::into),
+            metadata: Metadata::new(&self.metadata).unwrap_or_default(),
+        }
+    }
+
+    /// Returns true if the message with this sequence id comes before the rewind of the group's rejoin.
+    pub fn drops(&mut self, sequence_id: SequenceId) -> bool {
+        match &mut self.state {
+            State::Reading { after } => sequence_id <= *after,
+            State::Behind => true,
+            State::Rejoining { last_dropped } => {
+                *last_dropped = sequence_id;
+                true
+            }
+        }
+    }
+
+    /// Handles the ack of the rejoin, and returns whether nothing is missing. Returns `None`, and changes nothing,
+    /// if some of the rewind has been dropped, as when an earlier try has taken effect in spite of its error.
+    pub fn on_rejoined(&mut self, ack: &Ack, last_dropped: SequenceId) -> Option<bool> {
+        let after = ack.rewind.and_then(|rewind| rewind.after);
+        if after.is_some_and(|after| after < last_dropped) {
+            return None;
+        }
+        let is_complete = ack.rewind.is_some_and(|rewind| rewind.is_complete)
+            && self.place.is_some()
+            && !self.has_gap;
+        self.state = State::Reading {
+            after: after.unwrap_or_default(),
+        };
+        self.has_gap = false;
+        if ack.rewind.is_some_and(|rewind| rewind.rewound == 0) {
+            self.place = ack.position.as_deref().and_then(Place::of_position);
+        }
+        Some(is_complete)
+    }
+
+    /// Handles the ack of a join whose rewind the application has asked for, and which starts after the sequence id
+    /// `after`. `largest` is the largest sequence id that has arrived.
+    pub fn on_asked_rewind(&mut self, after: SequenceId, largest: SequenceId) {
+        self.asked_after = after;
+        if largest <= after {
+            self.place = None;
+        }
+        // A rejoin would drop this rewind, so this takes its place.
+        if !matches!(self.state, State::Reading { .. }) {
+            self.state = State::Reading { after };
+            self.has_gap = true;
+        }
+    }
+
+    pub fn to_stored(&self) -> StoredGroup {
+        let reads_after = match self.state {
+            State::Reading { after } => Some(after),
+            State::Behind | State::Rejoining { .. } => None,
+        };
+        StoredGroup {
+            reads_after,
+            is_joined: self.is_joined,
+            is_named: self.is_named,
+            metadata: self.metadata.clone(),
+            asked_after: self.asked_after,
+            has_gap: self.has_gap,
+        }
+    }
+
+    pub fn restore(stored: StoredGroup) -> Self {
+        let state = match stored.reads_after {
+            Some(after) => State::Reading { after },
+            None => State::Behind,
+        };
+        Self {
+            state,
+            place: None,
+            is_joined: stored.is_joined,
+            is_named: stored.is_named,
+            metadata: stored.metadata,
+            asked_after: stored.asked_after,
+            has_gap: stored.has_gap,
+        }
+    }
+}
+
+/// The protobuf form of a `Group`, for the client's store.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(in crate::driver) struct StoredGroup {
+    /// `None` if the group needs a rejoin.
+    #[prost(uint64, optional, tag = 1)]
+    reads_after: Option<u64>,
+    #[prost(bool, tag = 2)]
+    is_joined: bool,
+    #[prost(bool, tag = 3)]
+    is_named: bool,
+    #[prost(btree_map = "string, string", tag = 4)]
+    metadata: BTreeMap<String, String>,
+    #[prost(uint64, tag = 5)]
+    asked_after: u64,
+    #[prost(bool, tag = 6)]
+    pub(super) has_gap: bool,
+}

@@ -1,0 +1,301 @@
+//! After a lost session, each group continues exactly at its place, or reports a gap.
+
+use std::sync::Arc;
+
+use oncewire_client::{Acknowledge, Builder, Client, Content, Event, FileStore, Message};
+use oncewire_proxy::Direction;
+use parking_lot::Mutex;
+
+use super::support::{Events, Hub, Setup, numbers, run, run_with, texts_until_end};
+use crate::support::{HUB, Token, with_timeout};
+
+scenarios!(
+    a_transaction_of_equal_messages_continues_where_it_was_cut,
+    a_position_inside_a_transaction_brings_the_rest_of_it,
+    a_stream_continues_where_it_was_cut,
+    a_last_message_that_has_aged_out_is_no_gap,
+    a_missed_message_that_has_aged_out_is_a_gap,
+    the_groups_of_a_token_continue_without_a_role,
+    a_rejoin_whose_ack_is_lost_repeats_nothing,
+);
+
+async fn next(client: &Client) -> Message {
+    with_timeout(client.next_message()).await.unwrap()
+}
+
+/// Ends the client's session. It can open another after `Hub::cut`.
+async fn end_session(hub: &Hub, events: &mut Events) {
+    hub.set_refusing(true);
+    hub.end_session(&events.connection_id().await).await;
+}
+
+/// Returns the next `count` rejoins, each with whether it is complete, sorted by group.
+async fn rejoins(events: &mut Events, count: usize) -> Vec<(String, bool)> {
+    let mut rejoins = Vec::new();
+    for _ in 0..count {
+        let rejoin = events.find(|event| match event {
+            Event::Rejoined { group, is_complete } => Some((group.to_string(), is_complete)),
+            _ => None,
+        });
+        rejoins.push(rejoin.await);
+    }
+    rejoins.sort();
+    rejoins
+}
+
+async fn publish_six_equal_messages(hub: &Hub) {
+    let writer = hub.bystander(&[]).await;
+    let mut transaction = writer.transaction();
+    for _ in 0..6 {
+        transaction = transaction.publish("kept.a", "same");
+    }
+    with_timeout(transaction.commit()).await.unwrap();
+}
+
+async fn a_transaction_of_equal_messages_continues_where_it_was_cut(hub: &mut Hub) {
+    // Each message counts as a little more than 1 KiB, so the client ignores the third and all later ones.
+    let (client, mut events) = Events::connect(hub.builder().backlog_bytes_max(2048)).await;
+    with_timeout(client.join("kept.a")).await.unwrap();
+    publish_six_equal_messages(hub).await;
+    // Its ack follows the six messages.
+    with_timeout(client.publish("other", "")).await.unwrap();
+    end_session(hub, &mut events).await;
+    events
+        .wait_for(|event| matches!(event, Event::Disconnected { .. }))
+        .await;
+    hub.cut().await;
+
+    assert!(events.is_rejoin_complete().await);
+    for part in 0..6 {
+        let message = next(&client).await;
+        let end = format!(".{}.{part}", message.revision().unwrap());
+        assert!(message.position().unwrap().ends_with(&end), "{message:?}");
+    }
+    hub.publish("kept.a", ["end"]).await;
+    assert_eq!(texts_until_end(&client).await, [""; 0]);
+}
+
+async fn a_position_inside_a_transaction_brings_the_rest_of_it(hub: &mut Hub) {
+    let reader = hub.bystander(&["kept.a"]).await;
+    publish_six_equal_messages(hub).await;
+    next(&reader).await;
+    let second = next(&reader).await;
+
+    let other = hub.bystander(&[]).await;
+    let join = other.join_with_rewind("kept.a", second.position().unwrap());
+    with_timeout(join).await.unwrap();
+    hub.publish("kept.a", ["end"]).await;
+    assert_eq!(texts_until_end(&other).await, ["same"; 4]);
+}
+
+async fn a_stream_continues_where_it_was_cut(hub: &mut Hub) {
+    let token = Token::user("ann").group("kept.a");
+    let (client, mut events) = Events::connect(hub.builder_for(&token)).await;
+    let writer = hub.bystander(&[]).await;
+    let mut stream = with_timeout(writer.open_stream("kept.a")).await.unwrap();
+    // A rewind from the stream's start would join three of these parts into one message.
+    let text = "x".repeat(300_000);
+    for _ in 0..5 {
+        with_timeout(stream.write(text.clone())).await.unwrap();
+        next(&client).await;
+    }
+    // The second round continues after a joined message.
+    for number in [6, 8] {
+        end_session(hub, &mut events).await;
+        with_timeout(stream.write("mis")).await.unwrap();
+        with_timeout(stream.write("sed")).await.unwrap();
+        with_timeout(writer.flush()).await.unwrap();
+        hub.cut().await;
+
+        let message = next(&client).await;
+        assert_eq!(message.stream().unwrap().number, number);
+        assert_eq!(message.text(), Some("missed"));
+    }
+    assert!(events.is_rejoin_complete().await);
+    with_timeout(stream.end()).await.unwrap();
+    assert!(next(&client).await.stream().unwrap().is_end);
+}
+
+async fn a_last_message_that_has_aged_out_is_no_gap(hub: &mut Hub) {
+    let (client, mut events) = Events::connect(hub.builder()).await;
+    with_timeout(client.join("short")).await.unwrap();
+    hub.publish("short", ["last"]).await;
+    next(&client).await;
+    end_session(hub, &mut events).await;
+    hub.publish("short", ["missed", "end"]).await;
+    hub.cut().await;
+    assert!(events.is_rejoin_complete().await);
+    assert_eq!(texts_until_end(&client).await, ["missed"]);
+}
+
+async fn a_missed_message_that_has_aged_out_is_a_gap(hub: &mut Hub) {
+    let (client, mut events) = Events::connect(hub.builder()).await;
+    with_timeout(client.join("short")).await.unwrap();
+    end_session(hub, &mut events).await;
+    hub.publish("short", ["lost", "missed", "end"]).await;
+    hub.cut().await;
+    assert!(!events.is_rejoin_complete().await);
+    assert_eq!(texts_until_end(&client).await, ["missed"]);
+}
+
+async fn the_groups_of_a_token_continue_without_a_role(hub: &mut Hub) {
+    let token = Token::bare().group("kept.a").group("kept.b").group("plain");
+    let (client, mut events) = Events::connect(hub.builder_for(&token)).await;
+    end_session(hub, &mut events).await;
+    hub.publish("kept.a", ["missed"]).await;
+    hub.cut().await;
+
+    let expected = [("kept.a", true), ("kept.b", true), ("plain", false)];
+    let expected = expected.map(|(group, is_complete)| (group.to_owned(), is_complete));
+    assert_eq!(rejoins(&mut events, 3).await, expected);
+    hub.publish("plain", ["end"]).await;
+    assert_eq!(texts_until_end(&client).await, ["missed"]);
+}
+
+async fn a_rejoin_whose_ack_is_lost_repeats_nothing(hub: &mut Hub) {
+    let observer = hub.bystander(&["signal"]).await;
+    let token = Token::user("ann").group("kept.a");
+    let (client, mut events) = Events::connect(hub.builder_for(&token)).await;
+    end_session(hub, &mut events).await;
+    hub.publish("kept.a", numbers(0..3)).await;
+    hub.cut().await;
+    // The test shares its thread with the client and the proxies, so the rejoin's ack has yet to pass.
+    events.connection_id().await;
+    hub.stall(Direction::ServerToClient);
+    // This follows the rejoin, which has thus been executed.
+    let _signal = client.try_publish("signal", "").unwrap();
+    next(&observer).await;
+    hub.publish("kept.a", numbers(3..6)).await;
+    hub.cut().await;
+
+    assert!(events.is_rejoin_complete().await);
+    hub.publish("kept.a", ["end"]).await;
+    assert_eq!(texts_until_end(&client).await, numbers(0..6));
+}
+
+#[test]
+fn a_hundred_groups_that_missed_more_than_an_outbox_holds_have_gaps_and_keep_the_session() {
+    run_with(Setup::Json, "outbox_messages_max = 1000", async |hub| {
+        let groups = Vec::from_iter((0..100).map(|number| format!("kept.{number}")));
+        let token = groups
+            .iter()
+            .fold(Token::bare(), |token, group| token.group(group));
+        let builder = hub.builder_for(&token).acknowledge(Acknowledge::Processed);
+        let (_client, mut events) = Events::connect(builder).await;
+        end_session(hub, &mut events).await;
+        let writer = hub.bystander(&[]).await;
+        for _ in 0..15 {
+            let mut transaction = writer.transaction();
+            for group in &groups {
+                transaction = transaction.publish(group, "missed");
+            }
+            with_timeout(transaction.commit()).await.unwrap();
+        }
+        hub.cut().await;
+
+        let connection_id = events.connection_id().await;
+        let rejoins = rejoins(&mut events, 100).await;
+        assert!(rejoins.iter().any(|(_, is_complete)| !is_complete));
+        hub.rest("HEAD", &format!("connections/{connection_id}"), "")
+            .await;
+    });
+}
+
+#[test]
+fn a_group_that_the_next_token_does_not_name_has_a_gap() {
+    run(Setup::Json, async |hub| {
+        let token = Arc::new(Mutex::new(Token::user("ann").group("kept.a")));
+        let current = Arc::clone(&token);
+        let builder = hub.builder_with(move || current.lock().clone());
+        let (client, mut events) = Events::connect(builder).await;
+        *token.lock() = Token::user("ann").group("kept.b");
+        hub.end_session(&events.connection_id().await).await;
+
+        assert_eq!(rejoins(&mut events, 1).await, [("kept.a".into(), false)]);
+        hub.publish("kept.a", ["not a member"]).await;
+        hub.publish("kept.b", ["end"]).await;
+        assert_eq!(texts_until_end(&client).await, [""; 0]);
+    });
+}
+
+#[test]
+fn the_rewind_in_a_url_is_not_repeated_in_the_next_session() {
+    run(Setup::Json, async |hub| {
+        hub.publish("kept.a", ["early", "end"]).await;
+        let token = Token::bare().group("kept.a");
+        let url = token.client_url(hub.site.address(), HUB) + "&oncewire_rewind=20";
+        let (client, mut events) = Events::connect(Client::builder(url)).await;
+        assert_eq!(texts_until_end(&client).await, ["early"]);
+        hub.end_session(&events.connection_id().await).await;
+
+        assert!(events.is_rejoin_complete().await);
+        hub.publish("kept.a", ["late", "end"]).await;
+        assert_eq!(texts_until_end(&client).await, ["late"]);
+    });
+}
+
+#[test]
+fn a_rejoin_leaves_out_what_the_client_has_published_without_an_echo() {
+    run(Setup::Json, async |hub| {
+        let (client, mut events) = Events::connect(hub.builder()).await;
+        with_timeout(client.join("kept.a")).await.unwrap();
+        let own = client.publish("kept.a", Content::text("own").no_echo());
+        with_timeout(own).await.unwrap();
+        end_session(hub, &mut events).await;
+        hub.publish("kept.a", ["other", "end"]).await;
+        hub.cut().await;
+        assert_eq!(texts_until_end(&client).await, ["other"]);
+    });
+}
+
+fn consumer(hub: &Hub, store: &str) -> Builder {
+    hub.builder_for(&Token::user("ann").group("kept.named"))
+        .store(FileStore::open(hub.site.path(store)).unwrap())
+        .acknowledge(Acknowledge::Processed)
+}
+
+#[test]
+fn a_restart_without_the_session_reports_a_gap_in_the_groups_of_the_token() {
+    run(Setup::Json, async |hub| {
+        let (client, mut events) = Events::connect(consumer(hub, "store")).await;
+        with_timeout(client.suspend()).await.unwrap();
+        hub.end_session(&events.connection_id().await).await;
+        hub.publish("kept.named", ["missed"]).await;
+
+        let (_client, mut events) = Events::connect(consumer(hub, "store")).await;
+        assert_eq!(
+            rejoins(&mut events, 1).await,
+            [("kept.named".into(), false)]
+        );
+    });
+}
+
+#[test]
+fn the_watermark_of_another_store_is_a_gap_in_each_group() {
+    run(Setup::Json, async |hub| {
+        let (client, _events) = Events::connect(consumer(hub, "old")).await;
+        hub.publish("kept.named", ["processed"]).await;
+        let watermark = next(&client).await.watermark().clone();
+        with_timeout(client.suspend()).await.unwrap();
+
+        let builder = consumer(hub, "new").watermark(watermark.clone());
+        let (client, mut events) = Events::connect(builder).await;
+        let lost = events.find(|event| match event {
+            Event::SessionLost { connection_id, .. } => Some(connection_id),
+            _ => None,
+        });
+        assert_eq!(lost.await, watermark.connection_id);
+        with_timeout(client.join("kept.joined")).await.unwrap();
+        let expected = [("kept.joined".into(), false), ("kept.named".into(), false)];
+        assert_eq!(rejoins(&mut events, 2).await, expected);
+
+        // The watermark of an earlier session of the same store proves nothing.
+        hub.publish("kept.named", ["processed"]).await;
+        let watermark = next(&client).await.watermark().clone();
+        with_timeout(client.close()).await.unwrap();
+        let builder = consumer(hub, "new")
+            .watermark(watermark)
+            .stop_on_session_loss();
+        with_timeout(builder.connect()).await.unwrap();
+    });
+}
