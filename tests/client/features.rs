@@ -1,6 +1,6 @@
 //! Data types, message ids, history, presence, streams, invocations and transactions.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -224,6 +224,26 @@ fn connecting_fails_with_the_reason_and_without_the_token() {
                     && !format!("{error} {error:?}").contains("secret")
             );
         }
+    });
+}
+
+#[test]
+fn a_running_client_asks_for_another_token_after_a_401() {
+    run(Setup::Json, async |hub| {
+        let tokens = [
+            Token::bare(),
+            Token::bare().key("another key"),
+            Token::bare(),
+        ];
+        let calls = AtomicUsize::new(0);
+        let builder =
+            hub.builder_with(move || tokens[calls.fetch_add(1, Ordering::Relaxed)].clone());
+        let (_client, mut events) = Events::connect(builder).await;
+        hub.end_session(&events.connection_id().await).await;
+        events
+            .wait_for(|event| matches!(event, Event::ConnectFailed(_)))
+            .await;
+        events.connection_id().await;
     });
 }
 

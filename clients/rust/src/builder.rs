@@ -26,14 +26,16 @@ impl Client {
     /// [`Client::builder_with`].
     pub fn builder(url: impl Into<String>) -> Builder {
         let url = url.into();
-        Self::builder_with(move || {
+        let mut builder = Self::builder_with(move || {
             std::future::ready(Ok::<_, std::convert::Infallible>(url.clone()))
-        })
+        });
+        builder.settings.has_fixed_url = true;
+        builder
     }
 
     /// Like [`Client::builder`], but calls `get_url` before each attempt to open a new session. A resume uses
     /// the previous URL, and calls `get_url` only after [`Builder::keep_url_for`]. If that call fails, the
-    /// previous URL is used.
+    /// previous URL is used. Once the client has started, it asks for another URL if one gets status 401.
     pub fn builder_with<F, E>(get_url: impl Fn() -> F + Send + Sync + 'static) -> Builder
     where
         F: Future<Output = Result<String, E>> + Send + 'static,

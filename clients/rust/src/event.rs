@@ -79,8 +79,8 @@ impl Event {
     /// Returns true for the events that an application should not overlook.
     pub(crate) fn is_warning(&self) -> bool {
         if let Self::ConnectFailed(error) = self {
-            // The URL may be wrong.
-            return matches!(**error, ConnectError::NoRoute);
+            // The URL or its token may be wrong.
+            return matches!(**error, ConnectError::NoRoute) || error.is_final();
         }
         matches!(
             self,

@@ -70,6 +70,8 @@ pub(crate) struct Settings {
     pub keep_url_for: Duration,
     pub retries_max: u32,
     pub stop_on_session_loss: bool,
+    /// True for `Client::builder`, and false for `Client::builder_with`.
+    pub has_fixed_url: bool,
 }
 
 impl Default for Settings {
@@ -84,6 +86,7 @@ impl Default for Settings {
             keep_url_for: Duration::from_secs(20),
             retries_max: u32::MAX,
             stop_on_session_loss: false,
+            has_fixed_url: false,
         }
     }
 }

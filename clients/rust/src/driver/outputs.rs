@@ -231,7 +231,7 @@ impl Driver {
 
     /// Handles a failed attempt to connect. The client stops in these two cases:
     ///
-    /// * It has no session, and the gateway has rejected its URL or token.
+    /// * It has no session, and the gateway has rejected its URL, or a token that the application can't replace.
     /// * It has no session, `Builder::connect` is still waiting, and either the failure is not that of a busy
     ///   gateway, or the time for opening the first session has run out.
     ///
@@ -245,7 +245,10 @@ impl Driver {
             .unwrap_or(FIRST_SESSION_TIMEOUT);
         let is_worth_waiting =
             error.is_busy() && Duration::from_millis(self.session.now().0) < timeout;
-        let is_hopeless = error.is_final() || (self.ready.is_some() && !is_worth_waiting);
+        let may_get_new_token = !self.settings.has_fixed_url
+            && matches!(error, ConnectError::Refused { status: 401, .. });
+        let is_hopeless =
+            (error.is_final() && !may_get_new_token) || (self.ready.is_some() && !is_worth_waiting);
         if is_hopeless && self.session.protocol.connection_id().is_none() {
             self.request_stop(Error::Connect(Arc::new(error)));
         } else {
