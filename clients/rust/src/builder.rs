@@ -86,7 +86,7 @@ impl Builder {
     /// application has processed. This is for an application that saves each `Message::watermark` in its own
     /// database, together with the message's effect. Pass `None` if it has saved none yet.
     ///
-    /// A watermark from another store shows that the messages after it are lost with that store's session. The
+    /// A watermark from another store means that the messages after it were lost with that store's session. The
     /// client then reports [`Event::SessionLost`] once, and a gap in each group. A watermark from an earlier session of
     /// this store is ignored. After a call of this method, `connect` fails unless [`Acknowledge::Processed`] is set.
     pub fn watermark(mut self, watermark: impl Into<Option<Watermark>>) -> Self {
@@ -169,8 +169,8 @@ impl Builder {
     }
 
     /// Makes the client stop with [`Error::SessionLost`] when its session is lost. By default it opens a new
-    /// session and joins its groups again. In each group that keeps history, also one of the token, it then asks for
-    /// the messages after the last one that this process has received.
+    /// session and joins its groups again. In each group that keeps history, including those of the token, it then asks
+    /// for the messages after the last one that this process has received.
     pub fn stop_on_session_loss(mut self) -> Self {
         self.settings.stop_on_session_loss = true;
         self

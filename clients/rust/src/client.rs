@@ -121,8 +121,8 @@ impl Client {
     /// gateway checks, such as the time to live, fails with the name `BadRequest`. Fails with
     /// [`Error::OutcomeUnknown`] if the gateway answers `AlreadyUsed`, or if the session is lost before the ack
     /// arrives, and either no tombstone tells the outcome or a later publish has overtaken this one. Fails with the
-    /// name `BadRequest` if a frame of this client has ended the session first, and with [`Error::SessionLost`] if the next session is another
-    /// user's.
+    /// name `BadRequest` if a frame of this client has ended the session first, and with [`Error::SessionLost`] if the
+    /// next session is another user's.
     pub async fn publish(&self, group: &str, content: impl Into<Content>) -> Result<Ack, Error> {
         self.enqueue(group, content).await?.await
     }

@@ -90,7 +90,7 @@ impl Content {
 
     /// Validates and returns the payload and the metadata. The id, if any, is added to the metadata.
     pub(crate) fn into_parts(self) -> Result<(Payload, Metadata), Error> {
-        // The encoder trusts the data type, so other data could change the rest of the frame.
+        // The encoder copies the data unchecked, so data of another type could change the rest of the frame.
         let data = &self.payload.bytes;
         let is_valid = match self.payload.kind {
             PayloadKind::Text => str::from_utf8(data).is_ok(),

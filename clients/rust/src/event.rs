@@ -40,7 +40,8 @@ pub enum Event {
         /// still outstanding were not executed, and are sent in the next session.
         unknown: Vec<Upstream>,
     },
-    /// After a lost session, the new one is in a group again that the application has joined or that the token names.
+    /// A group has been continued after a lost session. Each group gets this if the application has joined it, or the
+    /// token names it.
     Rejoined {
         /// The group.
         group: GroupName,

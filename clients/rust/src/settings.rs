@@ -46,7 +46,7 @@ impl Protocol {
         }
     }
 
-    /// Reads a request's frame as the gateway does. One that it refuses with `BadRequest` is `Upstream::Invalid`.
+    /// Reads a request's frame as the gateway does. Returns `Upstream::Invalid` if that would answer `BadRequest`.
     pub(crate) fn decode_request(self, frame: &Bytes) -> Result<Upstream, DecodeError> {
         let encoding = self.subprotocol().encoding();
         let kind = match self {

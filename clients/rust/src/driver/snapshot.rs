@@ -22,7 +22,7 @@ const FORMAT_VERSION: u32 = 3;
 pub(crate) struct Snapshot {
     /// The random id by which the client names itself in all of its sessions, and in its watermarks.
     pub client_id: Uuid,
-    /// The session of the last watermark from another store, whose loss has been reported.
+    /// The session that the last watermark from another store has named. Its loss has been reported.
     pub(super) foreign_session: Option<ConnectionId>,
     pub protocol: Protocol,
     pub session: SavedState,

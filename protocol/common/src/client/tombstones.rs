@@ -5,7 +5,7 @@
 //! refused a resume, with or without a tombstone.
 //!
 //! A request that ends sessions itself would be sent for ever. So if the gateway has closed a socket because of a
-//! frame, no request that the session was sent goes to the next one.
+//! frame, no request that was sent in that session goes to the next one.
 
 use super::requests::{PendingRequest, RequestKind};
 use super::{Client, Outcome, Output};
@@ -100,7 +100,7 @@ impl Client {
         }
     }
 
-    /// Fails the requests that the session was sent, and is known not to have executed.
+    /// Fails the requests that were sent in the session, and that it is known not to have executed.
     fn refuse_unexecuted(&mut self) {
         for position in self.requests.positions() {
             let Some(pending) = self.requests.get_mut(position) else {

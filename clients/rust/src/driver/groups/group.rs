@@ -15,7 +15,10 @@ use crate::command::Ack;
 ///    +------------------------- ack of that rejoin ------------+
 /// ```
 ///
-/// A session that is a member already gets live messages before the rejoin's rewind, and again in it. So only
+/// A rejoin that fails also leads back to `Behind`. The ack of a rewind that the application has asked for leads to
+/// `Reading` from any state.
+///
+/// If the session is a member already, live messages come before the rejoin's rewind, and again in it. So only
 /// `Reading` passes messages on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
@@ -65,7 +68,8 @@ impl Group {
     pub fn rejoin(&self, name: &GroupName, epoch: Option<&str>) -> Upstream {
         let rewind = match &self.place {
             Some(place) => Some(format!("{place}~{place}")),
-            // This brings no messages, but its ack says where the rewind of an earlier process ends.
+            // A continuation of no messages needs no role in a named group. Its ack says up to where messages must be
+            // dropped, which includes those that the rejoin of an earlier process has rewound.
             None => epoch.map(|epoch| format!("0~{epoch}.0")),
         };
         Upstream::JoinGroup {
@@ -115,7 +119,7 @@ impl Group {
         if largest <= after {
             self.place = None;
         }
-        // A rejoin would drop this rewind, so this takes its place.
+        // While a group waits for a rejoin, it would drop this rewind. So the rewind replaces the rejoin, with a gap.
         if !matches!(self.state, State::Reading { .. }) {
             self.state = State::Reading { after };
             self.has_gap = true;

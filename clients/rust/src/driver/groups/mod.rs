@@ -23,8 +23,8 @@ use crate::event::Event;
 use group::{Group, State};
 use place::Place;
 
-/// The maximum number of rejoins that wait for their acks. Under the gateway's rate limit, the sequence acks behind
-/// more of them could come too late, and their rewinds and live messages would fill the outbox.
+/// The maximum number of rejoins that wait for their acks. Under a rate limit, the gateway reads a sequence ack only
+/// after the rejoins before it. With too many of those, rewinds and live messages would fill the outbox meanwhile.
 const REJOINS_MAX: usize = 8;
 
 #[derive(Default)]
@@ -178,7 +178,7 @@ impl Groups {
                 .as_ref()
                 .is_some_and(|place| place.has_reached(&position))
         {
-            // The ack of an earlier process's join, or of a member's, says nothing about how far the group is read.
+            // The group is read from this join on. That would not hold for an earlier process's join, or for a member's.
             group.place = Some(position);
         }
         group.is_joined = true;
@@ -254,7 +254,7 @@ impl Groups {
                 }
             }
             Err(error @ Error::Refused { .. }) => {
-                // A group that the token names needs a role only for its metadata.
+                // In a named group, only the metadata needs a role. So the next rejoin goes without it.
                 if group.is_named && !group.metadata.is_empty() {
                     group.metadata.clear();
                 } else {

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// The last message of a group that this process has received, or a position before which it needs none.
+/// The last message of a group that this process has received. Before the first one, it is the position at which the
+/// session has entered the group.
 #[derive(Debug, Clone)]
 pub(super) struct Place {
     pub epoch: String,
@@ -22,8 +23,8 @@ impl Place {
         })
     }
 
-    /// Returns true if this is the place of `message`, or of a later message. That is never so for a position, because
-    /// its ack can overtake earlier messages.
+    /// Returns true if this is the place of `message`, or of a later message. That is never so for the position of an
+    /// ack, because an ack can overtake earlier messages.
     pub fn has_passed(&self, message: &Self) -> bool {
         self.epoch == message.epoch
             && self.part.is_some()
