@@ -41,7 +41,7 @@ export function validate(frame: Upstream): void {
   switch (frame.type) {
     case "sendToGroup":
       checkMessageOptions(frame);
-      if (!frame.stream) return checkHasData(frame);
+      if (!frame.stream) return checkData(frame);
       // The stream's later frames have this id, and no ack id.
       checkId(frame.stream.streamId);
       return checkInteger("idleTimeoutMs", frame.stream.idleTimeoutMs);
@@ -49,7 +49,7 @@ export function validate(frame: Upstream): void {
       return checkText("rewind", frame.rewind);
     case "event":
       checkText("event", frame.event);
-      return checkHasData(frame);
+      return checkData(frame);
     case "transaction":
       for (const message of frame.messages) {
         validate({ type: "sendToGroup", ...message });
@@ -109,23 +109,24 @@ function checkMetadataTexts(metadata: Metadata = {}): void {
   }
 }
 
-/** Without data, a message that has metadata would arrive as an empty text. */
-function checkHasData({ dataType }: Content): void {
+function checkData({ dataType, data }: Content): void {
+  // Without data, a message that has metadata would arrive as an empty text.
   check(
     dataType,
     "the data must be one of { text }, { json }, { binary } and { protobuf }, without other properties, and JSON must not be null",
   );
-}
-
-export function checkPayload({ dataType, data }: Content): void {
-  checkHasData({ dataType });
-  check(
-    dataType !== "json" || !isDeeper(data, JSON_DEPTH_MAX),
-    `JSON may be nested ${JSON_DEPTH_MAX} levels deep`,
-  );
+  // In JSON, the gateway takes any bytes, and some members get them as binary.
   check(
     dataType !== "protobuf" || isAny(toBytes(data)),
     "{ protobuf } must be an encoded google.protobuf.Any; other messages go in { binary }",
+  );
+}
+
+export function checkPayload({ dataType, data }: Content): void {
+  checkData({ dataType, data });
+  check(
+    dataType !== "json" || !isDeeper(data, JSON_DEPTH_MAX),
+    `JSON may be nested ${JSON_DEPTH_MAX} levels deep`,
   );
 }
 
