@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::protobuf::{embedded, field, integer};
+use crate::support::protobuf::{embedded, field, from_user_id, integer};
 use crate::support::*;
 
 const GROUP: &str = "room";
@@ -83,7 +83,12 @@ impl Receivers {
         }
         let (number, content) = protobuf;
         let payload = embedded(3, &[field(number, content)]);
-        let fields = [field(1, b"group"), field(2, GROUP.as_bytes()), payload];
+        let fields = [
+            field(1, b"group"),
+            field(2, GROUP.as_bytes()),
+            payload,
+            from_user_id(USER),
+        ];
         self.protobuf
             .expect_frame(RawFrame::Binary(embedded(2, &fields)))
             .await;
@@ -338,6 +343,7 @@ async fn metadata_crosses_encodings_and_is_hidden_from_raw_clients() {
             field(2, GROUP.as_bytes()),
             embedded(3, &[field(TEXT, text.as_bytes())]),
             entry(5),
+            from_user_id(USER),
             integer(4, sequence_id),
         ];
         protobuf

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::support::protobuf::{embedded, field, integer};
+use crate::support::protobuf::{embedded, field, from_user_id, integer};
 use crate::support::*;
 
 const GROUP_NAME_UTF16_MAX: usize = 1024;
@@ -296,6 +296,7 @@ async fn protobuf_ids_that_are_present_count_and_only_reliable_sessions_get_sequ
                 field(1, b"group"),
                 field(2, b"g"),
                 embedded(3, &[field(4, b"{\"a\":1}")]),
+                from_user_id("a"),
                 id,
             ];
             socket

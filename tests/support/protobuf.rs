@@ -20,6 +20,13 @@ pub fn embedded(number: u8, fields: &[Vec<u8>]) -> Vec<u8> {
     field(number, &fields.concat())
 }
 
+/// Encodes a message's `from_user_id`, which is field 1004.
+pub fn from_user_id(user: &str) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    prost::encoding::string::encode(1004, &user.to_owned(), &mut bytes);
+    bytes
+}
+
 fn push_varint(mut value: u64, bytes: &mut Vec<u8>) {
     while value > 0x7F {
         bytes.push(value as u8 | 0x80);

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use super::client::{Client, outcome};
+use super::client::outcome;
 use super::deployment::Deployment;
 use super::workers::{commit, create, settle, subscribe, wait_for, worker_token};
 use crate::support::*;

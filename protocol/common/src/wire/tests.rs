@@ -151,7 +151,6 @@ fn an_ack_says_where_its_rewind_starts_even_at_0() {
             Some(2),
             Some(true),
             Some(0),
-            Vec::new(),
         ),
     };
     let cases: [(_, _, &[u8]); 2] = [
