@@ -258,6 +258,7 @@ paths! {
     PresenceEventRepeated = "presence event sent again",
     // Access tokens.
     TokensRevoked = "tokens revoked",
+    ToldGroups = "extended session told its groups after a resume",
     ClosedForToken = "closed with 4001",
     OpenTokenRefused = "open refused: revoked token",
     ResumeTokenRefused = "resume refused: revoked token",
@@ -377,6 +378,7 @@ paths! {
     PublisherKilled = "publisher killed with unanswered publishes",
     PublishListed = "publish resolved by a tombstone",
     PublishResent = "publish sent again in a new session",
+    PublishInvalid = "invalid publish refused with BadRequest",
     PublishUnknown = "executed publish rejected: no tombstone",
     // The delivery audit.
     AuditCompared = "audit equal to the oracle's exact count",

@@ -8,7 +8,7 @@ use oncewire_protocol::hub::{
     Attachment, Input, NewSession, OpenError, OpenId, OpenRequest, ResumeOptions, ResumeRequest,
     SocketEnd, TombstoneLookup,
 };
-use oncewire_protocol::log::SessionIdentity;
+use oncewire_protocol::log::{ClientKey, SessionIdentity};
 use oncewire_protocol::session::CloseRequest;
 use oncewire_protocol::wire::{
     Close, ConnectionId, Downstream, ReconnectionToken, Subprotocol, Tombstone, encode_downstream,
@@ -86,9 +86,13 @@ impl World {
                 let reconnection_token = subprotocol
                     .is_reliable()
                     .then(|| token(connection_id.as_str(), epoch));
-                if parameters.wants_tombstone {
+                if parameters.is_extended {
                     self.expect_tombstone(at.hub, &connection_id, subprotocol);
                 }
+                // Each session has an id of its own, because the oracle's rewinds leave nothing out.
+                let client = parameters
+                    .is_extended
+                    .then(|| ClientKey::of(user_id.as_ref(), connection_id.as_str()));
                 let state = self.accept(at.hub, &connection_id);
                 let session = NewSession {
                     identity: SessionIdentity {
@@ -103,8 +107,7 @@ impl World {
                     state,
                     producer,
                     token: access_token,
-                    wants_tombstone: parameters.wants_tombstone,
-                    client: None,
+                    client,
                 };
                 self.send(
                     at,
@@ -262,9 +265,6 @@ impl World {
         let Some(state) = self.conns.get(&conn) else {
             return;
         };
-        if state.upgrade.parameters().is_order_strict {
-            attachment.require_strict_order();
-        }
         let hub = &self.hubs[state.at.hub];
         let name = match &state.upgrade {
             Upgrade::Open {

@@ -25,10 +25,12 @@
 //!
 //! In every world, the hubs have random rules for the retry guard, message ids, history, log retention and
 //! presence. Most worlds also have workloads: clients that use those features, invocations, transactions,
-//! producers, streams, subscriptions and renewals, and that are checked against the oracle.
+//! producers, streams, subscriptions and renewals, and that are checked against the oracle. Some of their sessions are
+//! extended, and must be told their current groups first after each resume.
 //!
 //! In both ranges of seeds, those from [`LOST_SESSION_SEEDS_FROM`] on simulate publishers that keep losing their
-//! sessions. Each publish must take effect once and in order, and each tombstone must agree with the oracle.
+//! extended sessions. Each publish must take effect once and in order, an invalid one must get `BadRequest`, and each
+//! tombstone must agree with the oracle.
 //!
 //! The fuzz target `hub` runs short worlds, whose first random choices it makes itself: see [`run_input`].
 //!

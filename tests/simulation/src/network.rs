@@ -62,10 +62,8 @@ impl Upgrade {
 /// The URL parameters that Oncewire's own clients add. The official SDKs send none of them.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Parameters {
-    /// `oncewire_tombstone=on`.
-    pub wants_tombstone: bool,
-    /// `oncewire_order=strict`.
-    pub is_order_strict: bool,
+    /// `oncewire_client`, which makes a new session extended.
+    pub is_extended: bool,
     /// Those of a resume.
     pub resume: ResumeOptions,
 }

@@ -33,7 +33,7 @@ pub struct SharedHub {
     pub oracle: Oracle,
     /// Sessions that were opened, for the application's commands.
     pub opened_sessions: Vec<ConnectionId>,
-    /// The sessions that have asked for a tombstone.
+    /// The extended sessions, and their tombstones.
     pub tombstones: Tombstones,
     /// The observer of the log. Only clusters have one.
     pub observer: Option<Observer>,

@@ -11,8 +11,9 @@ use oncewire_protocol::client::{
 };
 use oncewire_protocol::hub::{Action, Input as HubInput, ResumeOptions};
 use oncewire_protocol::log::{Audience, IssueTime, Selection, SessionToken};
+use oncewire_protocol::wire::limits::TTL_SECONDS_MAX;
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, Downstream, ErrorName, FrameKind, GroupName, Metadata, Opcode, Payload,
+    AckId, CloseCode, ConnectionId, Downstream, ErrorName, FrameKind, Metadata, Opcode, Payload,
     PayloadKind, ServerMessage, Subprotocol, Tombstone, TransactionMessage, Upstream, UserId,
     decode_downstream,
 };
@@ -59,10 +60,20 @@ enum Trouble {
     Garble,
 }
 
+/// How the gateway must judge a publish.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Validity {
+    Allowed,
+    /// It is for the group `FORBIDDEN`.
+    Forbidden,
+    /// Its time-to-live is too long, so the gateway can't decode it.
+    Invalid,
+}
+
 /// A publish, and what the application was told about it.
 struct Publish {
     payload: Bytes,
-    is_allowed: bool,
+    validity: Validity,
     /// True once it has been written to a socket of a session that is now lost.
     was_sent_in_lost_session: bool,
     outcome: Option<Outcome>,
@@ -80,15 +91,20 @@ pub struct Publisher {
     /// The time until which no connection attempt gets through.
     offline_until_us: u64,
     is_stalled: bool,
+    /// True if it has garbled a frame in the newest session.
     has_garbled: bool,
     /// The trouble that its next action causes.
     trouble: Option<Trouble>,
     /// The share of its publishes that are forbidden, per thousand.
     forbidden_permille: u64,
+    /// The same for those that are invalid.
+    invalid_permille: u64,
     /// The number of publishes that had been made when a frame was last written to a socket with a session.
     sent_count: usize,
     /// False if the newest session may end without a tombstone.
     expects_tombstone: bool,
+    /// True if it acts as if the hub had dropped the newest session's tombstone.
+    ignores_tombstone: bool,
     /// The tombstone of the newest session, once it has arrived.
     tombstone: Option<Tombstone>,
     /// All publishes, in the order in which the application made them.
@@ -135,8 +151,10 @@ impl Publisher {
             has_garbled: false,
             trouble: None,
             forbidden_permille: random.pick(&[0, 0, 30, 500]),
+            invalid_permille: random.pick(&[0, 30, 30, 200]),
             sent_count: 0,
             expects_tombstone: true,
+            ignores_tombstone: false,
             tombstone: None,
             publishes: Vec::new(),
             pending: BTreeMap::new(),
@@ -171,9 +189,13 @@ impl Publisher {
     }
 
     pub fn on_ended(&mut self, world: &mut World, conn: u64, code: Option<u16>) {
-        if let Some(socket) = self.socket_of(conn) {
-            self.handle(world, Input::Closed { socket, code });
+        let Some(socket) = self.socket_of(conn) else {
+            return;
+        };
+        if code == Some(CloseCode::InvalidMessage as u16) && !self.has_garbled {
+            return self.fail(world, "an invalid request has ended its session");
         }
+        self.handle(world, Input::Closed { socket, code });
     }
 
     pub fn frame(&mut self, world: &mut World, conn: u64, frame: &RawFrame) {
@@ -190,8 +212,13 @@ impl Publisher {
             Ok(received) => received,
             Err(error) => return self.fail(world, &format!("it can't read a frame: {error}")),
         };
-        if let ServerMessage::Control(Downstream::Ended(tombstone)) = &received {
-            self.tombstone = Some(tombstone.clone());
+        match &received {
+            ServerMessage::Control(Downstream::Connected { .. }) => self.has_garbled = false,
+            ServerMessage::Control(Downstream::Ended(_)) if self.ignores_tombstone => return,
+            ServerMessage::Control(Downstream::Ended(tombstone)) => {
+                self.tombstone = Some(tombstone.clone());
+            }
+            _ => {}
         }
         self.handle(world, Input::Received { socket, received });
     }
@@ -245,15 +272,18 @@ impl Publisher {
         let mut unknown_count = 0;
         for publish in &self.publishes {
             let own_places = places.get(&publish.payload).map_or(&[][..], Vec::as_slice);
+            let is_allowed = publish.validity == Validity::Allowed;
+            let is_bad_request = publish.outcome.as_ref().is_some_and(is_bad_request);
             let problem = match (own_places, &publish.outcome) {
-                ([], _) if !publish.is_allowed => continue,
+                ([], _) if !is_allowed || is_bad_request => continue,
+                _ if is_bad_request => "despite its BadRequest".to_owned(),
                 ([], Some(Outcome::Unknown)) => continue,
                 // Without a tombstone, the next session does not wait for the last batch, so it may overtake that.
-                ([_], Some(Outcome::Unknown)) if publish.is_allowed => {
+                ([_], Some(Outcome::Unknown)) if is_allowed => {
                     unknown_count += 1;
                     continue;
                 }
-                ([place], _) if publish.is_allowed && Some(place) > previous_place => {
+                ([place], _) if is_allowed && Some(place) > previous_place => {
                     previous_place = Some(place);
                     continue;
                 }
@@ -272,19 +302,24 @@ impl Publisher {
         if self.pending.len() >= PENDING_MAX {
             return;
         }
-        let is_allowed = !world.random.permille(self.forbidden_permille);
-        let group = group(if is_allowed { NOTES } else { FORBIDDEN });
+        let validity = if world.random.permille(self.forbidden_permille) {
+            Validity::Forbidden
+        } else if world.random.permille(self.invalid_permille) {
+            Validity::Invalid
+        } else {
+            Validity::Allowed
+        };
         let padding = "x".repeat(if self.is_stalled { 1_500 } else { 0 });
         let bytes = Bytes::from(format!("{}#{padding}", world.fresh_marker()));
         let ack_id = self.client.allocate_ack_id();
-        let request = request(&mut world.random, group, bytes.clone(), ack_id);
+        let request = request(&mut world.random, validity, bytes.clone(), ack_id);
         if let Err(error) = self.client.request(now(world), request.clone()) {
             return self.fail(world, &format!("it can't publish: {error}"));
         }
         self.pending.insert(ack_id, (self.publishes.len(), request));
         self.publishes.push(Publish {
             payload: bytes,
-            is_allowed,
+            validity,
             was_sent_in_lost_session: false,
             outcome: None,
         });
@@ -332,8 +367,6 @@ impl Publisher {
                 };
                 world.send_command(at, None, None, action, None);
             }
-            // After a second time, the client may rightly blame one of its publishes.
-            Trouble::Garble if self.has_garbled => {}
             Trouble::Garble => {
                 self.has_garbled = true;
                 // A gateway that restarts now can't tell this violation from a rollback.
@@ -440,8 +473,8 @@ impl Publisher {
     }
 
     fn open(&mut self, world: &mut World) -> Upgrade {
-        // A service without tombstones, such as Azure, ignores the parameter.
-        self.expects_tombstone = world.random.permille(920);
+        self.ignores_tombstone = world.random.permille(80);
+        self.expects_tombstone = !self.ignores_tombstone;
         self.tombstone = None;
         Upgrade::Open {
             subprotocol: self.settings.subprotocol,
@@ -457,8 +490,7 @@ impl Publisher {
                 ..SessionToken::default()
             },
             parameters: Parameters {
-                wants_tombstone: self.expects_tombstone,
-                is_order_strict: true,
+                is_extended: true,
                 resume: ResumeOptions::default(),
             },
         }
@@ -471,11 +503,9 @@ impl Publisher {
             subprotocol: self.settings.subprotocol,
             access_token: None,
             parameters: Parameters {
-                wants_tombstone: false,
-                is_order_strict: true,
+                is_extended: false,
                 resume: ResumeOptions {
                     received: Some(self.client.largest_sequence_id()),
-                    is_guard_off: true,
                     ..ResumeOptions::default()
                 },
             },
@@ -509,22 +539,28 @@ impl Publisher {
         let publish = &mut self.publishes[index];
         let is_resolved = matches!(outcome, Outcome::Done | Outcome::Duplicate);
         let known_from = self.tombstone.as_ref().map(|it| it.known_from);
+        let is_allowed = publish.validity == Validity::Allowed;
+        let is_invalid = publish.validity == Validity::Invalid;
         let is_expected = match &outcome {
-            Outcome::Done | Outcome::Duplicate => publish.is_allowed,
+            Outcome::Done | Outcome::Duplicate => is_allowed,
             Outcome::Refused { error, .. } if error.name == ErrorName::Forbidden => {
-                !publish.is_allowed
+                publish.validity == Validity::Forbidden
+            }
+            // After a garbled frame, the client fails all that its session has not executed. `finish` checks that.
+            Outcome::Refused { error, .. } if error.name == ErrorName::BadRequest => {
+                is_invalid || self.has_garbled
             }
             // Fingerprints are short-lived in some worlds. `finish` checks that it has taken effect.
             Outcome::Refused { error, .. } => error.name == ErrorName::AlreadyUsed,
-            Outcome::Unknown => {
-                !publish.is_allowed || !self.expects_tombstone || Some(ack_id) < known_from
-            }
+            Outcome::Unknown => !is_allowed || !self.expects_tombstone || Some(ack_id) < known_from,
             Outcome::NotExecuted | Outcome::TooLarge { .. } => false,
         };
         if is_resolved && self.tombstone.is_some() {
             world.cover(Path::PublishListed);
         } else if is_resolved && publish.was_sent_in_lost_session {
             world.cover(Path::PublishResent);
+        } else if is_invalid && is_bad_request(&outcome) && !self.has_garbled {
+            world.cover(Path::PublishInvalid);
         }
         publish.outcome = Some(outcome);
         if !is_expected {
@@ -572,7 +608,12 @@ fn close(id: ConnectionId) -> Action {
 }
 
 /// Returns a publish, or sometimes a transaction with one message.
-fn request(random: &mut Random, group: GroupName, bytes: Bytes, ack_id: AckId) -> Upstream {
+fn request(random: &mut Random, validity: Validity, bytes: Bytes, ack_id: AckId) -> Upstream {
+    let (group, ttl_seconds) = match validity {
+        Validity::Allowed => (group(NOTES), 0),
+        Validity::Forbidden => (group(FORBIDDEN), 0),
+        Validity::Invalid => (group(NOTES), TTL_SECONDS_MAX as u16 + 1),
+    };
     let payload = Payload {
         kind: PayloadKind::Text,
         bytes,
@@ -584,7 +625,7 @@ fn request(random: &mut Random, group: GroupName, bytes: Bytes, ack_id: AckId) -
             metadata: Metadata::default(),
             ack_id: Some(ack_id),
             no_echo: false,
-            ttl_seconds: 0,
+            ttl_seconds,
         };
     }
     let message = TransactionMessage {
@@ -592,7 +633,7 @@ fn request(random: &mut Random, group: GroupName, bytes: Bytes, ack_id: AckId) -
         payload,
         metadata: Metadata::default(),
         no_echo: false,
-        ttl_seconds: 0,
+        ttl_seconds,
     };
     Upstream::Transaction {
         messages: vec![message],
@@ -600,6 +641,10 @@ fn request(random: &mut Random, group: GroupName, bytes: Bytes, ack_id: AckId) -
         settlements: Vec::new(),
         ack_id: Some(ack_id),
     }
+}
+
+fn is_bad_request(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Refused { error, .. } if error.name == ErrorName::BadRequest)
 }
 
 fn describe(publish: &Publish) -> String {

@@ -19,10 +19,12 @@ use crate::node::HubLocation;
 use crate::oracle::Session;
 use crate::world::World;
 
+/// A tombstone says nothing about ack ids from this one on.
+const UNLISTED_FROM: AckId = 1 << 52;
 /// The number of ranges that a tombstone must be able to list.
 const RANGES: usize = 16;
 
-/// The sessions of a hub that have asked for a tombstone.
+/// The extended sessions of a hub.
 #[derive(Default)]
 pub struct Tombstones {
     sessions: BTreeMap<ConnectionId, Watched>,
@@ -64,6 +66,8 @@ impl Watched {
             Body::Session(SessionRecord::Opened(opened)) if session.opened_at == offset => {
                 self.user = opened.identity.user_id.as_ref().map(UserHash::of);
                 self.last_boot = Some(boot);
+                // Without an ack window, there is nothing to list.
+                self.is_exempt = opened.ack_window_size == 0;
             }
             Body::Session(SessionRecord::Ended {
                 reason,
@@ -73,7 +77,7 @@ impl Watched {
                 self.end = Some((offset, *reason));
                 // A session that never got `connected` counts as closed by its client, and a violation that a restart
                 // has interrupted as a rollback. The publisher notices if either is said of another session.
-                self.is_exempt = *reason == EndReason::ClientClosed || *may_show_rollback;
+                self.is_exempt |= *reason == EndReason::ClientClosed || *may_show_rollback;
             }
             // Another end has overtaken the client's close, which then drops that end's tombstone.
             Body::Session(SessionRecord::Ended {
@@ -214,7 +218,7 @@ impl World {
     ) {
         let Some(watched) = self.hubs[at.hub].tombstones.sessions.get(id) else {
             if *lookup != TombstoneLookup::Absent {
-                self.fail_tombstone(at, id, &format!("it asked for none, and has {lookup:?}"));
+                self.fail_tombstone(at, id, &format!("it is not extended, and has {lookup:?}"));
             }
             return;
         };

@@ -258,6 +258,9 @@ impl Oracle {
                     self.presence.on_change(change, &self.rules);
                 }
                 session.reported_groups = session.groups.clone();
+                session
+                    .earlier_groups
+                    .push((offset, session.groups.clone()));
             }
         }
     }
@@ -426,6 +429,7 @@ impl Oracle {
                     groups: BTreeSet::new(),
                     added_groups: BTreeSet::new(),
                     reported_groups: BTreeSet::new(),
+                    earlier_groups: vec![(offset, BTreeSet::new())],
                     opened_at: offset,
                     opened_by: boot,
                     holders: vec![(offset, Some(boot))],

@@ -19,6 +19,8 @@ pub struct Session {
     pub added_groups: BTreeSet<GroupName>,
     /// The groups that `Presence` knows it to be in.
     pub(super) reported_groups: BTreeSet<GroupName>,
+    /// Its groups after each record that has changed them.
+    pub(super) earlier_groups: Vec<(Offset, BTreeSet<GroupName>)>,
     pub opened_at: Offset,
     pub(super) opened_by: BootId,
     /// Its holders, each with the offset from which it held the session. The end of the session is `None`.
@@ -44,6 +46,14 @@ impl Session {
         };
         let holders = &self.holders[count_until(first).saturating_sub(1)..count_until(last)];
         holders.iter().any(|(_, holder)| *holder == Some(boot))
+    }
+
+    /// Returns true if it was in exactly these groups at the offset `since`, or at any later one.
+    pub fn has_had_groups(&self, groups: &BTreeSet<GroupName>, since: Offset) -> bool {
+        let changes = &self.earlier_groups;
+        let count_until = changes.partition_point(|(offset, _)| *offset <= since);
+        let current_and_later = &changes[count_until.saturating_sub(1)..];
+        current_and_later.iter().any(|(_, had)| had == groups)
     }
 
     pub(super) fn is_selected_by(&self, selection: &Selection) -> bool {

@@ -4,15 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_protocol::hub::{Action, NewToken};
-use oncewire_protocol::log::{ProducerEpoch, Rewind};
+use oncewire_protocol::log::{Offset, ProducerEpoch, Rewind};
 use oncewire_protocol::wire::{
-    AckId, ConnectionId, Encoding, ErrorName, GroupName, Message, Opcode, ReconnectionToken,
-    SequenceId, Subprotocol, Upstream, UserId, encode_upstream,
+    AckId, ConnectionId, Downstream, Encoding, ErrorName, GroupName, Message, Opcode,
+    ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream, UserId, encode_upstream,
 };
 
 use super::Check;
+use crate::coverage::Path;
 use crate::heal::Stage;
-use crate::network::Upgrade;
+use crate::network::{Parameters, Upgrade};
 use crate::node::HubLocation;
 use crate::oracle::{Content, Delivery, Session};
 use crate::pipe::frame_bytes;
@@ -50,6 +51,8 @@ pub struct Link {
     pub producer: Option<ProducerEpoch>,
     /// The rewind that new sessions ask for.
     pub rewind: Option<Rewind>,
+    /// If true, its sessions are extended.
+    pub is_extended: bool,
     /// If true, it does not connect.
     pub is_suspended: bool,
     /// If true, it sends no sequence acks.
@@ -59,6 +62,8 @@ pub struct Link {
     pub is_open: bool,
     /// The time at which the socket was created. No gateway can have resumed the session earlier.
     pub connected_us: u64,
+    /// Set from an extended session's resume until the socket's first frame: the end of the log when the socket was created.
+    resumed_at: Option<Offset>,
     /// The sequence ids received in this session, in order.
     received: Vec<SequenceId>,
     /// The last sequence id that was acknowledged on this socket.
@@ -83,12 +88,14 @@ impl Link {
             access_token: None,
             producer: None,
             rewind: None,
+            is_extended: false,
             is_suspended: false,
             leaves_acks_to_workload: false,
             session: None,
             conn: None,
             is_open: false,
             connected_us: 0,
+            resumed_at: None,
             received: Vec::new(),
             acknowledged: None,
             last_ack_id: 0,
@@ -123,6 +130,8 @@ impl Link {
         }
         if self.conn.is_none() && !self.is_suspended {
             let resume = self.resume_with(self.access_token.clone());
+            let log_end = world.hubs[self.hub].oracle.last_offset;
+            self.resumed_at = (self.is_extended && resume.is_some()).then_some(log_end);
             let upgrade = resume.unwrap_or_else(|| self.open());
             (self.conn, self.connected_us) = (
                 Some(world.connect(self.actor, self.hub, upgrade)),
@@ -172,8 +181,39 @@ impl Link {
             producer: self.producer,
             rewind: self.rewind,
             access_token: rights.token,
-            parameters: Default::default(),
+            parameters: Parameters {
+                is_extended: self.is_extended,
+                ..Parameters::default()
+            },
         }
+    }
+
+    /// Checks that the first frame after an extended session's resume is `renewed`, and that its groups are not stale.
+    pub fn check_renewed(
+        &mut self,
+        world: &mut World,
+        frame: &ServerMessage,
+    ) -> Result<(), String> {
+        let Some(resumed_at) = self.resumed_at.take() else {
+            return Ok(());
+        };
+        let groups = match frame {
+            ServerMessage::Control(Downstream::Renewed { groups, .. }) => groups,
+            ServerMessage::Control(Downstream::Ended(_)) => return Ok(()),
+            _ => return Err(format!("its resume has got {frame:?} first")),
+        };
+        // A single gateway tells nobody of a record before it has applied it, so it need not have reached the log's end.
+        let since = if world.profile.is_cluster {
+            resumed_at
+        } else {
+            Offset(0)
+        };
+        let session = self.history(world).ok_or("it has no session")?;
+        if !session.has_had_groups(&groups.iter().cloned().collect(), since) {
+            return Err(format!("it has not been in {groups:?} since {since:?}"));
+        }
+        world.cover(Path::ToldGroups);
+        Ok(())
     }
 
     fn flush(&mut self, world: &mut World) {

@@ -129,6 +129,11 @@ trait Workload {
     /// Forgets the unfinished work of a session that has ended.
     fn on_session_lost(&mut self) {}
 
+    /// Returns true if it retries requests under new ack ids, so that its sessions can't be extended.
+    fn changes_ack_ids(&self) -> bool {
+        false
+    }
+
     /// Returns true if it publishes streams, and so may get `connected` again.
     fn has_streams(&self) -> bool {
         false
@@ -248,7 +253,8 @@ impl World {
 
     fn add_workload(&mut self, hub: usize, workload: Box<dyn Workload>, groups: Vec<GroupName>) {
         let actor = self.actors.len();
-        let link = Link::new(&mut self.random, actor, hub, groups);
+        let mut link = Link::new(&mut self.random, actor, hub, groups);
+        link.is_extended = !workload.changes_ack_ids() && self.random.permille(400);
         self.actors
             .push(Some(Actor::Workload(Box::new(WorkloadClient {
                 link,
@@ -329,7 +335,11 @@ impl WorkloadClient {
         } else {
             FrameKind::Binary
         };
-        match decode_downstream(link.subprotocol.encoding(), kind, &frame.payload) {
+        let received = decode_downstream(link.subprotocol.encoding(), kind, &frame.payload);
+        if let Ok(received) = &received {
+            link.check_renewed(world, received)?;
+        }
+        match received {
             Ok(ServerMessage::Message {
                 message,
                 sequence_id: Some(id),

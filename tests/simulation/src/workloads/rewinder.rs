@@ -314,6 +314,15 @@ impl Workload for Rewinder {
                         link.rewind
                     ));
                 }
+                if link.is_extended && expected.is_none() {
+                    let opened = Position::new(EPOCH, session.opened_at).to_string();
+                    return match position {
+                        Some(fields) if fields.position == opened && fields.rewind.is_none() => {
+                            Ok(())
+                        }
+                        _ => Err(format!("{response:?} lacks the position {opened}")),
+                    };
+                }
                 let path = check_fields(position.as_deref(), session.opened_at, expected)?;
                 path.into_iter()
                     .for_each(|_| world.cover(Path::RewindAtOpen));

@@ -329,7 +329,11 @@ impl Workload for TokenUser {
         let Downstream::Renewed { groups, .. } = response else {
             return Ok(());
         };
-        let named = link.access_token.as_ref().ok_or("it has named no token")?;
+        let named = match &link.access_token {
+            Some(named) => named,
+            None if link.is_extended => return Ok(()),
+            None => return Err("it has named no token".to_owned()),
+        };
         let session = link.history(world).ok_or("it has no session")?;
         for group in groups {
             let has_role = named.roles.contains(&format!("{JOIN_ROLE}{group}"));
