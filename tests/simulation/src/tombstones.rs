@@ -323,7 +323,8 @@ fn find_contradiction(tombstone: &Tombstone, session: &Session) -> Option<String
     if session.ended_at().is_none() {
         return Some("it has not ended".to_owned());
     }
-    let executed: Vec<AckId> = session.requests.keys().copied().collect();
+    let listable = session.requests.range(..UNLISTED_FROM);
+    let executed: Vec<AckId> = listable.map(|(id, _)| *id).collect();
     let listed = tombstone.executed.iter().cloned().flatten();
     let known = executed.iter().filter(|id| **id >= tombstone.known_from);
     if !known.copied().eq(listed) {
@@ -331,6 +332,7 @@ fn find_contradiction(tombstone: &Tombstone, session: &Session) -> Option<String
     }
     // A tombstone that knows nothing would contradict nothing.
     let range_count = executed.chunk_by(|id, next| id + 1 == *next).count();
-    let must_know_all = range_count <= RANGES && executed.len() <= SMALL_ACK_WINDOW_IDS as usize;
+    let fits_window = session.requests.len() <= SMALL_ACK_WINDOW_IDS as usize;
+    let must_know_all = range_count <= RANGES && fits_window;
     (must_know_all && tombstone.known_from > 1).then(|| format!("{executed:?} would fit"))
 }
