@@ -253,6 +253,29 @@ test("100 groups of a token that have missed more than an outbox holds have gaps
   assert.deepEqual(completes, new Set([true, false]));
 });
 
+test("a live message of a group that has yet to continue holds up no other message", async (t) => {
+  const group = "kept.slow";
+  const scene = await signIn(t, { groups: [group] });
+  const { client, hub, relay, send } = scene;
+  const messages = collect(client);
+  let join;
+  await scene.endSession();
+  relay.up = (frame) => {
+    if (frame.type !== "joinGroup") return frame;
+    join = frame;
+  };
+  await until("the continuation", () => join);
+  await send(group, 1);
+  await hub.request("POST", `connections/${client.connectionId}/:send`, 2);
+  assert.deepEqual(await valuesUpTo(2, messages), [2]);
+
+  relay.mend();
+  relay.cut();
+  await send(group, 3);
+  assert.deepEqual(await valuesUpTo(3, messages), [2, 1, 3]);
+  assert.deepEqual(scene.rejoined, [{ group, complete: true }]);
+});
+
 test("a handle without the role to join continues a token's group before its first message", async (t) => {
   const group = "kept.roleless";
   const { client, send, ...scene } = await signIn(t, { groups: [group] });

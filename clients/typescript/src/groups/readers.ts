@@ -36,6 +36,20 @@ export class Readers {
     return [...this.joins.keys()].some(({ isRejoin }) => isRejoin);
   }
 
+  /**
+   * True if a kept message is live, and each reader will get it from its own
+   * continuation. To hold it would keep all later ones unacknowledged, while the
+   * rewinds of other groups fill the outbox.
+   */
+  get #isBeforeContinuations(): boolean {
+    if (this.#all.some(({ state }) => state !== "continuing")) return false;
+    // Only if a join is sent again can its rewind precede its ack.
+    return [...this.joins.keys()].every(
+      ({ isRejoin, copies, phase }) =>
+        isRejoin && copies === (phase === "sent" ? 1 : 0),
+    );
+  }
+
   has(kind: ReaderKind): boolean {
     return this.#all.some((reader) => reader.kind === kind);
   }
@@ -52,6 +66,7 @@ export class Readers {
 
   /** Whether a message must wait for the ack of a join. */
   awaitsAck({ revision }: MessageFrame): boolean {
+    if (revision !== undefined && this.#isBeforeContinuations) return false;
     for (const [{ copies, isRejoin }, reader] of this.joins) {
       const isSent = copies > 0;
       if (revision !== undefined) {
