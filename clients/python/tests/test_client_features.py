@@ -156,6 +156,22 @@ def test_100_groups_that_have_missed_more_than_the_outbox_keep_their_session(
     assert client.connection_id in sessions
 
 
+@pytest.mark.parametrize(
+    "gateway", [{"messages_per_second": 5, "compression": False}], indirect=True
+)
+def test_100_groups_are_joined_under_a_rate_limit_that_has_ended_a_session(
+    device, relay
+):
+    names = [f"room.{number}" for number in range(100)]
+    device.claims["groups"] = names
+    client = device.connect()
+    client.publish("other", 1)
+    events = [frame.get("event") for frame in relay.frames]
+    assert events.count("ended") <= 1
+    requests = [frame["group"] for frame in relay.frames if "group" in frame]
+    assert requests[-101:] == [*sorted(names), "other"]
+
+
 @pytest.mark.parametrize("gateway", [{"message_bytes_max": 4096}], indirect=True)
 def test_an_oversized_join_is_refused(device):
     client = device.start()

@@ -32,6 +32,8 @@ groups = "**"
 groups = "**"
 [hubs."small"]
 outbox_messages_max = 1000
+[hubs."limited"]
+messages_per_second = 5
 ${application.toml("handled")}`;
 const gateway = await Gateway.start({ after }, { toml });
 after(() => application.stop());
@@ -274,6 +276,21 @@ test("a live message of a group that has yet to continue holds up no other messa
   await send(group, 3);
   assert.deepEqual(await valuesUpTo(3, messages), [2, 1, 3]);
   assert.deepEqual(scene.rejoined, [{ group, complete: true }]);
+});
+
+test("100 groups of a token continue under a rate limit that has ended a session, and before a later publish", async (t) => {
+  const groups = numbers(100).map((number) => `g${number}`);
+  const claims = { groups, roles: [SEND] };
+  const { client, ...scene } = await signIn(t, claims, { hubName: "limited" });
+  const { sessionLost } = client.events;
+  await scene.endSession();
+  await until("the loss", () => sessionLost.length > 0);
+  const published = client.publish("other", { json: 1 });
+  await until("the limit's loss", () => sessionLost.length > 1);
+  scene.rejoined.length = 0;
+  const lost = new Promise((resolve) => client.on("sessionLost", resolve));
+  await within("the publish", Promise.race([published, lost]));
+  assert.deepEqual([sessionLost.length, scene.rejoined.length], [2, 100]);
 });
 
 test("a handle without the role to join continues a token's group before its first message", async (t) => {

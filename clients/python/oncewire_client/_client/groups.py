@@ -17,6 +17,9 @@ from .wire import BAD_FRAME, TEMPORARY_ERRORS, Frame, error_of, was_executed
 
 # The most joins and leaves that are in flight at a time.
 JOINS_MAX = 100
+# The joins in flight, once a socket has ended with more. A rate limit or a full outbox
+# would otherwise end each further session in the same way.
+SLOW_JOINS_MAX = 8
 
 
 class Groups:
@@ -41,6 +44,7 @@ class Groups:
 
         self._due: set[str] = set()
         self.in_flight: dict[int, str] = {}
+        self._joins_max = JOINS_MAX
         self._rejected: dict[int, str] = {}
         """The requests that were in flight when a socket was closed for a bad frame."""
         self.postponed: set[str] = set()
@@ -128,6 +132,8 @@ class Groups:
     def on_socket_end(self, is_for_bad_frame: bool) -> None:
         if is_for_bad_frame:
             self._rejected |= self.in_flight
+        if len(self.in_flight) + len(self.postponed) > SLOW_JOINS_MAX:
+            self._joins_max = SLOW_JOINS_MAX
         self.in_flight.clear()
         self._second_tries |= self.forbidden
         self.forbidden.clear()
@@ -146,12 +152,16 @@ class Groups:
 
     # Requests
 
+    def unsent(self) -> set[str]:
+        """Returns the groups whose request waits only for room."""
+        busy = {*self.in_flight.values(), *self.postponed, *self.forbidden}
+        return self._due - busy
+
     def due(self, frame_bytes_max: int) -> list[bytes]:
         """Returns the joins and leaves to send after this step's commit."""
-        busy = {*self.in_flight.values(), *self.postponed, *self.forbidden}
         frames = []
-        for name in sorted(self._due - busy):
-            if len(self.in_flight) >= JOINS_MAX:
+        for name in sorted(self.unsent()):
+            if len(self.in_flight) >= self._joins_max:
                 break
             ack_id = self._next_ack_id()
             frame = to_json({**self._request(self._groups[name]), "ackId": ack_id})

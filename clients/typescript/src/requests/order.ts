@@ -8,6 +8,8 @@ import {
 
 /** One pass through the queue. */
 export class SendingOrder {
+  /** How many more rejoins may be in flight. */
+  #rejoinsLeft: number;
   /** The streams whose start has no ack. */
   readonly #starting = new Set<string | undefined>();
   /** The groups whose *value*, a publish with `latest`, has no outcome yet. */
@@ -16,9 +18,17 @@ export class SendingOrder {
   /** True once a plain request has to wait for such a value. */
   #isBehindValue = false;
 
+  constructor(rejoinsMax: number) {
+    this.#rejoinsLeft = rejoinsMax;
+  }
+
   /** Returns true if a request has to wait. Call it for each, oldest first. */
   holds(request: Request): boolean {
     const { frame } = request;
+    // Rejoins come first in the queue, and nothing may overtake them.
+    if (request.isRejoin) this.#rejoinsLeft--;
+    if (this.#rejoinsLeft < 0) return true;
+
     // A stream's parts and end wait for the ack of its start. Their responses
     // could otherwise not be told from those of an earlier stream with that id.
     if ("streamId" in frame && this.#starting.has(frame.streamId)) return true;

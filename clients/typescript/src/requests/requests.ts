@@ -52,6 +52,12 @@ const INPUT_ACK_ID_BASE = 2 ** 52;
  */
 const RESTART_ID_GAP = 1_000_000;
 
+/**
+ * The rejoins in flight, once a session was lost with more. A rate limit or a full
+ * outbox would otherwise end each further session in the same way.
+ */
+const SLOW_REJOINS_MAX = 8;
+
 const KEY_PREFIX = "request/";
 const NEXT_ID_KEY = "nextId";
 export const STATE_KEY = "state";
@@ -115,6 +121,7 @@ export class Requests {
   #isAttached = false;
   #retryTimer: ReturnType<typeof setTimeout> | undefined;
   #retries = 0;
+  #rejoinsMax = Infinity;
   #closedBy: Error | undefined;
 
   constructor(journal: Journal, owner: RequestsOwner, maxOutstanding: number) {
@@ -364,6 +371,7 @@ export class Requests {
     }
     this.#owner.onOutcome(request, response);
     const isAwaited =
+      request.isRejoin ||
       request.latestOf !== undefined ||
       startedStreamOf(request.frame) !== undefined;
     if (isAwaited) this.#sendReady();
@@ -403,6 +411,8 @@ export class Requests {
    * `latest`. Streams end with their session.
    */
   onSessionLost(): Request[] {
+    const rejoins = this.#outstanding.filter(({ isRejoin }) => isRejoin);
+    if (rejoins.length > SLOW_REJOINS_MAX) this.#rejoinsMax = SLOW_REJOINS_MAX;
     for (const values of this.#latest()) {
       this.#drop(values.slice(0, -1));
     }
@@ -734,7 +744,7 @@ export class Requests {
   #sendReady(): void {
     this.#expireOverdue();
     if (this.#isAttached) this.#refuseOversized();
-    const order = new SendingOrder();
+    const order = new SendingOrder(this.#rejoinsMax);
     // Fixing a time to live takes a write, which later requests must not pass.
     let isBehindWrite = false;
     for (const request of [...this.#outstanding]) {
