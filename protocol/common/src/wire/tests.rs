@@ -146,12 +146,7 @@ fn an_ack_says_where_its_rewind_starts_even_at_0() {
     let ack = Downstream::Ack {
         ack_id: 1,
         error: None,
-        position: PositionFields::decode(
-            Some("e.1".into()),
-            Some(2),
-            Some(true),
-            Some(0),
-        ),
+        position: PositionFields::decode(Some("e.1".into()), Some(2), Some(true), Some(0)),
     };
     let cases: [(_, _, &[u8]); 2] = [
         (Encoding::Json, FrameKind::Text, br#","rewoundAfter":0}"#),
