@@ -83,7 +83,8 @@ impl Rewind {
     /// Parses the `rewind` of a client's join. Unlike other rewinds, it may be a continuation.
     ///
     /// # Errors
-    /// Returns [`RewindError::Invalid`] if the text has none of the forms of a rewind.
+    /// Returns [`RewindError::Invalid`] if the text has none of the forms of a rewind, and
+    /// [`RewindError::MixedEpochs`] if a continuation's positions have different epochs.
     pub fn parse_in_join(text: &str) -> Result<Self, RewindError> {
         let Some((rewind, seen)) = text.split_once('~') else {
             return Self::parse(text);
@@ -94,7 +95,7 @@ impl Rewind {
         let continuation = Continuation::new(Self::parse(rewind)?, seen);
         continuation
             .map(Self::Continued)
-            .ok_or(RewindError::Invalid)
+            .ok_or(RewindError::MixedEpochs)
     }
 
     /// Parses the text of any rewind except a continuation. Counts and seconds saturate at `u32::MAX`.
@@ -145,6 +146,9 @@ pub enum RewindError {
     /// The text is not a count, a duration or a position.
     #[error("a rewind must be a string with a count (20), a time (90s, 15m, 2h) or a position")]
     Invalid,
+    /// The two positions of a continuation have different epochs.
+    #[error("both positions of a rewind with ~ must have the same epoch")]
+    MixedEpochs,
     /// The count is above [`REWIND_MESSAGES_MAX`].
     #[error("a rewind may ask for at most {REWIND_MESSAGES_MAX} messages")]
     TooMany,
@@ -208,7 +212,7 @@ mod tests {
             assert_eq!(with_part, Ok(continuation));
             assert_eq!(Rewind::parse(&text), Err(RewindError::Invalid));
         }
-        for start in ["", "all", "0000000000000013.7", "20~0000000000000012.9"] {
+        for start in ["", "all", "20~0000000000000012.9"] {
             let text = format!("{start}~{seen}");
             assert_eq!(
                 Rewind::parse_in_join(&text),
@@ -216,6 +220,8 @@ mod tests {
                 "{text}"
             );
         }
+        let mixed = Rewind::parse_in_join(&format!("0000000000000013.7~{seen}"));
+        assert_eq!(mixed, Err(RewindError::MixedEpochs));
         assert_eq!(Rewind::parse_in_join("20~9"), Err(RewindError::Invalid));
     }
 
