@@ -28,7 +28,7 @@ const first = (iterable) => next(iterable[Symbol.asyncIterator]());
 /** Checks that the gateway, and not the client, refuses a call, and names `property`. */
 async function assertRefused(client, call, property) {
   const refusals = () =>
-    client.frames("ack").filter(({ error }) => error?.name === "BadRequest");
+    client.frames("ack").filter(({ error }) => property.test(error?.message));
   const before = refusals().length;
   await assert.rejects(within("the refusal", call()), {
     code: "BadRequest",
@@ -108,6 +108,9 @@ for (const protocol of PROTOCOLS) {
         client.events.rejoined.map(({ group, error }) => [group, error]),
         [["room.a", undefined]],
       );
+      // One is the application's, and one follows the end of the handle.
+      const left = client.frames("leaveGroup").map(({ group }) => group);
+      assert.deepEqual(left, [" ", ""]);
       const { metadata } = client.frames("joinGroup").at(-1);
       assert.deepEqual(metadata, { name: "Ann" });
     });
