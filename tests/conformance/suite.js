@@ -74,6 +74,6 @@ export function sharedDeployment(count) {
 /** Returns the command that repeats one world. */
 function commandFor(number) {
   const size = IS_FULL_SIZE ? "ONCEWIRE_FULL_SIZE=1 " : "";
-  const file = `tests/conformance/${path.basename(process.argv[1])}`;
+  const file = path.relative(process.cwd(), process.argv[1]);
   return `${size}ONCEWIRE_SEED=${SEED} node --test --test-name-pattern="world ${number}," ${file}`;
 }
