@@ -77,14 +77,10 @@ fn try_resume(
             sockets::attach_resumed(ctx, key, request);
             return Some(key);
         }
-        Ok(Attach::Now(key)) => {
-            // The client has come in time, so a slow log must not cost it the session.
-            if !ctx.sessions[key].outbox.lock().is_attached() {
-                expiry::start_retention(ctx, key, ctx.now);
-            }
+        Ok(Attach::Now(_) | Attach::AfterRecord) => {
+            restart_retention(ctx, &request.connection_id);
             wait_for_record(ctx, request, None);
         }
-        Ok(Attach::AfterRecord) => wait_for_record(ctx, request, None),
         Ok(Attach::AfterRenewal(renewal)) => wait_for_record(ctx, request, Some(renewal)),
         Err(error) => ctx.refuse_open(request.open_id, error),
     }
@@ -98,6 +94,18 @@ fn must_catch_up(session: &Session, request: &ResumeRequest) -> bool {
     }
     let is_unknown = |id| !session.outbox.lock().verify_sequence_id(id);
     request.options.last_seen().is_some_and(is_unknown)
+}
+
+/// Restarts the retention of an extended session that this boot holds without a socket. Its client has come in time, so
+/// a slow log must not cost it the session.
+fn restart_retention(ctx: &mut LiveContext, id: &ConnectionId) {
+    let Some(key) = ctx.sessions.key_if_held_by(id, ctx.boot) else {
+        return;
+    };
+    let session = &ctx.sessions[key];
+    if session.features.is_extended() && !session.outbox.lock().is_attached() {
+        expiry::start_retention(ctx, key, ctx.now);
+    }
 }
 
 /// A renewal, with the other fields of its record.

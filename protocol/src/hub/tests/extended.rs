@@ -4,7 +4,7 @@ use super::cluster::{A, B, Cluster};
 use super::harness::*;
 use super::streams::start;
 use crate::hub::{Action, GUARD_PING_INTERVAL_MS, Input, NewSession};
-use crate::log::{Audience, ClientKey, FailureCertainty, Selection};
+use crate::log::{Audience, ClientKey, Selection};
 use crate::session::RateLimits;
 use crate::wire::{DecodeError, RequestKind, Upstream, UserId};
 
@@ -95,11 +95,7 @@ fn invalid_requests_count_against_the_rate_limit() {
 fn connected_has_a_position_and_the_named_groups_also_without_history() {
     let mut world = World::new();
     let ann = world.open_with(ann_in(&["b", "a", "b"]));
-    let opened_at = world.log.len();
-    assert_eq!(
-        world.read_frames(&ann),
-        [format!("connected @{opened_at} named [a b]")]
-    );
+    assert_eq!(world.read_frames(&ann), ["connected @1 named [a b]"]);
 }
 
 #[test]
@@ -145,7 +141,7 @@ fn a_lagging_holder_catches_up_before_it_names_the_groups() {
 }
 
 #[test]
-fn a_session_does_not_expire_while_its_resumes_wait_for_a_failing_log() {
+fn a_session_does_not_expire_while_its_resumes_wait_for_a_stalled_log() {
     let mut cluster = Cluster::new(2);
     let ann = cluster.open_with(A, ann_in(&[]));
     cluster[A].lose_socket(&ann);
@@ -154,8 +150,8 @@ fn a_session_does_not_expire_while_its_resumes_wait_for_a_failing_log() {
     for _ in 0..3 {
         cluster.wait_ms(retention_ms / 2);
         cluster.request_resume(A, &ann);
-        cluster[A].fail(FailureCertainty::Definite);
     }
+    assert_eq!(cluster[A].pending_record_count(), 1, "only `Attached`");
     let ann = cluster.move_to(A, &ann);
     assert_eq!(cluster[A].read_frames(&ann), ["renewed []"]);
 }
