@@ -26,7 +26,7 @@ fn resume(world: &mut World, client: &Client) -> Client {
 fn after_refusals(count: u64) -> (World, Client) {
     let mut world = World::new();
     let ann = world.open_with(extended(without_roles()));
-    assert_eq!(world.read_frames(&ann), ["connected @2"]);
+    assert_eq!(world.read_frames(&ann), ["connected @1"]);
     for ack_id in 1..=count {
         let frames = world.round_trip(&ann, publish(ack_id, "g", "first"));
         assert_eq!(frames, [format!("ack {ack_id} Forbidden")]);

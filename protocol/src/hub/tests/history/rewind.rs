@@ -273,7 +273,7 @@ fn a_rewind_takes_at_most_half_of_the_free_outbox_and_only_a_position_is_refused
         let alice = world.open("alice");
         assert_eq!(
             world.round_trip(&alice, rewind(1, "g", 5)),
-            ["ack 1 @10 +3 after 0 incomplete", "1 b@3", "2 c@4", "3 d@5"]
+            ["ack 1 @10 +3 incomplete", "1 b@3", "2 c@4", "3 d@5"]
         );
         assert_eq!(world.rewind_outcome("g", 4), "3 incomplete");
         assert_eq!(world.rewind_outcome("g", "1h"), "3 incomplete");
@@ -302,10 +302,10 @@ fn pipelined_joins_share_the_outbox() {
     assert_eq!(
         acks,
         [
-            "ack 1 @19 +4 after 0",
-            "ack 2 @20 +2 after 4 incomplete",
-            "ack 3 @21 +0 after 6 incomplete",
-            "ack 4 @22 +0 after 6 incomplete"
+            "ack 1 @19 +4",
+            "ack 2 @20 +2 incomplete after 4",
+            "ack 3 @21 +0 incomplete after 6",
+            "ack 4 @22 +0 incomplete after 6"
         ]
     );
     assert!(world.ended.is_empty());
@@ -357,7 +357,7 @@ fn a_member_gets_only_a_rewind_that_its_own_new_request_asks_for() {
     let alice = world.open("alice");
     assert_eq!(
         world.round_trip(&alice, rewind(1, "g", 5)),
-        ["ack 1 @4 +1 after 0", "1 a@2"]
+        ["ack 1 @4 +1", "1 a@2"]
     );
     assert_eq!(world.round_trip(&alice, join(2, "g")), ["ack 2 @5 +0"]);
     let added = world.execute(add("alice", "g", Some(Rewind::Last(5))));
@@ -455,7 +455,7 @@ fn the_groups_of_a_token_are_merged_by_offset() {
     assert_eq!(
         world.read_frames(&alice),
         [
-            "connected @8 +4 incomplete in g1 in g2",
+            "connected @8 +4 incomplete",
             "1 b@3",
             "2 c@4",
             "3 d@6",

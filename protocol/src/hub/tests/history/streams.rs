@@ -186,7 +186,7 @@ fn a_rewind_that_does_not_fit_leaves_out_the_whole_stream() {
     let alice = world.open("alice");
     assert_eq!(
         world.round_trip(&alice, rewind(1, "g", 5)),
-        ["ack 1 @7 +1 after 0 incomplete", "1 x@4"]
+        ["ack 1 @7 +1 incomplete", "1 x@4"]
     );
     assert_eq!(world.rewind_outcome("g", 5), "1 incomplete");
     assert_eq!(world.rewind_outcome("g", at(1)), "ack 1 BadRequest");
