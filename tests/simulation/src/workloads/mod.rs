@@ -129,8 +129,9 @@ trait Workload {
     /// Forgets the unfinished work of a session that has ended.
     fn on_session_lost(&mut self) {}
 
-    /// Returns true if it retries requests under new ack ids, so that its sessions can't be extended.
-    fn changes_ack_ids(&self) -> bool {
+    /// Returns true if its sessions may be extended. It must then keep its ack ids, and accept `Forbidden` for a refused
+    /// publish that it sends again (R7).
+    fn may_be_extended(&self) -> bool {
         false
     }
 
@@ -254,7 +255,7 @@ impl World {
     fn add_workload(&mut self, hub: usize, workload: Box<dyn Workload>, groups: Vec<GroupName>) {
         let actor = self.actors.len();
         let mut link = Link::new(&mut self.random, actor, hub, groups);
-        link.is_extended = !workload.changes_ack_ids() && self.random.permille(400);
+        link.is_extended = workload.may_be_extended() && self.random.permille(400);
         self.actors
             .push(Some(Actor::Workload(Box::new(WorkloadClient {
                 link,

@@ -134,10 +134,6 @@ fn is_period_over(world: &World, start_us: u64, at_us: u64) -> bool {
 }
 
 impl Workload for RetryingPublisher {
-    fn changes_ack_ids(&self) -> bool {
-        true
-    }
-
     fn act(&mut self, link: &mut Link, world: &mut World) {
         let Some(session) = link.session_id().filter(|_| link.is_ready()).cloned() else {
             return;

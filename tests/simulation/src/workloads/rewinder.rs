@@ -183,6 +183,10 @@ fn check_outcome(outcome: RewindOutcome, expected: &Rewound) -> Result<Path, Str
 }
 
 impl Workload for Rewinder {
+    fn may_be_extended(&self) -> bool {
+        true
+    }
+
     fn act(&mut self, link: &mut Link, world: &mut World) {
         if link.session.is_none() && link.conn.is_none() {
             link.rewind = self

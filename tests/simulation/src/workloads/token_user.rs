@@ -234,6 +234,10 @@ pub fn check_rights(link: &Link, world: &World, id: SequenceId) -> Check {
 }
 
 impl Workload for TokenUser {
+    fn may_be_extended(&self) -> bool {
+        true
+    }
+
     fn act(&mut self, link: &mut Link, world: &mut World) {
         if link.conn.is_none() {
             link.user_id = Some(self.user_id.clone());
