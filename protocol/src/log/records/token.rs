@@ -5,9 +5,8 @@ use std::num::NonZeroU64;
 use minicbor::{Decode, Encode};
 use sha2::{Digest, Sha256};
 
+use super::HandlerState;
 use super::size::Size;
-use super::{HandlerState, RewindPlan};
-use crate::cbor;
 use crate::log::Time;
 use crate::wire::{GroupName, UserId};
 
