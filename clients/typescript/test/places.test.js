@@ -334,3 +334,35 @@ test("a group that a token names while its last handle leaves it still reaches m
   await send(group, 1);
   assert.deepEqual(await valuesUpTo(1, messages), [1]);
 });
+
+test("a join's rewind is reported as a gap if it overtakes a rejoin that was refused for now", async (t) => {
+  const group = "kept.overtaken";
+  const { client, relay, send, messages, ...scene } = await READERS.join(
+    t,
+    group,
+  );
+  await send(group, 1);
+  await valuesUpTo(1, messages);
+  await scene.endSession();
+  const rejoins = new Set();
+  relay.up = (frame) => {
+    if (!frame.rewind?.includes("~")) return frame;
+    rejoins.add(frame.ackId);
+    // The relay needs an ack to replace, from a request that has no effect.
+    return { type: "leaveGroup", group: "other", ackId: frame.ackId + 1000 };
+  };
+  relay.down = (frame) => {
+    const ackId = frame.ackId - 1000;
+    if (!rejoins.has(ackId)) return frame;
+    const error = { name: "InternalServerError", message: "try again" };
+    return { type: "ack", ackId, success: false, error };
+  };
+  await until("the rejoin", () => rejoins.size > 0);
+  const result = await within("the join", client.join(group, { rewind: 5 }));
+  relay.up = (frame) => frame;
+  await until("the rejoin's outcome", () => scene.rejoined.length > 0);
+  await send(group, 2);
+  assert.deepEqual(await valuesUpTo(2, messages), [1, 2]);
+  assert.deepEqual(scene.rejoined, [{ group, complete: false }]);
+  assert.equal(result.complete, false);
+});

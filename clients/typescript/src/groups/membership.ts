@@ -347,12 +347,23 @@ export class Membership {
   #onAccepted(join: Request, ack: Response, reader: Reader): void {
     const { rewind } = optionsOf(join);
     this.#noteRewind(ack, reader, !join.isRejoin);
-    if (reader.state === "continuing") return;
-    if (reader.state !== "reading" || ack.position === undefined) {
+    if (reader.state === "continuing") {
+      if (ack.rewound) this.#onRewindDropped(ack, reader);
+    } else if (reader.state !== "reading" || ack.position === undefined) {
       reader.startAtJoin(ack, rewind);
     } else if (!reader.place) {
       this.#learnPlace(reader, ack, rewind);
     }
+  }
+
+  /**
+   * A join has overtaken a rejoin that the gateway had refused for now. The reader
+   * drops everything up to the rejoin's ack, and so that join's rewind too.
+   */
+  #onRewindDropped(ack: Response, reader: Reader): void {
+    // `join` has yet to return this ack to the application.
+    ack.complete = false;
+    this.#noteGap(reader);
   }
 
   /**
