@@ -72,6 +72,20 @@ export interface Context {
  */
 type JoinedFor = "nobody" | "messages" | "handles";
 
+/**
+ * What `join` has to report of a restart. The client rejoins before the
+ * application calls `join`, so the first call also reports the rejoin's gap.
+ *
+ * ```text
+ * nothing ── restore ──▶ complete ── gap ──▶ incomplete
+ *    ▲                      │                    │
+ *    └─── join() returns ───┴────────────────────┘
+ * ```
+ *
+ * A lost store leads to `incomplete` from any state.
+ */
+type RestartReport = "nothing" | "complete" | "incomplete";
+
 /** Handles are left out, because they end with their client. */
 export interface StoredMembership {
   joinedFor: JoinedFor;
@@ -93,21 +107,19 @@ export class Membership {
   #metadata: Metadata | undefined;
   /** The event `rejoined` that is due when all readers have continued. */
   #rejoined: Rejoined | undefined;
-  /** True from a call of `join` until it fails, or until a call of `leave`. */
-  #isJoinCalled = false;
-  /**
-   * Set from a restart until a call of `join` returns. It is false if the group
-   * has had a gap in that time.
-   */
-  #isCompleteSinceRestart: boolean | undefined;
+  /** Not stored, because a handle may take over the previous client's join. */
+  #lastCall: "join" | "leave" | undefined;
+  #restartReport: RestartReport = "nothing";
 
   constructor(name: string, context: Context) {
     this.name = name;
     this.#context = context;
   }
 
+  /** True from a call of `join` until it fails, or until a call of `leave`. */
   get isJoinCalled(): boolean {
-    return this.#isJoinCalled;
+    if (this.#lastCall !== "join") return false;
+    return this.#joinedFor === "messages" || this.#readers.isJoiningMessages;
   }
 
   get hasHandles(): boolean {
@@ -149,21 +161,18 @@ export class Membership {
   /** Notes a join that was submitted for `messages()`. */
   joinMessages(request: Request): void {
     this.#readers.joins.set(request, undefined);
-    this.#isJoinCalled = true;
+    this.#lastCall = "join";
   }
 
   onLeaveCalled(): void {
-    this.#isJoinCalled = false;
+    this.#lastCall = "leave";
   }
 
-  /**
-   * Returns the result of a `join`. After a restart, the client rejoins before
-   * the application calls `join`, so that call also reports the rejoin's gap.
-   */
+  /** Returns the result of a `join`. See `RestartReport`. */
   resultOfJoin(response: Response): Response {
-    const isComplete = this.#isCompleteSinceRestart ?? true;
-    this.#isCompleteSinceRestart = undefined;
-    return isComplete ? response : { ...response, complete: false };
+    const hasGap = this.#restartReport === "incomplete";
+    this.#restartReport = "nothing";
+    return hasGap ? { ...response, complete: false } : response;
   }
 
   /** Adds a handle, which waits until `joinHandle` is called. */
@@ -279,12 +288,7 @@ export class Membership {
   }
 
   #onMessagesJoinOutcome(request: Request, response: Response): void {
-    if (response.error) {
-      const hasOtherJoin =
-        this.#joinedFor === "messages" || this.#readers.isJoiningMessages;
-      if (!hasOtherJoin) this.#isJoinCalled = false;
-      return;
-    }
+    if (response.error) return;
     // A handle has taken the group over from the previous client.
     if (this.hasHandles) return this.#noteRewind(response);
     const reader = this.#openMessages();
@@ -456,7 +460,6 @@ export class Membership {
     );
     this.#readers.joins.clear();
     this.#metadata = undefined;
-    if (this.#joinedFor !== "messages") this.#isJoinCalled = false;
     for (const reader of newReaders) this.#end(reader, error);
     this.#store();
   }
@@ -564,7 +567,7 @@ export class Membership {
 
   #noteGapIfStoreLost(): void {
     if (!this.#context.takeLostStoreGap(this.name)) return;
-    this.#isCompleteSinceRestart = false;
+    this.#restartReport = "incomplete";
     this.#noteGap();
   }
 
@@ -582,8 +585,8 @@ export class Membership {
     if (!rejoined) return;
     if (this.#readers.isRejoining) return;
     this.#rejoined = undefined;
-    if (this.#isCompleteSinceRestart && !rejoined.complete) {
-      this.#isCompleteSinceRestart = false;
+    if (this.#restartReport === "complete" && !rejoined.complete) {
+      this.#restartReport = "incomplete";
     }
     // The store is written only after this function, so a crash can repeat the
     // event but can't suppress it.
@@ -603,7 +606,7 @@ export class Membership {
     this.#metadata = record.metadata;
     this.#rejoined = record.rejoined;
     this.#rewinds = record.rewinds;
-    this.#isCompleteSinceRestart = true;
+    this.#restartReport = "complete";
     if (!record.messages) return;
     Object.assign(this.#openMessages(), record.messages, { place });
   }
@@ -699,7 +702,6 @@ export class Membership {
     if (reader) this.#readers.close(reader);
     if (this.#joinedFor === "messages") this.#joinedFor = "nobody";
     this.#isNamed = false;
-    if (!this.#readers.isJoiningMessages) this.#isJoinCalled = false;
   }
 
   /** The session is not in the group for closed handles any more. */
