@@ -82,7 +82,11 @@ async function connectToOtherServer(t) {
   const connecting = connect(t, {}, { getUrl, responseTimeoutMs: 600_000 });
   const [socket, { socket: transport }] = await accepted;
   assert.equal(socket.extensions, "permessage-deflate");
-  const session = { connectionId: "id", reconnectionToken: "token" };
+  const session = {
+    connectionId: "id",
+    reconnectionToken: "token",
+    position: "epoch.0",
+  };
   socket.send(
     JSON.stringify({ type: "system", event: "connected", ...session }),
   );

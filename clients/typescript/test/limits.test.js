@@ -51,6 +51,7 @@ async function setUp(t, options) {
         event: "connected",
         connectionId: `c${peer.urls.length}`,
         reconnectionToken: "secret",
+        position: "e.0",
       });
     socket.on("message", (text) => {
       const frame = JSON.parse(text);

@@ -71,6 +71,7 @@ async function startPeer(t) {
       event: "connected",
       connectionId: "new",
       reconnectionToken: "secret",
+      position: "epoch.0",
     });
   });
   return peer;

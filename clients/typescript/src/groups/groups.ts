@@ -49,7 +49,7 @@ export class Groups {
   readonly #added: AddedGroups;
   /**
    * Where the session began. All its messages have this epoch, because a restore
-   * ends the session.
+   * ends the session. Absent before the first session.
    */
   #start: Position | undefined;
   /** Set by `onStoreLost`. It has the groups that have reported that gap. */
@@ -88,7 +88,7 @@ export class Groups {
       journal,
       requests,
       messages: { onMessage: owner.onMessage },
-      sessionStart: () => this.#start,
+      sessionStart: () => this.#start!,
       takeLostStoreGap: (name) => this.#takeLostStoreGap(name),
       onHandleClosed: () => this.#leaveUnreadSoon(),
       onUnused: (name) => this.#memberships.delete(name),
@@ -236,9 +236,6 @@ export class Groups {
     if (frame.type !== "joinGroup" && frame.type !== "leaveGroup") return;
     const membership = this.#memberships.get(frame.group);
     if (!membership) return;
-    if (!this.#start && response.position) {
-      this.#setStart(parsePosition(response.position));
-    }
     if (frame.type === "leaveGroup") {
       membership.onLeaveOutcome(request, response);
     } else {
@@ -304,7 +301,7 @@ export class Groups {
 
   /** Continues the groups of a lost session, and starts the named ones. */
   onNewSession({ groups = [], position, rewound }: ConnectedFrame): void {
-    this.#setStart(position ? parsePosition(position) : undefined);
+    this.#setStart(parsePosition(position!));
     const named = new Set(groups);
     for (const name of named) this.#membership(name);
     // If the URL has asked for a rewind, earlier messages follow. The session's

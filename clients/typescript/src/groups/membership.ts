@@ -38,7 +38,7 @@ export interface Context {
   /** The listener of `messages()`. */
   readonly messages: Listener;
   /** Where the session began. */
-  sessionStart(): Position | undefined;
+  sessionStart(): Position;
   /** The highest sequence id that can't come again after a restart. */
   storedId(): number;
   /** See `Inbox.storePlace`. */
@@ -501,7 +501,7 @@ export class Membership {
     } else if (this.#isNamed) {
       const opened = this.#openMessages();
       opened.start(start);
-      if (!start && this.#context.sessionStart()) this.#submitRejoin(opened);
+      if (!start) this.#submitRejoin(opened);
       this.#noteGapIfStoreLost();
     } else if (wasNamed) {
       const rejoined = this.#noteGap();
@@ -529,8 +529,7 @@ export class Membership {
 
   /** False after a rollback of the log, which uses old revisions again. */
   #precedesSession(place: Place): boolean {
-    const start = this.#context.sessionStart();
-    return start !== undefined && isBeyond(start, place);
+    return isBeyond(this.#context.sessionStart(), place);
   }
 
   #rejoin(reader: Reader): void {
@@ -549,11 +548,11 @@ export class Membership {
     for (const earlier of this.#readers.joinsOf(reader)) {
       if (earlier.isRejoin) this.#withdraw(earlier);
     }
-    const start = this.#context.sessionStart();
     let rewind;
     if (reader.state === "continuing") {
       rewind = continuationOf(reader.place!);
-    } else if (this.#isNamed && start) {
+    } else if (this.#isNamed) {
+      const start = this.#context.sessionStart();
       rewind = continuationOf({ ...start, rewind: "0" });
     }
     const frame = joinFrame(this.name, { rewind, metadata: this.#metadata });
