@@ -564,6 +564,11 @@ test("a member gets each message once and in order, wherever the rejoin's ack ar
     const messages = collect(client);
     peer.socket.close(1008);
     await until("the rejoin", () => peer.ackIds().length === 2);
+    // The gateway sends a rewind ahead of its ack only after a resume.
+    if (ackIndex > 2) {
+      peer.socket.terminate();
+      await until("the rejoin's copy", () => peer.ackIds().length === 3);
+    }
     for (const [index, revision] of revisions.entries()) {
       if (index === ackIndex)
         await acceptJoin(peer, {
