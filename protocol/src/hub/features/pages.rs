@@ -276,10 +276,10 @@ impl StoredPages {
                     && kept.message_ref.offset < end
                     && has_history(group)
                     && newest.get(group) < Some(&kept.message_ref)
-                    && (kept.is_counted() || streams.contains(&kept.stream))
+                    && (kept.is_counted() || streams.contains(&kept.stream_start()))
                 {
                     newest.insert(group, kept.message_ref);
-                    streams.insert(kept.stream);
+                    streams.insert(kept.stream_start());
                     has_message = true;
                 } else {
                     removed[index / 8] |= bit;

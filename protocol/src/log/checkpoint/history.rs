@@ -66,9 +66,9 @@ pub struct HistoryMessage {
     /// The hash of the principal that published the message.
     #[n(6)]
     pub holder: u64,
-    /// For a message of a stream, the offset of the stream's first message.
+    /// [`HistoryMessage::stream_start`], in a form that takes half of the memory.
     #[n(7)]
-    pub stream: Option<Offset>,
+    pub stream_offset: Option<NonZeroU64>,
     /// The client that has published the message with `noEcho`, if its session was extended.
     #[n(8)]
     pub unechoed_by: Option<ClientKey>,
@@ -78,6 +78,12 @@ impl HistoryMessage {
     /// Returns the time at which the message's time-to-live ends, if it has one.
     pub fn expires_at(&self) -> Option<Time> {
         self.expires_at_ms.map(|ms| Time(ms.get()))
+    }
+
+    /// For a message of a stream, returns the offset of the stream's first message. That is never 0, because a log
+    /// begins with a gateway's start.
+    pub fn stream_start(&self) -> Option<Offset> {
+        self.stream_offset.map(|offset| Offset(offset.get()))
     }
 
     /// Returns true if the message counts towards a number of messages. Of a stream, only the first does.

@@ -165,7 +165,7 @@ impl<'a> HistoryView<'a> {
     pub fn messages(&self) -> impl DoubleEndedIterator<Item = &'a Arc<HistoryMessage>> + use<'a> {
         let from = self.streams_from;
         let messages = self.entries.clone().map(|(_, message)| message);
-        messages.filter(move |message| message.stream.is_none_or(|first| first >= from))
+        messages.filter(move |message| message.stream_start().is_none_or(|first| first >= from))
     }
 
     /// Returns the offset of the last pruned message. No message of a later record is missing. A record may
@@ -346,7 +346,8 @@ impl History {
                 let from = MessageRef::after(last_expired.message_ref.offset).offset;
                 view.streams_from = from;
                 let mut later = view.entries.clone().map(|(_, kept)| kept);
-                let hidden = later.rfind(|kept| kept.stream.is_some_and(|first| first < from));
+                let hidden =
+                    later.rfind(|kept| kept.stream_start().is_some_and(|first| first < from));
                 let last_missing = hidden.unwrap_or(last_expired);
                 view.pruned = view.pruned.max(last_missing.mark());
                 // Report no eviction: any evicted message was older than these, so it would have expired too.
@@ -395,7 +396,7 @@ impl History {
     }
 
     /// Keeps the messages of a record that takes effect, for the groups that have a history rule. `mark` has
-    /// the record's offset and the fold's time. `stream` is as [`HistoryMessage::stream`].
+    /// the record's offset and the fold's time. `stream` is as [`HistoryMessage::stream_start`].
     pub fn insert(
         &mut self,
         record: &Record,
@@ -445,7 +446,7 @@ impl History {
                     time,
                     previous: Mark::default(),
                     holder,
-                    stream,
+                    stream_offset: stream.and_then(|offset| NonZeroU64::new(offset.0)),
                     unechoed_by: source.unechoed_by(part),
                 },
                 rule,
@@ -460,7 +461,8 @@ impl History {
         let buffer = self.buffers.get_mut(group);
         if !message.is_counted() {
             let oldest = buffer.as_ref().and_then(|buffer| buffer.entries.front());
-            if oldest.is_none_or(|(_, oldest)| Some(oldest.message_ref.offset) > message.stream) {
+            let start = message.stream_start();
+            if oldest.is_none_or(|(_, oldest)| Some(oldest.message_ref.offset) > start) {
                 // The stream has been pruned, or began before the group had a rule.
                 if self.may_have_evicted(self.last_lost(group)) {
                     self.evicted_through = message.message_ref.offset;
@@ -494,8 +496,8 @@ impl History {
         let mut replaced_bytes = 0;
         if *count > messages_max
             && self.holes.is_empty()
-            && let Some((number, _)) =
-                entries.pop_front_if(|(_, kept)| kept.stream.is_none() && kept.holder == holder)
+            && let Some((number, _)) = entries
+                .pop_front_if(|(_, kept)| kept.stream_start().is_none() && kept.holder == holder)
         {
             *count -= 1;
             replaced_bytes = self.pages.remove(number, false);
@@ -638,17 +640,19 @@ impl History {
             return;
         };
         let entries = &mut buffer.entries;
-        let stream = entries.front().and_then(|(_, oldest)| oldest.stream);
+        let stream = entries
+            .front()
+            .and_then(|(_, oldest)| oldest.stream_start());
         // Look no further than the stream's end, so that a short stream is cheap to prune from a long buffer.
         let is_last = |kept: &HistoryMessage| {
-            kept.stream == stream && kept.message.stream().is_none_or(|part| part.is_end)
+            kept.stream_start() == stream && kept.message.stream().is_none_or(|part| part.is_end)
         };
         let last = entries.iter().position(|(_, kept)| is_last(kept));
         let len = last.map_or(entries.len(), |last| last + 1);
         let mut mark = Mark::default();
         let mut others = Vec::new();
         for (number, kept) in entries.drain(..len) {
-            if kept.stream != stream {
+            if kept.stream_start() != stream {
                 others.push((number, kept));
                 continue;
             }

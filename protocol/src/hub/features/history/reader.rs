@@ -56,8 +56,8 @@ fn first_part(state: &HubState, rewound: &SharedMessage) -> Option<MessageRef> {
     let view = state.history_view(group, state.time())?;
     let newest_first = view.messages().rev();
     let mut earlier = newest_first.skip_while(|kept| kept.message_ref != place.last_part());
-    let stream = earlier.next()?.stream;
-    let parts = earlier.filter(|kept| kept.stream == stream);
+    let stream = earlier.next()?.stream_start();
+    let parts = earlier.filter(|kept| kept.stream_start() == stream);
     let first = parts.take(joined.parts.saturating_sub(1) as usize).last()?;
     Some(first.message_ref)
 }

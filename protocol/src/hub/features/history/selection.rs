@@ -98,8 +98,13 @@ pub fn select<'a>(
         selected.is_clipped = true;
         selected.is_complete = false;
         let clipped = selected.runs.drain(..left_out);
-        let cut_streams: BTreeSet<Offset> = clipped.filter_map(|run| run.last.stream).collect();
-        let is_cut = |run: &MessageRun| run.last.stream.is_some_and(|id| cut_streams.contains(&id));
+        let cut_streams: BTreeSet<Offset> =
+            clipped.filter_map(|run| run.last.stream_start()).collect();
+        let is_cut = |run: &MessageRun| {
+            run.last
+                .stream_start()
+                .is_some_and(|id| cut_streams.contains(&id))
+        };
         selected.runs.retain(|run| !is_cut(run));
     }
     selected
@@ -151,7 +156,7 @@ fn select_in_group<'a>(
             break;
         }
         *visited += 1;
-        if kept.stream.is_some() {
+        if kept.stream_start().is_some() {
             *visited += kept.message.payload.bytes.len() / JOINED_BYTES_PER_VISIT;
         }
         counter.add(&Found::for_rewind(kept, time));
@@ -173,7 +178,10 @@ fn select_in_group<'a>(
         filter.advance(&found);
     }
     if !may_split {
-        let streams: BTreeSet<Offset> = messages.iter().filter_map(|kept| kept.stream).collect();
+        let streams: BTreeSet<Offset> = messages
+            .iter()
+            .filter_map(|kept| kept.stream_start())
+            .collect();
         is_complete &= view.open_streams.iter().all(|open| streams.contains(open));
     }
     let count = counter.count();
@@ -192,7 +200,7 @@ fn add_runs<'a>(runs: &mut Vec<MessageRun<'a>>, messages: Vec<&'a HistoryMessage
     for kept in messages {
         let bytes = kept.message.payload.bytes.len();
         if let Some(run) = runs.last_mut()
-            && run.last.stream == kept.stream
+            && run.last.stream_start() == kept.stream_start()
             && kept.message.continues(&run.last.message)
             && run.payload_bytes + bytes <= JOINED_BYTES_MAX
             && run.earlier.len() < MessageRef::JOINED_MAX as usize

@@ -37,7 +37,7 @@ impl Found {
     pub fn for_rewind(kept: &HistoryMessage, now: Time) -> Self {
         let mut found = Self::outside_stream(kept.message_ref, kept.expires_at(), now);
         if let Some(part) = kept.message.stream()
-            && let Some(first) = kept.stream
+            && let Some(first) = kept.stream_start()
         {
             found.set_keys(part, |number| {
                 u128::from(first.0) << 64 | u128::from(number)

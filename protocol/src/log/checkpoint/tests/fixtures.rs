@@ -137,7 +137,7 @@ fn the_encoding_of_history_pages_is_stable() {
         time: Time(10),
         previous: mark(5),
         holder: 11,
-        stream: Some(Offset(4)),
+        stream_offset: NonZeroU64::new(4),
         unechoed_by: Some(ClientKey::of(None, "client")),
     };
     let page = vec![

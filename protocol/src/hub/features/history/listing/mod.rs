@@ -374,7 +374,7 @@ impl PageReader {
     fn take_from_buffer(&mut self, sources: &Sources, end: Offset) {
         let after_end = MessageRef::after(end);
         for kept in sources.buffered(self.progress.next, after_end) {
-            let origin = Origin::Buffer(kept.stream);
+            let origin = Origin::Buffer(kept.stream_start());
             let found = found_in_buffer(kept, self.now, self.progress.seed);
             if !self.offer(&found, &kept.message, kept.published_at, &origin) {
                 break;
