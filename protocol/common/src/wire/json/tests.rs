@@ -205,22 +205,22 @@ fn nesting_depth_is_limited_in_every_property() {
         assert!(message(property, JSON_DEPTH_MAX - 1).is_ok(), "{property}");
         assert_eq!(
             message(property, JSON_DEPTH_MAX),
-            Err(DecodeError::Malformed),
+            Err(DecodeError::TooDeep),
             "{property}"
         );
         assert_eq!(
             message(property, 300_000),
-            Err(DecodeError::Malformed),
+            Err(DecodeError::TooDeep),
             "{property}"
         );
     }
     assert_eq!(
         decode_request(&"[".repeat(1_000_000)),
-        Err(DecodeError::Malformed)
+        Err(DecodeError::TooDeep)
     );
     assert_eq!(
         decode_request(&r#"{"metadata":"#.repeat(100_000)),
-        Err(DecodeError::Malformed)
+        Err(DecodeError::TooDeep)
     );
 }
 
