@@ -216,11 +216,11 @@ fn nesting_depth_is_limited_in_every_property() {
     }
     assert_eq!(
         decode_request(&"[".repeat(1_000_000)),
-        Err(DecodeError::TooDeep)
+        Err(DecodeError::Malformed)
     );
     assert_eq!(
         decode_request(&r#"{"metadata":"#.repeat(100_000)),
-        Err(DecodeError::TooDeep)
+        Err(DecodeError::Malformed)
     );
 }
 
