@@ -28,6 +28,7 @@
 use minicbor::{Decode, Encode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 
+use super::hash::strong_hash;
 use super::{Audience, Body, MESSAGE_ID_KEY, ProducerEpoch, Publisher, RequestDigest, Selection};
 use crate::log::MessageRecord;
 use crate::wire::{
@@ -260,13 +261,6 @@ fn hash_id(
     };
     head.tag(0).text(id);
     strong_hash(&head.0)
-}
-
-/// Returns the first 16 bytes of the BLAKE3 hash, little-endian. Use it wherever the texts of different parties share a
-/// table: XXH3 is faster, but anybody can compute a text with a given XXH3.
-pub(crate) fn strong_hash(bytes: &[u8]) -> u128 {
-    let hash = blake3::hash(bytes);
-    u128::from_le_bytes(std::array::from_fn(|index| hash.as_bytes()[index]))
 }
 
 /// The hash input apart from the payload. Fields are length-prefixed, so that bytes can't shift from one

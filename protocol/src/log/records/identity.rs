@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 
 use minicbor::{Decode, Encode};
 
-use super::fingerprint::strong_hash;
+use super::hash::strong_hash;
 use crate::wire::{ConnectionId, Subprotocol, UserId};
 
 /// The attributes of a session that never change. Used in records, checkpoints and events.

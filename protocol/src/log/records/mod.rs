@@ -16,6 +16,7 @@ mod backlog;
 mod cluster;
 mod command;
 mod fingerprint;
+mod hash;
 mod history;
 mod idempotency_key;
 mod identity;
@@ -50,8 +51,8 @@ pub use cluster::{
     NodeStarted, NodeStatus,
 };
 pub use command::CommandRecord;
-pub(crate) use fingerprint::strong_hash;
 pub use fingerprint::{Fingerprint, IdentifiedMessage};
+pub(crate) use hash::strong_hash;
 pub use history::HistoryRecord;
 pub use idempotency_key::{CommandRefusal, IdempotencyKey, RequestDigest, RequestParts};
 pub use identity::{ClientKey, SessionIdentity};
