@@ -300,13 +300,7 @@ impl Properties for Upstream {
                 payload,
                 metadata,
                 ack_id,
-            } => {
-                object.serialize_entry("type", "event")?;
-                object.serialize_entry("event", event.as_str())?;
-                optional(object, "ackId", *ack_id)?;
-                payload.write(object)?;
-                metadata_field(object, metadata)
-            }
+            } => event_request(object, event, payload, metadata, *ack_id),
             Self::SequenceAck { sequence_id } => {
                 object.serialize_entry("type", "sequenceAck")?;
                 object.serialize_entry("sequenceId", sequence_id)
@@ -336,6 +330,20 @@ impl Properties for Upstream {
             }
         }
     }
+}
+
+fn event_request<M: SerializeMap>(
+    object: &mut M,
+    event: &EventName,
+    payload: &Payload,
+    metadata: &Metadata,
+    ack_id: Option<AckId>,
+) -> Result<(), M::Error> {
+    object.serialize_entry("type", "event")?;
+    object.serialize_entry("event", event.as_str())?;
+    optional(object, "ackId", ack_id)?;
+    payload.write(object)?;
+    metadata_field(object, metadata)
 }
 
 fn invoke_request<M: SerializeMap>(

@@ -270,13 +270,7 @@ fn to_request(message: &Upstream) -> Request {
             payload,
             metadata: entries,
             ack_id,
-        } => Request::Event(schema::Event {
-            event: event.to_string(),
-            data: Some(data(payload)),
-            ack_id: *ack_id,
-            metadata: metadata(entries),
-            stream: None,
-        }),
+        } => user_event(event, payload, entries, *ack_id),
         Upstream::SequenceAck { sequence_id } => Request::SequenceAck(schema::SequenceAck {
             sequence_id: *sequence_id,
         }),
@@ -322,6 +316,21 @@ fn transaction(
         messages: messages.iter().map(transaction_item).collect(),
         sequence_id,
         settle: settlements.collect(),
+    })
+}
+
+fn user_event(
+    event: &EventName,
+    payload: &Payload,
+    entries: &Metadata,
+    ack_id: Option<AckId>,
+) -> Request {
+    Request::Event(schema::Event {
+        event: event.to_string(),
+        data: Some(data(payload)),
+        ack_id,
+        metadata: metadata(entries),
+        stream: None,
     })
 }
 

@@ -1,10 +1,12 @@
 //! The protobuf subprotocols: one protobuf message per binary frame.
-//!
-//! Published messages have no user id in this encoding, so receivers can't see who sent them.
 
 mod decode;
 mod encode;
 #[rustfmt::skip]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "these values last for one frame, so a box would only add an allocation"
+)]
 mod generated;
 #[cfg(test)]
 mod tests;
