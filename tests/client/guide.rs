@@ -108,7 +108,7 @@ fn the_ledger_stops_once_if_it_has_lost_its_store() {
         std::fs::remove_dir_all(hub.site.path("ledger-session")).unwrap();
         pay(10).await.unwrap();
 
-        assert!(!hub.spawn("sample ledger").is_successful().await);
+        assert!(!hub.spawn("sample ledger").has_succeeded().await);
         let mut ledger = hub.spawn("sample ledger");
         ledger.wait_for("balance 1").await;
         pay(100).await.unwrap();

@@ -382,11 +382,11 @@ impl Process {
     }
 
     pub async fn succeeds(self) {
-        assert!(self.is_successful().await);
+        assert!(self.has_succeeded().await);
     }
 
     /// Waits for the program's end.
-    pub async fn is_successful(mut self) -> bool {
+    pub async fn has_succeeded(mut self) -> bool {
         while with_timeout(self.lines.next_line())
             .await
             .unwrap()

@@ -31,7 +31,6 @@ fn rules(seconds: u32, bytes_max: usize, buffered: u32) -> Rules {
         groups: "g".into(),
         messages_max: buffered,
         seconds: 600,
-        ..Default::default()
     };
     Rules {
         log_retention: (seconds > 0).then_some(LogRetention {
