@@ -152,7 +152,11 @@ class Groups:
 
     # Requests
 
-    def unsent(self) -> set[str]:
+    def is_pacing(self) -> bool:
+        """True while requests wait for their turn under `SLOW_JOINS_MAX`."""
+        return self._joins_max == SLOW_JOINS_MAX and bool(self._unsent())
+
+    def _unsent(self) -> set[str]:
         """Returns the groups whose request waits only for room."""
         busy = {*self.in_flight.values(), *self.postponed, *self.forbidden}
         return self._due - busy
@@ -160,7 +164,7 @@ class Groups:
     def due(self, frame_bytes_max: int) -> list[bytes]:
         """Returns the joins and leaves to send after this step's commit."""
         frames = []
-        for name in sorted(self.unsent()):
+        for name in sorted(self._unsent()):
             if len(self.in_flight) >= self._joins_max:
                 break
             ack_id = self._next_ack_id()

@@ -137,7 +137,7 @@ class Session:
             return frames
         # Joins go first, so that a reader gets the replies to what is published next.
         frames += self.groups.due(self.state.frame_bytes_max)
-        if not self.state.predecessor and not self.groups.unsent():
+        if not self.state.predecessor and not self.groups.is_pacing():
             frames += self.outbox.due(self.state.frame_bytes_max)
         return frames
 
