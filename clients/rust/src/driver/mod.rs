@@ -48,7 +48,7 @@ use uuid::Uuid;
 use crate::command::{Capacity, Command, Reading, Received, Reply, UnreadBytes};
 use crate::error::Error;
 use crate::event::Event;
-use crate::settings::Settings;
+use crate::settings::{Acknowledge, Settings};
 use crate::socket::Dialer;
 use crate::terms::SharedTerms;
 use crate::watermark::Watermark;
@@ -499,7 +499,12 @@ impl Driver {
         self.session.outstanding.clear();
         self.inbox.on_session_lost(&mut self.session, reason);
         self.workers.on_session_lost();
-        self.groups = Groups::default();
+        if self.settings.acknowledge == Acknowledge::Processed {
+            // A consumer's next process must learn that it has missed messages of these groups.
+            self.groups.on_session_lost();
+        } else {
+            self.groups = Groups::default();
+        }
         self.watchers = Watchers::new(Vec::new());
     }
 }
