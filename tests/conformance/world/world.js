@@ -158,7 +158,12 @@ export class World {
 
   async revoke() {
     this.note("the tokens are revoked");
-    if (!this.has("renewal")) this.record({ event: "sessionEnd" });
+    if (!this.has("renewal")) {
+      // This ends the session that the client has, even if it notices much later, and any that it is opening.
+      const { connectionId } = this.application;
+      this.record({ event: "sessionEnd", connectionId });
+      this.record({ event: "sessionEnd" });
+    }
     await this.hub.revokeTokens(this.user);
   }
 
