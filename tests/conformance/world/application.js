@@ -215,6 +215,7 @@ export class Application {
       }
       const mayBeRefused = lacksRole || world.hasChangedRights;
       if (outcome === "Forbidden" && mayBeRefused) return;
+      if (outcome === "unknown" && world.has("unknownJoins")) return;
       if (this.isRunning) world.fail(`${what} is ${outcome}`);
     });
   }

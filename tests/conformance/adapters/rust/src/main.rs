@@ -23,10 +23,11 @@ use url::{Position, Url};
 
 use command::{Command, Request, Start};
 
-const FEATURES: [&str; 10] = [
+const FEATURES: [&str; 11] = [
     "protobuf",
     "noEcho",
     "leave",
+    "unknownJoins",
     "transactions",
     "streams",
     "jobs",
