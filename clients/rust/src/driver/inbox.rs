@@ -17,6 +17,8 @@ use crate::watermark::Watermark;
 /// One in this many bytes of `backlog_bytes_max` may wait behind an unread message, for an application that
 /// is about to start reading.
 const UNREAD_SHARE_DIVISOR: usize = 32;
+/// The most unprocessed messages of earlier lost sessions that stay tracked when another session is lost.
+const LEFTOVERS_MAX: usize = 30_000;
 
 /// A received message that can't be acknowledged yet, because it or an earlier message is unprocessed.
 struct InboxEntry {
@@ -49,12 +51,12 @@ pub(super) struct Inbox {
     /// True once `Event::Backlog` has been reported. Cleared when `entry_bytes` falls below a quarter of
     /// `bytes_max`.
     has_warned: bool,
-    /// The unprocessed messages of the last lost session, called leftovers here. The gateway won't send
+    /// The unprocessed messages of lost sessions, called leftovers here. The gateway won't send
     /// them again, so they exist only in this process. They are tracked so that the client's store can tell
     /// the next process that messages may be missing.
     leftovers: HashSet<Watermark>,
-    /// True if another session was lost while an earlier one still had leftovers. To bound the memory, those
-    /// earlier leftovers are no longer tracked.
+    /// True if another session was lost while there were more than `LEFTOVERS_MAX` leftovers. To bound the
+    /// memory, those are no longer tracked.
     has_untracked_leftovers: bool,
     /// The current session's messages up to and including this sequence id are all processed.
     pub processed: SequenceId,
@@ -259,9 +261,14 @@ impl Inbox {
 
     /// Notes which messages of a lost session are unprocessed. Call it before [`Inbox::on_session_lost`].
     pub fn track_leftovers(&mut self) {
-        self.has_untracked_leftovers = self.has_unprocessed_messages();
+        if self.leftovers.len() > LEFTOVERS_MAX {
+            self.has_untracked_leftovers = true;
+            self.leftovers.clear();
+        }
         let unprocessed = self.entries.iter().filter(|entry| !entry.is_processed);
-        self.leftovers = unprocessed.map(|entry| entry.watermark.clone()).collect();
+        for entry in unprocessed {
+            self.leftovers.insert(entry.watermark.clone());
+        }
     }
 
     /// Clears `entries`, and fails the waiting transactions with `error`. If any entries have a `state`, the
