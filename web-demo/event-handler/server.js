@@ -8,11 +8,22 @@ import { WebPubSubServiceClient } from "@azure/web-pubsub";
 import { WebPubSubEventHandler } from "@azure/web-pubsub-express";
 import express from "express";
 
+import { requireToken } from "./require-token.mjs";
+
 const HUB = "chat";
 const PORT = Number(process.env.PORT ?? 3000);
+const DEVELOPMENT_KEY = "oncewire-development-key-for-loopback-only";
 const CONNECTION_STRING =
   process.env.ONCEWIRE_CONNECTION_STRING ??
-  "Endpoint=http://127.0.0.1:7080;AccessKey=the-key-of-this-example-which-everybody-knows;Version=1.0;";
+  `Endpoint=http://127.0.0.1:7080;AccessKey=${DEVELOPMENT_KEY};Version=1.0;`;
+
+/**
+ * The `bearer_token` in oncewire.toml. Everybody knows the default, so it
+ * applies only with the development key, which no public gateway accepts.
+ */
+const HOOK_TOKEN =
+  process.env.HOOK_TOKEN ??
+  (CONNECTION_STRING.includes(DEVELOPMENT_KEY) ? DEVELOPMENT_KEY : undefined);
 
 /** The pattern for user names and room names. */
 const NAME = /^[a-z]{2,20}$/;
@@ -104,7 +115,7 @@ app.use((request, _response, next) => {
   const id = `${request.get("ce-connectionId")}/${request.get("ce-id")}`;
   eventId.run(id, next);
 });
-app.use(handler.getMiddleware());
+app.use(handler.path, requireToken(HOOK_TOKEN), handler.getMiddleware());
 
 /**
  * Issues a client URL. A real application would authenticate the user here;

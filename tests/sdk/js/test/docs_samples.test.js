@@ -16,6 +16,7 @@ import { Worker } from "../../../operations/support/subscriptions.js";
 import { keysFetched } from "../support/bearer.js";
 import { Client, clientUrl } from "../support/client.js";
 import { IS_FULL_SIZE } from "../support/deployment.js";
+import { assertRefusesForgeries } from "../support/forged_events.js";
 import { ACCESS_KEY, Gateway } from "../support/gateway.js";
 import { Issuer } from "../support/issuer.js";
 import { page, pages } from "../support/pages.js";
@@ -678,7 +679,7 @@ test("the sample settings file is valid once a key is filled in", async (t) => {
   await reader.paste("oncewire.toml", settings);
   const serving = reader.run(
     "oncewire serve --listen 127.0.0.1:0 --config oncewire.toml",
-    { env: { HOOK_CODE: "x" } },
+    { env: { HOOK_TOKEN: "x" } },
   );
   assert.match(
     await serving.printed(/^(connection string|ready): /),
@@ -856,9 +857,23 @@ test("the presence guide's handler gets joined and left", async (t) => {
     .block("js", "onGroupJoined")
     .replace("@azure/web-pubsub-express", "web-pubsub-express-1.1");
   await reader.paste("handler.mjs", program.replace("3000", reader.port));
-  const handler = reader.run("node handler.mjs");
+  await reader.paste(
+    "require-token.mjs",
+    HANDLERS.block("js", "timingSafeEqual"),
+  );
+  const withoutToken = reader.run("unset HOOK_TOKEN; node handler.mjs");
+  assert.equal(await within("its end", withoutToken.ended), 1);
+  assert.match(withoutToken.errors.join(), /bearer_token is not set/);
+
+  const env = { HOOK_TOKEN: "the-token-of-this-test" };
+  const handler = reader.run("node handler.mjs", { env });
   await handler.printed(/^listening$/);
+  await assertRefusesForgeries(
+    `http://127.0.0.1:${reader.port}/api/webpubsub/hubs/chat/`,
+    env.HOOK_TOKEN,
+  );
   const gateway = await Gateway.start(t, {
+    env,
     toml: guide
       .block("toml", "group_presence_events")
       .replace("3000", reader.port),
@@ -873,6 +888,26 @@ test("the presence guide's handler gets joined and left", async (t) => {
     "ada joined room.7",
     "ada left room.7",
   ]);
+});
+
+test("the guide to event handlers shows the example's check of the token", async () => {
+  const file = repositoryFile("web-demo/event-handler/require-token.mjs");
+  assert.equal(
+    HANDLERS.block("js", "timingSafeEqual"),
+    await readFile(file, "utf8"),
+  );
+});
+
+test("each handler in the pages is behind the check of the token", () => {
+  const blocks = pages.flatMap((one) => one.blocks.map(({ text }) => text));
+  const handlers = blocks.filter((text) => text.includes("getMiddleware()"));
+  assert.ok(handlers.length > 0);
+  for (const text of handlers)
+    assert.match(text, /requireToken\(.*\), \w+\.getMiddleware\(\)/);
+  // Azure Functions checks the key in `code` instead.
+  const settings = blocks.filter((text) => /^url_template = /m.test(text));
+  for (const text of settings)
+    assert.match(text, /^bearer_token = |\?code=\{env:FUNCTIONS_KEY\}/m);
 });
 
 test("the samples for the TypeScript client do what the guide says", async (t) => {

@@ -6,10 +6,12 @@ import { readFile } from "node:fs/promises";
 import { test } from "node:test";
 
 import { clientUrl } from "../support/client.js";
+import { assertRefusesForgeries } from "../support/forged_events.js";
 import { Gateway } from "../support/gateway.js";
 import { JsonClient } from "../support/json_client.js";
 import { freePort } from "../support/ports.js";
 import { repositoryFile, startCommand } from "../support/processes.js";
+import { KEY_OF_DEV, Reader } from "../support/reader.js";
 import { callRest } from "../support/service.js";
 import { until, within } from "../support/waiting.js";
 
@@ -48,6 +50,7 @@ test("two users chat, even across a crash, and an unauthorized user is refused",
   const server = run(t, "server.js", [], {
     PORT: `${port}`,
     ONCEWIRE_CONNECTION_STRING: gateway.connectionString,
+    HOOK_TOKEN: KEY_OF_DEV,
   });
   const CHAT_SERVER = `http://127.0.0.1:${port}`;
   await server.printed(`the chat server is ready on ${CHAT_SERVER}`);
@@ -118,4 +121,60 @@ test("two users chat, even across a crash, and an unauthorized user is refused",
   assert.equal((await within("the admin's end", admin.ended)).code, 1);
   assert.match(admin.lines.join(), /not in: .*403/);
   assert.ok(server.lines.includes('"admin" may not come in'));
+});
+
+test("with its own keys, the example publishes the gateway's events and no forged ones", async (t) => {
+  const reader = await Reader.start(t);
+  const port = await freePort();
+  const configured = await readFile(
+    repositoryFile(`${folder}/oncewire.toml`),
+    "utf8",
+  );
+  await reader.paste(
+    "oncewire.toml",
+    configured.replace(":3000/", `:${port}/`),
+  );
+  const serve = "oncewire serve --config oncewire.toml --listen 127.0.0.1:7080";
+  await reader.run(serve).printed(/^ready:/);
+  const server = run(t, "server.js", [], {
+    PORT: `${port}`,
+    ONCEWIRE_CONNECTION_STRING: `Endpoint=http://127.0.0.1:${reader.port};AccessKey=${KEY_OF_DEV};`,
+  });
+  const CHAT_SERVER = `http://127.0.0.1:${port}`;
+  await server.printed(`the chat server is ready on ${CHAT_SERVER}`);
+  const ann = run(t, "client.js", ["ann"], { CHAT_SERVER });
+  await ann.printed("you are in lobby");
+
+  for (const path of ["eventhandler/say", "EventHandler/say", "eventhandler"])
+    await assertRefusesForgeries(`${CHAT_SERVER}/${path}`, KEY_OF_DEV);
+  ann.child.stdin.write("hello\n");
+  await ann.printed("(that was number 1)");
+  assert.deepEqual(ann.lines, [
+    "you are in lobby",
+    "ann: hello",
+    "(that was number 1)",
+  ]);
+});
+
+test("a public gateway refuses the example's key", async (t) => {
+  const reader = await Reader.start(t);
+  const file = repositoryFile(`${folder}/oncewire.toml`);
+  const gateway = reader.run(
+    `oncewire serve --config "${file}" --listen 0.0.0.0:7080`,
+  );
+  assert.equal(await within("its end", gateway.ended), 2);
+  assert.match(gateway.errors.join(), /access_key.*not on loopback/);
+});
+
+test("with another access key, the server does not start without a token of its own", async (t) => {
+  for (const env of [{}, { HOOK_TOKEN: "" }]) {
+    const server = run(t, "server.js", [], {
+      PORT: "0",
+      ONCEWIRE_CONNECTION_STRING:
+        "Endpoint=http://127.0.0.1:1;AccessKey=another;",
+      ...env,
+    });
+    assert.equal((await within("its end", server.ended)).code, 1);
+    assert.match(server.lines.join(), /bearer_token is not set/);
+  }
 });
