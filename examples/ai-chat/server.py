@@ -61,7 +61,7 @@ def who(request: Request):
     return request.session.get("user")
 
 
-@app.get("/api/url")
+@app.post("/api/url")
 def url(user: User, response: Response):
     response.headers["Cache-Control"] = "no-store"
     roles = [f"webpubsub.joinLeaveGroup.{group}" for group in (ROOM, f"{ROOM}!presence")]

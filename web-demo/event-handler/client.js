@@ -13,7 +13,7 @@ const client = new WebPubSubClient({
   async getClientAccessUrl() {
     const response = await fetch(
       `${SERVER}/negotiate?${new URLSearchParams({ name, room })}`,
-      { cache: "no-store" },
+      { method: "POST" },
     );
     return (await response.json()).url;
   },

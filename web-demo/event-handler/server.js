@@ -121,7 +121,7 @@ app.use(handler.path, requireToken(HOOK_TOKEN), handler.getMiddleware());
  * Issues a client URL. A real application would authenticate the user here;
  * this example trusts the given name.
  */
-app.get("/negotiate", async (request, response) => {
+app.post("/negotiate", async (request, response) => {
   const { name = "", room = "lobby" } = request.query;
   const { url } = await gateway.getClientAccessToken({ userId: `${name}` });
   const clientUrl = new URL(url);

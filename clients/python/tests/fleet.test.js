@@ -63,7 +63,8 @@ class Backend {
   /** Sends what is left in the store of a kiosk that has exited. */
   async flush(name) {
     const headers = { authorization: `Bearer secret-${name}` };
-    const url = await (await fetch(this.tokensUrl, { headers })).text();
+    const answer = await fetch(this.tokensUrl, { method: "POST", headers });
+    const url = await answer.text();
     const { ended, lines } = this.#run(FLUSH, url, `kiosk-${name}.db`);
     const { code } = await within(`the flush of ${name}`, ended);
     assert.equal(code, 0, lines.join("\n"));
@@ -127,7 +128,10 @@ class Kiosk {
     this.link = await Link.start(t, gateway.address);
     const route = await serve(t, async ({ headers: { authorization } }) => {
       if (this.link.isRefusing) throw new Error("offline");
-      const response = await fetch(tokensUrl, { headers: { authorization } });
+      const response = await fetch(tokensUrl, {
+        method: "POST",
+        headers: { authorization },
+      });
       const url = await response.text();
       return new Response(url.replace(gateway.address, this.link.address));
     });

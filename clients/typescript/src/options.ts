@@ -37,8 +37,8 @@ export interface ClientOptions {
    * an exception, another error status or an HTML page, it is called again. A
    * 403 with HTML may be a firewall's, and stops the client only after 60 s.
    *
-   * In a page, return `fetch(route, { cache: "no-store" })`. A stored response
-   * may be that of a user who has signed out.
+   * In a page, return `fetch(route, { method: "POST" })`. The response to a GET
+   * may come from a cache, and be that of a user who has signed out.
    */
   getUrl(): UrlResult | Promise<UrlResult>;
   /**

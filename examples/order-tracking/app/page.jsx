@@ -16,7 +16,7 @@ async function load(url) {
   return (await fetch(url, { signal, cache: "no-store" })).json();
 }
 
-const getUrl = () => fetch("/api/url", { cache: "no-store" });
+const getUrl = () => fetch("/api/url", { method: "POST" });
 
 function act(action, what) {
   const body = JSON.stringify({ action, what });

@@ -22,7 +22,7 @@ class Bot {
   /** Resolves once the bot is dismissed. */
   async work() {
     const client = new OncewireClient({
-      getUrl: () => this.#fetch("url", { cache: "no-store" }),
+      getUrl: () => this.#fetch("url", { method: "POST" }),
     });
     client.group("staff");
     client.start().catch((error) => this.#report(error));

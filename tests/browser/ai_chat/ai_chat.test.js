@@ -276,9 +276,12 @@ test("with another endpoint", async (t) => {
   await t.test(
     "a page can't publish, read the queue, or speak as the assistant or another user",
     async () => {
-      for (const route of ["url", "history?before="])
+      for (const [method, route] of [
+        ["POST", "url"],
+        ["GET", "history?before="],
+      ])
         assert.equal(
-          (await fetch(`${example.origin}/api/${route}`)).status,
+          (await fetch(`${example.origin}/api/${route}`, { method })).status,
           401,
         );
       assert.equal(
@@ -410,7 +413,7 @@ function isRunning(processId) {
 /** Runs in a page. Sends a frame with the page's own token, and returns the name of the ack's error. */
 async function errorOf(frame) {
   const socket = new WebSocket(
-    await (await fetch("/api/url")).json(),
+    await (await fetch("/api/url", { method: "POST" })).json(),
     "json.webpubsub.azure.v1",
   );
   socket.onopen = () => socket.send(JSON.stringify({ ...frame, ackId: 1 }));

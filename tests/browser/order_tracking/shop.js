@@ -64,7 +64,7 @@ export class Shop extends RunningExample {
   }
 
   async url(name) {
-    const response = await this.fetch(name, "url");
+    const response = await this.fetch(name, "url", { method: "POST" });
     assert.equal(response.status, 200);
     return response.text();
   }

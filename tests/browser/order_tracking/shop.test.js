@@ -289,7 +289,8 @@ test("the shop", async (t) => {
       });
       await tess.page.waitForSelector(".sign-in");
       assert.equal(await shop.attempt(saved, join("staff")), "no socket");
-      assert.equal((await shop.fetch("Tess", "url")).status, 403);
+      const answer = await shop.fetch("Tess", "url", { method: "POST" });
+      assert.equal(answer.status, 403);
       assert.equal(shop.lastOrder("Ada").status, "paid");
       await allEqualDatabase(shop, [ada, grace, dana, sam]);
       assert.deepEqual(await ada.pins(), {});

@@ -90,7 +90,7 @@ const root = createRoot(document.getElementById("root"));
 
 /** `calls` has a hook's name and its arguments for each name in `results`. */
 globalThis.show = (user, calls) => {
-  const getUrl = () => fetch(`/api/url?user=${user}`);
+  const getUrl = () => fetch(`/api/url?user=${user}`, { method: "POST" });
   root.render(
     <StrictMode>
       <OncewireProvider

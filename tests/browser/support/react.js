@@ -303,7 +303,7 @@ export class Scene {
       ),
     );
     app.get("/page.js", (_, response) => response.type("js").send(script));
-    app.get("/api/url", async ({ query }, response) => {
+    app.post("/api/url", async ({ query }, response) => {
       await until("the release of the URLs", () => !this.holdsUrls);
       if (!this.roles) return response.sendStatus(403);
       response.send(await this.clientUrl(query.user));

@@ -117,7 +117,8 @@ test("a user's tabs agree, also after kills, and other users see and change noth
   ];
   await expectUnread(tabs, ["one"]);
 
-  const url = await (await fetch(`${origin}/api/url?user=bob`)).text();
+  const answer = await fetch(`${origin}/api/url?user=bob`, { method: "POST" });
+  const url = await answer.text();
   const bob = await JsonClient.connect(t, url);
   bob.send({ type: "joinGroup", group: "inbox.ada", ackId: 1 });
   assert.equal((await bob.ack(1)).error.name, "Forbidden");

@@ -105,7 +105,7 @@ test("the page of a database loads once it has joined, on each change, and after
       import { createRoot } from "react-dom/client";
       import { Orders } from "./orders.jsx";
       createRoot(document.getElementById("root")).render(
-        <OncewireProvider user="ada" getUrl={() => fetch("/api/url?user=ada")}>
+        <OncewireProvider user="ada" getUrl={() => fetch("/api/url?user=ada", { method: "POST" })}>
           <Orders user="ada" />
         </OncewireProvider>,
       );`,
@@ -162,7 +162,7 @@ test("Next.js renders the guide's provider and chat on the server, and they work
   ];
   const serverGuide = docsPage("docs/clients/oncewire-server.md");
   const files = {
-    "app/api/url/route.js": serverGuide.block("js", "GET()") + IN_EDGE_RUNTIME,
+    "app/api/url/route.js": serverGuide.block("js", "POST()") + IN_EDGE_RUNTIME,
     "app/edge/route.js": EDGE_ROUTE + IN_EDGE_RUNTIME,
     "next.config.mjs": `export default { turbopack: { root: "${path.dirname(folder)}" }, rewrites: async () => ${JSON.stringify(rewrites)} };`,
     "app/realtime.jsx": guide.block("jsx", "OncewireProvider"),

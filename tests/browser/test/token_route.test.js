@@ -1,4 +1,4 @@
-/** The security guide's route and the React guide's `getUrl`, with a browser's cache between them. */
+/** The security guide's route and the React guide's `getUrl`, with a browser's cache or a service worker between them. */
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { readFile, writeFile } from "node:fs/promises";
@@ -13,11 +13,23 @@ import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { Browser } from "../support/browser.js";
 import { applicationFolder } from "../support/react.js";
 
-const ROUTE = docsPage("docs/operations/security.md").block("js", "GET()");
+const ROUTE = docsPage("docs/operations/security.md").block("js", "POST()");
 const [GET_URL] = docsPage("docs/clients/oncewire-react.md")
   .block("jsx", "OncewireProvider")
   .match(/^const getUrl = .*$/m);
 const PLAIN_GET_URL = 'const getUrl = () => fetch("/api/url");';
+const NO_STORE_GET_URL =
+  'const getUrl = () => fetch("/api/url", { cache: "no-store" });';
+
+/** Answers each GET from its cache if it can, whatever the headers say, as Workbox's `CacheFirst` does. */
+const SERVICE_WORKER = `async function cacheFirst(request) {
+    const cache = await caches.open("all");
+    if (!(await cache.match(request))) await cache.add(request);
+    return cache.match(request);
+  }
+  onfetch = (event) => {
+    if (event.request.method === "GET") event.respondWith(cacheFirst(event.request));
+  };`;
 
 const USERS = `export const session = {};
   export const currentUser = async () => session.user;
@@ -47,7 +59,7 @@ async function importRoute(t, gateway) {
 
 test("the guides' token route in a page", async (t) => {
   const gateway = await Gateway.start(t);
-  const { GET, session, rightsChanged } = await importRoute(t, gateway);
+  const { POST, session, rightsChanged } = await importRoute(t, gateway);
   const client = await readFile(
     repositoryFile("clients/typescript/dist/browser.js"),
   );
@@ -63,6 +75,7 @@ test("the guides' token route in a page", async (t) => {
     const routes = {
       "/": () => new Response(pageWith(getUrl), html),
       "/client.js": () => new Response(client, script),
+      "/worker.js": () => new Response(SERVICE_WORKER, script),
       "/api/url": route,
     };
     const elsewhere = () =>
@@ -88,15 +101,15 @@ test("the guides' token route in a page", async (t) => {
   }
 
   async function withoutHeaders() {
-    const answer = await GET();
+    const answer = await POST();
     return new Response(answer.body, { status: answer.status });
   }
 
   for (const [name, getUrl, route, expected] of [
-    ["the route's header", PLAIN_GET_URL, GET, "AccessDeniedError"],
-    ["the page's option", GET_URL, withoutHeaders, "AccessDeniedError"],
+    ["the route's header", PLAIN_GET_URL, POST, "AccessDeniedError"],
+    ["the page's POST", GET_URL, withoutHeaders, "AccessDeniedError"],
     // This shows that the browser does reuse a response.
-    ["neither header nor option", PLAIN_GET_URL, withoutHeaders, "ada"],
+    ["neither header nor POST", PLAIN_GET_URL, withoutHeaders, "ada"],
   ]) {
     await t.test(`Back after a sign-out, with ${name}`, async (t) => {
       const page = await open(t, getUrl, route);
@@ -107,8 +120,30 @@ test("the guides' token route in a page", async (t) => {
     });
   }
 
+  for (const [name, getUrl, expected] of [
+    ["the page's POST", GET_URL, "bob"],
+    // This shows that a service worker does ignore `no-store`.
+    ["a GET and no-store", NO_STORE_GET_URL, "ada"],
+  ]) {
+    await t.test(
+      `Bob after Ada, with a service worker and ${name}`,
+      async (t) => {
+        const page = await open(t, getUrl, POST);
+        await page.evaluate(async () => {
+          await navigator.serviceWorker.register("/worker.js");
+          await navigator.serviceWorker.ready;
+        });
+        await page.reload();
+        assert.equal(await outcomeOf(page), "ada");
+        session.user = { id: "bob", active: true };
+        await page.reload();
+        assert.equal(await outcomeOf(page), expected);
+      },
+    );
+  }
+
   await t.test("a sign-out stops the user's other tabs", async (t) => {
-    const page = await open(t, GET_URL, GET);
+    const page = await open(t, GET_URL, POST);
     session.user = undefined;
     await rightsChanged("ada");
     await page.waitForFunction(() => client.status === "closed");
@@ -117,7 +152,7 @@ test("the guides' token route in a page", async (t) => {
 
   await t.test("a firewall's 403, as the tab is shown again", async (t) => {
     const answers = [];
-    const page = await open(t, GET_URL, () => answers.pop() ?? GET());
+    const page = await open(t, GET_URL, () => answers.pop() ?? POST());
     const before = await page.evaluate(() => client.connectionId);
     const headers = { "content-type": "text/html" };
     answers.push(new Response("<h1>Blocked</h1>", { status: 403, headers }));

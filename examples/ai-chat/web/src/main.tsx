@@ -29,7 +29,7 @@ function Chat({ user }: { user: string }) {
 const user: string | null = await api("user");
 createRoot(document.getElementById("root")!).render(
   <StrictMode>
-    <OncewireProvider user={user} getUrl={() => fetch("/api/url", { cache: "no-store" })}>
+    <OncewireProvider user={user} getUrl={() => fetch("/api/url", { method: "POST" })}>
       {user ? <Chat user={user} /> : <SignIn onName={(name) => api("user", { name }).then(() => location.reload())} />}
     </OncewireProvider>
   </StrictMode>,

@@ -747,11 +747,11 @@ test("with the recipe for changing rights, a page gains a group, loses it, and i
     "page.mjs",
     `import { OncewireClient } from "oncewire-client";
     import { Hub } from "oncewire-client/server";
-    import { GET, rightsChanged } from "./route.mjs";
+    import { POST, rightsChanged } from "./route.mjs";
     import { ann } from "./users.mjs";
 
     const hub = new Hub("chat");
-    const client = new OncewireClient({ getUrl: GET });
+    const client = new OncewireClient({ getUrl: POST });
     const proceed = () => new Promise((resolve) => process.stdin.once("data", resolve));
     async function print(group) {
       try {
@@ -847,7 +847,7 @@ test("the presence guide's client lists the members, also after the gateway is k
     await client.printed(/^here: Ada, Bob, Cy$/);
 });
 
-test("the presence guide's handler gets joined and left", async (t) => {
+test("the presence guide's handler gets joined and left, but only from the gateway", async (t) => {
   const [reader, guide] = [
     await Reader.start(t),
     page("docs/guides/presence.md"),

@@ -2,7 +2,7 @@ import { hub, sql, userOf } from "../../../database.js";
 
 const join = (group) => `webpubsub.joinLeaveGroup.${group}`;
 
-export async function GET(request) {
+export async function POST(request) {
   const issuedAt = new Date(); // Before the rights are read.
   const user = userOf(request);
   const headers = { "Cache-Control": "no-store" };
