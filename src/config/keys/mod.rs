@@ -253,7 +253,8 @@ config_tables! {
         hub_log_bytes_max: u64 = 8 * GIB, range: MIB..=1024 * GIB;
 
         /// The secret that signs reconnection tokens and the REST API's continuation tokens (for paging), at
-        /// least 32 bytes. Defaults to a random secret that is kept in the store.
+        /// least 32 bytes. Defaults to a random secret that is kept in the store. If `local_auth` is off, it also
+        /// signs the tokens of `:generateToken`.
         ///
         /// Danger: all gateways of a cluster need the same secret. One with a different secret resumes no
         /// session.

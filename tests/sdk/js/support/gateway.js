@@ -30,6 +30,7 @@ export class Gateway {
   ) {
     const gateway = new Gateway();
     gateway.folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-sdk-"));
+    gateway.accessKey = ACCESS_KEY;
     gateway.toml = toml;
     gateway.env = env;
     gateway.args = args;
@@ -56,7 +57,7 @@ export class Gateway {
     const args = [
       "serve",
       "--access-key",
-      ACCESS_KEY,
+      this.accessKey,
       "--secondary-key",
       SECONDARY_ACCESS_KEY,
       "--config",

@@ -673,6 +673,30 @@ test("without local_auth the access key is refused, and generated client tokens 
   );
 });
 
+test("without local_auth, generated client tokens outlive the access key, but not reconnection_secret", async (t) => {
+  const toml = `local_auth = false\n${issuer.toml()}`;
+  const own = await Gateway.start(t, { toml, disk: true });
+  await keysFetched(own, issuer);
+  const generate = async () => {
+    const path = "/:generateToken";
+    return JSON.parse((await call(own, issuer.token(), { path })).body).token;
+  };
+  const leaked = await generate();
+
+  await own.stop();
+  own.accessKey = "another-access-key-0123456789abcdef";
+  await own.launch();
+  assert.equal(await clientStatus(own, leaked), 101);
+
+  await own.stop();
+  own.toml = `reconnection_secret = "a-new-secret-0123456789abcdefghijkl"\n${toml}`;
+  own.lines = [];
+  await own.launch();
+  await keysFetched(own, issuer);
+  assert.equal(await clientStatus(own, leaked), 401);
+  assert.equal(await clientStatus(own, await generate()), 101);
+});
+
 test("the audit log names the caller, also one who lacks the right, and no line holds a token", async (t) => {
   const own = await Gateway.start(t, {
     toml: issuer.toml(),
