@@ -294,7 +294,7 @@ fn check_backlogs(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result
     let subscription = reached.subscription.name();
     if reached.limit == BacklogLimit::Group
         && batch.session.features.is_extended()
-        && backlogs.may_be_deadlock(&reached, batch.now)
+        && backlogs.may_be_deadlock(&reached, &batch.session.identity.connection_id, batch.now)
     {
         return Err(Refusal::Invalid(deadlock_error(subscription)));
     }

@@ -31,7 +31,7 @@ use crate::log::{
     Body, MessageRecord, Offset, PartSet, Proposer, ReserveClass, SubscriptionRecord, Time,
 };
 use crate::session::{Charge, MemoryBudget};
-use crate::wire::{AckError, ErrorName, GroupName, Outcome, SubscriptionName};
+use crate::wire::{AckError, ConnectionId, ErrorName, GroupName, Outcome, SubscriptionName};
 
 /// Stands for the subscriptions whose creation is in flight, which have no id yet.
 const NEW_SUBSCRIPTIONS: Offset = Offset(u64::MAX);
@@ -382,11 +382,16 @@ impl<'a> Admission<'a, '_> {
         Ok(())
     }
 
-    /// Returns true if a publisher may wait for ever if it retries a record that has just been refused with
+    /// Returns true if the session `publisher` may wait for ever if it retries a record that has just been refused with
     /// [`BacklogLimit::Group`].
-    pub fn may_be_deadlock(&mut self, reached: &LimitReached, now: Time) -> bool {
+    pub fn may_be_deadlock(
+        &mut self,
+        reached: &LimitReached,
+        publisher: &ConnectionId,
+        now: Time,
+    ) -> bool {
         let crowding = &mut self.backpressure.crowding;
-        crowding.may_be_deadlock(reached.subscription, &reached.group, now)
+        crowding.may_be_deadlock(reached.subscription, &reached.group, publisher, now)
     }
 
     fn reached_limit(

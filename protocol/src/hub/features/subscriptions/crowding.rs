@@ -22,13 +22,13 @@ use super::queue::{HELD_MESSAGE_BYTES, PARKED_MESSAGES_RESERVED, Subscription};
 use super::state::Subscriptions;
 use crate::log::{MessageRef, Offset, Time};
 use crate::session::{Account, MemoryBudget, Pool};
-use crate::wire::GroupName;
+use crate::wire::{ConnectionId, GroupName};
 
 /// The ratio of the room that is left to a busy group's share.
 const ROOM_SHARES: u64 = 20;
 /// The maximum number of a subscription's arrivals. Beyond it, the oldest are forgotten.
 const ARRIVALS_MAX: usize = 10_000;
-/// The time for which a publisher is asked to wait for one message of its group to end, in milliseconds.
+/// The time for which a session is asked to wait for its own lease on the first message of a group, in milliseconds.
 pub const GROUP_WAIT_MS: u64 = 30_000;
 
 /// What a gateway knows about the crowded subscriptions of a hub.
@@ -36,8 +36,8 @@ pub const GROUP_WAIT_MS: u64 = 30_000;
 pub struct Crowding {
     /// The state of each crowded subscription, by its id.
     crowds: BTreeMap<Offset, Crowd>,
-    /// By subscription, and by the first message of a refused group's line: the time of the first refusal while that
-    /// message was leased.
+    /// By subscription, and by the first message of a refused group's line: the time at which a session that held that
+    /// message's lease was first refused.
     awaited_since: BTreeMap<Offset, BTreeMap<MessageRef, Time>>,
     /// See `HubConfig::held_messages_max`.
     held_max: usize,
@@ -198,14 +198,16 @@ impl Crowding {
         }
     }
 
-    /// Returns true if a publish to `group`, which has just been refused, may be waiting for itself.
+    /// Returns true if a publish of `publisher` to `group`, which has just been refused, may be waiting for itself.
     ///
     /// A group only shrinks when its first message ends, and the publish may come from the handler of that message.
-    /// That is assumed once publishers have waited `GROUP_WAIT_MS` for the message.
+    /// That is assumed once the session that holds its lease has waited `GROUP_WAIT_MS`. Any other publisher must go on
+    /// waiting: if its publish failed for good, its later ones would be stored without it.
     pub fn may_be_deadlock(
         &mut self,
         subscription: &Subscription,
         group: &GroupName,
+        publisher: &ConnectionId,
         now: Time,
     ) -> bool {
         let order = &subscription.order;
@@ -214,6 +216,9 @@ impl Crowding {
         let Some(lease) = leases.find(|lease| Some(lease.origin) == first) else {
             return false;
         };
+        if lease.connection_id.as_ref() != Some(publisher) {
+            return false;
+        }
         let awaited = self
             .awaited_since
             .entry(subscription.created())

@@ -387,3 +387,63 @@ fn a_publish_that_is_too_large_for_the_room_does_not_wait_for_ever_for_its_own_j
     world.pass_ms(GROUP_WAIT_MS);
     assert_eq!(world.acks_of(&worker, request()), ["ack 1 BadRequest"]);
 }
+
+#[test]
+fn a_publisher_that_does_not_hold_the_lease_waits_for_a_long_job_and_its_import_stays_in_order() {
+    for holder in ["session", "pull"] {
+        let mut world = world_with(SubscriptionSettings {
+            ack_wait_seconds: 600,
+            ..with_count_max(100)
+        });
+        let importer = world.open_extended("importer");
+        world.publish_to("a", "0");
+        if holder == "pull" {
+            world.pull_one("q");
+        }
+        world.add_worker("worker", 16, u64::MAX);
+
+        // Each second, the client sends the jobs that are not stored yet. The first job takes 36 s.
+        let mut next = 1;
+        let mut order = Vec::new();
+        for second in 0..120 {
+            for number in next..80 {
+                let request = publish(number, "a", &number.to_string());
+                let acks = world.acks_of(&importer, request);
+                if acks == [format!("ack {next}")] {
+                    next += 1;
+                } else {
+                    assert_eq!(acks, [format!("ack {number} TooManyRequests")], "{holder}");
+                }
+            }
+            world.pass_ms(1_000);
+            let running = texts(&world.list(MessageState::Leased));
+            if second < 36 {
+                assert!(next < 80, "the group is refused");
+            } else if !running.is_empty() {
+                order.extend(running);
+                world.execute(world.complete_leases()).unwrap();
+            }
+        }
+        let expected = Vec::from_iter((0..80).map(|number| number.to_string()));
+        assert_eq!(order, expected, "{holder}");
+    }
+}
+
+#[test]
+fn the_wait_of_another_publisher_does_not_count_for_the_session_that_holds_the_lease() {
+    let mut world = world_with(SubscriptionSettings {
+        ack_wait_seconds: 600,
+        ..with_bytes_max(10_000)
+    });
+    let worker = world.open_extended("worker");
+    let other = world.open_extended("other");
+    world.add_worker("worker", 100, u64::MAX);
+    world.publish_jobs("a1");
+    let request = || publish(1, "a", &numbered(0, 6_000));
+    assert_eq!(world.acks_of(&other, request()), ["ack 1 TooManyRequests"]);
+    world.pass_ms(GROUP_WAIT_MS);
+    assert_eq!(world.acks_of(&worker, request()), ["ack 1 TooManyRequests"]);
+    world.pass_ms(GROUP_WAIT_MS);
+    assert_eq!(world.acks_of(&worker, request()), ["ack 1 BadRequest"]);
+    assert_eq!(world.acks_of(&other, request()), ["ack 1 TooManyRequests"]);
+}
