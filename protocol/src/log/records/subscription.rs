@@ -310,7 +310,7 @@ pub struct Assigned {
     /// The duration of the leases, in seconds.
     #[n(3)]
     pub wait_seconds: u32,
-    /// Delayed messages that are due for another attempt, then held messages, and then the next waiting messages.
+    /// Held messages and then the next waiting ones, interleaved with delayed messages that are due for another attempt.
     #[n(4)]
     pub messages: Vec<QueuedMessage>,
     /// If true, the session with the fewest leases gets only an exclusive one, because a message waits for a

@@ -133,6 +133,19 @@ impl Backlog {
         self.extents.range(start..).map(|(_, extent)| extent)
     }
 
+    /// Returns true if a message waits, and the first is neither lost nor behind an import.
+    pub fn is_first_waiting_readable(&self) -> bool {
+        for extent in self.extents_from(self.cursor()) {
+            if self.is_import(extent) {
+                return false;
+            }
+            if extent.waiting > 0 {
+                return !self.is_lost(extent);
+            }
+        }
+        false
+    }
+
     /// Returns all extents in order.
     pub fn extents(&self) -> impl DoubleEndedIterator<Item = &Extent> {
         self.extents.values()

@@ -1,4 +1,8 @@
 //! Collects the messages of one `Assigned` record: as many as fit into it, and as the workers are expected to take.
+//!
+//! First attempts and retries take turns, so that neither kind starves the other: a due retry follows each first attempt.
+
+use std::collections::VecDeque;
 
 use super::queue::Subscription;
 use super::workers::Picker;
@@ -16,6 +20,8 @@ pub struct Offer<'a> {
     pub held: Vec<HeldMessage>,
     subscription: &'a Subscription,
     picker: Picker<'a>,
+    /// The due retries that have not been added yet, in order. `None` stands for one that is not in memory.
+    retries: VecDeque<Option<&'a QueuedMessage>>,
     /// What the record may still take.
     room: Room,
 }
@@ -37,6 +43,7 @@ impl<'a> Offer<'a> {
             held: Vec::new(),
             subscription,
             picker: subscription.workers.picker(spares_worker),
+            retries: VecDeque::new(),
             room,
         }
     }
@@ -50,12 +57,39 @@ impl<'a> Offer<'a> {
         self.room.leases == 0
     }
 
-    pub fn close(&mut self) {
+    fn close(&mut self) {
         self.room.leases = 0;
     }
 
+    /// Queues a due retry until its turn. `message` is `None` if it is not in memory.
+    pub fn queue_retry(&mut self, message: Option<&'a QueuedMessage>) {
+        self.retries.push_back(message);
+    }
+
+    /// Adds the next queued retry. Returns false if there is none, or it is refused. One that is not in memory is
+    /// refused, so that it keeps its turn.
+    pub fn lease_retry(&mut self) -> bool {
+        match self.retries.pop_front() {
+            Some(Some(message)) => self.lease(message),
+            Some(None) => {
+                self.close();
+                false
+            }
+            None => false,
+        }
+    }
+
+    /// Adds a held or waiting message to lease, and then the next queued retry. Returns false if `message` is refused.
+    pub fn lease_first_attempt(&mut self, message: &QueuedMessage) -> bool {
+        if !self.lease(message) {
+            return false;
+        }
+        self.lease_retry();
+        true
+    }
+
     /// Adds a message to lease. Returns false if it is refused.
-    pub fn lease(&mut self, message: &QueuedMessage) -> bool {
+    fn lease(&mut self, message: &QueuedMessage) -> bool {
         if !self.take_bytes(message.encoded_bytes()) || !self.take_credit(message) {
             self.close();
             return false;

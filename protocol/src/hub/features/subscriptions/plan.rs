@@ -264,46 +264,67 @@ impl Planner<'_> {
         (self.ctx.now.0.saturating_sub(due_at.0) / period_ms).is_multiple_of(SPARE_PERIODS)
     }
 
-    /// Returns an `Assigned` record with the delayed messages that are due, followed by held and by waiting messages.
-    /// Returns `None` if no message can be assigned. No message overtakes a delayed one that is due but not in
-    /// memory. If that stops all deliveries, this fills `plan.retries_to_read`.
+    /// Returns an `Assigned` record, in which due retries take turns with first attempts: held and then waiting
+    /// messages. Returns `None` if no message can be assigned. A kind keeps its turn while its next message is being
+    /// read. If the first retry must be read, this fills `plan.retries_to_read`.
     fn assign(&self, plan: &mut Plan) -> Option<SubscriptionRecord> {
         let subscription = self.subscription;
         let retries = self.due_retries();
-        // No other message may take the idle worker that an exclusive lease has waited for.
         if let Some(&first) = retries.places.first()
-            && retries.exclusive_count > 0
             && self.buffer.retry(first).is_none()
         {
-            plan.retries_to_read.push(first);
-            return None;
-        }
-        let mut candidates = Vec::new();
-        for place in &retries.places {
-            let Some(message) = self.buffer.retry(*place) else {
-                break;
+            // No other message may take the idle worker that an exclusive lease has waited for.
+            plan.retries_to_read = match retries.exclusive_count {
+                0 => retries.places,
+                _ => vec![first],
             };
-            candidates.push(message);
-        }
-        if candidates.is_empty() && !retries.places.is_empty() {
-            plan.retries_to_read = retries.places;
             return None;
         }
         let spares_worker = retries
             .waiting_since
             .is_some_and(|since| self.is_time_to_spare(since));
         let mut offer = Offer::new(subscription, self.offer_room(&retries), spares_worker);
-        for message in &candidates {
-            if !offer.lease(message) {
-                break;
-            }
+        for &place in &retries.places {
+            offer.queue_retry(self.buffer.retry(place));
         }
-        if candidates.len() < retries.places.len() || subscription.waits_for_retry() {
-            offer.close();
+        for _ in 0..self.leading_retry_count(&retries) {
+            offer.lease_retry();
         }
-        let leased_count = self.offer_held(&mut offer, plan);
-        let passed_count = self.offer_waiting(&mut offer, plan, leased_count);
+        let mut passed_count = 0;
+        if !subscription.waits_for_retry() {
+            let leased_count = self.offer_held(&mut offer, plan);
+            passed_count = self.offer_waiting(&mut offer, plan, leased_count);
+        }
+        if !self.awaits_first_attempt(plan, passed_count) {
+            while offer.lease_retry() {}
+        }
         self.record_of(offer, spares_worker, passed_count)
+    }
+
+    /// Returns the number of retries that go before the next first attempt. Exclusive leases don't wait for a turn.
+    fn leading_retry_count(&self, retries: &Retries) -> usize {
+        if self.subscription.waits_for_retry() {
+            return retries.places.len();
+        }
+        if self.subscription.was_last_lease_retry {
+            return retries.exclusive_count;
+        }
+        retries.exclusive_count.max(1)
+    }
+
+    /// Returns true if a read is about to bring a held message that is ready, or the waiting message after the first
+    /// `passed_count`. A message that is lost, or a held one whose read has just failed, is not waited for.
+    fn awaits_first_attempt(&self, plan: &Plan, passed_count: usize) -> bool {
+        let subscription = self.subscription;
+        let is_ready = |place: &MessageRef| {
+            subscription.order.is_ready(*place) && subscription.backlog.is_readable(*place)
+        };
+        if self.held.retry_at <= self.ctx.now && plan.held_to_read.iter().any(is_ready) {
+            return true;
+        }
+        self.waiting_after(passed_count).is_none()
+            && self.buffer.has_gap()
+            && subscription.backlog.is_first_waiting_readable()
     }
 
     /// Returns the record that drops the first waiting messages, if those are purged. That needs no worker.
@@ -390,7 +411,7 @@ impl Planner<'_> {
                 plan.held_to_read.push(place);
                 continue;
             };
-            if !offer.lease(message) {
+            if !offer.lease_first_attempt(message) {
                 break;
             }
             count += 1;
@@ -429,7 +450,7 @@ impl Planner<'_> {
             let is_taken = if is_busy {
                 offer.hold(message)
             } else {
-                offer.lease(message)
+                offer.lease_first_attempt(message)
             };
             count += usize::from(is_taken);
         }

@@ -90,6 +90,7 @@ pub struct Subscription {
     pub(super) workers: Workers,
     pub(super) order: Order,
     pub(super) purged_groups: PurgedGroups,
+    pub(super) was_last_lease_retry: bool,
     /// True if the last `Assigned` record has used all credit, and no worker has joined since. Nothing else tells
     /// whether workers that pull are busy. Only the status reads it, so it is not stored.
     pub(super) is_credit_used: bool,
@@ -133,6 +134,7 @@ impl Subscription {
             workers: Vec::new(),
             order: OrderCheckpoint::default(),
             purged_groups: BTreeMap::new(),
+            was_last_lease_retry: false,
         })
     }
 
@@ -156,6 +158,7 @@ impl Subscription {
             workers,
             order: Order::restore(stored.order),
             purged_groups: PurgedGroups::restore(stored.purged_groups),
+            was_last_lease_retry: stored.was_last_lease_retry,
             is_credit_used: false,
             ended_leases: Vec::new(),
             last_death: None,
@@ -178,6 +181,7 @@ impl Subscription {
             workers: self.workers.iter().cloned().collect(),
             order: self.order.to_checkpoint(self.created),
             purged_groups: self.purged_groups.to_checkpoint(),
+            was_last_lease_retry: self.was_last_lease_retry,
         }
     }
 
@@ -420,9 +424,11 @@ impl Subscription {
             if !self.hold_before(&mut to_hold, Some(queued.origin), held_max) {
                 break;
             }
+            let is_retry = self.delayed.by_place().contains_key(&queued.origin);
             let Some(mut message) = self.take_for_lease(queued, time, held_max) else {
                 break;
             };
+            self.was_last_lease_retry = is_retry;
             let is_exclusive = self.needs_exclusive_lease(&message);
             self.counts.delivered += 1;
             self.counts.redelivered += u64::from(message.attempts > 0);

@@ -265,7 +265,7 @@ fn earlier_attempts_and_those_of_messages_whose_leases_never_ran_out_share_a_wor
         .unwrap();
 
     for mut world in [expired, abandoned] {
-        assert_eq!(summaries(&world.pull("q", 9)), ["0/2", "1/2", "2/1"]);
+        assert_eq!(summaries(&world.pull("q", 9)), ["0/2", "2/1", "1/2"]);
     }
 }
 

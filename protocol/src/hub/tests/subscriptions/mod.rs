@@ -26,6 +26,7 @@ mod restarts;
 mod rights;
 mod saved;
 mod silence;
+mod turns;
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -125,6 +125,7 @@ struct Model {
     tasks: Vec<Task>,
     /// Every delivery, with the index of its task.
     jobs: Vec<(usize, Job)>,
+    was_last_lease_retry: bool,
     started_at: Time,
     completed: u64,
     skipped: u64,
@@ -148,9 +149,23 @@ impl Model {
         let mut due = self.indexes(Delayed);
         let is_held = outstanding_max == 1 && !self.settings.ordered && !due.is_empty();
         due.retain(|index| self.tasks[*index].time <= self.world.now);
-        if is_held || !due.is_empty() {
+        let mut first_attempts = self.first_attempts();
+        let is_turn_of_retries = !self.was_last_lease_retry && !due.is_empty();
+        if is_held || is_turn_of_retries || first_attempts.is_empty() {
             return due;
         }
+        // An exclusive lease need not wait for a turn.
+        for index in due {
+            let task = &self.tasks[index];
+            if task.has_expired && task.attempts + 1 == self.settings.deliveries_max {
+                first_attempts.push(index);
+            }
+        }
+        first_attempts
+    }
+
+    /// Returns the indexes of the waiting tasks that may have the next first attempt.
+    fn first_attempts(&self) -> Vec<usize> {
         let mut waiting = self.indexes(Waiting);
         waiting.retain(|index| !self.tasks[*index].is_purged);
         let delay_seconds = self.settings.delay_seconds.into();
@@ -204,6 +219,7 @@ impl Model {
             let index = available.find(|index| self.tasks[*index].number == number_of(&job));
             let index = index.expect("a message that is available");
             let task = &mut self.tasks[index];
+            self.was_last_lease_retry = task.state == Some(Delayed);
             task.attempts += 1;
             task.enter(Leased, self.world.now.plus_ms(ACK_WAIT_MS));
             assert_eq!(job.attempt(), task.attempts);
@@ -441,6 +457,7 @@ fn run(deliveries_max: u32, outstanding_max: u32, ordered: bool, steps: Vec<Step
         settings,
         tasks: Vec::new(),
         jobs: Vec::new(),
+        was_last_lease_retry: false,
         started_at: START,
         completed: 0,
         skipped: 0,

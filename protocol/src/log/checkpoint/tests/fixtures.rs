@@ -353,6 +353,7 @@ pub(super) fn subscription() -> SubscriptionCheckpoint {
             pages: Vec::new(),
         },
         purged_groups: [].into(),
+        was_last_lease_retry: true,
         dead: [
             (place(2), open(Some(DeathCause::Rejected))),
             (place(3), open(Some(DeathCause::DeliveriesExceeded))),
