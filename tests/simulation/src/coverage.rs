@@ -332,6 +332,7 @@ paths! {
     GroupPutOff = "ordered group put off until the others have ended",
     LeasedAfterDelay = "message leased after its subscription's delay",
     LeasedAtRate = "message leased under its subscription's rate",
+    PassedOverByRetry = "waiting message passed over by a retry",
     ResumedWithBacklog = "paused subscription with messages resumed",
     PauseKept = "pause kept by a change of the settings",
     SubscriptionsCompared = "subscriptions equal to the oracle's",

@@ -301,7 +301,7 @@ impl Consumer {
             }
             let mut delay_seconds = world.random.pick(&[None, None, Some(0), Some(2)]);
             if !is_faulty {
-                // A job that is due again at once could take the only lease forever.
+                // A job that is due again at once, and needs an exclusive lease, could take the only worker forever.
                 delay_seconds = None;
             }
             commit.settlements.push(Settlement {

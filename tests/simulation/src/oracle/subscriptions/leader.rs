@@ -15,6 +15,7 @@ use oncewire_protocol::log::{
 };
 use oncewire_protocol::wire::{ConnectionId, Delivery, Message, MessageDetail, Sender};
 
+use super::fairness::Given;
 use super::queue::{Lease, Queue, State, Stored};
 use super::{Check, NO_SUBSCRIPTION, Subscriptions, ensure};
 use crate::coverage::Path;
@@ -46,6 +47,8 @@ impl Subscriptions {
         if turns.spared.is_some() {
             self.paths.push(Path::WorkerSpared);
         }
+        let was_due = queue.has_first_attempt_due(assigned, planned_at);
+        let mut given = Given::default();
         let mut delivered = Vec::new();
         let mut served = Vec::new();
         for queued in &assigned.messages {
@@ -62,6 +65,8 @@ impl Subscriptions {
                 self.paths.push(Path::OfferPartlyTaken);
                 break;
             };
+            given.has_first_attempt |= stored.is_new();
+            given.has_ordinary_retry |= !stored.is_new() && !is_exclusive;
             self.paths.push(match queued.attempt {
                 1 => Path::Leased,
                 _ if is_exclusive => Path::LeasedExclusively,
@@ -104,6 +109,7 @@ impl Subscriptions {
         }
         self.paths
             .extend(queue.check_pace(served.len(), planned_at, self.skew_ms)?);
+        self.paths.extend(queue.check_fairness(was_due, given)?);
         let mut offered = assigned.messages.iter().map(|queued| queued.origin);
         let first_unleased = offered.find(|place| queue.messages[place].is_unreached());
         queue.pass_before(assigned, first_unleased, &mut self.paths);
@@ -283,7 +289,7 @@ impl Queue {
     }
 
     /// Returns true if the settings allow a lease on a message at `time`.
-    fn may_lease(&self, stored: &Stored, time: Time) -> bool {
+    pub(super) fn may_lease(&self, stored: &Stored, time: Time) -> bool {
         let settings = &self.settings;
         if settings.paused || self.leases().count() >= settings.outstanding_max as usize {
             return false;
@@ -319,7 +325,7 @@ impl Queue {
     }
 
     /// Returns true if the cursor is at a message, and the record's limit of held messages lets it go on.
-    fn is_next(&self, stored: &Stored, assigned: &Assigned) -> bool {
+    pub(super) fn is_next(&self, stored: &Stored, assigned: &Assigned) -> bool {
         let mut earlier = self.messages.range(..stored.message.origin);
         let has_room = stored.is_purged || self.held_count() < assigned.held_limit();
         has_room && !earlier.any(|(_, other)| other.is_unreached())
@@ -351,7 +357,7 @@ impl Queue {
         }
     }
 
-    /// Checks that the leader offers messages that are due again or held, and then the next waiting ones.
+    /// Checks that the leader offers only messages that are due again or held, and the next waiting ones.
     fn check_offer(&self, assigned: &Assigned, planned_at: Time) -> Check {
         ensure(
             self.had(|it| it.ack_wait_seconds == assigned.wait_seconds),

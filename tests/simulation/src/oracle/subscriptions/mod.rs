@@ -4,6 +4,7 @@
 //! the hub's leader, and `compare` compares the result with what gateways report.
 
 mod compare;
+mod fairness;
 mod leader;
 mod pace;
 mod queue;

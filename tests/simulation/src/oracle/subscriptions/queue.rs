@@ -30,6 +30,8 @@ pub struct Queue {
     pub(super) last_lease: u64,
     /// The timestamp and the number of leases of each record since `deliveries_per_second` was changed.
     pub(super) paced_leases: Vec<(Time, usize)>,
+    /// The number of records in a row whose retries have passed over a waiting message.
+    pub(super) passes: u32,
     pub(super) counts: SubscriptionCounts,
     /// The counter of each boot's first record since the settings were changed. Once that is resolved, the
     /// boot knows the settings.
@@ -102,6 +104,7 @@ impl Queue {
             workers: Vec::new(),
             last_lease: 0,
             paced_leases: Vec::new(),
+            passes: 0,
             counts: SubscriptionCounts::default(),
             first_counters: BTreeMap::new(),
         }
