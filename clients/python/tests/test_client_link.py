@@ -4,6 +4,7 @@ import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -153,6 +154,27 @@ def test_a_revoked_token_is_renewed_in_the_same_session(device, admin):
     admin.publish("plain", 1)
     client.publish("plain", 2)
     assert (read(reader, 2), reader.gaps, client.connection_id) == ([1, 2], 0, session)
+
+
+@pytest.mark.parametrize("is_fixed", [True, False])
+def test_a_token_that_a_revocation_spares_renews_its_session_unchanged(
+    device, relay, admin, is_fixed
+):
+    device.connect().close()
+    # The next process has another token, and so renews the stored session.
+    device.claims["minutes"] = 7
+    url = device.url()
+    client = device.connect(url if is_fixed else lambda: url)
+    reader = joined(client.group("plain"))
+    session = client.connection_id
+    for number in (1, 3):
+        dials = len(relay.requests)
+        admin.revoke_tokens("ada", datetime.now(UTC) - timedelta(hours=1))
+        admin.publish("plain", number)
+        client.publish("plain", number + 1)
+        assert read(reader, 2) == [number, number + 1]
+        assert len(relay.requests) > dials
+    assert (reader.gaps, client.connection_id) == (0, session)
 
 
 @pytest.mark.parametrize("cause", ["denied", "fixed", "user", "hub"])

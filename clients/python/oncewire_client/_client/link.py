@@ -49,6 +49,7 @@ class Link:
         self._url_calls: set[asyncio.Future[object]] = set()
         self._tombstone: Frame | None = None
         self._has_asked_for_tombstone = False
+        self._was_token_refused = False
         self._failures = 0
         self._patience = 0
         self._last_problem: str | None = None
@@ -131,6 +132,7 @@ class Link:
                     self._tombstone = frame
                 elif frame.get("event") != "disconnected":
                     self._has_asked_for_tombstone = False
+                    self._was_token_refused = False
                     on_frame = self._session.on_frame
                     self._engine.post(functools.partial(on_frame, frame, encoded))
                 batch_bytes += len(encoded)
@@ -203,7 +205,11 @@ class Link:
     def _on_close(self, code: int | None) -> None:
         log_later(logging.INFO, "The socket has closed with the code %s", code)
         if code == CLOSE_TOKEN_REFUSED:
-            self._on_refusal("the token is revoked or has expired")
+            # A revocation may suspend a session whose token it spares. So a fixed URL
+            # counts as refused only at the second 4001 in a row.
+            if self._was_token_refused or not isinstance(self._source, ClientUrl):
+                self._on_refusal("the token is revoked or has expired")
+            self._was_token_refused = True
         elif code == CLOSE_SESSION_ENDED and self._session.can_resume:
             # A socket that is open when its session ends gets 1008 without the
             # tombstone. So only a second 1008 in a row shows that there is none.
