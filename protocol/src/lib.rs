@@ -32,7 +32,7 @@
 //! * A session is the server-side state of one client. A reliable session outlives its socket: the client
 //!   can resume it on a new socket with a reconnection token, within the session's retention period.
 //! * A session has its roles from an access token. A renewal is a resume that replaces this token. A session is
-//!   suspended while it needs one: its token is revoked, or has expired and the session may not outlive it.
+//!   suspended while it needs one: after a revocation (R16), or if its token has expired and it may not outlive that.
 //! * A session is extended if its URL had `oncewire_client`. Its client retries each refused publish in order, and keeps its
 //!   ack ids. Such a session has no retry guard, outlives an invalid request, and is told its groups on each socket.
 //! * A tombstone is what remains of an extended session that has ended: the newest ack ids that it executed.
@@ -265,6 +265,12 @@
 //! such a token gets a later message. A reliable session is suspended until a resume renews it with a newer token. The
 //! renewal skips the waiting messages that this token does not allow, and loses no other. It also starts the connection
 //! state anew: its `connect` event has none, and a response to an earlier event sets none.
+//!
+//! No user event or `connect` that a gateway begins after it has applied a revocation has connection state from before
+//! the revocation's `issued_before`. Retries and notifications may. Only a renewal carries state forward to a newer token,
+//! so a revocation also suspends each of its user's sessions that has ever been renewed, whatever its token's age. Any
+//! token that is not revoked renews such a session, even the one that it has. If that token is not revoked, the
+//! session's records in flight take effect, and its workers leave by a record of their gateway, as at an expiry.
 //!
 //! A suspended session gains nothing. It is no worker. It is flagged if a filter on groups selects it for a send or a change
 //! of groups, or spares it in a removal. A flagged session is not renewed by a token that takes any right away: it ends

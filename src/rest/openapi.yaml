@@ -798,7 +798,8 @@ paths:
       summary: Revoke a user's access tokens
       description: >-
         Closes the user's sockets whose tokens are older with code 4001, and refuses those tokens from now on. A reliable
-        session goes on if its client resumes with a newer token. Other sessions end.
+        session goes on if its client resumes with a newer token. Other sessions end. A session that has ever been renewed
+        gets 4001 whatever its token's age, and any token that is not revoked renews it.
       x-right: user/revokeTokens/action
       parameters:
         - $ref: "#/components/parameters/issuedBefore"

@@ -124,6 +124,35 @@ describe("a renewal", { concurrency: true }, () => {
       );
     });
 
+    test(`needs no new token if a revocation has spared the last one, in ${protocol}`, async (t) => {
+      const group = `spared.${protocol}`;
+      const client = await signIn(t, { roles: [JOIN, SEND] }, { protocol });
+      await client.join(group);
+      const messages = collect(client);
+      const issuedBefore = new Date(Date.now() - 3_600_000);
+      let url;
+      client.answer = () => (url ??= client.sign());
+      await client.change({});
+      const sending = [];
+      for (let round = 0; round < 3; round++) {
+        const before = client.renewals();
+        const batch = numbers(10).map((number) => 10 * round + number);
+        sending.push(publishAll(client, group, batch));
+        await hub.revokeTokens(client.userId, { issuedBefore });
+        await until("the renewal", () => client.renewals() > before);
+      }
+      await Promise.all(sending);
+      await until("all messages", () => messages.length >= 30);
+      assert.deepEqual(
+        messages.map(({ data }) => data.json),
+        numbers(30),
+      );
+      assert.deepEqual(
+        [client.events.sessionLost, client.events.error],
+        [[], []],
+      );
+    });
+
     test(`ends the readers of lost groups, and no others, in ${protocol}`, async (t) => {
       const [stays, handled, joined, named, added] = [
         "stays",

@@ -199,7 +199,7 @@ pub struct NewToken {
     pub roles: Vec<String>,
     /// The groups that the token names.
     pub groups: Vec<GroupName>,
-    /// The new connection state. `None` leaves it as it is, or clears it if the session's token has been revoked.
+    /// The new connection state. `None` leaves it as it is, or clears it if a revocation has suspended the session.
     pub state: Option<HandlerState>,
     /// Set if the `connect` event had a connection state: the count that [`Hub::connection_state`](super::Hub::connection_state)
     /// returned with it. If that state has been revoked or replaced since, the resume gets

@@ -21,7 +21,7 @@ use crate::telemetry::RecoveryRefusal;
 /// again, so that a busy client can still renew.
 const CONNECT_CALLS_MAX: usize = 3;
 
-/// Returns the token that renews the session, or `None` if the resume names none or the one that the session has.
+/// Returns the token that renews the session, or `None` if the resume is no renewal.
 pub(super) async fn check(
     handshake: &mut Handshake,
     head: &request::Parts,
@@ -32,17 +32,22 @@ pub(super) async fn check(
         return Ok(None);
     };
     let id = &resume.connection_id;
+    let keeps_token = async {
+        hub.keeps_token(id, token_id)
+            .await
+            .map_err(|_| UpgradeError::Unavailable)
+    };
+    if handshake.with_deadline(keeps_token).await? {
+        return Ok(None);
+    }
     let found = async {
-        hub.token_of(id, token_id)
+        hub.token_of(id.clone())
             .await
             .map_err(|_| UpgradeError::Unavailable)
     };
     let Some((user_id, current)) = handshake.with_deadline(found).await? else {
         return Err(Failure::Session(RecoveryRefusal::UnknownSession));
     };
-    if current.id == token_id {
-        return Ok(None);
-    }
 
     // A token that fails these checks must not reach the handler, whose refusal would end the session.
     let params = verify_token(handshake, head, text).await?;

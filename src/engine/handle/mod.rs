@@ -188,29 +188,36 @@ impl HubHandle {
         self.attach(open_id, Input::Resume(request)).await
     }
 
-    /// Returns a session's user and access token, or `None` if the session does not exist. Unless that token has the id
-    /// `expected`, the answer includes every renewal and revocation that any gateway has acknowledged.
+    /// Returns true if a resume that names the token `token_id` does not renew the session: see [`Hub::keeps_token`]. Before
+    /// it returns false, the hub applies every renewal and revocation that any gateway has acknowledged.
+    ///
+    /// # Errors
+    /// Fails if the hub is unavailable.
+    pub async fn keeps_token(
+        &self,
+        connection_id: &ConnectionId,
+        token_id: u64,
+    ) -> Result<bool, CommandError> {
+        let look_up = || {
+            let id = connection_id.clone();
+            self.query(move |hub| hub.keeps_token(&id, token_id))
+        };
+        if look_up().await? {
+            return Ok(true);
+        }
+        self.catch_up().await?;
+        look_up().await
+    }
+
+    /// Returns a session's user and access token as this gateway knows them, or `None` if it knows no such session.
     ///
     /// # Errors
     /// Fails if the hub is unavailable.
     pub async fn token_of(
         &self,
-        connection_id: &ConnectionId,
-        expected: u64,
+        connection_id: ConnectionId,
     ) -> Result<Option<(Option<UserId>, SessionToken)>, CommandError> {
-        let look_up = || {
-            let id = connection_id.clone();
-            self.query(move |hub| hub.token_of(&id))
-        };
-        let found = look_up().await?;
-        if found
-            .as_ref()
-            .is_some_and(|(_, token)| token.id == expected)
-        {
-            return Ok(found);
-        }
-        self.catch_up().await?;
-        look_up().await
+        self.query(move |hub| hub.token_of(&connection_id)).await
     }
 
     /// Returns the connection state for a session's renewal, including every change that any gateway has acknowledged:

@@ -307,6 +307,11 @@ pub fn check_token(
         .map_err(OpenError::Token)
 }
 
+/// Returns true if a resume that names the token `token_id` renews the session.
+pub fn is_renewal(ctx: &LiveContext, key: SessionKey, token_id: u64) -> bool {
+    tokens::renewal::is_renewal(&ctx.state.tokens, &ctx.sessions[key], token_id)
+}
+
 /// Returns true if the session must end, because `new` can't renew it.
 pub fn forbids_renewal(session: &Session, new: &NewToken) -> bool {
     tokens::renewal::must_end(session, &new.roles, &new.groups)

@@ -18,6 +18,7 @@ use crate::hub::features::subscriptions::status::{
     DegradedSubscription, SubscriptionDetails, SubscriptionStatus, blocking_group, is_degraded,
     is_stalled,
 };
+use crate::hub::features::tokens::renewal;
 use crate::hub::features::tombstones::TombstoneLookup;
 use crate::hub::input::SessionHandle;
 use crate::hub::machine::Hub;
@@ -340,8 +341,17 @@ impl Hub {
         Some((session.identity.user_id.clone(), token))
     }
 
+    /// Returns true if the session exists, and a resume that names the token `token_id` does not renew it. Such a resume
+    /// needs no [`NewToken`](crate::hub::NewToken).
+    pub fn keeps_token(&self, id: &ConnectionId, token_id: u64) -> bool {
+        let Some(key) = self.sessions.key_of(id) else {
+            return false;
+        };
+        !renewal::is_renewal(&self.state.tokens, &self.sessions[key], token_id)
+    }
+
     /// Returns the connection state for the `connect` event of a session's renewal, and the number of renewals that have
-    /// replaced the state. Returns `None` if the session has no state, does not exist, or has a revoked token.
+    /// replaced the state. Returns `None` if the session has no state, does not exist, or is suspended by a revocation.
     pub fn connection_state(&self, id: &ConnectionId) -> Option<(HandlerState, u32)> {
         let session = &self.sessions[self.sessions.key_of(id)?];
         let token = &session.features.token;

@@ -178,8 +178,9 @@ fn check_token(
     let token = &ctx.sessions[key].features.token;
     let refusal = token.refusal(ctx.now, ctx.shared.clock_offset);
     let named_id = request.options.token_id;
-    if named_id.is_some_and(|id| id != token.current().id) {
-        // Without `new_token`, the session has been renewed since the driver looked. The client's retry gets further.
+    if named_id.is_some_and(|id| routes::is_renewal(ctx, key, id)) {
+        // Without `new_token`, a renewal or a revocation has been applied since the driver looked. The client's retry
+        // gets further.
         let new_token = request.new_token.as_ref().ok_or(OpenError::Unavailable)?;
         // A gateway that may lag leaves this to the fold, and gets here again once its record has been applied (R10).
         if is_caught_up && routes::forbids_renewal(&ctx.sessions[key], new_token) {

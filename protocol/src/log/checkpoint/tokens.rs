@@ -74,10 +74,10 @@ pub struct TokenCheckpoint {
     /// The groups that it names, sorted.
     #[n(1)]
     pub groups: Box<[GroupName]>,
-    /// True if it has been revoked.
+    /// True if a revocation has suspended the session. If `is_renewed`, the token itself may be newer than that revocation.
     #[n(2)]
     pub is_revoked: bool,
-    /// True if it is not the one that opened the session.
+    /// True if the session has ever been renewed.
     #[n(3)]
     pub is_renewed: bool,
     /// The groups that the session is in only by a permission that the application has granted, sorted. It may have left

@@ -120,7 +120,7 @@ pub struct Renewal {
     #[n(6)]
     pub is_required: bool,
     /// If the handler has seen the connection state, the number of renewals that had replaced the state by then. The record
-    /// is ignored if there are more now, or if the session's token has been revoked.
+    /// is ignored if there are more now, or if a revocation has suspended the session.
     #[n(7)]
     pub state_renewals: Option<u32>,
 }

@@ -115,6 +115,15 @@ test("two users chat, even across a crash, and an unauthorized user is refused",
   await dan.ack(3);
   assert.deepEqual(dan.of("message").at(-1).data, { said: 1 });
 
+  // That also holds if a renewal has outrun the revocation, so that its token stays valid.
+  const issuedBefore = new Date(Date.now() - 3_600_000).toISOString();
+  const revocation = `chat/users/dan/:revokeTokens?issuedBefore=${issuedBefore}`;
+  await callRest(gateway, "POST", revocation);
+  await dan.renew(newUrl);
+  dan.send({ ...hello, ackId: 4 });
+  await dan.ack(4);
+  assert.deepEqual(dan.of("message").at(-1).data, { said: 1 });
+
   ann.child.stdin.end();
   assert.equal((await within("ann's end", ann.ended)).code, 0);
   const admin = run(t, "client.js", ["admin"], { CHAT_SERVER });

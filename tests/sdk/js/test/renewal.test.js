@@ -24,6 +24,14 @@ function revoke(gateway) {
   return callRest(gateway, "POST", "chat/users/ann/:revokeTokens");
 }
 
+/** Returns the path of a revocation of ann's tokens so far, which spares all later ones. */
+async function revocationOfNow() {
+  const time = Date.now() + 1;
+  await until("the next millisecond", () => Date.now() > time);
+  const issuedBefore = new Date(time).toISOString();
+  return `chat/users/ann/:revokeTokens?issuedBefore=${issuedBefore}`;
+}
+
 /** Checks that a renewal with the token of `clientUrl` ends the session, and brings no message. */
 async function expectEnd(client, clientUrl) {
   const url = new URL(clientUrl);
@@ -185,15 +193,75 @@ for (const [where, count] of Object.entries(DEPLOYMENTS)) {
         return accept({ groups: context.states.admin ? ["admins"] : [] });
       });
       // This token is newer than the revocation that overtakes its renewal.
-      const time = Date.now() + 1;
-      await until("the next millisecond", () => Date.now() > time);
-      const query = `issuedBefore=${new Date(time).toISOString()}`;
+      const revocation = await revocationOfNow();
       const renewal = ann.renew(await annsUrl(last));
       await until("the connect event", () => gate.waiting);
-      await callRest(first, "POST", `chat/users/ann/:revokeTokens?${query}`);
+      await callRest(first, "POST", revocation);
       gate.open();
       assert.deepEqual((await renewal).groups, []);
       assert.deepEqual(await statesOfNextEvent(ann), {});
+    });
+  });
+
+  test(`no renewal outruns a revocation, ${where}`, async (t) => {
+    const app = await Application.start("chat");
+    const toml = app.toml("chat");
+    const { gateways } = await Deployment.start(t, count, { toml });
+    t.after(() => app.stop());
+    const [first, last] = [gateways[0], gateways.at(-1)];
+    const lastStates = (kind) => app.of("chat", kind).at(-1).context.states;
+    let isAdmin;
+    let gate;
+
+    // As in the guide, the handler sets the state only if the session has none.
+    app.answer("chat", "connect", async ({ context }) => {
+      await gate?.pass();
+      if ("admin" in context.states) return accept({ groups: ["news"] });
+      return accept({ groups: ["news"] }, { state: { admin: isAdmin } });
+    });
+    app.answer("chat", "user", reply());
+
+    /** Connects an admin, demotes her, and renews with a token that the revocation will spare. */
+    async function demoteAndRenew(t) {
+      isAdmin = true;
+      const ann = await JsonClient.connect(t, await annsUrl(first));
+      isAdmin = false;
+      const revocation = await revocationOfNow();
+      const url = await annsUrl(first);
+      await ann.lose();
+      await ann.renew(url);
+      assert.deepEqual(lastStates("connect"), { admin: true });
+      return { ann, url, revocation };
+    }
+
+    async function expectDemoted(ann) {
+      sendEvent(ann, 1);
+      await ann.ack(1);
+      assert.deepEqual(lastStates("user"), { admin: false });
+      assert.deepEqual(lastStates("connect"), {});
+    }
+
+    await t.test("the renewal comes before the record", async (t) => {
+      const { ann, url, revocation } = await demoteAndRenew(t);
+      await callRest(last, "POST", revocation);
+      await serviceOf(last).group("news").sendToAll("waiting", TEXT);
+      await until("an effect", () => ann.closedWith ?? ann.of("message")[0]);
+      assert.equal(ann.closedWith, 4001);
+      await ann.renew(url);
+      await expectDemoted(ann);
+      const texts = ann.of("message").map(({ data }) => data);
+      assert.deepEqual(texts, ["waiting"]);
+    });
+
+    await t.test("a second renewal is in flight across it", async (t) => {
+      const { ann, revocation } = await demoteAndRenew(t);
+      gate = new Gate();
+      const renewal = ann.renew(await annsUrl(last));
+      await until("the connect event", () => gate.waiting);
+      await callRest(first, "POST", revocation);
+      gate.open();
+      await renewal;
+      await expectDemoted(ann);
     });
   });
 

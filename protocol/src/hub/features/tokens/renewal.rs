@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 
+use super::Revocations;
 use crate::hub::base::ids::SessionKey;
 use crate::hub::input::NewToken;
 use crate::hub::output::OpenError;
@@ -19,6 +20,17 @@ use crate::wire::{Downstream, GroupName, Sender, SubscriptionName};
 
 /// The cost of checking one group, apart from matching it against patterns: see `debts`.
 const GROUP_CHECK_COST: usize = 64;
+
+/// Returns true if a resume that names the token `token_id` is a renewal. An unchanged token renews only a session that a
+/// revocation has suspended without revoking that token.
+pub fn is_renewal(revocations: &Revocations, session: &Session, token_id: u64) -> bool {
+    let token = &session.features.token;
+    if token_id != token.current().id {
+        return true;
+    }
+    let user_id = session.identity.user_id.as_ref();
+    token.is_revoked() && revocations.check_token(user_id, token.current()).is_ok()
+}
 
 /// Checks a session's new token, and charges its principal for that. Returns the renewal, and the other fields of its
 /// record. Fails with `Delayed` while the principal is in debt.

@@ -149,12 +149,13 @@ impl TokenState {
         }
     }
 
-    /// Returns true if the session has had another token, under which some of its records may have been validated.
+    /// Returns true if the session has ever been renewed. Some of its records may have been validated under earlier roles.
     #[inline]
     pub fn is_renewed(&self) -> bool {
         self.details().is_renewed
     }
 
+    /// Returns true if a revocation has suspended the session. The token itself may be newer: see `revoke`.
     pub fn is_revoked(&self) -> bool {
         self.details().is_revoked
     }
@@ -232,9 +233,12 @@ impl TokenState {
         self.details_mut().is_flagged = true;
     }
 
-    /// Marks the token as revoked if it was issued before this time or has no issue time, and then returns its refusal.
+    /// Suspends the session if its token was issued before this time or has no issue time, and then returns its refusal.
+    ///
+    /// A session that has been renewed is suspended whatever its token's age. Its connection state may be older than its
+    /// token, and so may the roles that a `connect` handler has derived from that state.
     pub(super) fn revoke(&mut self, issued_before: IssueTime) -> Option<TokenRefusal> {
-        if self.token.issued_at >= Some(issued_before) {
+        if self.token.issued_at >= Some(issued_before) && !self.is_renewed() {
             return None;
         }
         self.details_mut().is_revoked = true;

@@ -317,3 +317,97 @@ fn a_renewal_whose_handler_has_seen_the_state_from_before_the_revocation_is_igno
         assert_eq!(state_of(&cluster[B], &ann), None);
     }
 }
+
+#[test]
+fn a_revocation_suspends_a_renewed_session_and_its_unchanged_token_starts_the_state_anew() {
+    let interruptions: [fn(&mut World); 3] = [|_| {}, RESTARTS[0], RESTARTS[1]];
+    for interrupt in interruptions {
+        for renewed in [None, state("guest")] {
+            let mut world = World::new();
+            let ann = world.open_with(admin());
+            let newer = naming(&["a"], token(3, &[]));
+            let ann = world.renew(&ann, newer.clone());
+            assert_eq!(world.read_frames(&ann), ["renewed [a]"]);
+            assert!(world.hub.keeps_token(&ann.id, 3));
+
+            world.revoke_before(2);
+            world.send_each(&["a1"]);
+            assert_eq!(world.read_frames(&ann), ["close 4001"]);
+            interrupt(&mut world);
+            assert_eq!(state_of(&world, &ann), None);
+            assert!(!world.hub.keeps_token(&ann.id, 3));
+            assert_eq!(world.renewal_error(&ann, token(1, &[])), Some(REVOKED));
+
+            let unchanged = NewToken {
+                state: renewed.clone(),
+                ..newer
+            };
+            let ann = world.renew(&ann, unchanged);
+            assert_eq!(world.read_texts(&ann), ["renewed [a]", "a1"]);
+            assert_eq!(state_of(&world, &ann), renewed);
+            assert!(world.hub.keeps_token(&ann.id, 3));
+        }
+    }
+}
+
+#[test]
+fn a_renewal_in_flight_carries_no_state_past_a_revocation_that_spares_both_tokens() {
+    for is_renewal_first in [false, true] {
+        let mut cluster = Cluster::new(2);
+        let ann = cluster.open_with(A, admin());
+        cluster[A].request_renewal(&ann, token(3, &[]));
+        cluster.commit_all();
+
+        let (seen, state_renewals) = cluster[B].hub.connection_state(&ann.id).unzip();
+        assert_eq!(seen, state("admin"));
+        let from_old_state = NewToken {
+            state: seen,
+            state_renewals,
+            ..token(4, &[])
+        };
+        let open_id = cluster[B].request_renewal(&ann, from_old_state);
+        if is_renewal_first {
+            cluster.store_next_append(B);
+        }
+        cluster[A].command(revoke("ann", 2));
+        assert_eq!(cluster.store_next_append(A), ["tokens revoked"]);
+        cluster.commit_all();
+        assert_eq!(state_of(&cluster[B], &ann), None);
+        if !is_renewal_first {
+            let result = cluster[B].open_results.remove(&open_id).unwrap();
+            assert_eq!(result.err(), Some(OpenError::Unavailable));
+        }
+
+        let open_id = cluster[B].request_renewal(&ann, token(4, &[]));
+        cluster.commit_all();
+        cluster.expect_equal_folds();
+        let ann = cluster.take_resumed_client(B, &ann, open_id);
+        assert_eq!(cluster[B].read_frames(&ann), ["renewed []"]);
+        assert_eq!(state_of(&cluster[B], &ann), None);
+    }
+}
+
+#[test]
+fn a_publish_in_flight_counts_once_if_the_revocation_suspends_its_session_but_spares_its_token() {
+    let mut cluster = Cluster::new(2);
+    let bob = cluster.open(A, "bob");
+    let ann = cluster.open_with(B, admin());
+    let open_id = cluster[B].request_renewal(&ann, token(3, &[SEND]));
+    cluster.commit_all();
+    let ann = cluster.take_resumed_client(B, &ann, open_id);
+    assert_eq!(cluster[B].read_frames(&ann), ["renewed []"]);
+
+    cluster[A].command(revoke("ann", 2));
+    cluster.store_next_append(A);
+    cluster[B].send(&ann, [publish(1, "g", "one")]);
+    cluster[B].send(&ann, [publish(2, "g", "two")]);
+    cluster.commit_all();
+    assert_eq!(cluster[B].read_frames(&ann), ["ack 1", "close 4001"]);
+
+    let open_id = cluster[A].request_renewal(&ann, token(3, &[SEND]));
+    cluster.commit_all();
+    let ann = cluster.take_resumed_client(A, &ann, open_id);
+    cluster[A].send(&ann, [publish(1, "g", "one"), publish(2, "g", "two")]);
+    cluster.commit_all();
+    assert_eq!(cluster[A].read_texts(&bob), ["one", "two"]);
+}

@@ -22,11 +22,12 @@ fn two_revocations_a_microsecond_apart_both_count_and_an_earlier_time_undoes_not
     let mut world = World::new();
     let ann = world.open_ann(token(1, &[]));
     world.revoke_before(2);
-    let ann = world.renew(&ann, token(2, &[]));
-    world.revoke_before(2);
-    assert_eq!(world.read_frames(&ann), ["renewed []"]);
-    world.revoke_before(3);
     assert_eq!(world.read_frames(&ann), ["close 4001"]);
+    let new = world.open_with(session_with("new", token(2, &[])));
+    world.revoke_before(2);
+    assert_eq!(world.read_frames(&new), ["connected"]);
+    world.revoke_before(3);
+    assert_eq!(world.read_frames(&new), ["close 4001"]);
     world.revoke_before(1);
     assert_eq!(world.opening_error(2), Some(REVOKED));
     assert_eq!(world.opening_error(3), None);
