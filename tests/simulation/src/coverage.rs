@@ -269,6 +269,8 @@ paths! {
     JoinOvertaken = "join ignored: a renewal took its role first",
     RenewedEarly = "session renewed while its token was valid",
     RenewedAfterRevocation = "session renewed after a revocation",
+    RenewedWithSameToken = "session renewed by its unchanged token",
+    StateShownAfterRevocation = "connection state shown to a handler after a revocation",
     GroupLost = "group left in a renewal",
     FlaggedRenewed = "flagged session renewed without a loss",
     FlaggedRefused = "renewal without effect: a flagged session would lose a right",

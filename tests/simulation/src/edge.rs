@@ -93,7 +93,7 @@ impl World {
                 let client = parameters
                     .is_extended
                     .then(|| ClientKey::of(user_id.as_ref(), connection_id.as_str()));
-                let state = self.accept(at.hub, &connection_id);
+                let state = self.accept(at.hub, &connection_id, &access_token);
                 let session = NewSession {
                     identity: SessionIdentity {
                         connection_id,
@@ -125,7 +125,7 @@ impl World {
                 connection_id,
                 token: proof,
                 subprotocol,
-                access_token,
+                mut access_token,
                 parameters,
             } => {
                 let is_old = proof != token(&connection_id, epoch);
@@ -139,6 +139,9 @@ impl World {
                     return self.refuse(conn, &Close::RECOVERY_REFUSED);
                 }
                 let connection_id = ConnectionId::new(&connection_id);
+                if let Some(new) = &mut access_token {
+                    self.accept_renewal(at, &connection_id, new);
+                }
                 // Faults make honest clients look like they are in a reconnect loop, so skip the delay for
                 // that.
                 let resuming = ResumeRequest {

@@ -11,7 +11,7 @@ use oncewire_protocol::hub::{
     CallId, ConnectedEvent, EventError, HandlerResponse, Hub, Input, UserEvent,
 };
 use oncewire_protocol::log::{
-    BootId, Disconnected, EventId, EventSubject, HandlerReply, HandlerState,
+    BootId, Disconnected, EventId, EventSubject, HandlerReply, HandlerState, SessionToken,
 };
 use oncewire_protocol::wire::{ConnectionId, Metadata};
 use oncewire_testkit::recorder::marker_in;
@@ -66,8 +66,12 @@ impl World {
         &mut self,
         hub: usize,
         connection_id: &ConnectionId,
+        token: &SessionToken,
     ) -> Option<HandlerState> {
-        let state = self.random.permille(300).then(|| self.fresh_state());
+        let state = match token.issued_at {
+            Some(_) => Some(self.dated_state()),
+            None => self.random.permille(300).then(|| self.fresh_state()),
+        };
         let accepted = AcceptedSession {
             state: state.clone(),
             epoch: self.hubs[hub].log.epoch,
@@ -90,6 +94,7 @@ impl World {
 
     /// Starts a handler call for a user event.
     pub(crate) fn call_handler(&mut self, at: HubLocation, call: CallId, event: UserEvent) {
+        self.check_event_state(at, &event);
         let UserEvent {
             subject: EventSubject { identity, state },
             id,

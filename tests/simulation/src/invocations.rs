@@ -21,6 +21,7 @@ pub type CalledInvocations = BTreeSet<(ConnectionId, u64)>;
 impl World {
     /// Starts the handler call for an invocation, and checks that its response is not in the log already.
     pub(crate) fn invoke_handler(&mut self, at: HubLocation, call: CallId, event: &UserEvent) {
+        self.check_event_state(at, event);
         let id = &event.subject.identity.connection_id;
         let payload = &event.payload.bytes;
         let is_honest = payload.starts_with(INVOCATION_ID_PREFIX.as_bytes());

@@ -44,6 +44,7 @@ mod audit;
 mod checkpoints;
 mod clocks;
 mod cluster;
+mod connection_state;
 mod coverage;
 mod edge;
 mod fault_profile;

@@ -51,6 +51,16 @@ impl Observer {
         self.fold.check_token(user_id.as_ref(), &token).is_err()
     }
 
+    /// Returns true if a record is a renewal that rests on a state which its session no longer has, so that it has no effect.
+    fn has_stale_state(&self, record: &Record) -> bool {
+        let seen = record.body.renewal().and_then(|it| it.state_renewals);
+        let (Some(seen), Some(id)) = (seen, record.body.connection_id()) else {
+            return false;
+        };
+        let current = self.fold.connection_state(id);
+        current.is_none_or(|(_, state_renewals)| state_renewals != seen)
+    }
+
     /// Applies a newly stored record, and returns the coverage path that it took, if any.
     ///
     /// # Errors
@@ -69,6 +79,7 @@ impl Observer {
         };
         let was_live = self.is_live(boot);
         let had_session = has_session(&self.fold);
+        let has_stale_state = self.has_stale_state(record);
         let orphans = self.fold.holder_counts().orphans;
         let leader = self.fold.leader();
         let time = self.fold.time();
@@ -91,7 +102,7 @@ impl Observer {
             (Body::Cluster(ClusterRecord::NodeGone(_)), _) => Some(Path::NodeDeclaredGone),
             (Body::Cluster(ClusterRecord::HandedOff { .. }), _) => Some(Path::HandedOff),
             (Body::Cluster(ClusterRecord::Attached { .. }), Some(id))
-                if self.has_revoked_token(id, record) =>
+                if has_stale_state || self.has_revoked_token(id, record) =>
             {
                 None
             }

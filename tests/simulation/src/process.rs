@@ -42,6 +42,8 @@ pub struct HubTask {
     /// Sockets that wait to resume, each with its session and the offset that was applied when it arrived.
     resuming: BTreeMap<u64, (ConnectionId, Option<Offset>)>,
     resumes: Resumes,
+    /// The offset that the hub had applied when its outputs were last executed.
+    pub(crate) applied_at_last_outputs: Option<Offset>,
     timer: Option<Time>,
     /// Checkpoints that are being written.
     pub(crate) write: Option<CheckpointWrite>,
@@ -89,6 +91,7 @@ impl HubTask {
             finished_appends: VecDeque::new(),
             resuming: BTreeMap::new(),
             resumes: Resumes::default(),
+            applied_at_last_outputs: None,
             timer: None,
             write: None,
             trimmable: Offset(0),
@@ -408,6 +411,8 @@ impl World {
                 }
             }
         }
+        let task = self.nodes[at].task_mut();
+        task.applied_at_last_outputs = task.hub().applied_offset();
     }
 
     fn check_expiries(&mut self, at: HubLocation, records: &[Arc<Record>]) {

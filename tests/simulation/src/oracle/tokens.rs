@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_protocol::log::{
-    Body, CommandRecord, IssueTime, MessageRecord, Offset, Opened, Record, Renewal, Selection,
-    SessionRecord, SessionToken, UserHash,
+    Body, CommandRecord, HandlerState, IssueTime, MessageRecord, Offset, Opened, Record, Renewal,
+    Selection, SessionRecord, SessionToken, UserHash,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName, UserId};
 
@@ -29,7 +29,7 @@ pub struct Tokens {
     revocations: Vec<(Offset, UserHash, IssueTime)>,
     /// The tokens of each session, in log order.
     sessions: BTreeMap<ConnectionId, Vec<Token>>,
-    /// The sessions whose token is revoked, and that a record has concerned since.
+    /// The sessions that a revocation has suspended, and that a record has concerned since.
     suspensions: BTreeMap<ConnectionId, Suspension>,
     /// The coverage paths that have been reached since they were last taken.
     pub paths: Vec<Path>,
@@ -43,6 +43,12 @@ struct Token {
     claims: SessionToken,
     roles: Box<[String]>,
     groups: Vec<GroupName>,
+    /// False for the token that has opened the session.
+    is_renewal: bool,
+    /// The connection state after the record. The events of these sessions set none.
+    state: Option<HandlerState>,
+    /// The number of renewals so far that have replaced the state.
+    state_renewals: u32,
 }
 
 impl Token {
@@ -92,6 +98,11 @@ impl Tokens {
         }
         if record.token.is_some_and(|stamp| stamp.issued_at < cutoff) {
             return Err(Some(Path::RevokedRequestIgnored));
+        }
+        if let Some(seen) = body.renewal().and_then(|renewal| renewal.state_renewals)
+            && (seen != current.state_renewals || self.is_suspended_at(current, Offset(u64::MAX)))
+        {
+            return Err(None);
         }
         if let Body::Session(SessionRecord::Joined { groups, .. }) = body
             && tokens.len() > 1
@@ -146,10 +157,10 @@ impl Tokens {
         }
     }
 
-    /// Returns true if the session's token is revoked.
+    /// Returns true if a revocation has suspended the session.
     pub fn is_suspended(&self, id: &ConnectionId) -> bool {
         let token = self.of(id).last();
-        token.is_some_and(|token| !self.is_valid_at(token, Offset(u64::MAX)))
+        token.is_some_and(|token| self.is_suspended_at(token, Offset(u64::MAX)))
     }
 
     /// Returns true unless the session's token lacks the role for jobs.
@@ -167,6 +178,9 @@ impl Tokens {
             claims: *opened.token,
             roles: opened.roles.clone(),
             groups: opened.groups.clone(),
+            is_renewal: false,
+            state: opened.state.clone(),
+            state_renewals: 0,
         };
         let id = opened.identity.connection_id.clone();
         self.sessions.insert(id, vec![token]);
@@ -182,24 +196,35 @@ impl Tokens {
     ) -> Result<Option<BTreeSet<GroupName>>, &'static str> {
         let old = self.of(&session.id).last();
         let old = old.ok_or("a session without a token is renewed")?;
-        let new = Token {
+        let was_suspended = self.is_suspended_at(old, offset);
+        let mut new = Token {
             offset,
             user: old.user,
             claims: renewal.token,
             roles: renewal.roles.clone(),
             groups: renewal.groups.clone(),
+            is_renewal: true,
+            state: old.state.clone(),
+            state_renewals: old.state_renewals,
         };
+        if was_suspended || (renewal.state.is_some() && renewal.state != old.state) {
+            new.state = renewal.state.clone();
+            new.state_renewals += 1;
+        }
         let suspension = self.suspensions.get(&session.id);
         let is_flagged = suspension.is_some_and(|it| it.is_flagged);
         if is_flagged && old.loses_rights_to(&new) {
             self.paths.push(Path::FlaggedRefused);
             return Ok(None);
         }
-        let mut paths = vec![if self.is_valid_at(old, offset) {
-            Path::RenewedEarly
-        } else {
+        let mut paths = vec![if was_suspended {
             Path::RenewedAfterRevocation
+        } else {
+            Path::RenewedEarly
         }];
+        if was_suspended && old.claims == new.claims {
+            paths.push(Path::RenewedWithSameToken);
+        }
         if is_flagged {
             paths.push(Path::FlaggedRenewed);
         }
@@ -214,7 +239,7 @@ impl Tokens {
             };
             if is_forbidden && delivery.skipped_at.is_none() {
                 delivery.skipped_at = Some(offset);
-                if !self.is_valid_at(old, delivery.offset) {
+                if self.is_suspended_at(old, delivery.offset) {
                     paths.push(Path::MessageWithheld);
                 }
             }
@@ -245,7 +270,7 @@ impl Tokens {
     }
 
     /// Returns true if a session may receive a message. That needs a token which the session had then or later,
-    /// and which no earlier record has revoked. It must give the message's group, unless the application has. For a job,
+    /// and under which it was not suspended. It must give the message's group, unless the application has. For a job,
     /// it needs the worker's role.
     pub fn allows(&self, session: &Session, delivery: &Delivery) -> bool {
         let group = delivery.group.as_ref();
@@ -254,7 +279,7 @@ impl Tokens {
         let count_before = tokens.partition_point(|token| token.offset <= delivery.offset);
         let candidates = &tokens[count_before.saturating_sub(1)..];
         candidates.iter().any(|token| {
-            self.is_valid_at(token, delivery.offset)
+            !self.is_suspended_at(token, delivery.offset)
                 && group.is_none_or(|it| token.gives(it))
                 && (token.allows_jobs() || !delivery.is_job())
         })
@@ -266,10 +291,16 @@ impl Tokens {
         Some(token.offset)
     }
 
-    /// Returns true if a token that the session has got at `first` or later is revoked by now.
+    /// Returns true if a revocation suspends the session under a token that it has got at `first` or later.
     pub fn has_revoked_since(&self, id: &ConnectionId, first: Offset) -> bool {
         let mut tokens = self.of(id).iter();
-        tokens.any(|token| token.offset >= first && !self.is_valid_at(token, Offset(u64::MAX)))
+        tokens.any(|token| token.offset >= first && self.is_suspended_at(token, Offset(u64::MAX)))
+    }
+
+    /// Returns the latest `issued_before` of the revocations of the session's user, up to and including the record `last`.
+    pub fn issued_before(&self, id: &ConnectionId, last: Offset) -> Option<IssueTime> {
+        let user = self.of(id).first()?.user;
+        self.cutoff(user, Offset(last.0 + 1))
     }
 
     fn of(&self, id: &ConnectionId) -> &[Token] {
@@ -278,6 +309,17 @@ impl Tokens {
 
     fn is_valid_at(&self, token: &Token, offset: Offset) -> bool {
         token.claims.issued_at >= self.cutoff(token.user, offset)
+    }
+
+    /// Returns true if a session that still has this token at `offset` is suspended.
+    fn is_suspended_at(&self, token: &Token, offset: Offset) -> bool {
+        for &(revoked_at, user, _) in &self.revocations {
+            let is_between = token.offset < revoked_at && revoked_at < offset;
+            if token.is_renewal && user == token.user && is_between {
+                return true;
+            }
+        }
+        !self.is_valid_at(token, offset)
     }
 
     /// Returns the latest `issued_before` of the user's revocations before `end`.

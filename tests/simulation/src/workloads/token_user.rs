@@ -10,7 +10,7 @@ use oncewire_protocol::filter::Filter;
 use oncewire_protocol::hub::{Action, NewToken};
 use oncewire_protocol::log::{Audience, IssueTime, Offset, Selection, Sent, SessionToken};
 use oncewire_protocol::wire::{
-    AckId, Downstream, ErrorName, GroupName, Metadata, SequenceId, Upstream, UserId,
+    AckId, Downstream, ErrorName, EventName, GroupName, Metadata, SequenceId, Upstream, UserId,
 };
 
 use super::link::position_of;
@@ -88,6 +88,15 @@ impl TokenUser {
         if world.stage != Stage::Faulty || self.tokens.is_empty() {
             return Some(self.issue(world));
         }
+        // After 4001, its token may still be valid.
+        let oracle = &world.hubs[link.hub].oracle.tokens;
+        if let Some(named) = &link.access_token
+            && self.is_refused
+            && !oracle.is_revoked(&self.user_id, named.token.issued_at)
+            && world.random.permille(800)
+        {
+            return Some(named.clone());
+        }
         match world.random.below(100) {
             0..8 if link.session.is_some() => None,
             0..25 => {
@@ -110,7 +119,14 @@ impl TokenUser {
     fn revoke(&mut self, link: &Link, world: &mut World) {
         // An earlier time spares some tokens, and must not undo a later one.
         let age_us = world.random.pick(&[0, 0, 0, 2_000_000]);
-        let issued_before = IssueTime((world.now_us + 1).saturating_sub(age_us));
+        let mut issued_before = IssueTime((world.now_us + 1).saturating_sub(age_us));
+        // The session's token has just outrun this revocation.
+        if let Some(named) = &link.access_token
+            && let Some(issued_at) = named.token.issued_at
+            && world.random.permille(300)
+        {
+            issued_before = issued_at;
+        }
         let action = Action::RevokeTokens {
             user_id: self.user_id.clone(),
             issued_before,
@@ -154,6 +170,17 @@ fn leave(link: &mut Link, world: &mut World) {
         ack_id: Some(link.next_ack_id()),
     };
     link.submit(world, request);
+}
+
+/// Makes the gateway show the session's state to the handler.
+fn invoke(link: &Link, world: &mut World) {
+    let request = Upstream::Invoke {
+        invocation_id: world.fresh_marker(),
+        event: EventName::raw(),
+        payload: None,
+        metadata: Metadata::default(),
+    };
+    link.send(world, &request);
 }
 
 fn send_as_application(link: &Link, world: &mut World, group: GroupName) {
@@ -288,6 +315,7 @@ impl Workload for TokenUser {
                 link.access_token = self.tokens.last().cloned();
             }
             81..90 => use_filters(link, world),
+            90..97 => invoke(link, world),
             _ => {}
         }
     }
