@@ -3,7 +3,7 @@
 use super::answers::leased;
 use super::*;
 use crate::hub::tests::streams::{end, exchange, part};
-use crate::hub::tests::tokens::{SEND, revoke, token};
+use crate::hub::tests::tokens::{SEND, revoke, session_with, token};
 
 const WORK: &str = "oncewire.subscribe.q";
 
@@ -80,10 +80,18 @@ fn a_worker_that_does_not_answer_the_close_gets_no_job_that_follows_the_revocati
     assert!(world.jobs_of(&worker).is_empty());
     assert_eq!(summaries(&world.pull("q", 1)), ["job/1"]);
 
+    // A session that has been renewed is suspended, although its token is spared.
     let worker = world.renew(&worker, token(2, &[WORK]));
     world.round_trip(&worker, subscribe(2));
     world.revoke_before(2);
     world.publish_to("in", "next");
+    assert!(world.jobs_of(&worker).is_empty());
+    assert_eq!(summaries(&world.pull("q", 1)), ["next/1"]);
+
+    let worker = world.open_with(session_with("new", token(2, &[WORK])));
+    world.round_trip(&worker, subscribe(1));
+    world.revoke_before(2);
+    world.publish_to("in", "last");
     assert_eq!(world.jobs_of(&worker).len(), 1);
 }
 
