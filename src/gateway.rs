@@ -344,7 +344,7 @@ impl Gateway {
             .map(|reloader| spawn(Watcher::new(reloader, None).run()));
 
         let mut routes = HttpRoutes {
-            probes: apis.probes,
+            probes: admin::public_router(self.health()),
             api: rest::router(apis.rest),
             demo: Router::new(),
         };
@@ -401,7 +401,6 @@ impl Gateway {
     fn shared_apis(&self) -> SharedApis {
         let directory = self.storage.directory.clone();
         SharedApis {
-            probes: admin::router(self.health()),
             metrics: admin::metrics::router(self.engine.clone(), &self.config, directory),
             rest: Arc::new(RestApi {
                 config: Arc::clone(&self.config),
@@ -419,7 +418,8 @@ impl Gateway {
         apis: &SharedApis,
     ) -> AbortOnDropHandle<((), ())> {
         let (api, sampler) = admin::api::router(self.health(), Arc::clone(&apis.rest));
-        let router = apis.probes.clone().merge(apis.metrics.clone()).merge(api);
+        let probes = admin::private_router(self.health());
+        let router = probes.merge(apis.metrics.clone()).merge(api);
         let config = Arc::clone(&self.config);
         let counters = Arc::clone(self.engine.counters());
         let serve = edge::serve_admin(config, Arc::clone(admission), listener, router, counters);
@@ -468,7 +468,6 @@ impl Gateway {
 
 /// The APIs that both the admin listener and the public listeners may serve.
 struct SharedApis {
-    probes: Router,
     metrics: Router,
     rest: Arc<RestApi>,
 }

@@ -173,11 +173,18 @@ impl Health {
 ///
 /// Otherwise it returns 200, even if storage is full, or a subscription has lost messages or is stalled.
 ///
-/// The body gives the status and names any damaged hubs and degraded subscriptions. It is empty when nothing
-/// is wrong.
-pub fn router(health: Health) -> Router {
+/// The body gives only the status, because anybody may ask. It is empty when nothing is wrong.
+pub fn public_router(health: Health) -> Router {
     Router::new()
-        .route(HEALTH_PATH, get(get_health))
+        .route(HEALTH_PATH, get(get_status))
+        .route(LIVE_PATH, get(get_liveness))
+        .with_state(health)
+}
+
+/// Like [`public_router`], for the admin listener. The body also names any damaged hubs and degraded subscriptions.
+pub fn private_router(health: Health) -> Router {
+    Router::new()
+        .route(HEALTH_PATH, get(get_report))
         .route(LIVE_PATH, get(get_liveness))
         .with_state(health)
 }
@@ -194,7 +201,12 @@ async fn get_liveness() -> Response {
     ([(header::CACHE_CONTROL, "no-store")], "ok\n").into_response()
 }
 
-async fn get_health(State(health): State<Health>) -> HealthReport {
+async fn get_status(State(health): State<Health>) -> HealthReport {
+    let report = health.check();
+    HealthReport::new(report.code, report.status)
+}
+
+async fn get_report(State(health): State<Health>) -> HealthReport {
     health.check()
 }
 
@@ -219,6 +231,21 @@ struct HealthReport {
     /// For each of those that is stalled, the cause and what to do.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     advice: BTreeMap<String, &'static str>,
+}
+
+impl HealthReport {
+    /// Returns a report that names nothing.
+    fn new(code: StatusCode, status: HealthStatus) -> Self {
+        Self {
+            code,
+            status,
+            damaged_hubs: Vec::new(),
+            damaged_hub_count: None,
+            degraded_subscriptions: Vec::new(),
+            blocking_groups: BTreeMap::new(),
+            advice: BTreeMap::new(),
+        }
+    }
 }
 
 fn serialize_status<S: Serializer>(
@@ -267,13 +294,9 @@ fn evaluate_health(
     };
     let named_hubs = damaged.iter().take(DAMAGED_NAMED_MAX);
     HealthReport {
-        code,
-        status,
         damaged_hubs: named_hubs.map(HubName::to_string).collect(),
         damaged_hub_count: NonZero::new(damaged.len()),
-        degraded_subscriptions: Vec::new(),
-        blocking_groups: BTreeMap::new(),
-        advice: BTreeMap::new(),
+        ..HealthReport::new(code, status)
     }
 }
 
@@ -324,7 +347,7 @@ mod tests {
             engine,
             start_with_damaged_hubs: false,
         };
-        let response = router(health).oneshot(request).await.unwrap();
+        let response = public_router(health).oneshot(request).await.unwrap();
         let versions = response
             .headers()
             .get_all("api-supported-versions")

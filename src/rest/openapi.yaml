@@ -36,6 +36,7 @@ paths:
           description: >
             It takes work. The body is empty if all is well, and otherwise like that of a 503. The status `degraded` means that a
             subscription has lost messages, or is stalled. `lagging` means that all gateways of the cluster are behind.
+            Only the admin listener names the hubs and subscriptions concerned.
         "503": { $ref: "#/components/responses/Unhealthy" }
 
   /api/hubs/{hub}/:send:
@@ -1797,11 +1798,6 @@ components:
             required: [status]
             properties:
               status: { type: string, example: starting }
-              damagedHubs: { type: array, items: { type: string } }
-              damagedHubCount: { type: integer }
-              degradedSubscriptions: { type: array, items: { type: string }, description: "As `HUB/NAME`, up to 100." }
-              blockingGroups: { type: object, additionalProperties: { type: string }, description: "The `blockingGroup` of each of those that has one." }
-              advice: { type: object, additionalProperties: { type: string }, description: "For each of those that is stalled: the cause, and what to do." }
     BadRequest:
       description: A name, parameter, header or body is invalid.
       headers:

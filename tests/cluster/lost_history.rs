@@ -6,8 +6,6 @@ use rustix::process::Signal;
 use super::nodes::*;
 use crate::support::*;
 
-pub const CHAT_IS_DAMAGED: &str =
-    r#"{"status":"damaged","damagedHubs":["chat"],"damagedHubCount":1}"#;
 const LOSS: [&str; 2] = ["history is lost", "oncewire log repair --discard"];
 
 async fn session_in(node: &Node, hub: &str) -> Socket {
@@ -67,7 +65,7 @@ async fn a_deleted_stream_stops_only_its_hub_until_the_operator_starts_a_discard
     b.kill().await;
     let b = cluster.node("b").await;
     for node in [&a, &b] {
-        node.wait_for_line("/api/health", CHAT_IS_DAMAGED).await;
+        node.wait_for_damage(&[HUB]).await;
         assert_eq!(
             HttpRequest::new(node.address, "GET", "/api/health")
                 .send()
@@ -128,18 +126,14 @@ async fn a_rollback_under_a_running_gateway_stays_detected_in_every_hub_across_r
 
     for name in ["a", "a", "later"] {
         let node = cluster.node(name).await;
-        node.wait_for_line(
-            "/api/health",
-            r#"{"status":"damaged","damagedHubs":["chat","idle"],"damagedHubCount":2}"#,
-        )
-        .await;
+        node.wait_for_damage(&[HUB, "idle"]).await;
         node.recover(&identity).await.expect_close(1008).await;
         node.kill().await;
     }
     expect_reported(&cluster).await;
     discard(&cluster, "idle").await;
     let a = cluster.node("a").await;
-    a.wait_for_line("/api/health", CHAT_IS_DAMAGED).await;
+    a.wait_for_damage(&[HUB]).await;
     discard(&cluster, HUB).await;
     expect_back_in_service(&a, &identity).await;
 }
@@ -180,7 +174,7 @@ async fn a_gateway_that_slept_through_a_rollback_records_it_although_the_stream_
     .await;
     a.kill().await;
     let b = cluster.node("b").await;
-    b.wait_for_line("/api/health", CHAT_IS_DAMAGED).await;
+    b.wait_for_damage(&[HUB]).await;
     b.recover(&ann.identity()).await.expect_close(1008).await;
 }
 
@@ -269,7 +263,7 @@ async fn sessions_end_when_no_gateway_can_restore_their_hub() {
         .request("$JS.API.STREAM.PURGE.OW_H_chat", r#"{"keep":1}"#)
         .unwrap();
     let b = cluster.node("b").await;
-    b.wait_for_line("/api/health", CHAT_IS_DAMAGED).await;
+    b.wait_for_damage(&[HUB]).await;
     assert_eq!(
         b.recovery_connector(&ann.identity()).status().await,
         503,

@@ -201,6 +201,27 @@ impl Node {
         .await;
     }
 
+    /// Waits until the health check reports damage, and the metrics name exactly these hubs as damaged.
+    pub async fn wait_for_damage(&self, hubs: &[&str]) {
+        self.wait_for_line("/api/health", r#"{"status":"damaged"}"#)
+            .await;
+        wait_until(async || {
+            let response = HttpRequest::new(self.address, "GET", "/metrics")
+                .send()
+                .await;
+            let metrics = String::from_utf8(response.body).unwrap();
+            let mut damaged = Vec::new();
+            for line in metrics.lines() {
+                if let Some(rest) = line.strip_prefix("oncewire_hub_damaged{hub=\"") {
+                    damaged.extend(rest.strip_suffix("\"} 1"));
+                }
+            }
+            damaged.sort_unstable();
+            damaged == hubs
+        })
+        .await;
+    }
+
     /// Waits until a gauge of the default test hub has `value`.
     pub async fn wait_for_gauge(&self, gauge: &str, value: usize) {
         self.wait_for_line(

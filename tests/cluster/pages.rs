@@ -71,7 +71,7 @@ async fn a_deleted_stream_of_pages_is_reported_until_its_jobs_are_given_up() {
     api.wait_for("jobs", json!({"lost": 2, "waiting": 3})).await;
     let metric = r#"oncewire_subscription_lost_messages{hub="chat",subscription="jobs"} 2.0"#;
     a.wait_for_line("/metrics", metric).await;
-    let degraded = r#"{"status":"degraded","degradedSubscriptions":["chat/jobs"]}"#;
+    let degraded = r#"{"status":"degraded"}"#;
     for node in [&a, &b] {
         node.wait_for_line("/api/health", degraded).await;
     }

@@ -15,7 +15,7 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use super::accounts::account;
-use super::lost_history::{CHAT_IS_DAMAGED, wait_for_heartbeats};
+use super::lost_history::wait_for_heartbeats;
 use super::nodes::*;
 use crate::gateway::rest::subscriptions::{Api, data_of, key_of};
 use crate::support::*;
@@ -273,7 +273,7 @@ async fn an_interrupted_restore_blocks_its_hub_until_it_is_removed(target: Place
     let source = source_with(&["backed up"], "").await;
     assert!(target.interrupt(&source.restore_line(""), 1).await);
     let node = target.start().await;
-    node.wait_for_line("/api/health", CHAT_IS_DAMAGED).await;
+    node.wait_for_damage(&[HUB]).await;
     assert_eq!(connect(&node, "ann").await, 503);
     assert!(api_of(&node).send("in", "nowhere").await.starts_with("503"));
     assert!(
@@ -621,7 +621,7 @@ async fn a_discarded_hub_keeps_its_subscriptions_and_revocations_unless_they_are
     place.start_with(&["lost"], "ann").await.stop().await;
     delete(&mut place, "OW_H_chat");
     let node = place.start().await;
-    node.wait_for_line("/api/health", CHAT_IS_DAMAGED).await;
+    node.wait_for_damage(&[HUB]).await;
     place
         .expect(
             "log repair --restored",

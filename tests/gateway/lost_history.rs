@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::gateway::startup::{log_output, serve};
+use crate::gateway::startup::{log_output, serve, serve_damaged};
 use crate::support::*;
 
 const OTHER: &str = "other";
@@ -108,17 +108,13 @@ async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_is_repaired() 
     std::fs::write(killed.segment(), bytes).unwrap();
     for _ in 0..2 {
         assert!(!killed.log_command(&["verify"]));
-        let (child, address) = serve(killed.path(), &[]).await;
+        let (child, address, health) = serve_damaged(killed.path(), &[]).await;
         resume(address, HUB, &killed.subscriber)
             .await
             .drain_until_close(1008)
             .await;
         expect_both_messages(address, OTHER, &killed.bystander).await;
-        let health = HttpRequest::new(address, "GET", "/api/health").send().await;
-        assert_eq!(
-            (health.status, &health.json()["damagedHubs"]),
-            (503, &json!([HUB]))
-        );
+        assert_eq!(health, (503, json!([HUB])));
         let log = log_output(child).await;
         assert!(
             log.contains("history is lost") && log.contains("oncewire log repair"),
@@ -182,12 +178,8 @@ async fn a_log_without_its_beginning_is_not_replayed_from_the_middle() {
 
     std::fs::remove_file(killed.segment()).unwrap();
     assert!(!killed.log_command(&["verify"]));
-    let (_child, address) = serve(killed.path(), &[]).await;
-    let health = HttpRequest::new(address, "GET", "/api/health").send().await;
-    assert_eq!(
-        (health.status, &health.json()["damagedHubs"]),
-        (503, &json!([HUB]))
-    );
+    let (_child, _, health) = serve_damaged(killed.path(), &[]).await;
+    assert_eq!(health, (503, json!([HUB])));
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Readiness: a gateway is ready when each stored hub is live again or known to be damaged.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use futures_util::future::BoxFuture;
 use oncewire::store::{Log, MemoryStore, Store, StoreError, StoreErrorCause};
 use oncewire_protocol::log::FailureCertainty;
 use oncewire_protocol::wire::HubName;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::sync::watch;
@@ -158,8 +159,7 @@ async fn a_damaged_hub_does_not_stop_the_start_and_makes_health_503() {
     let_it.send_replace(true);
     with_timeout(gateway.readiness().wait_until_ready()).await;
     let (status, answer) = health(&gateway).await;
-    let named = json!({"status": "damaged", "damagedHubs": [DAMAGED], "damagedHubCount": 1});
-    assert_eq!((status, answer.json()), (503, named));
+    assert_eq!((status, answer.json()), (503, json!({"status": "damaged"})));
     assert_eq!(
         recovery(&gateway, DAMAGED).await,
         101,
@@ -188,8 +188,7 @@ async fn a_damaged_hub_can_be_tolerated_by_configuration() {
     let_it.send_replace(true);
     with_timeout(gateway.readiness().wait_until_ready()).await;
     let (status, answer) = health(&gateway).await;
-    let named = json!({"status": "ready", "damagedHubs": [DAMAGED], "damagedHubCount": 1});
-    assert_eq!((status, answer.json()), (200, named));
+    assert_eq!((status, answer.body), (200, Vec::new()));
 }
 
 /// Overwrites the contents of a hub's segments.
@@ -211,7 +210,7 @@ fn damage(data: &Path, hub: &str) {
 }
 
 /// Starts `oncewire serve` on a data directory and reads its first line.
-pub async fn serve(data: &Path, arguments: &[&str]) -> (Child, std::net::SocketAddr) {
+pub async fn serve(data: &Path, arguments: &[&str]) -> (Child, SocketAddr) {
     let mut child = Command::new(BINARY)
         .args(["serve", "--listen", "127.0.0.1:0", "--data-dir"])
         .arg(data)
@@ -231,6 +230,16 @@ pub async fn serve(data: &Path, arguments: &[&str]) -> (Child, std::net::SocketA
     child.stdout = Some(stdout.into_inner());
     let endpoint = greeting.split("Endpoint=http://").nth(1).unwrap();
     (child, endpoint.split(';').next().unwrap().parse().unwrap())
+}
+
+/// Like `serve`. Also returns the status of the admin listener's health check, and the damaged hubs that it names.
+pub async fn serve_damaged(data: &Path, arguments: &[&str]) -> (Child, SocketAddr, (u16, Value)) {
+    let admin = oncewire_testkit::nats::free_address().unwrap();
+    let admin_argument = format!("--admin-listen={admin}");
+    let (child, address) = serve(data, &[arguments, &[&admin_argument]].concat()).await;
+    let health = HttpRequest::new(admin, "GET", "/api/health").send().await;
+    let damaged_hubs = health.json()["damagedHubs"].take();
+    (child, address, (health.status, damaged_hubs))
 }
 
 pub async fn log_output(child: Child) -> String {
@@ -264,12 +273,8 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
     log_output(child).await;
     damage(&data, "lost");
 
-    let (child, address) = serve(&data, &[]).await;
-    let answer = HttpRequest::new(address, "GET", "/api/health").send().await;
-    assert_eq!(
-        (answer.status, &answer.json()["damagedHubs"]),
-        (503, &json!(["lost"]))
-    );
+    let (child, address, health) = serve_damaged(&data, &[]).await;
+    assert_eq!(health, (503, json!(["lost"])));
     for _ in 0..3 {
         let recovery = Connector::new(address)
             .hub("lost")
@@ -288,12 +293,8 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
     let errors: Vec<_> = log.lines().filter(|line| line.contains("ERROR")).collect();
     assert!(errors.len() == 1 && errors[0].contains("lost"), "{log}");
 
-    let (child, address) = serve(&data, &["--start-with-damaged-hubs"]).await;
-    let answer = HttpRequest::new(address, "GET", "/api/health").send().await;
-    assert_eq!(
-        (answer.status, &answer.json()["damagedHubs"]),
-        (200, &json!(["lost"]))
-    );
+    let (child, _, health) = serve_damaged(&data, &["--start-with-damaged-hubs"]).await;
+    assert_eq!(health, (200, json!(["lost"])));
     drop(child);
 }
 

@@ -111,6 +111,14 @@ impl Site {
         self.gateways[number % self.gateways.len()].address()
     }
 
+    /// Returns the `admin_listen` of the settings.
+    pub fn admin_address(&self) -> SocketAddr {
+        let settings = fs::read_to_string(self.path("oncewire.toml")).unwrap();
+        let (_, rest) = settings.split_once("admin_listen = '").unwrap();
+        let (address, _) = rest.split_once('\'').unwrap();
+        address.parse().unwrap()
+    }
+
     /// Returns a path in a directory that is deleted with the site.
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)

@@ -107,11 +107,11 @@ pub async fn health(address: SocketAddr) -> Option<(u16, String)> {
     Some((head.split(' ').nth(1)?.parse().ok()?, body))
 }
 
-/// Returns true if a gateway's health check names this subscription.
-pub async fn is_degraded(address: SocketAddr, hub: &str, subscription: &str) -> bool {
+/// Returns true if a gateway's health check reports a degraded subscription, or a damaged hub, which takes precedence.
+pub async fn is_degraded(address: SocketAddr) -> bool {
     get(address, "/api/health")
         .await
-        .is_some_and(|body| body.contains(&format!("{hub}/{subscription}")))
+        .is_some_and(|body| body.contains("degraded") || body.contains("damaged"))
 }
 
 /// Returns the number of backlog pages that a gateway has read since its start, or `None` if it serves no

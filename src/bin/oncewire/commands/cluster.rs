@@ -168,7 +168,7 @@ fn find_problems(gateways: &GatewayStatuses, exceeded_limit: Option<&str>) -> Ve
         }
         if status.health == HealthStatus::Degraded {
             problems.push(format!(
-                "a subscription has lost messages or is stalled: the health check of gateway {name} names it"
+                "a subscription has lost messages or is stalled: the health check on the admin listener of gateway {name} names it"
             ));
         }
         for difference in &status.rules_differences {

@@ -17,7 +17,8 @@ const FENCED: &str = "409 Error.Producer.Fenced";
 const PAGE_JOB_BYTES: usize = 270_000;
 
 async fn start(settings: &str) -> (Site, Api) {
-    let settings = format!("durability = 'os'\nmetrics = true\n{settings}");
+    let admin = oncewire_testkit::nats::free_address().unwrap();
+    let settings = format!("durability = 'os'\nadmin_listen = '{admin}'\n{settings}");
     let site = Site::start(Store::Disk, &settings).await;
     let api = Api::new([site.address()]);
     (site, api)
@@ -57,8 +58,11 @@ async fn backlog_bytes(api: &Api) -> u64 {
 }
 
 /// Returns the body of an endpoint that needs no token.
+/// Returns the body that the admin listener has for `path`.
 async fn read_endpoint(site: &Site, path: &str) -> String {
-    let response = HttpRequest::new(site.address(), "GET", path).send().await;
+    let response = HttpRequest::new(site.admin_address(), "GET", path)
+        .send()
+        .await;
     String::from_utf8(response.body).unwrap()
 }
 
@@ -88,6 +92,8 @@ async fn wait_for_advice(site: &Site, text: &str) -> Value {
     assert_eq!(health["degradedSubscriptions"], json!(["chat/jobs"]));
     let advice = health["advice"]["chat/jobs"].as_str().unwrap();
     assert!(advice.contains(text));
+    let public = HttpRequest::new(site.address(), "GET", "/api/health");
+    assert_eq!(public.send().await.json(), json!({"status": "degraded"}));
     health
 }
 

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use memchr::memmem;
+use oncewire_testkit::nats::Port;
 use tempfile::TempDir;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
@@ -33,6 +34,7 @@ pub struct Site {
     /// Declared first, so that the process ends before its files are deleted.
     gateway: Option<Gateway>,
     binary: PathBuf,
+    admin_port: Port,
     directory: TempDir,
     /// The files as the last start left them.
     at_start: Option<Snapshot>,
@@ -66,6 +68,7 @@ impl Site {
         let site = Self {
             gateway: None,
             binary: binary.to_owned(),
+            admin_port: Port::free()?,
             directory: TempDir::with_prefix_in("oncewire-damage-", parent)?,
             at_start: None,
             skips_last_checkpoint: true,
@@ -122,15 +125,15 @@ impl Site {
         self.gateway()?.exit_code().await
     }
 
-    /// Returns the status and the body of the health check.
-    pub async fn health(&mut self) -> Result<(u16, String)> {
-        let address = self.gateway()?.address();
+    /// Returns the status and the body of the admin listener's health check.
+    pub async fn health(&self) -> Result<(u16, String)> {
+        let address = self.admin_port.address;
         health(address).await.context("health does not answer")
     }
 
     /// Returns the value of a metric, summed over its labels.
-    pub async fn metric(&mut self, name: &str) -> Result<f64> {
-        let metrics = get(self.gateway()?.address(), "/metrics").await;
+    pub async fn metric(&self, name: &str) -> Result<f64> {
+        let metrics = get(self.admin_port.address, "/metrics").await;
         let mut sum = 0.0;
         for line in metrics.context("no metrics")?.lines() {
             if line.split([' ', '{']).next() == Some(name) {
@@ -252,7 +255,8 @@ impl Site {
         self.note("$ oncewire serve")?;
         let mut command = GatewayCommand::on_disk(&self.binary, &self.data(), "sync");
         let configuration = format!("--config={}", self.path("oncewire.toml").display());
-        command.arguments.push(configuration);
+        let admin_listen = format!("--admin-listen={}", self.admin_port.address);
+        command.arguments.extend([configuration, admin_listen]);
         let gateway = Gateway::new(command, Some(self.path("log")), checkpointed_hub)?;
         let gateway = self.gateway.insert(gateway);
         gateway.file_bytes_max = file_bytes_max;

@@ -75,7 +75,7 @@ impl Worker {
             "{counts:?} after {published} messages, {completed} completions and {} purged",
             self.purged
         );
-        if counts.lost > 0 && is_degraded(address, self.hub, NAME).await {
+        if counts.lost > 0 && is_degraded(address).await {
             return self.purge_lost(address).await;
         }
         if count == 0 || counts.backlog == 0 {
