@@ -13,7 +13,7 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::access_token::{TokenError, TokenTimes, has_control_chars};
+use super::access_token::{TokenError, TokenTimes, is_valid_user};
 use crate::telemetry::truncate_with_ellipsis;
 
 /// The claims that name the OAuth client to which a token was issued, in the order of precedence.
@@ -104,10 +104,10 @@ impl IssuedClaims {
     /// Returns the user id in the claim `name`, which may be a string or an integer.
     ///
     /// # Errors
-    /// Fails if the claim is missing, empty or of another type, or contains control characters.
+    /// Fails if the claim is missing, empty or of another type, or is not a valid user id.
     pub fn user(&self, name: &str) -> Result<String, TokenError> {
         match self.get(name) {
-            Some(Value::String(user)) if has_control_chars(user) => Err(TokenError::BadUser),
+            Some(Value::String(user)) if !is_valid_user(user) => Err(TokenError::BadUser),
             Some(Value::String(user)) if !user.is_empty() => Ok(user.clone()),
             // Floats are refused, because rounding could give two users the same id.
             Some(Value::Number(number)) if !number.is_f64() => Ok(number.to_string()),

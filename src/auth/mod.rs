@@ -25,7 +25,8 @@ use hmac::Hmac;
 use sha2::Sha256;
 
 pub use access_token::{
-    CLOCK_SKEW_SECONDS, ClientClaims, ClientGrant, SignError, TokenError, TokenTimes, all_claims,
+    CLOCK_SKEW_SECONDS, ClientClaims, ClientGrant, SignError, TokenError, TokenTimes, USER_RULE,
+    all_claims, is_valid_user,
 };
 pub use audience::{ClientAudience, ExpectedAudience, RestAudience, url_from_authority};
 pub use continuation::ContinuationTokens;

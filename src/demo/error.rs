@@ -28,8 +28,11 @@ pub(super) enum DemoError {
     /// The body is not JSON, or its fields don't match the endpoint.
     #[error("the body is not a JSON object with the expected fields")]
     BadBody,
-    /// The user name for the requested access token is blank or too long.
-    #[error("the user name must not be blank or longer than {USER_BYTES_MAX} bytes")]
+    /// The user name for the requested access token is empty, too long or invalid.
+    #[error(
+        "the user name must have 1 to {USER_BYTES_MAX} bytes, and {}",
+        crate::auth::USER_RULE
+    )]
     BadUser,
     /// The session that the request names has no socket on this gateway, does not exist, or is not in one of
     /// the demo's hubs.

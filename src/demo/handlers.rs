@@ -15,6 +15,7 @@ use super::body::JsonBody;
 use super::error::DemoError;
 use super::site::BaseUrl;
 use super::{Demo, HUB, STALL_MILLISECONDS_MAX, USER_BYTES_MAX, json_response};
+use crate::auth::is_valid_user;
 use crate::auth::{ClientGrant, SignError};
 use crate::config::{DEMO_GUARD_HUBS, Durability, Store};
 use crate::edge::Fault;
@@ -57,7 +58,7 @@ pub(super) async fn negotiate(
     Extension(BaseUrl(base)): Extension<BaseUrl>,
     JsonBody(NegotiateRequest { user, retry_guard }): JsonBody<NegotiateRequest>,
 ) -> Result<Response, DemoError> {
-    if user.trim().is_empty() || user.len() > USER_BYTES_MAX {
+    if user.is_empty() || !is_valid_user(&user) || user.len() > USER_BYTES_MAX {
         return Err(DemoError::BadUser);
     }
     let hub = retry_guard.map_or(HUB, |is_on| DEMO_GUARD_HUBS[usize::from(is_on)]);

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::exchange::HttpResponse;
 use super::response::{self, InvalidResponse};
+use crate::auth::is_valid_user;
 use crate::engine::{ConnectRequest, ConnectResponse};
 
 /// The request body. All fields are always present. Each claim, query parameter and header maps to an array,
@@ -103,10 +104,7 @@ pub(super) fn parse_response(
     let user_id = match overrides.user_id {
         None => request.user_id,
         Some(user_id) if user_id.is_empty() => None,
-        // Every later event sends the user id in an HTTP header, so it must be a valid header value.
-        Some(user_id)
-            if user_id.contains(char::is_control) || user_id.len() > USER_ID_BYTES_MAX =>
-        {
+        Some(user_id) if !is_valid_user(&user_id) || user_id.len() > USER_ID_BYTES_MAX => {
             return Err(InvalidResponse::UserId);
         }
         Some(user_id) => Some(UserId::new(&user_id)),

@@ -10,6 +10,7 @@ use oncewire_protocol::wire::{Metadata, MetadataBuilder, MetadataError, Payload,
 
 use super::exchange::HttpResponse;
 use super::request::{CONNECTION_STATE, METADATA_PREFIX};
+use crate::auth::USER_RULE;
 
 /// The maximum size of the connection state that a handler may set, in bytes.
 const STATE_BYTES_MAX: usize = 8 * 1024;
@@ -36,7 +37,7 @@ pub(super) enum InvalidResponse {
     #[error("the response to connect is not a JSON object with the expected fields")]
     ConnectBody,
     /// The user id is invalid.
-    #[error("the user id in the response to connect has a control character or exceeds 64 KiB")]
+    #[error("the user id in the response to connect exceeds 64 KiB or is invalid: {USER_RULE}")]
     UserId,
     /// A group name is invalid.
     #[error("the response to connect has an invalid group name")]

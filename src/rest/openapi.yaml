@@ -1307,7 +1307,7 @@ components:
     tokenUser:
       name: userId
       in: query
-      description: The client's user, without control characters.
+      description: The client's user. It may not have control characters, start or end with white space, or be `.` or `..`.
       schema: { type: string, pattern: '^[^\x00-\x1F\x7F-\x9F]*$' }
     tokenRoles:
       name: role

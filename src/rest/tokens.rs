@@ -73,9 +73,7 @@ pub(super) fn generate(api: &RestApi, request: &Request) -> Result<Response, Res
         .local_keys()
         .sign_client_token(&grant, issued_at);
     let token = token.map_err(|error| match error {
-        SignError::BadUser => {
-            RestError::bad_request("userId", "The user id has control characters.")
-        }
+        SignError::BadUser => RestError::bad_request("userId", format!("Invalid user: {error}.")),
         SignError::BadEndpoint | SignError::Failed => RestError::unavailable(),
     })?;
     let body = Json(json!({ "token": token }));

@@ -18,6 +18,7 @@ mod delivery;
 mod demo;
 mod dev;
 mod diagnostics;
+mod event_handlers;
 mod exactly_once;
 #[cfg(target_os = "linux")]
 mod fair_share;

@@ -248,6 +248,7 @@ def test_bad_arguments_are_errors(hub):
         (ValueError, lambda: hub.client_url(user="")),
         (ValueError, lambda: hub.client_url(user=".")),
         (ValueError, lambda: hub.client_url(user="..")),
+        (ValueError, lambda: hub.client_url(user="admin ")),
         (ValueError, lambda: hub.client_url(user=" ")),
         (ValueError, lambda: hub.client_url(issued_at=without_zone)),
         (TypeError, lambda: hub.client_url(issued_at=1.5)),

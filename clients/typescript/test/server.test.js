@@ -548,6 +548,7 @@ test("bad arguments are errors", async (t) => {
     () => hub.clientUrl({ user: "" }),
     () => hub.clientUrl({ user: "." }),
     () => hub.clientUrl({ user: ".." }),
+    () => hub.clientUrl({ user: "admin " }),
     () => hub.clientUrl({ user: " " }),
     () => hub.clientUrl({ userId: "ada" }),
     () => hub.clientUrl({ minutes: 0 }),

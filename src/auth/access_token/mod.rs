@@ -31,7 +31,7 @@ pub const CLOCK_SKEW_SECONDS: u64 = 300;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClientClaims {
     /// The `sub` claim, or if that is absent or empty, `nameid` or its long form `nameidentifier`. A number is
-    /// converted to text. Never empty, and never contains control characters.
+    /// converted to text. Never empty, and always passes [`is_valid_user`].
     pub user_id: Option<String>,
     /// The `role` claim and then its long form, in token order. Not validated: unknown roles have no effect.
     pub roles: Vec<String>,
@@ -96,9 +96,8 @@ pub enum TokenError {
     /// `nbf` is further in the future than the allowed clock skew.
     #[error("the access token is not valid yet")]
     NotYetValid,
-    /// The user id contains control characters. The gateway sends the id to event handlers in an HTTP header,
-    /// where a character such as a line break could be mistaken for the end of the header.
-    #[error("the access token names a user with control characters")]
+    /// The user id fails [`is_valid_user`].
+    #[error("the access token names an invalid user: {USER_RULE}")]
     BadUser,
     /// `aud` is absent or names another endpoint.
     #[error("the access token is for another audience: its aud names another URL; expected: {0}")]
@@ -179,8 +178,8 @@ pub enum SignError {
     /// The endpoint is not an `http` or `https` URL.
     #[error("the endpoint is not an http or https URL")]
     BadEndpoint,
-    /// The user id contains control characters, so the gateway would refuse the token.
-    #[error("the user id contains control characters")]
+    /// The user id fails [`is_valid_user`], so the gateway would refuse the token.
+    #[error("{USER_RULE}")]
     BadUser,
     /// The claims could not be encoded or signed.
     #[error("the access token could not be signed")]
@@ -203,7 +202,7 @@ impl AccessKeys {
             self.verify_claims(token, accepts, || audience.expected(), now_unix_seconds)?;
         let users = [claims.sub, claims.nameid, claims.name_identifier];
         let user_id = users.into_iter().flatten().find(|user| !user.is_empty());
-        if user_id.as_deref().is_some_and(has_control_chars) {
+        if user_id.as_deref().is_some_and(|user| !is_valid_user(user)) {
             return Err(TokenError::BadUser);
         }
         let mut roles = OneOrMany::into_vec(claims.role);
@@ -219,15 +218,14 @@ impl AccessKeys {
     /// Creates a client token, signed with the primary key.
     ///
     /// # Errors
-    /// Fails if the endpoint is not an `http` or `https` URL, the user id contains control characters, or
-    /// signing fails.
+    /// Fails if the endpoint is not an `http` or `https` URL, the user id is invalid, or signing fails.
     pub fn sign_client_token(
         &self,
         grant: &ClientGrant<'_>,
         issued_at: IssueTime,
     ) -> Result<String, SignError> {
         let endpoint = grant.client_endpoint()?;
-        if grant.user_id.is_some_and(has_control_chars) {
+        if grant.user_id.is_some_and(|user| !is_valid_user(user)) {
             return Err(SignError::BadUser);
         }
         let claims = SignedClaims {
@@ -436,8 +434,19 @@ fn string_or_number<'de, D: Deserializer<'de>>(
     serde_json::from_str(text).map_err(|_| D::Error::custom("neither a string nor a number"))
 }
 
-pub(super) fn has_control_chars(user: &str) -> bool {
-    user.contains(char::is_control)
+/// The rule of [`is_valid_user`], for error messages.
+pub const USER_RULE: &str =
+    "a user id may not have control characters, start or end with white space, or be '.' or '..'";
+
+/// Returns true if HTTP carries this user id unchanged.
+///
+/// Event handlers get the id in a header, which a line break would end, and which loses the spaces around its value:
+/// `"admin "` would arrive as `admin`. REST calls such as `:revokeTokens` have it in their path, where `.` and `..`
+/// lead elsewhere.
+pub fn is_valid_user(user: &str) -> bool {
+    let fits_header = !user.contains(char::is_control) && user.trim() == user;
+    let fits_path = !matches!(user, "." | "..");
+    fits_header && fits_path
 }
 
 /// A claim that is a string or an array of strings. JWT libraries may write a single value as a string, and

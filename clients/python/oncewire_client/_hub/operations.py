@@ -73,8 +73,8 @@ class Operations:
         """
         if user is not None and (not isinstance(user, str) or not user):
             raise ValueError("user must be a string that is not empty")
-        # No REST call can name such a user, so nothing could revoke their tokens.
-        if user is not None and (user in (".", "..") or user.isspace()):
+        # The gateway would refuse the token.
+        if user is not None and (user in (".", "..") or user.strip() != user):
             raise ValueError(f"{user!r} is not a valid user")
         if not minutes > 0:
             raise ValueError("minutes must be more than 0")

@@ -409,8 +409,8 @@ function checkUser(user: string): void {
   if (typeof user !== "string" || user === "") {
     throw new TypeError("user must be a string that is not empty");
   }
-  // No REST call can name such a user, so nothing could revoke their tokens.
-  if ([".", ".."].includes(user) || user.trim() === "") {
+  // The gateway would refuse the token.
+  if ([".", ".."].includes(user) || user.trim() !== user) {
     throw new TypeError(`${JSON.stringify(user)} is not a valid user`);
   }
 }

@@ -1,0 +1,68 @@
+//! What an event handler sees of the gateway and its clients, and which users it may name.
+
+use std::net::SocketAddr;
+
+use axum::Router;
+use axum::routing::post;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::support::*;
+
+/// HTTP would change each of these in a header or a path.
+const INVALID_USERS: [&str; 7] = ["admin ", " admin", "admin\t", "admin\u{a0}", " ", ".", ".."];
+const VALID_USERS: [&str; 4] = ["Ann Lee", "...", ".a", "Zoë"];
+
+/// A gateway whose hub admits anonymous clients, and its `connect` handler.
+struct Application {
+    site: Site,
+    _handler: AbortOnDropHandle<std::io::Result<()>>,
+}
+
+impl Application {
+    async fn start(settings: &str, handler: Router) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address: SocketAddr = listener.local_addr().unwrap();
+        let handler = tokio::spawn(axum::serve(listener, handler).into_future());
+        let settings = format!(
+            "{settings}\n[hubs.{HUB}]\nanonymous = true\n[[hubs.{HUB}.event_handlers]]\n\
+             url_template = 'http://{address}/'\nsystem_events = ['connect']\n"
+        );
+        Self {
+            site: Site::start(Store::Memory, &settings).await,
+            _handler: AbortOnDropHandle::new(handler),
+        }
+    }
+
+    /// Starts with a handler that names the user who is in the client's query.
+    async fn naming_users() -> Self {
+        let connect = async |body: String| {
+            let event: Value = serde_json::from_str(&body).unwrap();
+            json!({"userId": event["query"]["name"][0]}).to_string()
+        };
+        let validate = async || [("webhook-allowed-origin", "*")];
+        let handler = Router::new().route("/", post(connect).options(validate));
+        Self::start("", handler).await
+    }
+
+    fn connector(&self) -> Connector {
+        Connector::new(self.site.address()).offer(RELIABLE)
+    }
+}
+
+#[tokio::test]
+async fn a_user_that_http_would_change_is_refused_in_a_token_and_from_a_handler() {
+    let application = Application::naming_users().await;
+    let statuses = async |user: &str| {
+        let with_token = application.connector().token(&Token::user(user));
+        let from_handler = application.connector().query("name", user);
+        (with_token.status().await, from_handler.status().await)
+    };
+    for user in INVALID_USERS {
+        assert_eq!(statuses(user).await, (401, 500), "{user:?}");
+    }
+    for user in VALID_USERS {
+        assert_eq!(statuses(user).await, (101, 101), "{user:?}");
+    }
+}
