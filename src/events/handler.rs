@@ -14,7 +14,7 @@ use super::WebhookConfigError;
 use super::compression::decompress;
 use super::exchange::{self, ExchangeError, HttpResponse};
 use super::metrics::CallMetrics;
-use super::request::{Event, EventKind, SenderContext};
+use super::request::{Event, EventKind, REQUEST_ORIGIN, SenderContext};
 use super::retry::{is_retryable, send_with_retries};
 use super::validation::{ValidationRequest, Validator};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
@@ -248,20 +248,21 @@ impl Handler {
         let session = (event.hub.clone(), event.connection_id.clone());
         let metrics = CallMetrics::start(event);
         let jars = &self.context.jars;
-        let send = || {
-            self.attempt(
-                event,
-                uri.clone(),
-                jars.header(&session, &uri),
-                metrics.as_parent(),
-            )
-        };
         let delivery = async {
-            if let Some(validator) = &self.validator
-                && !validator.is_allowed().await
-            {
-                return Err(ExchangeError::NotAllowed);
-            }
+            let origin = match &self.validator {
+                Some(validator) => validator.allowed_origin().await,
+                None => Some(self.context.origin.clone()),
+            };
+            let origin = origin.ok_or(ExchangeError::NotAllowed)?;
+            let send = || {
+                self.attempt(
+                    event,
+                    uri.clone(),
+                    origin.clone(),
+                    jars.header(&session, &uri),
+                    metrics.as_parent(),
+                )
+            };
             decompress(send_with_retries(retry_delays, send).await?).await
         };
         let outcome = tokio::time::timeout(self.timeout, delivery).await;
@@ -283,10 +284,12 @@ impl Handler {
         &self,
         event: &Event<'_>,
         uri: Uri,
+        origin: HeaderValue,
         cookie: Option<HeaderValue>,
         span: Option<SpanIds>,
     ) -> Result<HttpResponse, ExchangeError> {
         let mut headers = event.headers(&self.context)?;
+        headers.insert(REQUEST_ORIGIN, origin);
         if let Some(authorization) = &self.authorization {
             headers.insert(AUTHORIZATION, authorization.clone());
         }

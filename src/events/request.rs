@@ -156,7 +156,7 @@ impl<'a> Event<'a> {
         Account::of(self.hub, self.user_id, self.connection_id)
     }
 
-    /// Returns the headers that describe the event. The caller adds those for authorization, cookies and
+    /// Returns the headers that describe the event. The caller adds those for the origin, authorization, cookies and
     /// tracing.
     pub(super) fn headers(&self, context: &SenderContext) -> Result<HeaderMap, BadHeader> {
         let connection_id = self.connection_id.as_str();
@@ -187,7 +187,6 @@ impl<'a> Event<'a> {
         ] {
             headers.insert(name, ascii_header(name, value)?);
         }
-        headers.insert(REQUEST_ORIGIN, context.origin.clone());
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(self.content_type));
         if let Some(user_id) = self.user_id.filter(|user_id| !user_id.as_str().is_empty()) {
             // Send the raw UTF-8 bytes, which is how handlers read this header.
@@ -346,7 +345,6 @@ mod tests {
             ("ce-eventName", "Chat.say"),
             ("ce-userId", "ann"),
             ("ce-subprotocol", "json.reliable.webpubsub.azure.v1"),
-            ("WebHook-Request-Origin", "gateway.example.net"),
             ("Content-Type", "text/plain; charset=utf-8"),
             ("x-webpubsub-metadata-trace", "a, b"),
         ] {

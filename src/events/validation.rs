@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::session::Account;
@@ -76,15 +76,15 @@ impl ValidationRequest {
             async move {
                 let (request, hub, handler, throttle) = &*shared;
                 let started_at = Instant::now();
-                let outcome = request.validate().await.map(|status| status.as_u16());
+                let outcome = request.validate().await;
                 // Azure Functions refuses an unknown origin with a bare 400, so each failure names it.
                 let origin = request.origin();
                 let outcome =
                     outcome.map_err(|error| format!("{error} (WebHook-Request-Origin: {origin})"));
                 let elapsed_ms = started_at.elapsed().as_millis() as u64;
                 match &outcome {
-                    Ok(status) => {
-                        tracing::debug!(%hub, %handler, status, elapsed_ms, "event handler validated")
+                    Ok(origin) => {
+                        tracing::debug!(%hub, %handler, ?origin, elapsed_ms, "event handler validated")
                     }
                     Err(refusal) if throttle.should_log(std::time::Instant::now()) => {
                         tracing::warn!(%hub, %handler, %refusal, elapsed_ms, "{VALIDATION_FAILED}");
@@ -93,14 +93,14 @@ impl ValidationRequest {
                         tracing::debug!(%hub, %handler, %refusal, elapsed_ms, "{VALIDATION_FAILED}")
                     }
                 }
-                outcome.is_ok()
+                outcome.ok()
             }
             .boxed()
         })
     }
 
-    /// Validates the handler with `OPTIONS`, falling back to `GET` on a 404. Returns the successful status.
-    async fn validate(&self) -> Result<StatusCode, ValidationError> {
+    /// Validates the handler with `OPTIONS`, falling back to `GET` on a 404. Returns the origin for its events.
+    async fn validate(&self) -> Result<HeaderValue, ValidationError> {
         let mut response = self.send(Method::OPTIONS).await?;
         if response.status == StatusCode::NOT_FOUND {
             response = self.send(Method::GET).await?;
@@ -108,13 +108,11 @@ impl ValidationRequest {
         if !response.status.is_success() {
             return Err(ValidationError::InvalidStatusCode(response.status));
         }
-        if !is_origin_allowed(&response.headers, self.origin()) {
-            return Err(ValidationError::MissingAllowedOrigin(response.status));
-        }
-        Ok(response.status)
+        allowed_origin(&response.headers, self.origin())
+            .ok_or(ValidationError::MissingAllowedOrigin(response.status))
     }
 
-    /// Returns the value of `WebHook-Request-Origin`.
+    /// Returns the validation request's `WebHook-Request-Origin`.
     fn origin(&self) -> &str {
         self.context.origin.to_str().unwrap_or_default()
     }
@@ -140,96 +138,111 @@ impl ValidationRequest {
     }
 }
 
-/// Returns true if `WebHook-Allowed-Origin` lists `*`, or one of the comma-separated `hosts` with or without a port.
-/// Values are split at commas, because proxies may join header lines and an origin never contains a comma.
-fn is_origin_allowed(headers: &HeaderMap, hosts: &str) -> bool {
-    let lines = headers
-        .get_all(ALLOWED_ORIGIN)
-        .iter()
-        .filter_map(|line| line.to_str().ok());
-    let is_host = |origin: &str, host: &str| {
-        let Some((name, port)) = origin.split_at_checked(host.len()) else {
-            return false;
-        };
-        name.eq_ignore_ascii_case(host)
-            && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port))
+/// Returns the `WebHook-Request-Origin` for a handler's events, or `None` if its `WebHook-Allowed-Origin` allows none of
+/// the comma-separated `hosts`.
+///
+/// That is the first entry that names one of the hosts, exactly as the handler wrote it, because some handlers look for
+/// each event's origin in their list. If only `*` allows them, it is all of `hosts`.
+fn allowed_origin(headers: &HeaderMap, hosts: &str) -> Option<HeaderValue> {
+    let mut entries = Vec::new();
+    for line in headers.get_all(ALLOWED_ORIGIN) {
+        // Proxies may join header lines, and an origin never contains a comma.
+        let line = line.to_str().unwrap_or_default();
+        entries.extend(line.split(',').map(str::trim));
+    }
+    for entry in &entries {
+        if hosts.split(',').any(|host| names_host(entry, host)) {
+            return HeaderValue::from_str(entry).ok();
+        }
+    }
+    if entries.contains(&"*") {
+        return HeaderValue::from_str(hosts).ok();
+    }
+    None
+}
+
+/// Returns true if `entry` is `host`, with or without a port.
+fn names_host(entry: &str, host: &str) -> bool {
+    let Some((name, port)) = entry.split_at_checked(host.len()) else {
+        return false;
     };
-    lines
-        .flat_map(|line| line.split(','))
-        .map(str::trim)
-        .any(|origin| origin == "*" || hosts.split(',').any(|host| is_host(origin, host)))
+    name.eq_ignore_ascii_case(host)
+        && (port.is_empty() || port.strip_prefix(':').is_some_and(is_port))
 }
 
 fn is_port(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
+/// One validation. It yields the origin for the handler's events, or `None` if the handler allows none.
+type Validation = BoxFuture<'static, Option<HeaderValue>>;
+
 /// Caches a handler's validation result, and admits events only if the latest validation succeeded.
 pub(super) struct Validator {
-    /// Runs one validation. The future yields true if the handler allows events.
-    validate: Box<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>,
+    validate: Box<dyn Fn() -> Validation + Send + Sync>,
     state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
 struct State {
     last_outcome: Option<Outcome>,
-    /// Receives the result of the validation in flight, if any: `None` until it ends, then whether events are
-    /// allowed.
-    in_flight: Option<watch::Receiver<Option<bool>>>,
+    /// Receives the result of the validation in flight, if any. It is `None` until the validation ends.
+    in_flight: Option<watch::Receiver<Option<Outcome>>>,
     /// The current backoff, in seconds. It is 1 after the first failure, and doubles with each further one up
     /// to `BACKOFF_SECONDS_MAX`. A success resets it.
     backoff_seconds: u64,
 }
 
 /// The result of the last validation. After a failure, no new validation starts before `until`.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 enum Outcome {
-    Allowed { since: Instant },
+    Allowed { since: Instant, origin: HeaderValue },
     Refused { until: Instant },
 }
 
 impl Validator {
     /// Creates a validator that calls `validate` to validate the handler.
-    fn new(validate: impl Fn() -> BoxFuture<'static, bool> + Send + Sync + 'static) -> Self {
+    fn new(validate: impl Fn() -> Validation + Send + Sync + 'static) -> Self {
         Self {
             validate: Box::new(validate),
             state: Arc::default(),
         }
     }
 
-    /// Returns true if an event may be sent to the handler. That depends on the last completed validation:
+    /// Returns the `WebHook-Request-Origin` for an event, or `None` if the handler may get no event. That depends on
+    /// the last completed validation:
     ///
-    /// * It succeeded: returns true at once. If that was at least `VALIDATION_TTL` ago, also starts a new
+    /// * It succeeded: returns its origin at once. If that was at least `VALIDATION_TTL` ago, also starts a new
     ///   validation in the background, unless one is in flight.
-    /// * It failed, and the backoff has not ended: returns false at once.
+    /// * It failed, and the backoff has not ended: returns `None` at once.
     /// * It failed and the backoff has ended, or there has been none: waits for the result of the validation
     ///   in flight, starting one if necessary.
-    pub(super) async fn is_allowed(&self) -> bool {
+    pub(super) async fn allowed_origin(&self) -> Option<HeaderValue> {
         let mut result_rx = {
             let mut state = self.state.lock();
             let now = Instant::now();
-            match state.last_outcome {
-                Some(Outcome::Allowed { since }) => {
+            match state.last_outcome.clone() {
+                Some(Outcome::Allowed { since, origin }) => {
                     if now.duration_since(since) >= VALIDATION_TTL {
                         self.join_or_start(&mut state);
                     }
-                    return true;
+                    return Some(origin);
                 }
-                Some(Outcome::Refused { until }) if now < until => return false,
+                Some(Outcome::Refused { until }) if now < until => return None,
                 Some(Outcome::Refused { .. }) | None => self.join_or_start(&mut state),
             }
         };
         // The sender is dropped without a result only if its task panics or the runtime shuts down.
-        result_rx
-            .wait_for(Option::is_some)
-            .await
-            .is_ok_and(|outcome| *outcome == Some(true))
+        let outcome = result_rx.wait_for(Option::is_some).await.ok()?.clone();
+        match outcome? {
+            Outcome::Allowed { origin, .. } => Some(origin),
+            Outcome::Refused { .. } => None,
+        }
     }
 
     /// Returns a receiver for the result of the validation in flight, and starts one if there is none. The
     /// validation runs to completion even if all waiters are dropped.
-    fn join_or_start(&self, state: &mut State) -> watch::Receiver<Option<bool>> {
+    fn join_or_start(&self, state: &mut State) -> watch::Receiver<Option<Outcome>> {
         if let Some(result_rx) = &state.in_flight {
             return result_rx.clone();
         }
@@ -238,21 +251,22 @@ impl Validator {
         let validation = (self.validate)();
         let state = Arc::clone(&self.state);
         tokio::spawn(async move {
-            let is_allowed = validation.await;
-            state.lock().record_outcome(is_allowed);
-            result_tx.send_replace(Some(is_allowed));
+            let origin = validation.await;
+            let mut state = state.lock();
+            state.record_outcome(origin);
+            result_tx.send_replace(state.last_outcome.clone());
         });
         result_rx
     }
 }
 
 impl State {
-    fn record_outcome(&mut self, is_allowed: bool) {
+    fn record_outcome(&mut self, origin: Option<HeaderValue>) {
         let now = Instant::now();
         self.in_flight = None;
-        if is_allowed {
+        if let Some(origin) = origin {
             self.backoff_seconds = 0;
-            self.last_outcome = Some(Outcome::Allowed { since: now });
+            self.last_outcome = Some(Outcome::Allowed { since: now, origin });
         } else {
             self.backoff_seconds = (self.backoff_seconds * 2).clamp(1, BACKOFF_SECONDS_MAX);
             let until = now + Duration::from_secs(self.backoff_seconds);
@@ -266,7 +280,6 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-    use axum::http::HeaderValue;
     use futures_util::future::join_all;
 
     use super::*;
@@ -289,7 +302,8 @@ mod tests {
                 let decision = Arc::clone(&decision);
                 async move {
                     tokio::time::sleep(Duration::from_secs(1)).await;
-                    decision.load(Ordering::SeqCst)
+                    let origin = HeaderValue::from_static("gateway.example.net");
+                    decision.load(Ordering::SeqCst).then_some(origin)
                 }
                 .boxed()
             });
@@ -308,7 +322,7 @@ mod tests {
         async fn event(&self) -> (bool, u128) {
             let start = Instant::now();
             (
-                self.validator.is_allowed().await,
+                self.validator.allowed_origin().await.is_some(),
                 start.elapsed().as_millis(),
             )
         }
@@ -401,7 +415,7 @@ mod tests {
             lines.iter().for_each(|line| {
                 headers.append(ALLOWED_ORIGIN, HeaderValue::from_static(line));
             });
-            is_origin_allowed(&headers, host)
+            allowed_origin(&headers, host).is_some()
         };
         for lines in [
             &["*"][..],

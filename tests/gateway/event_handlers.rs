@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use axum::Router;
+use axum::http::{HeaderMap, StatusCode};
 use axum::routing::post;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -64,5 +65,28 @@ async fn a_user_that_http_would_change_is_refused_in_a_token_and_from_a_handler(
     }
     for user in VALID_USERS {
         assert_eq!(statuses(user).await, (101, 101), "{user:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_handler_finds_the_origin_of_each_event_in_its_own_list() {
+    let urls = "public_urls = ['https://example.com:8443', 'http://gateway.default.svc:8080']";
+    for (allowed, expected) in [
+        ("example.com:8443", "example.com:8443"),
+        ("other.net, Gateway.default.svc", "Gateway.default.svc"),
+        ("*, example.com", "example.com"),
+        ("*", "example.com,gateway.default.svc"),
+    ] {
+        let connect = async move |headers: HeaderMap| {
+            if headers["webhook-request-origin"] == expected {
+                StatusCode::NO_CONTENT
+            } else {
+                StatusCode::FORBIDDEN
+            }
+        };
+        let validate = async move || [("webhook-allowed-origin", allowed)];
+        let handler = Router::new().route("/", post(connect).options(validate));
+        let application = Application::start(urls, handler).await;
+        assert_eq!(application.connector().status().await, 101, "{allowed}");
     }
 }
