@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, Mac};
+use oncewire_protocol::log::AddressTag;
 use sha2::Sha256;
 
 /// The version of the token format.
@@ -73,7 +74,7 @@ impl ReconnectionTokens {
     /// Returns a keyed hash of a client's address. The memory of a session without a user is charged to its
     /// client's address, which is identified by this hash. The hash is the same on all gateways that share
     /// the secret, and does not reveal the address.
-    pub fn address_tag(&self, address: IpAddr) -> u32 {
+    pub fn address_tag(&self, address: IpAddr) -> AddressTag {
         let address = match address {
             IpAddr::V4(address) => address.to_ipv6_mapped(),
             IpAddr::V6(address) => address,
@@ -84,7 +85,7 @@ impl ReconnectionTokens {
             .chain_update(b"oncewire address")
             .chain_update(address.octets());
         let mac = mac.finalize().into_bytes();
-        u32::from_be_bytes(std::array::from_fn(|index| mac[index]))
+        AddressTag::new(u32::from_be_bytes(std::array::from_fn(|index| mac[index])))
     }
 
     /// Issues a token for the session `connection_id` in `hub`, whose log has the epoch `log_epoch`.

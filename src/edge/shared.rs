@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use oncewire_protocol::session::{Account, HubId, Pool, Principal};
+use oncewire_protocol::log::AddressTag;
+use oncewire_protocol::session::{Account, Pool, Principal};
 use oncewire_protocol::wire::{HubName, UserId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -101,21 +102,20 @@ impl Shared {
         user: Option<&UserId>,
         peer: Option<SocketAddr>,
     ) -> Account {
-        let principal = match (user, peer) {
-            (Some(user), _) => Principal::user(user),
-            (None, Some(peer)) => Principal::address(self.address_tag(peer)),
-            (None, None) => Principal::ANONYMOUS,
-        };
-        Account {
-            hub: HubId::of(hub),
-            principal,
-        }
+        Account::new(hub, Principal::of(user, self.address_of(user, peer)))
     }
 
-    /// Returns the tag that stands for the network of a client.
-    fn address_tag(&self, peer: SocketAddr) -> u32 {
-        let network = client_network(peer.ip());
-        self.edge.reconnection_tokens.address_tag(network)
+    /// Returns the tag that stands for the network of a client without a `user`.
+    pub fn address_of(
+        &self,
+        user: Option<&UserId>,
+        peer: Option<SocketAddr>,
+    ) -> Option<AddressTag> {
+        if user.is_some() {
+            return None;
+        }
+        let network = client_network(peer?.ip());
+        Some(self.edge.reconnection_tokens.address_tag(network))
     }
 
     /// Spawns a task that is cancelled at shutdown.

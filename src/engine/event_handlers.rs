@@ -3,7 +3,7 @@
 use futures_util::future::{BoxFuture, FutureExt, ready};
 use oncewire_protocol::hub::{ConnectedEvent, EventError, HandlerResponse, UserEvent};
 use oncewire_protocol::log::{Disconnected, EventSubject, HandlerState, PresenceNotification};
-use oncewire_protocol::session::{Account, Charge};
+use oncewire_protocol::session::{Account, Charge, Principal};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, UserId};
 use tokio::sync::watch;
 
@@ -65,8 +65,7 @@ pub trait EventHandlers: Send + Sync + 'static {
 
 /// Returns the account that pays for the events of a session.
 pub fn account_of(hub: &HubName, subject: &EventSubject) -> Account {
-    let identity = &subject.identity;
-    Account::of(hub, identity.user_id.as_ref(), &identity.connection_id)
+    Account::new(hub, Principal::of_session(&subject.identity))
 }
 
 /// The `connect` event of a client that requests a new session, or renews one. Its access token, if it has one, has been
@@ -77,6 +76,8 @@ pub struct ConnectRequest {
     pub hub: HubName,
     /// The connection id that the session will have.
     pub connection_id: ConnectionId,
+    /// The account that pays for the event and its response.
+    pub account: Account,
     /// The user that the access token names.
     pub user_id: Option<UserId>,
     /// The token's roles.

@@ -161,6 +161,7 @@ fn is_token(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use axum::http::{HeaderMap, HeaderValue, StatusCode};
+    use oncewire_protocol::session::{Account, HubId};
     use oncewire_protocol::wire::{ConnectionId, HubName};
 
     use super::super::memory::test_reservation;
@@ -176,6 +177,7 @@ mod tests {
         ConnectRequest {
             hub: HubName::new("chat").unwrap(),
             connection_id: ConnectionId::new("conn-1"),
+            account: Account::application(HubId::default()),
             user_id: Some(UserId::new("ann")),
             roles: values(&["webpubsub.joinLeaveGroup"]),
             groups: vec![GroupName::new("token").unwrap()],

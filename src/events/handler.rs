@@ -190,7 +190,7 @@ impl Handler {
 
     /// Waits for its turn, and sends a `connected` notification with the configured retries.
     pub(super) async fn notify_connected(&self, event: &Event<'_>) {
-        let _charge = self.connected_in_flight.acquire(event.account(), 1).await;
+        let _charge = self.connected_in_flight.acquire(event.account, 1).await;
         self.notify(event, &self.retry_delays).await;
     }
 
@@ -198,7 +198,7 @@ impl Handler {
     /// if it fails. Returns false if a later attempt may succeed, and true if it succeeded or failed
     /// permanently.
     pub(super) async fn notify(&self, event: &Event<'_>, retry_delays: &[Duration]) -> bool {
-        let _connection = self.context.connections.reserve(event.account()).await;
+        let _connection = self.context.connections.reserve(event.account).await;
         match self.deliver(event, retry_delays).await {
             Ok(response) if response.status.is_success() => true,
             Ok(response) => {
@@ -307,7 +307,7 @@ impl Handler {
         let outcome = exchange::send(
             &self.client,
             request,
-            self.context.memory.response_reservation(event.account()),
+            self.context.memory.response_reservation(event.account),
         )
         .await;
         let elapsed_ms = started_at.elapsed().as_millis() as u64;

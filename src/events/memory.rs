@@ -106,13 +106,14 @@ pub(super) fn test_reservation() -> ResponseReservation {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::wire::{ConnectionId, HubName, UserId};
+    use oncewire_protocol::session::Principal;
+    use oncewire_protocol::wire::{HubName, UserId};
 
     use super::*;
 
     pub(super) fn account(hub: &str, user: &str) -> Account {
         let hub = HubName::new(hub).unwrap();
-        Account::of(&hub, Some(&UserId::new(user)), &ConnectionId::new("c"))
+        Account::new(&hub, Principal::user(&UserId::new(user)))
     }
 
     #[test]

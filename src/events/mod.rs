@@ -239,9 +239,7 @@ impl EventHandlers for Webhooks {
             return ready(Ok(request.into())).boxed();
         };
         let kind = EventKind::System(SystemEvent::Connect);
-        let user_id = request.user_id.as_ref();
-        let account = Account::of(&request.hub, user_id, &request.connection_id);
-        let Some(permit) = handler.try_reserve(kind, account, request.size_bytes()) else {
+        let Some(permit) = handler.try_reserve(kind, request.account, request.size_bytes()) else {
             return ready(Err(ConnectError::Busy)).boxed();
         };
         async move {
@@ -361,6 +359,7 @@ async fn send_connect(
         kind: EventKind::System(SystemEvent::Connect),
         hub: &request.hub,
         connection_id: &request.connection_id,
+        account: request.account,
         user_id: request.user_id.as_ref(),
         subprotocol: None,
         state: request.state.as_ref(),

@@ -21,6 +21,7 @@ use super::cookies::CookieJars;
 use super::memory::EventMemory;
 use crate::auth::AccessKeys;
 use crate::config::SystemEvent;
+use crate::engine::account_of;
 use crate::telemetry::Counters;
 
 /// The header that identifies the gateway by its public hosts. It is sent with every event, and with the
@@ -63,6 +64,8 @@ pub(super) struct Event<'a> {
     pub kind: EventKind<'a>,
     pub hub: &'a HubName,
     pub connection_id: &'a ConnectionId,
+    /// The account that pays for the event and its response.
+    pub account: Account,
     pub user_id: Option<&'a UserId>,
     /// The name of the session's WebSocket subprotocol, if it has one.
     pub subprotocol: Option<&'a str>,
@@ -140,6 +143,7 @@ impl<'a> Event<'a> {
             kind,
             hub,
             connection_id: &identity.connection_id,
+            account: account_of(hub, subject),
             user_id: identity.user_id.as_ref(),
             subprotocol: custom.or_else(|| identity.subprotocol.name()),
             state: subject.state.as_ref(),
@@ -149,11 +153,6 @@ impl<'a> Event<'a> {
             metadata: None,
             body,
         }
-    }
-
-    /// Returns the account that pays for the event and its response.
-    pub(super) fn account(&self) -> Account {
-        Account::of(self.hub, self.user_id, self.connection_id)
     }
 
     /// Returns the headers that describe the event. The caller adds those for the origin, authorization, cookies and
@@ -305,6 +304,7 @@ mod tests {
                 user_id: Some(UserId::new("ann")),
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
+                address: None,
             },
             state: None,
         }

@@ -48,6 +48,7 @@ fn receiver() -> SessionIdentity {
         user_id: None,
         subprotocol: Subprotocol::JsonReliable,
         custom_subprotocol: None,
+        address: None,
     }
 }
 

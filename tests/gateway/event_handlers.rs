@@ -1,5 +1,6 @@
 //! What an event handler sees of the gateway and its clients, and which users it may name.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use axum::Router;
@@ -88,5 +89,21 @@ async fn a_handler_finds_the_origin_of_each_event_in_its_own_list() {
         let handler = Router::new().route("/", post(connect).options(validate));
         let application = Application::start(urls, handler).await;
         assert_eq!(application.connector().status().await, 101, "{allowed}");
+    }
+}
+
+#[tokio::test]
+async fn connection_ids_do_not_show_who_shares_an_address() {
+    let application = Application::naming_users().await;
+    let mut ids = Vec::new();
+    for name in ["ada", "bob", "eve", "", "", ""] {
+        let connector = application.connector().query("name", name);
+        let mut socket = connector.open().await.unwrap();
+        socket.read_connected().await;
+        ids.push(socket.identity().connection_id);
+    }
+    for start in [0, 8, 16, 24] {
+        let parts: BTreeSet<_> = ids.iter().map(|id| &id[start..start + 8]).collect();
+        assert_eq!(parts.len(), ids.len(), "{ids:?}");
     }
 }

@@ -13,7 +13,7 @@ use oncewire_protocol::log::{
     AckFloor, AckRecord, Body, BootId, DeliveryCounts, MessageRecord, NodeName, Offset, Opened,
     Proposer, Published, Record, SequenceIdGenerator, SessionIdentity, SessionRecord, Time,
 };
-use oncewire_protocol::session::{MemoryBudget, tagged_connection_id};
+use oncewire_protocol::session::MemoryBudget;
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Metadata, Payload, PayloadKind, Subprotocol, UserId,
 };
@@ -311,6 +311,7 @@ impl Log {
                 user_id: Some(user_id(number)),
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
+                address: None,
             },
             roles: ["webpubsub.sendToGroup".to_owned()].into(),
             groups,
@@ -412,7 +413,7 @@ fn boot(gateway: usize) -> BootId {
 }
 
 fn connection_id(session: usize) -> ConnectionId {
-    tagged_connection_id(u128::from(scramble(session as u64)) << 64, 0)
+    ConnectionId::new(&format!("{:016x}{:016x}", scramble(session as u64), 0))
 }
 
 fn user_id(session: usize) -> UserId {

@@ -57,7 +57,7 @@ pub fn open(ctx: &mut LiveContext, request: OpenRequest) {
     if !ctx.state.rules.are_presence_suffixes_valid(&groups) {
         return ctx.refuse_open(open_id, OpenError::NoPresenceRule);
     }
-    let principal = Session::principal_of(&identity);
+    let principal = Principal::of_session(&identity);
     if !groups.is_empty()
         && !has_waited
         && let Some(delay_ms) = ctx.debts.rates.opening_delay_ms(ctx.now, principal)

@@ -63,8 +63,8 @@ pub use position::Position;
 pub use proposer::Proposer;
 pub(crate) use records::strong_hash;
 pub use records::{
-    AckFloor, AckKey, AckRecord, Advanced, AgedMessage, AppendKey, Assigned, Audience, Body,
-    BodyInfo, Checked, ClientKey, ClusterRecord, CommandRecord, CommandRefusal, Configured,
+    AckFloor, AckKey, AckRecord, AddressTag, Advanced, AgedMessage, AppendKey, Assigned, Audience,
+    Body, BodyInfo, Checked, ClientKey, ClusterRecord, CommandRecord, CommandRefusal, Configured,
     Confirmation, DELAY_SECONDS_MAX, DeliveryId, DeliveryRate, Disconnected, ENCODED_EXTENT_BYTES,
     EndReason, EndedStream, EventId, EventSubject, FIRST_RECORD_VERSION, Fingerprint,
     FingerprintExpiry, HandlerReply, HandlerState, Handoff, HealthStatus, Heartbeat, HeldMessage,

@@ -33,7 +33,7 @@ pub use memberships::{
 pub use memory::{
     Abort, Account, Charge, EvictionCandidate, EvictionParticipant, EvictionWork, Holdings, HubId,
     MemoryBudget, MemoryCharge, PartialCharge, Pool, Principal, Ranking, SessionCharge, Usage,
-    UsageReport, history_pool_bytes, tagged_connection_id,
+    UsageReport, history_pool_bytes,
 };
 pub use outbox::{
     AttachId, BURST_BYTES_MAX, BURST_MESSAGES_MAX, Burst, ClientState, CloseRequest,

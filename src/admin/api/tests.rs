@@ -53,6 +53,7 @@ impl Fixture {
                 user_id: Some(UserId::new(&format!("u{n}"))),
                 subprotocol: Subprotocol::Json,
                 custom_subprotocol: None,
+                address: None,
             };
             let groups = ["all", &format!("g{}", n / 2)]
                 .map(|name| GroupName::new(name).unwrap())

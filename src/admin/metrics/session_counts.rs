@@ -139,6 +139,7 @@ mod tests {
                 user_id: Some(UserId::new(&format!("u{number}"))),
                 subprotocol: Subprotocol::Json,
                 custom_subprotocol: None,
+                address: None,
             },
             roles: Vec::new(),
             groups: Vec::new(),

@@ -460,9 +460,9 @@ mod tests {
     use futures_util::FutureExt;
     use oncewire_protocol::log::Time;
     use oncewire_protocol::session::{
-        AttachId, Outbox, OutboxLimits, RequestLimits, TransmitStatus,
+        AttachId, Outbox, OutboxLimits, Principal, RequestLimits, TransmitStatus,
     };
-    use oncewire_protocol::wire::{ConnectionId, HubName, Subprotocol, UserId};
+    use oncewire_protocol::wire::{HubName, Subprotocol, UserId};
 
     use super::*;
 
@@ -490,11 +490,7 @@ mod tests {
 
     fn owner(hub: &str, user: Option<&str>) -> Account {
         let hub = HubName::new(hub).unwrap();
-        Account::of(
-            &hub,
-            user.map(UserId::new).as_ref(),
-            &ConnectionId::new("c"),
-        )
+        Account::new(&hub, Principal::of(user.map(UserId::new).as_ref(), None))
     }
 
     fn user(name: &str) -> Account {

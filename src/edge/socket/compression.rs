@@ -191,6 +191,10 @@ mod tests {
 
     use super::*;
 
+    fn client(address: u32) -> Principal {
+        Principal::of(None, Some(oncewire_protocol::log::AddressTag::new(address)))
+    }
+
     #[test]
     fn a_result_does_not_depend_on_the_messages_before_it() {
         let numbers: Vec<_> = (0..30_000).map(|n| (n * n % 9_973).to_string()).collect();
@@ -220,10 +224,10 @@ mod tests {
         callers.extend((3..20).map(|address| (&busy, address)));
         callers.push((&quiet, 1));
 
-        let running = inflaters.take_turn(&busy, Principal::address(1)).await;
+        let running = inflaters.take_turn(&busy, client(1)).await;
         let mut waiting = FuturesUnordered::new();
         for (hub, address) in callers {
-            let turn = inflaters.take_turn(hub, Principal::address(address));
+            let turn = inflaters.take_turn(hub, client(address));
             waiting.push(turn.map(move |_| (hub, address)));
             assert!(waiting.next().now_or_never().is_none());
         }

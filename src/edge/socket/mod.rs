@@ -279,6 +279,7 @@ mod tests {
                 user_id: None,
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
+                address: None,
             },
             roles: Vec::new(),
             groups: Vec::new(),

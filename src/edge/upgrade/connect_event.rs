@@ -4,6 +4,7 @@
 use axum::http::header::AUTHORIZATION;
 use axum::http::request;
 use oncewire_protocol::log::ProducerEpoch;
+use oncewire_protocol::session::Account;
 use oncewire_protocol::wire::{ConnectionId, Subprotocol};
 
 use super::request::{NewSessionParams, SubprotocolSelection, access_token, offered_subprotocols};
@@ -32,10 +33,11 @@ pub(super) fn build_renewal_event(
     request: &request::Parts,
     params: &NewSessionParams,
     connection_id: ConnectionId,
+    account: Account,
     token: &str,
 ) -> ConnectRequest {
     let marker = (RESUME_PARAMETER.to_owned(), vec![connection_id.to_string()]);
-    let mut event = build_connect_event(request, params, connection_id);
+    let mut event = build_connect_event(request, params, connection_id, account);
     event.claims = all_claims(token);
     event.query.push(marker);
     event
@@ -47,6 +49,7 @@ pub(super) fn build_connect_event(
     request: &request::Parts,
     params: &NewSessionParams,
     connection_id: ConnectionId,
+    account: Account,
 ) -> ConnectRequest {
     let query = request.uri.query().unwrap_or_default();
     let parsed_query = Query::parse(query).unwrap_or_default();
@@ -56,6 +59,7 @@ pub(super) fn build_connect_event(
     ConnectRequest {
         hub: params.hub.clone(),
         connection_id,
+        account,
         user_id: params.user_id.clone(),
         roles: params.roles.clone(),
         groups: params.groups.clone(),
@@ -188,6 +192,7 @@ mod tests {
             &request.body(()).unwrap().into_parts().0,
             &params,
             ConnectionId::new("c"),
+            Account::application(Default::default()),
         )
     }
 

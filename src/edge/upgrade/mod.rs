@@ -32,7 +32,6 @@ use axum::routing::any;
 use bytes::Bytes;
 use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
-use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{ConnectionId, HubName};
 use tokio::net::TcpStream;
@@ -449,7 +448,7 @@ impl Handshake {
         };
         let info = Box::new(socket::SocketInfo {
             hub,
-            principal: Principal::of(socket.user_id(), &connection_id),
+            principal: socket.principal(),
             connection_id,
             peer,
             partial_messages: Arc::clone(&shared.partial_messages),

@@ -22,7 +22,7 @@ use oncewire_protocol::log::{
     ClientKey, Disconnected, EventSubject, HandlerState, Permission, ProducerEpoch,
     REWIND_MESSAGES_MAX, Rewind, SessionIdentity,
 };
-use oncewire_protocol::session::{Account, Permissions, tagged_connection_id};
+use oncewire_protocol::session::{Account, Permissions};
 use oncewire_protocol::wire::{ConnectionId, GroupName, HubName, ReconnectionToken, Subprotocol};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -110,12 +110,8 @@ impl PendingSession {
         // Only check the hub here. It is created with the session, so a refused client leaves no empty hub.
         shared.edge.engine.check_admission(&params.hub).await?;
         let uuid = Uuid::new_v4();
-        let connection_id = match owner.principal.address_tag() {
-            // Without a user, the session's memory is charged to the client's address, so the connection id
-            // carries a tag derived from that address.
-            Some(tag) if params.user_id.is_none() => tagged_connection_id(uuid.as_u128(), tag),
-            _ => ConnectionId::new(uuid.simple().encode_lower(&mut Uuid::encode_buffer())),
-        };
+        let connection_id =
+            ConnectionId::new(uuid.simple().encode_lower(&mut Uuid::encode_buffer()));
         let shared = Arc::clone(shared);
         Ok(Self {
             shared,
@@ -152,7 +148,8 @@ impl PendingSession {
         request: &request::Parts,
     ) -> Result<Self, UpgradeError> {
         let shared = Arc::clone(&self.shared);
-        let event = build_connect_event(request, &self.params, self.connection_id.clone());
+        let id = self.connection_id.clone();
+        let event = build_connect_event(request, &self.params, id, self.owner);
         let call = shared.edge.engine.event_handlers().connect(event);
         let offer = offered_subprotocols(&request.headers);
         let shutdown_token = shared.shutdown_token.clone();
@@ -248,20 +245,21 @@ impl PendingSession {
     }
 
     fn identity(&self) -> SessionIdentity {
+        let user_id = self.params.user_id.clone();
+        let address = self.shared.address_of(user_id.as_ref(), self.peer);
         SessionIdentity {
             connection_id: self.connection_id.clone(),
-            user_id: self.params.user_id.clone(),
+            user_id,
             subprotocol: self.selection.subprotocol,
             custom_subprotocol: self.selection.custom_name(),
+            address,
         }
     }
 
     /// Waits for the session's turn among the delayed ones of its principal. Fails like `wait_for`.
     pub(super) async fn take_turn(&self) -> Result<KeyedPermit, UpgradeError> {
-        let NewSessionParams { hub, user_id, .. } = &self.params;
-        let account = Account::of(hub, user_id.as_ref(), &self.connection_id);
         let permit = self
-            .wait_for(self.shared.delayed_sessions.acquire(account))
+            .wait_for(self.shared.delayed_sessions.acquire(self.owner))
             .await?;
         permit.ok_or(UpgradeError::Unavailable)
     }

@@ -62,7 +62,11 @@ pub(super) async fn check(
         Err(_) => return Err(UpgradeError::Unavailable.into()),
     }
 
-    let event = build_renewal_event(head, &params, id.clone(), text);
+    let peer = handshake.request_info.peer;
+    let account = handshake
+        .shared
+        .account_of(hub.name(), user_id.as_ref(), peer);
+    let event = build_renewal_event(head, &params, id.clone(), account, text);
     let (response, state_renewals) = ask_handler(handshake, hub, event).await?;
     if response.user_id != user_id {
         return Err(Failure::Token(Close::TOKEN_OF_OTHER_USER));

@@ -7,7 +7,7 @@ use std::task::Poll;
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::driver::socket::submit;
 use oncewire_protocol::hub::{Attachment, Hub, Input, ReaderStart, SocketEnd};
-use oncewire_protocol::session::{Ping, Request};
+use oncewire_protocol::session::{Ping, Principal, Request};
 use oncewire_protocol::wire::UserId;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
@@ -26,6 +26,7 @@ pub struct AttachedSocket {
     clock: HubClock,
     write_queue: Arc<WriteQueue>,
     user_id: Option<UserId>,
+    principal: Principal,
     /// Set by `close`, so that dropping the handle does not also report the connection as lost.
     is_closed: bool,
     /// Counts this socket in the hub's statistics.
@@ -41,6 +42,7 @@ impl AttachedSocket {
             clock: hub.clock.clone(),
             write_queue: Arc::clone(&hub.write_queue),
             user_id: reply.user_id,
+            principal: reply.principal,
             is_closed: false,
             _count_guard,
         }
@@ -49,6 +51,11 @@ impl AttachedSocket {
     /// Returns the session's user id.
     pub fn user_id(&self) -> Option<&UserId> {
         self.user_id.as_ref()
+    }
+
+    /// Returns the party that pays for the session.
+    pub fn principal(&self) -> Principal {
+        self.principal
     }
 
     /// Returns the attachment, which identifies this socket and its session to the hub, and holds the

@@ -324,12 +324,7 @@ impl HubHandle {
         if page.next_cursor.is_some() {
             return None;
         }
-        let mut principals = Vec::new();
-        for session in &page.rows {
-            let user_id = session.user_id.as_ref();
-            principals.push(Principal::of(user_id, &session.connection_id));
-        }
-        Some(principals)
+        Some(page.rows.iter().map(|row| row.principal).collect())
     }
 
     /// Waits until the hub has finished all pending requests. In a cluster it then appends the record that

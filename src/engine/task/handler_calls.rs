@@ -373,7 +373,8 @@ impl<T> NotificationQueue<T> {
 
 #[cfg(test)]
 mod tests {
-    use oncewire_protocol::wire::{ConnectionId, UserId};
+    use oncewire_protocol::session::Principal;
+    use oncewire_protocol::wire::UserId;
 
     use super::*;
 
@@ -382,7 +383,7 @@ mod tests {
     /// Queues a notification that consists of its user's name.
     fn push(queue: &mut NotificationQueue<String>, user: &str) {
         let hub = HubName::new("chat").unwrap();
-        let account = Account::of(&hub, Some(&UserId::new(user)), &ConnectionId::new("c"));
+        let account = Account::new(&hub, Principal::user(&UserId::new(user)));
         queue.push(account, user.to_owned());
     }
 

@@ -33,6 +33,7 @@ use oncewire_protocol::hub::{
 use oncewire_protocol::log::{
     Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
 };
+use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::{HubName, UserId};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -105,10 +106,11 @@ pub(super) enum HubMessage {
     Drain(oneshot::Sender<()>),
 }
 
-/// A socket's attachment and the user id of its session.
+/// A socket's attachment, and the user id and principal of its session.
 pub(super) struct AttachReply {
     pub attachment: Attachment,
     pub user_id: Option<UserId>,
+    pub principal: Principal,
 }
 
 /// The result of a command.
@@ -775,10 +777,12 @@ impl HubTask {
             return;
         };
         let outcome = outcome.map(|attachment| {
-            let user_id = self.driver.hub().user_of(attachment.session);
+            let hub = self.driver.hub();
+            let principal = hub.principal_of(attachment.session);
             AttachReply {
+                user_id: hub.user_of(attachment.session),
+                principal: principal.unwrap_or(Principal::ANONYMOUS),
                 attachment,
-                user_id,
             }
         });
         if let Err(Ok(AttachReply { attachment, .. })) = reply.send(outcome) {

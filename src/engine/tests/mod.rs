@@ -197,6 +197,7 @@ fn session(id: &str, groups: &[&str]) -> NewSession {
             user_id: None,
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
+            address: None,
         },
         roles: vec!["webpubsub.sendToGroup.room".to_owned()],
         groups: groups.iter().map(|name| group(name)).collect(),

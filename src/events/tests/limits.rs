@@ -157,6 +157,7 @@ async fn the_connect_events_of_one_user_lock_out_no_other() {
     let refused = handlers.connect(connect_request("c")).now_or_never();
     assert_eq!(refused, Some(Err(ConnectError::Busy)));
     let bystander = ConnectRequest {
+        account: account("bob"),
         user_id: Some(UserId::new("bob")),
         ..connect_request("d")
     };

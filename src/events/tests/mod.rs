@@ -22,6 +22,7 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::hub::UserEvent;
 use oncewire_protocol::log::{Disconnected, EventId, EventSubject, SessionIdentity, Time};
+use oncewire_protocol::session::{Account, Principal};
 use oncewire_protocol::wire::{
     ConnectionId, EventName, GroupName, HubName, Metadata, Payload, PayloadKind, Subprotocol,
     UserId,
@@ -177,6 +178,7 @@ fn subject(id: &str) -> EventSubject {
             user_id: Some(UserId::new("ann")),
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
+            address: None,
         },
         state: None,
     }
@@ -205,8 +207,13 @@ fn disconnected(id: &str) -> Disconnected {
     }
 }
 
+fn account(user: &str) -> Account {
+    Account::new(&hub(), Principal::user(&UserId::new(user)))
+}
+
 fn connect_request(id: &str) -> ConnectRequest {
     ConnectRequest {
+        account: account("ann"),
         certificate: None,
         state: None,
         hub: hub(),

@@ -100,6 +100,7 @@ impl World {
                         user_id,
                         subprotocol,
                         custom_subprotocol: None,
+                        address: None,
                     },
                     roles,
                     groups,

@@ -95,6 +95,7 @@ impl Fixture {
                 user_id: None,
                 subprotocol: Subprotocol::JsonReliable,
                 custom_subprotocol: None,
+                address: None,
             },
             roles: vec![
                 "webpubsub.joinLeaveGroup".to_owned(),

@@ -20,7 +20,6 @@ use crate::hub::base::proposals::Purpose;
 use crate::hub::input::EventError;
 use crate::hub::output::Output;
 use crate::hub::state::context::{ApplyContext, Change, EndCause, EndedSession, LiveContext};
-use crate::hub::state::session::Session;
 use crate::log::{
     Body, BootId, ChunkCheckpoint, Disconnected, EndReason, EventId, HandlerReply, HandlerState,
     WebhookRecord, chunk_of,
@@ -103,7 +102,7 @@ fn memory_bytes(notification: &PendingNotification) -> usize {
 }
 
 fn principal_of(notification: &PendingNotification) -> Principal {
-    Session::principal_of(&notification.disconnected.subject.identity)
+    Principal::of_session(&notification.disconnected.subject.identity)
 }
 
 impl Feature for Notifications {

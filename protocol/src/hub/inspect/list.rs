@@ -8,7 +8,7 @@ use std::ops::Bound;
 use crate::hub::machine::Hub;
 use crate::hub::state::session::{Phase, Session};
 use crate::log::{MemberState, NodeCheckpoint, NodeName};
-use crate::session::{ClientState, Outbox, SessionTotals, SocketTimes};
+use crate::session::{ClientState, Outbox, Principal, SessionTotals, SocketTimes};
 use crate::wire::{ConnectionId, GroupName, Subprotocol, UserId};
 
 /// The maximum number of entries that one call of `list_sessions` or `list_groups` examines. `list_members`
@@ -42,6 +42,8 @@ pub struct SessionSummary {
     pub connection_id: ConnectionId,
     /// The session's user, if any.
     pub user_id: Option<UserId>,
+    /// The party that pays for the session.
+    pub principal: Principal,
     /// The session's subprotocol.
     pub subprotocol: Subprotocol,
     /// The status of the session's client.
@@ -194,6 +196,7 @@ impl Hub {
         SessionSummary {
             connection_id: session.identity.connection_id.clone(),
             user_id: session.identity.user_id.clone(),
+            principal: session.principal(),
             subprotocol: session.identity.subprotocol,
             client_state: self.client_state(session, &outbox),
             is_silent: outbox.is_silent(),

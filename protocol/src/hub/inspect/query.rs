@@ -28,6 +28,7 @@ use crate::log::{
     AppendKey, Audience, BootId, DeliveryCounts, HandlerState, IdempotencyKey, NodeCheckpoint,
     Offset, Permission, PublishCounts, SessionToken, Time,
 };
+use crate::session::Principal;
 use crate::wire::{ConnectionId, GroupName, SequenceId, Subprotocol, SubscriptionName, UserId};
 
 impl Hub {
@@ -332,6 +333,11 @@ impl Hub {
     /// Returns a session's user id, or `None` if the session has no user or does not exist.
     pub fn user_of(&self, session: SessionHandle) -> Option<UserId> {
         self.sessions.get(session.key)?.identity.user_id.clone()
+    }
+
+    /// Returns the party that pays for a session, or `None` if the session does not exist.
+    pub fn principal_of(&self, session: SessionHandle) -> Option<Principal> {
+        Some(self.sessions.get(session.key)?.principal())
     }
 
     /// Returns a session's user and access token, or `None` if it does not exist.

@@ -168,7 +168,7 @@ impl Session {
             producer: None,
             owed: 0,
             local: LocalState::default(),
-            charge: SessionCharge::new(budget, Self::principal_of(&opened.identity)),
+            charge: SessionCharge::new(budget, Principal::of_session(&opened.identity)),
         };
         session.charge_state();
         session
@@ -221,11 +221,6 @@ impl Session {
                 .as_ref()
                 .map_or(0, |user_id| user_id.as_str().len())
             + opened.state.as_ref().map_or(0, |state| state.0.len())
-    }
-
-    /// Returns the principal that pays for the session with this identity.
-    pub fn principal_of(identity: &SessionIdentity) -> Principal {
-        Principal::of(identity.user_id.as_ref(), &identity.connection_id)
     }
 
     /// Returns the principal that pays for this session.
@@ -349,7 +344,7 @@ impl Session {
         for (group, metadata) in &stored.member_metadata {
             groups.set_metadata(group, metadata);
         }
-        let principal = Self::principal_of(&identity);
+        let principal = Principal::of_session(&identity);
         let mut outbox = Outbox::restore(
             identity.subprotocol,
             limits,

@@ -7,8 +7,9 @@ use super::cluster::{A, B, Cluster};
 use super::harness::*;
 use crate::hub::sessions::eviction::USAGE_SCAN_STEPS_MAX;
 use crate::hub::{Action, CommandOutcome, HubConfig, Input, NewSession, OpenError};
+use crate::log::AddressTag;
 use crate::log::{Audience, Selection};
-use crate::session::{HubId, MemoryBudget, MemoryCharge, OutboxLimits, tagged_connection_id};
+use crate::session::{HubId, MemoryBudget, MemoryCharge, OutboxLimits};
 use crate::wire::{HubName, Subprotocol};
 
 const BUDGET_BYTES: usize = 1_000_000;
@@ -163,11 +164,16 @@ fn a_user_in_many_hubs_is_one_principal() {
     assert!(hubs[0].ended.is_empty() && budget.used_bytes() <= BUDGET_BYTES);
 }
 
+/// Returns a session without a user, whose connection id ends in its `address`.
+fn session_from(address: u32, number: u32) -> NewSession {
+    let mut session = new_session(&format!("{number}-{address}"));
+    session.identity.address = Some(AddressTag::new(address));
+    session
+}
+
 #[test]
 fn an_address_is_still_one_principal_after_a_restart() {
     let (budget, [mut world]) = hubs();
-    let session_from =
-        |address, n: u128| new_session(tagged_connection_id(n << 32, address).as_str());
     (0..80).for_each(|n| open_detached_with_backlog(&mut world, session_from(1, n), 10_000));
     world.restart();
     world.hub.budget.reset_limit();
@@ -187,7 +193,7 @@ fn a_local_subscriber_is_not_evicted_for_small_sessions_on_another_gateway() {
     cluster.open_with(A, member("b", "bystander", "g"));
     cluster[A].command(send_action(to_group("g"), &"x".repeat(100_000)));
     for n in 0..150 {
-        let client = cluster.open_with(B, new_session(tagged_connection_id(n << 32, 1).as_str()));
+        let client = cluster.open_with(B, session_from(1, n));
         cluster[B].command(send_action(
             Selection::unfiltered(Audience::Connection(client.id)),
             &"x".repeat(10_000),

@@ -724,6 +724,7 @@ pub(super) fn new_session(id: &str) -> NewSession {
             user_id: None,
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
+            address: None,
         },
         roles: vec![
             "webpubsub.joinLeaveGroup".to_owned(),

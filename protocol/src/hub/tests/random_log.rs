@@ -235,6 +235,7 @@ fn stream_body(name: &str, step: &StreamStep, n: u64) -> Body {
         options: StreamOptions::new(group(name)),
         remember_seconds: ID_WINDOW_SECONDS,
         client: None,
+        address: None,
     });
     Body::Message(MessageRecord::Streamed(Streamed {
         stream,
@@ -356,6 +357,7 @@ impl LogWriter {
                             user_id: n.is_multiple_of(2).then(|| UserId::new(USER)),
                             subprotocol: *subprotocol,
                             custom_subprotocol: n.is_multiple_of(5).then(|| "chat".to_owned()),
+                            address: None,
                         },
                         roles: ["webpubsub.joinLeaveGroups.x*".to_owned()].into(),
                         groups: groups(names),

@@ -1,6 +1,6 @@
 //! The identity of a session.
 
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 
 use minicbor::{Decode, Encode};
 
@@ -23,6 +23,21 @@ pub struct SessionIdentity {
     /// is then treated as a raw client.
     #[n(3)]
     pub custom_subprotocol: Option<String>,
+    /// The address that the session was opened from, if it has no user.
+    #[n(4)]
+    pub address: Option<AddressTag>,
+}
+
+/// Stands for a client's network address. No client or event handler sees it, since it shows who shares an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[cbor(transparent)]
+pub struct AddressTag(pub NonZeroU32);
+
+impl AddressTag {
+    /// Returns the tag for a keyed hash of an address.
+    pub fn new(hash: u32) -> Self {
+        Self(NonZeroU32::new(hash).unwrap_or(NonZeroU32::MAX))
+    }
 }
 
 /// The hash of a client's user, and of the random id by which it names itself in all of its sessions, with

@@ -55,7 +55,7 @@ pub use fingerprint::{Fingerprint, IdentifiedMessage};
 pub(crate) use hash::strong_hash;
 pub use history::HistoryRecord;
 pub use idempotency_key::{CommandRefusal, IdempotencyKey, RequestDigest, RequestParts};
-pub use identity::{ClientKey, SessionIdentity};
+pub use identity::{AddressTag, ClientKey, SessionIdentity};
 pub use key::{AckKey, AppendKey, Key};
 pub use message::{MessageRecord, Publisher};
 pub use presence::{

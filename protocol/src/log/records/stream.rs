@@ -6,7 +6,7 @@ use std::sync::Arc;
 use minicbor::{Decode, Encode};
 
 use super::size::Size;
-use super::{ClientKey, DeliveryId};
+use super::{AddressTag, ClientKey, DeliveryId};
 use crate::cbor;
 use crate::log::{Offset, Time};
 use crate::wire::{
@@ -37,6 +37,9 @@ pub struct Stream {
     /// The publisher's client, if its session is extended and the stream has `no_echo`.
     #[n(5)]
     pub client: Option<ClientKey>,
+    /// The address of the publishing session, if it has no user.
+    #[n(6)]
+    pub address: Option<AddressTag>,
 }
 
 /// The scope within which a stream's id is unique.

@@ -1,17 +1,10 @@
 //! The accounts that shared resources are charged to: one for each principal in each hub.
-//!
-//! A generated connection id ends in an address tag: a 32-bit number that stands for the client's network
-//! address.
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::log::{Body, Publisher, strong_hash};
-use crate::wire::{ConnectionId, HubName, UserId};
+use crate::log::{AddressTag, Body, Publisher, SessionIdentity, Stream, strong_hash};
+use crate::wire::{HubName, UserId};
 
-/// The length of the connection ids that a gateway generates, in hexadecimal digits.
-const CONNECTION_ID_DIGITS: usize = 32;
-/// The number of digits at the end of a generated connection id that hold the tag of the client's address.
-const ADDRESS_TAG_DIGITS: usize = 8;
 /// Set in the principal of every user, so that nobody can search for a user id that passes for an address.
 const USER_BIT: u64 = 1 << 63;
 
@@ -25,11 +18,11 @@ pub struct Account {
 }
 
 impl Account {
-    /// Returns the account of a session.
-    pub fn of(hub: &HubName, user_id: Option<&UserId>, connection_id: &ConnectionId) -> Self {
+    /// Returns the account of a principal in a hub.
+    pub fn new(hub: &HubName, principal: Principal) -> Self {
         Self {
             hub: HubId::of(hub),
-            principal: Principal::of(user_id, connection_id),
+            principal,
         }
     }
 
@@ -56,8 +49,7 @@ impl HubId {
 /// The party that pays for a session's memory, socket, calls and hub: its user, or else the address that it was
 /// opened from.
 ///
-/// The address is represented by a tag in the connection id (see [`tagged_connection_id`]). The principal is
-/// therefore a function of the log: it is the same after a restart, after a resume from elsewhere, and on
+/// Both are stored with the session. So its principal is the same after a restart, after a resume from elsewhere, and on
 /// every gateway of a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Principal(pub(crate) u64);
@@ -71,12 +63,26 @@ impl Principal {
     /// Pays for all tombstones of a hub. An account for each user would take more memory than the tombstones.
     pub const TOMBSTONES: Self = Self(u64::MAX - 2);
 
-    /// Returns the principal of a session.
-    pub fn of(user_id: Option<&UserId>, connection_id: &ConnectionId) -> Self {
-        match user_id {
-            Some(user_id) => Self::user(user_id),
-            None => address_tag(connection_id).map_or(Self::ANONYMOUS, Self::address),
+    /// Returns the principal of a client.
+    pub fn of(user_id: Option<&UserId>, address: Option<AddressTag>) -> Self {
+        match (user_id, address) {
+            (Some(user_id), _) => Self::user(user_id),
+            (None, Some(tag)) => Self(tag.0.get().into()),
+            (None, None) => Self::ANONYMOUS,
         }
+    }
+
+    /// Returns the principal of a session.
+    pub fn of_session(identity: &SessionIdentity) -> Self {
+        Self::of(identity.user_id.as_ref(), identity.address)
+    }
+
+    /// Returns the principal of a stream's publisher.
+    pub fn of_stream(stream: &Stream) -> Self {
+        if stream.connection_id.is_none() {
+            return Self::APPLICATION;
+        }
+        Self::of(stream.user_id.as_ref(), stream.address)
     }
 
     /// Returns the principal that holds what a record publishes. All clients without a user are one.
@@ -110,32 +116,6 @@ impl Principal {
         let hash = strong_hash(user_id.as_str().as_bytes()) as u64;
         Self(hash | USER_BIT)
     }
-
-    /// Returns the principal of the clients without a user whose address has this tag.
-    pub fn address(tag: u32) -> Self {
-        Self(tag.into())
-    }
-
-    /// Returns the tag of the address that the principal stands for, if it stands for one.
-    pub fn address_tag(self) -> Option<u32> {
-        u32::try_from(self.0).ok()
-    }
-}
-
-/// Builds a connection id from the upper 96 bits of `random` and a tag that identifies the client's address.
-pub fn tagged_connection_id(random: u128, address_tag: u32) -> ConnectionId {
-    let id = (random & !u128::from(u32::MAX)) | u128::from(address_tag);
-    ConnectionId::new(&format!("{id:0CONNECTION_ID_DIGITS$x}"))
-}
-
-/// Returns the address tag of a connection id, or `None` if the id is not of the generated form.
-fn address_tag(connection_id: &ConnectionId) -> Option<u32> {
-    let id = connection_id.as_str();
-    if id.len() != CONNECTION_ID_DIGITS {
-        return None;
-    }
-    let tag = id.get(CONNECTION_ID_DIGITS - ADDRESS_TAG_DIGITS..)?;
-    u32::from_str_radix(tag, 16).ok()
 }
 
 #[cfg(test)]
@@ -159,28 +139,10 @@ mod tests {
 
     #[test]
     fn the_principal_is_the_user_or_else_the_address() {
-        let [first, same_address, other_address] = [(1 << 40, 7), (u128::MAX, 7), (1 << 40, 8)]
-            .map(|(random, tag)| tagged_connection_id(random, tag));
-        assert_ne!(first, same_address);
-        assert_eq!(
-            Principal::of(None, &first),
-            Principal::of(None, &same_address)
-        );
-        assert_ne!(
-            Principal::of(None, &first),
-            Principal::of(None, &other_address)
-        );
-        assert_eq!(Principal::of(None, &first), Principal::address(7));
+        let [here, there] = [7, 8].map(|hash| Some(AddressTag::new(hash)));
         let ada = UserId::new("ada");
-        assert_eq!(Principal::address(u32::MAX).address_tag(), Some(u32::MAX));
-        assert_eq!(Principal::user(&ada).address_tag(), None);
-        assert_eq!(
-            Principal::of(Some(&ada), &first),
-            Principal::of(Some(&ada), &other_address)
-        );
-        assert_eq!(
-            Principal::of(None, &ConnectionId::new("short")),
-            Principal::ANONYMOUS
-        );
+        assert_ne!(Principal::of(None, here), Principal::of(None, there));
+        assert_eq!(Principal::of(Some(&ada), here), Principal::user(&ada));
+        assert_eq!(Principal::of(None, None), Principal::ANONYMOUS);
     }
 }

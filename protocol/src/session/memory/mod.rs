@@ -25,7 +25,7 @@ mod pool;
 mod ranking;
 mod waiters;
 
-pub use account::{Account, HubId, Principal, tagged_connection_id};
+pub use account::{Account, HubId, Principal};
 pub use eviction::{EvictionCandidate, EvictionParticipant, EvictionWork, UsageReport};
 pub use ledger::Usage;
 pub use partial_messages::Abort;

@@ -130,6 +130,7 @@ async fn open_session(
             user_id: None,
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
+            address: None,
         },
         roles: Vec::new(),
         groups: Vec::new(),

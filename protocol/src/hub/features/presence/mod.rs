@@ -219,7 +219,7 @@ impl Presence {
             let bytes = user_bytes + group.as_str().len() + member.metadata.bytes();
             if self.notify(ctx, subject, group, kind, member) {
                 caused.add_notification(bytes);
-                principal.get_or_insert_with(|| Session::principal_of(&subject.identity));
+                principal.get_or_insert_with(|| Principal::of_session(&subject.identity));
             }
         };
         for (subject, group, kind, member) in changes {

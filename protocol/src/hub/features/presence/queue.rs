@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::hub::state::session::Session;
 use crate::log::{NotificationKey, Offset, PresenceKind, PresenceNotification, chunk_of};
 use crate::session::{Holdings, HubId, Pool, Principal};
 use crate::wire::{ConnectionId, GroupName};
@@ -53,7 +52,7 @@ pub struct NotificationEntry {
 impl NotificationEntry {
     /// Returns the principal that pays for the notification: that of its session.
     pub fn principal(&self) -> Principal {
-        Session::principal_of(&self.notification.subject.identity)
+        Principal::of_session(&self.notification.subject.identity)
     }
 }
 
@@ -108,7 +107,7 @@ impl Queue {
     /// Adds a notification that already has its index, such as one from a checkpoint. Replaces any
     /// notification with the same key, and an earlier one that owes its watcher the same list.
     pub fn insert(&mut self, notification: PresenceNotification, members: Option<usize>) {
-        let principal = Session::principal_of(&notification.subject.identity);
+        let principal = Principal::of_session(&notification.subject.identity);
         self.holdings.add(principal, memory_bytes(&notification));
         let replaced = self
             .numbers

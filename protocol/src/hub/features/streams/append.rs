@@ -200,6 +200,7 @@ impl StreamAppend {
             options,
             remember_seconds: self.remember_seconds,
             client: None,
+            address: None,
         }
     }
 }

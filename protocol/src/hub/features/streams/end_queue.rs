@@ -39,10 +39,7 @@ impl EndQueue {
 
 /// Proposes `end` in the turn of its stream's publisher.
 pub fn push(ctx: &mut LiveContext, end: Streamed) {
-    let principal = match &end.stream.connection_id {
-        Some(id) => Principal::of(end.stream.user_id.as_ref(), id),
-        None => Principal::APPLICATION,
-    };
+    let principal = Principal::of_stream(&end.stream);
     let queue = &mut ctx.shared.stream_ends;
     let ends = queue.waiting.entry(principal).or_default();
     if ends.is_empty() {

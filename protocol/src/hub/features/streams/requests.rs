@@ -184,6 +184,7 @@ fn start(
         options: options.clone(),
         remember_seconds: 0,
         client: batch.session.features.unechoed_client(options.no_echo),
+        address: identity.address,
     });
     if options.lease.is_some() && stream.lease().is_none() {
         return Err(bad_request(INVALID_LEASE));

@@ -445,7 +445,8 @@ impl OpenStreams {
         let stream = &open.stream;
         let key = key_of(stream);
         self.len += 1;
-        self.holdings.add(principal_of(stream), memory_bytes(&open));
+        self.holdings
+            .add(Principal::of_stream(stream), memory_bytes(&open));
         self.by_group.insert(stream.options.group.clone(), &key);
         if let Some(job) = job_of(stream) {
             self.by_job.insert(job, &key);
@@ -467,7 +468,7 @@ impl OpenStreams {
         let stream = &open.stream;
         self.len -= 1;
         self.holdings
-            .remove(principal_of(stream), memory_bytes(&open));
+            .remove(Principal::of_stream(stream), memory_bytes(&open));
         self.by_group.remove(&stream.options.group, key);
         if let Some(job) = job_of(stream) {
             self.by_job.remove(&job, key);
@@ -484,13 +485,6 @@ fn key_of(stream: &Stream) -> StreamKey {
 fn job_of(stream: &Stream) -> Option<(SubscriptionName, MessageKey)> {
     let (subscription, delivery) = stream.lease()?;
     Some((subscription, delivery.key))
-}
-
-fn principal_of(stream: &Stream) -> Principal {
-    match &stream.connection_id {
-        Some(connection_id) => Principal::of(stream.user_id.as_ref(), connection_id),
-        None => Principal::APPLICATION,
-    }
 }
 
 fn memory_bytes(open: &OpenStream) -> usize {

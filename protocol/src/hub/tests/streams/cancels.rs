@@ -211,6 +211,7 @@ fn stream_in(name: &str, number: usize) -> Stream {
         options: StreamOptions::new(group(name)),
         remember_seconds: 60,
         client: None,
+        address: None,
     }
 }
 

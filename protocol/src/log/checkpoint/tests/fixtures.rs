@@ -7,8 +7,8 @@ use std::sync::Arc;
 use super::*;
 use crate::log::tests::check;
 use crate::log::{
-    AckRange, ClientKey, CommandRefusal, DeliveryId, EndedStream, Extent, ExtentId, IssueTime,
-    MemberState, MessageKey, OlderAcks, OpenStream, PageId, PartSet, PresenceKind,
+    AckRange, AddressTag, ClientKey, CommandRefusal, DeliveryId, EndedStream, Extent, ExtentId,
+    IssueTime, MemberState, MessageKey, OlderAcks, OpenStream, PageId, PartSet, PresenceKind,
     PresenceNotification, ProducerEpoch, RememberedStream, RequestDigest, Revocation, Rules,
     SessionToken, Stream, StreamMark, SubscriptionSettings, UserHash,
 };
@@ -168,6 +168,7 @@ pub(super) fn hub() -> HubCheckpoint {
         options: StreamOptions::new(group("g")),
         remember_seconds: 2,
         client: None,
+        address: None,
     };
     HubCheckpoint {
         time: Time(5),
@@ -623,6 +624,7 @@ fn identity(connection_id: &str) -> SessionIdentity {
         user_id: Some(UserId::new("u")),
         subprotocol: Subprotocol::JsonReliable,
         custom_subprotocol: Some("p".to_owned()),
+        address: Some(AddressTag::new(7)),
     }
 }
 

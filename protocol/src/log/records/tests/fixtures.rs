@@ -119,6 +119,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
             user_id: Some(UserId::new("ada")),
             subprotocol: Subprotocol::JsonReliable,
             custom_subprotocol: None,
+            address: None,
         },
         roles: [
             "webpubsub.sendToGroup".to_owned(),
@@ -152,6 +153,7 @@ fn client_records() -> Vec<(&'static str, Record)> {
             user_id: None,
             subprotocol: Subprotocol::Raw,
             custom_subprotocol: None,
+            address: None,
         },
         roles: Box::default(),
         groups: vec![],
@@ -422,6 +424,7 @@ fn event_handler_records() -> Vec<(&'static str, Record)> {
             user_id: None,
             subprotocol: Subprotocol::Raw,
             custom_subprotocol: Some("chat.v1".to_owned()),
+            address: Some(AddressTag::new(7)),
         },
         roles: Box::default(),
         groups: vec![],

@@ -438,6 +438,7 @@ fn opened() -> impl Strategy<Value = Opened> {
                 user_id: user_id.as_deref().map(UserId::new),
                 subprotocol,
                 custom_subprotocol,
+                address: None,
             },
             roles: roles.into(),
             groups,
