@@ -24,8 +24,8 @@ use crate::config::SystemEvent;
 use crate::engine::account_of;
 use crate::telemetry::Counters;
 
-/// The header that identifies the gateway by its public hosts. It is sent with every event, and with the
-/// validation request that asks a handler for permission to send events.
+/// The header that identifies the gateway. A validation request names all public hosts in it. An event names the
+/// one that the handler has allowed, or all of them if the handler has named none.
 pub(super) const REQUEST_ORIGIN: HeaderName = HeaderName::from_static("webhook-request-origin");
 /// The header that carries the version of the Azure Web PubSub (AWPS) event format. Azure's middleware for
 /// event handlers ignores requests without it.

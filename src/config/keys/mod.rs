@@ -82,7 +82,8 @@ config_tables! {
 
         /// Address and port of a separate plain HTTP listener for `/api/health`, `/livez` and `/metrics`. It
         /// keeps responding when the other listeners are overloaded. The other listeners still serve
-        /// `/api/health` and `/livez`, but not the metrics. Port 0 picks a free port. Off if unset.
+        /// `/api/health` and `/livez`, but not the metrics, and their health check names no hub, subscription or
+        /// group. Port 0 picks a free port. Off if unset.
         ///
         /// Danger: these three paths are open to anyone who can reach the address.
         admin_listen: Option<SocketAddr> = None, example: "127.0.0.1:7081";
@@ -147,8 +148,8 @@ config_tables! {
         /// The `http` or `https` base URLs at which clients reach this gateway. A URL may have a path prefix,
         /// which then applies to routing, token audiences and the printed connection string. A token must be
         /// for one of these URLs, and the gateway creates tokens for the first. If the list is empty, a token
-        /// must be for the host in the request's `Host` header. Event handlers get all their hosts in
-        /// `WebHook-Request-Origin`.
+        /// must be for the host in the request's `Host` header. An event handler must allow the host of
+        /// one of these URLs, or `*`.
         ///
         /// Danger: behind a proxy that rewrites the `Host` header, every token is refused unless this is set.
         #[serde(deserialize_with = "address::deserialize_public_urls")]

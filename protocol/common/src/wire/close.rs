@@ -28,8 +28,8 @@ pub enum CloseCode {
     InternalError = 1011,
     /// The gateway is short of memory. The client may reconnect immediately.
     TryAgainLater = 1013,
-    /// The access token is revoked, expired or invalid. A reliable client may resume with a newer one. An
-    /// Oncewire extension.
+    /// The access token is revoked, expired or invalid, or a revocation has suspended the session. A reliable
+    /// client may resume with a token that is not revoked. An Oncewire extension.
     TokenRefused = 4001,
 }
 
