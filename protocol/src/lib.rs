@@ -267,10 +267,12 @@
 //! state anew: its `connect` event has none, and a response to an earlier event sets none.
 //!
 //! No user event or `connect` that a gateway begins after it has applied a revocation has connection state from before
-//! the revocation's `issued_before`. Retries and notifications may. Only a renewal carries state forward to a newer token,
-//! so a revocation also suspends each of its user's sessions that has ever been renewed, whatever its token's age. Any
-//! token that is not revoked renews such a session, even the one that it has. If that token is not revoked, the
-//! session's records in flight take effect, and its workers leave by a record of their gateway, as at an expiry.
+//! the revocation's `issued_before`. Retries of earlier events, and notifications, may still have such state.
+//!
+//! Only a renewal carries state forward to a newer token. So a revocation also suspends each of its user's sessions that
+//! has ever been renewed, whatever its token's age. If the revocation spares that token, the same token can renew the
+//! session, and the suspension is like one at an expiry: the session's records in flight take effect, and its gateway
+//! appends the records that remove its workers.
 //!
 //! A suspended session gains nothing. It is no worker. It is flagged if a filter on groups selects it for a send or a change
 //! of groups, or spares it in a removal. A flagged session is not renewed by a token that takes any right away: it ends

@@ -105,7 +105,8 @@ impl Shared {
         Account::new(hub, Principal::of(user, self.address_of(user, peer)))
     }
 
-    /// Returns the tag that stands for the network of a client without a `user`.
+    /// Returns the tag of a client's network. Returns `None` if `peer` is unknown, or if the client has a `user`, who
+    /// then pays instead.
     pub fn address_of(
         &self,
         user: Option<&UserId>,

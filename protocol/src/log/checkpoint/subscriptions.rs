@@ -72,7 +72,7 @@ pub struct SubscriptionCheckpoint {
     /// The groups whose purged messages the cursor has yet to pass, each with the offset of its last purge.
     #[cbor(n(12), skip_if = "BTreeMap::is_empty")]
     pub purged_groups: BTreeMap<GroupName, Offset>,
-    /// True if the latest lease was given on a delayed message. It is then the turn of a first attempt.
+    /// True if the latest lease was for a retry. It is then the turn of a first attempt.
     #[cbor(n(13), skip_if = "cbor::is_false")]
     pub was_last_lease_retry: bool,
 }

@@ -28,13 +28,14 @@ pub struct SessionIdentity {
     pub address: Option<AddressTag>,
 }
 
-/// Stands for a client's network address. No client or event handler sees it, since it shows who shares an address.
+/// A keyed hash of a client's network address. It shows who shares an address, so it must never be sent to a client or
+/// an event handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 #[cbor(transparent)]
 pub struct AddressTag(pub NonZeroU32);
 
 impl AddressTag {
-    /// Returns the tag for a keyed hash of an address.
+    /// Returns the tag for a hash. The hash 0 shares the tag of `u32::MAX`, so that an `Option` of a tag needs no more room.
     pub fn new(hash: u32) -> Self {
         Self(NonZeroU32::new(hash).unwrap_or(NonZeroU32::MAX))
     }

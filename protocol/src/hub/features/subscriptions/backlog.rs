@@ -133,7 +133,7 @@ impl Backlog {
         self.extents.range(start..).map(|(_, extent)| extent)
     }
 
-    /// Returns true if a message waits, and the first is neither lost nor behind an import.
+    /// Returns true if a read can bring the first waiting message: there is one, and it is neither lost nor behind an import.
     pub fn is_first_waiting_readable(&self) -> bool {
         for extent in self.extents_from(self.cursor()) {
             if self.is_import(extent) {

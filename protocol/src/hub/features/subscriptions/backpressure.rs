@@ -382,8 +382,8 @@ impl<'a> Admission<'a, '_> {
         Ok(())
     }
 
-    /// Returns true if the session `publisher` may wait for ever if it retries a record that has just been refused with
-    /// [`BacklogLimit::Group`].
+    /// Returns true if the session `publisher` may wait for ever if it retries a record that has just been
+    /// refused with [`BacklogLimit::Group`].
     pub fn may_be_deadlock(
         &mut self,
         reached: &LimitReached,

@@ -28,7 +28,7 @@ use crate::wire::{ConnectionId, GroupName};
 const ROOM_SHARES: u64 = 20;
 /// The maximum number of a subscription's arrivals. Beyond it, the oldest are forgotten.
 const ARRIVALS_MAX: usize = 10_000;
-/// The time for which a session is asked to wait for its own lease on the first message of a group, in milliseconds.
+/// The time for which a session may retry a publish to a group whose running job it holds itself, in milliseconds.
 pub const GROUP_WAIT_MS: u64 = 30_000;
 
 /// What a gateway knows about the crowded subscriptions of a hub.

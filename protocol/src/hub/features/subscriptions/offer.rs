@@ -66,8 +66,8 @@ impl<'a> Offer<'a> {
         self.retries.push_back(message);
     }
 
-    /// Adds the next queued retry. Returns false if there is none, or it is refused. One that is not in memory is
-    /// refused, so that it keeps its turn.
+    /// Adds the next queued retry. Returns false if there is none, or it is refused. A retry that is not in memory
+    /// closes the offer, so that no other message takes its turn.
     pub fn lease_retry(&mut self) -> bool {
         match self.retries.pop_front() {
             Some(Some(message)) => self.lease(message),

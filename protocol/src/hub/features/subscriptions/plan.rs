@@ -264,9 +264,11 @@ impl Planner<'_> {
         (self.ctx.now.0.saturating_sub(due_at.0) / period_ms).is_multiple_of(SPARE_PERIODS)
     }
 
-    /// Returns an `Assigned` record, in which due retries take turns with first attempts: held and then waiting
-    /// messages. Returns `None` if no message can be assigned. A kind keeps its turn while its next message is being
-    /// read. If the first retry must be read, this fills `plan.retries_to_read`.
+    /// Returns an `Assigned` record, or `None` if no message can be assigned.
+    ///
+    /// Due retries take turns with first attempts, which are the held and then the waiting messages. Either kind keeps
+    /// its turn while its next message is being read. If the first due retry is not in memory, this assigns nothing,
+    /// and fills `plan.retries_to_read`.
     fn assign(&self, plan: &mut Plan) -> Option<SubscriptionRecord> {
         let subscription = self.subscription;
         let retries = self.due_retries();
@@ -295,6 +297,7 @@ impl Planner<'_> {
             let leased_count = self.offer_held(&mut offer, plan);
             passed_count = self.offer_waiting(&mut offer, plan, leased_count);
         }
+        // The remaining retries take the rest of the room, unless a first attempt only waits for a read.
         if !self.awaits_first_attempt(plan, passed_count) {
             while offer.lease_retry() {}
         }
@@ -312,8 +315,10 @@ impl Planner<'_> {
         retries.exclusive_count.max(1)
     }
 
-    /// Returns true if a read is about to bring a held message that is ready, or the waiting message after the first
-    /// `passed_count`. A message that is lost, or a held one whose read has just failed, is not waited for.
+    /// Returns true if the next first attempt has yet to be read from the store. That is a held message that is ready,
+    /// or the waiting message after the `passed_count` that the offer has taken.
+    ///
+    /// A message that is lost, or a held one whose read has just failed, does not count: it would stop the retries too.
     fn awaits_first_attempt(&self, plan: &Plan, passed_count: usize) -> bool {
         let subscription = self.subscription;
         let is_ready = |place: &MessageRef| {

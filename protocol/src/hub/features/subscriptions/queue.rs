@@ -90,6 +90,7 @@ pub struct Subscription {
     pub(super) workers: Workers,
     pub(super) order: Order,
     pub(super) purged_groups: PurgedGroups,
+    /// True if the latest lease was for a retry. It is then the turn of a first attempt.
     pub(super) was_last_lease_retry: bool,
     /// True if the last `Assigned` record has used all credit, and no worker has joined since. Nothing else tells
     /// whether workers that pull are busy. Only the status reads it, so it is not stored.

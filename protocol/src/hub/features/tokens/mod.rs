@@ -9,8 +9,8 @@
 //! A suspended session has no socket and executes nothing. It still collects messages, and its renewal skips those
 //! that the new token does not allow.
 //!
-//! A renewal carries the connection state forward, so a new token does not show that the state is new. That is why a
-//! revocation also suspends each session of its user that has ever been renewed. If such a session's token is not
+//! A routine renewal carries the connection state forward, so a new token does not show that the state is new. That is
+//! why a revocation also suspends each session of its user that has ever been renewed. If such a session's token is not
 //! revoked, the same token can renew it.
 //!
 //! * [`revocations`] is the hub-wide state, by which the fold ignores the records of revoked tokens.

@@ -233,7 +233,8 @@ impl TokenState {
         self.details_mut().is_flagged = true;
     }
 
-    /// Suspends the session if its token was issued before this time or has no issue time, and then returns its refusal.
+    /// Suspends the session if its token was issued before this time or has no issue time. Returns the refusal, or `None`
+    /// if the session is spared.
     ///
     /// A session that has been renewed is suspended whatever its token's age. Its connection state may be older than its
     /// token, and so may the roles that a `connect` handler has derived from that state.
