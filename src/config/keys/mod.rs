@@ -85,7 +85,8 @@ config_tables! {
         /// `/api/health` and `/livez`, but not the metrics, and their health check names no hub, subscription or
         /// group. Port 0 picks a free port. Off if unset.
         ///
-        /// Danger: these three paths are open to anyone who can reach the address.
+        /// Danger: these three paths are open to anyone who can reach the address. They name hubs,
+        /// subscriptions and groups.
         admin_listen: Option<SocketAddr> = None, example: "127.0.0.1:7081";
 
         /// The key for the admin page and its API, at `/admin/` on `admin_listen`. They are off if it is
