@@ -365,14 +365,14 @@ config_tables! {
         ///
         /// Cost: a few lines per hub, built at most once a second.
         ///
-        /// Danger: anyone who can reach the gateway can read the metrics, including hub names. A proxy can
-        /// restrict the path.
+        /// Danger: anyone who can reach the gateway can read the metrics, including the names of hubs and
+        /// subscriptions. A proxy can restrict the path.
         metrics: bool = false;
 
         /// Reports the gateway as healthy even if some hubs cannot start because their stored data is
         /// damaged. Otherwise the health check returns 503 while there are such hubs. In both cases, the
         /// other hubs are served. Requests for a damaged hub get 503, its files stay untouched, and its name
-        /// appears in the log, the health check's response and the metrics.
+        /// appears in the log, the admin listener's health check and the metrics.
         ///
         /// Danger: missing sessions and messages may go unnoticed.
         start_with_damaged_hubs: bool = false;

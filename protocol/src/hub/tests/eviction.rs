@@ -164,7 +164,7 @@ fn a_user_in_many_hubs_is_one_principal() {
     assert!(hubs[0].ended.is_empty() && budget.used_bytes() <= BUDGET_BYTES);
 }
 
-/// Returns a session without a user, whose connection id ends in its `address`.
+/// Returns a session without a user, that was opened from `address`.
 fn session_from(address: u32, number: u32) -> NewSession {
     let mut session = new_session(&format!("{number}-{address}"));
     session.identity.address = Some(AddressTag::new(address));
