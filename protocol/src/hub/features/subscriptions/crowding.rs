@@ -36,9 +36,9 @@ pub const GROUP_WAIT_MS: u64 = 30_000;
 pub struct Crowding {
     /// The state of each crowded subscription, by its id.
     crowds: BTreeMap<Offset, Crowd>,
-    /// By subscription, and by the first message of a refused group's line: the time at which a session that held that
-    /// message's lease was first refused.
-    awaited_since: BTreeMap<Offset, BTreeMap<MessageRef, Time>>,
+    /// By subscription, and by the first message of a refused group's line: the session that holds that message's lease,
+    /// and the time at which that session was first refused.
+    awaited_since: BTreeMap<Offset, BTreeMap<MessageRef, (ConnectionId, Time)>>,
     /// See `HubConfig::held_messages_max`.
     held_max: usize,
     /// The pool for hub-wide state, and the account to which it charges held messages.
@@ -223,11 +223,13 @@ impl Crowding {
             .awaited_since
             .entry(subscription.created())
             .or_default();
-        if let Some(since) = awaited.get(&lease.origin) {
+        if let Some((holder, since)) = awaited.get(&lease.origin)
+            && holder == publisher
+        {
             return since.plus_ms(GROUP_WAIT_MS) <= now;
         }
         awaited.retain(|place, _| order.count_before(*place).is_some());
-        awaited.insert(lease.origin, now);
+        awaited.insert(lease.origin, (publisher.clone(), now));
         false
     }
 

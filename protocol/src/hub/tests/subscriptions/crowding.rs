@@ -447,3 +447,27 @@ fn the_wait_of_another_publisher_does_not_count_for_the_session_that_holds_the_l
     assert_eq!(world.acks_of(&worker, request()), ["ack 1 BadRequest"]);
     assert_eq!(world.acks_of(&other, request()), ["ack 1 TooManyRequests"]);
 }
+
+#[test]
+fn the_wait_starts_anew_when_another_session_gets_the_lease() {
+    let mut world = world_with(SubscriptionSettings {
+        ack_wait_seconds: 600,
+        ..with_bytes_max(10_000)
+    });
+    let first = world.open_extended("first");
+    let second = world.open_extended("second");
+    world.add_worker("first", 100, u64::MAX);
+    world.publish_jobs("a1");
+    let request = || publish(1, "a", &numbered(0, 6_000));
+    assert_eq!(world.acks_of(&first, request()), ["ack 1 TooManyRequests"]);
+    world.pass_ms(GROUP_WAIT_MS);
+    world.add_worker("first", 0, u64::MAX);
+    world.add_worker("second", 100, u64::MAX);
+    let release = world.jobs_of(&first)[0].settle(Outcome::Release);
+    world.execute(release).unwrap();
+    world.pass_ms(2_000);
+    assert_eq!(world.jobs_of(&second).len(), 1);
+    assert_eq!(world.acks_of(&second, request()), ["ack 1 TooManyRequests"]);
+    world.pass_ms(GROUP_WAIT_MS);
+    assert_eq!(world.acks_of(&second, request()), ["ack 1 BadRequest"]);
+}
