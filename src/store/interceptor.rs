@@ -119,6 +119,18 @@ impl<I: Interceptor> Log for InterceptedLog<I> {
         self.interceptor.trim(&self.log, before)
     }
 
+    fn seal(&self) -> BoxFuture<'static, Result<()>> {
+        self.log.seal()
+    }
+
+    fn has_leftovers(&self) -> BoxFuture<'static, Result<bool>> {
+        self.log.has_leftovers()
+    }
+
+    fn erase_leftovers(&self, term: Offset) -> BoxFuture<'static, Result<()>> {
+        self.log.erase_leftovers(term)
+    }
+
     fn checkpoint(
         &self,
         term: Offset,

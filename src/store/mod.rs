@@ -215,6 +215,27 @@ pub trait Log: Send + Sync + 'static {
         true
     }
 
+    /// Lets a later trim discard all records so far, once it reaches past the next record. A store that discards only whole
+    /// files starts a new one.
+    fn seal(&self) -> BoxFuture<'static, Result<(), StoreError>> {
+        ready(Ok(())).boxed()
+    }
+
+    /// Returns true if the store may still have the bytes of checkpoints that were replaced or deleted. In a shared log,
+    /// only the set that this process writes counts.
+    fn has_leftovers(&self) -> BoxFuture<'static, Result<bool, StoreError>> {
+        ready(Ok(false)).boxed()
+    }
+
+    /// Discards the bytes that no read returns: replaced and deleted checkpoints, the sets before `term`, and second copies of
+    /// records. Call it only after the set of `term` is complete. It changes nothing that can be read, even in a crash.
+    ///
+    /// # Errors
+    /// Fails if there is no space for a copy of the checkpoints.
+    fn erase_leftovers(&self, term: Offset) -> BoxFuture<'static, Result<(), StoreError>> {
+        self.delete_checkpoints_before(term)
+    }
+
     /// Applies changes to the checkpoints, in order and atomically. On `Ok`, they are as durable as this log
     /// can make them. After an error or a crash, either all or none are stored.
     ///

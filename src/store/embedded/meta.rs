@@ -6,8 +6,8 @@
 //! Only each entry's position is in memory. After a damaged frame, a matching digest proves that later frames have
 //! replaced all that it had.
 //!
-//! When replaced and deleted entries take too much space, the file is compacted: a copy of the live entries
-//! replaces it. Each gets a frame of its own, so that damage to one spares the others. Only the last frame of such a
+//! When replaced and deleted entries take too much space, or must be erased, the file is compacted: a copy of the live
+//! entries replaces it. Each gets a frame of its own, so that damage to one spares the others. Only the last frame of such a
 //! copy has a state, so a truncated copy is recognized. The others have only the epoch in its place.
 
 use std::collections::BTreeMap;
@@ -135,6 +135,8 @@ struct Index {
     live_bytes: u64,
     /// See [`MetaVersion::digest`].
     digest: u64,
+    /// True if the file also has entries that were replaced or deleted.
+    has_dead_entries: bool,
 }
 
 impl Index {
@@ -161,6 +163,7 @@ impl Index {
             if let Some(replaced) = replaced {
                 self.live_bytes -= replaced.length as u64;
                 self.digest ^= replaced.checksum;
+                self.has_dead_entries = true;
             }
         }
         Some(state)
@@ -455,29 +458,64 @@ impl Meta {
     /// `slack_bytes`. Only a fatal error is returned. After any other, the old file stays in use.
     pub fn compact_if_due(&self, space: &SpaceTracker, slack_bytes: u64) -> Result<()> {
         let mut guard = self.open_file.lock();
-        let Some(OpenFile { writer, index, .. }) = &mut *guard else {
+        let Some(open_file) = &mut *guard else {
             return Ok(());
         };
-        let live_bytes = index.live_bytes;
+        let live_bytes = open_file.index.live_bytes;
         let dead_bytes_max = if space.is_low() {
             let share = space.reserve_bytes() / LOW_SPACE_RESERVE_DIVISOR;
             live_bytes.min(share).max(LOW_SPACE_DEAD_BYTES_MIN)
         } else {
             live_bytes + slack_bytes
         };
-        if writer.end.position - live_bytes <= dead_bytes_max {
+        if open_file.writer.end.position - live_bytes <= dead_bytes_max {
             return Ok(());
         }
         let Ok(_claim) = space.claim(Priority::Checkpoint, live_bytes) else {
             return Ok(());
         };
-        let snapshot = index.snapshot(&writer.file, self.state(), "");
-        match snapshot.write_file(&*self.disk, &self.directory) {
-            Ok(copy) => (*writer, *index) = copy,
+        match self.compact(open_file) {
             Err(error) if error.is_fatal() => return Err(error),
-            Err(error) if error.is_damaged() => self.findings.add(error),
-            Err(error) => tracing::warn!(%error, "the checkpoint file could not be compacted"),
+            Err(error) if !error.is_damaged() => {
+                tracing::warn!(%error, "the checkpoint file could not be compacted");
+            }
+            Ok(()) | Err(_) => {}
         }
+        Ok(())
+    }
+
+    /// Returns true if the file has entries that were replaced or deleted. Waits for a write in progress.
+    pub fn has_dead_entries(&self) -> bool {
+        let guard = self.open_file.lock();
+        guard
+            .as_ref()
+            .is_none_or(|file| file.index.has_dead_entries)
+    }
+
+    /// Compacts the file if it has such entries. After an error that is not fatal, the old file stays in use.
+    pub fn erase_dead_entries(&self, space: &SpaceTracker) -> Result<()> {
+        let mut guard = self.open_file.lock();
+        let Some(open_file) = &mut *guard else {
+            return Err(definite(StoreErrorCause::Closed));
+        };
+        if !open_file.index.has_dead_entries {
+            return Ok(());
+        }
+        let _claim = space.claim(Priority::Checkpoint, open_file.index.live_bytes)?;
+        self.compact(open_file)
+    }
+
+    /// Replaces the file with a copy of its live entries. Damage to one of those is also added to the findings.
+    fn compact(&self, open_file: &mut OpenFile) -> Result<()> {
+        let OpenFile { writer, index, .. } = open_file;
+        let snapshot = index.snapshot(&writer.file, self.state(), "");
+        let copy = snapshot.write_file(&*self.disk, &self.directory);
+        if let Err(error) = &copy
+            && error.is_damaged()
+        {
+            self.findings.add(error.clone());
+        }
+        (*writer, *index) = copy?;
         Ok(())
     }
 

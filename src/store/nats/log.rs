@@ -269,6 +269,21 @@ impl Log for NatsLog {
         async move { checkpoint_sets.delete_before(term).await }.boxed()
     }
 
+    fn has_leftovers(&self) -> BoxFuture<'static, Result<bool>> {
+        let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
+        async move { Ok(checkpoint_sets.has_old_parts().await) }.boxed()
+    }
+
+    fn erase_leftovers(&self, term: Offset) -> BoxFuture<'static, Result<()>> {
+        // Spawn a task, so that a caller that stops polling does not keep the lock on the set.
+        let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
+        let task = tokio::spawn(async move {
+            checkpoint_sets.delete_before(term).await?;
+            checkpoint_sets.erase_old_parts().await
+        });
+        async move { task.await.map_err(transient)? }.boxed()
+    }
+
     fn load_checkpoints(&self, prefix: &str) -> CheckpointStream {
         let checkpoint_sets = Arc::clone(&self.checkpoint_sets);
         let prefix = prefix.to_owned();

@@ -9,6 +9,9 @@
 //! replaced atomically. Old frames remain after the new ones, so an end mark follows the newest frame, to tell a
 //! clean end from a torn one. If neither file can take a frame, the segments are synced instead.
 //!
+//! At a start, at a stop and in an erasure, the journal is emptied: both files are recycled and shrunk, and what is left of
+//! their old frames is overwritten with zeros.
+//!
 //! If the replay into a segment fails, only that hub can't be opened. The journal's files are not recycled until a
 //! later replay succeeds.
 //!
@@ -70,6 +73,8 @@ struct JournalFile {
     writer: Option<FrameWriter>,
     /// True from the request to recycle the file until that attempt starts.
     is_recycling: bool,
+    /// False while the file is known to have no bytes of any frame.
+    has_frame_bytes: bool,
     /// The segments that have batches in the file, by the address of their syncer.
     segments: HashMap<usize, Arc<Syncer>>,
 }
@@ -167,13 +172,16 @@ impl Journal {
         false
     }
 
-    /// Recycles both files, and shrinks them. Blocks the calling thread.
+    /// Recycles both files, shrinks them, and erases their old frames. Blocks the calling thread. Commits go on meanwhile.
     pub fn empty(&self) {
-        for (index, file) in self.files.iter().enumerate() {
-            let len = FILE_BYTES_MIN.min(self.file_bytes_max);
-            let is_empty = file.lock().is_empty_with_len(len);
-            if !is_empty {
-                self.recycle(index, len);
+        let len = FILE_BYTES_MIN.min(self.file_bytes_max);
+        for file in &self.files {
+            let mut file = file.lock();
+            if !file.is_empty_with_len(len) {
+                self.recycle_locked(&mut file, len);
+            }
+            if let Err(error) = file.erase_old_frames() {
+                self.warn(&error);
             }
         }
     }
@@ -181,6 +189,10 @@ impl Journal {
     fn recycle(&self, index: usize, len: u64) {
         let mut file = self.files[index].lock();
         file.is_recycling = false;
+        self.recycle_locked(&mut file, len);
+    }
+
+    fn recycle_locked(&self, file: &mut JournalFile, len: u64) {
         if !self.unreplayed.lock().is_empty() {
             return;
         }
@@ -219,6 +231,7 @@ impl JournalFile {
             file,
             writer: None,
             is_recycling: false,
+            has_frame_bytes: true,
             segments: HashMap::new(),
         })
     }
@@ -236,11 +249,28 @@ impl JournalFile {
         if end + END_MARK_BYTES > self.len {
             return Ok(false);
         }
+        self.has_frame_bytes = true;
         writer.mark_end(end)?;
         writer.write(buffer)?;
         writer.syncer.sync()?;
         self.writer = Some(writer);
         Ok(true)
+    }
+
+    /// Overwrites all that follows the end mark with zeros, if the file has been recycled and has no frame yet. Does not sync,
+    /// because the next start would do it again.
+    fn erase_old_frames(&mut self) -> Result<()> {
+        let Some(writer) = &self.writer else {
+            return Ok(());
+        };
+        if !self.has_frame_bytes || !self.segments.is_empty() {
+            return Ok(());
+        }
+        let start = writer.end.position + END_MARK_BYTES;
+        let zeros = vec![0; self.len.saturating_sub(start) as usize];
+        self.file.write(start, &zeros).with_path(&self.path)?;
+        self.has_frame_bytes = false;
+        Ok(())
     }
 
     /// Syncs the file's segments, and then empties it. It gets the length `len` if that is possible.

@@ -119,6 +119,8 @@ struct QueueState {
     has_turn: bool,
     /// True if the next turn must roll.
     is_roll_requested: bool,
+    /// The callers of `seal` that wait for that roll.
+    seal_replies: Vec<oneshot::Sender<Result<()>>>,
     is_closing: bool,
     /// The first fatal error. Once it is set, all appends fail.
     failure: Option<StoreErrorCause>,
@@ -170,6 +172,7 @@ impl Appender {
             active: ActiveSize::of(&active),
             has_turn: false,
             is_roll_requested: false,
+            seal_replies: Vec::new(),
             is_closing: false,
             failure: None,
         };
@@ -238,6 +241,20 @@ impl Appender {
             state.is_roll_requested = true;
             self.schedule(state);
         }
+    }
+
+    /// Requests a roll, and returns the receiver for its result. Fails if the log is closing or has failed.
+    pub fn seal(self: &Arc<Self>) -> Result<oneshot::Receiver<Result<()>>> {
+        let mut state = self.state.lock();
+        state.check_not_failed()?;
+        if state.is_closing {
+            return Err(definite(StoreErrorCause::Closed));
+        }
+        let (reply, receiver) = oneshot::channel();
+        state.seal_replies.push(reply);
+        state.is_roll_requested = true;
+        self.schedule(state);
+        Ok(receiver)
     }
 
     /// Returns true if the active segment is large enough for a trim to seal it. See `QueueState::should_roll`.
@@ -364,6 +381,7 @@ impl QueueState {
         for append in self.unfinished.drain(..).chain(self.appends.drain(..)) {
             append.refuse(definite(cause.clone()));
         }
+        self.seal_replies.clear();
     }
 
     fn check_not_failed(&self) -> Result<()> {
@@ -470,10 +488,17 @@ impl WriteTurn {
     }
 
     fn roll(self) {
-        if let Some(active) = &mut *self.log.active.lock()
-            && let Err(error) = self.log.roll(active)
-        {
-            self.log.report(&error);
+        let replies = std::mem::take(&mut self.log.state.lock().seal_replies);
+        let outcome = match &mut *self.log.active.lock() {
+            Some(active) => self.log.roll(active),
+            None => Ok(()),
+        };
+        if let Err(error) = &outcome {
+            self.log.report(error);
+        }
+        for reply in replies {
+            // The caller may have dropped the receiver.
+            let _ = reply.send(outcome.clone());
         }
     }
 

@@ -77,6 +77,11 @@ impl Workers {
         Ok(())
     }
 
+    /// Returns the journal, unless there was no space for one.
+    pub fn journal(&self) -> Option<Arc<Journal>> {
+        self.journal.clone()
+    }
+
     /// See [`Journal::finish_replay`].
     pub fn finish_replay(&self, hub: &HubName) -> Result<()> {
         match &self.journal {

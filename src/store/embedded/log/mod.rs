@@ -50,7 +50,7 @@ pub struct EmbeddedLog {
     /// waits.
     is_closed: Mutex<bool>,
     /// Keeps the threads running, and the data directory locked.
-    _workers: Arc<Workers>,
+    workers: Arc<Workers>,
 }
 
 impl EmbeddedLog {
@@ -81,7 +81,7 @@ impl EmbeddedLog {
             appender: Appender::new(hub, files, active, limits, &workers.queues),
             empty_since,
             is_closed: Mutex::new(false),
-            _workers: workers,
+            workers,
         })
     }
 
@@ -222,6 +222,26 @@ impl Log for EmbeddedLog {
             return ready(Ok(())).boxed();
         }
         self.run_command(move |files| files.trim(before))
+    }
+
+    fn seal(&self) -> BoxFuture<'static, Result<()>> {
+        wait_for_reply(self.appender.seal())
+    }
+
+    fn has_leftovers(&self) -> BoxFuture<'static, Result<bool>> {
+        let meta = Arc::clone(&self.files().meta);
+        let queues = &self.appender.queues;
+        queues.run_blocking(move || Ok(meta.has_dead_entries()))
+    }
+
+    fn erase_leftovers(&self, _: Offset) -> BoxFuture<'static, Result<()>> {
+        let journal = self.workers.journal();
+        self.run_command(move |files| {
+            if let Some(journal) = journal {
+                journal.empty();
+            }
+            files.meta.erase_dead_entries(&files.space)
+        })
     }
 
     fn checkpoint(

@@ -5,7 +5,7 @@
 //! A set's live size is the size of the parts that are not replaced or deleted. When the stored size
 //! exceeds twice the live size plus some slack, the writer compacts the set: it stores all parts in one
 //! write, called a base, and purges the earlier messages. A compaction briefly needs twice the set's size
-//! in memory, as does loading the set at startup.
+//! in memory, as does loading the set at startup. An erasure compacts the set whatever its size.
 
 pub mod format;
 
@@ -66,6 +66,8 @@ struct SetWriter {
     live_bytes: usize,
     /// The size of the set's messages in NATS, including replaced and deleted parts.
     stored_bytes: usize,
+    /// True if those messages may have a part that was replaced or deleted.
+    has_old_parts: bool,
     /// The number of pieces that this writer has produced for the set, counted from its last base if it has
     /// written one. If NATS holds fewer messages for the set, some were lost.
     piece_count: u64,
@@ -79,7 +81,10 @@ struct SetWriter {
 impl SetWriter {
     /// Updates the live size for a saved part, or for a deleted one if `bytes` is `None`.
     fn track_part(&mut self, key: &str, bytes: Option<&Bytes>) {
-        self.live_bytes -= self.part_bytes.remove(key).unwrap_or(0);
+        if let Some(old_bytes) = self.part_bytes.remove(key) {
+            self.live_bytes -= old_bytes;
+            self.has_old_parts = true;
+        }
         if let Some(size) = bytes.map(|bytes| PART_HEADER_BYTES + key.len() + bytes.len()) {
             self.live_bytes += size;
             self.part_bytes.insert(key.to_owned(), size);
@@ -182,6 +187,24 @@ impl CheckpointSets {
         Ok(())
     }
 
+    /// Returns true if the set that this process writes may still have a part that was replaced or deleted.
+    pub async fn has_old_parts(&self) -> bool {
+        let writer = self.writer.lock().await;
+        writer.as_ref().is_some_and(|writer| writer.has_old_parts)
+    }
+
+    /// Compacts the set that this process writes, if it has such parts. Fails if NATS has no space for a base.
+    pub async fn erase_old_parts(&self) -> Result<()> {
+        let mut writer = self.writer.lock().await;
+        let Some(writer) = writer.as_mut().filter(|writer| writer.has_old_parts) else {
+            return Ok(());
+        };
+        self.finish_write(writer).await?;
+        let space = &self.stream.connection.space;
+        space.check(Priority::Checkpoint, writer.live_bytes)?;
+        self.compact(writer).await
+    }
+
     /// Creates the writer for `term`, continuing its set if one is stored.
     async fn load_writer(&self, term: Offset) -> Result<SetWriter> {
         let mut writer = SetWriter {
@@ -192,6 +215,7 @@ impl CheckpointSets {
             let set = self.read(term).await?.ok_or_else(|| self.damaged_error())?;
             writer.write_number = set.write_number;
             writer.stored_bytes = set.stored_bytes;
+            writer.has_old_parts = true;
             for (key, part) in &set.parts {
                 writer.track_part(key, Some(&part.bytes));
             }
@@ -215,7 +239,12 @@ impl CheckpointSets {
         {
             return Ok(());
         }
-        let _claim = space.claim(writer.live_bytes);
+        self.compact(writer).await
+    }
+
+    /// Stores a base, and purges the set's earlier messages. The previous write must be finished.
+    async fn compact(&self, writer: &mut SetWriter) -> Result<()> {
+        let _claim = self.stream.connection.space.claim(writer.live_bytes);
         let set = self
             .read(writer.term)
             .await?
@@ -229,7 +258,9 @@ impl CheckpointSets {
             bytes: part.bytes,
         });
         self.start_write(writer, true, saves);
-        self.finish_write(writer).await
+        self.finish_write(writer).await?;
+        writer.has_old_parts = false;
+        Ok(())
     }
 
     /// Encodes the next write into `unsent_pieces`, and adds it to the writer's counters. Sends nothing.
