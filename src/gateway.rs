@@ -434,6 +434,7 @@ impl Gateway {
         let mut tasks = JoinSet::new();
         tasks.spawn(engine().run_cluster_task(fingerprint, move || health.status()));
         tasks.spawn(engine().run_hub_sweeper());
+        tasks.spawn(engine().run_erasures());
         tasks.spawn(engine().run_rules_task());
         tasks.spawn(engine().run_delivery_audit());
         tasks.spawn(engine().run_subscription_warnings());

@@ -11,6 +11,7 @@
 //! * `task/` is the task of one hub.
 //! * `write_queue.rs` has the loops that write to a hub's sockets.
 //! * `compactor/` writes checkpoints and trims logs.
+//! * `erasure.rs` removes from the store what hubs no longer need, however quiet they are.
 //! * `cluster/` coordinates with the other gateways that share the store.
 //! * `rules.rs` keeps each hub's rules in line with the configuration.
 //! * `history_pages.rs` reads pages of a group's old messages.
@@ -28,6 +29,7 @@ mod backlog;
 mod clock;
 mod cluster;
 mod compactor;
+mod erasure;
 mod event_handlers;
 mod fatal;
 mod handle;
@@ -49,6 +51,7 @@ pub use audit::{DeliveryAudit, find_losses, read_backlog};
 pub use backlog::{BacklogError, Purge};
 pub use clock::{HubClock, issue_time, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
+pub use erasure::ErasureError;
 pub use event_handlers::{
     ConnectError, ConnectRequest, ConnectResponse, EventHandlers, NoEventHandlers,
     SpareDescriptors, account_of,
@@ -93,6 +96,7 @@ use crate::telemetry::{Counters, LogThrottle};
 use clock::BootClock;
 use cluster::Node;
 use compactor::StorageMonitor;
+use erasure::ErasureRequests;
 use fatal::FatalErrors;
 use hubs::HubRegistry;
 use scanner::{ScanCounters, Scanner};
@@ -129,6 +133,7 @@ pub(crate) struct EngineState {
     checkpoint_config: CheckpointConfig,
     hub_retention: HubRetention,
     hubs: Mutex<HubRegistry>,
+    erasures: Arc<ErasureRequests>,
     /// Set if some hub's rules could not be brought up to date. `run_rules_task` then checks
     /// all hubs again.
     rules_need_retry: AtomicBool,
@@ -221,6 +226,7 @@ impl Engine {
                 .map(|(name, cluster)| Node::new(name, cluster, boot)),
             current_config: ActiveConfig::new(Arc::clone(&config)),
             hubs: Mutex::new(HubRegistry::new(&config)),
+            erasures: Arc::default(),
             pulls: Pulls::new(&config),
             config,
             store,

@@ -145,6 +145,10 @@ metrics! {
     checkpoint_failures: Counter = Counter::default() => "checkpoint_writes_failed",
     /// Completed checkpoints.
     checkpoints: Counter = Counter::default() => "checkpoints",
+    /// Completed erasures, each of one hub.
+    erasures: Counter = Counter::default() => "erasures",
+    /// Erasures that failed, and will be tried again.
+    erasure_failures: Counter = Counter::default() => "erasures_failed",
     /// Bytes of old records that were read from logs for REST pages of history.
     history_scanned_bytes: Counter = Counter::default() => "history_scanned_bytes",
     /// Pages of subscriptions' backlogs that were read from the store.

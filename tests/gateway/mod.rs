@@ -18,6 +18,7 @@ mod delivery;
 mod demo;
 mod dev;
 mod diagnostics;
+mod erasure;
 mod event_handlers;
 mod exactly_once;
 #[cfg(target_os = "linux")]

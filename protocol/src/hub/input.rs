@@ -73,6 +73,9 @@ pub enum Input {
     /// A checkpoint allows the log to be trimmed before this offset. The subscriptions then copy what they
     /// need of that part into pages, so that the log start can rise. Not for a log in memory.
     SetTrimmable(Offset),
+    /// An erasure begins: see [`Checkpointer::erase`](super::Checkpointer::erase). The hub appends an empty report, and
+    /// has the pages of its history stored again without their pruned messages.
+    Erase,
     /// An event handler call has completed or failed.
     CallDone {
         /// The id from [`Output::Call`](super::Output::Call).

@@ -14,7 +14,7 @@ use super::base::stats::Stats;
 use super::base::timer::Timers;
 use super::base::verdict::ValidatedRecord;
 use super::dispatch::Dispatcher;
-use super::features::{Features, HubState, Shared, routes};
+use super::features::{Features, HubState, Shared, reports, routes};
 use super::input::{CallKind, Input};
 use super::output::Output;
 use super::ownership::{handoff, resume};
@@ -226,6 +226,10 @@ impl Hub {
                 self.epoch = epoch;
             }
             Input::SetClockOffset(offset) => sessions::suspension::set_clock_offset(ctx, offset),
+            Input::Erase => {
+                reports::propose_unless_in_flight(ctx);
+                self.state.history.renew_stale_pages();
+            }
             Input::EndAllSessions => end::end_all_sessions(ctx),
             Input::AppendFailed { append, certainty } => {
                 dispatcher.on_append_failed(append, certainty)

@@ -64,6 +64,7 @@ pub use apply::trace::{FoldObserver, OBSERVED_RECEIVERS_MAX, Observer};
 pub use base::config::{FingerprintLimits, HubConfig};
 pub use base::holder_counts::HolderCounts;
 pub use base::ids::{AppendId, CommandId, OpenId, SessionKey};
+pub use base::log_state::may_have_content;
 pub use base::name_index::HashKey;
 pub use base::refusals::{REFUSALS_MAX, Refusals, RefusedRequest, RequestSummary};
 pub use base::retry_order::{RETRIES_MAX, RETRY_WAIT_MS, STRICT_RETRY_WAIT_MS};

@@ -20,8 +20,9 @@ use oncewire_protocol::hub::{CheckpointStep, Checkpointer, Hub, StoragePressure}
 use oncewire_protocol::log::{CheckpointChange, CheckpointKey, Offset, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
+use super::erasure::ErasureRequests;
 use super::fatal::FatalErrors;
 use super::{EngineState, HubClock};
 use crate::store::{Log, StoreError};
@@ -42,6 +43,11 @@ pub(super) struct Compactor {
     highest_trim: Option<Offset>,
     /// The time at which `poll_stop` gives up, while that lies ahead.
     stop_deadline: Option<Time>,
+    /// During an erasure's rounds, the channel that gets their term once they are complete.
+    erasure_reply: Option<oneshot::Sender<Offset>>,
+    /// The last reading of [`Hub::erasure_requests`].
+    erasure_requests: u64,
+    erasures: Arc<ErasureRequests>,
     trimmer: Arc<Trimmer>,
     log: Arc<dyn Log>,
     /// How short of space the store is, as `storage` sets it.
@@ -110,6 +116,9 @@ impl Compactor {
             term: Offset(0),
             highest_trim: None,
             stop_deadline: None,
+            erasure_reply: None,
+            erasure_requests: 0,
+            erasures: Arc::clone(&engine.erasures),
             trimmer: Arc::new(trimmer),
             log,
             pressure: engine.storage.register(),
@@ -143,8 +152,33 @@ impl Compactor {
         if !hub.is_live() {
             return CheckpointStep::Idle;
         }
+        if self.erasure_requests != hub.erasure_requests() {
+            self.erasure_requests = hub.erasure_requests();
+            self.erasures.add(&self.hub);
+        }
         checkpointer.set_pressure(*self.pressure.borrow());
-        checkpointer.step(clock.now(), hub)
+        let step = checkpointer.step(clock.now(), hub);
+        if !checkpointer.is_erasing() {
+            self.erasure_reply = None;
+        }
+        step
+    }
+
+    /// See [`Checkpointer::next_erasure_time`].
+    pub(super) fn next_erasure_time(&self, hub: &Hub) -> Option<Time> {
+        self.checkpointer.as_ref()?.next_erasure_time(hub)
+    }
+
+    /// Starts the rounds of an erasure: see [`Checkpointer::erase`]. `reply` gets their term once they are complete, and is
+    /// dropped if they are given up.
+    pub(super) fn erase(&mut self, hub: &Hub, reply: oneshot::Sender<Offset>) {
+        let Some(checkpointer) = &mut self.checkpointer else {
+            return;
+        };
+        checkpointer.erase(hub);
+        if checkpointer.is_erasing() {
+            self.erasure_reply = Some(reply);
+        }
     }
 
     /// Makes `step` save the hub's changes, because the hub is about to stop. Returns true once the stop need not wait any
@@ -240,6 +274,9 @@ impl Compactor {
         let before = checkpointer.on_write_done(now, outcome.is_ok())?;
         self.checkpointed_before = Some(before);
         self.term = checkpointer.term();
+        if let Some(reply) = self.erasure_reply.take_if(|_| !checkpointer.is_erasing()) {
+            let _ = reply.send(self.term);
+        }
         Some(before)
     }
 

@@ -365,7 +365,7 @@ impl HubHandle {
         self.query_after(Some(last), |_| ()).await
     }
 
-    async fn query_after<T: Send + 'static>(
+    pub(super) async fn query_after<T: Send + 'static>(
         &self,
         not_before: Option<Offset>,
         query: impl FnOnce(&Hub) -> T + Send + 'static,
@@ -383,7 +383,7 @@ impl HubHandle {
     }
 
     /// Sends a message to the hub's task and waits for its reply. Fails if the task has ended.
-    async fn request<T>(
+    pub(super) async fn request<T>(
         &self,
         message: impl FnOnce(oneshot::Sender<T>) -> HubMessage,
     ) -> Result<T, CommandError> {

@@ -259,6 +259,10 @@ impl Engine {
             }
             return Ok(());
         }
+        let erase_at = handle.next_erasure().await;
+        if let Some(entry) = self.0.hubs.lock().entries.get_mut(&name) {
+            entry.erase_at = erase_at;
+        }
         let idle_ms = self.idle_time(&name).as_millis() as u64;
         let empty_since = Time(handle.0.clock.now().0.saturating_sub(idle_ms));
         handle.stop().await;

@@ -11,6 +11,7 @@ use oncewire_protocol::session::{Account, HubId};
 use oncewire_protocol::wire::HubName;
 
 use crate::engine::cluster::Node;
+use crate::engine::erasure::test_pass_times;
 use crate::engine::handle::HandleState;
 use crate::engine::scanner::Scanner;
 use crate::engine::task::{HubMessage, HubTask, SpawnedTask, StartEvent};
@@ -116,6 +117,10 @@ impl Engine {
             limits.log_bytes_min = 4 << 10;
             limits.log_bytes_per_state_byte = 0;
             limits.shared_pause_ms = 10_000;
+        }
+        // Tests of erasure wait for many rounds.
+        if test_pass_times().is_some() {
+            limits.shared_pause_ms = 3_000;
         }
         // Tests of recovery need records after the last checkpoint, in a directory that was closed cleanly.
         if cfg!(debug_assertions) && std::env::var_os("ONCEWIRE_TEST_NO_LAST_CHECKPOINT").is_some()

@@ -185,6 +185,8 @@ struct HubEntry {
     has_lasting_state: bool,
     /// The epoch of the hub's log, if the hub had tombstones at the last attempt to close it.
     tombstone_epoch: Option<LogEpoch>,
+    /// The time from which the hub may have something to erase, as of its last close. `None` means never.
+    erase_at: Option<Instant>,
 }
 
 enum Phase {
@@ -364,6 +366,7 @@ impl HubEntry {
             rules: None,
             has_lasting_state: false,
             tombstone_epoch: None,
+            erase_at: Some(Instant::now()),
         }
     }
 

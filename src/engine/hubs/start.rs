@@ -122,6 +122,23 @@ impl Engine {
         }
     }
 
+    /// Starts a closed hub in the background if it may have something to erase. Returns false if the hub needs no erasure,
+    /// or does not exist.
+    pub(in crate::engine) fn reopen_hub_to_erase(&self, name: &HubName) -> bool {
+        let hubs = &mut *self.0.hubs.lock();
+        let Some(entry) = hubs.entries.get_mut(name) else {
+            return false;
+        };
+        if !matches!(entry.phase, Phase::Closed) {
+            return true;
+        }
+        if hubs.is_shutting_down || entry.erase_at.is_none_or(|time| time > Instant::now()) {
+            return false;
+        }
+        drop(self.spawn_transition(name, entry, |engine, name| engine.reopen_hub(name, false)));
+        true
+    }
+
     /// Starts a hub in the background. If `is_used` is true, the start resets its idle time.
     pub(super) fn spawn_start(
         &self,

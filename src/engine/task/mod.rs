@@ -98,6 +98,10 @@ pub(super) enum HubMessage {
     /// Asks if the hub has no sessions and no work in flight, including checkpoints and trims. Also starts
     /// a trim if one is due. It is answered after all earlier inbox messages.
     IsIdle(oneshot::Sender<bool>),
+    /// Asks from when on the hub's checkpoint may have something to erase.
+    NextErasure(oneshot::Sender<Option<Time>>),
+    /// Runs the rounds of an erasure. The reply has the term of their checkpoints.
+    Erase(oneshot::Sender<Offset>),
     /// Stops the hub once its changes are saved, without waiting for other work in flight. It is sent when the hub is
     /// idle and no longer in use. Nothing is sent on the channel: it closes once the hub has been dropped.
     Stop(oneshot::Sender<Infallible>),
@@ -617,6 +621,13 @@ impl HubTask {
                 // Checkpoints and trims must be finished too, because a closed hub does not trim its log.
                 let is_idle = self.driver.is_idle() && self.compactor.is_idle(self.driver.hub());
                 let _ = reply.send(is_idle);
+            }
+            HubMessage::NextErasure(reply) => {
+                let _ = reply.send(self.compactor.next_erasure_time(self.driver.hub()));
+            }
+            HubMessage::Erase(reply) => {
+                self.compactor.erase(self.driver.hub(), reply);
+                self.driver.handle(now, Input::Erase);
             }
             HubMessage::Stop(stopped_tx) => self.stopped_tx = Some(stopped_tx),
             HubMessage::Drain(drained_tx) => {

@@ -4,8 +4,8 @@ use super::appends::AppendDedup;
 use super::nodes::Nodes;
 use super::verdict::IgnoreReason;
 use crate::log::{
-    AppendKey, Body, BootId, ClusterRecord, HistoryRecord, HubCheckpoint, Offset, Record,
-    SubscriptionRecord, Time,
+    AckRecord, AppendKey, Body, BootId, ClusterRecord, HistoryRecord, HubCheckpoint, Offset,
+    Record, Report, SubscriptionRecord, Time,
 };
 
 /// The state of the log itself.
@@ -17,6 +17,8 @@ pub struct LogState {
     pub applied_bytes: u64,
     /// The number of those records that are not upkeep.
     pub changes: u64,
+    /// The number of those records that ask for what the hub no longer needs to be erased at once.
+    pub erasure_requests: u64,
     /// The fold's time.
     pub time: Time,
     /// The boots that share the log. Empty if the log is not shared.
@@ -39,6 +41,7 @@ impl LogState {
             applied,
             applied_bytes: 0,
             changes: 0,
+            erasure_requests: 0,
             time: stored.time,
             nodes: Nodes::restore(&stored.nodes, stored.resignation),
             appends: AppendDedup::restore(&stored.proposers),
@@ -117,6 +120,15 @@ impl LogState {
         }
         Ok(())
     }
+}
+
+/// Returns true if a record may have something of a client or the application, and so must be erased in time. The records
+/// that an erasure itself causes have nothing.
+pub fn may_have_content(body: &Body) -> bool {
+    if let Body::Ack(AckRecord::Report(report)) = body {
+        return *report != Report::default();
+    }
+    !is_upkeep(body)
 }
 
 /// Returns true for the records that a hub writes even if nobody uses it: when gateways come and go, and after a

@@ -81,6 +81,18 @@
 //! A hub that has changed runs a round after [`CheckpointConfig::change_delay_ms`], and one more when it stops. That last
 //! round does not wait for the pause of a shared log, and so allows no trim.
 //!
+//! # Erasure
+//!
+//! An erasure removes from the store what the hub no longer needs, however little that is. Its part here is two ordinary
+//! rounds, which start without waiting for the log to grow:
+//!
+//! ```text
+//! log offsets  ---- old records ---- empty report ---- H(k-1) ---- H(k) ---->
+//! ```
+//! The second round allows the old records to be trimmed, and deletes the pages that the first one has replaced. So the hub
+//! is left with what a busy one has: a checkpoint, and the log since the one before. A store may drop only whole batches of
+//! records, and keeps the newest. The report gives it a batch to keep that has no content.
+//!
 //! # Damage
 //!
 //! A running hub has in memory all that its next start needs. So when the store finds damage, a *rescue round* starts
@@ -93,13 +105,15 @@
 //! saves such a session as ending, and after a restore the next boot appends the record. In a shared log, the
 //! session is saved as live, because other gateways restore the checkpoint too.
 
+use std::collections::BTreeSet;
+
 use super::config::{CheckpointConfig, StoragePressure};
 use super::definitions::DefinitionsWriter;
 use super::inventory::Inventory;
 use super::round::{Round, RoundStep, Write};
 use super::schedule::Schedule;
 use crate::hub::machine::Hub;
-use crate::log::{CheckpointChange, Offset, Time};
+use crate::log::{CheckpointChange, CheckpointKey, Offset, Time};
 
 /// The time for which a hub that stops goes on saving its changes, in milliseconds. The log has them anyway, and the rest
 /// of a shutdown must not run out of time.
@@ -137,6 +151,11 @@ pub struct Checkpointer {
     rescue_offset: Option<Offset>,
     /// Once the hub is to stop, the time at which it stops even with unsaved changes.
     stop_deadline: Option<Time>,
+    /// During an erasure, the offset of the first record after its start.
+    erase_before: Option<Offset>,
+    /// The hub's number of sessions at the start of the latest round, or at the restore. `None` until a new leader starts a
+    /// round.
+    pub(super) saved_sessions: Option<usize>,
 }
 
 impl Checkpointer {
@@ -159,6 +178,8 @@ impl Checkpointer {
             needs_rescue: false,
             rescue_offset: None,
             stop_deadline: None,
+            erase_before: None,
+            saved_sessions: Some(0),
         }
     }
 
@@ -178,12 +199,52 @@ impl Checkpointer {
         self.schedule.ignore_old_log();
     }
 
+    /// Returns the time from which the checkpoint may have something that the hub no longer needs, even if no
+    /// [record with content](crate::hub::may_have_content) has followed it. `None` means never.
+    pub fn next_erasure_time(&self, hub: &Hub) -> Option<Time> {
+        // The start or the end of a gateway ends sessions too.
+        let has_ended_sessions = self.saved_sessions != Some(hub.session_count());
+        if has_ended_sessions || self.has_pruned_history(hub) {
+            return Some(Time(0));
+        }
+        let history_at = hub.state.history.first_expiry();
+        let streams_at = hub.state.streams.first_expiry();
+        history_at.into_iter().chain(streams_at).min()
+    }
+
+    /// Returns true if a stored page may have a message that the history no longer has.
+    fn has_pruned_history(&self, hub: &Hub) -> bool {
+        let mut current = BTreeSet::new();
+        for page in hub.state.history.pages() {
+            if !page.is_stale() {
+                current.insert(page.id);
+            }
+        }
+        let mut keys = self.stored.pages.keys();
+        keys.any(|key| matches!(key, CheckpointKey::History(id) if !current.contains(id)))
+    }
+
+    /// Starts the rounds of an erasure, which allow all records so far to be trimmed. Pass
+    /// [`Input::Erase`](crate::hub::Input::Erase) to the hub right afterwards. Does nothing if the hub is stopping, or this
+    /// boot does not lead it.
+    pub fn erase(&mut self, hub: &Hub) {
+        if self.stop_deadline.is_none() && hub.role.leads(&hub.state) {
+            self.erase_before = hub.applied_offset().map(|applied| Offset(applied.0 + 1));
+        }
+    }
+
+    /// Returns true until the rounds of an erasure are complete, or have been given up at a stop or a change of leader.
+    pub fn is_erasing(&self) -> bool {
+        self.erase_before.is_some()
+    }
+
     /// Begins to save the hub's changes, because it is about to stop. Go on taking steps while
     /// [`has_urgent_work`](Self::has_urgent_work) holds. Returns the time at which that gives up. Further calls change
     /// nothing.
     pub fn stop(&mut self, now: Time, hub: &Hub) -> Time {
         if self.stop_deadline.is_none() {
             self.schedule.on_stop(now, hub.state.changes());
+            self.end_erasure();
         }
         *self.stop_deadline.get_or_insert(now.plus_ms(STOP_WAIT_MS))
     }
@@ -207,6 +268,9 @@ impl Checkpointer {
     /// limits, except that a single chunk, message or page is never split.
     pub fn step(&mut self, now: Time, hub: &Hub) -> CheckpointStep {
         self.schedule.on_step(now, hub.state.changes());
+        if self.is_erasing() && hub.applied_offset() >= self.erase_before {
+            self.schedule.set_erasing(true);
+        }
         if self.write_in_flight.is_some() {
             return CheckpointStep::Idle;
         }
@@ -254,14 +318,22 @@ impl Checkpointer {
 
     fn start_round(&mut self, hub: &Hub, applied: Offset) {
         self.schedule.on_round_started(hub.applied_bytes());
+        self.saved_sessions = Some(hub.session_count());
         let copy_up_to = self.last_offset.max(self.rescue_offset);
         self.round = Some(Round::new(hub, applied, copy_up_to));
+    }
+
+    fn end_erasure(&mut self) {
+        self.erase_before = None;
+        self.schedule.set_erasing(false);
     }
 
     /// Gives up the set of the previous term. `term` is `None` if this boot has resigned.
     fn start_term(&mut self, now: Time, term: Option<Offset>) {
         self.term = term;
         self.round = None;
+        self.end_erasure();
+        self.saved_sessions = None;
         self.stored = Inventory::default();
         if self.definitions.is_some() {
             self.start_saving_definitions();
@@ -307,6 +379,9 @@ impl Checkpointer {
             .on_round_completed(now, self.stored.chunk_bytes());
         if self.stop_deadline.is_some() {
             return None;
+        }
+        if self.last_offset >= self.erase_before {
+            self.end_erasure();
         }
         // Trimming lags one round behind, so the first round of a single gateway's log allows none.
         let previous = self.last_offset.replace(offset)?;

@@ -245,7 +245,8 @@ impl MessageResolver {
             restore_chunk(&mut hub, chunk, checkpoint, &needed);
         }
         let applied = parts.hub.map(|(applied, _)| applied);
-        let checkpointer = Checkpointer::new(config, applied, parts.stored);
+        let mut checkpointer = Checkpointer::new(config, applied, parts.stored);
+        checkpointer.saved_sessions = Some(hub.session_count());
         Ok(RestoredHub {
             hub,
             checkpointer,

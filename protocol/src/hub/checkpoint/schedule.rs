@@ -35,6 +35,8 @@ pub(super) struct Schedule {
     /// True from a restore until the first round completes. The log may then still contain records that the
     /// restored checkpoint includes, and that a round would allow to be trimmed.
     has_old_log: bool,
+    /// True while an erasure waits for a round.
+    is_erasing: bool,
     changes: Changes,
 }
 
@@ -50,6 +52,10 @@ impl Schedule {
 
     pub fn set_pressure(&mut self, pressure: StoragePressure) {
         self.pressure = pressure;
+    }
+
+    pub fn set_erasing(&mut self, is_erasing: bool) {
+        self.is_erasing = is_erasing;
     }
 
     pub fn ignore_old_log(&mut self) {
@@ -137,6 +143,9 @@ impl Schedule {
     pub fn next_trim_time(&self, log_bytes: u64) -> Option<Time> {
         if self.failed_at.is_some() {
             return self.earliest_start();
+        }
+        if self.is_erasing {
+            return self.earliest_start().max(self.idle_since);
         }
         if !self.is_worth_a_round(log_bytes) {
             return None;

@@ -203,6 +203,7 @@ impl Features {
             | Input::SetRateLimits(_)
             | Input::SetEpoch(_)
             | Input::SetClockOffset(_)
+            | Input::Erase
             | Input::EndAllSessions
             | Input::AppendFailed { .. }
             | Input::DeclareGone(_)

@@ -256,6 +256,11 @@ impl HubState {
         self.log.applied_bytes
     }
 
+    /// Returns the number of those records that have asked for an erasure at once.
+    pub fn erasure_requests(&self) -> u64 {
+        self.log.erasure_requests
+    }
+
     /// Returns the number of those records that somebody's use of the hub has caused.
     pub fn changes(&self) -> u64 {
         self.log.changes

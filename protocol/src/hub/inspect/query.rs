@@ -38,6 +38,16 @@ impl Hub {
         self.role.is_live()
     }
 
+    /// Returns true if this boot leads the hub, as a single gateway always does once it is live.
+    pub fn leads(&self) -> bool {
+        self.role.leads(&self.state)
+    }
+
+    /// Returns the number of records since the restore that ask for an erasure at once.
+    pub fn erasure_requests(&self) -> u64 {
+        self.state.erasure_requests()
+    }
+
     /// Returns true if the hub accepts sockets, and has no sessions and no pending work. An idle hub may
     /// be closed and later restored from its log.
     pub fn is_idle(&self) -> bool {

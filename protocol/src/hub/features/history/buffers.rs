@@ -260,6 +260,11 @@ impl History {
         self.pages.iter().cloned().collect()
     }
 
+    /// Makes the next checkpoint store each page again that may be stored with a pruned message.
+    pub fn renew_stale_pages(&mut self) {
+        self.pages.renew_stale();
+    }
+
     /// Returns a hash of the buffers' contents. It is equal on all gateways at the same offset, because it
     /// does not depend on the division into pages, which may differ.
     pub fn digest(&self) -> u64 {

@@ -11,7 +11,8 @@
 //! without the removed items. That bounds both the stored size and how often a message is written again.
 //!
 //! A page gets a new id, and so is stored again, when it grows, when it is compacted, and when the
-//! application deletes one of its messages.
+//! application deletes one of its messages. An erasure gives a new id to every page that is stale: whose stored
+//! form may still have a removed item.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,6 +38,8 @@ pub struct BufferPage {
     pub bytes: usize,
     /// The size of the items that were removed since the page was last compacted, in bytes.
     removed_bytes: usize,
+    /// True if an item has been removed since the page got its id.
+    is_stale: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -53,6 +56,16 @@ impl BufferPage {
         encode_history_page(self.slots.iter().map(|slot| slot.item.as_ref()))
     }
 
+    /// Returns true if the page may be stored with an item that has been removed since.
+    pub fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+
+    fn set_id(&mut self, id: u64) {
+        self.id = id;
+        self.is_stale = false;
+    }
+
     /// Removes the item at `index`, and returns its size in bytes.
     fn remove(&mut self, index: usize) -> usize {
         let Some(slot) = self.slots.get_mut(index) else {
@@ -62,7 +75,7 @@ impl BufferPage {
             .resize(self.removed.len().max(index / 8 + 1), 0);
         self.removed[index / 8] |= 1 << (index % 8);
         let bytes = std::mem::take(&mut slot.bytes);
-        slot.item = None;
+        self.is_stale |= slot.item.take().is_some();
         self.bytes -= bytes;
         self.removed_bytes += bytes;
         bytes
@@ -149,7 +162,7 @@ impl Pages {
             None => self.pages.entry(number).or_default(),
         };
         let page = Arc::make_mut(page);
-        page.id = self.last_id;
+        page.set_id(self.last_id);
         page.bytes += bytes;
         page.slots.push(Slot {
             number,
@@ -178,9 +191,19 @@ impl Pages {
             self.compact(key);
         } else if must_erase {
             self.last_id = self.last_id.wrapping_add(1);
-            page.id = self.last_id;
+            page.set_id(self.last_id);
         }
         bytes
+    }
+
+    /// Makes the next checkpoint store the stale pages again, without their removed items.
+    pub fn renew_stale(&mut self) {
+        for page in self.pages.values_mut() {
+            if page.is_stale {
+                self.last_id = self.last_id.wrapping_add(1);
+                Arc::make_mut(page).set_id(self.last_id);
+            }
+        }
     }
 
     /// Rebuilds the page under `key` without the slots of removed items, or drops it if no item is left. Also

@@ -40,6 +40,12 @@ impl RememberedStreams {
         newest.is_some_and(|end| end.expires_at > now)
     }
 
+    /// Returns the time from which `remove_expired` has something to remove.
+    pub fn first_expiry(&self) -> Option<Time> {
+        let oldest = self.by_key.get(self.order.front()?)?;
+        Some(oldest.expires_at)
+    }
+
     pub fn memory_bytes(&self) -> usize {
         self.bytes
     }

@@ -257,6 +257,11 @@ impl OpenStreams {
             || self.cancels.outlasts(now)
     }
 
+    /// Returns the time from which a report makes the hub forget an ended stream, and with it the text of its error.
+    pub fn first_expiry(&self) -> Option<Time> {
+        self.ends.first_expiry()
+    }
+
     /// Returns the open streams of one session.
     #[inline]
     pub fn of(&self, session: &ConnectionId) -> &OpenStreamsById {

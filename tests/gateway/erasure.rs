@@ -1,0 +1,518 @@
+//! What a hub no longer needs leaves its storage, and the rest stays.
+//!
+//! Content that must go has the marker `GONE`, and the tests search all that is stored for it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use futures_util::future::join_all;
+use oncewire::config::{Config, Durability};
+use oncewire::engine::{Action, Engine, EngineOptions, HubRetention};
+use oncewire::store::EmbeddedStore;
+use oncewire_protocol::log::{Audience, BootId, Selection, Sent};
+use oncewire_protocol::wire::{GroupName, HubName, Metadata, Payload};
+use oncewire_soak::Request;
+use oncewire_testkit::nats::Nats;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::process::Command;
+
+use crate::support::{
+    ACCESS_KEY, BINARY, Connector, GatewayProcess, HUB, JSON, RELIABLE, Socket, Store, Token, join,
+    message, patient, publish, wait_until, with_timeout,
+};
+
+/// Values of `ONCEWIRE_TEST_ERASURE_MS`.
+const OFTEN: &str = "500,1000";
+const ONLY_AFTER_THE_START: &str = "500,86400000";
+const NEVER: &str = "86400000,86400000";
+
+const HISTORY: &str = "
+[[history]]
+groups = 'room.*'
+[[history]]
+groups = 'latest'
+messages_max = 1
+[[history]]
+groups = 'brief'
+seconds = 2
+";
+
+/// One gateway on disk, or two on NATS.
+struct Site {
+    gateways: Vec<GatewayProcess>,
+    nats: Option<Nats>,
+    directory: TempDir,
+}
+
+impl Site {
+    async fn start(store: Store, settings: &str, pass_times: &str) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let nats = (store == Store::Nats).then(|| Nats::start(1).unwrap());
+        let storage = match &nats {
+            Some(nats) => format!(
+                "store = 'nats'\nnats_urls = {:?}\nnats_monitor_urls = {:?}\nnats_replicas = 1\n\
+                 hub_log_bytes_max = 268435456",
+                nats.urls(),
+                nats.monitor_urls()
+            ),
+            None => format!("data_dir = {:?}", directory.path().join("data")),
+        };
+        let settings = format!("{storage}\naccess_key = '{ACCESS_KEY}'\n{settings}\n{HISTORY}");
+        fs::write(directory.path().join("oncewire.toml"), patient(&settings)).unwrap();
+        let mut site = Self {
+            gateways: Vec::new(),
+            nats,
+            directory,
+        };
+        site.restart(pass_times).await;
+        site
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Kills the gateways, and starts new ones.
+    async fn restart(&mut self, pass_times: &str) {
+        for mut gateway in self.gateways.drain(..) {
+            gateway.child.kill().await.unwrap();
+        }
+        let config = format!("--config={}", self.path("oncewire.toml").display());
+        let variables = [("ONCEWIRE_TEST_ERASURE_MS", pass_times)];
+        if self.nats.is_none() {
+            let gateway = GatewayProcess::start_on_with_env("disk", &variables, &[&config]).await;
+            return self.gateways.push(gateway);
+        }
+        for name in ["--node-name=a", "--node-name=b"] {
+            let arguments = [config.as_str(), name];
+            let gateway = GatewayProcess::start_on_with_env("nats", &variables, &arguments).await;
+            self.gateways.push(gateway);
+        }
+    }
+
+    fn address(&self) -> SocketAddr {
+        self.gateways.last().unwrap().address
+    }
+
+    async fn call_in(&self, hub: &str, method: &str, path: &str, body: Value) -> Value {
+        let mut request = Request::new(method, hub, path);
+        if !body.is_null() {
+            request = request.json(&body);
+        }
+        let (status, body) = with_timeout(request.send(self.address())).await;
+        assert!(status < 300, "{method} {path}: {status} {body}");
+        body
+    }
+
+    async fn call(&self, method: &str, path: &str) -> Value {
+        self.call_in(HUB, method, path, Value::Null).await
+    }
+
+    async fn send_in(&self, hub: &str, group: &str, text: &str) {
+        let body = json!({"messages": [{"group": group, "data": text}]});
+        self.call_in(hub, "POST", ":transaction", body).await;
+    }
+
+    async fn send(&self, group: &str, text: &str) {
+        self.send_in(HUB, group, text).await;
+    }
+
+    /// Creates a hub, with a message in its history. A message that nobody would get creates none.
+    async fn create(&self, hub: &str) {
+        self.send_in(hub, "room.first", "KEPT-history").await;
+    }
+
+    /// Creates a subscription to the group of the same name, with one job.
+    async fn queue(&self, name: &str, text: &str) {
+        let settings = json!({"groups": [name], "ackWaitSeconds": 3600});
+        let path = format!("subscriptions/{name}");
+        self.call_in(HUB, "PUT", &path, settings).await;
+        self.send(name, text).await;
+    }
+
+    /// Settles the next job of a subscription, and returns its data.
+    async fn settle(&self, name: &str, outcome: &str, reason: &str) -> Value {
+        let pull = format!("subscriptions/{name}/:pull?waitSeconds=1");
+        let mut job = Value::Null;
+        wait_until(async || {
+            job = self.call("POST", &pull).await["value"][0].take();
+            !job.is_null()
+        })
+        .await;
+        let body = json!({"delivery": job["delivery"]["id"], "outcome": outcome, "reason": reason});
+        let path = format!("subscriptions/{name}/:settle");
+        self.call_in(HUB, "POST", &path, body).await;
+        job["data"].take()
+    }
+
+    async fn session(&self, subprotocol: &str, user: &str) -> Socket {
+        let connector = Connector::new(self.address());
+        connector.session(subprotocol, &Token::user(user)).await
+    }
+
+    /// Returns the files of the data directory, or the messages of the streams that hubs write, by name.
+    fn stored(&self) -> BTreeMap<String, Vec<u8>> {
+        match &self.nats {
+            Some(nats) => messages_in(nats),
+            None => files_in(&self.path("data")),
+        }
+    }
+
+    async fn wait_until_erased(&self, prefix: &str) {
+        let mut last = BTreeSet::new();
+        wait_until(async || {
+            let found = markers(&self.stored(), prefix);
+            if found != last {
+                println!("still stored: {found:?}");
+                last = found;
+            }
+            last.is_empty()
+        })
+        .await;
+    }
+
+    /// Waits until a whole erasure of `hub` has run.
+    async fn wait_for_erasure(&self, hub: &str) {
+        for _ in 0..2 {
+            self.send_in(hub, "nobody", "TICK-tock").await;
+            self.wait_until_erased("TICK").await;
+        }
+    }
+
+    /// Returns the files of a new backup.
+    async fn back_up(&self) -> BTreeMap<String, Vec<u8>> {
+        let target = tempfile::tempdir().unwrap();
+        let mut command = Command::new(BINARY);
+        command.args(["log", "backup", "--config"]);
+        command.arg(self.path("oncewire.toml"));
+        command.arg("--to").arg(target.path());
+        let output = with_timeout(command.output()).await.unwrap();
+        assert!(output.status.success(), "{output:?}");
+        files_in(target.path())
+    }
+}
+
+/// Reads the files below a directory. If one vanishes meanwhile, its bytes may have moved, so this starts again.
+fn files_in(directory: &Path) -> BTreeMap<String, Vec<u8>> {
+    fn add(directory: &Path, files: &mut BTreeMap<String, Vec<u8>>) -> std::io::Result<()> {
+        for entry in fs::read_dir(directory)? {
+            let path = entry?.path();
+            let kind = fs::metadata(&path)?.file_type();
+            if kind.is_dir() {
+                add(&path, files)?;
+            } else if kind.is_file() && !path.ends_with("ballast") {
+                files.insert(path.display().to_string(), fs::read(&path)?);
+            }
+        }
+        Ok(())
+    }
+    loop {
+        let mut files = BTreeMap::new();
+        match add(directory, &mut files) {
+            Ok(()) => return files,
+            Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::NotFound),
+        }
+    }
+}
+
+fn messages_in(nats: &Nats) -> BTreeMap<String, Vec<u8>> {
+    let mut messages = BTreeMap::new();
+    let names = nats.request("$JS.API.STREAM.NAMES", "").unwrap();
+    for stream in names["streams"].as_array().unwrap() {
+        let stream = stream.as_str().unwrap();
+        if stream == "OW_CLUSTER" {
+            continue;
+        }
+        let subject = format!("$JS.API.STREAM.MSG.GET.{stream}");
+        let mut next = 1;
+        loop {
+            let request = json!({"seq": next, "next_by_subj": ">"}).to_string();
+            let response = nats.request(&subject, &request).unwrap();
+            let Some(sequence) = response["message"]["seq"].as_u64() else {
+                assert_eq!(response["error"]["code"], 404, "{response}");
+                break;
+            };
+            let data = response["message"]["data"].as_str().unwrap_or_default();
+            let name = format!("{} {sequence}", response["message"]["subject"]);
+            messages.insert(name, BASE64_STANDARD.decode(data).unwrap());
+            next = sequence + 1;
+        }
+    }
+    messages
+}
+
+/// Returns the markers with this prefix, such as `GONE-job`, each with the name of the place that has it.
+fn markers(stored: &BTreeMap<String, Vec<u8>>, prefix: &str) -> BTreeSet<(String, String)> {
+    let mut found = BTreeSet::new();
+    for (name, bytes) in stored {
+        let text = String::from_utf8_lossy(bytes);
+        for rest in text.split(&format!("{prefix}-")).skip(1) {
+            let kind = rest.chars().take_while(char::is_ascii_lowercase);
+            found.insert((kind.collect(), name.clone()));
+        }
+    }
+    found
+}
+
+fn has_marker(stored: &BTreeMap<String, Vec<u8>>, prefix: &str, kind: &str) -> bool {
+    let found = markers(stored, prefix);
+    found.iter().any(|(text, _)| text.starts_with(kind))
+}
+
+/// Stores every kind of content, and returns the session that holds some of it.
+async fn store_everything(site: &Site) -> Socket {
+    // The kept message is large, so that its page is not compacted for its size.
+    let kept = format!("KEPT-history {}", "x".repeat(20_000));
+    site.send("room.kept", &kept).await;
+    site.send("room.deleted", "GONE-deleted").await;
+    site.queue("kept", "KEPT-job").await;
+    site.queue("completed", "GONE-completed").await;
+    site.queue("purged", "GONE-purged").await;
+    site.queue("dropped", "GONE-dropped").await;
+    site.queue("dead", "GONE-dead").await;
+    site.settle("dead", "deadLetter", "GONE-reason").await;
+    site.send("latest", "GONE-displaced").await;
+    site.send("brief", "GONE-expired").await;
+
+    let mut socket = site.session(RELIABLE, "GONE-user").await;
+    socket.request_ok(join("GONE-group", 1)).await;
+    let mut request = publish("nobody", 2, "GONE-plain");
+    request["metadata"] = json!({"note": "GONE-metadata"});
+    socket.request_ok(request).await;
+    let stream = json!({"streamId": "GONE-stream"});
+    let start = json!({"type": "sendToGroup", "group": "nobody", "stream": stream});
+    socket.send(start).await;
+    let mut part = json!({"type": "streamData", "streamId": "GONE-stream", "streamSequenceId": 1});
+    part["dataType"] = "text".into();
+    part["data"] = "GONE-part".into();
+    socket.send(part).await;
+    site.send("GONE-group", "GONE-unacknowledged").await;
+    socket
+}
+
+async fn every_kind_of_content_is_erased(store: Store) {
+    let mut site = Site::start(store, "", OFTEN).await;
+    let socket = store_everything(&site).await;
+    let mut reader = site.session(RELIABLE, "reader").await;
+    reader.request_ok(join("inbox", 1)).await;
+    let mut writer = site.session(RELIABLE, "writer").await;
+    writer.request_ok(publish("inbox", 1, "KEPT-unread")).await;
+
+    // What the hub still needs moves from the log into checkpoints and pages.
+    site.wait_for_erasure(HUB).await;
+    let stored = site.stored();
+    let in_checkpoints = ["deleted", "displaced", "user", "group", "unacknowledged"];
+    let in_pages = ["completed", "purged", "dropped", "dead", "reason"];
+    for kind in in_checkpoints.into_iter().chain(in_pages) {
+        assert!(has_marker(&stored, "GONE", kind), "{kind}");
+    }
+
+    site.call("DELETE", "groups/room.deleted/messages").await;
+    site.settle("completed", "complete", "GONE-result").await;
+    let purges = ["purged/:purge?state=waiting", "dead/:purge?state=dead"];
+    for purge in purges {
+        site.call("POST", &format!("subscriptions/{purge}")).await;
+    }
+    site.call("DELETE", "subscriptions/dropped").await;
+    let id = socket.identity().connection_id;
+    site.call("DELETE", &format!("connections/{id}")).await;
+    site.wait_for_erasure(HUB).await;
+    // This removal is the only one from its page.
+    site.send("room.kept", &"x".repeat(300_000)).await;
+    site.wait_for_erasure(HUB).await;
+    site.send("latest", "KEPT-latest").await;
+    site.wait_until_erased("GONE").await;
+
+    let backup = site.back_up().await;
+    assert_eq!(markers(&backup, "GONE"), BTreeSet::new());
+    assert!(has_marker(&backup, "KEPT", "history"));
+    assert!(has_marker(&backup, "KEPT", "job"));
+
+    site.restart(NEVER).await;
+    let history = site.call("GET", "groups/room.kept/messages").await;
+    assert!(history.to_string().contains("KEPT-history"));
+    assert_eq!(site.settle("kept", "complete", "done").await, "KEPT-job");
+    let connector = Connector::new(site.address());
+    let mut reader = connector.resume(&reader.identity()).await;
+    let unread = message(1, "inbox", "writer", "KEPT-unread");
+    reader.expect(unread).await;
+}
+
+#[tokio::test]
+async fn every_kind_of_content_leaves_the_disk_and_its_backups() {
+    every_kind_of_content_is_erased(Store::Disk).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn every_kind_of_content_leaves_nats_and_its_backups() {
+    every_kind_of_content_is_erased(Store::Nats).await;
+}
+
+async fn one_pass_after_a_start_is_enough(store: Store) {
+    let mut site = Site::start(store, "", OFTEN).await;
+    site.queue("kept", "KEPT-job").await;
+    let _socket = site.session(JSON, "GONE-user").await;
+    site.wait_for_erasure(HUB).await;
+    // Only the start ends this session, and no record says so.
+    site.restart(ONLY_AFTER_THE_START).await;
+    site.wait_until_erased("GONE").await;
+
+    site.restart(NEVER).await;
+    site.send("nobody", "GONE-plain").await;
+    site.restart(ONLY_AFTER_THE_START).await;
+    site.wait_until_erased("GONE").await;
+    assert_eq!(site.settle("kept", "complete", "done").await, "KEPT-job");
+}
+
+#[tokio::test]
+async fn restarts_do_not_put_erasure_off_on_disk() {
+    one_pass_after_a_start_is_enough(Store::Disk).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn restarts_do_not_put_erasure_off_on_nats() {
+    one_pass_after_a_start_is_enough(Store::Nats).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_new_leader_makes_up_for_the_pass_that_it_has_left_to_the_old_one() {
+    let mut site = Site::start(Store::Nats, "", NEVER).await;
+    site.create(HUB).await;
+    site.send("nobody", "GONE-plain").await;
+    let config = format!("--config={}", site.path("oncewire.toml").display());
+    let variables = [("ONCEWIRE_TEST_ERASURE_MS", ONLY_AFTER_THE_START)];
+    let arguments = [config.as_str(), "--node-name=c"];
+    let follower = GatewayProcess::start_on_with_env("nats", &variables, &arguments).await;
+    site.gateways.push(follower);
+    site.send("nobody", "GONE-later").await;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(has_marker(&site.stored(), "GONE", "plain"));
+
+    drop(site.gateways.drain(..2));
+    site.wait_until_erased("GONE").await;
+}
+
+async fn a_hub_with_nothing_to_erase_writes_nothing(store: Store) {
+    let mut site = Site::start(store, "", OFTEN).await;
+    site.create(HUB).await;
+    site.create("other").await;
+    site.wait_for_erasure(HUB).await;
+    let of_hub = |site: &Site| {
+        let mut stored = site.stored();
+        stored.retain(|name, _| name.contains("/chat/") || name.contains(".chat."));
+        assert!(has_marker(&stored, "KEPT", "history"));
+        stored
+    };
+    site.wait_for_erasure("other").await;
+    let before = of_hub(&site);
+    site.wait_for_erasure("other").await;
+    assert!(of_hub(&site) == before);
+
+    // A start appends its record, but leaves a log on disk in the same segment.
+    if store == Store::Disk {
+        site.restart(OFTEN).await;
+        site.wait_for_erasure("other").await;
+        assert!(of_hub(&site).keys().eq(before.keys()));
+    }
+}
+
+#[tokio::test]
+async fn a_hub_with_nothing_to_erase_writes_nothing_to_the_disk() {
+    a_hub_with_nothing_to_erase_writes_nothing(Store::Disk).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn a_hub_with_nothing_to_erase_writes_nothing_to_nats() {
+    a_hub_with_nothing_to_erase_writes_nothing(Store::Nats).await;
+}
+
+#[tokio::test]
+async fn the_journal_keeps_no_copy_and_more_hubs_than_are_erased_at_once_get_their_turn() {
+    let site = Site::start(Store::Disk, "", OFTEN).await;
+    let hubs = Vec::from_iter((0..40).map(|number| format!("hub{number}")));
+    join_all(hubs.iter().map(|hub| site.create(hub))).await;
+    // Only hubs that commit at the same time use the journal.
+    wait_until(async || {
+        let send = async |hub: &String| site.send_in(hub, "nobody", "GONE-plain").await;
+        join_all(hubs.iter().map(send)).await;
+        let journal = fs::read(site.path("data/journal-0")).unwrap();
+        String::from_utf8_lossy(&journal).contains("GONE")
+    })
+    .await;
+    site.wait_until_erased("GONE").await;
+}
+
+#[tokio::test]
+async fn a_retained_record_is_erased_once_its_retention_is_over() {
+    let settings = "log_retention_seconds = 5\n[hubs.other]\nlog_retention_seconds = 3600";
+    let site = Site::start(Store::Disk, settings, OFTEN).await;
+    site.create(HUB).await;
+    site.create("other").await;
+    site.send_in("other", "nobody", "KEPT-retained").await;
+    site.send("nobody", "GONE-retained").await;
+    site.wait_until_erased("GONE").await;
+    let path = "groups/nobody/messages";
+    let page = site.call_in("other", "GET", path, Value::Null).await;
+    assert!(page.to_string().contains("KEPT-retained"));
+}
+
+#[tokio::test]
+async fn a_closed_hub_is_opened_only_if_it_has_something_to_erase() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = EmbeddedStore::open(directory.path(), |_| Durability::Sync).unwrap();
+    let config: Config = toml::from_str(HISTORY).unwrap();
+    let options = EngineOptions {
+        hub_retention: HubRetention {
+            close_after: Duration::ZERO,
+            ..HubRetention::default()
+        },
+        ..EngineOptions::default()
+    };
+    let engine = Engine::with_options(Arc::new(config), Arc::new(store), BootId(1), options);
+    let name = HubName::new(HUB).unwrap();
+    let hub = engine.get_or_create_hub(&name).await.unwrap();
+    for (group, text) in [("nobody", "TICK-tock"), ("brief", "GONE-expired")] {
+        let send = Action::send(Sent {
+            selection: Selection::unfiltered(Audience::Group(GroupName::new(group).unwrap())),
+            ttl_seconds: 0,
+            payload: Payload::text(text.into()).unwrap(),
+            metadata: Metadata::default(),
+        });
+        hub.execute(send, None).await.unwrap();
+    }
+    drop(hub);
+    let is_closed = || matches!(engine.try_get_hub(&name), Ok(None));
+    let close = async || {
+        wait_until(async || {
+            engine.sweep_hubs().await;
+            is_closed()
+        })
+        .await;
+    };
+
+    // The history expires while the hub is closed.
+    for prefix in ["TICK", "GONE"] {
+        wait_until(async || {
+            close().await;
+            engine.erase_hub(&name).await.unwrap();
+            markers(&files_in(directory.path()), prefix).is_empty()
+        })
+        .await;
+    }
+    close().await;
+    let before = files_in(directory.path());
+    engine.erase_hub(&name).await.unwrap();
+    assert!(is_closed());
+    assert!(files_in(directory.path()) == before);
+}
