@@ -86,6 +86,7 @@ impl World {
         if is_stored {
             self.hubs[at.hub].log.change_checkpoints(term, changes);
         }
+        let was_erasing = node.task().checkpointer.is_erasing();
         let trim = node.task_mut().checkpointer.on_write_done(now, is_ok);
         if !is_ok {
             self.cover(Path::CheckpointFailed);
@@ -98,6 +99,9 @@ impl World {
             task.driver.handle(now, Input::SetTrimmable(before));
             self.trim_log(at);
             self.hubs[at.hub].log.remove_sets_before(term);
+        }
+        if was_erasing && !self.nodes[at].task().checkpointer.is_erasing() {
+            self.check_erasure(at);
         }
         if has_resigned {
             self.cover(Path::ResignedLeaderWrote);

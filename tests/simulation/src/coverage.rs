@@ -67,6 +67,8 @@ paths! {
     MessageCopied = "message copied into a checkpoint",
     CopyDeleted = "copy of a message deleted",
     LogTrimmed = "log trimmed",
+    Erased = "erasure completed",
+    PrunedMessageErased = "pruned message of history erased",
     Restored = "hub restored from a checkpoint",
     RestoredWithinRound = "chunk restored from an unfinished round",
     JoinedCopyRestored = "joined parts restored from their copy",

@@ -69,6 +69,8 @@ pub enum Fault {
     Application,
     /// A client's application stops and starts again.
     ClientRestart,
+    /// The leaders erase what their hubs no longer need.
+    Erasure,
     /// A gateway of a cluster is frozen for a while.
     Freeze,
     /// A gateway can't read from the logs for a while.
@@ -81,7 +83,7 @@ pub enum Fault {
 
 impl Fault {
     /// The faults that any world can have, each with its mean interval in milliseconds.
-    const ALL: [(Self, u64); 15] = [
+    const ALL: [(Self, u64); 16] = [
         (Self::Cut, 900),
         (Self::GatewayHalfOpen, 2_500),
         (Self::ClientHalfOpen, 4_000),
@@ -97,6 +99,7 @@ impl Fault {
         (Self::RuleChange, 1_500),
         (Self::Application, 300),
         (Self::ClientRestart, 6_000),
+        (Self::Erasure, 3_000),
     ];
 }
 

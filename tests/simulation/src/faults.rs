@@ -82,6 +82,7 @@ impl World {
             Fault::Freeze | Fault::ReadsBlocked | Fault::AppendsBlocked | Fault::Election => {
                 self.block_nodes(fault)
             }
+            Fault::Erasure => self.start_erasures(),
             Fault::RuleChange => self.change_rule(),
             Fault::Application => self.send_application_request(),
             Fault::ClientRestart => {

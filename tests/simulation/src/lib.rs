@@ -47,6 +47,7 @@ mod cluster;
 mod connection_state;
 mod coverage;
 mod edge;
+mod erasure;
 mod fault_profile;
 mod faults;
 mod handlers;

@@ -17,6 +17,7 @@ use crate::Failure;
 use crate::appends::summary;
 use crate::checkpoints::CheckpointWrite;
 use crate::coverage::Path;
+use crate::erasure::Erasure;
 use crate::fault_profile::ack_window_ids;
 use crate::log::{Appender, EPOCH, Log};
 use crate::node::HubLocation;
@@ -51,6 +52,8 @@ pub struct HubTask {
     pub(crate) trimmable: Offset,
     /// The term of those checkpoints.
     pub(crate) trimmable_term: Offset,
+    /// The last erasure that this boot has started, until it is complete.
+    pub(crate) erasure: Option<Erasure>,
     is_drained: bool,
 }
 
@@ -96,6 +99,7 @@ impl HubTask {
             write: None,
             trimmable: Offset(0),
             trimmable_term: Offset(0),
+            erasure: None,
             is_drained: false,
         }
     }
