@@ -100,8 +100,8 @@ pub enum ConfigError {
          {bytes_max}, half of message_memory_bytes_max: {remedy}"
     )]
     HistoryMemory {
-        /// The memory needed if each hub's history reaches `history_bytes_max`, in bytes. All hubs without a
-        /// `[hubs."name"]` section are counted as a single hub, because their number is unknown.
+        /// The memory needed if each hub's history reaches `history_bytes_max`, in bytes. All hubs that use
+        /// the top-level history settings are counted as a single hub, because their number is unknown.
         needed_bytes: u64,
         /// The memory that history may use, in bytes.
         bytes_max: u64,

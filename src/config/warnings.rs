@@ -68,11 +68,11 @@ pub enum ConfigWarning {
         /// The memory that ids may use, in bytes.
         bytes_max: usize,
     },
-    /// The top-level `[[history]]` sections give history to hubs that the file does not name. If as many hubs
+    /// The top-level `[[history]]` sections give history to every hub that has no rules of its own. If as many hubs
     /// are created as `hubs_max` allows, their history can outgrow the memory that is set aside for it.
     #[error(
         "[[history]] lets every hub use history_bytes_max, which together can exceed half of \
-         message_memory_bytes_max: lower hubs_max, or move the rules to [[hubs.\"name\".history]]"
+         message_memory_bytes_max: lower history_bytes_max or hubs_max, or move the rules to [[hubs.\"name\".history]]"
     )]
     HistoryInEveryHub,
     /// The demo page is on, and gives access tokens to anyone who can reach it.
@@ -116,9 +116,9 @@ impl Config {
         if self.demo {
             warnings.push(ConfigWarning::DemoEnabled);
         }
-        // The number of hubs that may exist in addition to those with their own section in the file.
+        // The number of hubs that may exist in addition to those with their own history settings.
         let other_hubs = match self.hubs_max {
-            Some(hubs_max) => hubs_max.saturating_sub(self.hubs.len()) as u64,
+            Some(hubs_max) => hubs_max.saturating_sub(self.hubs_with_own_history().len()) as u64,
             None => u64::MAX,
         };
         if self.history_memory_bytes(other_hubs) > self.history_memory_bytes_max() {

@@ -105,12 +105,12 @@ impl Config {
     }
 
     /// Returns the memory that history would use if every hub filled its history to the limit, in bytes.
-    /// `unnamed_hubs` is the assumed number of hubs that have no section in the configuration file.
+    /// `inheriting_hubs` is the assumed number of hubs that use the top-level history settings.
     ///
     /// Unlike `file_history_memory_bytes`, this includes the demo page's hub, which gets history without a
     /// rule in the file.
-    pub(in crate::config) fn history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
-        let file_bytes = self.file_history_memory_bytes(unnamed_hubs);
+    pub(in crate::config) fn history_memory_bytes(&self, inheriting_hubs: u64) -> u64 {
+        let file_bytes = self.file_history_memory_bytes(inheriting_hubs);
         if !self.demo || !self.history_rules(DEMO_HUB).is_empty() {
             return file_bytes;
         }
@@ -136,17 +136,29 @@ impl Config {
             .to_owned()
     }
 
+    /// Returns the names of the hubs whose sections set `history` or `history_bytes_max`.
+    pub(in crate::config) fn hubs_with_own_history(&self) -> Vec<&str> {
+        let mut hubs = Vec::new();
+        for (name, section) in &self.hubs {
+            if section.history.is_some() || section.history_bytes_max.is_some() {
+                hubs.push(name.as_str());
+            }
+        }
+        hubs
+    }
+
     /// Returns the most memory that the history rules of the configuration file can use, in bytes. Counts the
-    /// hubs that have their own section in the file, and `unnamed_hubs` further hubs that use the top-level
-    /// settings.
-    pub(super) fn file_history_memory_bytes(&self, unnamed_hubs: u64) -> u64 {
+    /// hubs with their own history settings, and `inheriting_hubs` further hubs that use the top-level ones.
+    pub(super) fn file_history_memory_bytes(&self, inheriting_hubs: u64) -> u64 {
         let bytes = |hub: &str| match self.history_rules(hub).as_slice() {
             [] => 0,
             _ => self.hub_history_bytes_max(hub),
         };
-        let named: u64 = self.hubs.keys().map(|hub| bytes(hub)).sum();
+        let own: u64 = self.hubs_with_own_history().into_iter().map(bytes).sum();
         // No section has an empty name, so `bytes("")` is the limit of a hub without a section.
-        bytes("").saturating_mul(unnamed_hubs).saturating_add(named)
+        bytes("")
+            .saturating_mul(inheriting_hubs)
+            .saturating_add(own)
     }
 }
 
@@ -271,8 +283,9 @@ mod tests {
             (format!("hubs.a.{ROOMS}\nhubs.b.{ROOMS}"), 256),
             (
                 format!("{ROOMS}\nhubs.a.anonymous = true\nhubs.b.history = []"),
-                256,
+                128,
             ),
+            (format!("{ROOMS}\nhubs.a.history_bytes_max = 1048576"), 130),
         ] {
             assert!(load(mib, &text).is_ok(), "{text}");
             assert!(
@@ -286,6 +299,9 @@ mod tests {
             |text: &str| load(256, text).unwrap().warnings() == [ConfigWarning::HistoryInEveryHub];
         assert!(warns(ROOMS) && warns(&format!("{ROOMS}\nhubs_max = 3")));
         assert!(!warns(&format!("{ROOMS}\nhubs_max = 2")) && !warns(&format!("hubs.a.{ROOMS}")));
+        let sections = format!("{ROOMS}\nhubs.a.anonymous = true\nhubs.b.anonymous = true");
+        assert!(warns(&format!("{sections}\nhubs_max = 3")));
+        assert!(!warns(&format!("{sections}\nhubs_max = 2")));
     }
 
     #[test]
@@ -309,7 +325,7 @@ mod tests {
 
     #[test]
     fn two_hubs_with_the_default_limit_fit_into_any_memory_and_a_third_is_checked() {
-        let two_hubs = format!("{ROOMS}\nhubs.a.anonymous = true");
+        let two_hubs = format!("{ROOMS}\nhubs.a.{ROOMS}");
         let load = |mib: u64, text: &str| {
             load(&format!("message_memory_bytes_max = {}\n{text}", mib * MIB))
         };
@@ -323,7 +339,7 @@ mod tests {
                 "{memory_mib} MiB"
             );
         }
-        let three_hubs = format!("{two_hubs}\nhubs.b.anonymous = true");
+        let three_hubs = format!("{two_hubs}\nhubs.b.{ROOMS}");
         assert!(
             load(64, &three_hubs)
                 .unwrap_err()

@@ -57,8 +57,9 @@ impl Config {
         }
         let values = serde_json::to_value(self).map_err(|_| ConfigError::PathNotUtf8)?;
         check_against_schema("", &values, Self::schema())?;
-        // Check that the hubs' history fits in the memory allowed for it. It is unknown how many hubs without
-        // their own section in the file will be created, so assume one.
+        // Check that the hubs' history fits in the memory allowed for it. It is unknown how many hubs will use
+        // the top-level settings, so assume one. A section that leaves history alone adds nothing, so that adding a
+        // hub's event handler can't make the file invalid.
         let needed_bytes = self.history_memory_bytes(1);
         let bytes_max = self.history_memory_bytes_max();
         if needed_bytes > bytes_max {
