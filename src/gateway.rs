@@ -338,10 +338,11 @@ impl Gateway {
         let control_task = self
             .bind_control_socket()
             .map(|control| spawn(control.serve()));
+        let refusals = self.engine.counters().metrics.reload_refused.clone();
         let _reload_task = self
             .reloader
             .take()
-            .map(|reloader| spawn(Watcher::new(reloader, None).run()));
+            .map(|reloader| spawn(Watcher::new(reloader, None).run(refusals)));
 
         let mut routes = HttpRoutes {
             probes: admin::public_router(self.health()),

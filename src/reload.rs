@@ -8,6 +8,7 @@ use std::fmt::Display;
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use prometheus_client::metrics::gauge::Gauge;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
@@ -115,6 +116,8 @@ pub struct Watcher<R> {
     /// Set if the last poll failed: the fingerprint of the unreadable or invalid files, and the number of
     /// consecutive polls that found it.
     invalid: Option<(Fingerprint, u8)>,
+    /// True from a poll that returned `Refused` until one that found valid files.
+    is_refused: bool,
 }
 
 impl<R: Reloadable> Watcher<R> {
@@ -126,6 +129,7 @@ impl<R: Reloadable> Watcher<R> {
             target,
             current,
             invalid: None,
+            is_refused: false,
         }
     }
 
@@ -136,18 +140,17 @@ impl<R: Reloadable> Watcher<R> {
 
     /// Polls every `POLL_INTERVAL` and on each `poll_now`, and logs the outcomes. Runs until dropped, or
     /// until a poll panics.
-    pub async fn run(mut self) {
+    ///
+    /// Adds 1 to `refusals` from a refusal until the files are valid again. Watchers can share the gauge.
+    pub async fn run(mut self, refusals: Gauge) {
         let mut poll_requests = POLL_REQUESTS.subscribe();
         loop {
             let is_requested = tokio::select! {
                 () = tokio::time::sleep(POLL_INTERVAL) => false,
                 Ok(()) = poll_requests.changed() => true,
             };
+            let was_refused = self.is_refused;
             let poll_task = tokio::task::spawn_blocking(move || {
-                let was_refused = self
-                    .invalid
-                    .as_ref()
-                    .is_some_and(|(_, polls)| *polls >= CONFIRMING_POLLS);
                 let outcome = if is_requested {
                     self.poll_on_request()
                 } else {
@@ -155,7 +158,7 @@ impl<R: Reloadable> Watcher<R> {
                 };
                 // Log inside the blocking task, so that a change just before shutdown is logged too.
                 match outcome {
-                    Outcome::Unchanged if was_refused && self.invalid.is_none() => {
+                    Outcome::Unchanged if was_refused && !self.is_refused => {
                         tracing::info!("the files are valid again; nothing has changed");
                     }
                     Outcome::Unchanged => {}
@@ -167,6 +170,7 @@ impl<R: Reloadable> Watcher<R> {
             // The task fails only if it panics or the runtime shuts down.
             let Ok(watcher) = poll_task.await else { return };
             self = watcher;
+            refusals.inc_by(i64::from(self.is_refused) - i64::from(was_refused));
             POLLS_DONE.send_modify(|done| *done += usize::from(is_requested));
         }
     }
@@ -194,12 +198,14 @@ impl<R: Reloadable> Watcher<R> {
         let fingerprint = Fingerprint::from_read::<R>(&read_result);
         if self.current.as_ref() == Some(&fingerprint) {
             self.invalid = None;
+            self.is_refused = false;
             return Outcome::Unchanged;
         }
         match read_result.and_then(|contents| self.target.apply(contents)) {
             Ok(has_changed) => {
                 self.current = Some(fingerprint);
                 self.invalid = None;
+                self.is_refused = false;
                 if has_changed {
                     Outcome::Applied
                 } else {
@@ -215,6 +221,7 @@ impl<R: Reloadable> Watcher<R> {
                 };
                 self.invalid = Some((fingerprint, poll_count));
                 if poll_count == CONFIRMING_POLLS {
+                    self.is_refused = true;
                     Outcome::Refused(error)
                 } else {
                     Outcome::Unchanged
@@ -277,7 +284,7 @@ mod tests {
                 },
                 None,
             )
-            .run(),
+            .run(Gauge::default()),
         );
         assert_eq!(applied_rx.recv().await, Some(POLL_INTERVAL));
         assert!(poll_now() > 0);

@@ -220,6 +220,14 @@ groups:
           summary: Over 5 % of REST requests get a server error
           description: Check for a damaged hub, failed writes or exhausted memory.
 
+      - alert: OncewireReloadRefused
+        expr: oncewire_reload_refused > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The gateway refuses a changed configuration, secret or TLS file
+          description: It goes on with the old one, takes no new key or handler, and would fail to start. Its log has the reason, after "can't reload".
+
       - alert: OncewireIssuerUnreachable
         expr: increase(oncewire_issuer_key_fetches_total{result="failure"}[10m]) > 0
         for: 15m

@@ -109,7 +109,8 @@ pub async fn serve(
     let config = &shared.edge.config;
     let http = listeners.http.map(|tcp| (tcp, None));
     let https = listeners.https.map(|(tcp, tls)| {
-        let (acceptor, reload_task) = tls.into_parts();
+        let refusals = shared.edge.engine.counters().metrics.reload_refused.clone();
+        let (acceptor, reload_task) = tls.into_parts(refusals);
         shared.spawn_until_shutdown(reload_task);
         (tcp, Some(acceptor))
     });

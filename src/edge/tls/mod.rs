@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use futures_util::future::{OptionFuture, join};
+use prometheus_client::metrics::gauge::Gauge;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::Error;
 use tokio_rustls::rustls::crypto::ring;
@@ -127,9 +128,17 @@ impl Tls {
     }
 
     /// Returns the acceptor, and a future that must be polled for changed files to be reloaded.
-    pub(super) fn into_parts(self) -> (Acceptor, impl Future<Output: Send> + Send) {
-        let certificate_reload = OptionFuture::from(self.certificate_watcher.map(Watcher::run));
-        let client_ca_reload = OptionFuture::from(self.client_ca_watcher.map(Watcher::run));
+    /// `refusals` counts those whose new contents are refused.
+    pub(super) fn into_parts(
+        self,
+        refusals: Gauge,
+    ) -> (Acceptor, impl Future<Output: Send> + Send) {
+        let certificate_reload = self
+            .certificate_watcher
+            .map(|watcher| watcher.run(refusals.clone()));
+        let client_ca_reload = self.client_ca_watcher.map(|watcher| watcher.run(refusals));
+        let certificate_reload = OptionFuture::from(certificate_reload);
+        let client_ca_reload = OptionFuture::from(client_ca_reload);
         (self.acceptor, join(certificate_reload, client_ca_reload))
     }
 }

@@ -81,6 +81,7 @@ async function startGateway(t, toml, { inside = [], env } = {}) {
   const subscription = (...args) => subscriptionCommand({ endpoint }, ...args);
   return {
     daemon,
+    config,
     instance,
     endpoint,
     service,
@@ -425,6 +426,12 @@ const TROUBLES = {
       await startGateway(t, `store = "memory"\n${oidc}`),
       { IssuerUnreachable() {} },
     ];
+  },
+
+  async invalidFile(t) {
+    const gateway = await startGateway(t, 'store = "memory"');
+    await writeFile(gateway.config, "not TOML");
+    return [gateway, { ReloadRefused() {} }];
   },
 
   async crash(t) {
