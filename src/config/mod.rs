@@ -30,9 +30,9 @@ pub use error::ConfigError;
 pub use flat::FlatConfig;
 pub use keys::{
     BadUserEventPattern, ClientAddressFrom, ClientCertificates, Config, DEMO_GUARD_HUBS, DEMO_HUB,
-    Durability, EventFailure, EventHandler, GatewaySet, GatewaySetError, History, HubOverrides,
-    HubSettings, Idempotency, KeySource, LOG_RETENTION_DIVISOR, Oidc, Presence, PresenceEvent,
-    RETRY_GUARD_FLAG_SECONDS, Store, SystemEvent, TokenUse, UserEventPattern,
+    DEMO_HUBS, Durability, EventFailure, EventHandler, GatewaySet, GatewaySetError, History,
+    HubOverrides, HubSettings, Idempotency, KeySource, LOG_RETENTION_DIVISOR, Oidc, Presence,
+    PresenceEvent, RETRY_GUARD_FLAG_SECONDS, Store, SystemEvent, TokenUse, UserEventPattern,
     describe_rule_changes, machine_memory_bytes,
 };
 pub use limits::{Limits, RequestIdWindow};

@@ -65,7 +65,7 @@ mod tests {
     const HANDLER: &str = "[[hubs.chat.event_handlers]]\nurl_template = 'http://a/'";
 
     /// Returns each table's schema, with the TOML that opens the table and sets its required keys.
-    fn tables() -> [(&'static str, &'static Value); 8] {
+    fn tables() -> [(&'static str, &'static Value); 10] {
         let general = &Config::schema()["properties"];
         let hub = &general["hubs"]["additionalProperties"];
         [
@@ -83,6 +83,11 @@ mod tests {
             (
                 "[[hubs.chat.presence]]\ngroups = 'a'",
                 &hub["properties"]["presence"]["items"],
+            ),
+            ("[[presence]]\ngroups = 'a'", &general["presence"]["items"]),
+            (
+                "[[event_handlers]]\nurl_template = 'http://a/'",
+                &general["event_handlers"]["items"],
             ),
             ("[hubs.chat]", hub),
             (HANDLER, &hub["properties"]["event_handlers"]["items"]),

@@ -151,8 +151,10 @@ impl Config {
             let retention = hub.session_retention_seconds;
             warnings.extend(self.section_warnings(&prefix, retention, hub.durability));
         }
+        warnings.extend(handler_warnings("", &self.event_handlers));
         for (name, hub) in &self.hubs {
-            warnings.extend(handler_warnings(name, &hub.event_handlers));
+            let handlers = hub.event_handlers.as_deref().unwrap_or_default();
+            warnings.extend(handler_warnings(&hub_key(name, ""), handlers));
         }
         warnings.extend(self.message_id_memory_warning());
         warnings
@@ -220,10 +222,11 @@ fn lets_users_create_hubs(provider: &Oidc) -> bool {
     allows_all_hubs && provider.r#for.contains(&TokenUse::Clients)
 }
 
-fn handler_warnings(hub: &str, handlers: &[EventHandler]) -> Vec<ConfigWarning> {
+/// Returns the warnings for one list of handlers. `prefix` is the start of its keys' paths.
+fn handler_warnings(prefix: &str, handlers: &[EventHandler]) -> Vec<ConfigWarning> {
     let mut warnings = Vec::new();
     for (index, handler) in handlers.iter().enumerate() {
-        let key = hub_key(hub, &format!("event_handlers[{index}]"));
+        let key = format!("{prefix}event_handlers[{index}]");
         if !handler.abuse_protection {
             warnings.push(ConfigWarning::NoAbuseProtection {
                 key: format!("{key}.abuse_protection"),

@@ -22,14 +22,14 @@ use oncewire_protocol::log::BootId;
 
 pub use self::queues::Queues;
 use crate::auth::AccessKeys;
-use crate::config::{Config, DEMO_GUARD_HUBS, DEMO_HUB};
+use crate::config::{Config, DEMO_HUB, DEMO_HUBS};
 use crate::edge::FaultInjector;
 
 /// The hub for the page's chat and its fault injection experiments.
 pub const HUB: &str = DEMO_HUB;
 
 /// All hubs that the page uses.
-pub const HUBS: [&str; 3] = [HUB, DEMO_GUARD_HUBS[0], DEMO_GUARD_HUBS[1]];
+pub const HUBS: [&str; 3] = DEMO_HUBS;
 
 /// The maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 4096;

@@ -47,13 +47,14 @@ impl Connections {
     /// Divides the limit on idle connections among the origins of the configured handlers.
     pub(super) fn idle_per_origin_max(&self, config: &Config) -> usize {
         let mut origins = HashSet::new();
-        for (name, hub) in &config.hubs {
-            for handler in &hub.event_handlers {
-                if let Ok(url) = handler.url_template.for_hub(name)
-                    && let Ok(url) = Url::parse(&url.for_event("any"))
-                {
-                    origins.insert(url.origin());
-                }
+        let sections = config.hubs.values();
+        let own_lists = sections.filter_map(|hub| hub.event_handlers.as_ref());
+        for handler in own_lists.flatten().chain(&config.event_handlers) {
+            // A URL's origin has no placeholders.
+            if let Ok(url) = handler.url_template.for_hub("any")
+                && let Ok(url) = Url::parse(&url.for_event("any"))
+            {
+                origins.insert(url.origin());
             }
         }
         self.capacity_min.div_ceil(origins.len().max(1))
@@ -117,7 +118,7 @@ mod tests {
     fn origins_share_the_idle_connections() {
         let text = "[[hubs.a.event_handlers]]\nurl_template = 'http://one/a'\n\
                     [[hubs.b.event_handlers]]\nurl_template = 'http://one/b'\n\
-                    [[hubs.c.event_handlers]]\nurl_template = 'http://two/c'";
+                    [[event_handlers]]\nurl_template = 'http://two/c'";
         let config = Config::from_toml(text, Overrides::default()).unwrap();
         assert_eq!(Connections::new(Some(1024)).idle_per_origin_max(&config), 8);
     }

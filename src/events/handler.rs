@@ -10,17 +10,17 @@ use axum::http::{HeaderValue, Method, Request, Uri};
 use oncewire_protocol::session::{Account, Charge, HubId, Pool};
 use oncewire_protocol::wire::HubName;
 
-use super::WebhookConfigError;
 use super::compression::decompress;
 use super::exchange::{self, ExchangeError, HttpResponse};
 use super::metrics::CallMetrics;
 use super::request::{Event, EventKind, REQUEST_ORIGIN, SenderContext};
 use super::retry::{is_retryable, send_with_retries};
+use super::routes::Route;
 use super::validation::{ValidationRequest, Validator};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
 use crate::engine::EventError;
-use crate::http::{ClientCache, HttpClient};
-use crate::telemetry::{EventFailure, LogThrottle};
+use crate::http::HttpClient;
+use crate::telemetry::EventFailure;
 use crate::traces::SpanIds;
 
 /// The event name in the URL of the validation request, which asks a handler for permission to send events.
@@ -31,17 +31,21 @@ const CONNECTED_IN_FLIGHT_MAX: usize = 128;
 /// The capacity of one handler's pool of `connected` notifications that are waiting or in flight.
 const CONNECTED_PENDING_MAX: usize = 10_000;
 
+/// The log message for a failed event.
+pub(super) const CALL_FAILED: &str = "an event handler call failed";
+
 /// An event's place at its handler, its memory and, unless it is a notification, its connection. All are
 /// released on drop.
 pub(super) type EventPermit = (Charge, Charge, Option<Charge>);
 
 /// The client for one configured event handler of a hub.
 pub(super) struct Handler {
-    pub settings: EventHandler,
+    pub settings: Arc<EventHandler>,
     hub: HubName,
-    url: EventUrl,
-    /// The URL for all events, if it does not depend on the event name.
-    fixed_uri: Option<Uri>,
+    /// Names the hub and the masked URL, as the key of the log throttles.
+    log_subject: String,
+    /// `None` if the hub's name makes the URL invalid. Every event then fails.
+    urls: Option<HandlerUrls>,
     client: HttpClient,
     context: Arc<SenderContext>,
     authorization: Option<HeaderValue>,
@@ -57,69 +61,75 @@ pub(super) struct Handler {
     pending_connected: Arc<Pool>,
     /// Counts the `connected` notifications in flight.
     connected_in_flight: Arc<Pool>,
-    /// Limits the warnings about failed events.
-    failure_throttle: LogThrottle,
+}
+
+/// A handler's URLs for one hub.
+pub(super) struct HandlerUrls {
+    events: EventUrl,
+    validation: Uri,
+}
+
+impl HandlerUrls {
+    /// Fills the hub's name into the handler's template. Returns `None` if the result is not a valid URL.
+    pub(super) fn new(settings: &EventHandler, hub: &str) -> Option<Self> {
+        let events = settings.url_template.for_hub(hub).ok()?;
+        let validation = Uri::try_from(events.for_event(VALIDATION_EVENT)).ok()?;
+        Some(Self { events, validation })
+    }
+
+    /// Returns true if the scheme is `https`.
+    pub(super) fn is_https(&self) -> bool {
+        self.events.is_https()
+    }
+
+    /// Returns the URL for an event, or `None` if the event's name makes it too long.
+    fn for_event(&self, event: &str) -> Option<Uri> {
+        if self.events.is_fixed() {
+            return Some(self.validation.clone());
+        }
+        self.events.for_event(event).try_into().ok()
+    }
 }
 
 impl Handler {
-    /// Creates a handler client without contacting the handler. `config_key` names its configuration section
-    /// in errors.
-    pub(super) fn new(
-        settings: &EventHandler,
-        hub: &HubName,
-        config_key: &str,
-        context: &Arc<SenderContext>,
-        clients: &mut ClientCache,
-    ) -> Result<Self, WebhookConfigError> {
-        let bad_url = || WebhookConfigError::BadUrl {
-            key: config_key.to_owned(),
-        };
-        let url = settings
-            .url_template
-            .for_hub(hub.as_str())
-            .map_err(|_| bad_url())?;
-        let validation_uri =
-            Uri::try_from(url.for_event(VALIDATION_EVENT)).map_err(|_| bad_url())?;
-        let client = clients
-            .get_or_create(url.is_https(), context.ca_file.as_deref())
-            .map_err(|source| WebhookConfigError::Client {
-                key: config_key.to_owned(),
-                source,
-            })?;
+    /// Creates a hub's client for a configured handler, without contacting the handler.
+    pub(super) fn new(route: &Route, hub: &HubName, context: &Arc<SenderContext>) -> Self {
+        let settings = &route.settings;
+        let urls = HandlerUrls::new(settings, hub.as_str());
         let retry_delays = settings.retry_delays().to_vec();
-        let validation = ValidationRequest {
-            client: client.clone(),
-            uri: validation_uri.clone(),
-            retry_delays: retry_delays.clone(),
-            context: Arc::clone(context),
-            account: Account::application(HubId::of(hub)),
-        };
         let masked_url = settings.url_template.to_string();
-        let failure_throttle = LogThrottle::new(
-            "an event handler call failed",
-            format!("hub {hub}, handler {masked_url}"),
-        );
-        Ok(Self {
-            settings: settings.clone(),
+        let log_subject = format!("hub {hub}, handler {masked_url}");
+        let mut validator = None;
+        if settings.abuse_protection
+            && let Some(urls) = &urls
+        {
+            let validation = ValidationRequest {
+                client: route.client.clone(),
+                uri: urls.validation.clone(),
+                retry_delays: retry_delays.clone(),
+                context: Arc::clone(context),
+                account: Account::application(HubId::of(hub)),
+            };
+            validator = Some(validation.into_validator(hub.clone(), masked_url));
+        }
+        Self {
+            settings: Arc::clone(settings),
             hub: hub.clone(),
-            fixed_uri: url.is_fixed().then_some(validation_uri),
-            url,
-            client,
+            log_subject,
+            urls,
+            client: route.client.clone(),
             context: Arc::clone(context),
             authorization: settings
                 .bearer_token
                 .as_ref()
                 .and_then(authorization_header),
-            validator: settings
-                .abuse_protection
-                .then(|| validation.into_validator(hub.clone(), masked_url)),
+            validator,
             retry_delays,
             timeout: Duration::from_secs(settings.timeout_seconds),
             requests: Pool::new(context.requests_max),
             pending_connected: Pool::new(CONNECTED_PENDING_MAX),
             connected_in_flight: Pool::new(CONNECTED_IN_FLIGHT_MAX),
-            failure_throttle,
-        })
+        }
     }
 
     /// Charges `account` a place and `bytes` of memory for an event that a client waits for, or for a
@@ -223,10 +233,11 @@ impl Handler {
         self.context.counters.events_failed.inc(cause);
         let hub = &self.hub;
         let handler = &self.settings.url_template;
-        if self.failure_throttle.should_log(Instant::now()) {
-            tracing::warn!(%hub, %handler, event, %failure, "an event handler call failed");
+        let throttles = &self.context.call_throttles;
+        if throttles.should_log(&self.log_subject, Instant::now()) {
+            tracing::warn!(%hub, %handler, event, %failure, "{CALL_FAILED}");
         } else {
-            tracing::debug!(%hub, %handler, event, %failure, "an event handler call failed");
+            tracing::debug!(%hub, %handler, event, %failure, "{CALL_FAILED}");
         }
     }
 
@@ -240,10 +251,8 @@ impl Handler {
         event: &Event<'_>,
         retry_delays: &[Duration],
     ) -> Result<HttpResponse, ExchangeError> {
-        let uri = self
-            .fixed_uri
-            .clone()
-            .or_else(|| self.url.for_event(event.kind.name()).try_into().ok());
+        let urls = self.urls.as_ref().ok_or(ExchangeError::BadUrl)?;
+        let uri = urls.for_event(event.kind.name());
         let uri = uri.ok_or(ExchangeError::BadUrl)?;
         let session = (event.hub.clone(), event.connection_id.clone());
         let metrics = CallMetrics::start(event);

@@ -10,6 +10,7 @@
 //! Logs and errors from this module never contain the query of a handler's URL, a token, a payload, a cookie
 //! or a connection state (the opaque value that a handler can attach to a session).
 
+mod active;
 mod compression;
 mod connect;
 mod connections;
@@ -49,6 +50,7 @@ use crate::engine::{
 };
 use crate::http::ClientError;
 use crate::telemetry::{Counters, EventFailure, KeyedLogThrottle};
+use active::ActiveHandlers;
 use connections::Connections;
 use cookies::CookieJars;
 use handler::Handler;
@@ -92,8 +94,10 @@ pub struct Webhooks(Arc<WebhooksState>);
 struct WebhooksState {
     /// The gateway's identity, memory budgets and cookies, which all handlers share.
     context: Arc<SenderContext>,
-    /// The handlers of each hub. A reload replaces them as a whole.
+    /// The configured handlers. A reload replaces them as a whole.
     routes: RwLock<Arc<Routes>>,
+    /// The handlers that hubs have used recently.
+    active: Mutex<ActiveHandlers>,
     /// Held for the whole of a reload, so that only one runs at a time. `routes` is locked only for the final
     /// replacement.
     reload_lock: Mutex<()>,
@@ -104,7 +108,7 @@ struct WebhooksState {
 }
 
 impl Webhooks {
-    /// Sets up the configured handlers. None is contacted before its first event.
+    /// Checks the configured handlers. A hub's handler is set up and contacted only at its first event.
     ///
     /// # Errors
     /// Fails if a handler's settings can't be used.
@@ -137,9 +141,12 @@ impl Webhooks {
             jars,
             requests_max: config.handler_requests_max(),
             ca_file,
+            call_throttles: KeyedLogThrottle::new(handler::CALL_FAILED),
+            validation_throttles: KeyedLogThrottle::new(validation::VALIDATION_FAILED),
         });
         let routes = Routes::build(config, &context, &Routes::default())?;
         Ok(Self(Arc::new(WebhooksState {
+            active: Mutex::new(ActiveHandlers::new(Arc::clone(&context))),
             context,
             routes: RwLock::new(Arc::new(routes)),
             reload_lock: Mutex::new(()),
@@ -170,9 +177,10 @@ impl Webhooks {
         let routes = Routes::build(config, &self.0.context, &old_routes)?;
         let mut current_routes = self.0.routes.write();
         on_reload();
-        if routes.is_same(&old_routes) {
+        if routes == *old_routes {
             return Ok(false);
         }
+        self.0.active.lock().retain_configured(&routes);
         *current_routes = Arc::new(routes);
         drop(current_routes);
         self.0.config_changes.send_modify(|version| *version += 1);
@@ -183,10 +191,27 @@ impl Webhooks {
         Arc::clone(&self.0.routes.read())
     }
 
+    /// Returns the hub's first handler whose settings satisfy `accepts`, and sets it up if necessary.
+    fn handler(
+        &self,
+        hub: &HubName,
+        accepts: impl Fn(&EventHandler) -> bool,
+    ) -> Option<Arc<Handler>> {
+        let routes = self.routes();
+        let route = routes.find(hub, accepts)?;
+        Some(self.0.active.lock().get_or_create(hub, route))
+    }
+
+    /// Returns true if one of the hub's handlers accepts this system event. Sets up none.
+    fn has_system_handler(&self, hub: &HubName, event: SystemEvent) -> bool {
+        let accepts = |handler: &EventHandler| handler.system_events.contains(&event);
+        self.routes().find(hub, accepts).is_some()
+    }
+
     /// Returns the hub's first handler that accepts this system event.
     fn system_handler(&self, hub: &HubName, event: SystemEvent) -> Option<Arc<Handler>> {
         let accepts = |handler: &EventHandler| handler.system_events.contains(&event);
-        self.routes().find(hub, accepts)
+        self.handler(hub, accepts)
     }
 
     /// Counts and logs a user event that matches no handler, which is a configuration or client error.
@@ -223,12 +248,11 @@ impl EventHandlers for Webhooks {
     }
 
     fn has_connect_handler(&self, hub: &HubName) -> bool {
-        self.system_handler(hub, SystemEvent::Connect).is_some()
+        self.has_system_handler(hub, SystemEvent::Connect)
     }
 
     fn has_disconnected_handler(&self, hub: &HubName) -> bool {
-        self.system_handler(hub, SystemEvent::Disconnected)
-            .is_some()
+        self.has_system_handler(hub, SystemEvent::Disconnected)
     }
 
     fn connect(
@@ -279,7 +303,7 @@ impl EventHandlers for Webhooks {
             let pattern = handler.user_event_pattern.as_ref();
             pattern.is_some_and(|pattern| pattern.matches(name))
         };
-        let Some(handler) = self.routes().find(hub, accepts) else {
+        let Some(handler) = self.handler(hub, accepts) else {
             self.report_unhandled(hub, name);
             return ready(Err(EventError::NoHandler)).boxed();
         };
@@ -328,7 +352,7 @@ impl EventHandlers for Webhooks {
     ) -> BoxFuture<'static, bool> {
         let group = event.group.as_str();
         let accepts = |handler: &EventHandler| handler.accepts_presence_event(event.kind, group);
-        let Some(handler) = self.routes().find(hub, accepts) else {
+        let Some(handler) = self.handler(hub, accepts) else {
             let counters = &self.0.context.counters;
             counters.events_failed.inc(EventFailure::NoHandler);
             return ready(true).boxed();

@@ -22,7 +22,7 @@ use super::memory::EventMemory;
 use crate::auth::AccessKeys;
 use crate::config::SystemEvent;
 use crate::engine::account_of;
-use crate::telemetry::Counters;
+use crate::telemetry::{Counters, KeyedLogThrottle};
 
 /// The header that identifies the gateway. A validation request names all public hosts in it. An event names the
 /// one that the handler has allowed, or all of them if the handler has named none.
@@ -99,6 +99,11 @@ pub(super) struct SenderContext {
     pub requests_max: usize,
     /// The PEM file with the authorities for HTTPS handlers, or `None` for those of the system.
     pub ca_file: Option<PathBuf>,
+    /// Limit the warnings about failed events, by hub and handler. They are kept here, so that their number is
+    /// bounded however many hub names clients use.
+    pub call_throttles: KeyedLogThrottle<String>,
+    /// Like `call_throttles`, for failed validations.
+    pub validation_throttles: KeyedLogThrottle<String>,
 }
 
 /// The named header has an invalid value. A retry can't succeed.
@@ -294,6 +299,8 @@ mod tests {
             jars: CookieJars::default(),
             requests_max: 1,
             ca_file: None,
+            call_throttles: KeyedLogThrottle::new("calls"),
+            validation_throttles: KeyedLogThrottle::new("validations"),
         }
     }
 

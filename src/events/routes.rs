@@ -1,4 +1,4 @@
-//! Routes each event to its handler, according to one version of the configuration.
+//! Finds the configured handler for each event, according to one version of the configuration.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -6,58 +6,61 @@ use std::sync::Arc;
 use oncewire_protocol::wire::HubName;
 
 use super::WebhookConfigError;
-use super::handler::Handler;
+use super::handler::HandlerUrls;
 use super::request::SenderContext;
 use crate::config::{Config, EventHandler};
-use crate::http::ClientCache;
+use crate::http::{ClientCache, HttpClient};
 
-/// The handlers of each hub, in configuration order. Immutable: a reload builds a new table.
-#[derive(Default)]
-pub(super) struct Routes(HashMap<HubName, Vec<Arc<Handler>>>);
+/// The hub name with which the URLs of the top-level handlers are checked.
+const SAMPLE_HUB: &str = "hub";
+
+/// A configured handler whose settings have been checked. All hubs that inherit it share it.
+pub(super) struct Route {
+    pub settings: Arc<EventHandler>,
+    pub client: HttpClient,
+}
+
+impl PartialEq for Route {
+    fn eq(&self, other: &Self) -> bool {
+        self.settings == other.settings
+    }
+}
+
+/// The lists of handlers, each in configuration order. Immutable: a reload builds a new table.
+#[derive(Default, PartialEq)]
+pub(super) struct Routes {
+    /// The top-level handlers.
+    general: Vec<Route>,
+    /// The handlers of the hubs that don't inherit `general`.
+    by_hub: HashMap<HubName, Vec<Route>>,
+}
 
 impl Routes {
-    /// Builds the routes for `config`. A handler whose settings are unchanged is reused from `previous`, the
-    /// table that is being replaced. Its requests in flight then still count against its limits, and it keeps
-    /// the result of its webhook validation (the check that it accepts events from this gateway).
+    /// Builds the routes for `config`. A handler whose settings are unchanged keeps its HTTP client from
+    /// `previous`, the table that is being replaced, and so its connections.
     pub(super) fn build(
         config: &Config,
-        context: &Arc<SenderContext>,
+        context: &SenderContext,
         previous: &Self,
     ) -> Result<Self, WebhookConfigError> {
-        let mut clients =
-            ClientCache::with_idle_max(context.connections.idle_per_origin_max(config));
-        let mut hubs = HashMap::new();
-        for (name, hub_config) in &config.hubs {
-            let hub =
-                HubName::new(name).map_err(|_| WebhookConfigError::BadHub { hub: name.clone() })?;
-            let mut handlers = Vec::new();
-            for (index, settings) in hub_config.event_handlers.iter().enumerate() {
-                handlers.push(match previous.find(&hub, |old| old == settings) {
-                    Some(handler) => handler,
-                    None => {
-                        let key = format!("hubs.{name:?}.event_handlers[{index}]");
-                        Arc::new(Handler::new(settings, &hub, &key, context, &mut clients)?)
-                    }
-                });
-            }
-            if !handlers.is_empty() {
-                hubs.insert(hub, handlers);
-            }
+        let mut builder = ListBuilder {
+            context,
+            clients: ClientCache::with_idle_max(context.connections.idle_per_origin_max(config)),
+        };
+        let general = builder.build(&config.event_handlers, "", SAMPLE_HUB, &previous.general)?;
+        let mut by_hub = HashMap::new();
+        for name in config.named_hubs() {
+            let hub = HubName::new(name).map_err(|_| WebhookConfigError::BadHub {
+                hub: name.to_owned(),
+            })?;
+            let Some(handlers) = config.own_event_handlers(name) else {
+                continue;
+            };
+            let prefix = format!("hubs.{name:?}.");
+            let routes = builder.build(handlers, &prefix, name, previous.routes_of(&hub))?;
+            by_hub.insert(hub, routes);
         }
-        Ok(Self(hubs))
-    }
-
-    /// Returns true if both tables have the same handler instances in the same order.
-    pub(super) fn is_same(&self, other: &Self) -> bool {
-        self.0.len() == other.0.len()
-            && self.0.iter().all(|(hub, handlers)| {
-                let other_handlers = other.handlers_of(hub);
-                handlers.len() == other_handlers.len()
-                    && handlers
-                        .iter()
-                        .zip(other_handlers)
-                        .all(|(handler, other)| Arc::ptr_eq(handler, other))
-            })
+        Ok(Self { general, by_hub })
     }
 
     /// Returns the hub's first handler whose settings satisfy `is_match`.
@@ -65,24 +68,59 @@ impl Routes {
         &self,
         hub: &HubName,
         is_match: impl Fn(&EventHandler) -> bool,
-    ) -> Option<Arc<Handler>> {
-        self.handlers_of(hub)
+    ) -> Option<&Route> {
+        self.routes_of(hub)
             .iter()
-            .find(|handler| is_match(&handler.settings))
-            .cloned()
+            .find(|route| is_match(&route.settings))
     }
 
     /// Returns true if no hub has a handler.
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.general.is_empty() && self.by_hub.values().all(Vec::is_empty)
     }
 
     /// Returns true if the hub has at least one handler.
     pub(super) fn has_handlers(&self, hub: &HubName) -> bool {
-        !self.handlers_of(hub).is_empty()
+        !self.routes_of(hub).is_empty()
     }
 
-    fn handlers_of(&self, hub: &HubName) -> &[Arc<Handler>] {
-        self.0.get(hub).map_or(&[], Vec::as_slice)
+    fn routes_of(&self, hub: &HubName) -> &[Route] {
+        self.by_hub.get(hub).unwrap_or(&self.general)
+    }
+}
+
+/// Checks lists of handlers, and gives them HTTP clients that they share.
+struct ListBuilder<'a> {
+    context: &'a SenderContext,
+    clients: ClientCache,
+}
+
+impl ListBuilder<'_> {
+    /// Returns the routes of one list. `prefix` is the start of its keys' paths in errors, and `hub` the name
+    /// with which its URLs are checked.
+    fn build(
+        &mut self,
+        handlers: &[EventHandler],
+        prefix: &str,
+        hub: &str,
+        previous: &[Route],
+    ) -> Result<Vec<Route>, WebhookConfigError> {
+        let mut routes = Vec::new();
+        for (index, settings) in handlers.iter().enumerate() {
+            let key = format!("{prefix}event_handlers[{index}]");
+            let Some(urls) = HandlerUrls::new(settings, hub) else {
+                return Err(WebhookConfigError::BadUrl { key });
+            };
+            let client = match previous.iter().find(|route| *route.settings == *settings) {
+                Some(route) => route.client.clone(),
+                None => self
+                    .clients
+                    .get_or_create(urls.is_https(), self.context.ca_file.as_deref())
+                    .map_err(|source| WebhookConfigError::Client { key, source })?,
+            };
+            let settings = Arc::new(settings.clone());
+            routes.push(Route { settings, client });
+        }
+        Ok(routes)
     }
 }

@@ -21,7 +21,6 @@ use super::exchange::{self, ExchangeError, HttpResponse};
 use super::request::{AWPS_VERSION, REQUEST_ORIGIN, SenderContext, VERSION};
 use super::retry::send_with_retries;
 use crate::http::HttpClient;
-use crate::telemetry::LogThrottle;
 
 /// Age of a successful validation at which the next event starts a new one in the background. Events are
 /// still admitted meanwhile.
@@ -32,7 +31,7 @@ const BACKOFF_SECONDS_MAX: u64 = 60;
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The log message for a failed validation.
-const VALIDATION_FAILED: &str = "an event handler failed webhook validation";
+pub(super) const VALIDATION_FAILED: &str = "an event handler failed webhook validation";
 
 const ALLOWED_ORIGIN: HeaderName = HeaderName::from_static("webhook-allowed-origin");
 
@@ -69,12 +68,13 @@ impl ValidationRequest {
     /// Creates a validator that sends this request and logs the outcome. `handler` is the handler's URL with
     /// its secrets masked.
     pub(super) fn into_validator(self, hub: HubName, handler: String) -> Validator {
-        let throttle = LogThrottle::new(VALIDATION_FAILED, format!("hub {hub}, handler {handler}"));
-        let shared = Arc::new((self, hub, handler, throttle));
+        let log_subject = format!("hub {hub}, handler {handler}");
+        let shared = Arc::new((self, hub, handler, log_subject));
         Validator::new(move || {
             let shared = Arc::clone(&shared);
             async move {
-                let (request, hub, handler, throttle) = &*shared;
+                let (request, hub, handler, log_subject) = &*shared;
+                let throttles = &request.context.validation_throttles;
                 let started_at = Instant::now();
                 let outcome = request.validate().await;
                 // Azure Functions refuses an unknown origin with a bare 400, so each failure names it.
@@ -86,7 +86,7 @@ impl ValidationRequest {
                     Ok(origin) => {
                         tracing::debug!(%hub, %handler, ?origin, elapsed_ms, "event handler validated")
                     }
-                    Err(refusal) if throttle.should_log(std::time::Instant::now()) => {
+                    Err(refusal) if throttles.should_log(log_subject, std::time::Instant::now()) => {
                         tracing::warn!(%hub, %handler, %refusal, elapsed_ms, "{VALIDATION_FAILED}");
                     }
                     Err(refusal) => {

@@ -18,10 +18,13 @@ fn any_secret_can_come_from_a_file_or_a_variable() {
          {handler} = 'http://a/'\nbearer_token = '{reference}'"
     ))
     .unwrap();
-    assert_eq!(config.access_key.unwrap().expose(), "a/b");
-    assert_eq!(config.secondary_access_key.unwrap().expose(), "oncewire");
+    assert_eq!(config.access_key.as_ref().unwrap().expose(), "a/b");
     assert_eq!(
-        config.hubs["chat"].event_handlers[0]
+        config.secondary_access_key.as_ref().unwrap().expose(),
+        "oncewire"
+    );
+    assert_eq!(
+        config.own_event_handlers("chat").unwrap()[0]
             .bearer_token
             .as_ref()
             .unwrap()
@@ -29,7 +32,7 @@ fn any_secret_can_come_from_a_file_or_a_variable() {
         "a/b"
     );
     let config = read(&format!("{handler} = 'http://a/?code={reference}'")).unwrap();
-    let url = config.hubs["chat"].event_handlers[0]
+    let url = config.own_event_handlers("chat").unwrap()[0]
         .url_template
         .for_hub("chat")
         .unwrap();

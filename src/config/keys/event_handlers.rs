@@ -10,7 +10,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::history::deserialize_group_pattern;
-use crate::config::{Secret, UrlTemplate};
+use crate::config::{Config, Secret, UrlTemplate};
 
 const DEFAULT_TIMEOUT_SECONDS: u64 = 100;
 /// The delay before each retry of an event, if the timeout is at least `DEFAULT_TIMEOUT_SECONDS`.
@@ -205,6 +205,20 @@ impl EventHandler {
     }
 }
 
+impl Config {
+    /// Returns the event handlers that a hub has in place of the top-level ones, or `None` if it inherits those.
+    /// `hub` is case-insensitive.
+    pub fn own_event_handlers(&self, hub: &str) -> Option<&[EventHandler]> {
+        let own = self
+            .hub_section(hub)
+            .and_then(|hub| hub.event_handlers.as_deref());
+        if own.is_none() && self.is_demo_hub(hub) {
+            return Some(&[]);
+        }
+        own
+    }
+}
+
 fn default_group_presence_groups() -> String {
     "**".to_owned()
 }
@@ -233,7 +247,7 @@ fn deserialize_bearer_token<'de, D: Deserializer<'de>>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{Config, ConfigError, ConfigWarning, EventFailure, Overrides};
+    use crate::config::{ConfigError, ConfigWarning, EventFailure, Overrides};
 
     fn read(handlers: &str) -> Result<Config, ConfigError> {
         Config::from_toml(handlers, Overrides::default())
@@ -245,7 +259,7 @@ mod tests {
             "[[hubs.\"chat\".event_handlers]]\nurl_template = \"http://127.0.0.1:3000/\"\n{keys}"
         );
         let config = read(&text).map_err(|error| error.to_string())?;
-        Ok(config.hubs["chat"].event_handlers[0].clone())
+        Ok(config.own_event_handlers("chat").unwrap()[0].clone())
     }
 
     fn pattern(text: &str) -> Result<UserEventPattern, BadUserEventPattern> {
@@ -298,7 +312,7 @@ mod tests {
             "#,
         )
         .unwrap();
-        let [first, second] = &*config.hubs["chat"].event_handlers else {
+        let [first, second] = config.own_event_handlers("chat").unwrap() else {
             panic!("two handlers")
         };
         let url = first.url_template.for_hub("chat").unwrap().for_event("e");

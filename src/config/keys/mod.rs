@@ -38,7 +38,7 @@ mod presence;
 mod rules;
 mod tasks;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
@@ -60,7 +60,9 @@ use macros::{config_tables, record_key_order, table};
 pub use memory::machine_memory_bytes;
 pub use oidc::{KeySource, Oidc, TokenUse};
 pub use presence::Presence;
-pub use rules::{DEMO_GUARD_HUBS, DEMO_HUB, RETRY_GUARD_FLAG_SECONDS, describe_rule_changes};
+pub use rules::{
+    DEMO_GUARD_HUBS, DEMO_HUB, DEMO_HUBS, RETRY_GUARD_FLAG_SECONDS, describe_rule_changes,
+};
 pub(super) use tasks::TASKS;
 
 const MIB: u64 = 1024 * 1024;
@@ -430,7 +432,8 @@ config_tables! {
         /// different amounts of it.
         ///
         /// Cost: this much memory in each hub that has a `history` rule. The sum may be at most half of
-        /// `message_memory_bytes_max`, and comes on top of it.
+        /// `message_memory_bytes_max`, and comes on top of it. All hubs that inherit both keys count as one in
+        /// that check, and cause a warning if `hubs_max` allows more of them than fit.
         #[schemars(extend("x-hub-override" = true))]
         history_bytes_max: Option<u64> = None, range: MIB..=512 * MIB, example: 67_108_864, reloadable: true;
 
@@ -443,6 +446,20 @@ config_tables! {
         /// Cost: up to `history_bytes_max` of memory in each hub that has a rule.
         #[schemars(extend("x-hub-override" = true), length(max = 100))]
         history: Vec<History> = Vec::new(), reloadable: true;
+
+        /// The application's event handlers, one `[[event_handlers]]` section each. An event goes to the
+        /// first handler that matches it. `[[hubs."name".event_handlers]]` sections replace all of these for
+        /// one hub, and `event_handlers = []` leaves it without any. The demo's hubs don't inherit them. When
+        /// the handlers are reloaded, events in flight stay with the old ones.
+        #[schemars(extend("x-hub-override" = true))]
+        event_handlers: Vec<EventHandler> = Vec::new(), reloadable: true;
+
+        /// The groups whose members are reported to clients, one `[[presence]]` section for each pattern. The
+        /// first section that matches a group applies. `[[hubs."name".presence]]` sections replace all of
+        /// these for one hub, and `presence = []` turns presence off there. The demo's hubs don't inherit
+        /// them. These are hub rules.
+        #[schemars(extend("x-hub-override" = true), length(max = 100))]
+        presence: Vec<Presence> = Vec::new(), reloadable: true;
 
         /// The sets of gateways that divide the hubs of one NATS cluster among them, one `[[gateway_sets]]`
         /// section each. Give the gateways of all sets the same list. A request for another set's hub gets
@@ -585,15 +602,14 @@ config_tables! {
         /// event.
         on_event_failure: EventFailure = EventFailure::Ack;
 
-        /// The application's event handlers, one `[[hubs."name".event_handlers]]` section each. An event goes
-        /// to the first handler that matches it. When the handlers are reloaded, events in flight stay with
-        /// the old ones.
-        event_handlers: Vec<EventHandler> = Vec::new(), reloadable: true;
+        /// This hub's event handlers, one `[[hubs."name".event_handlers]]` section each. They replace the
+        /// general `[[event_handlers]]` sections.
+        event_handlers: Option<Vec<EventHandler>> = None, reloadable: true;
 
         /// The groups whose members are reported to clients, one `[[hubs."name".presence]]` section for each
-        /// pattern. The first section that matches a group applies. These are hub rules.
+        /// pattern. They replace the general `[[presence]]` sections.
         #[schemars(length(max = 100))]
-        presence: Vec<Presence> = Vec::new(), reloadable: true;
+        presence: Option<Vec<Presence>> = None, reloadable: true;
 
         /// The point at which a message of this hub is acknowledged. Overrides the general `durability`.
         durability: Option<Durability> = None;
@@ -624,6 +640,27 @@ impl Config {
     /// Returns a hub's `[hubs."name"]` section, if it has one. `name` is case-insensitive.
     fn hub_section(&self, name: &str) -> Option<&HubOverrides> {
         self.hubs.get(&name.to_ascii_lowercase())
+    }
+
+    /// Returns the names of the hubs whose settings may differ from the top-level ones: those with a section,
+    /// and the demo's.
+    pub fn named_hubs(&self) -> BTreeSet<&str> {
+        let mut hubs: BTreeSet<&str> = self.hubs.keys().map(String::as_str).collect();
+        hubs.extend(self.demo_hubs());
+        hubs
+    }
+
+    /// Returns the names of the demo's hubs, or none if the demo is off.
+    fn demo_hubs(&self) -> &'static [&'static str] {
+        if self.demo { &DEMO_HUBS } else { &[] }
+    }
+
+    /// Returns true if the demo is on and uses this hub. Anybody gets tokens for such a hub, so it inherits
+    /// neither event handlers nor presence. `name` is case-insensitive.
+    fn is_demo_hub(&self, name: &str) -> bool {
+        self.demo_hubs()
+            .iter()
+            .any(|hub| hub.eq_ignore_ascii_case(name))
     }
 
     /// Returns true if `address` is in [`Config::trusted_proxies`].

@@ -34,11 +34,14 @@ pub struct Presence {
 impl Config {
     /// Returns the presence rules that the configuration file gives a hub.
     pub(super) fn presence_rules(&self, hub: &str) -> Vec<PresenceRule> {
-        let Some(hub) = self.hub_section(hub) else {
-            return Vec::new();
+        let own = self.hub_section(hub).and_then(|hub| hub.presence.as_ref());
+        let sections = match own {
+            Some(sections) => sections,
+            None if self.is_demo_hub(hub) => return Vec::new(),
+            None => &self.presence,
         };
         let mut rules = Vec::new();
-        for section in &hub.presence {
+        for section in sections {
             rules.push(PresenceRule {
                 groups: section.groups.clone(),
                 members_max: section.members_max,
@@ -50,11 +53,9 @@ impl Config {
     /// Returns one rule for each event handler of `hub` that asks for presence events. The rule tells the hub
     /// which events (`joined`, `left`) to store for sending, and for which groups.
     pub(super) fn presence_event_rules(&self, hub: &str) -> Vec<PresenceEventRule> {
-        let Some(hub) = self.hub_section(hub) else {
-            return Vec::new();
-        };
+        let handlers = self.own_event_handlers(hub).unwrap_or(&self.event_handlers);
         let mut rules = Vec::new();
-        for handler in &hub.event_handlers {
+        for handler in handlers {
             let events = &handler.group_presence_events;
             if !events.is_empty() {
                 rules.push(PresenceEventRule {
@@ -104,7 +105,7 @@ mod tests {
             (Rules::default(), Vec::new())
         );
         assert!(!config.rules("chat").loses_data_to(&Rules::default()));
-        let handler = &config.hubs["chat"].event_handlers[1];
+        let handler = &config.own_event_handlers("chat").unwrap()[1];
         let events = [
             (PresenceKind::Left, "ab"),
             (PresenceKind::Left, "b"),
@@ -114,6 +115,34 @@ mod tests {
             events.map(|(kind, group)| handler.accepts_presence_event(kind, group)),
             [true, false, false]
         );
+    }
+
+    #[test]
+    fn hubs_inherit_presence_and_its_events_unless_they_have_a_list_or_belong_to_the_demo() {
+        let mut config = load(
+            "presence = [{ groups = 'all' }]\n\
+             event_handlers = [{ url_template = 'http://a/', group_presence_events = ['left'] }]\n\
+             hubs.section.anonymous = true\n\
+             hubs.own.presence = [{ groups = 'own' }]\n\
+             hubs.off = { presence = [], event_handlers = [] }",
+        )
+        .unwrap();
+        config.demo = true;
+        for (hub, groups, event_rules) in [
+            ("unnamed", vec!["all"], 1),
+            ("section", vec!["all"], 1),
+            ("OWN", vec!["own"], 1),
+            ("off", vec![], 0),
+            ("demo", vec!["**"], 0),
+            ("Demo_Guard_On", vec![], 0),
+        ] {
+            let rules = config.rules(hub);
+            let found: Vec<_> = rules.presence.iter().map(|rule| &rule.groups).collect();
+            assert_eq!(found, groups, "{hub}");
+            assert_eq!(rules.presence_events.len(), event_rules, "{hub}");
+        }
+        config.demo = false;
+        assert_eq!(config.rules("demo"), config.rules("unnamed"));
     }
 
     #[test]

@@ -18,6 +18,9 @@ pub const DEMO_HUB: &str = "demo";
 /// is off in the first and on in the second, regardless of `retry_guard_seconds`.
 pub const DEMO_GUARD_HUBS: [&str; 2] = ["demo_guard_off", "demo_guard_on"];
 
+/// All hubs of the demo page.
+pub const DEMO_HUBS: [&str; 3] = [DEMO_HUB, DEMO_GUARD_HUBS[0], DEMO_GUARD_HUBS[1]];
+
 /// The smallest `history_bytes_max` that `add_demo_rules` gives a hub, however little memory is left.
 const DEMO_HISTORY_BYTES_MIN: u64 = 64 * 1024;
 
@@ -90,8 +93,7 @@ impl Config {
     pub(in crate::config) fn distinct_rules(&self) -> Vec<(&str, Rules)> {
         let general = self.rules("");
         let mut distinct = vec![("", general.clone())];
-        let named_hubs = self.hubs.keys().map(String::as_str);
-        for hub in named_hubs.chain(self.demo.then_some(DEMO_HUB)) {
+        for hub in self.named_hubs() {
             let rules = self.rules(hub);
             if rules != general {
                 distinct.push((hub, rules));

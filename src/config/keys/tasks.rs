@@ -61,8 +61,8 @@ pub(in crate::config) const TASKS: &[Task] = &[
         ],
     },
     Task {
-        title: "Configure a hub, its event handlers and presence",
-        keys: &["hubs"],
+        title: "Configure event handlers, presence and single hubs",
+        keys: &["event_handlers", "presence", "hubs"],
     },
     Task {
         title: "Publish exactly once",

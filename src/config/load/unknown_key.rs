@@ -59,14 +59,8 @@ pub(super) fn advice(unknown_name: &str, message: &str) -> Option<String> {
         return Some(format!("it is called {snake_key} here"));
     }
     let hub_keys = &Config::schema()["properties"]["hubs"]["additionalProperties"]["properties"];
-    if is_known("hubs")
-        && let Some(hub_key) = hub_keys.get(&snake_key)
-    {
-        return Some(if hub_key["items"]["type"] == "object" {
-            format!("they belong to a hub: [[hubs.\"name\".{snake_key}]]")
-        } else {
-            "it belongs to a hub: put it under [hubs.\"name\"]".to_owned()
-        });
+    if is_known("hubs") && hub_keys.get(&snake_key).is_some() {
+        return Some("it belongs to a hub: put it under [hubs.\"name\"]".to_owned());
     }
     let matches_azure_key = |(azure, _): &&(&str, &str)| {
         azure.eq_ignore_ascii_case(unknown_name) || snake_case(azure) == snake_key
@@ -160,14 +154,7 @@ mod tests {
             ),
             ("acess_key = \"x\"", "did you mean access_key?"),
             ("[hub.\"chat\"]", "did you mean hubs?"),
-            (
-                "[[event_handlers]]",
-                "they belong to a hub: [[hubs.\"name\".event_handlers]]",
-            ),
-            (
-                "[[eventHandlers]]",
-                "they belong to a hub: [[hubs.\"name\".event_handlers]]",
-            ),
+            ("[[eventHandlers]]", "it is called event_handlers here"),
             (
                 "anonymous = true",
                 "it belongs to a hub: put it under [hubs.\"name\"]",

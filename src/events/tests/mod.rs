@@ -1,6 +1,7 @@
 //! Tests of webhooks against real HTTP servers on loopback. Tests that depend on time use the runtime's
 //! paused clock, which advances only when all tasks are idle.
 
+mod active;
 mod cookies;
 mod delivery;
 mod disconnected;
