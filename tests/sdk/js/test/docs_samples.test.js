@@ -1111,7 +1111,7 @@ test("the guide to the outbox shows the command and the code of its example", as
 });
 
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
-  // docs_backups.test.js, tests/sdk/go, tests/sdk/java, tests/packages and tests/browser check the same for their pages.
+  // docs_backups.test.js, docs_hubs.test.js, tests/sdk/go, tests/sdk/java, tests/packages and tests/browser check the same for their pages.
   const elsewhere = [
     page("docs/clients/oncewire-python.md"),
     page("docs/clients/oncewire-python-devices.md"),
@@ -1126,6 +1126,7 @@ test("every code block is tested; docs/architecture/testing.md has the rules", (
     page("docs/tutorials/notifications.md"),
     page("docs/clients/oncewire-react.md"),
     page("docs/clients/oncewire-server.md"),
+    page("docs/guides/hub-per-customer.md"),
     page("docs/operations/backups.md"),
     page("docs/operations/to-cluster.md"),
   ];
