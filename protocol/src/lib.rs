@@ -279,6 +279,16 @@
 //! with close code 1008 and a tombstone. What filters have sent to it before its suspension is delivered.
 //!
 //! A suspended session's socket gets the acks of its stored requests before the close, if that takes at most 1 s.
+//!
+//! ## R17: A hub is emptied by one record
+//!
+//! An `Emptied` record ends every session, and drops the open streams, subscriptions, history, retained log, message ids and
+//! tombstones. So nothing that has received an earlier message outlives the record, and nothing sees a message twice because
+//! its id was forgotten. Later records are folded as in any other hub. A position from before the record is refused or
+//! reported as a gap (R12).
+//!
+//! The epoch, rules, revocations, producer epochs, remembered requests and the delivery audit stay. So do the notifications
+//! for event handlers. A stream that the application had open is remembered as cancelled.
 
 #![cfg_attr(not(test), warn(clippy::too_many_lines))]
 

@@ -27,6 +27,8 @@ use crate::support::with_timeout;
 const ABSENT_KINDS: &[&str] = &[
     // NATS deletes it after an hour by its own clock, and a gateway reads none from before its start.
     "Heartbeat",
+    // The erasure that follows it trims it from the log.
+    "Emptied",
 ];
 /// The kinds that only a cluster writes.
 const SHARED_KINDS: &[&str] = &["NodeStarted", "NodeGone", "Resigned"];
@@ -70,6 +72,7 @@ kinds!(RECORD_KINDS, record_kind, Body, {
     "Refused" => Body::Command(CommandRecord::Refused(_)),
     "StreamsCancelled" => Body::Command(CommandRecord::StreamsCancelled { .. }),
     "TokensRevoked" => Body::Command(CommandRecord::TokensRevoked { .. }),
+    "Emptied" => Body::Command(CommandRecord::Emptied { .. }),
     "Booted" => Body::Cluster(ClusterRecord::Booted { .. }),
     "NodeStarted" => Body::Cluster(ClusterRecord::NodeStarted(_)),
     "NodeGone" => Body::Cluster(ClusterRecord::NodeGone(_)),

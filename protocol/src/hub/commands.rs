@@ -378,7 +378,9 @@ fn reserve_memory(ctx: &LiveContext, action: &Action) -> Result<Option<Charge>, 
             &Audience::Connection(connection_id.clone()),
             permission_entry_bytes(group),
         ),
-        Action::Append(_) | Action::Close { .. } | Action::RevokeTokens { .. } => return Ok(None),
+        Action::Append(_) | Action::Close { .. } | Action::RevokeTokens { .. } | Action::Empty => {
+            return Ok(None);
+        }
     };
     let account = account_for(ctx.sessions, ctx.budget, audience);
     ctx.budget
@@ -581,6 +583,9 @@ fn into_body(ctx: &LiveContext, action: Action, rewind: Option<Box<RewindPlan>>)
                 notify_disconnected: ctx.should_notify(account),
             })
         }
+        Action::Empty => Body::Command(CommandRecord::Emptied {
+            notify_disconnected: ctx.should_notify(ctx.budget.application()),
+        }),
         Action::RevokeTokens {
             user_id,
             issued_before,

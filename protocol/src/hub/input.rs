@@ -5,11 +5,12 @@ use std::sync::Arc;
 use super::base::ids::{AppendId, CommandId, OpenId, SessionKey};
 use super::features::exports::BacklogRead;
 use crate::log::{
-    Body, BootId, ClientKey, ClockOffset, CommandRecord, EndReason, FailureCertainty, HandlerReply,
-    HandlerState, IdempotencyKey, IssueTime, LogEpoch, MessageRecord, NotificationKey, Offset,
-    PageId, Permission, ProducerEpoch, PurgeTarget, Purged, Record, Rewind, Selection, Sent,
-    SessionIdentity, SessionRecord, SessionToken, Settlement, SubscriptionChange,
-    SubscriptionRecord, SubscriptionSettings, SubscriptionStart, Transaction, TransactionItem,
+    Audience, Body, BootId, ClientKey, ClockOffset, CommandRecord, EndReason, FailureCertainty,
+    HandlerReply, HandlerState, IdempotencyKey, IssueTime, LogEpoch, MessageRecord,
+    NotificationKey, Offset, PageId, Permission, ProducerEpoch, PurgeTarget, Purged, Record,
+    Rewind, Selection, Sent, SessionIdentity, SessionRecord, SessionToken, Settlement,
+    SubscriptionChange, SubscriptionRecord, SubscriptionSettings, SubscriptionStart, Transaction,
+    TransactionItem,
 };
 use crate::session::{AttachId, Ping, RateLimits, Request};
 use crate::wire::{
@@ -338,9 +339,21 @@ pub enum Action {
         /// The tokens that were issued before this time are revoked.
         issued_before: IssueTime,
     },
+    /// Empty the hub (R17). The hub decides whether the application is notified of the sessions that end, and then makes
+    /// the record. Execute [`Action::close_before_emptying`] first.
+    Empty,
 }
 
 impl Action {
+    /// Closes all sessions. A publish that is in flight when its session ends still takes effect (R4). With this action
+    /// before [`Action::Empty`], such a publish reaches the log in time to be dropped, unless its gateway lags.
+    pub fn close_before_emptying() -> Self {
+        Self::Close {
+            selection: Selection::unfiltered(Audience::All),
+            reason: CommandRecord::EMPTIED_REASON.to_owned(),
+        }
+    }
+
     /// Sends a message.
     pub fn send(sent: Sent) -> Self {
         Self::Append(Body::Message(MessageRecord::Sent(sent)))

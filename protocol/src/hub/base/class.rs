@@ -3,9 +3,11 @@
 use super::messages::MessageSource;
 use super::verdict::Condition;
 use crate::log::{
-    Body, ClusterRecord, CommandRecord, Selection, SessionRecord, SubscriptionRecord,
+    Audience, Body, ClusterRecord, CommandRecord, Selection, SessionRecord, SubscriptionRecord,
 };
 use crate::wire::GroupName;
+
+static ALL_SESSIONS: Selection = Selection::unfiltered(Audience::All);
 
 /// The special treatment that the fold gives a kind of record.
 #[derive(Debug, Clone, Copy)]
@@ -94,6 +96,13 @@ pub fn classify(body: &Body) -> RecordClass<'_> {
             } => {
                 let notify = *notify_disconnected;
                 Bulk(selection, BulkChange::Close { reason, notify })
+            }
+            CommandRecord::Emptied {
+                notify_disconnected,
+            } => {
+                let reason = CommandRecord::EMPTIED_REASON;
+                let notify = *notify_disconnected;
+                Bulk(&ALL_SESSIONS, BulkChange::Close { reason, notify })
             }
             CommandRecord::TokensRevoked { selection, .. } => RecordClass::Revocation(selection),
             CommandRecord::Refused(_) | CommandRecord::StreamsCancelled { .. } => Plain,

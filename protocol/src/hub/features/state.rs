@@ -266,6 +266,11 @@ impl HubState {
         self.log.changes
     }
 
+    /// Asks for what the hub no longer needs to be erased from its storage at once.
+    pub fn request_erasure(&mut self) {
+        self.log.erasure_requests += 1;
+    }
+
     /// Returns the fold's time: the latest record timestamp so far. In a shared log, only the records of live
     /// boots count, including the `NodeStarted` that makes a boot live. The time never decreases, even with
     /// clock skew.

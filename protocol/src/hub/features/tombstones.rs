@@ -99,6 +99,8 @@ impl Feature for Tombstones {
         }
         if let Body::Cluster(record) = &ctx.record.body {
             self.apply_cluster_record(ctx, record);
+        } else if ctx.record.body.empties_hub() {
+            self.change_all_chunks(ctx, Vec::clear);
         } else if let Body::Session(SessionRecord::Ended {
             connection_id,
             reason: EndReason::ClientClosed,

@@ -124,6 +124,13 @@ impl Definitions {
         record: &Record,
         corrections: &mut BTreeMap<Offset, Corrections>,
     ) -> bool {
+        // The record may be a retry whose first attempt is lost. It was, if an older subscription has outlived it.
+        if record.body.empties_hub()
+            && let Some(stored) = self.covering(offset)
+        {
+            let mut all = stored.subscriptions.iter();
+            return all.all(|definition| definition.created > offset);
+        }
         let Body::Subscription(SubscriptionRecord::Changed(change)) = &record.body else {
             return true;
         };

@@ -11,8 +11,8 @@ use crate::hub::features::HubState;
 use crate::hub::features::state::LogEntry;
 use crate::hub::features::subscriptions::rebuild::Corrections;
 use crate::log::{
-    Body, HistoryRecord, IdentifiedMessage, MessageRecord, MessageRef, Offset, PartSet, Record,
-    Replayed, Streamed, SubscriptionRecord,
+    Body, CommandRecord, HistoryRecord, IdentifiedMessage, MessageRecord, MessageRef, Offset,
+    PartSet, Record, Replayed, Streamed, SubscriptionRecord,
 };
 use crate::session::Rejection;
 
@@ -320,6 +320,7 @@ fn may_change_receivers(body: &Body) -> bool {
     matches!(
         body,
         Body::Configured(_)
+            | Body::Command(CommandRecord::Emptied { .. })
             | Body::History(HistoryRecord::HistoryDeleted(_))
             | Body::Subscription(SubscriptionRecord::Changed(_))
     )

@@ -256,6 +256,17 @@ struct ModelId {
 }
 
 impl ModelHub {
+    /// Forgets the message ids and the ended streams, and ends the open streams.
+    fn empty(&mut self) {
+        self.ids.clear();
+        self.streams
+            .retain(|_, stream| matches!(stream, ModelStream::Open { .. }));
+        let until = self.time.plus_seconds(ID_WINDOW_SECONDS.into());
+        for stream in self.streams.values_mut() {
+            *stream = ModelStream::Ended { until };
+        }
+    }
+
     /// Applies a stream's record, and returns true if it takes effect.
     fn step_stream(&mut self, streamed: &Streamed) -> bool {
         let group = &streamed.stream.options.group;
@@ -734,6 +745,17 @@ fn model_fold(log: &Log) -> Outcome {
                     .groups
                     .retain(|group| !groups.is_empty() && !groups.contains(group));
             }),
+            Body::Command(CommandRecord::Emptied {
+                notify_disconnected,
+            }) => {
+                for (name, session) in std::mem::take(&mut sessions) {
+                    if *notify_disconnected {
+                        let key = format!("pending notification {name}");
+                        notifications.insert(key, session.notification());
+                    }
+                }
+                hub.empty();
+            }
             Body::Command(CommandRecord::Closed {
                 selection,
                 notify_disconnected,

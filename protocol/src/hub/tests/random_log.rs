@@ -112,6 +112,7 @@ pub(super) enum CommandKind {
     Add(Vec<&'static str>),
     Remove(Vec<&'static str>),
     Close,
+    Empty,
     Refused,
 }
 
@@ -151,7 +152,7 @@ fn command_step() -> impl Strategy<Value = Step> {
         6 => Just(CommandKind::Send),
         2 => groups().prop_map(CommandKind::Add),
         2 => groups().prop_map(CommandKind::Remove),
-        1 => Just(CommandKind::Close),
+        1 => prop_oneof![Just(CommandKind::Close), Just(CommandKind::Empty)],
         1 => Just(CommandKind::Refused),
     ];
     (selection_spec, option::weighted(0.5, 0u8..24), kind)
@@ -450,6 +451,9 @@ impl LogWriter {
                     CommandKind::Refused => {
                         Body::Command(CommandRecord::Refused(CommandRefusal::UnknownUser))
                     }
+                    CommandKind::Empty => Body::Command(CommandRecord::Emptied {
+                        notify_disconnected: n.is_multiple_of(2),
+                    }),
                     CommandKind::Close => {
                         let notify_disconnected = n.is_multiple_of(2);
                         Body::Command(CommandRecord::Closed {

@@ -29,6 +29,7 @@ pub fn record_summary(record: &Record) -> String {
         Body::Command(CommandRecord::Added { groups, .. }) => format!("added {}", groups[0]),
         Body::Command(CommandRecord::Removed { .. }) => "removed".to_owned(),
         Body::Command(CommandRecord::Closed { .. }) => "closed".to_owned(),
+        Body::Command(CommandRecord::Emptied { .. }) => "emptied".to_owned(),
         Body::Webhook(WebhookRecord::Handled { reply, .. }) => {
             let text = reply.as_ref().map_or("".into(), |reply| {
                 String::from_utf8_lossy(&reply.payload.bytes)

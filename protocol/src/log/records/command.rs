@@ -79,9 +79,20 @@ pub enum CommandRecord {
         #[n(2)]
         notify_disconnected: bool,
     },
+    /// The application empties the hub. All sessions end, and the hub drops its open streams, subscriptions, history,
+    /// retained log, message ids and tombstones (R17).
+    #[n(6)]
+    Emptied {
+        /// If true, the application is notified of each session that ends.
+        #[n(0)]
+        notify_disconnected: bool,
+    },
 }
 
 impl CommandRecord {
+    /// The reason that clients are given when their sessions end because the hub is emptied.
+    pub const EMPTIED_REASON: &str = "The hub is being emptied.";
+
     #[inline]
     pub(super) fn info(&self) -> BodyInfo<'_> {
         match self {
@@ -90,6 +101,7 @@ impl CommandRecord {
             Self::Closed { .. } => BodyInfo::new("closes by the application", Essential),
             Self::StreamsCancelled { .. } => BodyInfo::new("cancelled streams", Essential),
             Self::TokensRevoked { .. } => BodyInfo::new("revocations of tokens", Essential),
+            Self::Emptied { .. } => BodyInfo::new("requests to empty the hub", Essential),
             Self::Refused(_) => BodyInfo::new("refused requests", Ordinary),
         }
     }
@@ -109,7 +121,7 @@ impl CommandRecord {
                 Size::of(group.as_str()).add_text(id.as_str())
             }
             Self::TokensRevoked { selection, .. } => selection.size(),
-            Self::Refused(_) => Size::default(),
+            Self::Refused(_) | Self::Emptied { .. } => Size::default(),
         }
     }
 }

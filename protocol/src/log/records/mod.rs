@@ -359,6 +359,12 @@ impl Body {
         renewal.as_deref()
     }
 
+    /// Returns true for an `Emptied` record.
+    #[inline]
+    pub fn empties_hub(&self) -> bool {
+        matches!(self, Self::Command(CommandRecord::Emptied { .. }))
+    }
+
     /// Returns the reason in a `Refused` record, or `None` for other records.
     pub fn refusal(&self) -> Option<CommandRefusal> {
         if let Self::Command(CommandRecord::Refused(refusal)) = self {

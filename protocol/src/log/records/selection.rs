@@ -49,7 +49,7 @@ pub enum Audience {
 
 impl Selection {
     /// Selects the whole audience, with no filter or exclusions.
-    pub fn unfiltered(audience: Audience) -> Self {
+    pub const fn unfiltered(audience: Audience) -> Self {
         Self {
             audience,
             excluded: Vec::new(),

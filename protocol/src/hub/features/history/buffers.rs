@@ -540,6 +540,23 @@ impl History {
         }
     }
 
+    /// Drops all buffers, with the names of their groups, because the record at `offset` empties the hub. From then on it
+    /// is as if the rules were new: every group may have had messages up to that record.
+    pub fn clear(&mut self, offset: Offset, rules: &Rules) {
+        let mut old = std::mem::take(self);
+        old.pages.clear();
+        self.pages = old.pages;
+        self.evicted_count = old.evicted_count;
+        self.steps_used = old.steps_used + old.usage.count;
+        self.partial_sends.forget_through(offset);
+        self.last_message = Mark {
+            offset,
+            time: old.last_message.time,
+            part: u32::MAX,
+        };
+        self.adapt_to_rules(rules, rules);
+    }
+
     /// Applies a change of the hub's rules. The buffers are adapted by [`History::prune`].
     pub fn adapt_to_rules(&mut self, old: &Rules, new: &Rules) {
         // Companion groups keep no history. Without any presence rule they become ordinary groups, which any history

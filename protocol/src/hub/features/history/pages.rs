@@ -206,6 +206,11 @@ impl Pages {
         }
     }
 
+    /// Removes all pages. Their ids are not used again, because the store may still have them.
+    pub fn clear(&mut self) {
+        self.pages.clear();
+    }
+
     /// Rebuilds the page under `key` without the slots of removed items, or drops it if no item is left. Also
     /// merges the previous page and then the next page into the rebuilt one, each only if the merged size is
     /// at most half of `PAGE_BYTES`. This keeps the number of pages proportional to the size of the history.

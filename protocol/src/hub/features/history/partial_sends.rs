@@ -40,8 +40,13 @@ impl PartialSends {
         }
         let mut offsets = Vec::from_iter(by_group.values().copied());
         let (_, &mut median, _) = offsets.select_nth_unstable(PARTIAL_SEND_GROUPS_MAX / 2);
-        by_group.retain(|_, last| *last > median);
-        self.0.forgotten_through = median;
+        self.forget_through(median);
+    }
+
+    /// Assumes that all groups have had a partial send at `offset`, and forgets the sends up to there.
+    pub fn forget_through(&mut self, offset: Offset) {
+        self.0.by_group.retain(|_, last| *last > offset);
+        self.0.forgotten_through = offset;
     }
 
     /// Returns an offset after which `group` has had no partial send.

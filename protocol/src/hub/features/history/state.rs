@@ -52,6 +52,9 @@ impl State for History {
         let time = state.time();
         let part = u32::MAX;
         let mark = Mark { offset, time, part };
+        if record.body.empties_hub() {
+            return state.history.clear(offset, state.rules.current());
+        }
         let mut stream = None;
         if let Body::Message(MessageRecord::Streamed(streamed)) = &record.body {
             let open = state.streams.get(&streamed.stream);

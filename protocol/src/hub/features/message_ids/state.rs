@@ -114,6 +114,8 @@ impl State for MessageIds {
         let body = &entry.record.body;
         if let Body::Ack(AckRecord::Report(_)) = body {
             ids.remove_expired(rules, time, EXPIRED_PER_REPORT_MAX);
+        } else if body.empties_hub() {
+            ids.clear();
         }
         for message in entry.identified {
             if !entry.left_out.contains(message.part) {
@@ -124,8 +126,7 @@ impl State for MessageIds {
 
     fn on_rules_changed(state: &mut HubState, _: &Rules) {
         if state.rules.message_ids().is_none() {
-            // Don't start a new window. Checkpoints assume that the entry with a given number never changes.
-            while state.message_ids.remove_oldest() {}
+            state.message_ids.clear();
         }
     }
 }
@@ -277,6 +278,11 @@ impl MessageIds {
                     false
                 }
             });
+    }
+
+    fn clear(&mut self) {
+        // Don't start a new window. Checkpoints assume that the entry with a given number never changes.
+        while self.remove_oldest() {}
     }
 
     /// Removes the oldest id. Returns false if there is none.

@@ -23,6 +23,10 @@ impl State for Retention {
 
     #[inline]
     fn apply(state: &mut HubState, entry: &LogEntry) {
+        if entry.record.body.empties_hub() {
+            state.retention.0 = None;
+            state.request_erasure();
+        }
         if state.rules.current().log_retention.is_none() && state.subscriptions().is_none() {
             state.retention.0 = None;
             return;

@@ -185,6 +185,8 @@ impl State for OpenStreams {
         } else if let Some(downtime_ms) = entry.downtime_ms() {
             state.streams.ends.add_downtime(downtime_ms);
             state.streams.cancels.add_downtime(downtime_ms);
+        } else if body.empties_hub() {
+            state.streams.clear(time);
         }
         if !state.streams.by_job.is_empty() {
             // All open streams of a job are from the attempt that has just ended.
@@ -390,6 +392,26 @@ impl OpenStreams {
                 None => ErrorName::InternalServerError,
             };
             self.close(&key_of(&stream), error);
+        }
+    }
+
+    /// Drops all streams, because the hub is emptied at the fold's `time`. They get no terminal message, because the same
+    /// record ends all of their readers' sessions. The application's open streams are remembered as cancelled, so that
+    /// their writers stop.
+    fn clear(&mut self, time: Time) {
+        self.ends = RememberedStreams::default();
+        self.cancels = Cancels::default();
+        let mut keys = Vec::new();
+        for open in self.by_owner.values().flat_map(BTreeMap::values) {
+            keys.push(key_of(&open.stream));
+        }
+        for key in keys {
+            if let Some(open) = self.remove(&key)
+                && open.stream.connection_id.is_none()
+            {
+                let error = OpenStream::closing_error_named(ErrorName::Cancelled);
+                self.ends.remember(open, Some(error), time);
+            }
         }
     }
 

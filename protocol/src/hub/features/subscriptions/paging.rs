@@ -172,8 +172,10 @@ impl Paging {
     }
 
     pub fn on_validated(&mut self, validated: &ValidatedRecord) {
+        let body = &validated.record.body;
+        self.has_work |= body.empties_hub();
         self.has_work |= matches!(
-            validated.record.body,
+            body,
             Body::Subscription(SubscriptionRecord::Changed(_) | SubscriptionRecord::Checked(_))
         );
     }

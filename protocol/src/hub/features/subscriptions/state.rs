@@ -39,7 +39,7 @@ pub struct Subscriptions {
     sealed_at: Offset,
     /// See [`SubscriptionsCheckpoint::page_barrier`].
     page_barrier: Offset,
-    /// The offset of the last `Changed` record since this state was created or restored.
+    /// The offset of the last `Changed` or `Emptied` record since this state was created or restored.
     changed_at: Option<Offset>,
     /// The sum of the subscriptions' `memory_bytes`.
     memory_bytes: usize,
@@ -481,6 +481,9 @@ impl Subscriptions {
         if let Body::Command(CommandRecord::TokensRevoked { revocation, .. }) = record.body {
             self.remove_revoked(revocation);
         }
+        if record.body.empties_hub() {
+            self.delete_all(offset);
+        }
         if let Some(downtime_ms) = entry.downtime_ms() {
             for subscription in self.by_id.values_mut() {
                 subscription.extend_leases(downtime_ms);
@@ -613,6 +616,13 @@ impl Subscriptions {
         self.ids.insert(subscription.name().clone(), id);
         self.by_id.insert(id, subscription);
         self.last_record.changed.push(id);
+    }
+
+    fn delete_all(&mut self, offset: Offset) {
+        self.changed_at = Some(offset);
+        for name in Vec::from_iter(self.ids.keys().cloned()) {
+            self.delete(&name);
+        }
     }
 
     fn delete(&mut self, name: &SubscriptionName) {

@@ -66,7 +66,7 @@ impl World {
             matches!(
                 record.body,
                 Body::Configured(_) | Body::Subscription(SubscriptionRecord::Changed(_))
-            )
+            ) || record.body.empties_hub()
         };
         let defined_at = Offset(self.log.iter().rposition(is_definition).unwrap() as u64);
         let mut stored = self.checkpoint.clone();
@@ -173,6 +173,43 @@ fn publish_with_ids(world: &mut World, numbers: Range<usize>) {
 fn is_known(world: &mut World, id: usize) -> bool {
     let outcome = world.execute(send_with_id(id, &id.to_string())).unwrap();
     outcome == outcome.as_duplicate()
+}
+
+#[test]
+fn a_hub_that_was_emptied_behind_a_hole_keeps_only_what_came_later() {
+    let mut world = with_history_and_ids();
+    world.create("old", over("g"));
+    publish_with_ids(&mut world, 0..3);
+    let hole = world.publish_filler();
+    world.execute(Action::Empty).unwrap();
+    world.create("q", over("g"));
+    publish_with_ids(&mut world, 2..4);
+
+    let report = world.repair(&records([hole])).unwrap();
+    let kept = report.subscriptions.iter();
+    let kept = Vec::from_iter(kept.map(|it| (it.name.to_string(), it.kept)));
+    assert_eq!(kept, [("q".to_owned(), 2)]);
+    assert_eq!(world.history_of("g"), ["2", "3"]);
+    assert!(!is_known(&mut world, 0));
+}
+
+#[test]
+fn a_retry_does_not_empty_a_hub_again_if_its_first_attempt_is_lost() {
+    let mut world = with_history_and_ids();
+    let first_attempt = world.log_end();
+    world.request(Action::Empty, request_key(1));
+    world.commit_all();
+    world.create("q", over("g"));
+    publish_with_ids(&mut world, 0..2);
+    // The fold ignores a retry that has reached the log.
+    let mut retry = Record::clone(&world.log[first_attempt.0 as usize]);
+    retry.key.append.boot = BootId(u128::MAX);
+    world.log.push(Arc::new(retry));
+    world.commit_all();
+
+    let report = world.repair(&records([first_attempt])).unwrap();
+    assert_eq!(report.subscriptions[0].kept, 2);
+    assert_eq!(world.history_of("g"), ["0", "1"]);
 }
 
 /// What a run of `busy_world` has done to one job.

@@ -167,6 +167,7 @@ fn a_full_log_accepts_only_the_listed_records() {
         "producer epochs",
         "purges of subscriptions",
         "reports",
+        "requests to empty the hub",
         "revocations of tokens",
         "disconnect notifications",
         "permissions revoked",

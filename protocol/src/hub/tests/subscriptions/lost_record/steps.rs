@@ -74,8 +74,8 @@ kinds! {
         Body::Configured(_),
         Body::Producer(_),
     ],
-    // The first six are only in a shared log, which is never folded past a hole. The rest change only sessions, which
-    // a repair ends.
+    // The first six are only in a shared log, which is never folded past a hole. `Emptied` would leave these steps
+    // nothing to check, so it has tests of its own. The rest change only sessions, which a repair ends.
     others: Body::Cluster(
         ClusterRecord::NodeStarted(_)
             | ClusterRecord::NodeGone(_)
@@ -83,7 +83,8 @@ kinds! {
             | ClusterRecord::Attached { .. }
             | ClusterRecord::HandedOff { .. }
             | ClusterRecord::Resigned { .. }
-    ) | Body::Session(SessionRecord::Away { .. })
+    ) | Body::Command(CommandRecord::Emptied { .. })
+        | Body::Session(SessionRecord::Away { .. })
         | Body::Webhook(WebhookRecord::Invoked(_) | WebhookRecord::Notified { .. })
         | Body::Ack(AckRecord::Acked { .. } | AckRecord::RetrySuppressed { .. })
         | Body::NotificationsSent(_)
