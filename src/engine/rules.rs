@@ -369,7 +369,7 @@ impl Engine {
                     .any(|item| is_remembered(&item.message, &rules))
             }
             Action::RevokeTokens { .. } => true,
-            Action::Append(_) | Action::Add { .. } | Action::Close { .. } => false,
+            Action::Append(_) | Action::Add { .. } | Action::Close { .. } | Action::Empty => false,
         }
     }
 }

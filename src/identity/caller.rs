@@ -40,6 +40,8 @@ pub enum Right {
     GenerateToken,
     /// Read a hub's delivery audit.
     HubRead,
+    /// Empty a hub: end its sessions and streams, and delete its subscriptions and messages.
+    HubDelete,
     /// Fence and remove producers.
     ProducerWrite,
     /// List subscriptions, and read their settings and counters.
@@ -72,6 +74,7 @@ impl Right {
             Self::ConnectionWrite => "clientConnection/write",
             Self::GenerateToken => "clientConnection/generateToken/action",
             Self::HubRead => "hub/read",
+            Self::HubDelete => "hub/delete",
             Self::ProducerWrite => "producer/write",
             Self::SubscriptionRead => "subscription/read",
             Self::SubscriptionPeek => "subscription/peek/action",

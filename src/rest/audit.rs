@@ -58,6 +58,7 @@ impl RequestAudit {
             OperationKind::RevokePermission => ("revoke", &["targetName"]),
             OperationKind::RevokeTokens => ("revoke_tokens", &["issuedBefore"]),
             OperationKind::DeleteHistory => ("delete_history", &[]),
+            OperationKind::EmptyHub => ("empty_hub", &[]),
             OperationKind::FenceProducer => ("fence_producer", &[]),
             OperationKind::RemoveProducer => ("remove_producer", &[]),
             OperationKind::PutSubscription => ("put_subscription", &[]),

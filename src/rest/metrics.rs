@@ -81,6 +81,7 @@ fn operation_name(kind: OperationKind) -> &'static str {
         OperationKind::RemoveProducer => "remove_producer",
         OperationKind::RevokeTokens => "revoke_tokens",
         OperationKind::Audit => "audit",
+        OperationKind::EmptyHub => "empty_hub",
         OperationKind::PutSubscription => "put_subscription",
         OperationKind::PatchSubscription => "patch_subscription",
         OperationKind::GetSubscription => "get_subscription",

@@ -39,6 +39,30 @@ paths:
             Only the admin listener names the hubs and subscriptions concerned.
         "503": { $ref: "#/components/responses/Unhealthy" }
 
+  /api/hubs/{hub}:
+    parameters:
+      - $ref: "#/components/parameters/hub"
+      - $ref: "#/components/parameters/apiVersion"
+      - $ref: "#/components/parameters/requestId"
+      - $ref: "#/components/parameters/repeatabilityId"
+      - $ref: "#/components/parameters/firstSent"
+      - $ref: "#/components/parameters/repeatabilityClient"
+    delete:
+      operationId: emptyHub
+      summary: End a hub's sessions and streams, and delete its subscriptions and messages
+      description: >
+        Rules, revocations, producers, request ids and the delivery audit stay. A hub that does not exist gets 204, and is not
+        created. A damaged one gets 503. The path has no trailing slash.
+      x-right: hub/delete
+      responses:
+        "204": { $ref: "#/components/responses/Done" }
+        "400": { $ref: "#/components/responses/BadRequest" }
+        "401": { $ref: "#/components/responses/Unauthorized" }
+        "403": { $ref: "#/components/responses/Forbidden" }
+        "412": { $ref: "#/components/responses/TooOld" }
+        "429": { $ref: "#/components/responses/TooMany" }
+        "503": { $ref: "#/components/responses/Unavailable" }
+
   /api/hubs/{hub}/:send:
     parameters:
       - $ref: "#/components/parameters/hub"

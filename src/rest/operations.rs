@@ -13,7 +13,7 @@ use super::error::RestError;
 use super::query::Query;
 use super::route::{self, Call, OperationKind};
 use super::{
-    Request, RestApi, backlog, history, list_connections, streams, subscriptions, tokens,
+    Request, RestApi, backlog, dedup, history, list_connections, streams, subscriptions, tokens,
     transaction,
 };
 use crate::engine::{Action, CommandError, CommandTarget, DeliveryAudit};
@@ -77,6 +77,7 @@ pub(super) async fn run(
         OperationKind::AppendToStream => return streams::append(api, request, body).await,
         OperationKind::CancelStream => return streams::cancel(api, request).await,
         OperationKind::Audit => return delivery_audit(api, call, query).await,
+        OperationKind::EmptyHub => return empty_hub(api, request).await,
         OperationKind::Exists => return exists(api, call).await,
         OperationKind::BulkAddToGroups | OperationKind::BulkRemoveFromGroups => {
             return change_groups_in_bulk(api, request, body, audit).await;
@@ -144,6 +145,16 @@ async fn transact(api: &RestApi, request: &Request, body: Body) -> Result<Respon
     }
     let action = Action::transact(items, settlements);
     build_response(request, execute(api, request, action, &body.bytes).await?)
+}
+
+/// Empties the hub. Unlike other repeatable requests, this one does not create a missing hub to store its outcome.
+async fn empty_hub(api: &RestApi, request: &Request) -> Result<Response, RestError> {
+    let call = &request.call;
+    let key = dedup::idempotency_key(request, &api.config.hub(call.hub.as_str()), &[])?;
+    if let CommandTarget::Hub(hub) = api.engine.command_target(&call.hub).await? {
+        hub.empty(key).await?;
+    }
+    Ok(call.operation.success_status.into_response())
 }
 
 async fn delivery_audit(api: &RestApi, call: &Call, query: &Query) -> Result<Response, RestError> {

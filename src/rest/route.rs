@@ -51,6 +51,8 @@ pub(super) enum OperationKind {
     RemoveProducer,
     /// Returns the hub's delivery audit.
     Audit,
+    /// Ends the hub's sessions and streams, and deletes its subscriptions and messages.
+    EmptyHub,
     /// Creates a subscription, or replaces its settings.
     PutSubscription,
     /// Changes some of a subscription's settings.
@@ -84,7 +86,8 @@ impl OperationKind {
 #[derive(Debug)]
 pub(super) struct Operation {
     method: Method,
-    /// The path after `/api/hubs/{hub}/`. A placeholder in braces matches any non-empty segment.
+    /// The path after `/api/hubs/{hub}/`. A placeholder in braces matches any non-empty segment. The empty pattern
+    /// stands for the hub itself.
     pattern: &'static str,
     pub(super) kind: OperationKind,
     /// The right (a permission of REST callers) that the caller's token must grant.
@@ -172,6 +175,7 @@ const OPERATIONS: &[Operation] = &operations! {
     POST   "producers/{name}/:fence"                           FenceProducer        ProducerWrite       OK         [];
     DELETE "producers/{name}"                                  RemoveProducer       ProducerWrite       NO_CONTENT [];
     GET    "audit"                                             Audit                HubRead             OK         ["connectionId"];
+    DELETE ""                                                  EmptyHub             HubDelete           NO_CONTENT [];
     PUT    "subscriptions/{subscription}"                      PutSubscription      SubscriptionWrite   OK         [];
     PATCH  "subscriptions/{subscription}"                      PatchSubscription    SubscriptionWrite   OK         [];
     GET    "subscriptions/{subscription}"                      GetSubscription      SubscriptionRead    OK         [];
@@ -222,7 +226,9 @@ pub(super) struct Call {
 /// 405 if only operations with other methods do.
 pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>, RestError> {
     let mut segments: Vec<&str> = path.split('/').skip(1).collect();
-    if segments.last() == Some(&"") {
+    // A trailing slash is ignored, except right after the hub. A URL parser turns `{hub}/connections/..` into `{hub}/`, and a
+    // request to close the connection `..` must not empty the hub.
+    if segments.last() == Some(&"") && segments.len() > PREFIX_SEGMENTS + 1 {
         segments.pop();
     }
     let [api, hubs, hub, operation_path @ ..] = &*segments else {
@@ -260,7 +266,7 @@ pub(super) fn find<'a>(method: &Method, path: &'a str) -> Result<RouteMatch<'a>,
 /// Returns true if the segments in `path` match `pattern`, in which a placeholder matches any segment.
 fn matches_pattern(pattern: &str, path: &[&str]) -> bool {
     let mut path = path.iter();
-    for expected in pattern.split('/') {
+    for expected in pattern.split_terminator('/') {
         let Some(segment) = path.next() else {
             return false;
         };
@@ -489,6 +495,7 @@ mod tests {
                 .replace("{permission}", "sendToGroup")
                 .replace(['{', '}'], "");
             let path = format!("/api/hubs/chat/{path}");
+            let path = path.trim_end_matches('/').to_owned();
             assert_eq!(parse(method.clone(), &path).unwrap().kind, *kind, "{path}");
             assert_eq!(
                 parse(Method::TRACE, &path).unwrap_err(),
@@ -510,7 +517,8 @@ mod tests {
         for (path, status) in [
             ("/api/hubs/chat/connections//:send", 404),
             ("/api/hubs//:send", 404),
-            ("/api/hubs/chat", 404),
+            ("/api/hubs/chat", 405),
+            ("/api/hubs/chat/", 404),
             ("/api/other", 404),
             ("/api/hubs/9chat/:send", 400),
             ("/api/hubs/a-b/:send", 400),

@@ -3,6 +3,7 @@
 mod client;
 mod configuration;
 mod dev;
+mod empty;
 mod event_handlers;
 mod first_use;
 mod guessable_keys;

@@ -123,3 +123,19 @@ fn progress_bars_and_colours_appear_only_on_a_terminal() {
         terminal.running.end();
     }
 }
+
+#[test]
+#[ignore = "needs the program script"]
+fn a_hub_is_emptied_only_if_its_name_is_typed() {
+    let dev = Dev::start(&[]);
+    let line = format!("oncewire empty --connect {}", dev.endpoint);
+    for (answer, result) in [
+        ("y\n", "nothing has changed"),
+        ("chat\n", "emptied hub chat"),
+    ] {
+        let mut terminal = Terminal::run(dev.directory.path(), &line);
+        terminal.wait_for("Type the hub's name");
+        terminal.press(answer);
+        terminal.wait_for(result);
+    }
+}

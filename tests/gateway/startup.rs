@@ -171,6 +171,8 @@ async fn a_damaged_hub_does_not_stop_the_start_and_makes_health_503() {
         .token(&Token::user("n"))
         .offer(RELIABLE);
     assert_eq!(newcomer.status().await, 503);
+    let empty = signed_at(gateway.address(), "DELETE", "/api/hubs/damaged");
+    assert_eq!(empty.send().await.status, 503);
     gateway.reliable("a").await.request_ok(join("g", 1)).await;
     let metrics = HttpRequest::new(gateway.address(), "GET", "/metrics")
         .send()

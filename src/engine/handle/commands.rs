@@ -82,7 +82,7 @@ fn result_without_sessions(action: &Action) -> Result<CommandOutcome, CommandErr
                 Audience::All | Audience::Group(_) => Ok(CommandOutcome::Executed),
             };
         }
-        Action::Close { .. } => return Ok(CommandOutcome::Executed),
+        Action::Close { .. } | Action::Empty => return Ok(CommandOutcome::Executed),
         Action::RevokeTokens { .. } => return Err(CommandError::Unavailable),
     };
     match body {
@@ -150,6 +150,23 @@ impl HubHandle {
                 .fetch_add(1, Ordering::Relaxed);
         }
         outcome
+    }
+
+    /// Closes all sessions, and then empties the hub (R17). The retry of a request that has done so changes nothing.
+    ///
+    /// # Errors
+    /// Fails if a record can't be stored. The sessions may have been closed.
+    pub async fn empty(&self, idempotency_key: Option<IdempotencyKey>) -> Result<(), CommandError> {
+        let mut is_retry = false;
+        if let Some(key) = idempotency_key {
+            self.catch_up().await?;
+            is_retry = self.remembers_request(key).await?;
+        }
+        if !is_retry {
+            self.execute(Action::close_before_emptying(), None).await?;
+        }
+        self.execute(Action::Empty, idempotency_key).await?;
+        Ok(())
     }
 
     /// Returns true if the hub remembers the request with this key as executed.
@@ -253,7 +270,7 @@ fn is_costly(action: &Action) -> bool {
         | Action::Append(Body::Command(CommandRecord::Removed {
             selection, groups, ..
         })) => (selection, groups.len()),
-        Action::Append(_) | Action::RevokeTokens { .. } => return false,
+        Action::Append(_) | Action::RevokeTokens { .. } | Action::Empty => return false,
     };
     let filter_cost = selection.filter.as_ref().map_or(0, |filter| filter.cost());
     filter_cost > CHEAP_FILTER_COST_MAX || group_count > CHEAP_GROUPS_MAX

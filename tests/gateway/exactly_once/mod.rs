@@ -19,7 +19,7 @@ mod backpressure;
 pub mod client;
 pub mod deployment;
 mod extended;
-mod handler;
+pub mod handler;
 mod invocations;
 mod jobs;
 mod message_ids;

@@ -6,6 +6,7 @@
 mod audit;
 mod authentication;
 mod closes;
+mod empty;
 mod filters;
 mod history;
 mod id_owners;

@@ -10,6 +10,7 @@ mod client;
 mod cluster;
 mod config;
 mod dev;
+mod empty;
 mod fixture;
 mod health;
 mod log;
@@ -46,6 +47,7 @@ pub fn run() -> Result<(), Failure> {
         Command::Listen(args) => listen::run(&args),
         Command::Token(args) => token::run(&args),
         Command::Revoke(args) => revoke::run(&args),
+        Command::Empty(args) => empty::run(&args),
         Command::Subscription(command) => subscription::run(&command),
         Command::Config(command) => config::run(&command),
         Command::Rules(command) => rules::run(&command),
@@ -92,6 +94,9 @@ enum Command {
     /// Revoke a user's access tokens.
     #[command(after_help = revoke::NOTES)]
     Revoke(revoke::RevokeArgs),
+    /// Empty a hub: end its sessions and streams, and delete its subscriptions and messages.
+    #[command(after_help = empty::NOTES)]
+    Empty(empty::EmptyArgs),
     /// Manage durable subscriptions, and list, replay or purge their messages.
     #[command(subcommand, after_help = subscription::EXAMPLES)]
     Subscription(Box<subscription::SubscriptionCommand>),

@@ -108,12 +108,17 @@ impl RestClient {
         Ok(response)
     }
 
+    /// Returns the gateway's scheme, host and port.
+    pub fn origin(&self) -> String {
+        self.client.base.origin().ascii_serialization()
+    }
+
     /// Describes a failed call, with advice.
     fn explain(&self, error: CallError) -> Failure {
         match error {
             CallError::Invalid(reason) => Failure::Usage(reason),
             CallError::NoResponse(error) => {
-                let origin = self.client.base.origin().ascii_serialization();
+                let origin = self.origin();
                 let advice = if self.is_dev {
                     ". Start `oncewire dev`, or name a gateway with --connect"
                 } else {

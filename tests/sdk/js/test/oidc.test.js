@@ -186,7 +186,7 @@ test("with a token credential over TLS, an owner can do everything, a reader can
     );
 });
 
-test("a transaction needs the right of each message, and fencing, revoking and the audit have rights of their own", async () => {
+test("a transaction needs the right of each message, and fencing, revoking, emptying and the audit have rights of their own", async () => {
   const hub = "rights";
   const sends = {
     "hub/send/action": { all: true },
@@ -199,11 +199,21 @@ test("a transaction needs the right of each message, and fencing, revoking and t
     json: { messages: receivers.map((receiver) => ({ ...receiver, data: 1 })) },
   });
   const revoke = "user/revokeTokens/action";
-  const all = [...Object.keys(sends), "producer/write", "hub/read", revoke];
+  const all = [
+    ...Object.keys(sends),
+    "producer/write",
+    "hub/read",
+    "hub/delete",
+    "group/write",
+    "clientConnection/write",
+    "subscription/write",
+    revoke,
+  ];
   for (const [needed, request, status] of [
     [["producer/write"], { path: "/producers/p/:fence" }, 200],
     [["producer/write"], { method: "DELETE", path: "/producers/p" }, 204],
     [["hub/read"], { method: "GET", path: "/audit" }, 200],
+    [["hub/delete"], { method: "DELETE", path: "" }, 204],
     [[revoke], { path: "/users/u/:revokeTokens" }, 204],
     ...Object.entries(sends).map(([right, receiver]) => [
       [right],

@@ -58,9 +58,8 @@ def test_the_description_equals_the_table_of_operations(gateway):
     table = {}
     for row in rows.splitlines():
         method, pattern, _, right, done, parameters = row.rstrip(";").split(maxsplit=5)
-        path = "/api/hubs/{hub}/" + re.sub(
-            r"\{(user|connection)\}", r"{\1Id}", json.loads(pattern)
-        )
+        below_hub = re.sub(r"\{(user|connection)\}", r"{\1Id}", json.loads(pattern))
+        path = ("/api/hubs/{hub}/" + below_hub).removesuffix("/")
         query = ["api-version", *json.loads(parameters)]
         table[method, path] = (
             re.findall(r"\{(\w+)\}", path),
