@@ -173,6 +173,15 @@ def test_a_full_backlog_makes_a_publish_wait(connect, proxy, admin):
     assert data_in(admin, "room.1") == [1, 2]
 
 
+def test_an_emptied_hub_has_no_messages_ids_or_subscriptions(hub):
+    hub.put_subscription("jobs", groups=["room.1"])
+    assert hub.publish("room.1", "old", message_id="m")
+    hub.empty()
+    assert hub.list_subscriptions() == []
+    assert hub.history("room.1")["value"] == []
+    assert hub.publish("room.1", "new", message_id="m")
+
+
 def test_history_scrolls_back_across_the_gateways_pages(hub):
     for start in range(0, 1200, 100):
         hub.transaction(

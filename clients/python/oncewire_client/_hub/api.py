@@ -130,6 +130,7 @@ class Hub:
 
     client_url = _direct(Operations.client_url)
     revoke_tokens = blocking(Operations.revoke_tokens)
+    empty = blocking(Operations.empty)
     publish = blocking(Operations.publish)
     transaction = blocking(Operations.transaction)
     history = blocking(Operations.history)

@@ -117,6 +117,14 @@ class Operations:
         text = cutoff.isoformat(timespec="milliseconds").replace("+00:00", "Z")
         await self._rest.send("POST", path, query={"issuedBefore": text})
 
+    async def empty(self) -> None:
+        """Ends the hub's sessions and streams, and deletes its subscriptions, history
+        and message ids. This can't be undone.
+
+        A token that is still valid can use the hub again, so stop issuing them first.
+        """
+        await self._rest.send("DELETE", "")
+
     async def publish(
         self,
         group: str,

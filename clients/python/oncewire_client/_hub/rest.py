@@ -106,7 +106,8 @@ class Rest:
         `on_outage` is called if a connection is closed or refused, or gets a 5xx or
         somebody else's 404 or success.
         """
-        url = httpx.URL(f"{self.endpoint}/api/hubs/{self.hub}/{path}")
+        hub_url = f"{self.endpoint}/api/hubs/{self.hub}"
+        url = httpx.URL(f"{hub_url}/{path}" if path else hub_url)
         if query:
             url = url.copy_merge_params(query)
         content = body if body is None or isinstance(body, bytes) else to_json(body)

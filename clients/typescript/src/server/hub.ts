@@ -122,6 +122,15 @@ export class Hub {
   }
 
   /**
+   * Ends the hub's sessions and streams, and deletes its subscriptions, history
+   * and message ids. This can't be undone. A token that is still valid can use
+   * the hub again, so stop issuing them first.
+   */
+  async empty(options: Api.CallOptions = {}): Promise<void> {
+    await this.#json({ method: "DELETE", path: "" }, options);
+  }
+
+  /**
    * Publishes a message. `duplicate` is true if the hub has already published
    * its id. The code is `PayloadMismatch` if that had other content.
    *

@@ -53,7 +53,7 @@ type HeaderValues = Record<string, string>;
 
 export interface Call {
   method: string;
-  /** Below the hub, and percent-encoded. */
+  /** Below the hub, and percent-encoded. Empty for the hub itself. */
   path: string;
   query?: Record<string, string | number | undefined>;
   /** JSON, unless `headers` has another content type. */
@@ -184,7 +184,8 @@ export class Rest {
   }
 
   #urlOf({ path, query = {} }: Call): string {
-    const url = new URL(`${this.access.endpoint}/api/hubs/${this.hub}/${path}`);
+    const hubUrl = `${this.access.endpoint}/api/hubs/${this.hub}`;
+    const url = new URL(path === "" ? hubUrl : `${hubUrl}/${path}`);
     for (const [name, value] of Object.entries(query)) {
       if (value !== undefined) url.searchParams.set(name, String(value));
     }
