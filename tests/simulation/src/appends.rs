@@ -350,6 +350,7 @@ pub(crate) fn summary(records: &[Arc<Record>]) -> String {
             Body::Command(CommandRecord::Added { .. }) => "added",
             Body::Command(CommandRecord::Removed { .. }) => "removed",
             Body::Command(CommandRecord::Closed { .. }) => "closed",
+            Body::Command(CommandRecord::Emptied { .. }) => "emptied",
             Body::Webhook(WebhookRecord::Handled { .. }) => "handled",
             Body::Webhook(WebhookRecord::Notified { .. }) => "notified",
             Body::Ack(AckRecord::Acked { .. }) => "acked",

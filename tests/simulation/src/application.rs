@@ -34,6 +34,9 @@ const MANAGED_GROUP: &str = "lounge";
 /// The maximum number of sessions in one membership change.
 const TARGETS_MAX: usize = 3;
 
+/// The probability that a request empties its hub, per thousand.
+const EMPTY_PERMILLE: u64 = 40;
+
 /// The only ack id of a publisher.
 const ACK_ID: u64 = 1;
 
@@ -69,6 +72,9 @@ impl World {
         let hub = self.random.index(self.hubs.len());
         self.next_request += 1;
         let number = self.next_request;
+        if self.random.fork().permille(EMPTY_PERMILLE) {
+            return self.empty_hub(hub, number);
+        }
         if self.random.permille(200) {
             return self.change_membership(hub, number);
         }
@@ -105,6 +111,19 @@ impl World {
                 ..ApplicationRequest::new(hub, action, key)
             },
         );
+    }
+
+    /// Empties a hub. The close that comes first is a request of its own, so sessions may open in between.
+    fn empty_hub(&mut self, hub: usize, number: u64) {
+        let at = HubLocation {
+            node: self.random.index(self.nodes.len()),
+            hub,
+        };
+        if self.nodes[at].hub().is_some() && self.random.permille(500) {
+            self.send_command(at, None, None, Action::close_before_emptying(), None);
+        }
+        let key = self.new_idempotency_key(hub, number, number.is_multiple_of(2));
+        self.submit_request(number, ApplicationRequest::new(hub, Action::Empty, key));
     }
 
     /// Adds some sessions to the managed group, or removes them. Only one such request is in flight at a

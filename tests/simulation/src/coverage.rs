@@ -226,6 +226,7 @@ paths! {
     HistoryHole = "part of a stream not kept, although older messages are",
     HistorySpared = "oldest message of the history spared: a larger holder or group pays",
     HistoryDeleted = "history of a group deleted",
+    HubEmptied = "hub emptied",
     HistoryRestored = "history restored from a checkpoint",
     LogStartRaised = "log start raised",
     PageRead = "page of history read",

@@ -10,7 +10,7 @@ use oncewire_protocol::client::{
     SocketId, WatchdogSettings,
 };
 use oncewire_protocol::hub::{Action, Input as HubInput, ResumeOptions};
-use oncewire_protocol::log::{Audience, IssueTime, Selection, SessionToken};
+use oncewire_protocol::log::{Audience, IssueTime, Offset, Selection, SessionToken};
 use oncewire_protocol::wire::limits::TTL_SECONDS_MAX;
 use oncewire_protocol::wire::{
     AckId, CloseCode, ConnectionId, Downstream, ErrorName, FrameKind, Metadata, Opcode, Payload,
@@ -103,6 +103,8 @@ pub struct Publisher {
     sent_count: usize,
     /// False if the newest session may end without a tombstone.
     expects_tombstone: bool,
+    /// The last record that had emptied the hub when the newest session was asked for. A later one drops its tombstone.
+    emptied_at: Option<Offset>,
     /// True if it acts as if the hub had dropped the newest session's tombstone.
     ignores_tombstone: bool,
     /// The tombstone of the newest session, once it has arrived.
@@ -154,6 +156,7 @@ impl Publisher {
             invalid_permille: random.pick(&[0, 30, 30, 200]),
             sent_count: 0,
             expects_tombstone: true,
+            emptied_at: None,
             ignores_tombstone: false,
             tombstone: None,
             publishes: Vec::new(),
@@ -475,6 +478,7 @@ impl Publisher {
     fn open(&mut self, world: &mut World) -> Upgrade {
         self.ignores_tombstone = world.random.permille(80);
         self.expects_tombstone = !self.ignores_tombstone;
+        self.emptied_at = world.hubs[self.hub].oracle.emptied_at;
         self.tombstone = None;
         Upgrade::Open {
             subprotocol: self.settings.subprotocol,
@@ -536,6 +540,9 @@ impl Publisher {
         let Some((index, _)) = self.pending.remove(&ack_id) else {
             return self.fail(world, &format!("{ack_id} has a second outcome"));
         };
+        if world.hubs[self.hub].oracle.emptied_at != self.emptied_at {
+            self.expects_tombstone = false;
+        }
         let publish = &mut self.publishes[index];
         let is_resolved = matches!(outcome, Outcome::Done | Outcome::Duplicate);
         let known_from = self.tombstone.as_ref().map(|it| it.known_from);

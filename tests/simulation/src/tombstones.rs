@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use oncewire_protocol::hub::TombstoneLookup;
 use oncewire_protocol::log::{
-    Audience, Body, BootId, CommandRecord, EndReason, Offset, Record, SessionRecord, UserHash,
+    Body, BootId, CommandRecord, EndReason, Offset, Record, SessionRecord, UserHash,
 };
 use oncewire_protocol::wire::{AckId, ConnectionId, Subprotocol, Tombstone};
 
@@ -53,6 +53,8 @@ struct Watched {
     end: Option<(Offset, EndReason)>,
     /// True if its end is one that leaves no tombstone, or its tombstone has been dropped.
     is_exempt: bool,
+    /// The offset of the record that has emptied its hub.
+    dropped_at: Option<Offset>,
     has_publish_behind_end: bool,
     /// The first tombstone that any gateway had for it.
     tombstone: Option<Tombstone>,
@@ -155,6 +157,7 @@ impl World {
             has_publish_behind_revocation: false,
             end: None,
             is_exempt: false,
+            dropped_at: None,
             has_publish_behind_end: false,
             tombstone: None,
         };
@@ -164,6 +167,11 @@ impl World {
 
     /// Follows a record that the oracle has just applied.
     pub(crate) fn follow_session_ends(&mut self, hub: usize, offset: Offset, record: &Record) {
+        if let Body::Command(CommandRecord::Closed { .. } | CommandRecord::Emptied { .. }) =
+            record.body
+        {
+            return self.follow_closes(hub, offset, record);
+        }
         let state = &mut self.hubs[hub];
         let sessions = &mut state.tombstones.sessions;
         let id = match &record.body {
@@ -173,10 +181,6 @@ impl World {
                 }
                 return;
             }
-            Body::Command(CommandRecord::Closed { selection, .. }) => match &selection.audience {
-                Audience::Connection(id) => Some(id),
-                _ => None,
-            },
             body => body.connection_id(),
         };
         let Some(id) = id else { return };
@@ -184,11 +188,29 @@ impl World {
         else {
             return;
         };
-        if matches!(record.body, Body::Command(_)) && session.ended_at() == Some(offset) {
-            watched.end = Some((offset, EndReason::ClosedByApplication));
-        }
         if let Some(path) = watched.follow(session, offset, record) {
             self.cover(path);
+        }
+    }
+
+    /// Follows a record with which the application closes sessions, or empties the hub.
+    fn follow_closes(&mut self, hub: usize, offset: Offset, record: &Record) {
+        let state = &mut self.hubs[hub];
+        for (id, session) in &state.oracle.sessions {
+            let is_closed = session.ended_at() == Some(offset);
+            if is_closed {
+                self.closed_by_application.insert(id.to_string());
+            }
+            let Some(watched) = state.tombstones.sessions.get_mut(id) else {
+                continue;
+            };
+            if is_closed {
+                watched.end = Some((offset, EndReason::ClosedByApplication));
+            }
+            if record.body.empties_hub() && state.oracle.emptied_at == Some(offset) {
+                watched.is_exempt = true;
+                watched.dropped_at.get_or_insert(offset);
+            }
         }
     }
 
@@ -224,7 +246,11 @@ impl World {
         };
         let applied = self.nodes[at].task().hub().applied_offset();
         let is_end_applied = watched.end.is_some_and(|(end, _)| Some(end) <= applied);
+        let is_dropped = watched.dropped_at.is_some_and(|at| Some(at) <= applied);
         match lookup {
+            TombstoneLookup::Found(_) if is_dropped => {
+                self.fail_tombstone(at, id, "it has outlived the emptying of its hub")
+            }
             TombstoneLookup::Found(tombstone) => {
                 if let Some(path) = watched.end_path() {
                     self.cover(path);

@@ -169,6 +169,16 @@ impl History {
         self.remove(EntryState::Pruned, |entry| entry.group == *group);
     }
 
+    /// Removes all messages. A gateway then can't tell which groups had any before the record at `offset`.
+    pub fn empty(&mut self, offset: Offset) {
+        self.remove(EntryState::Pruned, |_| true);
+        self.last_message.0 = offset;
+        self.configured_after = offset;
+        for kept_after in self.kept_after.values_mut() {
+            *kept_after = self.last_message;
+        }
+    }
+
     /// Enforces all limits at the hub's `time`.
     pub fn prune(&mut self, rules: &Rules, time: Time) {
         let mut counts: Vec<(GroupName, u32)> = Vec::new();

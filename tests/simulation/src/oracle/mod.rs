@@ -54,6 +54,8 @@ pub struct Oracle {
     pub history: History,
     /// The offset of the latest deletion of each group's history.
     pub deletions: BTreeMap<GroupName, Offset>,
+    /// The offset of the last record that has emptied the hub.
+    pub emptied_at: Option<Offset>,
     pub subscriptions: Subscriptions,
     pub streams: Streams,
     pub presence: Presence,
@@ -608,6 +610,10 @@ impl Oracle {
                 self.selected(selection)
                     .for_each(|session| session.groups.retain(stays));
             }
+            (Body::Command(CommandRecord::Emptied { .. }), _) => {
+                self.empty(offset);
+                return Ok(Some(Path::HubEmptied));
+            }
             (Body::Command(CommandRecord::Closed { selection, .. }), _) => {
                 self.selected(selection)
                     .for_each(|session| session.set_holder(offset, None));
@@ -656,6 +662,20 @@ impl Oracle {
             _ => {}
         }
         Ok(None)
+    }
+
+    /// Applies the record at `offset`, which empties the hub. `Subscriptions::apply` does its own part.
+    fn empty(&mut self, offset: Offset) {
+        self.emptied_at = Some(offset);
+        for session in self.sessions.values_mut() {
+            session.set_holder(offset, None);
+        }
+        for entry in &self.history.entries {
+            self.deletions.insert(entry.group.clone(), offset);
+        }
+        self.history.empty(offset);
+        self.message_ids.clear();
+        self.streams.empty(self.time);
     }
 
     fn end_boot(&mut self, boot: BootId, offset: Offset) {

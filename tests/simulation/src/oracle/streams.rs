@@ -1,7 +1,7 @@
 //! The oracle's streams: each one that was ever started, with its parts and its end.
 //!
-//! The application's streams are remembered for longer than a world lasts, so their ids are never free again.
-//! Pending cancels last as long.
+//! The application's streams are remembered for longer than a world lasts, so their ids are free again only once the hub
+//! is emptied. Pending cancels last as long.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -217,6 +217,17 @@ impl Streams {
             self.pending.insert(name);
         }
         Ok(())
+    }
+
+    /// Forgets all streams at the hub's `time`, except that the open ones count as cancelled.
+    pub fn empty(&mut self, time: Time) {
+        self.ended.clear();
+        self.pending.clear();
+        self.finished.clear();
+        for (key, mut open) in std::mem::take(&mut self.open) {
+            open.end = Some((time, Some(ErrorName::Cancelled)));
+            self.ended.insert(key, vec![open]);
+        }
     }
 
     /// Notes that the hub was down for `ms`, in which it forgets nothing.

@@ -5,7 +5,7 @@
 
 use oncewire_checker::{Event, StreamEnd, Streamed};
 use oncewire_protocol::hub::{Action, AppendError, AppendStep, CommandError, StreamAppend};
-use oncewire_protocol::log::{DeliveryId, SubscriptionError};
+use oncewire_protocol::log::{DeliveryId, Offset, SubscriptionError};
 use oncewire_protocol::wire::{
     ConnectionId, ErrorName, Message, Metadata, Payload, PayloadKind, StreamAction, StreamError,
     StreamId, StreamLease, StreamOptions, SubscriptionName, Upstream,
@@ -29,6 +29,8 @@ pub struct Writers {
     active: Vec<Writer>,
     /// All streams that it has begun to write, other than impostors.
     all: Vec<Script>,
+    /// The last record that it knows to have emptied the hub.
+    emptied_at: Option<Offset>,
 }
 
 /// The intended content of a stream.
@@ -72,6 +74,7 @@ impl Writers {
 
     /// Begins a second stream under the id of one that has parts, if it picks such a stream.
     pub fn begin_impostor(&mut self, link: &Link, world: &mut World) {
+        self.follow_emptying(link, world);
         if self.all.is_empty() {
             return;
         }
@@ -124,7 +127,22 @@ impl Writers {
         });
     }
 
+    /// Gives up the streams that the hub has forgotten, if it has been emptied. The writers of those that it has
+    /// cancelled go on, and must be refused.
+    fn follow_emptying(&mut self, link: &Link, world: &World) {
+        let emptied_at = world.hubs[link.hub].oracle.emptied_at;
+        if std::mem::replace(&mut self.emptied_at, emptied_at) == emptied_at {
+            return;
+        }
+        self.all.clear();
+        self.active.retain(|writer| {
+            let end = writer.script.logged(link, world).and_then(|it| it.end);
+            !writer.is_impostor && matches!(end, Some((_, Some(ErrorName::Cancelled))))
+        });
+    }
+
     pub fn act(&mut self, link: &Link, world: &mut World) {
+        self.follow_emptying(link, world);
         for writer in &mut self.active {
             if let Err(what) = writer.act(link, world) {
                 world.fail(Failure::Oracle(format!("client {}: {what}", link.actor)));
@@ -141,6 +159,7 @@ impl Writers {
         command: u64,
         result: CommandResult,
     ) -> Check {
+        self.follow_emptying(link, world);
         for writer in &mut self.active {
             if let Some((_, expected)) = writer.command.take_if(|(own, _)| *own == command) {
                 return writer.on_command_done(link, world, result, expected);

@@ -300,6 +300,11 @@ impl Subscriptions {
             Body::Command(CommandRecord::TokensRevoked { revocation, .. }) => {
                 self.remove_revoked(*revocation)
             }
+            Body::Command(CommandRecord::Emptied { .. }) => {
+                self.queues.clear();
+                self.published.clear();
+                self.log_start = None;
+            }
             // Only later subscriptions are affected.
             Body::History(HistoryRecord::HistoryDeleted(group)) => {
                 self.published.retain(|message| message.group != *group)
