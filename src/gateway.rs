@@ -395,7 +395,6 @@ impl Gateway {
         Health {
             readiness: self.readiness.clone(),
             engine: self.engine.clone(),
-            start_with_damaged_hubs: self.config.start_with_damaged_hubs,
         }
     }
 

@@ -16,7 +16,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Hub {{ $labels.hub }} is damaged
-          description: Its clients get 503. Stop the gateway, and see what oncewire log repair --dry-run would keep.
+          description: Its clients get 503, although the health check may pass. Stop the gateway, and see what oncewire log repair --dry-run would keep.
 
       - alert: OncewireDamageFound
         expr: oncewire_storage_damage_total > 0

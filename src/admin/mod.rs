@@ -99,9 +99,6 @@ pub struct Health {
     pub readiness: Readiness,
     /// The engine, which runs the hubs. It reports the state of the hubs, the storage and the cluster.
     pub engine: Engine,
-    /// If true, a damaged hub does not fail the health check. See
-    /// [`Config::start_with_damaged_hubs`](crate::config::Config::start_with_damaged_hubs).
-    pub start_with_damaged_hubs: bool,
 }
 
 impl Health {
@@ -113,14 +110,10 @@ impl Health {
     fn check(&self) -> HealthReport {
         let engine = &self.engine;
         let stage = *self.readiness.0.borrow();
-        let mut report = evaluate_health(
-            stage,
-            engine.membership(),
-            &engine.damaged_hubs(),
-            self.start_with_damaged_hubs,
-        );
-        if report.status == HealthStatus::Damaged && engine.is_damage_cluster_wide() {
-            // With 503, all gateways would fail their checks together, and the load balancer would
+        let mut report = evaluate_health(stage, engine.membership(), &engine.damaged_hubs());
+        let is_alone = engine.membership().is_none();
+        if report.status == HealthStatus::Damaged && (is_alone || engine.is_damage_cluster_wide()) {
+            // No other gateway would serve the damaged hubs. With 503, the load balancer would only
             // take the healthy hubs offline too.
             report.code = StatusCode::OK;
         } else if report.status == HealthStatus::Ready && engine.is_storage_full() {
@@ -141,7 +134,7 @@ impl Health {
         if report.code == StatusCode::OK && lag != LagState::KeepingUp {
             report.status = HealthStatus::Lagging;
             // If all gateways of a cluster lag, late messages are better than none.
-            if lag == LagState::Yielding || engine.membership().is_none() {
+            if lag == LagState::Yielding || is_alone {
                 report.code = StatusCode::SERVICE_UNAVAILABLE;
             }
         }
@@ -168,10 +161,9 @@ impl Health {
 /// * The gateway is starting or stopping.
 /// * It is isolated from its cluster, or its clock differs too much from the clock of NATS.
 /// * It lags, unless it is in a cluster in which no other gateway keeps up.
-/// * A hub is damaged. This does not count if `start_with_damaged_hubs` is set, or if the gateway is in a
-///   cluster and no other gateway can serve the damaged hubs either.
+/// * A hub is damaged here, and another gateway of its cluster may be able to serve that hub.
 ///
-/// Otherwise it returns 200, even if storage is full, or a subscription has lost messages or is stalled.
+/// Otherwise it returns 200, even if a hub is damaged, storage is full, or a subscription has lost messages or is stalled.
 ///
 /// The body gives only the status, because anybody may ask. It is empty when nothing is wrong.
 pub fn public_router(health: Health) -> Router {
@@ -194,7 +186,7 @@ pub fn private_router(health: Health) -> Router {
 pub fn starting_router() -> Router {
     Router::new()
         .route(LIVE_PATH, get(get_liveness))
-        .fallback(async || evaluate_health(Stage::Starting, None, &[], false))
+        .fallback(async || evaluate_health(Stage::Starting, None, &[]))
 }
 
 async fn get_liveness() -> Response {
@@ -261,7 +253,7 @@ impl IntoResponse for HealthReport {
             ("api-supported-versions", API_SUPPORTED_VERSIONS),
             ("cache-control", "no-store"),
         ];
-        if self.status == HealthStatus::Ready && self.damaged_hubs.is_empty() {
+        if self.status == HealthStatus::Ready {
             return (self.code, headers).into_response();
         }
         (self.code, headers, Json(self)).into_response()
@@ -269,22 +261,20 @@ impl IntoResponse for HealthReport {
 }
 
 /// Returns the result of the health check, before `Health::check` adjusts it for full storage and
-/// for damage that affects the whole cluster.
+/// for damage that no other gateway can make up for.
 ///
-/// `membership` is `None` if the gateway is not in a cluster. If `allows_damaged_hubs` is set, the `damaged`
-/// hubs are named in the body, but do not fail the check.
+/// `membership` is `None` if the gateway is not in a cluster.
 fn evaluate_health(
     stage: Stage,
     membership: Option<MembershipState>,
     damaged: &[HubName],
-    allows_damaged_hubs: bool,
 ) -> HealthReport {
     let status = match (stage, membership) {
         (Stage::Starting, _) => HealthStatus::Starting,
         (Stage::Stopping, _) => HealthStatus::Stopping,
         (Stage::Ready, Some(MembershipState::Isolated)) => HealthStatus::Isolated,
         (Stage::Ready, Some(MembershipState::ClockSkewed)) => HealthStatus::ClockSkew,
-        (Stage::Ready, _) if damaged.is_empty() || allows_damaged_hubs => HealthStatus::Ready,
+        (Stage::Ready, _) if damaged.is_empty() => HealthStatus::Ready,
         (Stage::Ready, _) => HealthStatus::Damaged,
     };
     let code = if status == HealthStatus::Ready {
@@ -345,7 +335,6 @@ mod tests {
         let health = Health {
             readiness: readiness.clone(),
             engine,
-            start_with_damaged_hubs: false,
         };
         let response = public_router(health).oneshot(request).await.unwrap();
         let versions = response
@@ -381,31 +370,24 @@ mod tests {
     }
 
     #[test]
-    fn damaged_hubs_are_named_and_cause_503_unless_they_are_allowed() {
+    fn damaged_hubs_are_named_up_to_a_limit() {
         let hubs: Vec<_> = (100..250)
             .map(|n| HubName::new(&format!("hub{n}")).unwrap())
             .collect();
         let json = |report: HealthReport| serde_json::to_string(&report).unwrap();
-        let report = evaluate_health(Stage::Ready, None, &hubs[..2], false);
-        assert_eq!(report.code, StatusCode::SERVICE_UNAVAILABLE);
+        let report = evaluate_health(Stage::Ready, None, &hubs[..2]);
         assert_eq!(
             json(report),
             r#"{"status":"damaged","damagedHubs":["hub100","hub101"],"damagedHubCount":2}"#
         );
-        let report = evaluate_health(Stage::Ready, None, &hubs[..1], true);
-        assert_eq!(report.code, StatusCode::OK);
-        assert_eq!(
-            json(report),
-            r#"{"status":"ready","damagedHubs":["hub100"],"damagedHubCount":1}"#
-        );
-        let report = evaluate_health(Stage::Starting, None, &hubs[..1], true);
+        let report = evaluate_health(Stage::Starting, None, &hubs[..1]);
         assert_eq!(
             report.code,
             StatusCode::SERVICE_UNAVAILABLE,
             "other hubs may still be loading"
         );
         assert_eq!(report.status, HealthStatus::Starting);
-        let report = evaluate_health(Stage::Ready, None, &hubs, false);
+        let report = evaluate_health(Stage::Ready, None, &hubs);
         assert_eq!(
             (report.damaged_hubs.len(), report.damaged_hub_count),
             (DAMAGED_NAMED_MAX, NonZero::new(150))

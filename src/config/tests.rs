@@ -72,7 +72,6 @@ fn every_key_can_be_set() {
         messages_per_second = 14
         bytes_per_second = 15
         metrics = true
-        start_with_damaged_hubs = true
 
         [hubs."chat"]
         anonymous = true
@@ -123,7 +122,6 @@ fn every_key_can_be_set() {
         messages_per_second: 14,
         bytes_per_second: 15,
         metrics: true,
-        start_with_damaged_hubs: true,
         is_key_public: false,
         hubs: BTreeMap::from([(
             "chat".to_owned(),
@@ -204,7 +202,6 @@ fn overrides_win_over_the_file_and_the_file_over_the_defaults() {
         },
         demo: true,
         dev_mode: None,
-        start_with_damaged_hubs: true,
         rules: RuleArgs { retry_guard: true },
         cluster: NodeArgs::default(),
         log: None,

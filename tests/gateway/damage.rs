@@ -159,7 +159,8 @@ pub(super) async fn run(site: &Site, arguments: &[&str], code: i32) -> CommandOu
 pub(super) async fn start_healthy(site: &mut Site) -> SocketAddr {
     let address = site.start().await.unwrap();
     let (status, body) = site.health().await.unwrap();
-    assert_eq!(status, 200, "{body}\n{}", site.log());
+    let is_served = status == 200 && !body.contains("damagedHubs");
+    assert!(is_served, "{status} {body}\n{}", site.log());
     address
 }
 
@@ -334,7 +335,11 @@ async fn a_journal_entry_that_does_not_continue_its_segment_is_no_silent_loss() 
     let mut expected = Vec::from_iter(0..jobs);
     if site.run(&["verify"]).await.unwrap().code != 0 {
         site.start().await.unwrap();
-        assert_eq!(site.health().await.unwrap().0, 503);
+        let (status, health) = site.health().await.unwrap();
+        assert!(
+            status == 200 && health.contains(r#""status":"damaged""#),
+            "{health}"
+        );
         site.stop().await.unwrap();
         assert!(run(&site, &["repair"], 0).await.says(&victim, "repaired"));
         expected.retain(|job| {

@@ -114,7 +114,7 @@ async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_is_repaired() 
             .drain_until_close(1008)
             .await;
         expect_both_messages(address, OTHER, &killed.bystander).await;
-        assert_eq!(health, (503, json!([HUB])));
+        assert_eq!(health, (200, json!([HUB])));
         let log = log_output(child).await;
         assert!(
             log.contains("history is lost") && log.contains("oncewire log repair"),
@@ -179,7 +179,7 @@ async fn a_log_without_its_beginning_is_not_replayed_from_the_middle() {
     std::fs::remove_file(killed.segment()).unwrap();
     assert!(!killed.log_command(&["verify"]));
     let (_child, _, health) = serve_damaged(killed.path(), &[]).await;
-    assert_eq!(health, (503, json!([HUB])));
+    assert_eq!(health, (200, json!([HUB])));
 }
 
 #[tokio::test]

@@ -94,7 +94,11 @@ async fn a_crashed_hub_whose_subscriptions_are_unreadable_stays_out_of_service_u
     flip_a_bit(&site, &definitions.unwrap());
     for _ in 0..2 {
         site.start().await.unwrap();
-        assert_eq!(site.health().await.unwrap().0, 503);
+        let (status, health) = site.health().await.unwrap();
+        assert!(
+            status == 200 && health.contains(r#""status":"damaged""#),
+            "{health}"
+        );
         site.stop().await.unwrap();
     }
     run(&site, &["remove", "--hub", HUB], 0).await;

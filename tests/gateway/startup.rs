@@ -73,14 +73,13 @@ impl Store for StoreWithHubs {
 }
 
 /// Starts a gateway on that store. Also returns the sender that lets the slow hub open.
-async fn start_with_stored_hubs(start_with_damaged_hubs: bool) -> (Gateway, watch::Sender<bool>) {
+async fn start_with_stored_hubs() -> (Gateway, watch::Sender<bool>) {
     let (let_it, may_open) = watch::channel(false);
     let store = Arc::new(StoreWithHubs {
         memory: MemoryStore::default(),
         may_open,
     });
     let gateway = Gateway::with_store(store, |config| {
-        config.start_with_damaged_hubs = start_with_damaged_hubs;
         config.request_timeout_seconds = 1;
         config.metrics = true;
     })
@@ -119,7 +118,7 @@ async fn recovery(gateway: &Gateway, hub: &str) -> u16 {
 
 #[tokio::test]
 async fn the_gateway_is_not_ready_while_a_stored_hub_is_still_being_folded() {
-    let (gateway, let_it) = start_with_stored_hubs(true).await;
+    let (gateway, let_it) = start_with_stored_hubs().await;
     // Serving a client shows that the listener is up.
     gateway.reliable("a").await.request_ok(join("g", 1)).await;
     let (status, answer) = health(&gateway).await;
@@ -154,12 +153,12 @@ async fn the_gateway_is_not_ready_while_a_stored_hub_is_still_being_folded() {
 }
 
 #[tokio::test]
-async fn a_damaged_hub_does_not_stop_the_start_and_makes_health_503() {
-    let (gateway, let_it) = start_with_stored_hubs(false).await;
+async fn a_damaged_hub_stops_neither_the_start_nor_the_traffic_of_the_others() {
+    let (gateway, let_it) = start_with_stored_hubs().await;
     let_it.send_replace(true);
     with_timeout(gateway.readiness().wait_until_ready()).await;
     let (status, answer) = health(&gateway).await;
-    assert_eq!((status, answer.json()), (503, json!({"status": "damaged"})));
+    assert_eq!((status, answer.json()), (200, json!({"status": "damaged"})));
     assert_eq!(
         recovery(&gateway, DAMAGED).await,
         101,
@@ -182,15 +181,6 @@ async fn a_damaged_hub_does_not_stop_the_start_and_makes_health_503() {
         metrics.contains("oncewire_hub_damaged{hub=\"damaged\"} 1\n"),
         "{metrics}"
     );
-}
-
-#[tokio::test]
-async fn a_damaged_hub_can_be_tolerated_by_configuration() {
-    let (gateway, let_it) = start_with_stored_hubs(true).await;
-    let_it.send_replace(true);
-    with_timeout(gateway.readiness().wait_until_ready()).await;
-    let (status, answer) = health(&gateway).await;
-    assert_eq!((status, answer.body), (200, Vec::new()));
 }
 
 /// Overwrites the contents of a hub's segments.
@@ -276,7 +266,7 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
     damage(&data, "lost");
 
     let (child, address, health) = serve_damaged(&data, &[]).await;
-    assert_eq!(health, (503, json!(["lost"])));
+    assert_eq!(health, (200, json!(["lost"])));
     for _ in 0..3 {
         let recovery = Connector::new(address)
             .hub("lost")
@@ -294,10 +284,6 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
     let log = log_output(child).await;
     let errors: Vec<_> = log.lines().filter(|line| line.contains("ERROR")).collect();
     assert!(errors.len() == 1 && errors[0].contains("lost"), "{log}");
-
-    let (child, _, health) = serve_damaged(&data, &["--start-with-damaged-hubs"]).await;
-    assert_eq!(health, (200, json!(["lost"])));
-    drop(child);
 }
 
 /// The health endpoint responds as soon as the port accepts connections, and 200 means that sessions can be

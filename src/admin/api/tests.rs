@@ -80,7 +80,6 @@ impl Fixture {
         let health = Health {
             readiness: Default::default(),
             engine,
-            start_with_damaged_hubs: false,
         };
         let (router, sampler) = router(health, Arc::new(rest));
         tokio::spawn(sampler);

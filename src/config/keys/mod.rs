@@ -371,14 +371,6 @@ config_tables! {
         /// subscriptions. A proxy can restrict the path.
         metrics: bool = false;
 
-        /// Reports the gateway as healthy even if some hubs cannot start because their stored data is
-        /// damaged. Otherwise the health check returns 503 while there are such hubs. In both cases, the
-        /// other hubs are served. Requests for a damaged hub get 503, its files stay untouched, and its name
-        /// appears in the log, the admin listener's health check and the metrics.
-        ///
-        /// Danger: missing sessions and messages may go unnoticed.
-        start_with_damaged_hubs: bool = false;
-
         /// The address for plain HTTP if `listen` is unset and TLS is off. Container images change it through
         /// [`DefaultArgs`](super::DefaultArgs). Not a key of the TOML file.
         #[serde(skip)]

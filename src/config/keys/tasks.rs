@@ -130,7 +130,7 @@ pub(in crate::config) const TASKS: &[Task] = &[
     },
     Task {
         title: "Monitor and administer",
-        keys: &["admin_key", "metrics", "start_with_damaged_hubs"],
+        keys: &["admin_key", "metrics"],
     },
 ];
 

@@ -97,10 +97,6 @@ pub struct Overrides {
     #[arg(skip)]
     pub dev_mode: Option<DevMode>,
 
-    /// See [`Config::start_with_damaged_hubs`].
-    #[arg(skip)]
-    pub start_with_damaged_hubs: bool,
-
     /// The cluster settings.
     #[arg(skip)]
     pub cluster: NodeArgs,
@@ -140,7 +136,6 @@ impl Overrides {
         replace(&mut config.log, self.log);
         config.tls_self_signed |= self.tls_self_signed;
         config.demo |= self.demo;
-        config.start_with_damaged_hubs |= self.start_with_damaged_hubs;
         replace(&mut config.store, self.storage.store);
         replace(&mut config.data_dir, self.storage.data_dir);
         replace(&mut config.durability, self.storage.durability);

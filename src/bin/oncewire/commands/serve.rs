@@ -25,10 +25,6 @@ pub struct ServeArgs {
     #[arg(long, requires = "demo")]
     demo_kill: bool,
 
-    /// Report healthy even if some hubs are damaged. Those hubs are not served
-    #[arg(long, env = "ONCEWIRE_START_WITH_DAMAGED_HUBS", value_parser = BoolishValueParser::new())]
-    start_with_damaged_hubs: bool,
-
     /// Print the connection string, which contains the access key, even if standard output is not a terminal
     #[arg(long, env = "ONCEWIRE_PRINT_CONNECTION_STRING", value_parser = BoolishValueParser::new())]
     print_connection_string: bool,
@@ -49,7 +45,6 @@ impl ServeArgs {
     pub fn overrides(&self) -> Overrides {
         Overrides {
             log: self.logging.filter.clone(),
-            start_with_damaged_hubs: self.start_with_damaged_hubs,
             cluster: self.node.clone(),
             ..self.settings.clone()
         }

@@ -200,13 +200,14 @@ impl CaseRun {
         };
         let (status, health) = self.site.health().await?;
         if is_verified {
-            ensure!(status == 200, "verify passes, but health says {health}");
+            let is_served = status == 200 && !health.contains("damagedHubs");
+            ensure!(is_served, "verify passes, but health says {health}");
             return Ok(Some(address));
         }
         let body: serde_json::Value = serde_json::from_str(&health).unwrap_or_default();
         let closed = body["damagedHubs"].as_array().cloned().unwrap_or_default();
-        let expected = if closed.is_empty() { 200 } else { 503 };
-        ensure!(status == expected, "health is {status} {health}");
+        let is_reported = closed.is_empty() || body["status"] == "damaged";
+        ensure!(status == 200 && is_reported, "health is {status} {health}");
         for patient in &mut self.hubs {
             let name = patient.hub.name;
             if closed.contains(&name.into()) {
