@@ -99,11 +99,13 @@ groups:
           description: Their clients were too slow, or disconnected for too long. The gateway's log names the limit.
 
       - alert: OncewireClientsRefused
-        expr: increase(oncewire_upgrades_refused_total{reason=~"connections_max|at_capacity|hubs_max"}[5m]) > 0
+        expr: >-
+          increase(oncewire_upgrades_refused_total{reason=~"connections_max|at_capacity|hubs_max"}[5m]) > 0
+          or increase(oncewire_rest_requests_refused_total{reason="hubs_max"}[5m]) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: New clients are being refused because a limit is reached ({{ $labels.reason }})
+          summary: New clients or hubs are being refused because a limit is reached ({{ $labels.reason }})
           description: The gateway's log names the limit. Raise it, or add a gateway.
 
       - alert: OncewireSessionsRolledBack

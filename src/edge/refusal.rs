@@ -83,7 +83,7 @@ pub(super) enum UpgradeError {
     SocketLimit,
     #[error("the gateway has reached its session or memory limit")]
     AtCapacity,
-    #[error("the gateway has reached its hub limit")]
+    #[error("the gateway has reached its hub limit: hubs_max, or the limit on open hubs")]
     TooManyHubs,
     #[error("the hub belongs to the gateway set {0}")]
     OtherSet(String),
@@ -197,7 +197,7 @@ impl RequestInfo {
 /// Reports refused upgrades. Each is counted and logged at debug level. These causes also log a throttled
 /// warning:
 ///
-/// - a limit on sockets, sessions, memory or hubs;
+/// - a limit on sockets, sessions or memory. The engine warns of a limit on hubs;
 /// - a missing or invalid access token;
 /// - an unsupported protocol.
 ///
@@ -208,7 +208,6 @@ pub struct RefusalReporter {
     /// Reports the refusals that are caused by a missing or invalid access token.
     tokens: TokenRefusalReporter,
     connections_max_throttle: LogThrottle,
-    hubs_max_throttle: LogThrottle,
     at_capacity_throttle: LogThrottle,
     unsupported_throttle: KeyedLogThrottle<UnsupportedProtocol>,
     /// Throttles warnings about clients that keep resuming without acknowledging anything.
@@ -226,7 +225,6 @@ impl RefusalReporter {
             counters: Arc::clone(counters),
             tokens: TokenRefusalReporter::new("clients", Arc::clone(counters)),
             connections_max_throttle: throttle("refusing clients at the socket limit"),
-            hubs_max_throttle: throttle("refusing clients at the hub limit"),
             at_capacity_throttle: throttle("refusing clients at the session or memory limit"),
             unsupported_throttle: KeyedLogThrottle::new(
                 "refusing clients of an unsupported protocol",
@@ -268,10 +266,6 @@ impl RefusalReporter {
                     "refusing clients: sessions_max, sessions_per_user_max or message_memory_bytes_max is reached"
                 )
             }
-            UpgradeError::TooManyHubs if self.hubs_max_throttle.should_log(now) => tracing::warn!(
-                hub,
-                "refusing clients: hubs_max, memory or the open file limit (ulimit -n) allows no more hubs"
-            ),
             _ => {}
         }
     }

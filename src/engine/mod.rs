@@ -166,6 +166,8 @@ pub(crate) struct EngineState {
     eviction_throttle: LogThrottle,
     /// The log throttle for new hubs that fail to start.
     start_failure_throttle: LogThrottle,
+    /// The log throttle for hubs that a limit on hubs refuses.
+    hub_limit_throttle: LogThrottle,
     /// The log throttle for failures to set up the storage for pages.
     page_setup_throttle: LogThrottle,
     /// The sessions that ended most recently, for operators.
@@ -252,6 +254,7 @@ impl Engine {
             eviction_throttle: LogThrottle::new("sessions evicted to free memory", ""),
             recent_ends: RecentSessionEnds::default(),
             recent_refusals: RecentRefusals::default(),
+            hub_limit_throttle: LogThrottle::new("refusing hubs at the hub limit", ""),
             start_failure_throttle: LogThrottle::new("hubs could not be started", ""),
             page_setup_throttle: LogThrottle::new("the storage for pages could not be set up", ""),
         }))

@@ -27,6 +27,9 @@ use crate::engine::{
 };
 use crate::identity::Forbidden;
 
+/// The `target` of the error for a limit on hubs, which has a label of its own in the metrics.
+pub(super) const HUBS_MAX_TARGET: &str = "hubs_max";
+
 /// The `target` of errors about a filter.
 const FILTER_TARGET: &str = "filter";
 /// The code of errors about a lease that has ended.
@@ -247,6 +250,17 @@ impl RestError {
         Self::new(status, "Error.ServiceUnavailable", "Hub", message)
     }
 
+    /// Creates the 503 response for a hub that does not fit under a `limit` on the number of hubs.
+    fn too_many_hubs(limit: usize) -> Self {
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        let message = format!(
+            "There are too many hubs: hubs_max or the limit on open hubs is {limit}, and one caller gets at most \
+             eight ninths of that."
+        );
+        Self::new(status, "Error.ServiceUnavailable", HUBS_MAX_TARGET, message)
+            .with_header(RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS)
+    }
+
     /// Creates the 421 response for a hub that belongs to another set of gateways.
     fn other_set(set: &str) -> Self {
         let message = format!("The hub belongs to the gateway set {set}.");
@@ -424,9 +438,7 @@ impl From<HubUnavailable> for RestError {
     fn from(error: HubUnavailable) -> Self {
         tracing::debug!(%error, "a hub is not available");
         match error {
-            HubUnavailable::TooMany(_) => {
-                Self::unavailable().with_header(RETRY_AFTER, TOO_MANY_HUBS_RETRY_SECONDS)
-            }
+            HubUnavailable::TooMany(limit) => Self::too_many_hubs(limit),
             _ => error
                 .other_set()
                 .map_or_else(Self::unavailable, Self::other_set),

@@ -64,8 +64,8 @@ use crate::traces::SpanIds;
 use audit::RequestAudit;
 use body::{ChargedBody, MemoryCharge};
 use dedup::RepeatabilityHeaders;
-use error::ErrorSummary;
 pub(crate) use error::RestError;
+use error::{ErrorSummary, HUBS_MAX_TARGET};
 pub use history::format_time;
 use metrics::RequestMetrics;
 pub(crate) use operator::serve_operator;
@@ -198,13 +198,13 @@ async fn serve(State(state): State<Arc<RouterState>>, request: extract::Request)
         started_at.elapsed(),
     );
     let error_summary = response.extensions().get::<ErrorSummary>().copied();
-    if error_summary.is_some() {
+    if let Some(summary) = error_summary {
         state
             .api
             .engine
             .counters()
             .rest_requests_refused
-            .inc(metric_label(response.status()));
+            .inc(metric_label(response.status(), summary.target));
     }
     if let Some((method, path)) = method_and_path {
         let status = response.status().as_u16();
@@ -221,7 +221,7 @@ async fn serve(State(state): State<Arc<RouterState>>, request: extract::Request)
     response
 }
 
-fn metric_label(status: StatusCode) -> RestRefusal {
+fn metric_label(status: StatusCode, target: &str) -> RestRefusal {
     match status {
         StatusCode::BAD_REQUEST => RestRefusal::BadRequest,
         StatusCode::UNAUTHORIZED => RestRefusal::Unauthorized,
@@ -236,6 +236,7 @@ fn metric_label(status: StatusCode) -> RestRefusal {
         StatusCode::MISDIRECTED_REQUEST => RestRefusal::OtherSet,
         StatusCode::TOO_MANY_REQUESTS => RestRefusal::TooManyRequests,
         StatusCode::NOT_IMPLEMENTED => RestRefusal::NotImplemented,
+        StatusCode::SERVICE_UNAVAILABLE if target == HUBS_MAX_TARGET => RestRefusal::HubsMax,
         StatusCode::SERVICE_UNAVAILABLE => RestRefusal::Unavailable,
         _ => RestRefusal::Other,
     }

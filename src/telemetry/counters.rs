@@ -447,7 +447,9 @@ label_values! {
         TooManyRequests = "too_many_requests",
         /// 501
         NotImplemented = "not_implemented",
-        /// 503
+        /// 503, because the limit on hubs is reached
+        HubsMax = "hubs_max",
+        /// Any other 503
         Unavailable = "unavailable",
         /// Any other status.
         Other = "other",

@@ -6,6 +6,7 @@ use oncewire::config::Durability;
 use oncewire::store::EmbeddedStore;
 use tempfile::TempDir;
 
+use super::startup::{log_output, serve};
 use crate::support::*;
 
 const VERSION: &str = "api-version=2024-12-01";
@@ -253,4 +254,77 @@ async fn existing_hubs_are_served_even_over_the_limit() {
             .await,
         503
     );
+}
+
+for_each_store!(
+    each_way_to_create_a_hub_names_logs_and_counts_hubs_max,
+    refuse_hubs
+);
+
+/// With 18, the application is refused its 17th hub, because the rest is left to others.
+async fn refuse_hubs(store: Store) {
+    const WAYS: [(&str, &str); 2] = [
+        ("POST", "users/ann/:revokeTokens"),
+        ("PUT", "subscriptions/jobs"),
+    ];
+    let site = Site::start(store, "hubs_max = 18\nmetrics = true").await;
+    let address = site.address();
+    let create = async |hub: &str, (method, path): (&'static str, &str)| {
+        let request = signed_at(address, method, &format!("/api/hubs/{hub}/{path}"));
+        if method == "POST" {
+            return request.send().await;
+        }
+        let request = request.header("content-type", "application/json");
+        request.body(r#"{"groups": ["in"]}"#).send().await
+    };
+    let connect = |hub: &str, user: &str| {
+        let connector = Connector::new(address).hub(hub);
+        connector.token(&Token::user(user)).offer(RELIABLE)
+    };
+    let expect_refusals = async || {
+        for way in WAYS {
+            let response = create("excess", way).await;
+            let text = String::from_utf8_lossy(&response.body);
+            assert!(
+                response.status == 503 && text.contains("hubs_max"),
+                "{text}"
+            );
+        }
+    };
+    for number in 0..16 {
+        assert_eq!(create(&format!("h{number}"), WAYS[0]).await.status, 204);
+    }
+    expect_refusals().await;
+    let _ann = connect("first", "ann").open().await.unwrap();
+    let _bob = connect("second", "bob").open().await.unwrap();
+    expect_refusals().await;
+    assert_eq!(connect("excess", "cy").status().await, 503);
+
+    let counts = [
+        r#"oncewire_rest_requests_refused_total{reason="hubs_max"} 4"#,
+        r#"oncewire_upgrades_refused_total{reason="hubs_max"} 1"#,
+    ];
+    wait_until(async || {
+        let metrics = HttpRequest::new(address, "GET", "/metrics").send().await;
+        let metrics = String::from_utf8(metrics.body).unwrap();
+        counts.iter().all(|count| metrics.contains(count))
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_hub_that_hubs_max_refuses_to_the_rest_api_is_logged_once() {
+    let directory = TempDir::new().unwrap();
+    let config = directory.path().join("oncewire.toml");
+    std::fs::write(&config, "hubs_max = 1").unwrap();
+    let argument = format!("--config={}", config.display());
+    let (child, address) = serve(&directory.path().join("data"), &[&argument]).await;
+    for (hub, status) in [("first", 204), ("excess", 503), ("excess", 503)] {
+        let path = format!("/api/hubs/{hub}/users/ann/:revokeTokens");
+        let response = signed_at(address, "POST", &path).send().await;
+        assert_eq!(response.status, status);
+    }
+    let log = log_output(child).await;
+    let is_warning = |line: &&str| line.contains("hubs_max") && line.contains("excess");
+    assert_eq!(log.lines().filter(is_warning).count(), 1, "{log}");
 }

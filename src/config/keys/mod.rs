@@ -331,9 +331,11 @@ config_tables! {
         sessions_per_user_max: Option<usize> = None, range: 1..=1_000_000, example: 20;
 
         /// Maximum number of hubs, including stored hubs without sessions. A hub is created by its first
-        /// session. At the limit, that session gets 503, and existing hubs keep working. One user or address
-        /// can create at most eight ninths of the hubs. With the NATS store, the limit covers the whole
-        /// cluster and defaults to 256. Otherwise there is no default limit.
+        /// session, or by a REST call that stores something, such as a subscription. At the limit, these get
+        /// 503, which the metrics count with the reason `hubs_max`, and existing hubs keep working. One user,
+        /// address or application can create at most eight ninths of the hubs. With the NATS store, the limit
+        /// covers the whole cluster and defaults to 256, and a hub counts until `oncewire log remove` deletes
+        /// it. Otherwise there is no default limit.
         ///
         /// The number of open hubs is also limited by the limit on open files and, if this key is unset, by
         /// memory.

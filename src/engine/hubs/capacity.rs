@@ -46,9 +46,25 @@ impl Engine {
         reserve_descriptors: impl FnOnce(usize) -> Result<(), E>,
     ) -> Result<HubHandle, E> {
         let _permit = self.take_turn_to_start(name, principal).await?;
-        let descriptors = self.ensure_hub_capacity(name, principal).await?;
-        reserve_descriptors(descriptors)?;
-        Ok(self.get_or_create_hub_for(name, principal).await?)
+        let warn = |error: &HubUnavailable| self.warn_if_at_hub_limit(name, error);
+        let capacity = self.ensure_hub_capacity(name, principal).await;
+        reserve_descriptors(capacity.inspect_err(warn)?)?;
+        let hub = self.get_or_create_hub_for(name, principal).await;
+        Ok(hub.inspect_err(warn)?)
+    }
+
+    /// Logs a throttled warning if `error` says that a limit on hubs refuses the hub `name`.
+    pub(super) fn warn_if_at_hub_limit(&self, name: &HubName, error: &HubUnavailable) {
+        if let HubUnavailable::TooMany(limit) = error
+            && self.0.hub_limit_throttle.should_log(Instant::now())
+        {
+            let hubs = self.known_hub_count();
+            tracing::warn!(
+                hub = %name, hubs, limit,
+                "refusing a hub: hubs_max, memory or the open file limit (ulimit -n) allows no more hubs. One \
+                 user, address or application gets at most eight ninths of the limit"
+            );
+        }
     }
 
     /// Waits until `principal` may start another hub. Returns `None` if the hub needs no opening: it is

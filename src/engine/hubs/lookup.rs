@@ -169,12 +169,14 @@ impl Engine {
         if self.hub_with_sessions(name).await?.is_some() {
             return Ok(());
         }
-        let hubs = self.0.hubs.lock();
-        if hubs.entries.contains_key(name) {
-            Ok(())
-        } else {
+        let outcome = {
+            let hubs = self.0.hubs.lock();
+            if hubs.entries.contains_key(name) {
+                return Ok(());
+            }
             hubs.check_limit()
-        }
+        };
+        outcome.inspect_err(|error| self.warn_if_at_hub_limit(name, error))
     }
 
     /// Looks up a hub, and waits while it is being started, closed or removed. Returns `None` if it is closed
