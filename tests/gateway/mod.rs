@@ -67,4 +67,5 @@ mod tls;
 mod traces;
 #[cfg(target_os = "linux")]
 mod unauthenticated;
+mod undelivered;
 mod wire_limits;

@@ -363,6 +363,8 @@ pub struct SessionEnded {
     /// The reason for the end. `None` if the session was unreliable and its holder is gone, or if it ended
     /// because the log was restored from a backup.
     pub reason: Option<EndReason>,
+    /// The number of messages that the client had not acknowledged, or that an unreliable session had not sent.
+    pub undelivered: u64,
 }
 
 /// A client event to send to its handler.

@@ -190,6 +190,7 @@ pub(super) async fn ended_sessions(
         id: end.connection_id.to_string(),
         user: end.user,
         reason: end.reason.as_str().to_owned(),
+        undelivered: end.undelivered,
         seconds_ago: now.0.saturating_sub(end.ended_at.0) / 1000,
     }))
 }

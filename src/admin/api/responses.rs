@@ -202,6 +202,8 @@ pub struct EndedSession {
     pub user: Option<String>,
     /// The reason for the end, as labelled in the metric `oncewire_sessions_ended_total`.
     pub reason: String,
+    /// The number of messages that the client had not acknowledged, or that an unreliable session had not sent.
+    pub undelivered: u64,
     /// The time since the session ended, in seconds.
     pub seconds_ago: u64,
 }

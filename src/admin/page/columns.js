@@ -66,6 +66,11 @@ export const REASON = [
   (row) => badge(...(REASONS[row.reason] ?? [row.reason])),
   "reason",
 ];
+export const UNDELIVERED = [
+  "Undelivered",
+  (row) => count(row.undelivered),
+  "number",
+];
 export const ENDED_AGO = [
   "Ended",
   (row) => `${duration(row.secondsAgo)} ago`,

@@ -16,6 +16,7 @@ import {
   SIZE,
   STATE,
   SUBSCRIPTIONS,
+  UNDELIVERED,
   USER,
 } from "./columns.js";
 import { h, setChildren } from "./dom.js";
@@ -92,7 +93,7 @@ export const endedSessions = listView({
       ...Object.entries(REASONS).map(([key, [text]]) => [key, text]),
     ],
   },
-  columns: [USER, ID, HUB, REASON, ENDED_AGO],
+  columns: [USER, ID, HUB, REASON, UNDELIVERED, ENDED_AGO],
   emptyText: "No session has ended on this gateway since it started.",
 });
 

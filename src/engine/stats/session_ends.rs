@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use oncewire_protocol::hub::SessionEnded;
 use oncewire_protocol::log::{EndReason, Time};
@@ -18,6 +18,9 @@ use crate::telemetry::{
 /// The maximum number of ended sessions kept for each end reason. The limit is per reason so that common
 /// reasons do not push out rare ones.
 const ENDS_PER_REASON_MAX: usize = 100;
+/// The most lines about undelivered messages that one hub logs in a `LOSS_PERIOD`.
+const LOSS_LINES_MAX: usize = 10;
+const LOSS_PERIOD: Duration = Duration::from_secs(60);
 /// User ids, which have no length limit of their own, are truncated to this many bytes for display.
 pub const USER_BYTES_SHOWN_MAX: usize = 256;
 
@@ -34,6 +37,8 @@ pub struct EndedSession {
     pub user: Option<String>,
     /// The reason that the session ended.
     pub reason: SessionEnd,
+    /// See [`SessionEnded::undelivered`].
+    pub undelivered: u64,
 }
 
 /// Recently ended sessions, newest first, keyed by the index of their reason. Clones share the lists.
@@ -54,6 +59,7 @@ impl RecentSessionEnds {
             connection_id,
             user,
             reason,
+            undelivered: ended.undelivered,
         };
         let mut by_reason = self.0.lock();
         let entries = by_reason.entry(reason.index()).or_default();
@@ -66,6 +72,29 @@ impl RecentSessionEnds {
     }
 }
 
+/// Limits the lines about undelivered messages. A [`LogThrottle`] would name only one session for as long as sessions
+/// keep expiring, which is normal in a large hub.
+#[derive(Debug, Default)]
+struct LossLines {
+    /// The times of the lines in the last `LOSS_PERIOD`, oldest first.
+    logged_at: VecDeque<Instant>,
+    /// The number of lines that were left out since the last one.
+    skipped: u64,
+}
+
+impl LossLines {
+    /// Returns `None` if a line must be left out. Otherwise returns how many were left out before it.
+    fn admit(&mut self, now: Instant) -> Option<u64> {
+        self.logged_at.retain(|time| now < *time + LOSS_PERIOD);
+        if self.logged_at.len() >= LOSS_LINES_MAX {
+            self.skipped += 1;
+            return None;
+        }
+        self.logged_at.push_back(now);
+        Some(std::mem::take(&mut self.skipped))
+    }
+}
+
 /// Reports a hub's ended sessions.
 pub(crate) struct SessionEndReporter {
     hub: HubName,
@@ -74,6 +103,7 @@ pub(crate) struct SessionEndReporter {
     rollback_throttle: LogThrottle,
     /// The log throttle for evictions. It is process-wide, like the memory budget.
     eviction_throttle: LogThrottle,
+    loss_lines: LossLines,
     recent_ends: RecentSessionEnds,
     clock: BootClock,
 }
@@ -87,6 +117,7 @@ impl SessionEndReporter {
             overflow_throttle: throttle("sessions ended because their outbox was full"),
             rollback_throttle: throttle("sessions ended for an unknown sequence id"),
             eviction_throttle: engine.eviction_throttle.clone(),
+            loss_lines: LossLines::default(),
             recent_ends: engine.recent_ends.clone(),
             clock: engine.clock.clone(),
         }
@@ -107,11 +138,12 @@ impl SessionEndReporter {
     }
 
     /// Counts and logs an ended session, and adds it to the recently ended sessions.
-    pub(crate) fn report(&self, ended: &SessionEnded) {
+    pub(crate) fn report(&mut self, ended: &SessionEnded) {
         let SessionEnded {
             connection_id,
             user_id,
             reason,
+            undelivered,
         } = ended;
         let (label, closed_by) = classify_end(*reason);
         self.counters.sessions_ended.inc(label);
@@ -122,6 +154,17 @@ impl SessionEndReporter {
         let user = user_id.as_ref().map(|user| user.as_str());
         tracing::debug!(%hub, %connection_id, user, reason, closed_by, "session ended");
         let now = Instant::now();
+        let is_asked_for = closed_by != "gateway";
+        if *undelivered > 0
+            && !is_asked_for
+            && let Some(skipped_lines) = self.loss_lines.admit(now)
+        {
+            let user = user.map(|user| truncate_with_ellipsis(user, USER_BYTES_SHOWN_MAX));
+            tracing::info!(
+                %hub, %connection_id, user, reason, undelivered, skipped_lines,
+                "a session has ended with undelivered messages"
+            );
+        }
         match label {
             SessionEnd::OutboxFull if self.overflow_throttle.should_log(now) => tracing::warn!(
                 %hub, %connection_id, user,
@@ -152,5 +195,23 @@ fn classify_end(reason: Option<EndReason>) -> (SessionEnd, &'static str) {
         Some(EndReason::TokenRevoked) => (SessionEnd::TokenRevoked, "application"),
         Some(EndReason::TokenExpired) => (SessionEnd::TokenExpired, "gateway"),
         None => (SessionEnd::Restarted, "gateway"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_beyond_the_limit_are_counted_in_the_next_one() {
+        let mut lines = LossLines::default();
+        let start = Instant::now();
+        for _ in 0..LOSS_LINES_MAX {
+            assert_eq!(lines.admit(start), Some(0));
+        }
+        assert_eq!(lines.admit(start), None);
+        assert_eq!(lines.admit(start + LOSS_PERIOD / 2), None);
+        assert_eq!(lines.admit(start + LOSS_PERIOD), Some(2));
+        assert_eq!(lines.admit(start + LOSS_PERIOD), Some(0));
     }
 }

@@ -211,10 +211,12 @@ pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     if should_report {
         let connection_id = session.identity.connection_id;
         let user_id = session.identity.user_id;
+        let counts = outbox.counts();
         ctx.outputs.push_back(Output::Ended(Box::new(SessionEnded {
             connection_id,
             user_id,
             reason,
+            undelivered: counts.waiting + counts.ended_unacknowledged,
         })));
     }
     ctx.handoffs.on_session_removed(key);

@@ -91,6 +91,7 @@ fn a_boot_reports_the_sessions_that_it_ends_with_their_users() {
         connection_id: ConnectionId::new("plain"),
         user_id,
         reason: None,
+        undelivered: 0,
     };
     assert_eq!(std::mem::take(&mut world.ended), [expected]);
     world.restart();
