@@ -60,7 +60,7 @@ fn certainty_suffix(certainty: &FailureCertainty) -> &'static str {
 fn unfinished_advice(command: &str) -> &'static str {
     if command == RESTORE_COMMAND {
         "`oncewire log restore --cancel` returns the hubs that it has not changed. To overwrite them with the backup \
-         instead, run it again"
+         instead, run it again without --replace, which leaves the hubs that are in service as they are"
     } else {
         "run it again, with the same flags"
     }

@@ -688,6 +688,24 @@ pub fn is_data_directory(path: &Path) -> bool {
     path.join(HUBS_DIRECTORY).is_dir() || read_format(path).is_some()
 }
 
+/// If `path` is a backup that no gateway has used, returns the hubs that it should have, but lacks entirely or is
+/// being given by a restore.
+pub fn hubs_missing_from_backup(path: &Path) -> Option<Vec<HubName>> {
+    let has = |name: &str| path.join(name).exists();
+    if has(SECRET_FILE) || JOURNAL_FILES.into_iter().any(has) {
+        return None;
+    }
+    // A directory that a restore has created has neither a list nor a text in its lock file.
+    let listed = listed_hubs(path);
+    if listed.is_empty() && file_bytes(&path.join(LOCK_FILE)) == 0 {
+        return None;
+    }
+    let mut missing = Vec::from_iter(listed.into_keys());
+    missing.retain(|hub| !path.join(HUBS_DIRECTORY).join(hub.as_str()).exists());
+    missing.extend(read_restoring(path).unwrap_or_default().into_keys());
+    Some(missing)
+}
+
 /// Returns `None` if `format` is missing or damaged, which `check_format` reports.
 fn read_format(directory: &Path) -> Option<Format> {
     Format::parse(&fs::read(directory.join(FORMAT_FILE)).ok()?)

@@ -15,7 +15,10 @@ use oncewire_protocol::wire::HubName;
 
 use super::backup::Backup;
 use super::backup_writer::write_checkpoint;
-use super::directory::{DataDirectory, HUBS_DIRECTORY, RestorePhase, Restoring, is_data_directory};
+use super::directory::{
+    DataDirectory, HUBS_DIRECTORY, RestorePhase, Restoring, hubs_missing_from_backup,
+    is_data_directory,
+};
 use super::disk::SystemDisk;
 use super::meta::META_FILE;
 use super::offline::OfflineStore;
@@ -35,6 +38,15 @@ impl DiskRestore {
     pub fn exists(path: &Path) -> bool {
         // `open` explains why a path can't be read.
         is_data_directory(path) || path.join(HUBS_DIRECTORY).try_exists().is_err()
+    }
+
+    /// Returns true if `path` is a backup that no gateway has used, unless it lists all of `hubs` as missing, so that a
+    /// restore would only complete it. Changes nothing.
+    pub fn would_overwrite_backup(path: &Path, hubs: &[HubName]) -> bool {
+        let Some(missing) = hubs_missing_from_backup(path) else {
+            return false;
+        };
+        hubs.iter().any(|hub| !missing.contains(hub))
     }
 
     /// Opens and locks a data directory, creating it if necessary.

@@ -132,6 +132,7 @@ for_both_stores!(
     a_signal_at_any_step_leaves_each_hub_old_new_or_named_as_unfinished,
     a_hub_that_the_target_lacked_stays_out_after_a_signal_until_the_restore_is_cancelled,
     a_killed_restore_is_cancelled_for_the_hubs_that_it_has_not_changed,
+    a_second_run_finishes_the_unfinished_hubs_and_leaves_the_others,
     a_hub_that_a_backup_has_left_out_is_missing_from_it,
     only_create_makes_a_target_and_each_command_names_it,
     a_restore_tells_the_operator_to_clear_the_list_of_connections,
@@ -330,6 +331,59 @@ async fn a_killed_restore_is_cancelled_for_the_hubs_that_it_has_not_changed(targ
         .expect("log restore --cancel", 0, &["no unfinished restore"])
         .await;
     target.expect_hub(&["one", "two"], &[]).await;
+}
+
+async fn a_second_run_finishes_the_unfinished_hubs_and_leaves_the_others(target: Place) {
+    let backup = backup_of_two_hubs().await;
+    let replace = backup.restore_line(" --replace");
+    target.fill(&HUBS, &["a", "b", "c"]).await;
+    for step in 1.. {
+        let (_, said) = target.signal_at(&replace, step, Signal::INT).await.unwrap();
+        if said.contains("hub chat: unfinished") {
+            assert!(said.contains("hub mail: unchanged"), "{said}");
+            assert!(said.contains("again without --replace"), "{said}");
+            break;
+        }
+    }
+    let node = target.start().await;
+    assert_eq!(send_job(&node, "mail", "new").await, 202);
+    node.stop().await;
+
+    let said = ["hub chat: restored", "hub mail: left as it is"];
+    target.expect(&backup.restore_line(""), 0, &said).await;
+    let found = target.describe().await;
+    for (hub, jobs) in [("chat", 2), ("mail", 4)] {
+        let line = format!("hub {hub}: backed up, 1 subscriptions with {jobs} jobs");
+        assert!(found.contains(&line), "{found}");
+    }
+}
+
+#[tokio::test]
+async fn a_backup_is_refused_as_a_target_until_a_gateway_has_used_it() {
+    let original = Place::on_disk("");
+    original.fill(&HUBS, &["old"]).await;
+    let backup = original.back_up().await;
+    original.fill(&HUBS, &["new"]).await;
+    let swapped = original.restore_line(" --replace");
+    let contents = || {
+        let files = files_in(&backup.path("data"));
+        Vec::from_iter(
+            files
+                .into_iter()
+                .map(|file| (fs::read(&file).unwrap(), file)),
+        )
+    };
+    for has_lock in [true, false] {
+        if !has_lock {
+            fs::remove_file(backup.path("data/lock")).unwrap();
+        }
+        let before = contents();
+        backup.expect(&swapped, 1, &["is a backup", "--from"]).await;
+        assert!(contents() == before);
+    }
+    backup.expect_hub(&["old"], &[]).await;
+    backup.expect(&swapped, 0, &[]).await;
+    backup.expect_hub(&["old", "new"], &[]).await;
 }
 
 async fn a_hub_that_a_backup_has_left_out_is_missing_from_it(place: Place) {

@@ -66,7 +66,8 @@ pub enum LogCommand {
     #[command(
         after_help = "Keeps rules, subscriptions, jobs, dead letters, history, message ids and revocations. Sessions end.\n\
                             If it fails or is stopped, the hubs that it has not changed return to service, and it names the others.\n\
-                            If it is killed, its hubs are out of service until you run it again, or with --cancel."
+                            If it is killed, its hubs are out of service until you run it again, or with --cancel.\n\
+                            Without --replace, a run that finds unfinished hubs finishes them, and leaves the others as they are."
     )]
     Restore(RestoreArgs),
     /// Delete a hub with all its sessions and messages, even if it is damaged.

@@ -31,8 +31,7 @@ use crate::process::signals::{StopRequest, Stopped};
 use crate::progress::PolledBar;
 
 const NOTHING_RESTORED: &str = "nothing is restored";
-const LAST_STEP_FAILED: &str =
-    "the hubs are written, but may be out of service until this command is run again";
+const LAST_STEP_FAILED: &str = "the hubs are written, but may be out of service until this command is run again without --replace";
 
 /// One run of the command.
 pub(super) struct Restore<'a> {
@@ -80,11 +79,36 @@ impl<'a> Restore<'a> {
         &self.hubs
     }
 
+    /// Without `--replace`, limits this run to the hubs that an earlier one has left unfinished, if there are any. The
+    /// others may have been in service since, and have taken messages that the backup lacks.
+    fn keep_to_unfinished(&mut self, is_unfinished: impl Fn(&HubName) -> bool) {
+        if self.may_replace || !self.hubs.iter().any(&is_unfinished) {
+            return;
+        }
+        for hub in std::mem::take(&mut self.hubs) {
+            if is_unfinished(&hub) {
+                self.hubs.push(hub);
+            } else {
+                let _ = print(&format!(
+                    "hub {hub}: left as it is, because this run only finishes an interrupted restore"
+                ));
+            }
+        }
+    }
+
     /// Restores the hubs into the data directory `path`.
-    pub async fn write_to_disk(&self, path: &Path) -> Result<()> {
+    pub async fn write_to_disk(&mut self, path: &Path) -> Result<()> {
+        if DiskRestore::would_overwrite_backup(path, &self.hubs) {
+            bail!(
+                "{NOTHING_RESTORED}, because the target {} is a backup that no gateway has used. Check that --from \
+                 names the backup, and --data-dir the directory to overwrite",
+                path.display()
+            );
+        }
         let mut target = DiskRestore::open(path)?;
         let existing = target.store().hubs(None)?;
         let unfinished = target.restore_states()?;
+        self.keep_to_unfinished(|hub| unfinished.contains_key(hub));
         let mut in_service = self.hubs.clone();
         in_service.retain(|hub| !unfinished.contains_key(hub));
         let mut occupied = Vec::new();
@@ -176,15 +200,16 @@ impl<'a> Restore<'a> {
         store.check_servers().await?;
         self.leave_out_other_sets(&store).await?;
         let unfinished = store.replacements().await?;
+        let is_resumed = |hub: &HubName| {
+            let earlier = unfinished.get(hub);
+            earlier.is_some_and(|earlier| earlier.command == RESTORE_COMMAND)
+        };
+        self.keep_to_unfinished(is_resumed);
         let mut occupied = Vec::new();
         for hub in &self.hubs {
-            let exists = store.exists(hub).await?;
-            let is_resumed = unfinished
-                .get(hub)
-                .is_some_and(|earlier| earlier.command == RESTORE_COMMAND);
             if !self.may_replace
-                && exists
-                && !is_resumed
+                && !is_resumed(hub)
+                && store.exists(hub).await?
                 && has_stream_with_data(&store, hub).await?
             {
                 occupied.push(hub.as_str());

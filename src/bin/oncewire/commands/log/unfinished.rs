@@ -26,7 +26,8 @@ impl Target<'_> {
         match self.release(hubs, may_open_empty).await {
             Ok(kept_out) if kept_out.is_empty() => error.context("nothing is restored"),
             Ok(kept_out) => anyhow!(
-                "{error:#}\nThe restore is unfinished, and these hubs are out of service: {}",
+                "{error:#}\nThe restore is unfinished, and these hubs are out of service: {}\n\
+                 To finish them and leave the other hubs as they are, run it again without --replace",
                 kept_out.join(", ")
             ),
             Err(second) => anyhow!(
