@@ -81,6 +81,7 @@ pub mod gateway;
 pub mod http;
 pub mod identity;
 pub mod idle_memory;
+mod no_links;
 pub mod query;
 pub mod reload;
 pub mod rest;

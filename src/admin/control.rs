@@ -26,6 +26,7 @@ use url::Url;
 use super::api::{self, Caller};
 use crate::engine::Engine;
 use crate::http::{FetchError, HttpClient, Limits};
+use crate::no_links;
 use crate::rest::client::{ApiClient, CallError, Credential};
 use crate::store::{CONTROL_SOCKET, EmbeddedStore};
 use crate::telemetry::LogThrottle;
@@ -164,7 +165,7 @@ pub async fn call<T: DeserializeOwned>(
         directory: directory.display().to_string(),
         cause: cause.to_string(),
     };
-    let address = Address::of(directory).map_err(|error| unreachable(&error))?;
+    let address = Address::of_existing(directory).map_err(|error| unreachable(&error))?;
     let client = ApiClient {
         http: HttpClient::with_unix_socket(&address.path()).map_err(|error| unreachable(&error))?,
         base: Url::parse("http://localhost/admin/api").map_err(|error| unreachable(&error))?,
@@ -188,6 +189,9 @@ enum Address {
     /// The open data directory, to which `/proc/self/fd/N` is a link on Linux. Unlike `Link`, this needs no
     /// writable `/tmp`, which a container may lack.
     Descriptor(fs::File),
+    /// The socket itself, opened on Linux only so that `/proc/self/fd/N` leads to it.
+    #[cfg(target_os = "linux")]
+    Socket(fs::File),
     /// A temporary symbolic link to the data directory.
     Link(PathBuf),
 }
@@ -205,6 +209,19 @@ impl Address {
         Self::through_link(directory)
     }
 
+    /// Like `of`, for a client. Fails if the socket is missing, or is a link, which `connect` would follow.
+    fn of_existing(directory: &Path) -> io::Result<Self> {
+        let path = directory.join(CONTROL_SOCKET);
+        if fs::symlink_metadata(&path)?.is_symlink() {
+            return Err(no_links::link_error(CONTROL_SOCKET.as_ref()));
+        }
+        // Only Linux can make sure that no link takes the socket's place from here on.
+        #[cfg(target_os = "linux")]
+        return no_links::open(directory, &path, rustix::fs::OFlags::PATH).map(Self::Socket);
+        #[cfg(not(target_os = "linux"))]
+        Self::of(directory)
+    }
+
     fn through_link(directory: &Path) -> io::Result<Self> {
         // Don't use `TMPDIR`, whose path may itself be too long.
         let link = PathBuf::from(format!("/tmp/oncewire-{}", uuid::Uuid::new_v4()));
@@ -218,6 +235,8 @@ impl Address {
             Self::Descriptor(directory) => {
                 format!("/proc/self/fd/{}/{CONTROL_SOCKET}", directory.as_raw_fd()).into()
             }
+            #[cfg(target_os = "linux")]
+            Self::Socket(socket) => format!("/proc/self/fd/{}", socket.as_raw_fd()).into(),
             Self::Link(link) => link.join(CONTROL_SOCKET),
         }
     }

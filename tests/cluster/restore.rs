@@ -171,6 +171,7 @@ macro_rules! for_both_stores {
     )*};
 }
 
+mod links;
 mod mistakes;
 
 for_both_stores!(

@@ -113,6 +113,27 @@ async fn the_owner_s_links_lead_root_to_nothing_of_its_own() {
     assert_eq!(fs::read_to_string(&secret).unwrap(), "root's");
 }
 
+/// Below a directory that is closed to the owner, the process keeps root's right to read.
+#[tokio::test]
+#[ignore = "needs root, to act as other users"]
+async fn a_planted_certificate_is_not_copied_even_if_the_process_may_read_everything() {
+    let mut site = owned_site(0o700).await;
+    let secret = site.path("secret");
+    fs::write(&secret, "root's").unwrap();
+    set_mode(&secret, 0o600);
+    symlink(&secret, site.data().join("self-signed-x.pem")).unwrap();
+    let backup = site.path("backup");
+    let arguments = ["backup", "--to", backup.to_str().unwrap()];
+    for is_running in [false, true] {
+        if is_running {
+            start_healthy(&mut site).await;
+        }
+        let output = run(&site, &arguments, 1).await;
+        assert!(output.text.contains("symbolic link"), "{}", output.text);
+        assert!(!backup.join("self-signed-x.pem").exists());
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs root, to act as other users"]
 async fn a_third_user_changes_nothing_even_with_the_permission() {

@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::TlsError;
 use super::certificate::{self, PemFiles};
+use crate::no_links;
 
 /// The file with the certificate and its private key. Only its owner can read it.
 const KEY_AND_CERTIFICATE_FILE: &str = "self-signed.pem";
@@ -66,9 +67,8 @@ pub(super) fn load_or_generate(
     };
     let path = directory.join(KEY_AND_CERTIFICATE_FILE);
     let certificate_path = directory.join(CERTIFICATE_FILE);
-    let stored = fs::read_to_string(&path)
-        .ok()
-        .filter(|pem| is_reusable(pem, &names, now));
+    let read = |file: &Path| String::from_utf8(no_links::read(directory, file).ok()?).ok();
+    let stored = read(&path).filter(|pem| is_reusable(pem, &names, now));
     let stored = stored.and_then(|pem| Some((parse(&pem, &path).ok()?, pem)));
     let (certified_key, pem) = match stored {
         Some(stored) => stored,
@@ -86,7 +86,7 @@ pub(super) fn load_or_generate(
         }
     };
     let certificate = &pem[pem.find(CERTIFICATE_BEGIN).unwrap_or(pem.len())..];
-    if fs::read_to_string(&certificate_path).ok().as_deref() != Some(certificate) {
+    if read(&certificate_path).as_deref() != Some(certificate) {
         write_atomically(&certificate_path, certificate, 0o644)?;
     }
     tracing::info!(?names, certificate = %certificate_path.display(), "using a self-signed certificate, which clients must trust");

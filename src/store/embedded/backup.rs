@@ -22,7 +22,7 @@
 //! A directory that has `copying` but no `format` is an unfinished backup and cannot be opened.
 
 use std::fs;
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,6 +31,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use indicatif::HumanBytes;
 use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
+use rustix::fs::OFlags;
 
 use super::directory::{DataDirectory, HUBS_DIRECTORY, abort_backup, finish_backup, start_backup};
 use super::disk::{Disk, Volume, list_entries, write_atomically};
@@ -43,6 +44,7 @@ use super::meta::{Snapshot, WriteCache};
 use super::pages::PageFiles;
 use super::segments::{self, SegmentList};
 use super::space::{SpaceTracker, disk_usage};
+use crate::no_links;
 use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause, steps};
 
@@ -62,7 +64,8 @@ pub enum HubBackupOutcome {
 
 /// A backup in progress.
 pub struct Backup<'a> {
-    pub disk: &'a dyn Disk,
+    /// The disk of `target`.
+    pub disk: Arc<dyn Disk>,
     /// The data directory to back up.
     pub source: &'a DataDirectory,
     /// The directory that receives the backup. It must be missing or empty.
@@ -86,7 +89,7 @@ impl Backup<'_> {
         on_hub_done: impl FnMut(&HubName, HubBackupOutcome),
     ) -> Result<()> {
         self.check_target()?;
-        let directory = BackupDirectory::create(self.disk, self.target)?;
+        let directory = BackupDirectory::create(Arc::clone(&self.disk), self.target)?;
         self.check_room(&directory)?;
         let left_out = self.write_files(copy_hub, on_hub_done)?;
         directory.finish(&left_out)
@@ -115,7 +118,7 @@ impl Backup<'_> {
                 {
                     let path = self.target_hub_path(&hub);
                     if path.exists() {
-                        fs::remove_dir_all(&path).with_path(&path)?;
+                        no_links::remove_tree(self.target, &path).with_path(&path)?;
                     }
                     on_hub_done(&hub, HubBackupOutcome::Skipped(error.cause));
                     left_out.push(hub);
@@ -165,7 +168,7 @@ impl Backup<'_> {
         };
         let mut state = emptied.state();
         state.is_backup = true;
-        emptied.write(self.disk, &self.create_hub(hub)?, &state)?;
+        emptied.write(&*self.disk, &self.create_hub(hub)?, &state)?;
         Ok(Some(HubBackupOutcome::Emptied(
             EmptiedHub::loss(&path).cause,
         )))
@@ -185,7 +188,7 @@ impl Backup<'_> {
         snapshot
             .state
             .set_backup((!bases.is_empty()).then_some(end));
-        if let Err(error) = snapshot.copy_to(self.disk, &directory) {
+        if let Err(error) = snapshot.copy_to(&*self.disk, &directory) {
             if error.is_damaged() {
                 segments.findings.add(error.clone());
             }
@@ -197,7 +200,7 @@ impl Backup<'_> {
             let fill = |writer: &mut FrameWriter| {
                 segments.copy_to(writer, until, || self.check_not_cancelled())
             };
-            FrameWriter::create(self.disk, &path, [0; 2], base.0, fill)?;
+            FrameWriter::create(&*self.disk, &path, [0; 2], base.0, fill)?;
         }
         // A page is written before the record that commits it, so all that the copy refers to exist by now.
         self.copy_pages(pages, &directory)?;
@@ -206,7 +209,7 @@ impl Backup<'_> {
 
     /// Copies all pages durably to `directory`, the hub's directory in the backup.
     fn copy_pages(&self, source: &PageFiles, directory: &Path) -> Result<()> {
-        let target = PageFiles::new(Arc::clone(self.source.disk()), directory);
+        let target = PageFiles::new(Arc::clone(&self.disk), directory);
         for ids in source.list()?.chunks(PAGES_PER_WRITE) {
             self.check_not_cancelled()?;
             let mut pages = Vec::new();
@@ -237,10 +240,13 @@ impl Backup<'_> {
 
     /// Copies a small file with its permissions.
     fn copy_file(&self, from: &Path, target: &Path) -> Result<()> {
-        let bytes = fs::read(from).with_path(from)?;
-        let permissions = fs::metadata(from).with_path(from)?.permissions();
-        write_atomically(self.disk, target, &bytes)?;
-        fs::set_permissions(target, permissions).with_path(target)
+        let mut file = no_links::open(self.source.path(), from, OFlags::RDONLY).with_path(from)?;
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes).with_path(from)?;
+        let permissions = file.metadata().with_path(from)?.permissions();
+        write_atomically(&*self.disk, target, &bytes)?;
+        let copy = no_links::open(self.target, target, OFlags::RDONLY).with_path(target)?;
+        copy.set_permissions(permissions).with_path(target)
     }
 
     fn check_not_cancelled(&self) -> Result<()> {
@@ -284,7 +290,7 @@ impl Backup<'_> {
 /// use space that the original may need.
 #[derive(Debug)]
 pub struct BackupDirectory<'a> {
-    disk: &'a dyn Disk,
+    disk: Arc<dyn Disk>,
     path: &'a Path,
     /// True if the directory has been created for the backup.
     is_new: bool,
@@ -293,13 +299,13 @@ pub struct BackupDirectory<'a> {
 
 impl<'a> BackupDirectory<'a> {
     /// Starts a backup in `path`, which must be missing or empty.
-    pub fn create(disk: &'a dyn Disk, path: &'a Path) -> Result<Self> {
+    pub fn create(disk: Arc<dyn Disk>, path: &'a Path) -> Result<Self> {
         let unusable_error = |error| bad_target_error(path, error);
         let is_new = match fs::metadata(path) {
             Ok(metadata) if !metadata.is_dir() => {
                 return Err(bad_target_error(path, "it is not a directory"));
             }
-            Ok(_) if !list_entries(path)?.is_empty() => {
+            Ok(_) if !list_entries(&*disk, path)?.is_empty() => {
                 return Err(bad_target_error(path, "it is not empty"));
             }
             Ok(_) => false,
@@ -313,7 +319,7 @@ impl<'a> BackupDirectory<'a> {
             is_new,
             is_finished: false,
         };
-        start_backup(disk, path)?;
+        start_backup(&*directory.disk, path)?;
         Ok(directory)
     }
 
@@ -331,7 +337,7 @@ impl<'a> BackupDirectory<'a> {
     pub fn finish(mut self, left_out: &[HubName]) -> Result<()> {
         self.sync(&self.path.join(HUBS_DIRECTORY))?;
         self.sync(self.path)?;
-        finish_backup(self.disk, self.path, left_out)?;
+        finish_backup(&*self.disk, self.path, left_out)?;
         // Make the directory's entry in its parent durable. This comes last, because losing an incomplete backup does no
         // harm.
         if let Some(parent) = self.path.parent() {
@@ -346,7 +352,7 @@ impl<'a> BackupDirectory<'a> {
     }
 
     fn remove(&self) -> io::Result<()> {
-        abort_backup(self.disk, self.path)?;
+        abort_backup(&*self.disk, self.path)?;
         if self.is_new {
             fs::remove_dir(self.path)?;
         }

@@ -1,7 +1,6 @@
 //! Writes a backup of hubs that another kind of store has. Each hub gets its pages, a checkpoint and an empty log.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -17,6 +16,7 @@ use super::frames::FrameWriter;
 use super::meta::{Meta, State};
 use super::pages::PageFiles;
 use super::segments;
+use crate::no_links;
 use crate::store::error::Result;
 use crate::store::{CheckpointChange, steps};
 
@@ -30,7 +30,7 @@ impl<'a> BackupWriter<'a> {
     /// # Errors
     /// Fails on an I/O error, or unless `path` is missing or empty.
     pub fn create(path: &'a Path) -> Result<Self> {
-        BackupDirectory::create(&SystemDisk, path).map(Self)
+        BackupDirectory::create(Arc::new(SystemDisk::new(path)), path).map(Self)
     }
 
     /// Checks that the volume has room for `bytes` more.
@@ -67,7 +67,7 @@ impl<'a> BackupWriter<'a> {
         let mut unused = pages.list()?;
         unused.retain(|id| !in_use.contains(id));
         pages.delete(unused)?;
-        write_checkpoint(&SystemDisk, &self.hub_path(hub), epoch, end, checkpoint)
+        write_checkpoint(&self.disk(), &self.hub_path(hub), epoch, end, checkpoint)
     }
 
     /// Removes what has been written of a hub.
@@ -79,7 +79,7 @@ impl<'a> BackupWriter<'a> {
         if !path.exists() {
             return Ok(());
         }
-        fs::remove_dir_all(&path).with_path(&path)
+        no_links::remove_tree(self.0.path(), &path).with_path(&path)
     }
 
     /// Makes the directory a data directory, which lists the hubs `left_out` as missing.
@@ -91,8 +91,12 @@ impl<'a> BackupWriter<'a> {
         self.0.finish(left_out)
     }
 
+    fn disk(&self) -> SystemDisk {
+        SystemDisk::new(self.0.path())
+    }
+
     fn pages(&self, hub: &HubName) -> PageFiles {
-        PageFiles::new(Arc::new(SystemDisk), &self.hub_path(hub))
+        PageFiles::new(Arc::new(self.disk()), &self.hub_path(hub))
     }
 
     fn hub_path(&self, hub: &HubName) -> PathBuf {
@@ -116,7 +120,7 @@ pub(super) fn write_checkpoint(
     state.set_backup(Some(end));
     Meta::create(disk, directory, &state, checkpoint)?;
     steps::reach();
-    if segment_bases(directory)?.is_empty() {
+    if segment_bases(disk, directory)?.is_empty() {
         let path = segments::path(directory, end);
         FrameWriter::create(disk, &path, [0; 2], end.0, |_| Ok(()))?;
     }

@@ -1,14 +1,14 @@
 //! The data directory: its lock, format version, hubs and reconnection secret.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -21,6 +21,7 @@ use super::meta::META_FILE;
 use super::pages::{PAGES_DIRECTORY, PageFiles};
 use super::segments;
 use super::space::BALLAST_FILE;
+use crate::no_links;
 use crate::store::error::{Result, definite, unknown_version};
 use crate::store::{StoreError, StoreErrorCause, hub_list};
 
@@ -104,14 +105,9 @@ impl DataDirectory {
                 cause => cause,
             })
         })?;
-        let mut options = OpenOptions::new();
-        options
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600);
-        let file = options.open(path.join(LOCK_FILE)).with_path(path)?;
+        let lock_path = path.join(LOCK_FILE);
+        let file =
+            no_links::open(path, &lock_path, OFlags::RDWR | OFlags::CREATE).with_path(path)?;
         let directory = Self {
             path: path.to_owned(),
             disk,
@@ -171,7 +167,7 @@ impl DataDirectory {
     fn open_unchecked(path: &Path, disk: Arc<dyn Disk>) -> Result<Self> {
         check_directory_version(path)?;
         let lock_path = path.join(LOCK_FILE);
-        let file = match File::open(&lock_path) {
+        let file = match no_links::open(path, &lock_path, OFlags::RDONLY) {
             Ok(file) => Some(file),
             Err(error)
                 if ![io::ErrorKind::NotFound, io::ErrorKind::NotADirectory]
@@ -236,7 +232,7 @@ impl DataDirectory {
                 self.path.display().to_string(),
             )));
         }
-        match fs::read(&path).map(|bytes| Format::parse(&bytes)) {
+        match no_links::read(&self.path, &path).map(|bytes| Format::parse(&bytes)) {
             Ok(Some(format)) => check_version(&path, &format),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&path, &error)),
             // This is not reported as damage, because a repair could not tell which hubs are missing.
@@ -284,7 +280,7 @@ impl DataDirectory {
     pub fn relist_hub(&self, hub: &HubName) -> Result<()> {
         self.update_list(|hubs| {
             if let Some(bytes) = hubs.get_mut(hub) {
-                *bytes = hub_bytes(&self.hub_path(hub));
+                *bytes = hub_bytes(&self.path, &self.hub_path(hub));
             }
         })
     }
@@ -301,7 +297,7 @@ impl DataDirectory {
 
     /// Removes leftover temporary files from `directory`, which is a hub's directory.
     pub fn remove_temp_files(&self, directory: &Path) -> Result<()> {
-        for (name, path) in list_entries(directory)? {
+        for (name, path) in list_entries(&*self.disk, directory)? {
             if is_temp_file(&name) {
                 self.disk.remove(&path).with_path(&path)?;
             }
@@ -316,7 +312,7 @@ impl DataDirectory {
         let secret = self.read_or_create_secret()?;
         let path = self.path.join(SECRET_DIGEST_FILE);
         let digest = Sha256::digest(secret);
-        match fs::read(&path) {
+        match no_links::read(&self.path, &path) {
             Ok(stored_digest) if stored_digest == digest[..] => return Ok(secret),
             Ok(_) => tracing::warn!(
                 path = %self.path.join(SECRET_FILE).display(),
@@ -344,7 +340,7 @@ impl DataDirectory {
         const BAD_LENGTH: &str = "the secret is not 32 bytes long. Restore the file, or run `oncewire log repair`, \
                                   which replaces it and so ends all sessions";
         let path = self.path.join(SECRET_FILE);
-        match fs::read(&path) {
+        match no_links::read(&self.path, &path) {
             Ok(bytes) => Ok(Some(
                 bytes.try_into().map_err(|_| damaged(&path, BAD_LENGTH))?,
             )),
@@ -379,7 +375,9 @@ impl DataDirectory {
             );
             return Err(damaged(&path, detail));
         }
-        if self.incomplete.contains_key(hub) && !(path.is_dir() && is_hub_directory(&path)?) {
+        if self.incomplete.contains_key(hub)
+            && !(path.is_dir() && is_hub_directory(&*self.disk, &path)?)
+        {
             let detail = format!("hub {hub} is missing from this copy of a backup. {COPY_ADVICE}");
             return Err(damaged(&path, detail));
         }
@@ -409,14 +407,14 @@ impl DataDirectory {
         hubs.extend(self.incomplete.keys().cloned());
         for (name, path) in self.hub_entries()? {
             if let Some(hub) = parse_hub_entry(&name, &path)
-                && is_hub_directory(&path)?
+                && is_hub_directory(&*self.disk, &path)?
             {
                 hubs.push(hub);
             }
         }
         let high_water_dir = self.path.join(HIGH_WATER_DIRECTORY);
         let mark_files = if high_water_dir.is_dir() {
-            list_entries(&high_water_dir)?
+            list_entries(&*self.disk, &high_water_dir)?
         } else {
             Vec::new()
         };
@@ -454,7 +452,7 @@ impl DataDirectory {
     /// mistake, or may wrongly assume that it is used.
     pub fn warn_about_unknown_files(&self) -> Result<()> {
         let warn = |path: &Path| tracing::warn!(path = %path.display(), "ignoring an unknown file");
-        for (name, path) in list_entries(&self.path)? {
+        for (name, path) in list_entries(&*self.disk, &self.path)? {
             let store_files = [
                 LOCK_FILE,
                 FORMAT_FILE,
@@ -479,12 +477,12 @@ impl DataDirectory {
         for (name, path) in self.hub_entries()? {
             let is_being_removed = path.join(REMOVED_FILE).exists();
             if parse_hub_entry(&name, &path).is_none()
-                || !is_being_removed && !is_hub_directory(&path)?
+                || !is_being_removed && !is_hub_directory(&*self.disk, &path)?
             {
                 warn(&path);
                 continue;
             }
-            for (name, path) in list_entries(&path)? {
+            for (name, path) in list_entries(&*self.disk, &path)? {
                 if !is_hub_file(&name) && !is_temp_file(&name) && name != PAGES_DIRECTORY {
                     warn(&path);
                 }
@@ -509,7 +507,7 @@ impl DataDirectory {
 
     /// Returns the names and paths of the self-signed certificate's files.
     pub fn certificate_files(&self) -> Result<Vec<(String, PathBuf)>> {
-        let mut files = list_entries(&self.path)?;
+        let mut files = list_entries(&*self.disk, &self.path)?;
         files.retain(|(name, path)| {
             name.starts_with(CERTIFICATE_FILE_PREFIX) && name.ends_with(".pem") && path.is_file()
         });
@@ -520,7 +518,7 @@ impl DataDirectory {
     fn hub_entries(&self) -> Result<Vec<(String, PathBuf)>> {
         let path = self.path.join(HUBS_DIRECTORY);
         if path.exists() {
-            list_entries(&path)
+            list_entries(&*self.disk, &path)
         } else {
             Ok(Vec::new())
         }
@@ -536,7 +534,7 @@ impl DataDirectory {
     /// the next use of the hub, deletes the remaining files.
     pub fn remove_hub(&self, hub: &HubName) -> Result<()> {
         let path = self.hub_path(hub);
-        if !(path.is_dir() && is_hub_directory(&path)?) {
+        if !(path.is_dir() && is_hub_directory(&*self.disk, &path)?) {
             if path.join(REMOVED_FILE).exists() {
                 return self.finish_removal(hub);
             }
@@ -572,7 +570,7 @@ impl DataDirectory {
             return Ok(true);
         }
         let path = self.hub_path(hub);
-        Ok(self.has_high_water_mark(hub) || path.is_dir() && is_hub_directory(&path)?)
+        Ok(self.has_high_water_mark(hub) || path.is_dir() && is_hub_directory(&*self.disk, &path)?)
     }
 
     /// Returns true if a hub has a high-water mark and is not being removed. Such a hub exists even if its
@@ -608,7 +606,7 @@ impl DataDirectory {
         self.disk.sync_directory(path).with_path(path)?;
         self.remove_high_water_mark(hub)?;
         self.pages(hub).remove_all()?;
-        for (name, file) in list_entries(path)? {
+        for (name, file) in list_entries(&*self.disk, path)? {
             if name != REMOVED_FILE && (is_hub_file(&name) || is_temp_file(&name)) {
                 self.disk.remove(&file).with_path(&file)?;
             }
@@ -708,7 +706,7 @@ pub fn hubs_missing_from_backup(path: &Path) -> Option<Vec<HubName>> {
 
 /// Returns `None` if `format` is missing or damaged, which `check_format` reports.
 fn read_format(directory: &Path) -> Option<Format> {
-    Format::parse(&fs::read(directory.join(FORMAT_FILE)).ok()?)
+    Format::parse(&no_links::read(directory, &directory.join(FORMAT_FILE)).ok()?)
 }
 
 fn listed_hubs(directory: &Path) -> HubSizes {
@@ -720,20 +718,21 @@ fn listed_hubs(directory: &Path) -> HubSizes {
 fn incomplete_hubs(directory: &Path) -> HubSizes {
     let parent = directory.join(HUBS_DIRECTORY);
     let mut hubs = listed_hubs(directory);
-    hubs.retain(|hub, bytes| hub_bytes(&parent.join(hub.as_str())) < *bytes);
+    hubs.retain(|hub, bytes| hub_bytes(directory, &parent.join(hub.as_str())) < *bytes);
     hubs
 }
 
 /// Returns the total size of the store's files in a hub's directory, as far as they can be listed. Other files, such
 /// as the temporary ones of `rsync`, don't count.
-fn hub_bytes(directory: &Path) -> u64 {
+fn hub_bytes(root: &Path, directory: &Path) -> u64 {
+    let disk = SystemDisk::new(root);
     let mut bytes = 0;
-    for (name, path) in list_entries(directory).unwrap_or_default() {
+    for (name, path) in list_entries(&disk, directory).unwrap_or_default() {
         if is_hub_file(&name) {
             bytes += file_bytes(&path);
         }
     }
-    let pages = PageFiles::new(Arc::new(SystemDisk), directory);
+    let pages = PageFiles::new(Arc::new(disk), directory);
     for id in pages.list().unwrap_or_default() {
         bytes += file_bytes(&pages.path(id));
     }
@@ -748,7 +747,7 @@ pub fn file_bytes(path: &Path) -> u64 {
 fn read_restoring(directory: &Path) -> Result<Restoring> {
     const ADVICE: &str = "Delete it, and run `oncewire log restore --replace` for all hubs of the unfinished restore";
     let path = directory.join(RESTORING_FILE);
-    match fs::read(&path) {
+    match no_links::read(directory, &path) {
         Ok(bytes) => {
             hub_list::decode(&bytes).map_err(|error| damaged(&path, format!("{error}. {ADVICE}")))
         }
@@ -776,9 +775,9 @@ pub fn finish_backup(disk: &dyn Disk, path: &Path, left_out: &[HubName]) -> Resu
     for hub in left_out {
         hubs.insert(hub.clone(), LEFT_OUT_BYTES);
     }
-    for (name, directory) in list_entries(&path.join(HUBS_DIRECTORY))? {
+    for (name, directory) in list_entries(disk, &path.join(HUBS_DIRECTORY))? {
         if let Some(hub) = parse_hub_entry(&name, &directory) {
-            hubs.insert(hub, hub_bytes(&directory));
+            hubs.insert(hub, hub_bytes(path, &directory));
         }
     }
     write_format(disk, path, hubs)?;
@@ -796,10 +795,10 @@ fn write_format(disk: &dyn Disk, directory: &Path, hubs: HubSizes) -> Result<()>
 /// Removes the contents of an unfinished backup, but not the directory `path` itself. The `copying` marker is
 /// removed last, so that a partly removed backup is still recognized as unfinished.
 pub fn abort_backup(disk: &dyn Disk, path: &Path) -> io::Result<()> {
-    for (name, entry) in list_entries(path).map_err(io::Error::other)? {
+    for (name, entry) in list_entries(disk, path).map_err(io::Error::other)? {
         match name.as_str() {
             BACKUP_MARKER_FILE => {}
-            HUBS_DIRECTORY => fs::remove_dir_all(&entry)?,
+            HUBS_DIRECTORY => no_links::remove_tree(path, &entry)?,
             _ => disk.remove(&entry)?,
         }
     }
@@ -814,8 +813,8 @@ fn parse_hub_entry(name: &str, path: &Path) -> Option<HubName> {
 }
 
 /// Returns true if a directory has hub files, even damaged ones, and the hub is not being removed.
-fn is_hub_directory(directory: &Path) -> Result<bool> {
-    let entries = list_entries(directory)?;
+fn is_hub_directory(disk: &dyn Disk, directory: &Path) -> Result<bool> {
+    let entries = list_entries(disk, directory)?;
     let is_removed = entries.iter().any(|(name, _)| name == REMOVED_FILE);
     Ok(!is_removed && entries.iter().any(|(name, _)| is_hub_file(name)))
 }
@@ -832,12 +831,12 @@ fn is_temp_file(name: &str) -> bool {
 
 /// Returns the offsets at which a hub's segments start. A malformed segment name is an error: ignoring a
 /// misnamed segment would leave a gap or cut the log short.
-pub fn segment_bases(directory: &Path) -> Result<BTreeSet<Offset>> {
+pub fn segment_bases(disk: &dyn Disk, directory: &Path) -> Result<BTreeSet<Offset>> {
     let mut bases = BTreeSet::new();
     if matches!(directory.try_exists(), Ok(false)) {
         return Ok(bases);
     }
-    for (name, path) in list_entries(directory)? {
+    for (name, path) in list_entries(disk, directory)? {
         if let Some(base) = segments::parse_base(&name) {
             bases.insert(base);
         } else if segments::is_malformed_name(&name) {

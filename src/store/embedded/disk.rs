@@ -1,22 +1,23 @@
 //! The store's file system interface. Tests replace it to simulate lost unsynced writes, a full disk and
 //! failed syncs.
 
+use std::ffi::OsString;
 use std::fmt::Debug;
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use prometheus_client::metrics::histogram::Histogram;
-use rustix::fs::{FallocateFlags, StatVfs};
+use rustix::fs::{FallocateFlags, OFlags, StatVfs};
 use rustix::io::Errno;
 
 use super::errors::IoResultExt;
 use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite};
-use crate::telemetry;
+use crate::{no_links, telemetry};
 
 /// The suffix of temporary files.
 pub const TEMP_SUFFIX: &str = ".tmp";
@@ -25,12 +26,11 @@ pub const TEMP_SUFFIX: &str = ".tmp";
 const PREALLOCATION_DIVISOR: u64 = 16;
 
 /// Returns the name and path of each entry of a directory.
-pub fn list_entries(directory: &Path) -> Result<Vec<(String, PathBuf)>> {
+pub fn list_entries(disk: &dyn Disk, directory: &Path) -> Result<Vec<(String, PathBuf)>> {
     let mut entries = Vec::new();
-    for entry in fs::read_dir(directory).with_path(directory)? {
-        let entry = entry.with_path(directory)?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        entries.push((name, entry.path()));
+    for name in disk.list(directory).with_path(directory)? {
+        let path = directory.join(&name);
+        entries.push((name.to_string_lossy().into_owned(), path));
     }
     Ok(entries)
 }
@@ -56,14 +56,11 @@ pub trait Disk: Debug + Send + Sync + 'static {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Creates a directory and its missing parents, accessible only to this Unix user. Each is durable once its
     /// parent is synced.
-    fn create_directory(&self, path: &Path) -> io::Result<()> {
-        let mut builder = fs::DirBuilder::new();
-        builder.recursive(true).mode(0o700).create(path)
-    }
+    fn create_directory(&self, path: &Path) -> io::Result<()>;
     /// Removes an empty directory. The change is durable once its parent is synced.
-    fn remove_directory(&self, path: &Path) -> io::Result<()> {
-        fs::remove_dir(path)
-    }
+    fn remove_directory(&self, path: &Path) -> io::Result<()>;
+    /// Returns the names in a directory, in no particular order.
+    fn list(&self, path: &Path) -> io::Result<Vec<OsString>>;
     /// Opens an existing directory. An operation that must not run out of file descriptors halfway calls this
     /// first, and syncs the directory through the returned handle.
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>>;
@@ -125,43 +122,69 @@ pub trait DiskFile: Debug + Send + Sync + 'static {
     fn sync(&self) -> io::Result<()>;
 }
 
-/// The real file system.
+/// One data directory or backup in the real file system. It follows no link inside: see [`no_links`].
+///
+/// The store also asks `std::fs` whether a path exists, and for its size. A link can only mislead it there into an
+/// operation that fails here.
 #[derive(Debug)]
-pub struct SystemDisk;
+pub struct SystemDisk {
+    root: PathBuf,
+}
+
+impl SystemDisk {
+    /// Returns the disk for the directory `root`, which need not exist yet, and may itself be a link.
+    pub fn new(root: &Path) -> Self {
+        let root = root.to_owned();
+        Self { root }
+    }
+
+    fn open_file(&self, path: &Path, flags: OFlags) -> io::Result<Arc<dyn DiskFile>> {
+        let file = no_links::open(&self.root, path, flags)?;
+        Ok(Arc::new(SystemFile(file)))
+    }
+}
 
 impl Disk for SystemDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let mut options = OpenOptions::new();
-        let file = options
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(path)?;
-        Ok(Arc::new(SystemFile(file)))
+        self.open_file(path, OFlags::RDWR | OFlags::CREATE | OFlags::TRUNC)
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(SystemFile(
-            OpenOptions::new().read(true).write(true).open(path)?,
-        )))
+        self.open_file(path, OFlags::RDWR)
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        Ok(Arc::new(SystemFile(File::open(path)?)))
+        self.open_file(path, OFlags::RDONLY)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
+        no_links::rename(&self.root, from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path)
+        no_links::remove_file(&self.root, path)
+    }
+
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
+        no_links::create_directory(&self.root, path)
+    }
+
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        no_links::remove_directory(&self.root, path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<OsString>> {
+        no_links::list(&self.root, path)
     }
 
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>> {
-        Ok(Arc::new(SystemDirectory(File::open(path)?)))
+        let directory = if path.starts_with(&self.root) {
+            File::from(no_links::open_directory(&self.root, path)?)
+        } else {
+            // The directories above the root are synced when it is new.
+            File::open(path)?
+        };
+        Ok(Arc::new(SystemDirectory(directory)))
     }
 }
 
@@ -228,6 +251,10 @@ impl Disk for CachedDirectoryDisk {
 
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
         self.disk.remove_directory(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<OsString>> {
+        self.disk.list(path)
     }
 
     fn volume(&self, path: &Path) -> io::Result<Volume> {

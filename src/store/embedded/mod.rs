@@ -31,6 +31,7 @@
 //! The journal, `meta` and the segments are append-only files of checksummed frames, as drawn in `frames.rs`.
 //! Files that must never be seen half written are created with a `.tmp` suffix, synced and then renamed.
 //! Leftover temporary files are removed. Files that are not part of the store are ignored with a warning.
+//! A symbolic link in the place of a file or directory is an error.
 //!
 //! # Failures
 //!
@@ -142,6 +143,8 @@ enum OpenLog {
 #[derive(Debug, Clone)]
 struct Environment {
     disk: Arc<dyn Disk>,
+    /// Returns the disk for a backup's directory.
+    backup_disk: fn(&Self, &Path) -> Arc<dyn Disk>,
     /// The kernel's boot id, which changes when the machine restarts.
     boot_id: Option<String>,
     limits: SegmentLimits,
@@ -150,9 +153,11 @@ struct Environment {
 }
 
 impl Environment {
-    fn system() -> Self {
+    /// Returns the real environment of the data directory `path`.
+    fn at(path: &Path) -> Self {
         Self {
-            disk: Arc::new(SystemDisk),
+            disk: Arc::new(SystemDisk::new(path)),
+            backup_disk: |_, target| Arc::new(SystemDisk::new(target)),
             boot_id: kernel_boot_id(),
             limits: SegmentLimits::default(),
             journal_file_bytes_max: journal::FILE_BYTES_MAX,
@@ -172,7 +177,7 @@ impl EmbeddedStore {
         path: &Path,
         durability: impl Fn(&HubName) -> Durability + Send + Sync + 'static,
     ) -> Result<Self> {
-        Self::open_with_environment(path, Environment::system(), durability)
+        Self::open_with_environment(path, Environment::at(path), durability)
     }
 
     fn open_with_environment(
@@ -235,7 +240,7 @@ impl EmbeddedStore {
             return Err(definite(StoreErrorCause::BackupInProgress));
         };
         let backup = Backup {
-            disk: &*self.environment.disk,
+            disk: (self.environment.backup_disk)(&self.environment, target),
             source: &self.directory,
             target,
             is_cancelled,

@@ -32,8 +32,11 @@ use crate::store::{Checkpoint, StoreError, StoreErrorCause};
 /// Fails if the directory is in use, has an unknown version or is not writable, or if the hub does not exist.
 pub fn remove_hub(path: &Path, hub: &HubName) -> Result<()> {
     // `open` alone would create the directory, so that a mistyped path would appear to succeed.
-    drop(DataDirectory::open_read_only(path, Arc::new(SystemDisk))?);
-    let mut directory = DataDirectory::open(path, Arc::new(SystemDisk))?;
+    drop(DataDirectory::open_read_only(
+        path,
+        Arc::new(SystemDisk::new(path)),
+    )?);
+    let mut directory = DataDirectory::open(path, Arc::new(SystemDisk::new(path)))?;
     directory.warn_about_unknown_files()?;
     directory.select_hubs(Some(hub))?;
     directory.remove_hub(hub)?;
@@ -182,7 +185,10 @@ impl OfflineStore {
     /// # Errors
     /// Fails if the path is not a data directory, is in use, or has an unknown version.
     pub fn open(path: &Path) -> Result<Self> {
-        Self::new(DataDirectory::open_read_only(path, Arc::new(SystemDisk))?)
+        Self::new(DataDirectory::open_read_only(
+            path,
+            Arc::new(SystemDisk::new(path)),
+        )?)
     }
 
     /// Like `open`, but accepts a directory whose `format` is damaged or missing.
@@ -190,7 +196,10 @@ impl OfflineStore {
     /// # Errors
     /// Fails as `open` does otherwise.
     pub fn open_damaged(path: &Path) -> Result<Self> {
-        Self::new(DataDirectory::open_damaged(path, Arc::new(SystemDisk))?)
+        Self::new(DataDirectory::open_damaged(
+            path,
+            Arc::new(SystemDisk::new(path)),
+        )?)
     }
 
     pub(super) fn new(mut directory: DataDirectory) -> Result<Self> {
@@ -200,7 +209,8 @@ impl OfflineStore {
             boot_id: kernel_boot_id(),
             journal_id: journal.id,
         };
-        directory.set_disk(Arc::new(OverlayDisk::new(Arc::new(SystemDisk), journal)));
+        let disk = Arc::clone(directory.disk());
+        directory.set_disk(Arc::new(OverlayDisk::new(disk, journal)));
         Ok(Self { directory, cache })
     }
 
@@ -225,7 +235,7 @@ impl OfflineStore {
         let source = &self.directory;
         let is_cancelled = &AtomicBool::new(false);
         let backup = Backup {
-            disk: &SystemDisk,
+            disk: Arc::new(SystemDisk::new(target)),
             source,
             target,
             is_cancelled,
@@ -253,7 +263,7 @@ impl OfflineStore {
     /// Fails if the hub's directory cannot be read.
     pub fn file_bytes(&self, hub: &HubName) -> Result<u64> {
         let path = self.directory.hub_path(hub);
-        let segments = segment_bases(&path)?
+        let segments = segment_bases(&**self.directory.disk(), &path)?
             .into_iter()
             .map(|base| file_bytes(&segments::path(&path, base)));
         Ok(file_bytes(&path.join(META_FILE)) + segments.sum::<u64>())
@@ -310,7 +320,7 @@ impl OfflineStore {
         let state = meta
             .as_ref()
             .map_or_else(State::new, |meta| meta.state.clone());
-        let bases = expected_bases(&path, read_mark(&self.directory, hub, &state)?)?;
+        let bases = expected_bases(&**disk, &path, read_mark(&self.directory, hub, &state)?)?;
         let list = SegmentList::new(Arc::clone(disk), &path, bases.iter().copied());
         for &base in &bases {
             let next_base = bases.range(base..).nth(1).copied();

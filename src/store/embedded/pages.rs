@@ -158,7 +158,7 @@ impl PageFiles {
         if !self.directory.try_exists().with_path(&self.directory)? {
             return Ok(Vec::new());
         }
-        list_entries(&self.directory)
+        list_entries(&*self.disk, &self.directory)
     }
 
     fn sync(&self, directory: &Path) -> Result<()> {

@@ -11,7 +11,7 @@
 //! Before a file is replaced, it is linked or copied into `damaged/TIME/`. The store never reads or deletes those.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use oncewire_protocol::log::{LogEpoch, Offset, PageId, Time};
 use oncewire_protocol::wire::HubName;
+use rustix::fs::OFlags;
 
 use super::directory::DAMAGED_DIRECTORY;
 use super::disk::{persist_temp_file, sync_file, temp_path};
@@ -30,6 +31,7 @@ use super::offline::{HubReport, OfflineStore, SegmentReport};
 use super::record_batch::LENGTH_BYTES;
 use super::segments::{self, SegmentList};
 use super::space::{RepairSpace, SpaceTracker};
+use crate::no_links;
 use crate::store::error::{Result, in_doubt};
 use crate::store::{CheckpointChange, StoreError};
 
@@ -239,10 +241,12 @@ impl OfflineStore {
             let _ = self.directory.disk().remove(&temp_path(&copy.file));
         }
         let kept = self.place_aside(path, aside);
-        let _ = fs::remove_dir_all(&kept);
+        let root = self.directory.path();
+        let _ = no_links::remove_tree(root, &kept);
         for parent in kept.ancestors().skip(1) {
             // This ends at the first directory that has something else.
-            if fs::remove_dir(parent).is_err_and(|error| error.kind() != ErrorKind::NotFound) {
+            let removal = no_links::remove_directory(root, parent);
+            if removal.is_err_and(|error| error.kind() != ErrorKind::NotFound) {
                 break;
             }
         }
@@ -264,8 +268,11 @@ impl OfflineStore {
         let disk = self.directory.disk();
         disk.create_directory(parent).with_path(parent)?;
         // A link needs no space, but not every file system has links.
-        if fs::hard_link(path, &target).is_err() && !target.exists() {
-            fs::copy(path, &target).with_path(&target)?;
+        if no_links::hard_link(root, path, &target).is_err() && !target.exists() {
+            let mut file = no_links::open(root, path, OFlags::RDONLY).with_path(path)?;
+            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
+            let mut copy = no_links::open(root, &target, flags).with_path(&target)?;
+            io::copy(&mut file, &mut copy).with_path(&target)?;
             sync_file(&**disk, &target)?;
         }
         for directory in parent

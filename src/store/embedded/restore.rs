@@ -54,7 +54,7 @@ impl DiskRestore {
     /// # Errors
     /// Fails if the directory is in use, has an unknown version or is not writable.
     pub fn open(path: &Path) -> Result<Self> {
-        let mut directory = DataDirectory::open(path, Arc::new(SystemDisk))?;
+        let mut directory = DataDirectory::open(path, Arc::new(SystemDisk::new(path)))?;
         let restoring = directory.take_restoring();
         let store = OfflineStore::new(directory)?;
         Ok(Self { store, restoring })
@@ -119,6 +119,11 @@ impl DiskRestore {
         self.save(restoring)
     }
 
+    /// Returns a disk that shows the files as they are, without the journal.
+    fn disk(&self) -> SystemDisk {
+        SystemDisk::new(self.store.directory.path())
+    }
+
     fn save(&mut self, restoring: Restoring) -> Result<()> {
         self.store.directory.write_restoring(&restoring)?;
         self.restoring = restoring;
@@ -170,7 +175,7 @@ impl DiskRestore {
     ) -> Result<()> {
         self.store.directory.create_hub(hub)?;
         let copy = Backup {
-            disk: &SystemDisk,
+            disk: Arc::new(self.disk()),
             source: &source.directory,
             target: self.store.directory.path(),
             is_cancelled,
@@ -192,6 +197,6 @@ impl DiskRestore {
         checkpoint: &[CheckpointChange],
     ) -> Result<()> {
         let path = self.store.directory.create_hub(hub)?;
-        write_checkpoint(&SystemDisk, &path, epoch, end, checkpoint)
+        write_checkpoint(&self.disk(), &path, epoch, end, checkpoint)
     }
 }

@@ -25,7 +25,7 @@
 //! that publishes have filled.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -35,9 +35,10 @@ use std::time::{Duration, Instant};
 
 use oncewire_protocol::hub::{FreeSpace, SpaceReport, SpaceUse, StoragePressure, StoreSpace};
 use parking_lot::Mutex;
-use rustix::fs::FallocateFlags;
+use rustix::fs::{FallocateFlags, OFlags};
 
 use super::disk::{Disk, Volume};
+use crate::no_links;
 use crate::store::error::{Result, definite};
 use crate::store::{StoreError, StoreErrorCause};
 
@@ -427,12 +428,12 @@ impl SpaceTracker {
 
     fn resize_ballast(&self, state: &mut State, bytes: u64) {
         let path = self.path.join(BALLAST_FILE);
-        if let Err(error) = resize_file(&path, state.ballast_bytes, bytes) {
+        if let Err(error) = resize_file(&self.path, &path, state.ballast_bytes, bytes) {
             tracing::debug!(path = %path.display(), %error, "the ballast file could not be resized");
             state.ballast_lost_at = Some(Instant::now());
             // A failed growth may have allocated a part.
             let kept_bytes = state.ballast_bytes.min(bytes);
-            if resize_file(&path, kept_bytes, kept_bytes).is_err() {
+            if resize_file(&self.path, &path, kept_bytes, kept_bytes).is_err() {
                 // A file system that copies on write may need space to truncate a file.
                 let _ = fs::remove_file(&path);
             }
@@ -513,8 +514,8 @@ impl State {
 }
 
 /// Sets the size of a file that has `old_bytes`, and allocates what that adds. Creates the file if it is missing.
-fn resize_file(path: &Path, old_bytes: u64, bytes: u64) -> io::Result<()> {
-    let file = File::options().append(true).create(true).open(path)?;
+fn resize_file(root: &Path, path: &Path, old_bytes: u64, bytes: u64) -> io::Result<()> {
+    let file = no_links::open(root, path, OFlags::WRONLY | OFlags::CREATE)?;
     file.set_len(bytes.min(old_bytes))?;
     if bytes > old_bytes {
         rustix::fs::fallocate(file, FallocateFlags::empty(), old_bytes, bytes - old_bytes)?;
@@ -584,7 +585,10 @@ mod tests {
     #[test]
     fn what_async_tasks_call_does_not_wait_for_a_file_operation() {
         let directory = tempfile::tempdir().unwrap();
-        let space = SpaceTracker::new(Arc::new(SystemDisk), directory.path());
+        let space = SpaceTracker::new(
+            Arc::new(SystemDisk::new(directory.path())),
+            directory.path(),
+        );
         let room = CompactionRoom::new(&space, 1);
 
         let operation = space.state.lock();

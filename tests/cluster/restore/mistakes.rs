@@ -14,7 +14,7 @@ const MAIL_IS_MISSING: &str = "hub mail is missing";
 
 impl Place {
     /// Returns a command's exit code and all that it prints.
-    async fn run(&self, line: &str) -> (i32, String) {
+    pub(super) async fn run(&self, line: &str) -> (i32, String) {
         let output = with_timeout(self.command(line).output()).await.unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         (output.status.code().expect(&text), text)
@@ -64,7 +64,7 @@ impl Place {
     }
 
     /// Returns a place whose data directory is a backup of this one.
-    async fn back_up(&self) -> Self {
+    pub(super) async fn back_up(&self) -> Self {
         let backup = Self::on_disk("");
         let line = format!("log backup --to {}", backup.path("data").display());
         self.expect(&line, 0, &[]).await;
@@ -99,7 +99,7 @@ async fn backup_without_segments() -> Place {
     backup
 }
 
-fn files_in(directory: &Path) -> Vec<PathBuf> {
+pub(super) fn files_in(directory: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();

@@ -1,7 +1,8 @@
 //! Makes root work on a data directory as the user who owns it.
 //!
 //! The process changes its user for good, before it writes anything. So every file belongs to the owner from its
-//! creation on, and a symbolic link in the directory leads to nothing that the owner could not change anyway.
+//! creation on. The process may keep the right to read everything, which is safe because the store follows no symbolic
+//! link inside a directory.
 
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io;

@@ -319,7 +319,7 @@ fn reset_hub(directory: &DataDirectory, hub: &HubName, emptied: &EmptiedHub) -> 
     directory.remove_high_water_mark(hub)?;
     directory.pages(hub).remove_all()?;
     let path = &directory.hub_path(hub);
-    for base in segment_bases(path)? {
+    for base in segment_bases(disk, path)? {
         let segment = segments::path(path, base);
         disk.remove(&segment).with_path(&segment)?;
     }

@@ -105,7 +105,8 @@ impl StoredLog {
                 return lost("`meta` lacks its newest writes");
             }
         }
-        let segments = Arc::new(SegmentList::new(disk, path, expected_bases(path, mark)?));
+        let bases = expected_bases(&*disk, path, mark)?;
+        let segments = Arc::new(SegmentList::new(disk, path, bases));
         let last = LastSegment::read(&segments, mark)?;
         let mut log = Self {
             end: last.scan.end,
@@ -226,8 +227,12 @@ pub fn read_mark(
 
 /// Returns the bases of the segments in the directory `path`. If the oldest are missing although they were not trimmed,
 /// one more base stands for them, so that they are a hole.
-pub fn expected_bases(path: &Path, mark: Option<HighWaterMark>) -> Result<BTreeSet<Offset>> {
-    let mut bases = segment_bases(path)?;
+pub fn expected_bases(
+    disk: &dyn Disk,
+    path: &Path,
+    mark: Option<HighWaterMark>,
+) -> Result<BTreeSet<Offset>> {
+    let mut bases = segment_bases(disk, path)?;
     if let Some(mark) = mark
         && bases.first().is_some_and(|first| mark.first < *first)
     {
@@ -258,7 +263,7 @@ pub fn check_has_meta(directory: &DataDirectory, hub: &HubName) -> Result<()> {
     if meta_path.exists() {
         return Ok(());
     }
-    if !segment_bases(&path)?.is_empty() {
+    if !segment_bases(&**directory.disk(), &path)?.is_empty() {
         return Err(damaged(
             &meta_path,
             "the file is missing, but segments exist",

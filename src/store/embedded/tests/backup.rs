@@ -26,24 +26,33 @@ impl<F> std::fmt::Debug for HookedDisk<F> {
 impl<F: Fn(&Path) + Send + Sync + 'static> Disk for HookedDisk<F> {
     fn create(&self, path: &Path) -> std::io::Result<Arc<dyn DiskFile>> {
         self.0(path);
-        SystemDisk.create(path)
+        temp_disk().create(path)
     }
     fn open(&self, path: &Path) -> std::io::Result<Arc<dyn DiskFile>> {
-        SystemDisk.open(path)
+        temp_disk().open(path)
     }
     fn open_read_only(&self, path: &Path) -> std::io::Result<Arc<dyn DiskFile>> {
-        SystemDisk.open_read_only(path)
+        temp_disk().open_read_only(path)
     }
     fn rename(&self, from: &Path, to: &Path) -> std::io::Result<()> {
         self.0(to);
-        SystemDisk.rename(from, to)
+        temp_disk().rename(from, to)
     }
     fn remove(&self, path: &Path) -> std::io::Result<()> {
         self.0(path);
-        SystemDisk.remove(path)
+        temp_disk().remove(path)
+    }
+    fn create_directory(&self, path: &Path) -> std::io::Result<()> {
+        temp_disk().create_directory(path)
+    }
+    fn remove_directory(&self, path: &Path) -> std::io::Result<()> {
+        temp_disk().remove_directory(path)
+    }
+    fn list(&self, path: &Path) -> std::io::Result<Vec<std::ffi::OsString>> {
+        temp_disk().list(path)
     }
     fn open_directory(&self, path: &Path) -> std::io::Result<Arc<dyn DiskDirectory>> {
-        SystemDisk.open_directory(path)
+        temp_disk().open_directory(path)
     }
 }
 
@@ -93,7 +102,7 @@ fn harness_for_backup(directory: TempDir) -> Harness {
 /// Returns a harness with one closed hub, which has a checkpoint, pages, and records 0 to 39 in several
 /// segments.
 async fn populated_harness() -> Harness {
-    populated_harness_on(SystemDisk).await
+    populated_harness_on(temp_disk()).await
 }
 
 async fn populated_harness_on(disk: impl Disk) -> Harness {
@@ -604,10 +613,10 @@ async fn a_backup_omits_a_hub_with_unsynced_data_from_an_earlier_boot() {
     let mut harness = populated_harness().await;
     let mark = |harness: &Harness, boot: &str| {
         let path = harness.hub_path();
-        let space = Arc::new(SpaceTracker::new(Arc::new(SystemDisk), &path));
-        let stored = meta::StoredMeta::read(&SystemDisk, &path).unwrap();
+        let space = Arc::new(SpaceTracker::new(Arc::new(temp_disk()), &path));
+        let stored = meta::StoredMeta::read(&temp_disk(), &path).unwrap();
         let meta = meta::Meta::resume(
-            Arc::new(SystemDisk),
+            Arc::new(temp_disk()),
             &path,
             stored,
             &space,

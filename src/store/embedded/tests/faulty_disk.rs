@@ -11,9 +11,10 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use super::super::disk::{Disk, DiskDirectory, DiskFile, SystemDisk, Volume};
+use super::super::disk::{Disk, DiskDirectory, DiskFile, Volume};
 use super::super::space::disk_usage;
 use super::page_cache::{Change, InodeId, PageCache, Survival};
+use super::temp_disk;
 
 /// The error number for "too many open files".
 const EMFILE: i32 = 24;
@@ -204,39 +205,39 @@ impl Disk for FaultyDisk {
         self.take_descriptor()?;
         let mut state = self.start_step()?;
         let inode = state.cache.create_file(path);
-        Ok(self.attach(path, inode, SystemDisk.create(path)?))
+        Ok(self.attach(path, inode, temp_disk().create(path)?))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.take_descriptor()?;
-        let file = SystemDisk.open(path)?;
+        let file = temp_disk().open(path)?;
         let inode = self.0.state.lock().cache.inode(path);
         Ok(self.attach(path, inode, file))
     }
 
     fn open_read_only(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.take_descriptor()?;
-        SystemDisk.open_read_only(path)
+        temp_disk().open_read_only(path)
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         let mut state = self.start_step()?;
         fs::metadata(from)?;
         state.cache.rename(from, to);
-        SystemDisk.rename(from, to)
+        temp_disk().rename(from, to)
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut state = self.start_step()?;
         fs::metadata(path)?;
         state.cache.remove(path);
-        SystemDisk.remove(path)
+        temp_disk().remove(path)
     }
 
     fn create_directory(&self, path: &Path) -> io::Result<()> {
         let mut state = self.start_step()?;
         state.cache.create_directory(path);
-        SystemDisk.create_directory(path)
+        temp_disk().create_directory(path)
     }
 
     fn remove_directory(&self, path: &Path) -> io::Result<()> {
@@ -244,7 +245,11 @@ impl Disk for FaultyDisk {
         if fs::read_dir(path)?.next().is_none() {
             state.cache.remove(path);
         }
-        SystemDisk.remove_directory(path)
+        temp_disk().remove_directory(path)
+    }
+
+    fn list(&self, path: &Path) -> io::Result<Vec<std::ffi::OsString>> {
+        temp_disk().list(path)
     }
 
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn DiskDirectory>> {

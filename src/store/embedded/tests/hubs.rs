@@ -232,22 +232,31 @@ impl CrashingDisk {
 
 impl Disk for CrashingDisk {
     fn create(&self, path: &Path) -> std::io::Result<Arc<dyn DiskFile>> {
-        SystemDisk.create(path)
+        temp_disk().create(path)
     }
     fn open(&self, path: &Path) -> std::io::Result<Arc<dyn DiskFile>> {
-        SystemDisk.open(path)
+        temp_disk().open(path)
     }
     fn open_read_only(&self, path: &Path) -> std::io::Result<Arc<dyn DiskFile>> {
-        SystemDisk.open_read_only(path)
+        temp_disk().open_read_only(path)
     }
     fn rename(&self, from: &Path, to: &Path) -> std::io::Result<()> {
-        self.take_step().and_then(|()| SystemDisk.rename(from, to))
+        self.take_step().and_then(|()| temp_disk().rename(from, to))
     }
     fn remove(&self, path: &Path) -> std::io::Result<()> {
-        self.take_step().and_then(|()| SystemDisk.remove(path))
+        self.take_step().and_then(|()| temp_disk().remove(path))
+    }
+    fn create_directory(&self, path: &Path) -> std::io::Result<()> {
+        temp_disk().create_directory(path)
+    }
+    fn remove_directory(&self, path: &Path) -> std::io::Result<()> {
+        temp_disk().remove_directory(path)
+    }
+    fn list(&self, path: &Path) -> std::io::Result<Vec<std::ffi::OsString>> {
+        temp_disk().list(path)
     }
     fn open_directory(&self, path: &Path) -> std::io::Result<Arc<dyn DiskDirectory>> {
-        SystemDisk.open_directory(path)
+        temp_disk().open_directory(path)
     }
 }
 

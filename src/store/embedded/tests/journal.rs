@@ -222,7 +222,7 @@ async fn offline_tools_do_not_replay_a_segment_again_for_each_read() {
     let mut hubs = Hubs::new(2).await;
     hubs.rounds(1, RECORD_BYTES).await;
     let harness = hubs.without_records();
-    let directory = DataDirectory::open_read_only(harness.path(), Arc::new(SystemDisk)).unwrap();
+    let directory = DataDirectory::open_read_only(harness.path(), Arc::new(temp_disk())).unwrap();
     let disk = FaultyDisk::with_faults(Faults {
         opens_left: Some(1),
         ..Faults::default()

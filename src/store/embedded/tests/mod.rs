@@ -47,6 +47,21 @@ struct Harness {
     durability: Durability,
 }
 
+/// Returns the real disk for all temporary directories.
+fn temp_disk() -> SystemDisk {
+    SystemDisk::new(&std::env::temp_dir())
+}
+
+impl Environment {
+    /// Returns an environment for any temporary directory, whose disk also takes the backups.
+    fn system() -> Self {
+        Self {
+            backup_disk: |environment, _| Arc::clone(&environment.disk),
+            ..Self::at(&std::env::temp_dir())
+        }
+    }
+}
+
 impl Harness {
     fn new() -> Self {
         Self {
@@ -140,8 +155,8 @@ impl OpenedHub {
 
 /// Discards a hub's log, as the durability `memory` does.
 fn discard(path: &Path, hub: &HubName) {
-    let directory = DataDirectory::open(path, Arc::new(SystemDisk)).unwrap();
-    let space = SpaceTracker::new(Arc::new(SystemDisk), path);
+    let directory = DataDirectory::open(path, Arc::new(temp_disk())).unwrap();
+    let space = SpaceTracker::new(Arc::new(temp_disk()), path);
     discard_hub(&directory, hub, &Arc::new(space)).unwrap();
 }
 
