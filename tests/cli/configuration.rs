@@ -66,7 +66,7 @@ fn check_refuses_what_a_start_refuses() {
 #[test]
 fn show_names_the_source_of_each_value_and_no_secret() {
     let directory = directory_with(
-        "access_key = '{file:key}'\nlog = 'warn'\ndemo = true\nhubs_max = 1\nnats_password = 'hidden'\n\
+        "access_key = '{file:key}'\nlog = 'warn'\nallow_unchecked_sync = true\nhubs_max = 1\nnats_password = 'hidden'\n\
          [[hubs.Chat.event_handlers]]\nurl_template = 'https://a/{file:key}?code=hidden'\nbearer_token = 'hidden'",
     );
     let mut show = oncewire_in(
@@ -76,7 +76,7 @@ fn show_names_the_source_of_each_value_and_no_secret() {
     show.arg("--retry-guard");
     show.env("ONCEWIRE_SECONDARY_KEY", "hidden")
         .env("ONCEWIRE_LOG", "error")
-        .env("ONCEWIRE_DEMO", "false");
+        .env("ONCEWIRE_ALLOW_UNCHECKED_SYNC", "false");
     let (code, stdout, stderr) =
         run_to_completion(show.env("ONCEWIRE_NATS_MONITOR_URL", "http://ann:hidden@n1:8222"));
     assert_eq!(code, 0, "{stderr}");
@@ -93,7 +93,7 @@ fn show_names_the_source_of_each_value_and_no_secret() {
         r#"secondary_access_key = "***" # variable ONCEWIRE_SECONDARY_KEY"#,
         r#"log = "debug" # flag --log"#,
         "retry_guard_seconds = 10 # flag --retry-guard",
-        "demo = true # file",
+        "allow_unchecked_sync = true # file",
         "hubs_max = 1 # file",
         r#"durability = "sync" # default"#,
         "# sessions_max is not set",

@@ -37,7 +37,7 @@ impl Place {
 
     fn on_disk_at(data_dir: &Path, directory: TempDir, settings: &str) -> Self {
         let text = format!(
-            "data_dir = {data_dir:?}\nlisten = '127.0.0.1:0'\naccess_key = '{ACCESS_KEY}'\ndrain_seconds = 0\n{settings}"
+            "data_dir = {data_dir:?}\nlisten = '127.0.0.1:0'\naccess_key = '{ACCESS_KEY}'\ndrain_seconds = 0\nmetrics = true\n{settings}"
         );
         fs::write(directory.path().join("oncewire.toml"), patient(&text)).unwrap();
         let cluster = None;

@@ -347,7 +347,7 @@ async fn a_second_run_finishes_the_unfinished_hubs_and_leaves_the_others(target:
     }
     let node = target.start().await;
     assert_eq!(send_job(&node, "mail", "new").await, 202);
-    node.stop().await;
+    node.kill().await;
 
     let said = ["hub chat: restored", "hub mail: left as it is"];
     target.expect(&backup.restore_line(""), 0, &said).await;
