@@ -219,14 +219,16 @@ impl Streams {
         Ok(())
     }
 
-    /// Forgets all streams at the hub's `time`, except that the open ones count as cancelled.
+    /// Forgets the application's ended streams, and cancels all open ones at the hub's `time`.
     pub fn empty(&mut self, time: Time) {
-        self.ended.clear();
+        // A session's client may still read acks that were sent before.
+        self.ended
+            .retain(|(owner, _), _| matches!(owner, Owner::Session(_)));
         self.pending.clear();
         self.finished.clear();
         for (key, mut open) in std::mem::take(&mut self.open) {
             open.end = Some((time, Some(ErrorName::Cancelled)));
-            self.ended.insert(key, vec![open]);
+            self.ended.entry(key).or_default().push(open);
         }
     }
 

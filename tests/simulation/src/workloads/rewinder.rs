@@ -120,9 +120,11 @@ impl Rewinder {
             }
             (Some(ErrorName::Compacted), Some(_)) => {
                 let rule = rule_for(&oracle.rules, &join.group);
-                let known_from = oracle.configured_at.max(oracle.emptied_at);
+                let emptied = oracle.emptied_at.map(MessageRef::last_of);
                 if let Some(after) = start.flatten().and_then(RewindStart::position)
-                    && (known_from..=Some(oracle.last_offset)).contains(&Some(after.offset))
+                    && Some(after) >= emptied
+                    && (oracle.configured_at..=Some(oracle.last_offset))
+                        .contains(&Some(after.offset))
                     && rule.is_some_and(|rule| rule.seconds == LONG_SECONDS)
                     && (oracle.history.of(&join.group))
                         .all(|entry| entry.place() <= after || entry.state == EntryState::Kept)
