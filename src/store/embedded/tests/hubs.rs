@@ -191,7 +191,7 @@ async fn a_hub_whose_epoch_is_lost_is_damaged() {
 #[tokio::test]
 async fn a_hub_whose_only_segment_is_missing_is_reported_as_damaged() {
     let harness = two_hubs().await;
-    for base in super::super::directory::segment_bases(&harness.hub_path()).unwrap() {
+    for base in super::super::directory::segment_bases(&temp_disk(), &harness.hub_path()).unwrap() {
         fs::remove_file(segments::path(&harness.hub_path(), base)).unwrap();
     }
     let error = harness.open().await.err().unwrap();
