@@ -381,7 +381,9 @@ impl QueueState {
         for append in self.unfinished.drain(..).chain(self.appends.drain(..)) {
             append.refuse(definite(cause.clone()));
         }
-        self.seal_replies.clear();
+        for reply in self.seal_replies.drain(..) {
+            let _ = reply.send(Err(definite(cause.clone())));
+        }
     }
 
     fn check_not_failed(&self) -> Result<()> {

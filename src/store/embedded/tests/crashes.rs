@@ -232,7 +232,7 @@ impl<'a> Case<'a> {
         self.last_number += 1;
         let number = self.last_number;
         let expected = &mut self.hubs[hub];
-        match self.random.random_range(0..40) {
+        match self.random.random_range(0..43) {
             0..16 => self.append(logs, 0..=HUBS.len() - 1).await?,
             16..20 => self.append(logs, hub..=hub).await?,
             20..27 => {
@@ -268,6 +268,10 @@ impl<'a> Case<'a> {
                 let other = (hub + 1) % HUBS.len();
                 self.append(logs, other..=other).await?;
                 logs[hub] = self.open(store, hub).await?;
+            }
+            38..41 => {
+                log.seal().await?;
+                log.erase_leftovers(Offset(0)).await?;
             }
             _ => {
                 expected.may_be_reset = true;
