@@ -25,7 +25,7 @@ use tokio::process::Command;
 
 use crate::support::{
     ACCESS_KEY, BINARY, Connector, GatewayProcess, HUB, JSON, RELIABLE, Socket, Store, Token, join,
-    message, patient, publish, wait_until, with_timeout,
+    message, patient, publish, signed_at, wait_until, with_timeout,
 };
 
 /// Values of `ONCEWIRE_TEST_ERASURE_MS`.
@@ -193,6 +193,9 @@ impl Site {
         command.args(["log", "backup", "--config"]);
         command.arg(self.path("oncewire.toml"));
         command.arg("--to").arg(target.path());
+        if self.nats.is_some() {
+            command.arg("--drop-retained");
+        }
         let output = with_timeout(command.output()).await.unwrap();
         assert!(output.status.success(), "{output:?}");
         files_in(target.path())
@@ -354,6 +357,36 @@ async fn every_kind_of_content_leaves_the_disk_and_its_backups() {
 #[ignore = "needs nats-server"]
 async fn every_kind_of_content_leaves_nats_and_its_backups() {
     every_kind_of_content_is_erased(Store::Nats).await;
+}
+
+async fn an_emptied_hub_is_erased_at_once(store: Store) {
+    let site = Site::start(store, "log_retention_seconds = 3600", NEVER).await;
+    // In a cluster, the first gateway leads the hub, and the last one gets the requests.
+    let connector = Connector::new(site.gateways[0].address);
+    let _first = connector.session(JSON, &Token::user("GONE-first")).await;
+    let _socket = store_everything(&site).await;
+    let target = format!("/api/hubs/{HUB}");
+    let response = signed_at(site.address(), "DELETE", &target).send().await;
+    assert_eq!(response.status, 204);
+    site.send("nobody", "LATER-retained").await;
+
+    site.wait_until_erased("GONE").await;
+    site.wait_until_erased("KEPT").await;
+    let backup = site.back_up().await;
+    assert_eq!(markers(&backup, "GONE"), BTreeSet::new());
+    let page = site.call("GET", "groups/nobody/messages").await;
+    assert!(page.to_string().contains("LATER-retained"));
+}
+
+#[tokio::test]
+async fn an_emptied_hub_leaves_the_disk_at_once_despite_log_retention() {
+    an_emptied_hub_is_erased_at_once(Store::Disk).await;
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn an_emptied_hub_leaves_nats_at_once_despite_log_retention() {
+    an_emptied_hub_is_erased_at_once(Store::Nats).await;
 }
 
 async fn one_pass_after_a_start_is_enough(store: Store) {

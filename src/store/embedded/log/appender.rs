@@ -534,12 +534,18 @@ impl WriteTurn {
         claims
     }
 
-    /// Encodes the first records of `self.appends`, up to `COMMIT_BYTES_MAX`.
+    /// Encodes the first records of `self.appends`, up to `COMMIT_BYTES_MAX`. A record that empties the hub ends the
+    /// batch and its segment.
     fn encode(&self) -> FrameBuffer {
         let bytes: u64 = self.appends.iter().map(|append| append.bytes).sum();
         let mut batch = FrameBuffer::new(0, COMMIT_BYTES_MAX.min(bytes as usize));
         for record in self.appends.iter().flat_map(|append| &append.records) {
             if !record_batch::push(&mut batch, record, COMMIT_BYTES_MAX) {
+                break;
+            }
+            // Log retention keeps what follows this record, and so would keep the whole segment.
+            if record.body.empties_hub() {
+                self.log.state.lock().is_roll_requested = true;
                 break;
             }
         }
