@@ -30,10 +30,11 @@ use crate::telemetry::LogThrottle;
 
 /// The time from the gateway's start to its first pass. It is short, so that frequent restarts don't put erasure off.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(2 * 60);
-/// The time between two passes. The docs promise 24 hours, and a busy hub may need two passes.
+/// The time between two passes. The docs promise 24 hours, and a payload may need two passes: history that expires during
+/// an erasure leaves its stored page only in the next one.
 const PASS_INTERVAL: Duration = Duration::from_secs(8 * 60 * 60);
-/// The interval at which a gateway looks again whether it leads the hubs that it has left to another leader. That one may
-/// stop before its own pass.
+/// The interval at which postponed hubs are checked. A hub that another gateway leads is postponed again and again, because
+/// that gateway may stop before its own pass, and this one must then take over.
 const POSTPONE_DELAY: Duration = Duration::from_secs(15);
 /// The time after which an erasure counts as failed.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60 * 60);
@@ -42,7 +43,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
 /// The most hubs that a pass erases at the same time.
 const ERASING_HUBS_MAX: usize = 32;
 
-/// The hubs whose records have requested an erasure at once.
+/// The hubs whose records have requested an immediate erasure.
 #[derive(Default)]
 pub(super) struct ErasureRequests {
     hubs: Mutex<BTreeSet<HubName>>,
@@ -111,7 +112,8 @@ impl Agenda {
         }
     }
 
-    /// Notes that a hub's erasure starts. If one is running, which may have missed something, postpones it and returns false.
+    /// Marks a hub as running. If it is running already, postpones it and returns false, because that erasure may have
+    /// started too early to cover the new request.
     fn start(&mut self, hub: &HubName) -> bool {
         let is_new = self.running.insert(hub.clone());
         if !is_new {
@@ -240,11 +242,13 @@ impl HubHandle {
         Instant::now().checked_add(Duration::from_millis(delay_ms))
     }
 
+    /// Runs steps 2 to 4 of an erasure.
     async fn erase(&self) -> Result<(), ErasureError> {
         let log = &self.0.log;
         log.seal().await?;
         let Offset(end) = log.fetch_end().await?;
         let last_sealed = Offset(end.saturating_sub(1));
+        // The rounds cover only the records that the hub has applied.
         self.query_after(Some(last_sealed), |_| ()).await?;
         let term = self.request(HubMessage::Erase).await?;
         Ok(log.erase_leftovers(term).await?)

@@ -20,7 +20,7 @@ use super::routes::{Route, Routes};
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of hubs above which unused handlers are dropped before `IDLE_TIMEOUT`.
 pub(super) const ACTIVE_HUBS_MAX: usize = 10_000;
-/// The number of hubs that each event may drop. An event adds at most one, so the table shrinks after a flood.
+/// The most hubs that one event drops. An event adds at most one, so the table shrinks after a flood.
 const DROPS_PER_EVENT: usize = 4;
 
 /// The handlers that are set up, by hub.

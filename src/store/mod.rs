@@ -3,8 +3,8 @@
 //! A store orders and keeps records, but does not apply them. A checkpoint here is one keyed entry, such as
 //! a chunk of sessions; the entries together form a checkpoint set, the stored state of the hub. A store
 //! looks at the kind of a record or checkpoint only to decide which writes to accept when space is short,
-//! to tell whether a checkpoint set is complete, and to end a file where a hub is emptied. The doc comments of [`Log`] are the contract, and one
-//! conformance suite (`conformance.rs`) tests all implementations against it.
+//! to tell whether a checkpoint set is complete, and to end a file where a hub is emptied. The doc comments of
+//! [`Log`] are the contract, and one conformance suite (`conformance.rs`) tests all implementations against it.
 //!
 //! A page with a [`PageId`] is an immutable blob outside the log and the checkpoints. It holds messages that a
 //! subscription still needs after the log is trimmed.
@@ -215,8 +215,8 @@ pub trait Log: Send + Sync + 'static {
         true
     }
 
-    /// Lets a later trim discard all records so far, once it reaches past the next record. A store that discards only whole
-    /// files starts a new one.
+    /// Separates the records so far from later ones, so that a trim past the next record discards all of them. A store
+    /// that discards only whole files starts a new file.
     fn seal(&self) -> BoxFuture<'static, Result<(), StoreError>> {
         ready(Ok(())).boxed()
     }

@@ -157,7 +157,7 @@ metrics! {
     page_writes: Counter = Counter::default() => "page_writes",
     /// Findings of damaged bytes in a hub's log, checkpoint or pages.
     storage_damage: Counter = Counter::default() => "storage_damage",
-    /// How many of the configuration, the TLS certificate and the client CA have changed files that were refused.
+    /// Refused reloads that are not fixed yet: 1 each for the configuration, the TLS certificate and the client CA.
     reload_refused: Gauge = Gauge::default() => "reload_refused",
     /// Duration of each event handler call, including retries.
     handler_seconds: Family<HandlerLabels, Histogram> = Family::new_with_constructor(duration_histogram) => "handler_call_duration_seconds",

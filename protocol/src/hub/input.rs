@@ -345,8 +345,10 @@ pub enum Action {
 }
 
 impl Action {
-    /// Closes all sessions. A publish that is in flight when its session ends still takes effect (R4). With this action
-    /// before [`Action::Empty`], such a publish reaches the log in time to be dropped, unless its gateway lags.
+    /// Returns the action that closes all sessions ahead of [`Action::Empty`].
+    ///
+    /// A publish that is in flight when its session ends still takes effect (R4), so it could land in the emptied hub.
+    /// Closing first lets it reach the log before the `Emptied` record, which drops it, unless its gateway lags.
     pub fn close_before_emptying() -> Self {
         Self::Close {
             selection: Selection::unfiltered(Audience::All),

@@ -152,7 +152,8 @@ impl HubHandle {
         outcome
     }
 
-    /// Closes all sessions, and then empties the hub (R17). The retry of a request that has done so changes nothing.
+    /// Closes all sessions, and then empties the hub (R17). A retry with the key of a completed call changes nothing, and
+    /// so does not close the sessions that have opened since.
     ///
     /// # Errors
     /// Fails if a record can't be stored. The sessions may have been closed.

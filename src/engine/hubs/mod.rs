@@ -6,6 +6,7 @@
 //! unregistered  a session starts                live; if the start fails, usually unregistered, else failed
 //! live          it is idle and has no sessions  closed, or live if it turns out to be in use
 //! closed        a session or command needs it   live, or failed if the start fails
+//! closed        it has something to erase       live, or failed if the start fails
 //! closed        it has long been unused         unregistered, with its log deleted
 //! failed        it is needed again              live, or failed if the start fails
 //! ```

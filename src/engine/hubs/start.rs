@@ -122,8 +122,8 @@ impl Engine {
         }
     }
 
-    /// Starts a closed hub in the background if it may have something to erase. Returns false if the hub needs no erasure,
-    /// or does not exist.
+    /// Starts a closed hub in the background if it may have something to erase. Returns true if the caller should look
+    /// the hub up again, and false if it stays closed or does not exist.
     pub(in crate::engine) fn reopen_hub_to_erase(&self, name: &HubName) -> bool {
         let hubs = &mut *self.0.hubs.lock();
         let Some(entry) = hubs.entries.get_mut(name) else {

@@ -98,7 +98,7 @@ pub(super) enum HubMessage {
     /// Asks if the hub has no sessions and no work in flight, including checkpoints and trims. Also starts
     /// a trim if one is due. It is answered after all earlier inbox messages.
     IsIdle(oneshot::Sender<bool>),
-    /// Asks from when on the hub's checkpoint may have something to erase.
+    /// Asks for the time from which the hub's checkpoint may have something to erase. `None` means never.
     NextErasure(oneshot::Sender<Option<Time>>),
     /// Runs the rounds of an erasure. The reply has the term of their checkpoints.
     Erase(oneshot::Sender<Offset>),

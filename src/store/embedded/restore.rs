@@ -40,8 +40,8 @@ impl DiskRestore {
         is_data_directory(path) || path.join(HUBS_DIRECTORY).try_exists().is_err()
     }
 
-    /// Returns true if `path` is a backup that no gateway has used, unless it lists all of `hubs` as missing, so that a
-    /// restore would only complete it. Changes nothing.
+    /// Returns true if restoring `hubs` into `path` would overwrite a backup that no gateway has used. Adding hubs that the
+    /// backup lists as missing only completes it, and is allowed. Changes nothing.
     pub fn would_overwrite_backup(path: &Path, hubs: &[HubName]) -> bool {
         let Some(missing) = hubs_missing_from_backup(path) else {
             return false;

@@ -17,7 +17,7 @@ pub struct LogState {
     pub applied_bytes: u64,
     /// The number of those records that are not upkeep.
     pub changes: u64,
-    /// The number of those records that ask for what the hub no longer needs to be erased at once.
+    /// The number of applied records that request an immediate erasure, as `Emptied` does.
     pub erasure_requests: u64,
     /// The fold's time.
     pub time: Time,
@@ -122,8 +122,8 @@ impl LogState {
     }
 }
 
-/// Returns true if a record may have something of a client or the application, and so must be erased in time. The records
-/// that an erasure itself causes have nothing.
+/// Returns true if a record may contain data of a client or the application, such as a payload or a user id, so that an
+/// erasure must remove it. False for the records that an erasure itself causes, or each erasure would cause the next.
 pub fn may_have_content(body: &Body) -> bool {
     if let Body::Ack(AckRecord::Report(report)) = body {
         return *report != Report::default();

@@ -91,7 +91,7 @@
 //! ```
 //! The second round allows the old records to be trimmed, and deletes the pages that the first one has replaced. So the hub
 //! is left with what a busy one has: a checkpoint, and the log since the one before. A store may drop only whole batches of
-//! records, and keeps the newest. The report gives it a batch to keep that has no content.
+//! records, and always keeps the newest batch. The empty report makes sure that this batch has no content.
 //!
 //! # Damage
 //!
@@ -153,8 +153,8 @@ pub struct Checkpointer {
     stop_deadline: Option<Time>,
     /// During an erasure, the offset of the first record after its start.
     erase_before: Option<Offset>,
-    /// The hub's number of sessions at the start of the latest round, or at the restore. `None` until a new leader starts a
-    /// round.
+    /// The hub's number of sessions at the start of the latest round, or at the restore. If the hub has another number
+    /// now, the checkpoint may still name ended sessions. `None` until a new leader starts a round.
     pub(super) saved_sessions: Option<usize>,
 }
 
@@ -202,7 +202,7 @@ impl Checkpointer {
     /// Returns the time from which the checkpoint may have something that the hub no longer needs, even if no
     /// [record with content](crate::hub::may_have_content) has followed it. `None` means never.
     pub fn next_erasure_time(&self, hub: &Hub) -> Option<Time> {
-        // The start or the end of a gateway ends sessions too.
+        // Sessions also end without a record with content, when a gateway starts or is gone.
         let has_ended_sessions = self.saved_sessions != Some(hub.session_count());
         if has_ended_sessions || self.has_pruned_history(hub) {
             return Some(Time(0));

@@ -256,17 +256,17 @@ impl HubState {
         self.log.applied_bytes
     }
 
-    /// Returns the number of those records that have asked for an erasure at once.
-    pub fn erasure_requests(&self) -> u64 {
-        self.log.erasure_requests
-    }
-
     /// Returns the number of those records that somebody's use of the hub has caused.
     pub fn changes(&self) -> u64 {
         self.log.changes
     }
 
-    /// Asks for what the hub no longer needs to be erased from its storage at once.
+    /// Returns the number of calls of [`Self::request_erasure`] since the restore.
+    pub fn erasure_requests(&self) -> u64 {
+        self.log.erasure_requests
+    }
+
+    /// Requests an immediate erasure. The gateway starts one when it sees the count rise.
     pub fn request_erasure(&mut self) {
         self.log.erasure_requests += 1;
     }

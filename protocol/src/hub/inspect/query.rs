@@ -43,7 +43,7 @@ impl Hub {
         self.role.leads(&self.state)
     }
 
-    /// Returns the number of records since the restore that ask for an erasure at once.
+    /// Returns the number of records since the restore that request an immediate erasure.
     pub fn erasure_requests(&self) -> u64 {
         self.state.erasure_requests()
     }

@@ -124,7 +124,7 @@ impl Definitions {
         record: &Record,
         corrections: &mut BTreeMap<Offset, Corrections>,
     ) -> bool {
-        // The record may be a retry whose first attempt is lost. It was, if an older subscription has outlived it.
+        // An `Emptied` record that retries a lost one had no effect. An older subscription that has outlived it shows that.
         if record.body.empties_hub()
             && let Some(stored) = self.covering(offset)
         {

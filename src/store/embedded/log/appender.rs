@@ -543,7 +543,7 @@ impl WriteTurn {
             if !record_batch::push(&mut batch, record, COMMIT_BYTES_MAX) {
                 break;
             }
-            // Log retention keeps what follows this record, and so would keep the whole segment.
+            // Log retention keeps the later records. In the same segment, they would keep the earlier ones from being erased.
             if record.body.empties_hub() {
                 self.log.state.lock().is_roll_requested = true;
                 break;

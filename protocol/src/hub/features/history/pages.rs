@@ -11,8 +11,8 @@
 //! without the removed items. That bounds both the stored size and how often a message is written again.
 //!
 //! A page gets a new id, and so is stored again, when it grows, when it is compacted, and when the
-//! application deletes one of its messages. An erasure gives a new id to every page that is stale: whose stored
-//! form may still have a removed item.
+//! application deletes one of its messages. A page is *stale* if its stored form may still have a removed
+//! item. An erasure gives a new id to every stale page.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
