@@ -53,14 +53,20 @@ struct Site {
 
 impl Site {
     async fn start(store: Store, settings: &str, pass_times: &str) -> Self {
-        let directory = tempfile::tempdir().unwrap();
         let nats = (store == Store::Nats).then(|| Nats::start(1).unwrap());
+        Self::start_on(nats, settings, pass_times).await
+    }
+
+    /// Starts on `nats`, with a replica on each of its servers, or else on disk.
+    async fn start_on(nats: Option<Nats>, settings: &str, pass_times: &str) -> Self {
+        let directory = tempfile::tempdir().unwrap();
         let storage = match &nats {
             Some(nats) => format!(
-                "store = 'nats'\nnats_urls = {:?}\nnats_monitor_urls = {:?}\nnats_replicas = 1\n\
+                "store = 'nats'\nnats_urls = {:?}\nnats_monitor_urls = {:?}\nnats_replicas = {}\n\
                  hub_log_bytes_max = 268435456",
                 nats.urls(),
-                nats.monitor_urls()
+                nats.monitor_urls(),
+                nats.urls().len()
             ),
             None => format!("data_dir = {:?}", directory.path().join("data")),
         };
@@ -387,6 +393,64 @@ async fn an_emptied_hub_leaves_the_disk_at_once_despite_log_retention() {
 #[ignore = "needs nats-server"]
 async fn an_emptied_hub_leaves_nats_at_once_despite_log_retention() {
     an_emptied_hub_is_erased_at_once(Store::Nats).await;
+}
+
+/// Stops a server, lets `meanwhile` change it, and starts it. Returns once all replicas are current.
+async fn restart_server(nats: &mut Nats, index: usize, meanwhile: impl FnOnce(&mut Nats)) {
+    nats.stop(index).unwrap();
+    meanwhile(nats);
+    nats.restart(index).unwrap();
+    nats.wait_until_healthy().unwrap();
+    wait_until(async || {
+        let list = nats.request("$JS.API.STREAM.LIST", "").unwrap();
+        let streams = list["streams"].as_array();
+        list["missing"].is_null() && streams.is_some_and(|all| all.iter().all(is_replicated))
+    })
+    .await;
+}
+
+fn is_replicated(stream: &Value) -> bool {
+    let Some(followers) = stream["cluster"]["replicas"].as_array() else {
+        return false;
+    };
+    let is_current = |follower: &Value| follower["current"] == true && follower["lag"].is_null();
+    stream["cluster"]["leader"].is_string() && followers.iter().all(is_current)
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server"]
+async fn erased_content_leaves_the_files_of_nats_servers_that_are_rebuilt_in_turn() {
+    let mut site = Site::start_on(Some(Nats::start(3).unwrap()), "", OFTEN).await;
+    site.queue("kept", "KEPT-job").await;
+    site.queue("dropped", "GONE-page").await;
+    site.send("room.deleted", "GONE-checkpoint").await;
+    site.send("nobody", "GONE-log").await;
+    site.wait_for_erasure(HUB).await;
+    site.call("DELETE", "subscriptions/dropped").await;
+    site.call("DELETE", "groups/room.deleted/messages").await;
+    site.wait_until_erased("GONE").await;
+    site.gateways.clear();
+
+    let nats = site.nats.as_mut().unwrap();
+    // A server that stops takes a snapshot of its replication logs, which otherwise takes up to three minutes.
+    for index in 0..3 {
+        restart_server(nats, index, |_| ()).await;
+    }
+    let files = files_in(&nats.data_directory(0));
+    for kind in ["page", "checkpoint", "log"] {
+        assert!(has_marker(&files, "GONE", kind), "{kind}");
+    }
+    for index in 0..3 {
+        restart_server(nats, index, |nats| nats.wipe(index).unwrap()).await;
+    }
+    for index in 0..3 {
+        let files = files_in(&nats.data_directory(index));
+        assert_eq!(markers(&files, "GONE"), BTreeSet::new());
+        assert!(has_marker(&files, "KEPT", "job"));
+    }
+
+    site.restart(NEVER).await;
+    assert_eq!(site.settle("kept", "complete", "done").await, "KEPT-job");
 }
 
 async fn one_pass_after_a_start_is_enough(store: Store) {
