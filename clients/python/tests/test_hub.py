@@ -182,6 +182,14 @@ def test_an_emptied_hub_has_no_messages_ids_or_subscriptions(hub):
     assert hub.publish("room.1", "new", message_id="m")
 
 
+@pytest.mark.parametrize("path", ["connections/..", "users/..?a=b", ".", "../chat"])
+def test_a_path_that_leads_up_to_the_hub_does_not_empty_it(hub, path):
+    hub.publish("room.1", "kept")
+    with pytest.raises(ValueError, match="dot segment"):
+        hub.request("DELETE", path)
+    assert len(hub.history("room.1")["value"]) == 1
+
+
 def test_history_scrolls_back_across_the_gateways_pages(hub):
     for start in range(0, 1200, 100):
         hub.transaction(

@@ -326,6 +326,10 @@ class Operations:
         """
         if not (method.isascii() and method.isalpha()):
             raise ValueError(f"{method!r} is not an HTTP method")
+        # httpx resolves these, so a DELETE of `connections/..` would empty the hub.
+        segments = path.partition("?")[0].partition("#")[0].split("/")
+        if "." in segments or ".." in segments:
+            raise ValueError(f"the path {path!r} has a dot segment")
         response = await self._rest.send(method.upper(), path.removeprefix("/"), body)
         return from_json(response.content) if response.content else None
 

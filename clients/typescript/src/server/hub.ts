@@ -10,7 +10,7 @@ import { parseEndpoint } from "./access.js";
 import type { History, QueuedMessage, StoredMessage } from "./history.js";
 import { publishCall, transactionCall } from "./messages.js";
 import type * as Api from "./options.js";
-import { type Call, Rest, segment } from "./rest.js";
+import { type Call, checkPath, Rest, segment } from "./rest.js";
 import { Writer } from "./stream.js";
 
 const SETTINGS = [
@@ -361,6 +361,7 @@ export class Hub {
     body?: unknown,
     options: Api.CallOptions = {},
   ): Promise<any> {
+    checkPath(path);
     const call = {
       method: method.toUpperCase(),
       path: path.replace(/^\//, ""),

@@ -241,6 +241,19 @@ export class Rest {
   }
 }
 
+/**
+ * Throws if a path has the segment `.` or `..`, in any form that `URL` resolves.
+ * A DELETE of `../chat` would empty that hub.
+ */
+export function checkPath(path: string): void {
+  const beforeQuery = path.replace(/[?#].*/s, "");
+  const normalized = beforeQuery.replace(/\s/g, "").replace(/%2e/gi, ".");
+  const segments = normalized.split(/[/\\]/);
+  if (segments.includes(".") || segments.includes("..")) {
+    throw new TypeError(`the path ${JSON.stringify(path)} has a dot segment`);
+  }
+}
+
 /** Encodes a name as one segment of a path. */
 export function segment(name: string): string {
   // A URL can't hold these: they would lead to another resource.
