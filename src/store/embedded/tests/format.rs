@@ -51,7 +51,7 @@ async fn fixture() -> Harness {
 async fn an_unknown_directory_version_is_refused() {
     let harness = fixture().await;
     let location = harness.path().join("format").display().to_string();
-    for stored_version in [1, 2, 3, 4, 5, 6, 7, 8, 9, 11] {
+    for stored_version in [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 12] {
         fs::write(harness.path().join("format"), format!("{stored_version}\n")).unwrap();
         let error = harness.store().err().unwrap();
         assert_eq!(
@@ -59,11 +59,11 @@ async fn an_unknown_directory_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location: location.clone(),
                 stored_version,
-                supported_version: 10
+                supported_version: 11
             }
         );
         let text =
-            format!("format version {stored_version} is unknown; this build reads version 10");
+            format!("format version {stored_version} is unknown; this build reads version 11");
         assert!(error.to_string().contains(&text), "{error}");
         assert_eq!(
             OfflineStore::open(harness.path()).unwrap_err().cause,
@@ -102,14 +102,14 @@ async fn the_directory_of_a_newer_build_stays_untouched() {
         files
     }
     let harness = fixture().await;
-    fs::write(harness.path().join("format"), "11\n11\n").unwrap();
-    fs::write(harness.path().join("format.tmp"), "12\n12\n").unwrap();
+    fs::write(harness.path().join("format"), "12\n12\n").unwrap();
+    fs::write(harness.path().join("format.tmp"), "13\n13\n").unwrap();
     let before = contents(harness.path());
     for error in [
         harness.store().err().unwrap(),
         OfflineStore::open(harness.path()).unwrap_err(),
     ] {
-        let text = "format version 11 is unknown; this build reads version 10";
+        let text = "format version 12 is unknown; this build reads version 11";
         assert!(error.to_string().contains(text), "{error}");
         assert!(error.to_string().contains("run the version"), "{error}");
     }
@@ -133,7 +133,7 @@ async fn an_unknown_file_version_is_refused() {
             StoreErrorCause::UnknownVersion {
                 location,
                 stored_version: 7,
-                supported_version: 5
+                supported_version: 6
             }
         );
         let report = OfflineStore::open(harness.path())
