@@ -11,18 +11,35 @@ use std::fs::{DirBuilder, File};
 use std::io::{self, Read as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, MetadataExt as _};
 use std::path::{Component, Path};
 
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags};
 use rustix::io::{Errno, retry_on_intr};
+use rustix::process::geteuid;
 
 const DIRECTORY_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
 
-/// Opens a file, unless it is a link. Only this Unix user can access one that `flags` create.
+/// Opens a file, unless it is a symbolic link, a named pipe, or a hard link to a file that belongs neither to this Unix
+/// user nor to the owner of its directory. Only this user can access a file that `flags` create.
 pub fn open(root: &Path, path: &Path, flags: OFlags) -> io::Result<File> {
     let (parent, name) = open_parent(root, path)?;
-    open_entry(&parent, name, flags).map(File::from)
+    // Without this flag, opening a named pipe waits for its other end. It has no effect on a regular file's reads and writes.
+    let file = File::from(open_entry(&parent, name, flags | OFlags::NONBLOCK)?);
+    let entry = file.metadata()?;
+    let name = name.display();
+    if entry.file_type().is_fifo() {
+        return Err(io::Error::other(format!("{name} is a named pipe")));
+    }
+    // A repair makes hard links, and so does `cp -l`, but only to the owner's files.
+    if entry.nlink() > 1
+        && entry.uid() != geteuid().as_raw()
+        && entry.uid() != File::from(parent).metadata()?.uid()
+    {
+        let message = format!("{name} is a hard link to another user's file");
+        return Err(io::Error::other(message));
+    }
+    Ok(file)
 }
 
 /// Returns the content of a file, unless it is a link.

@@ -134,6 +134,26 @@ async fn a_planted_certificate_is_not_copied_even_if_the_process_may_read_everyt
     }
 }
 
+/// Any user can make such a link, unless the system protects hard links.
+#[tokio::test]
+#[ignore = "needs root, to act as other users"]
+async fn a_hard_link_is_copied_only_if_its_file_is_the_owner_s() {
+    let site = owned_site(0o700).await;
+    let secret = site.path("secret");
+    fs::write(&secret, "root's").unwrap();
+    set_mode(&secret, 0o600);
+    fs::hard_link(&secret, site.data().join("self-signed-x.pem")).unwrap();
+    let backup = site.path("backup");
+    let arguments = ["backup", "--to", backup.to_str().unwrap()];
+    let output = run(&site, &arguments, 1).await;
+    assert!(output.text.contains("hard link"), "{}", output.text);
+    assert!(!backup.join("self-signed-x.pem").exists());
+
+    lchown(&secret, Some(OWNER), Some(GROUP)).unwrap();
+    run(&site, &arguments, 0).await;
+    assert!(backup.join("self-signed-x.pem").exists());
+}
+
 #[tokio::test]
 #[ignore = "needs root, to act as other users"]
 async fn a_third_user_changes_nothing_even_with_the_permission() {

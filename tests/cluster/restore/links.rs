@@ -82,6 +82,18 @@ async fn nothing_is_changed_through_a_link() {
 }
 
 #[tokio::test]
+async fn a_named_pipe_does_not_make_a_backup_wait() {
+    let place = place_with_a_page().await;
+    fs::remove_file(place.path("data/lock")).unwrap();
+    let mut command = std::process::Command::new("mkfifo");
+    command.arg(place.path("data/lock"));
+    assert!(command.status().unwrap().success());
+    place
+        .expect("log backup --to copy", 1, &["named pipe"])
+        .await;
+}
+
+#[tokio::test]
 async fn a_link_to_another_control_socket_is_refused() {
     let (place, other) = (Place::on_disk(""), Place::on_disk(""));
     let _nodes = (place.start().await, other.start().await);
