@@ -128,7 +128,7 @@ fn progress_bars_and_colours_appear_only_on_a_terminal() {
 #[ignore = "needs the program script"]
 fn a_hub_is_emptied_only_if_its_name_is_typed() {
     let dev = Dev::start(&[]);
-    let line = format!("oncewire empty --connect {}", dev.endpoint);
+    let line = format!("oncewire empty --hub chat --connect {}", dev.endpoint);
     for (answer, result) in [
         ("y\n", "nothing has changed"),
         ("chat\n", "emptied hub chat"),

@@ -16,8 +16,9 @@ pub const NOTES: &str = "\
 This can't be undone. The hub keeps its rules, revocations and producers, and other hubs are not
 affected. A token that is still valid can use the hub again, so stop issuing them first.";
 
-/// Arguments of `empty`.
+/// Arguments of `empty`. It has no default hub, so that a forgotten `--hub` deletes nothing.
 #[derive(Debug, Args)]
+#[command(mut_arg("hub", |hub| hub.default_value(None).required(true)))]
 pub struct EmptyArgs {
     /// Don't ask for confirmation
     #[arg(long)]
