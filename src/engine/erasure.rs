@@ -169,6 +169,7 @@ impl Engine {
                     if let Some(delay) = retry_delay {
                         agenda.postpone(hub, delay);
                     }
+                    agenda.resume_postponed();
                 }
             }
         }
