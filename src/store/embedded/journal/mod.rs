@@ -28,6 +28,7 @@ pub use replay::{JournalEntry, StoredJournal};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use oncewire_protocol::wire::HubName;
@@ -60,6 +61,8 @@ pub struct Journal {
     active: Mutex<usize>,
     /// The entries from before the start whose replay has failed.
     unreplayed: Mutex<StoredJournal>,
+    /// See [`Journal::has_leftovers`].
+    has_leftovers: AtomicBool,
     file_bytes_max: u64,
     space: Arc<SpaceTracker>,
     failure_log_throttle: LogThrottle,
@@ -113,6 +116,7 @@ impl Journal {
             ],
             active: Mutex::default(),
             unreplayed: Mutex::new(stored),
+            has_leftovers: AtomicBool::new(false),
             file_bytes_max,
             space: Arc::clone(space),
             failure_log_throttle: LogThrottle::new("the journal could not be written", ""),
@@ -175,6 +179,7 @@ impl Journal {
     /// Recycles both files, shrinks them, and erases their old frames. Blocks the calling thread. Commits go on meanwhile.
     pub fn empty(&self) {
         let len = FILE_BYTES_MIN.min(self.file_bytes_max);
+        let mut has_leftovers = false;
         for file in &self.files {
             let mut file = file.lock();
             if !file.is_empty_with_len(len) {
@@ -183,7 +188,14 @@ impl Journal {
             if let Err(error) = file.erase_old_frames() {
                 self.warn(&error);
             }
+            has_leftovers |= file.has_frame_bytes;
         }
+        self.has_leftovers.store(has_leftovers, Ordering::Relaxed);
+    }
+
+    /// Returns true if the last call of [`Journal::empty`] could not erase all old frames.
+    pub fn has_leftovers(&self) -> bool {
+        self.has_leftovers.load(Ordering::Relaxed)
     }
 
     fn recycle(&self, index: usize, len: u64) {

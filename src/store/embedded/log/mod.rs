@@ -24,9 +24,10 @@ use tokio::sync::{oneshot, watch};
 use super::directory::DataDirectory;
 use super::errors::fatal;
 use super::space::Priority;
-use crate::store::error::Result;
+use crate::store::error::{Result, definite};
 use crate::store::{
-    Bounds, Checkpoint, CheckpointChange, CheckpointStream, Log, LogHealth, StoreError, Tail,
+    Bounds, Checkpoint, CheckpointChange, CheckpointStream, Log, LogHealth, StoreError,
+    StoreErrorCause, Tail,
 };
 use appender::{Appender, SegmentLimits};
 use committer::Workers;
@@ -230,17 +231,26 @@ impl Log for EmbeddedLog {
 
     fn has_leftovers(&self) -> BoxFuture<'static, Result<bool>> {
         let meta = Arc::clone(&self.files().meta);
+        let journal = self.workers.journal();
+        let is_in_journal = journal.is_some_and(|journal| journal.has_leftovers());
         let queues = &self.appender.queues;
-        queues.run_blocking(move || Ok(meta.has_dead_entries()))
+        queues.run_blocking(move || Ok(is_in_journal || meta.has_dead_entries()))
     }
 
     fn erase_leftovers(&self, _: Offset) -> BoxFuture<'static, Result<()>> {
         let journal = self.workers.journal();
         self.run_command(move |files| {
-            if let Some(journal) = journal {
-                journal.empty();
+            let meta_result = files.meta.erase_dead_entries(&files.space);
+            let Some(journal) = journal else {
+                return meta_result;
+            };
+            journal.empty();
+            meta_result?;
+            if journal.has_leftovers() {
+                let problem = "the journal could not be emptied".to_owned();
+                return Err(definite(StoreErrorCause::Io(problem)));
             }
-            files.meta.erase_dead_entries(&files.space)
+            Ok(())
         })
     }
 

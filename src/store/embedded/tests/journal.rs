@@ -164,6 +164,23 @@ async fn hubs_sync_their_own_segments_while_the_journal_is_broken() {
 }
 
 #[tokio::test]
+async fn an_erasure_fails_and_stays_due_while_the_journal_is_broken() {
+    let mut hubs = Hubs::new(2).await;
+    hubs.rounds(1, RECORD_BYTES).await;
+    hubs.disk.set_faults(Faults {
+        broken_files: Some("/journal-"),
+        ..Faults::default()
+    });
+    let log = &hubs.logs[0];
+    log.erase_leftovers(Offset(0)).await.unwrap_err();
+    assert_eq!(log.has_leftovers().await, Ok(true));
+
+    hubs.disk.set_faults(Faults::default());
+    log.erase_leftovers(Offset(0)).await.unwrap();
+    assert_eq!(log.has_leftovers().await, Ok(false));
+}
+
+#[tokio::test]
 async fn the_journal_keeps_the_records_of_a_segment_whose_sync_has_failed() {
     let mut hubs = Hubs::new(2).await;
     hubs.rounds(2, RECORD_BYTES).await;
