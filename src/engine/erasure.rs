@@ -19,8 +19,6 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use oncewire_protocol::hub::{Hub, may_have_content};
 use oncewire_protocol::log::{Offset, Time};
 use oncewire_protocol::wire::HubName;
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::task::HubMessage;
@@ -42,25 +40,6 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
 /// The most hubs that a pass erases at the same time.
 const ERASING_HUBS_MAX: usize = 32;
-
-/// The hubs whose records have requested an immediate erasure.
-#[derive(Default)]
-pub(super) struct ErasureRequests {
-    hubs: Mutex<BTreeSet<HubName>>,
-    added: Notify,
-}
-
-impl ErasureRequests {
-    pub(super) fn add(&self, hub: &HubName) {
-        self.hubs.lock().insert(hub.clone());
-        self.added.notify_one();
-    }
-
-    async fn take(&self) -> BTreeSet<HubName> {
-        self.added.notified().await;
-        std::mem::take(&mut *self.hubs.lock())
-    }
-}
 
 /// The reason why a hub has not been erased.
 #[derive(Debug, thiserror::Error)]

@@ -22,7 +22,7 @@ use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::erasure::ErasureRequests;
+use super::erasure_requests::ErasureRequests;
 use super::fatal::FatalErrors;
 use super::{EngineState, HubClock};
 use crate::store::{Log, StoreError};
