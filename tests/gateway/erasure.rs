@@ -171,6 +171,10 @@ impl Site {
         }
     }
 
+    #[allow(
+        clippy::print_stdout,
+        reason = "after a timeout, it shows what is left"
+    )]
     async fn wait_until_erased(&self, prefix: &str) {
         let mut last = BTreeSet::new();
         wait_until(async || {

@@ -406,7 +406,8 @@ fn a_publisher_that_does_not_hold_the_lease_waits_for_a_long_job_and_its_import_
         let mut next = 1;
         let mut order = Vec::new();
         for second in 0..120 {
-            for number in next..80 {
+            let unstored = next..80;
+            for number in unstored {
                 let request = publish(number, "a", &number.to_string());
                 let acks = world.acks_of(&importer, request);
                 if acks == [format!("ack {next}")] {
