@@ -14,7 +14,7 @@ use super::base::stats::Stats;
 use super::base::timer::Timers;
 use super::base::verdict::ValidatedRecord;
 use super::dispatch::Dispatcher;
-use super::features::{Features, HubState, Shared, reports, routes};
+use super::features::{Features, HubState, Shared, routes};
 use super::input::{CallKind, Input};
 use super::output::Output;
 use super::ownership::{handoff, resume};
@@ -227,8 +227,8 @@ impl Hub {
             }
             Input::SetClockOffset(offset) => sessions::suspension::set_clock_offset(ctx, offset),
             Input::Erase => {
-                reports::propose_unless_in_flight(ctx);
-                self.state.history.renew_stale_pages();
+                routes::propose_report(ctx);
+                routes::renew_stale_pages(&mut self.state);
             }
             Input::EndAllSessions => end::end_all_sessions(ctx),
             Input::AppendFailed { append, certainty } => {

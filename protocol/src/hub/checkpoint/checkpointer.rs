@@ -105,13 +105,12 @@
 //! saves such a session as ending, and after a restore the next boot appends the record. In a shared log, the
 //! session is saved as live, because other gateways restore the checkpoint too.
 
-use std::collections::BTreeSet;
-
 use super::config::{CheckpointConfig, StoragePressure};
 use super::definitions::DefinitionsWriter;
 use super::inventory::Inventory;
 use super::round::{Round, RoundStep, Write};
 use super::schedule::Schedule;
+use crate::hub::features::routes;
 use crate::hub::machine::Hub;
 use crate::log::{CheckpointChange, CheckpointKey, Offset, Time};
 
@@ -207,21 +206,14 @@ impl Checkpointer {
         if has_ended_sessions || self.has_pruned_history(hub) {
             return Some(Time(0));
         }
-        let history_at = hub.state.history.first_expiry();
-        let streams_at = hub.state.streams.first_expiry();
-        history_at.into_iter().chain(streams_at).min()
+        routes::first_expiry(&hub.state)
     }
 
     /// Returns true if a stored page may have a message that the history no longer has.
     fn has_pruned_history(&self, hub: &Hub) -> bool {
-        let mut current = BTreeSet::new();
-        for page in hub.state.history.pages() {
-            if !page.is_stale() {
-                current.insert(page.id);
-            }
-        }
+        let fresh = routes::fresh_history_pages(&hub.state);
         let mut keys = self.stored.pages.keys();
-        keys.any(|key| matches!(key, CheckpointKey::History(id) if !current.contains(id)))
+        keys.any(|key| matches!(key, CheckpointKey::History(_)) && !fresh.contains(key))
     }
 
     /// Starts the rounds of an erasure, which allow all records so far to be trimmed. Pass

@@ -2,6 +2,7 @@
 //! `hooks`. Only the checks of requests and commands, the queries and the repair call features directly.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Waker;
 
@@ -20,8 +21,8 @@ use crate::hub::output::OpenError;
 use crate::hub::state::context::{ApplyContext, LiveContext, RecordOptions};
 use crate::hub::state::session::Session;
 use crate::log::{
-    AckRecord, Body, FailureCertainty, LogEpoch, MessageRecord, Renewal, Rewind, RewindError,
-    RewindPlan, Selection, SessionToken, WebhookRecord,
+    AckRecord, Body, CheckpointKey, FailureCertainty, LogEpoch, MessageRecord, Renewal, Rewind,
+    RewindError, RewindPlan, Selection, SessionToken, Time, WebhookRecord,
 };
 use crate::session::{AckFloorQueue, AppendOutcome, Rejection, Request};
 use crate::wire::{Downstream, GroupName, PositionFields, ReconnectionToken, UserId};
@@ -465,4 +466,34 @@ pub fn on_batch_resolved(session: &mut Session, state: &HubState, wakers: &mut V
 pub fn on_batch_failed(ctx: &mut LiveContext, key: SessionKey) {
     retry_guard::on_batch_failed(&mut ctx.sessions[key], ctx.now);
     streams::on_batch_failed(ctx, key);
+}
+
+// Erasure
+
+/// Gives the log a newest record without content, so that a trim can discard all that have some.
+pub fn propose_report(ctx: &mut LiveContext) {
+    reports::propose_unless_in_flight(ctx);
+}
+
+/// Makes the next checkpoint store each page again that may be stored with a pruned message.
+pub fn renew_stale_pages(state: &mut HubState) {
+    state.history.renew_stale_pages();
+}
+
+/// Returns the keys of history's pages that are stored without any pruned message.
+pub fn fresh_history_pages(state: &HubState) -> BTreeSet<CheckpointKey> {
+    let mut keys = BTreeSet::new();
+    for page in state.history.pages() {
+        if !page.is_stale() {
+            keys.insert(CheckpointKey::History(page.id));
+        }
+    }
+    keys
+}
+
+/// Returns the earliest time at which content expires without any further record. `None` means never.
+pub fn first_expiry(state: &HubState) -> Option<Time> {
+    let history_at = state.history.first_expiry();
+    let streams_at = state.streams.first_expiry();
+    history_at.into_iter().chain(streams_at).min()
 }
