@@ -64,7 +64,8 @@ impl ActiveHandlers {
         let handler = match active.handlers.iter().find(has_settings) {
             Some(handler) => Arc::clone(handler),
             None => {
-                let handler = Arc::new(Handler::new(route, hub, &self.context));
+                let handler = Handler::new(&route.settings, &route.client, hub, &self.context);
+                let handler = Arc::new(handler);
                 active.handlers.push(Arc::clone(&handler));
                 handler
             }

@@ -15,7 +15,6 @@ use super::exchange::{self, ExchangeError, HttpResponse};
 use super::metrics::CallMetrics;
 use super::request::{Event, EventKind, REQUEST_ORIGIN, SenderContext};
 use super::retry::{is_retryable, send_with_retries};
-use super::routes::Route;
 use super::validation::{ValidationRequest, Validator};
 use crate::config::{EventHandler, EventUrl, Secret, SystemEvent};
 use crate::engine::EventError;
@@ -93,8 +92,12 @@ impl HandlerUrls {
 
 impl Handler {
     /// Creates a hub's client for a configured handler, without contacting the handler.
-    pub(super) fn new(route: &Route, hub: &HubName, context: &Arc<SenderContext>) -> Self {
-        let settings = &route.settings;
+    pub(super) fn new(
+        settings: &Arc<EventHandler>,
+        client: &HttpClient,
+        hub: &HubName,
+        context: &Arc<SenderContext>,
+    ) -> Self {
         let urls = HandlerUrls::new(settings, hub.as_str());
         let retry_delays = settings.retry_delays().to_vec();
         let masked_url = settings.url_template.to_string();
@@ -104,7 +107,7 @@ impl Handler {
             && let Some(urls) = &urls
         {
             let validation = ValidationRequest {
-                client: route.client.clone(),
+                client: client.clone(),
                 uri: urls.validation.clone(),
                 retry_delays: retry_delays.clone(),
                 context: Arc::clone(context),
@@ -117,7 +120,7 @@ impl Handler {
             hub: hub.clone(),
             log_subject,
             urls,
-            client: route.client.clone(),
+            client: client.clone(),
             context: Arc::clone(context),
             authorization: settings
                 .bearer_token
