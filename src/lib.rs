@@ -37,6 +37,7 @@
 //! | [`http`] | Provides the HTTP client for outgoing requests. |
 //! | [`query`] | Parses URL query strings. |
 //! | [`idle_memory`] | Makes idle threads return their free memory. |
+//! | `no_links` | Opens files below a directory without following a link. |
 //!
 //! Dependencies run in one direction:
 //!
@@ -44,7 +45,7 @@
 //! bin -> demo -> {edge, rest, events, admin} -> engine -> store -> oncewire_protocol
 //! ```
 //!
-//! `auth`, `config`, `http`, `idle_memory`, `query`, `reload` and `telemetry` are leaves: they import no other module of
+//! `auth`, `config`, `http`, `idle_memory`, `no_links`, `query`, `reload` and `telemetry` are leaves: they import no other module of
 //! this crate, except that `auth` uses `telemetry` to report refused tokens. `identity` and `traces` import
 //! only leaves. `edge` and `rest` use `identity` to authenticate requests.
 //!

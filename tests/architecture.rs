@@ -18,6 +18,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "config",
             "engine",
             "http",
+            "no_links",
             "query",
             "reload",
             "rest",
@@ -35,6 +36,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "config",
             "engine",
             "identity",
+            "no_links",
             "query",
             "reload",
             "telemetry",
@@ -73,6 +75,7 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
     ("http", &[]),
     ("identity", &["auth", "config", "http", "telemetry"]),
     ("idle_memory", &[]),
+    ("no_links", &[]),
     ("query", &[]),
     ("reload", &[]),
     (
@@ -88,7 +91,10 @@ const GATEWAY_IMPORTS: &[(&str, &[&str])] = &[
             "traces",
         ],
     ),
-    ("store", &["config", "http", "idle_memory", "telemetry"]),
+    (
+        "store",
+        &["config", "http", "idle_memory", "no_links", "telemetry"],
+    ),
     ("telemetry", &[]),
     ("traces", &["config", "http", "telemetry"]),
 ];

@@ -15,9 +15,10 @@ use rustix::fs::{FallocateFlags, OFlags, StatVfs};
 use rustix::io::Errno;
 
 use super::errors::IoResultExt;
+use crate::no_links;
 use crate::store::StoreErrorCause;
 use crate::store::error::{Result, definite};
-use crate::{no_links, telemetry};
+use crate::telemetry;
 
 /// The suffix of temporary files.
 pub const TEMP_SUFFIX: &str = ".tmp";
