@@ -86,7 +86,10 @@ for (const [name, create] of Object.entries({
       const handler = await serve(t, create(endpoint, ACCESS_KEY));
       const { url } = await startGateway(t, handler);
       await (await JsonClient.connect(t, url)).connected();
-      assert.deepEqual(handler.origins, [ORIGINS, ORIGINS]);
+      // Only the official middleware's list has ports.
+      const { host, hostname } = new URL(endpoint);
+      const allowed = create === officialMiddleware ? host : hostname;
+      assert.deepEqual(handler.origins, [ORIGINS, allowed]);
     }
   });
 
@@ -124,5 +127,5 @@ test("oncewire dev is also localhost", async (t) => {
   );
   const url = await clientUrl(endpoint, { key });
   await (await JsonClient.connect(t, url)).connected();
-  assert.deepEqual(handler.origins, Array(2).fill("127.0.0.1,localhost"));
+  assert.deepEqual(handler.origins, ["127.0.0.1,localhost", "localhost"]);
 });
