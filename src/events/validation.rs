@@ -83,8 +83,9 @@ impl ValidationRequest {
                     outcome.map_err(|error| format!("{error} (WebHook-Request-Origin: {origin})"));
                 let elapsed_ms = started_at.elapsed().as_millis() as u64;
                 match &outcome {
-                    Ok(origin) => {
-                        tracing::debug!(%hub, %handler, ?origin, elapsed_ms, "event handler validated")
+                    Ok((status, _)) => {
+                        let status = status.as_u16();
+                        tracing::debug!(%hub, %handler, status, elapsed_ms, "event handler validated")
                     }
                     Err(refusal) if throttles.should_log(log_subject, std::time::Instant::now()) => {
                         tracing::warn!(%hub, %handler, %refusal, elapsed_ms, "{VALIDATION_FAILED}");
@@ -93,14 +94,15 @@ impl ValidationRequest {
                         tracing::debug!(%hub, %handler, %refusal, elapsed_ms, "{VALIDATION_FAILED}")
                     }
                 }
-                outcome.ok()
+                outcome.ok().map(|(_, origin)| origin)
             }
             .boxed()
         })
     }
 
-    /// Validates the handler with `OPTIONS`, falling back to `GET` on a 404. Returns the origin for its events.
-    async fn validate(&self) -> Result<HeaderValue, ValidationError> {
+    /// Validates the handler with `OPTIONS`, falling back to `GET` on a 404. Returns the successful status, and the
+    /// origin for the handler's events.
+    async fn validate(&self) -> Result<(StatusCode, HeaderValue), ValidationError> {
         let mut response = self.send(Method::OPTIONS).await?;
         if response.status == StatusCode::NOT_FOUND {
             response = self.send(Method::GET).await?;
@@ -108,8 +110,10 @@ impl ValidationRequest {
         if !response.status.is_success() {
             return Err(ValidationError::InvalidStatusCode(response.status));
         }
-        allowed_origin(&response.headers, self.origin())
-            .ok_or(ValidationError::MissingAllowedOrigin(response.status))
+        let Some(origin) = allowed_origin(&response.headers, self.origin()) else {
+            return Err(ValidationError::MissingAllowedOrigin(response.status));
+        };
+        Ok((response.status, origin))
     }
 
     /// Returns the validation request's `WebHook-Request-Origin`.
