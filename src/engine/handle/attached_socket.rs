@@ -7,6 +7,7 @@ use std::task::Poll;
 use futures_util::future::{BoxFuture, FutureExt};
 use oncewire_protocol::driver::socket::submit;
 use oncewire_protocol::hub::{Attachment, Hub, Input, ReaderStart, SocketEnd};
+use oncewire_protocol::log::AddressTag;
 use oncewire_protocol::session::{Ping, Principal, Request};
 use oncewire_protocol::wire::UserId;
 use tokio::sync::mpsc::error::TrySendError;
@@ -26,7 +27,7 @@ pub struct AttachedSocket {
     clock: HubClock,
     write_queue: Arc<WriteQueue>,
     user_id: Option<UserId>,
-    principal: Principal,
+    address: Option<AddressTag>,
     /// Set by `close`, so that dropping the handle does not also report the connection as lost.
     is_closed: bool,
     /// Counts this socket in the hub's statistics.
@@ -42,7 +43,7 @@ impl AttachedSocket {
             clock: hub.clock.clone(),
             write_queue: Arc::clone(&hub.write_queue),
             user_id: reply.user_id,
-            principal: reply.principal,
+            address: reply.address,
             is_closed: false,
             _count_guard,
         }
@@ -55,7 +56,7 @@ impl AttachedSocket {
 
     /// Returns the party that pays for the session.
     pub fn principal(&self) -> Principal {
-        self.principal
+        Principal::of(self.user_id(), self.address)
     }
 
     /// Returns the attachment, which identifies this socket and its session to the hub, and holds the

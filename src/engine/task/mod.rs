@@ -31,9 +31,8 @@ use oncewire_protocol::hub::{
     OpenId, Output, PullRequest, PullResult, RestoredHub, SocketEnd, Stats,
 };
 use oncewire_protocol::log::{
-    Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
+    AddressTag, Disconnected, FailureCertainty, NodeCheckpoint, Offset, Record, Time,
 };
-use oncewire_protocol::session::Principal;
 use oncewire_protocol::wire::{HubName, UserId};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -110,11 +109,11 @@ pub(super) enum HubMessage {
     Drain(oneshot::Sender<()>),
 }
 
-/// A socket's attachment, and the user id and principal of its session.
+/// A socket's attachment, and the user id and address of its session.
 pub(super) struct AttachReply {
     pub attachment: Attachment,
     pub user_id: Option<UserId>,
-    pub principal: Principal,
+    pub address: Option<AddressTag>,
 }
 
 /// The result of a command.
@@ -789,10 +788,9 @@ impl HubTask {
         };
         let outcome = outcome.map(|attachment| {
             let hub = self.driver.hub();
-            let principal = hub.principal_of(attachment.session);
             AttachReply {
                 user_id: hub.user_of(attachment.session),
-                principal: principal.unwrap_or(Principal::ANONYMOUS),
+                address: hub.address_of(attachment.session),
                 attachment,
             }
         });

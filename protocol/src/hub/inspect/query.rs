@@ -25,10 +25,9 @@ use crate::hub::machine::Hub;
 use crate::hub::output::CommandResult;
 use crate::hub::sessions::expiry;
 use crate::log::{
-    AppendKey, Audience, BootId, DeliveryCounts, HandlerState, IdempotencyKey, NodeCheckpoint,
-    Offset, Permission, PublishCounts, SessionToken, Time,
+    AddressTag, AppendKey, Audience, BootId, DeliveryCounts, HandlerState, IdempotencyKey,
+    NodeCheckpoint, Offset, Permission, PublishCounts, SessionToken, Time,
 };
-use crate::session::Principal;
 use crate::wire::{ConnectionId, GroupName, SequenceId, Subprotocol, SubscriptionName, UserId};
 
 impl Hub {
@@ -345,9 +344,9 @@ impl Hub {
         self.sessions.get(session.key)?.identity.user_id.clone()
     }
 
-    /// Returns the party that pays for a session, or `None` if the session does not exist.
-    pub fn principal_of(&self, session: SessionHandle) -> Option<Principal> {
-        Some(self.sessions.get(session.key)?.principal())
+    /// Returns the address that a session was opened from, or `None` if the session has a user or does not exist.
+    pub fn address_of(&self, session: SessionHandle) -> Option<AddressTag> {
+        self.sessions.get(session.key)?.identity.address
     }
 
     /// Returns a session's user and access token, or `None` if it does not exist.
