@@ -162,7 +162,7 @@ async fn names_of_all_kinds_are_understood() {
         "!*'()",
         "?",
         "#",
-        "..",
+        "...",
         "\u{1F600}",
     ];
     names.push("a;b=c&d");
