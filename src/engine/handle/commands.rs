@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use oncewire_protocol::hub::{self, Action, CommandError, CommandId, CommandOutcome, GroupMember};
 use oncewire_protocol::log::{
@@ -14,11 +15,16 @@ use oncewire_protocol::log::{
     ProducerEpoch, SubscriptionError, SubscriptionRecord,
 };
 use oncewire_protocol::wire::{ConnectionId, GroupName, SubscriptionName};
+use tokio::time::{Instant, sleep};
 
 use super::HubHandle;
 use crate::engine::task::HubMessage;
 use crate::traces::SpanIds;
 
+/// The longest wait for the ends of streams before a hub is emptied. A new session may keep one open.
+const STREAM_ENDS_WAIT: Duration = Duration::from_secs(3);
+/// The pause between two looks at those streams.
+const STREAM_ENDS_PAUSE: Duration = Duration::from_millis(20);
 /// A command is costly if its filter, the expression that selects its sessions, costs more than this per
 /// session. That is enough for `tolower(trim(userId))` and a few tests. Costly commands run one at a time.
 pub(crate) const CHEAP_FILTER_COST_MAX: usize = 40;
@@ -165,8 +171,19 @@ impl HubHandle {
         }
         if !is_retry {
             self.execute(Action::close_before_emptying(), None).await?;
+            self.wait_for_stream_ends().await?;
         }
         self.execute(Action::Empty, idempotency_key).await?;
+        Ok(())
+    }
+
+    /// Waits until the streams of closed sessions have ended, for at most `STREAM_ENDS_WAIT`. The record of an end names
+    /// its stream and its user, and would stay in the log if it followed the record that empties the hub.
+    async fn wait_for_stream_ends(&self) -> Result<(), CommandError> {
+        let deadline = Instant::now() + STREAM_ENDS_WAIT;
+        while self.query(|hub| hub.has_session_streams()).await? && Instant::now() < deadline {
+            sleep(STREAM_ENDS_PAUSE).await;
+        }
         Ok(())
     }
 

@@ -277,6 +277,11 @@ impl Hub {
         )
     }
 
+    /// Returns true if a session, which may have ended, has an open stream.
+    pub fn has_session_streams(&self) -> bool {
+        self.state.streams.has_any_of_sessions()
+    }
+
     /// Returns the number of open streams in the whole hub.
     pub fn open_stream_count(&self) -> usize {
         self.state.streams.len()

@@ -395,6 +395,13 @@ impl OpenStreams {
         }
     }
 
+    /// Returns true if a session, which may have ended, has an open stream.
+    pub fn has_any_of_sessions(&self) -> bool {
+        // The application's streams sort first.
+        let last_owner = self.by_owner.keys().next_back();
+        last_owner.is_some_and(|owner| owner.session().is_some())
+    }
+
     /// Drops all streams, because the hub is emptied at the fold's `time`. They get no terminal message, because the same
     /// record ends all of their readers' sessions. The application's open streams are remembered as cancelled, so that
     /// their writers stop.
