@@ -82,6 +82,14 @@ class Rest:
         times = {"iat": issued_ms / 1000, "exp": issued_ms / 1000 + seconds}
         return jwt.encode({**claims, **times}, self._key, "HS256")
 
+    def _url(self, path: str, query: Mapping[str, Any] | None) -> httpx.URL:
+        """Returns the URL of a path below the hub. An empty path names the hub."""
+        hub_url = f"{self.endpoint}/api/hubs/{self.hub}"
+        url = httpx.URL(f"{hub_url}/{path}" if path else hub_url)
+        if query:
+            url = url.copy_merge_params(query)
+        return url
+
     async def send(
         self,
         method: str,
@@ -106,10 +114,7 @@ class Rest:
         `on_outage` is called if a connection is closed or refused, or gets a 5xx or
         somebody else's 404 or success.
         """
-        hub_url = f"{self.endpoint}/api/hubs/{self.hub}"
-        url = httpx.URL(f"{hub_url}/{path}" if path else hub_url)
-        if query:
-            url = url.copy_merge_params(query)
+        url = self._url(path, query)
         content = body if body is None or isinstance(body, bytes) else to_json(body)
         may_repeat = may_repeat or method in ("GET", "HEAD")
         deadline = time.monotonic() + (
