@@ -44,7 +44,8 @@ async fn crashed_site(token: &Token) -> Site {
     wait_until(async || {
         let snapshot = site.snapshot().unwrap();
         let frames = snapshot.frames(&meta);
-        frames.iter().any(|frame| snapshot.has_text(frame, "jobs"))
+        let is_written = frames.iter().any(|frame| snapshot.has_text(frame, "jobs"));
+        is_written && snapshot.is_meta_marked(HUB)
     })
     .await;
     site.kill().await.unwrap();

@@ -18,6 +18,8 @@ pub const FILE_ID: Range<usize> = 8..16;
 pub const FILE_HEADER_BYTES: usize = 40;
 const FRAME_HEADER_BYTES: usize = 24;
 pub const CHECKSUM_BYTES: usize = 8;
+/// Where a high-water mark has the number of writes to its hub's `meta`.
+const MARK_WRITES: Range<usize> = 32..40;
 /// In `meta`, this precedes the offset that a checkpoint covers.
 const HUB_PART: &[u8] = b"\x03\0\0\0hub\x01";
 pub const JOURNALS: [&str; 2] = ["journal-0", "journal-1"];
@@ -65,6 +67,16 @@ impl Snapshot {
     /// Returns true if a frame has this text.
     pub fn has_text(&self, frame: &Frame, text: &str) -> bool {
         memmem::find(self.content(frame), text.as_bytes()).is_some()
+    }
+
+    /// Returns true if a hub's high-water mark counts the last frame of its `meta`. Until then, that write is unfinished,
+    /// and damage to the frame looks like a torn tail.
+    pub fn is_meta_marked(&self, hub: &str) -> bool {
+        let Some(writes) = integer(self.bytes(&mark_file(hub)), MARK_WRITES) else {
+            return false;
+        };
+        let last = self.frames(&meta_file(hub)).pop();
+        last.is_some_and(|frame| self.has_text(&frame, &format!(r#""writes":{writes},"#)))
     }
 
     /// Returns the part of a file before its reserved space.
