@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::admin::control::ControlSocket;
 use crate::admin::{self, Health, Readiness};
 use crate::auth::{AccessKeyError, AccessKeys, ContinuationTokens, ReconnectionTokens};
-use crate::config::{Config, Listener, Overrides, Scheme, Secret};
+use crate::config::{Config, DEMO_HUBS, Listener, Overrides, Scheme, Secret};
 use crate::demo::{self, Demo};
 use crate::edge::{self, Admission, Edge, FaultInjector, HttpRoutes, Tls, TlsError};
 use crate::engine::{Engine, EngineOptions, FatalError};
@@ -353,7 +353,7 @@ impl Gateway {
             routes.api = routes.api.merge(apis.metrics);
         }
         if self.config.demo {
-            let faults = FaultInjector::new(&demo::HUBS);
+            let faults = FaultInjector::new(&DEMO_HUBS);
             routes.demo = self.demo_router(Arc::clone(&faults));
             self.faults = Some(faults);
         }

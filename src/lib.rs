@@ -13,7 +13,7 @@
 //! change is first appended as a record, and the session's state results from applying the records in order.
 //!
 //! The `oncewire_protocol` crate implements this logic without I/O. Its front page lists the invariants R1 to
-//! R16, which comments cite by number. This crate adds networking, storage and the clock. To run a gateway,
+//! R17, which comments cite by number. This crate adds networking, storage and the clock. To run a gateway,
 //! start with the [`gateway`] module.
 //!
 //! # Modules

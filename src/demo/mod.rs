@@ -2,7 +2,7 @@
 //! injected faults: simulated failures, such as a dropped socket or a killed process.
 //!
 //! The demo is for development only. It is off by default, because anyone who can reach the page gets access
-//! tokens for [`HUBS`] (but no other hub). Pages of other sites can't call its endpoints.
+//! tokens for [`DEMO_HUBS`](crate::config::DEMO_HUBS) (but no other hub). Pages of other sites can't call its endpoints.
 
 mod body;
 mod error;
@@ -22,14 +22,11 @@ use oncewire_protocol::log::BootId;
 
 pub use self::queues::Queues;
 use crate::auth::AccessKeys;
-use crate::config::{Config, DEMO_HUB, DEMO_HUBS};
+use crate::config::{Config, DEMO_HUB};
 use crate::edge::FaultInjector;
 
 /// The hub for the page's chat and its fault injection experiments.
 pub const HUB: &str = DEMO_HUB;
-
-/// All hubs that the page uses.
-pub const HUBS: [&str; 3] = DEMO_HUBS;
 
 /// The maximum size of a request body, in bytes.
 pub const BODY_BYTES_MAX: usize = 4096;
@@ -54,7 +51,7 @@ pub struct Demo {
     pub boot: BootId,
     /// True if a supervisor process, such as that of `oncewire dev`, restarts this process when it is killed.
     pub is_supervised: bool,
-    /// The fault injector for the sockets of [`HUBS`].
+    /// The fault injector for the sockets of [`DEMO_HUBS`](crate::config::DEMO_HUBS).
     pub faults: Arc<FaultInjector>,
     /// The subscriptions of the page's workers.
     pub queues: Queues,
