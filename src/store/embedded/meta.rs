@@ -475,11 +475,11 @@ impl Meta {
             return Ok(());
         };
         match self.compact(open_file) {
+            Ok(()) => {}
             Err(error) if error.is_fatal() => return Err(error),
-            Err(error) if !error.is_damaged() => {
-                tracing::warn!(%error, "the checkpoint file could not be compacted");
-            }
-            Ok(()) | Err(_) => {}
+            // `compact` has reported it.
+            Err(error) if error.is_damaged() => {}
+            Err(error) => tracing::warn!(%error, "the checkpoint file could not be compacted"),
         }
         Ok(())
     }
