@@ -375,7 +375,7 @@ impl Hub {
     pub fn connection_state(&self, id: &ConnectionId) -> Option<(HandlerState, u32)> {
         let session = &self.sessions[self.sessions.key_of(id)?];
         let token = &session.features.token;
-        if token.is_revoked() {
+        if token.is_suspended_by_revocation() {
             return None;
         }
         Some((session.events.state()?.clone(), token.state_renewals()))

@@ -29,7 +29,7 @@ pub fn is_renewal(revocations: &Revocations, session: &Session, token_id: u64) -
         return true;
     }
     let user_id = session.identity.user_id.as_ref();
-    token.is_revoked() && revocations.check_token(user_id, token.current()).is_ok()
+    token.is_suspended_by_revocation() && revocations.check_token(user_id, token.current()).is_ok()
 }
 
 /// Checks a session's new token, and charges its principal for that. Returns the renewal, and the other fields of its
@@ -236,7 +236,7 @@ fn removed_groups(session: &Session, losses: &Losses) -> BTreeSet<GroupName> {
 fn replace_state(session: &mut Session, renewal: &Renewal) {
     let state = renewal.state.as_ref();
     let is_changed = state.is_some() && state != session.events.state();
-    if is_changed || session.features.token.is_revoked() {
+    if is_changed || session.features.token.is_suspended_by_revocation() {
         session.features.token.count_state_renewal();
         session.events.set_state(state.cloned());
     }
@@ -250,7 +250,7 @@ pub fn rests_on_stale_state(session: &Session, body: &Body) -> bool {
         return false;
     };
     let token = &session.features.token;
-    token.is_revoked() || token.state_renewals() != seen
+    token.is_suspended_by_revocation() || token.state_renewals() != seen
 }
 
 /// Sorts the groups that a session is in, or has messages from, by what its renewal does to them.

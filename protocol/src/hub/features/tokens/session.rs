@@ -156,7 +156,7 @@ impl TokenState {
     }
 
     /// Returns true if a revocation has suspended the session. The token itself may be newer: see `revoke`.
-    pub fn is_revoked(&self) -> bool {
+    pub fn is_suspended_by_revocation(&self) -> bool {
         self.details().is_revoked
     }
 
@@ -212,7 +212,7 @@ impl TokenState {
 
     /// Returns the reason why the session is suspended at `now`, if it is.
     pub fn refusal(&self, now: Time, offset: ClockOffset) -> Option<TokenRefusal> {
-        if self.is_revoked() {
+        if self.is_suspended_by_revocation() {
             return Some(TokenRefusal::of_revoked(&self.token));
         }
         (self.deadline(offset)? <= now).then_some(TokenRefusal::Expired)
@@ -221,7 +221,7 @@ impl TokenState {
     /// Returns true if the session is suspended at this time of the wall clock.
     pub(super) fn is_suspended_at(&self, wall_time: Time) -> bool {
         let is_expired = self.token.expires_at.is_some_and(|at| at <= wall_time);
-        is_expired || self.is_revoked()
+        is_expired || self.is_suspended_by_revocation()
     }
 
     /// Returns true if a filter on groups may have favoured the session while it was suspended. See `flag`.
