@@ -24,6 +24,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use oncewire_protocol::log::{ClockOffset, HubTime, IssueTime, Time};
 use oncewire_protocol::wire::HubName;
 use parking_lot::Mutex;
+use time::OffsetDateTime;
 use tokio::time::Instant;
 
 /// A warning is logged if a log is ahead of the boot clock by more than this many milliseconds.
@@ -45,6 +46,18 @@ pub fn wall_clock() -> Time {
 pub fn issue_time() -> IssueTime {
     let since_epoch = system_time().duration_since(UNIX_EPOCH).unwrap_or_default();
     IssueTime(u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX))
+}
+
+/// Formats a time of the wall clock as RFC 3339, in UTC and with milliseconds.
+pub fn format_time(Time(ms): Time) -> String {
+    let since_epoch = time::Duration::milliseconds(ms as i64);
+    let time = OffsetDateTime::UNIX_EPOCH.saturating_add(since_epoch);
+    let (year, month, day) = time.to_calendar_date();
+    let (hour, minute, second, ms) = time.to_hms_milli();
+    format!(
+        "{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z",
+        u8::from(month)
+    )
 }
 
 /// Reads the system's clock. In a debug build, `ONCEWIRE_TEST_CLOCK_SECONDS` replaces that with one that starts at this

@@ -17,12 +17,11 @@ use super::audit::RequestAudit;
 use super::body::{self, MediaType, parse_fields};
 use super::commands::response_error;
 use super::error::RestError;
-use super::history::format_time;
 use super::paging::{invalid_token, next_link, page_response};
 use super::subscription_json::{List, MessageDetails, ReplayBody};
 use super::subscriptions::existing_hub;
 use super::{DUPLICATE_HEADER, Request, RestApi, dedup};
-use crate::engine::{BacklogError, Purge, USER_BYTES_SHOWN_MAX};
+use crate::engine::{BacklogError, Purge, USER_BYTES_SHOWN_MAX, format_time};
 use crate::telemetry::truncate_with_ellipsis;
 
 /// The maximum number of messages in a page.

@@ -6,8 +6,8 @@ use oncewire_protocol::log::{ClockOffset, Position, Rewind, Time};
 use oncewire_protocol::wire::{Message, encode_rest_message};
 use serde::Serialize;
 use serde_json::value::RawValue;
+use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-use time::{Duration, OffsetDateTime};
 use url::Url;
 
 use super::error::RestError;
@@ -15,7 +15,7 @@ use super::paging::{invalid_token, next_link, page_response};
 use super::query::Query;
 use super::{Request, RestApi};
 use crate::auth::ContinuationTokens;
-use crate::engine::{CommandTarget, ReadHistoryError};
+use crate::engine::{CommandTarget, ReadHistoryError, format_time};
 
 /// The maximum and default number of messages in a page.
 const PAGE_MESSAGES_MAX: u32 = 1000;
@@ -179,17 +179,6 @@ pub(super) fn parse_nanoseconds(text: &str) -> Option<u64> {
     let parse = |text: &str| OffsetDateTime::parse(text, &Rfc3339).ok();
     let time = parse(text).or_else(|| parse(&text.replace(' ', "+")))?;
     Some(u64::try_from(time.unix_timestamp_nanos().max(0)).unwrap_or(u64::MAX))
-}
-
-/// Formats a time of the wall clock as RFC 3339, in UTC and with milliseconds.
-pub fn format_time(Time(ms): Time) -> String {
-    let time = OffsetDateTime::UNIX_EPOCH.saturating_add(Duration::milliseconds(ms as i64));
-    let (year, month, day) = time.to_calendar_date();
-    let (hour, minute, second, ms) = time.to_hms_milli();
-    format!(
-        "{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{ms:03}Z",
-        u8::from(month)
-    )
 }
 
 /// Returns the JSON forms of messages. Each comes with the hub's time at which it was published.

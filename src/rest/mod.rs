@@ -66,7 +66,6 @@ use body::{ChargedBody, MemoryCharge};
 use dedup::RepeatabilityHeaders;
 pub(crate) use error::RestError;
 use error::{ErrorSummary, HUBS_MAX_TARGET};
-pub use history::format_time;
 use metrics::RequestMetrics;
 pub(crate) use operator::serve_operator;
 use query::Query;

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, StatusCode};
-use oncewire::rest::format_time;
+use oncewire::engine::format_time;
 use oncewire_protocol::log::Time;
 use parking_lot::Mutex;
 use serde_json::{Value, json};

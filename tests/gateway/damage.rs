@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
 use futures_util::future::join_all;
-use oncewire::rest::format_time;
+use oncewire::engine::format_time;
 use oncewire_protocol::log::Time;
 use oncewire_soak::Request;
 use oncewire_soak::damage::{Campaign, CommandOutput, Frame, Injury, Outcome, Place, Site};

@@ -12,8 +12,8 @@ use oncewire_protocol::wire::{ConnectionId, HubName};
 use super::access::Caller;
 use super::responses::{Connection, ConnectionDetails};
 use crate::admin::client_state_name;
-use crate::engine::{Action, Engine, HubHandle, USER_BYTES_SHOWN_MAX};
-use crate::rest::{RestError, format_time};
+use crate::engine::{Action, Engine, HubHandle, USER_BYTES_SHOWN_MAX, format_time};
+use crate::rest::RestError;
 use crate::telemetry::{AuditEntry, truncate_with_ellipsis};
 
 /// The reason given when an operator closes a session. The client gets it, and so does the event handler, in

@@ -5,8 +5,7 @@ use std::time::Duration;
 use axum::http::Method;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use oncewire::engine;
-use oncewire::rest::format_time;
+use oncewire::engine::{self, format_time};
 use oncewire_protocol::log::Time;
 
 use super::rest_client::{RestArgs, RestClient};

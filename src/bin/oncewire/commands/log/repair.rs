@@ -8,7 +8,7 @@ use std::time::SystemTime;
 use anyhow::anyhow;
 use bytes::Bytes;
 use indicatif::{HumanBytes, HumanCount};
-use oncewire::rest::format_time;
+use oncewire::engine::format_time;
 use oncewire::store::{HubReport, OfflineStore, RepairSpace, RepairedHub, ScanItem, StoreError};
 use oncewire_protocol::hub::{Repair, RepairError, RepairReport, Search, StoredParts};
 use oncewire_protocol::log::{
