@@ -14,7 +14,7 @@ use oncewire_protocol::wire::{ConnectionId, HubName};
 use super::unsupported::UnsupportedProtocol;
 use crate::auth::{TokenError, TokenRefusalReporter};
 use crate::engine::{
-    ConnectError, GATEWAY_SET_HEADER, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS,
+    ConnectError, GATEWAY_SET_HEADER, HubUnavailable, TOO_MANY_HUBS_RETRY_SECONDS, clock_hint,
 };
 use crate::telemetry::{
     Counters, EventFailure, KeyedLogThrottle, LogThrottle, RecoveryDelay, RecoveryRefusal,
@@ -158,7 +158,11 @@ impl IntoResponse for UpgradeError {
         };
         let code = [(ERROR_CODE_HEADER, "Error.Connect.Refused")];
         let header = header.map(|header| [header]);
-        (status, code, header, self.to_string()).into_response()
+        let body = match self {
+            Self::BadToken(error) if error.is_due_to_time() => format!("{error}. {}", clock_hint()),
+            _ => self.to_string(),
+        };
+        (status, code, header, body).into_response()
     }
 }
 

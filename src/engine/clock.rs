@@ -60,6 +60,11 @@ pub fn format_time(Time(ms): Time) -> String {
     )
 }
 
+/// Returns a sentence with the current time, for a refusal that the caller's clock may have caused.
+pub fn clock_hint() -> String {
+    format!("The gateway's time is {}.", format_time(wall_clock()))
+}
+
 /// Reads the system's clock. In a debug build, `ONCEWIRE_TEST_CLOCK_SECONDS` replaces that with one that starts at this
 /// Unix time. It does not affect the comparison with the clock of NATS.
 fn system_time() -> SystemTime {

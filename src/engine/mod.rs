@@ -50,7 +50,7 @@ mod write_queue;
 
 pub use audit::{DeliveryAudit, find_losses, read_backlog};
 pub use backlog::{BacklogError, Purge};
-pub use clock::{HubClock, format_time, issue_time, wall_clock};
+pub use clock::{HubClock, clock_hint, format_time, issue_time, wall_clock};
 pub use cluster::{CLOCK_SKEW_MS_WARNING, LocalNodeStatus, MembershipState, NodeReport};
 pub use erasure::ErasureError;
 pub use event_handlers::{

@@ -43,6 +43,7 @@ use super::{
     REPEATABILITY_RESULT_HEADER, Request,
 };
 use crate::config::{HubSettings, Idempotency};
+use crate::engine::clock_hint;
 
 const REPEATABILITY_CLIENT_ID_HEADER: &str = "repeatability-client-id";
 const ACCEPTED: HeaderValue = HeaderValue::from_static("accepted");
@@ -81,7 +82,8 @@ impl RepeatabilityHeaders {
             now.saturating_sub(window_seconds)..=now.saturating_add(CLOCK_AHEAD_SECONDS_MAX);
         if !window.contains(&first_sent) {
             let message = format!(
-                "The request was first sent more than {window_seconds} s ago, or more than {CLOCK_AHEAD_SECONDS_MAX} s ahead."
+                "The request was first sent more than {window_seconds} s ago, or more than {CLOCK_AHEAD_SECONDS_MAX} s ahead. {}",
+                clock_hint()
             );
             let status = StatusCode::PRECONDITION_FAILED;
             return Err(RestError::repeatability_rejected(

@@ -23,7 +23,7 @@ use super::{FIRST_SENT_HEADER, REJECTED, REPEATABILITY_ID_HEADER, REPEATABILITY_
 use crate::auth::TokenError;
 use crate::engine::{
     BacklogError, CommandError, GATEWAY_SET_HEADER, HubUnavailable, MEMBERSHIPS_PER_REQUEST_MAX,
-    PullError, ReadHistoryError, TOO_MANY_HUBS_RETRY_SECONDS,
+    PullError, ReadHistoryError, TOO_MANY_HUBS_RETRY_SECONDS, clock_hint,
 };
 use crate::identity::Forbidden;
 
@@ -405,11 +405,14 @@ impl RestError {
     }
 }
 
-/// Returns the error's message with a capital letter and a full stop.
+/// Returns the error's message with a capital letter and a full stop, and the gateway's time if that matters.
 fn to_sentence(error: &TokenError) -> String {
     let mut text = error.to_string();
     if let Some(first_letter) = text.get_mut(..1) {
         first_letter.make_ascii_uppercase();
+    }
+    if error.is_due_to_time() {
+        return format!("{text}. {}", clock_hint());
     }
     // Omit the full stop after a URL, where it would look like part of the URL.
     let ends_with_url = matches!(
@@ -602,7 +605,10 @@ impl From<CommandError> for RestError {
             CommandError::OutcomeUnknown => Self::repeatability_rejected(
                 StatusCode::PRECONDITION_FAILED,
                 FIRST_SENT_HEADER,
-                "The request is so old that it may have been executed and forgotten.",
+                format!(
+                    "The request is so old that it may have been executed and forgotten. {}",
+                    clock_hint()
+                ),
             ),
             CommandError::MessageIdConflict => Self::new(
                 StatusCode::CONFLICT,

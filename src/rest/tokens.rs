@@ -102,7 +102,8 @@ fn parse_issued_before(text: &str, now: IssueTime) -> Result<IssueTime, RestErro
     // A revocation can't be taken back, so a wrong clock must not lock a user out for long.
     if time.0.saturating_sub(now.0) > IssueTime::from_unix_seconds(CLOCK_SKEW_SECONDS).0 {
         let message = format!(
-            "issuedBefore is more than {CLOCK_SKEW_SECONDS} s ahead of the gateway's clock."
+            "issuedBefore is more than {CLOCK_SKEW_SECONDS} s ahead of the gateway's clock. {}",
+            engine::clock_hint()
         );
         return Err(RestError::bad_request("issuedBefore", message));
     }

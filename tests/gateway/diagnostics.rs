@@ -573,9 +573,11 @@ async fn requests_with_a_wrong_access_key_log_one_warning_per_endpoint_and_get_t
         .claim("exp", json!(1))
         .sign(&format!("http://{address}/api/hubs/chat/:send"));
     let answer = send(address, &format!("Bearer {expired}")).await;
-    assert_eq!(
-        (answer.status, &answer.json()["message"]),
-        (401, &json!("The access token has expired."))
+    assert_eq!(answer.status, 401);
+    let message = answer.json()["message"].as_str().unwrap().to_owned();
+    assert!(
+        message.starts_with("The access token has expired. "),
+        "{message}"
     );
     assert_eq!(
         send(address, "Basic x").await.json()["message"],

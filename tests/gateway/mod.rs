@@ -8,6 +8,7 @@ mod acks;
 mod appends;
 mod client;
 #[cfg(target_os = "linux")]
+mod clock_hints;
 mod clocks;
 mod close_codes;
 mod compression;

@@ -155,6 +155,13 @@ pub enum TokenError {
     IssuerUnavailable,
 }
 
+impl TokenError {
+    /// Returns true if the token's signature is valid, and one of its times is the reason for the refusal.
+    pub fn is_due_to_time(&self) -> bool {
+        matches!(self, Self::Expired | Self::NotYetValid | Self::Refused(_))
+    }
+}
+
 /// The parameters of a new client token.
 #[derive(Debug, Clone)]
 pub struct ClientGrant<'a> {
