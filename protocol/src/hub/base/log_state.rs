@@ -19,6 +19,8 @@ pub struct LogState {
     pub changes: u64,
     /// The number of applied records that request an immediate erasure, as `Emptied` does.
     pub erasure_requests: u64,
+    /// The offset of the last record that has emptied the hub since this state was created or restored.
+    pub emptied_at: Option<Offset>,
     /// The fold's time.
     pub time: Time,
     /// The boots that share the log. Empty if the log is not shared.
@@ -42,6 +44,7 @@ impl LogState {
             applied_bytes: 0,
             changes: 0,
             erasure_requests: 0,
+            emptied_at: None,
             time: stored.time,
             nodes: Nodes::restore(&stored.nodes, stored.resignation),
             appends: AppendDedup::restore(&stored.proposers),

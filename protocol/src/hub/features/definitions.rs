@@ -33,6 +33,7 @@ impl HubState {
             subscriptions: self.subscriptions.definitions(),
             starts: hub.starts,
             revocations: self.tokens.to_checkpoint(),
+            emptied_at: self.emptied_at(),
         }
     }
 

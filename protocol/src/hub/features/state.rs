@@ -261,14 +261,21 @@ impl HubState {
         self.log.changes
     }
 
-    /// Returns the number of calls of [`Self::request_erasure`] since the restore.
+    /// Returns the number of records that have emptied the hub since the restore.
     pub fn erasure_requests(&self) -> u64 {
         self.log.erasure_requests
     }
 
-    /// Requests an immediate erasure. The gateway starts one when it sees the count rise.
-    pub fn request_erasure(&mut self) {
+    /// Notes that the record at `offset` empties the hub. The gateway starts an erasure when it sees
+    /// [`Self::erasure_requests`] rise.
+    pub(super) fn on_emptied(&mut self, offset: Offset) {
+        self.log.emptied_at = Some(offset);
         self.log.erasure_requests += 1;
+    }
+
+    /// Returns the offset of the last record that has emptied the hub since the restore.
+    pub(super) fn emptied_at(&self) -> Option<Offset> {
+        self.log.emptied_at
     }
 
     /// Returns the fold's time: the latest record timestamp so far. In a shared log, only the records of live

@@ -47,6 +47,11 @@ impl Definitions {
         self.stored.as_ref().map(|(offset, _)| *offset)
     }
 
+    /// Returns the offset of the last record that is known to have emptied the hub.
+    pub fn emptied_at(&self) -> Option<Offset> {
+        self.stored()?.emptied_at
+    }
+
     /// Returns the definitions if they include the record at `offset`.
     fn covering(&self, offset: Offset) -> Option<&DefinitionsCheckpoint> {
         self.stored()

@@ -36,8 +36,8 @@ use super::base::verdict::{IgnoreReason, Verdict};
 use super::features::HubState;
 use super::features::subscriptions::rebuild::{Corrections, PageIndex, Rebuild};
 use crate::log::{
-    Body, BootId, CheckpointChange, ClockOffset, ClusterRecord, Item, LogEpoch, MessageRecord,
-    Offset, Page, PageId, Proposer, Record, SubscriptionRecord, Time,
+    Body, BootId, CheckpointChange, ClockOffset, ClusterRecord, CommandRecord, Item, LogEpoch,
+    MessageRecord, Offset, Page, PageId, Proposer, Record, SubscriptionRecord, Time,
 };
 use crate::session::Principal;
 use crate::wire::SubscriptionName;
@@ -229,7 +229,7 @@ impl Repair {
             let own = corrections.entry(replayed.subscription).or_default();
             own.add_replay(&replayed.messages);
         }
-        let passed = offset..self.next;
+        let passed = offset..Offset(offset.0 + 1);
         self.definitions.catch_up(state, &passed, corrections);
     }
 
@@ -277,6 +277,26 @@ impl Repair {
         if self.next < end {
             self.unreadable.push(self.next..end);
         }
+        // A lost `Emptied` record is made again. Otherwise deleted history would return, and the ids of deleted messages
+        // would suppress new ones.
+        if let Some(emptied_at) = self.definitions.emptied_at()
+            && let Some(applied) = self.state.applied()
+            && applied < emptied_at
+            && emptied_at < end
+        {
+            self.pass_hole(emptied_at, next_record)?;
+            self.report.repeats_since.get_or_insert(self.state.time());
+            let emptied = Body::Command(CommandRecord::Emptied {
+                notify_disconnected: false,
+            });
+            let record = self.new_record(emptied);
+            self.fold_behind_hole(emptied_at, Arc::new(record));
+        }
+        self.pass_hole(end, next_record)
+    }
+
+    /// Brings the state to `end`, if it lacks records before that.
+    fn pass_hole(&mut self, end: Offset, next_record: Option<&Record>) -> Result<(), RepairError> {
         let start = next_offset(&self.state);
         if start >= end {
             return Ok(());
@@ -317,16 +337,7 @@ impl Repair {
     fn stand_in(&mut self, next_record: Option<&Record>) -> Record {
         let last_time = self.state.time();
         let time = next_record.map_or(self.now, |record| record.time);
-        let (key, _) = self.proposer.next_key(time, None);
-        let mut record = Record {
-            key,
-            time: last_time,
-            sequence_ack: None,
-            producer: None,
-            body: Body::Subscription(SubscriptionRecord::Sealed),
-            token: None,
-            overtaken: Box::default(),
-        };
+        let mut record = self.new_record(Body::Subscription(SubscriptionRecord::Sealed));
         let has_new_boot = next_record.is_some_and(|next| {
             let is_start = matches!(next.body, Body::Cluster(ClusterRecord::Booted { .. }));
             !is_start && self.last_boot != Some(next.key.append.boot)
@@ -342,6 +353,21 @@ impl Repair {
             });
         }
         record
+    }
+
+    /// Returns a record of the repair's own, at the fold's time.
+    fn new_record(&mut self, body: Body) -> Record {
+        let time = self.state.time();
+        let (key, _) = self.proposer.next_key(time, None);
+        Record {
+            key,
+            time,
+            sequence_ack: None,
+            producer: None,
+            body,
+            token: None,
+            overtaken: Box::default(),
+        }
     }
 
     /// Fails if a record delivers messages of a subscription whose creation is lost. Before the offset of the

@@ -24,6 +24,9 @@ pub struct DefinitionsCheckpoint {
     /// The revocations of users' tokens.
     #[n(3)]
     pub revocations: RevocationsCheckpoint,
+    /// The offset of the last record that has emptied the hub. May be `None` once the hub part includes that record.
+    #[n(4)]
+    pub emptied_at: Option<Offset>,
 }
 
 /// A subscription without its messages.

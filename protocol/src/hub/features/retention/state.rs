@@ -25,7 +25,7 @@ impl State for Retention {
     fn apply(state: &mut HubState, entry: &LogEntry) {
         if entry.record.body.empties_hub() {
             state.retention.0 = None;
-            state.request_erasure();
+            state.on_emptied(entry.offset);
         }
         if state.rules.current().log_retention.is_none() && state.subscriptions().is_none() {
             state.retention.0 = None;

@@ -194,6 +194,25 @@ fn a_hub_that_was_emptied_behind_a_hole_keeps_only_what_came_later() {
 }
 
 #[test]
+fn a_hub_stays_emptied_if_that_record_is_lost() {
+    for (lost_before, lost_after) in [(0, 0), (1, 0), (0, 1), (1, 1)] {
+        let mut world = with_history_and_ids();
+        publish_with_ids(&mut world, 0..3);
+        world.publish_filler();
+        let emptied = world.log_end().0;
+        world.execute(Action::Empty).unwrap();
+        world.create("q", over("g"));
+        publish_with_ids(&mut world, 2..4);
+
+        let lost = emptied - lost_before..=emptied + lost_after;
+        world.repair(&records(lost.map(Offset))).unwrap();
+        assert_eq!(world.drain("q"), [2, 3]);
+        assert_eq!(world.history_of("g"), ["2", "3"]);
+        assert!(!is_known(&mut world, 0));
+    }
+}
+
+#[test]
 fn a_retry_does_not_empty_a_hub_again_if_its_first_attempt_is_lost() {
     let mut world = with_history_and_ids();
     let first_attempt = world.log_end();
