@@ -70,6 +70,7 @@ mod socket;
 mod store;
 mod stream;
 mod subscription;
+mod tcp;
 mod terms;
 mod transaction;
 mod watermark;

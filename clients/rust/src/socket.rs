@@ -211,7 +211,7 @@ impl Dialer {
     async fn handshake(&self, url: Url) -> Result<Stream, ConnectError> {
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let port = url.port_or_known_default().unwrap_or_default();
-        let stream = TcpStream::connect((host, port))
+        let stream = crate::tcp::connect(host, port)
             .await
             .map_err(ConnectError::Network)?;
         stream.set_nodelay(true).map_err(ConnectError::Network)?;
