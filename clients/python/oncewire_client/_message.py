@@ -5,7 +5,10 @@ import json
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass
+from datetime import date, time
+from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 MESSAGE_ID_KEY = "oncewire-message-id"
 BINARY = (bytes, bytearray, memoryview)
@@ -109,12 +112,29 @@ def decode_data(message: Mapping[str, Any]) -> Any:
 
 
 def to_json(value: Any) -> bytes:
-    """Raises TypeError or ValueError for what JSON can't express."""
+    """Writes a UUID or Decimal as a string, and a date or time in ISO 8601. Raises
+    TypeError or ValueError for anything else that JSON can't express.
+    """
+    try:
+        text = _ENCODER.encode(value)
+    except TypeError:
+        # The encoder's `default` hook would not be called for the keys of a dict.
+        text = _ENCODER.encode(_with_strings(value))
     # A page can send half of a surrogate pair, which has no UTF-8. This error handler
     # writes it as JSON's escape.
-    return json.dumps(
-        value, ensure_ascii=False, allow_nan=False, separators=(",", ":")
-    ).encode(errors="backslashreplace")
+    return text.encode(errors="backslashreplace")
+
+
+def _with_strings(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {_with_strings(key): _with_strings(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_with_strings(item) for item in value]
+    if isinstance(value, date | time):
+        return value.isoformat()
+    if isinstance(value, UUID | Decimal):
+        return str(value)
+    return value
 
 
 def from_json(content: bytes) -> Any:
@@ -144,6 +164,7 @@ def _parse_integer(digits: str) -> int | float:
 
 # Building a decoder takes longer than parsing a small message.
 _DECODER = json.JSONDecoder()
+_ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))
 
 
 def _metadata(message: Message) -> dict[str, str]:

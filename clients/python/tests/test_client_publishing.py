@@ -6,6 +6,8 @@ import sqlite3
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from datetime import date
+from decimal import Decimal
 
 import pytest
 from device import JOIN, SEND, joined, read
@@ -47,6 +49,12 @@ def test_data_ids_and_metadata_are_those_of_hub(device):
     assert (first.message_id, first.metadata["unit"]) == ("a", "c")
     assert read(reader, 4) == items
     assert client.failed() == []
+
+
+def test_a_row_of_a_database_is_encoded_as_hub_does(device, admin):
+    client = device.start()
+    client.enqueue("room.a", {date(2030, 1, 2): [Decimal("1.50")]})
+    assert published(client, admin) == [{"2030-01-02": ["1.50"]}]
 
 
 def test_what_no_frame_can_carry_is_never_sent(device, relay):
