@@ -3,12 +3,16 @@
 import asyncio
 import concurrent.futures
 import contextlib
+import functools
+import logging
 import os
 import socket
+import ssl
 import threading
 import time
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
 from concurrent.futures import Future
+from contextvars import ContextVar
 from typing import Any, Protocol
 
 import httpx
@@ -16,6 +20,10 @@ import httpx
 from .._threads import wait_in_loop
 
 IDLE_CONNECTIONS_MAX = 20
+
+# httpx logs each request at INFO, and an idle worker makes one every 2 seconds.
+_is_our_request = ContextVar("is_our_request", default=False)
+logging.getLogger("httpx").addFilter(lambda _: not _is_our_request.get())
 
 
 class Transport(Protocol):
@@ -45,7 +53,8 @@ class AsyncTransport:
     async def request(
         self, method: str, url: httpx.URL, **options: Any
     ) -> httpx.Response:
-        return await self._client().request(method, url, **options)
+        with _unlogged():
+            return await self._client(url).request(method, url, **options)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -57,7 +66,7 @@ class AsyncTransport:
         if client := self._clients.pop(asyncio.get_running_loop(), None):
             await client.aclose()
 
-    def _client(self) -> httpx.AsyncClient:
+    def _client(self, url: httpx.URL) -> httpx.AsyncClient:
         loop = asyncio.get_running_loop()
         if loop not in self._clients:
             for other in list(self._clients):
@@ -68,7 +77,7 @@ class AsyncTransport:
             limits = httpx.Limits(
                 max_connections=None, max_keepalive_connections=IDLE_CONNECTIONS_MAX
             )
-            self._clients[loop] = httpx.AsyncClient(limits=limits)
+            self._clients[loop] = httpx.AsyncClient(limits=limits, verify=_tls_for(url))
         return self._clients[loop]
 
 
@@ -87,9 +96,10 @@ class BlockingTransport:
         connections = self._connections.get(owner)
         if connections is None:
             connections = self._connections.setdefault(owner, _Connections())
-        client = connections.take()
+        client = connections.take(url)
         try:
-            return client.request(method, url, **options)
+            with _unlogged():
+                return client.request(method, url, **options)
         finally:
             connections.put_back(client)
 
@@ -111,14 +121,13 @@ class _Connections:
     """
 
     def __init__(self) -> None:
-        self._tls = httpx.create_ssl_context()
         self._idle: list[httpx.Client] = []
         self._is_closed = False
 
-    def take(self) -> httpx.Client:
+    def take(self, url: httpx.URL) -> httpx.Client:
         with contextlib.suppress(IndexError):
             return self._idle.pop()
-        return httpx.Client(verify=self._tls)
+        return httpx.Client(verify=_tls_for(url))
 
     def put_back(self, client: httpx.Client) -> None:
         if self._is_closed or len(self._idle) >= IDLE_CONNECTIONS_MAX:
@@ -128,8 +137,33 @@ class _Connections:
 
     def close(self) -> None:
         self._is_closed = True
-        while self._idle:
-            self.take().close()
+        with contextlib.suppress(IndexError):
+            while True:
+                self._idle.pop().close()
+
+
+@contextlib.contextmanager
+def _unlogged() -> Iterator[None]:
+    _is_our_request.set(True)
+    try:
+        yield
+    finally:
+        _is_our_request.set(False)
+
+
+def _tls_for(url: httpx.URL) -> ssl.SSLContext:
+    """All hubs share a context, because loading its certificates takes about 60 ms."""
+    authorities = (os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
+    # gevent's patches replace the class.
+    return _cached_tls(url.scheme, (ssl.SSLContext, authorities))
+
+
+@functools.cache
+def _cached_tls(scheme: str, _cache_key: Hashable) -> ssl.SSLContext:
+    if scheme == "https":
+        return httpx.create_ssl_context()
+    # Without a context, httpx would load the certificates. This one trusts nobody.
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def _socket_owner() -> Hashable:

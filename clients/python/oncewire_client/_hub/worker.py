@@ -44,7 +44,7 @@ NAME_BYTES_MAX = 128
 # A worker that stops waits for its last pull. If it hung up, a job could be leased to
 # nobody, and lose an attempt. So this is how long an idle worker may take to stop.
 PULL_SECONDS = 2
-# The time between two warnings while the gateway is away.
+# How long the gateway must be away before the worker warns of it.
 OUTAGE_WARNING_SECONDS = 5.0
 # A signal handler can't safely take a lock to wake a thread. So stopping only sets
 # attributes, which are read this often.
@@ -164,6 +164,7 @@ class Worker(abc.ABC):
         self._context.run(_current.set, self)
         self._attempts: set[Attempt] = set()
         self._has_room = threading.Event()
+        self._has_warned_of_outage = False
         # They are apart, so that a renewal never waits behind settlements.
         self._renewals = Pool(REQUEST_THREADS_MAX)
         self._settlements = Pool(REQUEST_THREADS_MAX)
@@ -462,11 +463,13 @@ class Worker(abc.ABC):
             self._warn_of_outage(error)
             self._has_room.wait(OUTAGE_WARNING_SECONDS)
             return []
+        self._has_warned_of_outage = False
         messages: list[dict[str, Any]] = from_json(response.content)["value"]
         return messages
 
     def _warn_of_outage(self, error: OncewireError) -> None:
-        if not self._is_stopping():
+        if not self._is_stopping() and not self._has_warned_of_outage:
+            self._has_warned_of_outage = True
             subscription = self._options.subscription
             log.warning(
                 "The worker of %s waits for the gateway: %s", subscription, error
