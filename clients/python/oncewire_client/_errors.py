@@ -35,8 +35,14 @@ class AccessDenied(OncewireError):
     """
 
 
+class DeniedAfterSending(OutcomeUnknown, AccessDenied):
+    """The client has stopped while a `publish` waited for its ack."""
+
+
 class QueueFull(OncewireError):
-    """A client has `queue_max` queued or failed messages. This one was not queued."""
+    """A client has `queue_max` queued or failed messages, or its disk is nearly full.
+    This message was not queued.
+    """
 
 
 class StoreError(OncewireError):
@@ -44,7 +50,9 @@ class StoreError(OncewireError):
 
 
 class Closed(OncewireError):
-    """The client or the reader is closed. What was queued stays in the store."""
+    """The client or the reader is closed, and this call has had no effect. What was
+    enqueued before stays in the store.
+    """
 
 
 class WorkerStuck(OncewireError):

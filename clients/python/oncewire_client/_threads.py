@@ -69,19 +69,22 @@ async def wait_in_loop(future: Future[None], seconds: float | None = None) -> No
             await asyncio.wrap_future(future)
 
 
+def resolve(future: Future[T], function: Callable[[], T]) -> None:
+    try:
+        future.set_result(function())
+    except BaseException as error:  # noqa: BLE001
+        future.set_exception(error)
+
+
 def in_thread(function: Callable[[], T]) -> Future[T]:
     """Runs `function` in a new daemon thread, with the caller's context variables."""
     future: Future[T] = pending()
-
-    def call() -> None:
-        try:
-            future.set_result(function())
-        except BaseException as error:  # noqa: BLE001
-            future.set_exception(error)
-
     context = contextvars.copy_context()
     threading.Thread(
-        target=context.run, args=[call], name="oncewire", daemon=True
+        target=context.run,
+        args=[resolve, future, function],
+        name="oncewire",
+        daemon=True,
     ).start()
     return future
 

@@ -8,6 +8,7 @@ import pytest
 from device import Device
 from oncewire import start_gateway
 from oncewire_client import AsyncHub, Hub
+from oncewire_client._client import api
 from support import BINARY, Program, Proxy
 
 # `room.*` and `answers` keep their history.
@@ -106,7 +107,9 @@ def run(tmp_path):
 
 
 @pytest.fixture
-def device(gateway, admin, tmp_path):
+def device(gateway, admin, tmp_path, monkeypatch):
+    # Many tests close a client that is offline.
+    monkeypatch.setattr(api, "CLOSE_FLUSH_SECONDS", 0.01)
     device = Device(gateway, admin, tmp_path / "device.db")
     yield device
     device.close()

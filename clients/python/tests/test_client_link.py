@@ -1,6 +1,8 @@
 """`Client` keeps trying, and stops only if it is denied."""
 
+import itertools
 import signal
+import socket
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -9,7 +11,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from device import joined, read
-from oncewire_client import AccessDenied
+from oncewire_client import AccessDenied, OutcomeUnknown
 from oncewire_client._client import wire
 from support import PATIENCE_SECONDS, data_in, until
 
@@ -32,6 +34,55 @@ def test_failures_of_get_url_are_logged_and_retried(device, caplog, short_backof
     assert client.publish("plain", 1)
     until(lambda: caplog.text.count("get_url has failed") >= 4)
     assert "eyJ" not in caplog.text
+
+
+def test_an_error_that_repeats_is_logged_once(device, caplog, short_backoff):
+    attempts = itertools.count()
+
+    def get_url():
+        if (attempt := next(attempts)) < 5:
+            raise OSError(f"<Connection at 0x7f{attempt}a> at {datetime.now(UTC)}")
+        return device.url()
+
+    device.connect(get_url).close()
+    until(lambda: "get_url has failed" in caplog.text)
+    assert caplog.text.count("get_url has failed") == 1
+
+
+def test_the_refusal_of_an_expired_token_has_the_gateways_time(device, caplog):
+    device.claims["issued_at"] = datetime(2020, 1, 1, tzinfo=UTC)
+    refusal = r"expired. The gateway's time is \d{4}-"
+    with (
+        device.start(device.url()) as client,
+        pytest.raises(AccessDenied, match=refusal),
+    ):
+        client.publish("plain", 1)
+    caplog.clear()
+    device.start()
+    until(lambda: "try again: status 401: the access token has expired" in caplog.text)
+
+
+def test_an_address_that_drops_packets_is_passed_over(
+    device, relay, admin, monkeypatch
+):
+    look_up = socket.getaddrinfo
+    # Linux drops the packets to a listener whose backlog is full.
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as silent,
+        socket.create_connection(silent.getsockname()),
+    ):
+
+        def two_addresses(host, port, *options):
+            if host != "gateway.test":
+                return look_up(host, port, *options)
+            first = look_up(*silent.getsockname(), *options)
+            return first + look_up("127.0.0.1", port, *options)
+
+        monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
+        monkeypatch.setenv("no_proxy", "*")
+        endpoint = relay.endpoint.replace("127.0.0.1", "gateway.test")
+        client = device.start(admin.client_url(endpoint=endpoint, **device.claims))
+        assert client.publish("plain", 1)
 
 
 def test_a_damaged_token_is_not_taken_for_another_user(device, short_backoff):
@@ -205,6 +256,8 @@ def test_a_stop_raises_in_every_call_and_keeps_the_queue(
         admin.revoke_tokens("ada")
         for call in calls:
             assert isinstance(call.exception(PATIENCE_SECONDS), AccessDenied)
+        # The next run sends that message, so its caller must not repeat it.
+        assert isinstance(calls[-1].exception(), OutcomeUnknown)
     client.close()
     relay.heal()
     device.start().flush(PATIENCE_SECONDS)

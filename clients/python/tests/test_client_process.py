@@ -58,6 +58,109 @@ client.messages().get()
     assert "client.failed()" in line
 
 
+def test_a_log_handler_may_publish_that_a_join_is_refused(device, admin, run):
+    device.claims["roles"] = [SEND]
+    script = f"""
+import logging, time, oncewire_client
+client = oncewire_client.Client({device.url()!r})
+handler = logging.Handler()
+handler.emit = lambda record: client.enqueue("room.a", record.getMessage())
+logging.root.addHandler(handler)
+client.group("secret")
+time.sleep(1000)
+"""
+    run(sys.executable, "-c", script)
+    [line] = until(lambda: data_in(admin, "room.a"))
+    assert "can't join secret" in line
+
+
+def test_no_code_of_the_application_runs_in_the_engines_thread(device, run):
+    device.claims |= {"roles": [SEND], "groups": ["named"]}
+    script = f"""
+import asyncio, contextlib, functools, logging, threading, uuid, oncewire_client
+
+def profile(frame, event, argument):
+    # Only the engine's thread has an event loop.
+    if frame.f_globals is globals() and asyncio._get_running_loop():
+        print("in the engine:", frame.f_code.co_qualname)
+
+class Name(str):
+    def __hash__(self):
+        return super().__hash__()
+
+class Id(uuid.UUID):
+    def __str__(self):
+        return "id"
+
+class Offline(Exception):
+    def __str__(self):
+        return "offline"
+
+    def __del__(self):
+        pass
+
+class Denied(oncewire_client.AccessDenied):
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+
+    def __repr__(self):
+        return "denied"
+
+    __str__ = __repr__
+
+def get_url():
+    if next(calls) == 0:
+        raise Offline
+    return {device.url()!r}
+
+def deny():
+    raise Denied
+
+def emit(record):
+    lines.append(record.getMessage())
+    # A handler that raises must not end the logging.
+    if threading.current_thread() is not threading.main_thread():
+        raise ValueError
+
+calls = iter(range(1000))
+lines = []
+handler = logging.Handler()
+handler.emit = emit
+logging.basicConfig(level="DEBUG", handlers=[handler])
+threading.setprofile(profile)
+
+with oncewire_client.Client(get_url, store="device.db", response_seconds=1) as client:
+    client.enqueue("plain", "x" * 2**20)
+    with contextlib.suppress(oncewire_client.Refused):
+        client.group(Name("secret"), metadata={{"id": Id(int=1)}}).joined()
+    client.group("named").leave()
+    for name in ("asyncio", "oncewire_client.websockets"):
+        client._async._engine.submit(functools.partial(logging.getLogger(name).error, name))
+    expected = ["offline", "client.failed()", "can't join", "can't leave", "asyncio", "websockets"]
+    while not all(text in str(lines) for text in expected):
+        threading.Event().wait(0.05)
+with oncewire_client.Client(deny) as client, contextlib.suppress(Denied):
+    client.messages().get()
+"""
+    program = run(sys.executable, "-c", script)
+    assert (program.wait(), program.lines) == (0, [])
+
+
+def test_a_finalizer_in_the_engines_thread_gets_an_error_and_no_deadlock(device):
+    client = device.start()
+    errors = []
+
+    def finalizer():
+        try:
+            client.flush()
+        except RuntimeError as error:
+            errors.append(error)
+
+    client._async._engine.post(finalizer)
+    until(lambda: errors)
+    assert client.publish("plain", 1)
+
+
 def test_a_thread_can_connect_after_the_main_thread_has_ended(gateway, admin, run):
     # Only a name needs a lookup, for which asyncio would use an executor.
     endpoint = gateway.endpoint.replace("127.0.0.1", "localhost")

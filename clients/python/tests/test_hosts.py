@@ -65,6 +65,9 @@ def test_a_web_server(admin, host, tmp_path, server):
         paths[::2] = [f"async/{name}" for name in NAMES[::2]]
     with ThreadPoolExecutor(len(paths)) as threads:
         assert list(threads.map(lambda path: get(socket, path), paths)) == RESULTS
+    outcome, row = get(socket, "client")
+    assert ("Use Hub" if "gevent" in server else "started") in outcome
+    assert row == "still works"
     get(socket, "work")
     until(lambda: admin.get_subscription("jobs")["completed"] == 1)
     assert data_in(admin, "room.done") == ["a job"]

@@ -48,6 +48,7 @@ async def awaited(hub: AsyncHub) -> None:
 
 async def clients(client: Client, awaited: AsyncClient) -> None:
     assert_type(client.publish("readings", 1, message_id="a"), bool)
+    assert_type(client.queued + awaited.queued, int)
     client.enqueue("readings", 1, metadata={"a": 1})  # type: ignore[dict-item]
     for command in client.group("commands", rewind=100):
         assert_type(command.key, str)

@@ -55,7 +55,7 @@ def new_client(settings):
     async def get_url_async():
         return await asyncio.to_thread(get_url)
 
-    # Without a store, `close` would wait for the queue.
+    # Without a store, `close` would give up what is queued.
     return getattr(oncewire_client, CLASS)(
         get_url if CLASS == "Client" else get_url_async,
         store="store.db",

@@ -19,6 +19,7 @@ The other modules are about Python, threads and storage:
     caller        how it waits, with or without asyncio
     answer        what it waits for
     engine        the thread that runs the steps
+    helpers       the threads that run `get_url` and log handlers for it
     store, inbox  SQLite, and the messages that wait in it for a reader
     socket        one WebSocket, and when it counts as dead
     wire          client URLs, stored frames, and the errors in acks

@@ -2,22 +2,11 @@
 
 import asyncio
 import contextlib
+import copy
 from collections.abc import Callable, Iterator
-from contextvars import ContextVar
 from typing import Generic, TypeVar
 
-from .._threads import Pool, log
-
 T = TypeVar("T")
-
-# Each engine has its own thread for this.
-log_thread: ContextVar[Pool] = ContextVar("log_thread")
-
-
-def log_later(level: int, text: str, *arguments: object) -> None:
-    """Logs in another thread, because a log handler may block, or call the client."""
-    if log.isEnabledFor(level):
-        log_thread.get().submit(lambda: log.log(level, text, *arguments))
 
 
 class Answer(Generic[T]):
@@ -27,9 +16,11 @@ class Answer(Generic[T]):
 
     def __init__(self) -> None:
         self.is_given = False
+        self.is_in_doubt = False
+        """True once the call's message is queued, and so may outlast a failure."""
         self._wakers: list[Callable[[], object]] = []
 
-    def give(self, result: T | Exception) -> None:
+    def give(self, result: T | BaseException) -> None:
         """Only the first result counts."""
         if self.is_given:
             return
@@ -43,8 +34,8 @@ class Answer(Generic[T]):
     def result(self) -> T:
         if not self.is_given:
             raise TimeoutError
-        if isinstance(self._result, Exception):
-            raise self._result
+        if isinstance(self._result, BaseException):
+            raise copy_of(self._result)
         return self._result
 
     @contextlib.contextmanager
@@ -63,3 +54,14 @@ class Answer(Generic[T]):
             if not self.is_given:
                 await given.wait()
         return self.result()
+
+
+def copy_of(error: BaseException) -> BaseException:
+    """Callers that raised the same error would share its traceback."""
+    try:
+        duplicate = copy.copy(error)
+    except TypeError:
+        # The application's subclass of AccessDenied may take other arguments.
+        return error
+    duplicate.__cause__ = error.__cause__
+    return duplicate

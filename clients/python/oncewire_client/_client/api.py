@@ -1,6 +1,7 @@
 """`Client` and `AsyncClient`."""
 
 import asyncio
+import atexit
 import contextlib
 import inspect
 import math
@@ -10,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Self
 
 from .._errors import (
+    AccessDenied,
     OncewireError,
     OutcomeUnknown,
     QueueFull,
@@ -18,7 +20,7 @@ from .._errors import (
     Unauthorized,
     Unavailable,
 )
-from .._message import Message, to_json
+from .._message import Message, from_json, to_json
 from .._threads import blocking, in_thread, log, run_blocking
 from .answer import Answer
 from .caller import BlockingCaller, Caller, deadline_after
@@ -26,19 +28,21 @@ from .engine import Engine
 from .inbox import DIRECT
 from .link import Link, UrlSource
 from .reader import AsyncReader, BlockingContent, Content, OnGap, Reader
-from .wire import ClientUrl, encode_publish, error_of
+from .wire import ClientUrl, encode_publish, error_of, parse_message
 
 QUEUE_MAX = 100_000
 CLOSE_FLUSH_SECONDS = 5
 
 
 class AsyncFailedMessage(Content):
-    """An enqueued message that was refused for good, or whose outcome is unknown."""
+    """An enqueued message that was refused for good, or whose outcome is unknown. If
+    it is too damaged to be parsed, `data` has the stored bytes, and `group` is None.
+    """
 
     def __init__(
         self, caller: Caller, id_: int, error: str, reason: str, frame: bytes
     ) -> None:
-        super().__init__(frame)
+        super().__init__(parse_message(frame) or {"data": frame})
         self.error = error_of(error, reason)
         """Refused, or OutcomeUnknown if the message may have been published."""
         self._caller = caller
@@ -73,7 +77,8 @@ class AsyncClient:
     connects in the background, and keeps trying, so it can be used offline.
 
     `get_url` returns a client URL, or is one. It may raise AccessDenied to stop the
-    client. A plain function runs in another thread.
+    client. A plain function runs in another thread. Under the patches of gevent or
+    eventlet, the client raises RuntimeError.
 
     `store` is the SQLite file that keeps the session, the queue and unread messages for
     the next run. Raises StoreError if another client has it open. As in `sqlite3`,
@@ -109,6 +114,8 @@ class AsyncClient:
         self._is_closed = False
         link = Link(self._engine, source, response_seconds)
         self._engine.start(link.run)
+        if not self._engine.is_durable:
+            atexit.register(self._on_exit)
 
     @property
     def connection_id(self) -> str | None:
@@ -119,6 +126,11 @@ class AsyncClient:
     def is_connected(self) -> bool:
         """True while a socket has the session, as far as the client knows."""
         return self._session.is_attached
+
+    @property
+    def queued(self) -> int:
+        """How many messages wait to be sent or answered. Those in `failed` don't count."""
+        return self._session.outbox.queued
 
     async def enqueue(
         self,
@@ -149,7 +161,8 @@ class AsyncClient:
         Raises Unavailable if the message could not be sent for `retry_seconds`. It is
         then withdrawn. Raises OutcomeUnknown if it was sent and has no ack by then, and
         it stays queued. A session that is lost without a tombstone also causes
-        OutcomeUnknown, but then the message is not sent again.
+        OutcomeUnknown, but then the message is not sent again. If the client closes or
+        stops meanwhile, the message is withdrawn, or else this raises OutcomeUnknown.
         """
         message = Message(group, data, message_id=message_id, metadata=metadata)
         frame = encode_publish(message)
@@ -215,8 +228,9 @@ class AsyncClient:
             raise ValueError("a group's name must be a string that is not empty")
         start = None if rewind is None else str(rewind)
         state = None if metadata is None else dict(metadata)
-        # What JSON can't express must raise here, because in a step it would stop the client.
-        to_json(state)
+        # The engine gets plain copies, because methods of the application's types must
+        # not run in its thread. This also raises for what JSON can't express.
+        name, start, state = from_json(to_json([name, start, state]))
 
         def join() -> None:
             self._session.groups.open(name, start, state)
@@ -230,26 +244,30 @@ class AsyncClient:
         return AsyncReader(self._caller, self._readers, DIRECT, on_gap)
 
     async def close(self) -> None:
-        """Ends the readers' loops, and keeps the store for the next run.
+        """Flushes for up to 5 seconds, and ends the readers' loops. It keeps the store
+        for the next run, and logs how many messages are left in it.
 
-        Without a store, it flushes for 5 seconds, and ends the session. If messages are
-        left, it raises OutcomeUnknown if any may have been published, and otherwise
-        the first refusal or Unavailable.
+        Without a store, it ends the session. If messages are left, it raises
+        OutcomeUnknown if any may have been published, and otherwise the first refusal
+        or Unavailable.
         """
-        must_flush = not self._engine.is_durable and not self._is_closed
+        is_first = not self._is_closed
         self._is_closed = True
+        atexit.unregister(self._on_exit)
         failed = []
         try:
+            if is_first and self._engine.is_durable:
+                await self._try_to_flush()
             # On a stopped client, `flush` raises the cause. That matters only if
-            # messages are left.
-            if must_flush and (self._session.outbox.count or not self._engine.error):
+            # messages are lost.
+            elif is_first and (self._session.outbox.count or not self._engine.error):
                 with contextlib.suppress(TimeoutError):
                     await self.flush(CLOSE_FLUSH_SECONDS)
                 failed = await self.failed()
         finally:
             self._engine.close()
             await self._caller.wait(self._engine.ended)
-        if not must_flush or not self._session.outbox.count:
+        if not is_first or self._engine.is_durable or not self._session.outbox.count:
             return
         text = f"The client has no store, and has closed with {self._session.outbox.count} messages left."
         errors = [message.error for message in failed]
@@ -271,15 +289,34 @@ class AsyncClient:
             # The block's own exception, such as Ctrl-C, must get through.
             log.warning("Messages were left at the close: %s", error)
 
+    async def _try_to_flush(self) -> None:
+        if not self._engine.error:
+            with contextlib.suppress(TimeoutError, OncewireError):
+                await self.flush(CLOSE_FLUSH_SECONDS)
+
+    def _on_exit(self) -> None:
+        """Runs if there is no store. A forked child has only a copy of the queue."""
+        if os.getpid() != self._engine.process:
+            return
+        try:
+            self._flush_at_exit()
+        finally:
+            if count := self._session.outbox.count:
+                text = "The program exits with %d messages left in a client without a store"
+                log.warning(text, count)
+
+    def _flush_at_exit(self) -> None:
+        """The event loop that would run `get_url` has ended by now."""
+
     def _source(self, get_url: Callable[[], object]) -> UrlSource:
         loop = asyncio.get_running_loop()
 
-        async def ask_in_callers_loop() -> object:
+        async def call() -> object:
             result = await asyncio.wrap_future(in_thread(get_url))
             return await result if inspect.isawaitable(result) else result
 
         return lambda: asyncio.wrap_future(
-            asyncio.run_coroutine_threadsafe(ask_in_callers_loop(), loop)
+            asyncio.run_coroutine_threadsafe(_url_or_problem(call), loop)
         )
 
 
@@ -288,14 +325,37 @@ class _NeverSuspending(AsyncClient):
 
     _caller_class = BlockingCaller
 
+    def _flush_at_exit(self) -> None:
+        self._engine.helpers.is_exiting = True
+        run_blocking(self._try_to_flush())
+
     def _source(self, get_url: Callable[[], object]) -> UrlSource:
         if inspect.iscoroutinefunction(get_url):
             raise TypeError("an async get_url needs AsyncClient")
-        return lambda: asyncio.wrap_future(in_thread(get_url))
+
+        async def call() -> object:
+            return get_url()
+
+        def ask() -> ClientUrl | str:
+            return run_blocking(_url_or_problem(call))
+
+        return lambda: asyncio.wrap_future(self._engine.helpers.run(ask))
+
+
+async def _url_or_problem(call: Callable[[], Awaitable[object]]) -> ClientUrl | str:
+    """Runs outside the engine's thread, because an error's text is the application's code too."""
+    try:
+        return ClientUrl(await call())
+    except AccessDenied:
+        raise
+    except (Exception, SystemExit, asyncio.CancelledError) as error:  # noqa: BLE001
+        return f"{type(error).__name__}: {error}"
 
 
 class Client:
-    """The blocking form of `AsyncClient`. Threads can share it."""
+    """The blocking form of `AsyncClient`. Threads can share it. If it has no store and
+    is not closed, it flushes for up to 5 seconds when the program exits.
+    """
 
     def __init__(
         self,
@@ -328,6 +388,11 @@ class Client:
     def is_connected(self) -> bool:
         """True while a socket has the session, as far as the client knows."""
         return self._async.is_connected
+
+    @property
+    def queued(self) -> int:
+        """How many messages wait to be sent or answered. Those in `failed` don't count."""
+        return self._async.queued
 
     def failed(self) -> list[FailedMessage]:
         """Returns the messages that wait to be retried or discarded, oldest first."""

@@ -71,6 +71,9 @@ class Caller:
 
 class BlockingCaller(Caller):
     async def wait(self, answer: Answer[T], deadline: float = math.inf) -> T:
+        if self.engine.helpers.serves_this_thread():
+            # The garbage collector may call a `__del__` method in any thread.
+            raise RuntimeError("the client's own thread can't wait for the client")
         given = threading.Lock()
         given.acquire()
         with answer.waking(given.release), contextlib.ExitStack() as afterwards:

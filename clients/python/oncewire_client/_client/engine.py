@@ -7,7 +7,6 @@ from answering the gateway, and Ctrl-C never interrupts a step.
 
 import asyncio
 import contextlib
-import copy
 import logging
 import os
 import sqlite3
@@ -18,9 +17,17 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from .._errors import Closed, OncewireError, StoreError
-from .._threads import Pool, in_thread
-from .answer import Answer, log_later, log_thread
+from .._errors import (
+    AccessDenied,
+    Closed,
+    DeniedAfterSending,
+    OncewireError,
+    OutcomeUnknown,
+    StoreError,
+)
+from .._threads import in_thread
+from .answer import Answer, copy_of
+from .helpers import Helpers, log_later, require_native_threads
 from .session import Session
 from .store import Store
 
@@ -30,27 +37,30 @@ T = TypeVar("T")
 IDLE_SECONDS = 0.25
 # The time that a waiting reader gets after a step, as a multiple of the step's.
 READERS_SHARE = 2
-# How long `close` waits for a log handler.
-LAST_LOG_SECONDS = 5
 
 
 class EventLoop(asyncio.SelectorEventLoop):
+    def __init__(self, helpers: Helpers) -> None:
+        super().__init__()
+        self._helpers = helpers
+
     def run_in_executor(self, _: Any, function: Any, *arguments: Any) -> Any:  # type: ignore[override]
         """Looks up a host's name. asyncio's executor would refuse that once the main
         thread has ended, and a lookup that hangs would keep the process from exiting.
         """
-        return asyncio.wrap_future(in_thread(lambda: function(*arguments)))
+        return asyncio.wrap_future(self._helpers.run(lambda: function(*arguments)))
 
 
 class Engine:
     def __init__(self, path: str | os.PathLike[str] | None, queue_max: int) -> None:
+        require_native_threads()
         if path is not None and os.fspath(path) == ":memory:":
             path = None
         self.is_durable = path is not None
         self.store = Store(path)
         try:
             self.session = Session(self.store, queue_max)
-        except (sqlite3.Error, ValueError) as error:
+        except (sqlite3.Error, ValueError, TypeError, AttributeError) as error:
             self.store.close()
             raise StoreError(f"The store {path} is damaged: {error}.") from error
         self.outgoing: asyncio.Queue[bytes] = asyncio.Queue()
@@ -63,8 +73,9 @@ class Engine:
         """Held during a step. Between steps, a reader may take it and use the store."""
         self.is_stepping = False
         self.has_waiting_reader = False
-        self._process = os.getpid()
-        self._loop = EventLoop()
+        self.helpers = Helpers()
+        self.process = os.getpid()
+        self._loop = EventLoop(self.helpers)
         self._actions: deque[Callable[[], object]] = deque()
         self._has_actions = asyncio.Event()
         self._is_waking = False
@@ -74,15 +85,9 @@ class Engine:
     # For any thread
 
     def start(self, link: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        def run() -> None:
-            with contextlib.closing(self._loop), contextlib.closing(Pool(1)) as pool:
-                log_thread.set(pool)
-                self._loop.run_until_complete(self._run(link))
-                has_logged = threading.Event()
-                pool.submit(has_logged.set)
-                has_logged.wait(LAST_LOG_SECONDS)
-
-        in_thread(run).add_done_callback(lambda _: self.ended.give(None))
+        self.helpers.start()
+        serving = in_thread(lambda: self._serve(link))
+        serving.add_done_callback(lambda _: self.ended.give(None))
 
     def close(self) -> None:
         self._check_process()
@@ -92,7 +97,7 @@ class Engine:
     def raise_if_stopped(self) -> None:
         self._check_process()
         if self.error:
-            raise copy.copy(self.error) from self.error.__cause__
+            raise copy_of(self.error)
 
     def expect(self) -> Answer[Any]:
         """Returns an answer that fails if the client stops, or a step is rolled back."""
@@ -133,23 +138,65 @@ class Engine:
         return await self.submit(function).wait()
 
     def _check_process(self) -> None:
-        if os.getpid() != self._process:
+        if os.getpid() != self.process:
             raise RuntimeError("a client can't be used after a fork")
 
     # The engine's thread
 
+    def _serve(self, link: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        self.helpers.serve_this_thread()
+        try:
+            with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+                runner.run(self._run(link))
+        except BaseException as error:  # noqa: BLE001
+            self.error = error
+        assert self.error
+        try:
+            self._stop(self.error)
+        finally:
+            self._fail_calls(self.error)
+            self.helpers.close()
+
     async def _run(self, link: Callable[[], Coroutine[Any, Any, None]]) -> None:
         last_problem = None
-        while not self.error:
+        while True:
             error = await self._run_until_error(link)
-            if str(error) != last_problem and not isinstance(error, Closed):
-                verb = "has stopped" if self.error else "will try again"
-                log_later(logging.ERROR, "The client %s: %r", verb, error)
+            if self.error:
+                return
+            if str(error) != last_problem:
+                log_later(logging.ERROR, "The client will try again: %r", error)
             last_problem = str(error)
-            self._actions.clear()
-            for reference in self._answers.valuerefs():
-                if answer := reference():
-                    answer.give(copy.copy(error))
+            await asyncio.sleep(IDLE_SECONDS)
+            self._fail_calls(error)
+
+    def _stop(self, error: BaseException) -> None:
+        self.session.is_attached = False
+        if not isinstance(error, Closed):
+            log_later(logging.ERROR, "The client has stopped: %r", error)
+        outbox = self.session.outbox
+        with contextlib.suppress(sqlite3.Error):
+            # The next run would send the message of a `publish` that has raised.
+            with (
+                self.step_lock,
+                contextlib.closing(self.store),
+                self.store.transaction(),
+            ):
+                outbox.withdraw_unsent(error)
+            self.store.release_answers()
+        if self.is_durable and outbox.count:
+            text = "The store keeps %d queued and %d failed messages for the next run"
+            log_later(logging.WARNING, text, outbox.queued, outbox.failures)
+
+    def _fail_calls(self, error: BaseException) -> None:
+        kind = DeniedAfterSending if isinstance(error, AccessDenied) else OutcomeUnknown
+        unknown = kind(
+            "The client was interrupted, and the message may be queued or published."
+        )
+        unknown.__cause__ = error
+        self._actions.clear()
+        for reference in self._answers.valuerefs():
+            if answer := reference():
+                answer.give(unknown if answer.is_in_doubt else error)
 
     async def _run_until_error(
         self, link: Callable[[], Coroutine[Any, Any, None]]
@@ -167,11 +214,6 @@ class Engine:
         for task in others:
             task.cancel()
         await asyncio.gather(*others, return_exceptions=True)
-        if self.error:
-            with self.step_lock:
-                self.store.close()
-        else:
-            await asyncio.sleep(IDLE_SECONDS)
         return error
 
     async def _run_steps(self) -> None:
@@ -199,7 +241,7 @@ class Engine:
                     for _ in range(len(self._actions)):
                         self._actions.popleft()()
                     frames = self.session.finish_step()
-            except Exception:
+            except BaseException:
                 self._roll_back()
                 raise
             finally:

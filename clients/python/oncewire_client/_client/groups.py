@@ -5,11 +5,12 @@ A request is never sent twice. If it gets no ack or a temporary error, its group
 *due*, and gets a new request with a new ack id.
 """
 
+import logging
 from collections.abc import Callable
 
 from .._message import to_json
-from .._threads import log
 from .group import Group, State, Wish
+from .helpers import log_later
 from .inbox import Inbox
 from .place import Place
 from .store import Store
@@ -237,7 +238,8 @@ class Groups:
         self._finish(group.name)
         group.wish = Wish.NOTHING
         if error:
-            log.warning("The client can't leave %s. %s: %s", group.name, error, reason)
+            text = "The client can't leave %s. %s: %s"
+            log_later(logging.WARNING, text, group.name, error, reason)
         else:
             self._members.discard(group.name)
 
@@ -246,7 +248,8 @@ class Groups:
         self._errors[group.name] = (error, reason)
         self._metadata.pop(group.name, None)
         # A group that is joined only for presence has no loop that would raise.
-        log.warning("The client can't join %s. %s: %s", group.name, error, reason)
+        text = "The client can't join %s. %s: %s"
+        log_later(logging.WARNING, text, group.name, error, reason)
         group.on_refused()
 
     def _depends_on_server(self, group: Group) -> bool:

@@ -7,10 +7,9 @@ import uuid
 from collections import defaultdict, deque
 from typing import NamedTuple
 
-from .._message import from_json
 from .answer import Answer
 from .store import Store
-from .wire import Frame
+from .wire import Frame, parse_stored
 
 UNREAD_MAX = 30_000
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
@@ -65,12 +64,13 @@ class Inbox:
         )
 
     def all(self, name: str) -> list[Frame | None]:
-        """Returns the unprocessed messages, and None for each gap."""
+        """Returns the unprocessed messages, and None for each gap or damaged message."""
         self.save()
         rows = self._store.execute(
-            "SELECT frame FROM inbox WHERE name = ? ORDER BY number", [name]
+            "SELECT CAST(frame AS BLOB) FROM inbox WHERE name = ? ORDER BY number",
+            [name],
         )
-        return [frame and from_json(frame) for (frame,) in rows]
+        return [parse_stored(frame) for (frame,) in rows]
 
     def clear(self, name: str) -> None:
         self._arrivals.pop(name, None)
@@ -103,7 +103,7 @@ class Inbox:
 
     def _fetch(self, name: str, entries: deque[Entry]) -> None:
         rows = self._store.execute(
-            "SELECT number, key, frame FROM inbox WHERE name = ?"
+            "SELECT number, key, CAST(frame AS BLOB) FROM inbox WHERE name = ?"
             " AND number > ifnull((SELECT number FROM processed WHERE name = ?), 0)"
             " ORDER BY number LIMIT ?",
             [name, name, READ_AHEAD_MAX],

@@ -4,14 +4,15 @@ import asyncio
 import contextlib
 import functools
 import logging
+import re
 from collections.abc import Awaitable, Callable
 
 from websockets.exceptions import ConnectionClosed, InvalidMessage, InvalidStatus
 
 from .._errors import CODE_PREFIXES, AccessDenied
 from .._message import from_json
-from .answer import log_later
 from .engine import Engine
+from .helpers import log_later
 from .socket import PING, RESPONSE_TICKS, Socket, Watchdog, dial
 from .wire import ClientUrl, Frame, backoff
 
@@ -32,8 +33,11 @@ ADDRESS_FAILURES = 20
 HANGING_CALLS = 8
 # The size of the frames that may wait for a step.
 BATCH_BYTES_MAX = 256 * 1024
+# The parts of an error that differ at each attempt, such as a time or an object's address.
+VARYING = re.compile(r"0x\w+|\d[\d:.T-]{3,}")
 
-UrlSource = ClientUrl | Callable[[], Awaitable[object]]
+# A call returns a URL, or else the text of its problem.
+UrlSource = ClientUrl | Callable[[], Awaitable[ClientUrl | str]]
 
 
 class Link:
@@ -46,7 +50,7 @@ class Link:
         self._response_seconds = response_seconds
         self._url: ClientUrl | None = None
         """The URL for the next resume, unless its token was refused."""
-        self._url_calls: set[asyncio.Future[object]] = set()
+        self._url_calls: set[asyncio.Future[ClientUrl | str]] = set()
         self._tombstone: Frame | None = None
         self._has_asked_for_tombstone = False
         self._was_token_refused = False
@@ -227,7 +231,9 @@ class Link:
                 # The URL may have a ticket for the proxy, which has expired.
                 self._url = None
         elif 400 <= status < 500 and status not in (408, 429):
-            self._on_refusal(f"status {status}")
+            # The body names the cause, such as the gateway's time for an expired token.
+            cause = error.response.body.decode(errors="replace").strip()
+            self._on_refusal(f"status {status}: {cause.removesuffix('.')}")
         else:
             self._report(f"status {status}")
 
@@ -248,17 +254,14 @@ class Link:
         return self._url
 
     async def _fetch_url(self, responses: int) -> ClientUrl | None:
-        try:
-            url = await self._ask_source(responses * self._response_seconds)
-        except AccessDenied:
-            raise
-        except Exception as error:  # noqa: BLE001
-            self._report(f"get_url has failed with {type(error).__name__}: {error}")
+        url = await self._ask_source(responses * self._response_seconds)
+        if isinstance(url, str):
+            self._report(f"get_url has failed with {url}")
             return None
         await self._engine.call(lambda: self._session.check_owner(url))
         return url
 
-    async def _ask_source(self, seconds: float) -> ClientUrl:
+    async def _ask_source(self, seconds: float) -> ClientUrl | str:
         if isinstance(self._source, ClientUrl):
             return self._source
         # A thread can't be cancelled, so an earlier call may still be the first to answer.
@@ -271,14 +274,13 @@ class Link:
             calls, timeout=seconds, return_when=asyncio.FIRST_COMPLETED
         )
         if not done:
-            raise TimeoutError("it did not answer in time")
+            return "TimeoutError: it did not answer in time"
         answer = done.pop()
-        if answer.cancelled() or isinstance(answer.exception(), SystemExit):
-            raise RuntimeError("it was cancelled, or has tried to exit")
-        return ClientUrl(answer.result())
+        return "CancelledError" if answer.cancelled() else answer.result()
 
     def _report(self, problem: str) -> None:
         """Hours offline must not fill a device's log, so a repeat is not logged."""
-        if problem != self._last_problem:
+        kind = VARYING.sub("", problem)
+        if kind != self._last_problem:
             log_later(logging.WARNING, "The client will try again: %s", problem)
-        self._last_problem = problem
+        self._last_problem = kind

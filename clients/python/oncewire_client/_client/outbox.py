@@ -15,15 +15,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from .._errors import OutcomeUnknown, QueueFull, Unavailable
-from .._message import from_json
-from .answer import Answer, log_later
+from .answer import Answer
+from .helpers import log_later
 from .store import Store
 from .wire import (
     BAD_FRAME,
+    DAMAGED,
     TEMPORARY_ERRORS,
     Frame,
     backoff,
     error_of,
+    parse_stored,
     was_executed,
     with_ack_id,
 )
@@ -34,6 +36,8 @@ WINDOW_BYTES_MAX = 2 * 1024 * 1024
 # many times fewer messages in flight, until the queue is empty.
 SLOWDOWN = 4
 ACK_ID_MAX = 2**52
+# Damage can change the type of a column.
+FRAME = "CAST(ifnull(frame, '') AS BLOB)"
 
 
 @dataclass
@@ -46,11 +50,16 @@ class Publish:
 
 class Outbox:
     def __init__(
-        self, store: Store, queue_max: int, next_ack_id: Callable[[], int]
+        self,
+        store: Store,
+        queue_max: int,
+        next_ack_id: Callable[[], int],
+        is_intact: Callable[[bytes], bool] = bool,
     ) -> None:
         self._store = store
         self._queue_max = queue_max
         self._next_ack_id = next_ack_id
+        self._is_intact = is_intact
         self.window: dict[int, Publish] = {}
         """The oldest messages in their order, by ack id."""
         self.in_flight: set[int] = set()
@@ -58,29 +67,36 @@ class Outbox:
         self._rejected: set[int] = set()
         """The ack ids that were in flight when a socket was closed for a bad frame."""
         for id_, ack_id, frame in store.execute(
-            "SELECT * FROM outbox ORDER BY id LIMIT ?", [WINDOW_MAX]
+            f"SELECT id, ack_id, {FRAME} FROM outbox ORDER BY id LIMIT ?", [WINDOW_MAX]
         ):
             if ack_id is not None:
                 self.window[ack_id] = Publish(id_, frame)
-        self.count: int = store.execute(
-            "SELECT (SELECT count(*) FROM outbox) + (SELECT count(*) FROM failed)"
-        ).fetchone()[0]
+        self.queued: int = store.execute("SELECT count(*) FROM outbox").fetchone()[0]
+        self.failures: int = store.execute("SELECT count(*) FROM failed").fetchone()[0]
         self._last_executed: int = store.load("outbox").get("last_executed", 0)
         self._publishers: dict[int, Answer[bool]] = {}
         self.flushes: dict[Answer[None], int] = {}
         """Each waiting `flush`, and the id of the last message that it waits for."""
+        self._is_window_checked = False
         self._retries = 0
         self._in_flight_max = WINDOW_MAX
         self._retry_at: float | None = None
+
+    @property
+    def count(self) -> int:
+        return self.queued + self.failures
 
     # The application's calls
 
     def add(self, frame: bytes, publisher: Answer[bool] | None = None) -> None:
         if self.count >= self._queue_max:
             raise QueueFull(f"The store has {self.count} queued or failed messages.")
+        if not self._store.has_room(len(frame)):
+            raise QueueFull("The store's disk is nearly full.")
         row = self._store.execute("INSERT INTO outbox (frame) VALUES (?)", [frame])
-        self.count += 1
+        self.queued += 1
         if publisher and row.lastrowid:
+            publisher.is_in_doubt = True
             self._publishers[row.lastrowid] = publisher
 
     def give_up(self, publisher: Answer[bool]) -> None:
@@ -89,16 +105,25 @@ class Outbox:
         if (id_ := next(ids, None)) is None:
             return
         del self._publishers[id_]
-        withdrawn = self._store.execute(
-            "DELETE FROM outbox WHERE id = ? AND ack_id IS NULL", [id_]
-        )
         error: Exception
-        if withdrawn.rowcount:
-            self.count -= 1
+        if self._withdraw(id_):
             error = Unavailable("The message could not be sent, and is withdrawn.")
         else:
             error = OutcomeUnknown("The message has no answer yet, and stays queued.")
         self._store.answer(publisher, error)
+
+    def withdraw_unsent(self, error: BaseException) -> None:
+        """Withdraws the message of each `publish` that can still fail with `error`."""
+        for id_, publisher in self._publishers.items():
+            if self._withdraw(id_):
+                self._store.answer(publisher, error)
+
+    def _withdraw(self, id_: int) -> bool:
+        deleted = self._store.execute(
+            "DELETE FROM outbox WHERE id = ? AND ack_id IS NULL", [id_]
+        )
+        self.queued -= deleted.rowcount
+        return deleted.rowcount > 0
 
     def flush(self, waiter: Answer[None]) -> None:
         [newest] = self._store.execute("SELECT max(id) FROM outbox").fetchone()
@@ -108,17 +133,18 @@ class Outbox:
             self.flushes[waiter] = newest
 
     def failed(self) -> list[tuple[int, str, str, bytes]]:
-        return self._store.execute("SELECT * FROM failed ORDER BY id").fetchall()
+        query = f"SELECT id, error, reason, {FRAME} FROM failed ORDER BY id"
+        return self._store.execute(query).fetchall()
 
     def retry(self, id_: int) -> None:
-        self.count += self._store.execute(
+        self.queued += self._store.execute(
             "INSERT INTO outbox (frame) SELECT frame FROM failed WHERE id = ?", [id_]
         ).rowcount
         self.discard(id_)
 
     def discard(self, id_: int) -> None:
         deleted = self._store.execute("DELETE FROM failed WHERE id = ?", [id_])
-        self.count -= deleted.rowcount
+        self.failures -= deleted.rowcount
 
     # The protocol
 
@@ -130,6 +156,7 @@ class Outbox:
             if self.in_flight or time.monotonic() < self._retry_at:
                 return []
             self._retry_at = None
+        self._fail_damaged()
         self._fill_window(frame_bytes_max)
         if not self.window:
             self._in_flight_max = WINDOW_MAX
@@ -209,19 +236,30 @@ class Outbox:
                 del self.flushes[waiter]
                 self._store.answer(waiter)
 
+    def _fail_damaged(self) -> None:
+        """Checks the window that an earlier run has left, and may have sent."""
+        if self._is_window_checked:
+            return
+        self._is_window_checked = True
+        for ack_id, publish in list(self.window.items()):
+            if not self._is_intact(publish.frame):
+                self._fail(self.window.pop(ack_id), "Unknown", DAMAGED)
+
     def _fill_window(self, frame_bytes_max: int) -> None:
         size = sum(len(publish.frame) for publish in self.window.values())
         newest = max((publish.id for publish in self.window.values()), default=0)
         while len(self.window) < WINDOW_MAX and size < WINDOW_BYTES_MAX:
             row = self._store.execute(
-                "SELECT id, frame FROM outbox WHERE id > ? ORDER BY id LIMIT 1",
+                f"SELECT id, {FRAME} FROM outbox WHERE id > ? ORDER BY id LIMIT 1",
                 [newest],
             ).fetchone()
             if row is None:
                 return
             publish = Publish(*row)
             newest = publish.id
-            if len(with_ack_id(publish.frame, ACK_ID_MAX)) > frame_bytes_max:
+            if not self._is_intact(publish.frame):
+                self._fail(publish, "BadRequest", DAMAGED)
+            elif len(with_ack_id(publish.frame, ACK_ID_MAX)) > frame_bytes_max:
                 reason = f"The gateway's message_bytes_max is {frame_bytes_max}."
                 self._fail(publish, "BadRequest", reason)
             else:
@@ -241,10 +279,11 @@ class Outbox:
 
     def _fail(self, publish: Publish, error: str, reason: str) -> None:
         if publish.id not in self._publishers:
+            fields = parse_stored(publish.frame) or {}
             log_later(
                 logging.WARNING,
                 "A message to %s has failed, and waits in client.failed(). %s: %s",
-                from_json(publish.frame)["group"],
+                fields.get("group", "an unknown group"),
                 error,
                 reason,
             )
@@ -252,11 +291,11 @@ class Outbox:
                 "INSERT INTO failed VALUES (?, ?, ?, ?)",
                 [publish.id, error, reason, publish.frame],
             )
-            self.count += 1
+            self.failures += 1
         self._finish(publish, error_of(error, reason))
 
     def _finish(self, publish: Publish, outcome: bool | Exception) -> None:
         self._store.execute("DELETE FROM outbox WHERE id = ?", [publish.id])
-        self.count -= 1
+        self.queued -= 1
         if publisher := self._publishers.pop(publish.id, None):
             self._store.answer(publisher, outcome)

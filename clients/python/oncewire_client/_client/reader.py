@@ -7,11 +7,12 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Self, TypeVar
 
 from .._errors import Closed, Refused, StoreError
-from .._message import MESSAGE_ID_KEY, decode_data, from_json
+from .._message import MESSAGE_ID_KEY
 from .._threads import blocking, log, run_blocking
 from .answer import Answer
 from .caller import Caller, deadline_after
 from .inbox import DIRECT, Entry
+from .wire import Frame, parse_message
 
 T = TypeVar("T")
 OnGap = Callable[[], object]
@@ -22,9 +23,8 @@ QUICK_HANDLER_SECONDS = 0.001
 
 
 class Content:
-    def __init__(self, frame: bytes) -> None:
-        fields = from_json(frame)
-        self.data: Any = decode_data(fields)
+    def __init__(self, fields: Frame) -> None:
+        self.data: Any = fields["data"]
         """A `str` for text, `bytes` for binary and protobuf, or else the parsed JSON."""
         self.group: str | None = fields.get("group")
         self.user: str | None = fields.get("fromUserId")
@@ -44,8 +44,8 @@ class BlockingContent(Content):
 class AsyncReceivedMessage(Content):
     """A message from an `AsyncReader`."""
 
-    def __init__(self, caller: Caller, entry: Entry) -> None:
-        super().__init__(entry.frame or b"")
+    def __init__(self, caller: Caller, entry: Entry, fields: Frame) -> None:
+        super().__init__(fields)
         self.key = entry.key
         """The same whenever this message comes again. No other message has it."""
         self._caller = caller
@@ -102,7 +102,7 @@ class AsyncReader:
         Raises TimeoutError after `timeout` seconds. Once no message is left, it raises
         Refused if the gateway has refused the join.
         """
-        message = AsyncReceivedMessage(self._caller, await self._next(timeout))
+        message = await self._next(timeout)
         self._quick_until = time.monotonic() + QUICK_HANDLER_SECONDS
         return message
 
@@ -144,7 +144,7 @@ class AsyncReader:
     async def __aexit__(self, *_: object) -> None:
         self.close()
 
-    async def _next(self, timeout: float | None) -> Entry:
+    async def _next(self, timeout: float | None) -> AsyncReceivedMessage:
         if self._is_closed:
             raise Closed("The reader is closed.")
         if self._is_reading:
@@ -156,11 +156,13 @@ class AsyncReader:
             while True:
                 self._processed = self._in_hand or self._processed
                 entry = await self._until(self._take, deadline)
-                if entry.frame is None:
+                # A damaged message is a gap too.
+                fields = parse_message(entry.frame)
+                if fields is None:
                     await self._report_gap()
                 self._in_hand = entry
-                if entry.frame is not None:
-                    return entry
+                if fields is not None:
+                    return AsyncReceivedMessage(self._caller, entry, fields)
         finally:
             self._is_reading = False
 

@@ -10,8 +10,12 @@ from typing import cast
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.typing import Subprotocol
 
+from .helpers import divert_records
+
 SUBPROTOCOL = Subprotocol("json.reliable.webpubsub.azure.v1")
 PING = b'{"type":"ping"}'
+# After this time, the host's next address is tried too, as RFC 8305 recommends.
+NEXT_ADDRESS_SECONDS = 0.25
 
 # The ticks in `response_seconds`.
 RESPONSE_TICKS = 5
@@ -25,6 +29,7 @@ PATIENCE_TICKS_MAX = 512 * RESPONSE_TICKS
 # At the level DEBUG, the library logs URLs and frames, which have tokens.
 _library_log = logging.getLogger("oncewire_client.websockets")
 _library_log.setLevel(logging.INFO)
+divert_records(_library_log)
 
 
 class Socket(ClientConnection):
@@ -41,6 +46,7 @@ async def dial(address: str, seconds: float) -> Socket:
         address,
         subprotocols=[SUBPROTOCOL],
         open_timeout=seconds,
+        happy_eyeballs_delay=NEXT_ADDRESS_SECONDS,
         close_timeout=1,
         # A proxy may answer a WebSocket ping itself, so the watchdog pings in JSON.
         ping_interval=None,

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import shutil
 import sqlite3
 from collections.abc import Iterator
 from typing import Any
@@ -16,6 +17,9 @@ VERSION = 5
 PAGE_BYTES = 1024
 # SQLite moves its log into the file at this size, as it does with its default pages.
 LOG_BYTES = 4 * 1024 * 1024
+# Sending and receiving need commits too. So the queue leaves this much of the disk for
+# the log and for a large step.
+RESERVE_BYTES = 12 * 1024 * 1024
 SCHEMA = f"""
 BEGIN;
 PRAGMA application_id = {APPLICATION_ID};
@@ -42,8 +46,9 @@ class Store:
     """
 
     def __init__(self, path: str | os.PathLike[str] | None) -> None:
+        self._path = None if path is None else os.path.realpath(path)
         try:
-            self._database = _open(path)
+            self._database = _open(self._path)
         except (sqlite3.Error, OSError) as error:
             is_busy = getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_BUSY
             reason = "another client has it open" if is_busy else error
@@ -69,8 +74,26 @@ class Store:
         self._synced_changes = self._database.total_changes
 
     def roll_back(self) -> None:
-        self._database.rollback()
         self._answers.clear()
+        self._database.rollback()
+
+    def has_room(self, size: int) -> bool:
+        """True if the reserve is left after `size` more bytes."""
+        if self._path is None:
+            return True
+        try:
+            disk = shutil.disk_usage(self._path)
+            file_bytes = os.path.getsize(self._path)
+            log_bytes = os.path.getsize(f"{self._path}-wal")
+        except OSError:
+            return True
+        # The file never shrinks, and lacks the pages that are only in the log so far.
+        [pages] = self.execute("PRAGMA page_count").fetchone()
+        [free_pages] = self.execute("PRAGMA freelist_count").fetchone()
+        unused_bytes = file_bytes - (pages - free_pages) * PAGE_BYTES
+        room = disk.free + unused_bytes + min(log_bytes, LOG_BYTES)
+        # Some file systems, such as ramfs, report no size.
+        return disk.total == 0 or room - size >= RESERVE_BYTES
 
     def load(self, kind: str) -> dict[str, Any]:
         rows = self.execute("SELECT name, value FROM state WHERE kind = ?", [kind])
@@ -97,9 +120,8 @@ class Store:
         self._answers.clear()
 
 
-def _open(path: str | os.PathLike[str] | None) -> sqlite3.Connection:
+def _open(path: str | None) -> sqlite3.Connection:
     if path is not None:
-        path = os.path.abspath(path)
         # The file has the secret that resumes the session.
         with contextlib.suppress(FileExistsError):
             os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600))

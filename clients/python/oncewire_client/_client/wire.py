@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 import jwt
 
 from .._errors import OutcomeUnknown, PayloadMismatch, Refused, Unauthorized
-from .._message import Message, encode_message, to_json
+from .._message import Message, decode_data, encode_message, from_json, to_json
 
 Frame = dict[str, Any]
 
@@ -17,6 +17,7 @@ TEMPORARY_ERRORS = ("TooManyRequests", "InternalServerError")
 BACKOFF_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_MAX = 2.0
 BAD_FRAME = "The socket was closed for a bad frame, which may have been this request."
+DAMAGED = "The message is damaged in the store."
 
 
 class ClientUrl:
@@ -58,6 +59,34 @@ def encode_publish(message: Message) -> bytes:
         # This raises for half of a surrogate pair, which the gateway would replace.
         message.data.encode()
     return to_json({"type": "sendToGroup", **encode_message(message)})
+
+
+def parse_stored(frame: bytes | None) -> Frame | None:
+    """Returns None unless the frame is still a JSON object."""
+    try:
+        fields = from_json(frame or b"")
+    except (ValueError, RecursionError):
+        return None
+    return fields if isinstance(fields, dict) else None
+
+
+def parse_message(frame: bytes | None) -> Frame | None:
+    """Returns a stored message with its `data` decoded, or None if it is damaged."""
+    fields = parse_stored(frame) or {}
+    try:
+        return fields | {"data": decode_data(fields)}
+    except (ValueError, TypeError, KeyError):
+        return None
+
+
+def is_publish(frame: bytes) -> bool:
+    """False if the frame is so damaged that the gateway would end the session for it."""
+    fields = parse_message(frame)
+    if fields is None or not frame.endswith(b"}"):
+        return False
+    # `from_json` accepts half of a surrogate pair, which is not UTF-8.
+    is_utf8 = frame.decode(errors="replace").encode() == frame
+    return is_utf8 and fields.get("type") == "sendToGroup"
 
 
 def with_ack_id(frame: bytes, ack_id: int) -> bytes:

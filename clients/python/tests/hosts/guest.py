@@ -9,7 +9,7 @@ from django.core.handlers.wsgi import WSGIHandler
 from django.db import connections
 from django.http import JsonResponse
 from django.urls import path
-from oncewire_client import Hub, stream_texts
+from oncewire_client import Client, Hub, stream_texts
 
 settings.configure(
     ALLOWED_HOSTS=["*"],
@@ -60,7 +60,16 @@ def work(request):
     return JsonResponse({})
 
 
+def start_client(request):
+    try:
+        Client(lambda: None).close()
+    except RuntimeError as error:
+        return JsonResponse([str(error), query("still works")], safe=False)
+    return JsonResponse(["started", query("still works")], safe=False)
+
+
 urlpatterns = [
+    path("client", start_client),
     path("work", work),
     path("plain/<name>", view),
     path("async/<name>", async_view),
