@@ -1,18 +1,9 @@
 /**
  * Checks the types and builds the package into `dist`. npm runs this at each
  * install.
- *
- * npm installs a path as a link, without the dependencies of its target. So
- * `ws` is bundled into `dist`.
  */
 import { execFileSync } from "node:child_process";
-import {
-  copyFileSync,
-  readdirSync,
-  readFileSync,
-  rmSync,
-  writeFileSync,
-} from "node:fs";
+import { readdirSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import path from "node:path";
 import { fileURLToPath } from "node:url";
 
@@ -92,50 +83,18 @@ await build({
   outfile: path.join(out, "node.js"),
   platform: "node",
   target: "node20",
-  plugins: [
-    {
-      name: "ws",
-      setup: (plugin) =>
-        plugin.onResolve({ filter: /^ws$/ }, () => ({
-          path: "./ws.js",
-          external: true,
-        })),
-    },
-  ],
+  external: ["ws"],
 });
-await build({
-  ...common,
-  stdin: {
-    contents: 'export { default } from "./node_modules/ws/lib/websocket.js";',
-    resolveDir: root,
-  },
-  outfile: path.join(out, "ws.js"),
-  platform: "node",
-  minify: true,
-  lineLimit: 500,
-  // `ws` is a CommonJS module, and works without its optional native helpers.
-  banner: {
-    js: 'import { createRequire } from "node:module"; const require = createRequire(import.meta.url);',
-  },
-  define: {
-    "process.env.WS_NO_BUFFER_UTIL": "true",
-    "process.env.WS_NO_UTF_8_VALIDATE": "true",
-  },
-  external: ["bufferutil", "utf-8-validate"],
-});
-copyFileSync(
-  path.join(root, "node_modules/ws/LICENSE"),
-  path.join(out, "LICENSE.ws"),
-);
 
 // Jest loads only CommonJS by default. The condition `module-sync` in
-// package.json keeps Node.js from loading a second copy of the client.
+// package.json keeps Node.js from loading a second copy of the client. The
+// condition `browser` precedes `node` there, because Jest sets both for jsdom,
+// and `ws` refuses to work under `browser`.
 for (const name of readdirSync(out, { recursive: true })) {
   if (!name.endsWith(".js")) continue;
   const file = path.join(out, name);
   const { code } = await transform(readFileSync(file, "utf8"), {
     format: "cjs",
-    define: { "import.meta.url": "__filename" },
   });
   writeFileSync(
     file.replace(/\.js$/, ".cjs"),

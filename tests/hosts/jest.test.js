@@ -6,6 +6,7 @@ import path from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
 
+import { installClient } from "../../clients/typescript/test/support/install.js";
 import { urlOf } from "../../clients/typescript/test/support/scene.js";
 import { Gateway } from "../sdk/js/support/gateway.js";
 import { repositoryFile } from "../sdk/js/support/processes.js";
@@ -32,13 +33,7 @@ async function applicationFolder(t) {
   t.after(() => rm(folder, { recursive: true, force: true, maxRetries: 10 }));
   await writeFile(path.join(folder, "package.json"), "{}");
   await cp(repositoryFile("tests/hosts/jest"), folder, { recursive: true });
-  for (const name of ["package.json", "dist"]) {
-    await cp(
-      repositoryFile(`clients/typescript/${name}`),
-      path.join(folder, "node_modules/oncewire-client", name),
-      { recursive: true },
-    );
-  }
+  await installClient(folder);
   return folder;
 }
 

@@ -1,12 +1,13 @@
 /** The TypeScript client and `Hub` in Bun, Deno and Cloudflare's workerd, against a real gateway. */
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { copyFile, cp, mkdtemp, rm, writeFile } from "node:fs/promises";
+import { copyFile, mkdtemp, rm, writeFile } from "node:fs/promises";
 import { createServer } from "node:http";
 import os from "node:os";
 import path from "node:path";
 import { test } from "node:test";
 
+import { installClient } from "../../clients/typescript/test/support/install.js";
 import { compressedBytes } from "../sdk/js/support/compression.js";
 import { ACCESS_KEY, Gateway } from "../sdk/js/support/gateway.js";
 import { Link } from "../sdk/js/support/link.js";
@@ -58,12 +59,15 @@ const deno = (...permissions) => ({
   files: SCRIPT,
 });
 
+/** `ws` reads this variable when it is loaded. */
+const WS_PERMISSION = "--allow-env=WS_NO_BUFFER_UTIL";
+
 const BUN = { name: "Bun", command: ["bun", "script.js"], files: SCRIPT };
 
 /** The dates are the last without the option `cache` of `fetch`, the first with it, and a recent one. */
 const RUNTIMES = [
   BUN,
-  deno("--allow-net"),
+  deno("--allow-net", WS_PERMISSION),
   workerd("2024-11-10"),
   workerd("2024-11-11"),
   workerd("2026-12-17"),
@@ -88,13 +92,7 @@ async function temporaryFolder(t) {
 /** Runs a function of scenarios.js in an application that has installed the client, and returns its result. */
 async function run(t, { command, files }, scenario, input) {
   const cwd = await temporaryFolder(t);
-  for (const name of ["package.json", "dist"]) {
-    await cp(
-      repositoryFile(`clients/typescript/${name}`),
-      path.join(cwd, "node_modules/oncewire-client", name),
-      { recursive: true },
-    );
-  }
+  await installClient(cwd);
   await copyFile(
     repositoryFile("tests/runtimes/scenarios.js"),
     path.join(cwd, "scenarios.js"),
@@ -173,6 +171,7 @@ for (const runtime of RUNTIMES) {
   for (const method of ["POST", "PUT", "PATCH", "DELETE"]) {
     test(`${runtime.name}: a ${method} on a reused connection has an unknown outcome if the gateway dies`, async (t) => {
       const dying = await serve(t, (request, response) => {
+        response.setHeader("api-supported-versions", "1");
         if (request.method === "GET") response.end("{}");
         else dying.server.close().closeAllConnections();
       });
@@ -200,7 +199,7 @@ for (const runtime of [
 }
 
 test("Deno: a missing permission is the call's error", async (t) => {
-  const outcomes = await run(t, deno(), "request", {
+  const outcomes = await run(t, deno(WS_PERMISSION), "request", {
     connectionString: connectionStringOf({ endpoint: "http://127.0.0.1:7080" }),
     methods: ["POST"],
   });

@@ -22,10 +22,10 @@ import { temporaryDirectory } from "./support/scene.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
 
-test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 55 KB", async () => {
+test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 45 KB", async () => {
   const builds = [
     { names: ["browser.js"], bytesMax: 49_000 },
-    { names: ["node.js", "ws.js"], bytesMax: 55_000 },
+    { names: ["node.js"], bytesMax: 45_000 },
   ];
   for (const { names, bytesMax } of builds) {
     const { length } = gzipSync(
@@ -97,6 +97,8 @@ test("the guide's commands install a copy from a fresh clone, with types", async
   // Turbopack, the bundler of Next.js, follows no link out of the project.
   const installed = await lstat(`${application}/node_modules/oncewire-client`);
   assert.ok(installed.isDirectory());
+  // Scanners find a vulnerable version of `ws` only if it is a package of its own.
+  await lstat(`${application}/node_modules/ws/package.json`);
   // In an existing project, `npm init` would add "type": "commonjs", and Turbopack would then refuse each import.
   const fields = JSON.parse(await readFile(manifest, "utf8"));
   assert.deepEqual(Object.keys(fields), ["dependencies"]);

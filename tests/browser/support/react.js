@@ -1,12 +1,13 @@
 /** Applications that use `oncewire-client/react` and `oncewire-client/ai`, with a server and a worker as the guide describes them. */
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { cp, mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
+import { mkdtemp, readFile, rm, writeFile } from "node:fs/promises";
 import { createRequire } from "node:module";
 import path from "node:path";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
+import { installClient } from "../../../clients/typescript/test/support/install.js";
 import { Gateway } from "../../sdk/js/support/gateway.js";
 import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { fetchRest, serviceOf } from "../../sdk/js/support/service.js";
@@ -29,17 +30,6 @@ messages_max = 200
 [[hubs."chat".presence]]
 groups = "room.**"
 `;
-
-/** Copies the client into a folder's packages, as an install of its archive does. */
-export async function installClient(folder) {
-  for (const name of ["package.json", "dist"]) {
-    await cp(
-      path.join(CLIENT, name),
-      path.join(folder, "node_modules/oncewire-client", name),
-      { recursive: true },
-    );
-  }
-}
 
 /** Stands in for npm: the client is there already, and other packages must be among those of the tests. */
 const NPM = `case "$*" in

@@ -170,6 +170,10 @@ test("a release", async (t) => {
   await t.test(
     "the clients install by name, and one reads the other's message",
     async (t) => {
+      await registries.mirror(
+        t,
+        repositoryFile("clients/typescript/node_modules/ws"),
+      );
       const user = await registries.newcomer(t);
       await user.run("npm init -y && npm install oncewire oncewire-client");
       await user.run(

@@ -221,14 +221,23 @@ export class Registries {
   }
 
   /** Runs `scripts/release npm` as this user. It knows no other registry or login. */
-  async publishToNpm(t, folder, user = "owner") {
+  publishToNpm(t, folder, user = "owner") {
+    return this.#runAs(t, user, `"${RELEASE}" npm "${folder}"`);
+  }
+
+  /** Gives the npm registry a copy of an installed package. */
+  mirror(t, folder) {
+    return this.#runAs(t, "owner", `npm publish --ignore-scripts "${folder}"`);
+  }
+
+  async #runAs(t, user, command) {
     const shell = await this.newcomer(t);
     const login = btoa(`${user}:${PASSWORD}`);
     await writeFile(
       `${shell.env.HOME}/.npmrc`,
       `${this.npm.replace("http:", "")}:_auth=${login}\n`,
     );
-    return shell.run(`"${RELEASE}" npm "${folder}"`, {
+    return shell.run(command, {
       PATH: `${shell.env.PATH}:${process.env.PATH}`,
     });
   }

@@ -34,9 +34,9 @@ type Transform = (
   callback: (error: unknown, result?: Buffer) => void,
 ) => void;
 
-/** A private part of `ws`, which is bundled in a fixed version. */
+/** A private part of `ws` 8. Without it, `ws` compresses in its own way. */
 interface Internals {
-  _extensions: {
+  _extensions?: {
     "permessage-deflate"?: { compress: Transform; decompress: Transform };
   };
 }
@@ -44,7 +44,7 @@ interface Internals {
 /** Call it when `socket` opens. Does nothing if the offer was declined. */
 export function useSynchronousZlib(socket: WebSocket): void {
   const { _extensions } = socket as unknown as Internals;
-  const extension = _extensions["permessage-deflate"];
+  const extension = _extensions?.["permessage-deflate"];
   if (!extension) return;
 
   // The client sends no fragments.
