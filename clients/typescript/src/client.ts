@@ -291,8 +291,8 @@ export class OncewireClient {
       );
     }
     this.#allowUnread();
-    return openGroup(this.#groups, name, options, (frame) =>
-      this.#router.toGroupMessage(frame),
+    return openGroup(this.#groups, name, options, (frame, gaps) =>
+      this.#router.toGroupMessage(frame, gaps),
     );
   }
 
@@ -879,8 +879,8 @@ export class OncewireClient {
 
   #newGroups(): Groups {
     const owner: GroupsOwner = {
-      onMessage: (frame) =>
-        this.#inbox.push(this.#router.toGroupMessage(frame)),
+      onMessage: (frame, _, gaps) =>
+        this.#inbox.push(this.#router.toGroupMessage(frame, gaps)),
       onRejoined: (rejoined) => this.#events.emit("rejoined", rejoined),
       storePlace: (name, place) => this.#inbox.storePlace(name, place),
       storedId: () => this.#inbox.storedId,

@@ -117,13 +117,14 @@ export class Router {
     this.#loggedAfter = LONG_AGO;
   }
 
-  toGroupMessage(frame: MessageFrame): GroupMessage {
+  toGroupMessage(frame: MessageFrame, gapsBefore = 0): GroupMessage {
     const position = this.#parts.groups.positionOf(frame);
     return {
       ...toEnvelope(frame),
       revision: frame.revision,
       stream: frame.stream,
       position: position && formatPosition(position),
+      ...(gapsBefore > 0 && { gapsBefore }),
     };
   }
 

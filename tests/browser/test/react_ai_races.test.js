@@ -178,6 +178,30 @@ test("after a sleep that history does not cover, no answer is awaited for ever, 
   await page.expect(statuses, ["failed", "complete", "failed"]);
 });
 
+test("a gap that hides a retry does not make one answer of two attempts", async (t) => {
+  const { scene, page } = await start(t);
+  await page.evaluate(ask, "May I mix them?");
+  const first = await scene.job();
+  await first.write(["Yes, it is", " safe to"]);
+  await page.expect(statuses, ["streaming"]);
+  let second;
+  await scene.sleep(async () => {
+    await first.lose();
+    second = await scene.job();
+    await second.write(["No, you must", " never ever"]);
+    await scene.rest("DELETE", `groups/${ROOM}/messages`);
+  });
+  await page.expect(() => results.chat.gaps, 1);
+  await second.write([" mix them."], { end: true });
+  await scene.publish({
+    type: "question",
+    answerId: "next",
+    message: { id: "next", parts: [] },
+  });
+  await page.expect(statuses, ["failed", "waiting"]);
+  await page.expect(() => results.chat.messages[1].metadata.truncated, true);
+});
+
 test("with sessionStore, an answer is exact after a reload, a killed gateway, a sleep, a retry and a change of user", async (t) => {
   const { scene, page } = await start(t, { isStored: true });
   await page.evaluate(ask, "Why?");

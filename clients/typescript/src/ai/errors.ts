@@ -17,7 +17,7 @@ export class AnswerError extends Error {
   constructor(
     /**
      * The name of the stream's error, such as `Stale`, `UserError` or
-     * `IdleTimeout`. `Gap` means that the page has missed how it went on, and
+     * `IdleTimeout`. `Gap` means that the page may have missed parts of it, and
      * `Unsupported` that a part is neither text nor a UI chunk that fits.
      */
     readonly code: string,

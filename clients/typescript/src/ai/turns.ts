@@ -14,7 +14,7 @@ export type AnswerStatus =
 
 /**
  * A question has `userId`. An answer has `status`, and `truncated` if a part of
- * it is missing. It has `error` if it has failed by an `error` chunk, or by a
+ * it may be missing, which fails it. It has `error` if it has failed by an `error` chunk, or by a
  * part that can't be shown.
  */
 export type ChatMessage = UIMessage<{
@@ -69,7 +69,7 @@ export function toTurns(
   const order = new Order();
   const answers = new Map<string, Answer>();
   const stops = new Set(stopped);
-  const askedBeforeGap = new Set<string>();
+  let questionsBeforeGap = 0;
   for (const entry of entries) {
     const { data, stream, key } = entry;
     if (stream) {
@@ -77,11 +77,14 @@ export function toTurns(
       order.addAnswer(stream.id);
     } else if (isQuestion(data.json)) {
       order.addQuestion(data.json);
-      if (key <= gapAfter) askedBeforeGap.add(data.json.answerId);
     } else if (data.json?.type === "stop") {
       stops.add(data.json.answerId);
     }
+    // A page that was loaded after the gap has higher keys, but comes first.
+    if (key <= gapAfter) questionsBeforeGap = order.questions.size;
   }
+  const answerIds = [...order.questions.keys()];
+  const askedBeforeGap = new Set(answerIds.slice(0, questionsBeforeGap));
   for (const question of asked) order.addQuestion(question);
 
   const toTurn = (answerId: string): Turn => {
@@ -262,13 +265,12 @@ function statusOf(
   isBeforeGap: boolean,
 ): AnswerStatus {
   const stream = answer?.stream;
+  const isBroken = stream?.truncated || answer?.error;
   // A Stop can come too late.
-  if (stream?.status === "complete") {
-    return answer?.error ? "failed" : "complete";
-  }
+  if (stream?.status === "complete") return isBroken ? "failed" : "complete";
   if (isStopped || stream?.error?.name === "Cancelled") return "stopped";
   // The whole answer may have been in the gap.
   if (!stream) return isBeforeGap ? "failed" : "waiting";
   if (stream.error?.name === "Stale") return "waiting";
-  return stream.status === "open" && !answer.error ? "streaming" : "failed";
+  return stream.status === "open" && !isBroken ? "streaming" : "failed";
 }

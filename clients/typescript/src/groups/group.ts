@@ -37,7 +37,7 @@ export interface Group<Json = any> extends AsyncIterable<GroupMessage<Json>> {
   readonly gaps: number;
   /**
    * Iterates like the handle, but gives a stream's text so far for each of its
-   * parts and its end. Other messages are skipped.
+   * parts and its end, and when a gap truncates it. Other messages are skipped.
    */
   streams(): AsyncGenerator<StreamText, void>;
   /** Replaces the member's state, which all handles of the group share. */
@@ -49,15 +49,18 @@ export interface Group<Json = any> extends AsyncIterable<GroupMessage<Json>> {
   close(): void;
 }
 
+/** Stands in a handle's queue where messages may be missing. */
+const GAP = "gap";
+
 /** Joins a group, and returns a new handle for it. */
 export function openGroup(
   groups: Groups,
   name: string,
   options: JoinOptions,
-  toMessage: (frame: MessageFrame) => GroupMessage,
+  toMessage: (frame: MessageFrame, gapsBefore?: number) => GroupMessage,
 ): Group {
   const ready = deferred<JoinResult>();
-  const feed = new Feed<GroupMessage>();
+  const feed = new Feed<GroupMessage | typeof GAP>();
   let gaps = 0;
   let hasOverflowed = false;
   let isIterated = false;
@@ -70,11 +73,12 @@ export function openGroup(
       if (complete === false) gaps++;
       ready.resolve({ position, rewound, complete });
     },
-    onMessage(frame, bytes) {
-      if (!feed.push(toMessage(frame), bytes)) hasOverflowed = true;
+    onMessage(frame, bytes, gapsBefore) {
+      if (!feed.push(toMessage(frame, gapsBefore), bytes)) hasOverflowed = true;
     },
     onGap() {
       gaps++;
+      feed.push(GAP, 0);
     },
     onEnd: end,
   });
@@ -85,6 +89,7 @@ export function openGroup(
 
   function iterate<T>(
     convert: (message: GroupMessage) => T | undefined,
+    convertGap: () => T[] = () => [],
   ): AsyncGenerator<T, void> {
     if (isIterated) {
       throw new TypeError(
@@ -97,6 +102,10 @@ export function openGroup(
         for (;;) {
           const message = await feed.take();
           if (!message) return;
+          if (message === GAP) {
+            for (const item of convertGap()) yield item;
+            continue;
+          }
           const item = convert(message);
           if (item) yield item;
         }
@@ -115,7 +124,10 @@ export function openGroup(
     [ASYNC_ITERATOR]: () => iterate((message) => message),
     streams() {
       const reader = new StreamReader();
-      return iterate((message) => reader.read(message));
+      return iterate(
+        (message) => reader.read(message),
+        () => reader.truncateOpen(),
+      );
     },
     setMetadata: handle.setMetadata,
     close,

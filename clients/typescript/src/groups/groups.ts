@@ -40,7 +40,7 @@ export interface GroupsOwner extends Pick<
   "onRejoined" | "storePlace" | "storedId" | "afterMessage"
 > {
   /** Takes a message for `messages()`. */
-  onMessage(frame: MessageFrame, bytes: number): void;
+  onMessage(frame: MessageFrame, bytes: number, gaps?: number): void;
 }
 
 export class Groups {

@@ -75,6 +75,11 @@ export interface GroupMessage<Json = any> extends Envelope<Json> {
   readonly position?: string;
   /** Set if the message is a part of a stream, or its end. */
   readonly stream?: StreamPosition;
+  /**
+   * How many gaps its reader has had since it joined, up to this message. Absent
+   * if none. Unlike a handle's `gaps`, it is exact while messages wait unread.
+   */
+  readonly gapsBefore?: number;
 }
 
 export interface Message<Json = any> extends GroupMessage<Json> {

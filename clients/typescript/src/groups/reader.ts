@@ -44,7 +44,8 @@ export type ReaderState =
 
 /** Receives what a reader reads. */
 export interface Listener {
-  onMessage(frame: MessageFrame, bytes: number): void;
+  /** `gaps` counts the calls of `onGap` so far. */
+  onMessage(frame: MessageFrame, bytes: number, gaps?: number): void;
   /** The reader is in its group. Only the first call has the join's result. */
   onJoined?(response: Response): void;
   /** Messages may be missing, but none from here on. */
@@ -84,6 +85,7 @@ export class Reader {
   skipThrough = 0;
   #hasRead = false;
   #isGapDue = false;
+  #gaps = 0;
 
   constructor(kind: ReaderKind, listener: Listener, rewind?: string) {
     this.kind = kind;
@@ -186,6 +188,7 @@ export class Reader {
   reportGap(): void {
     if (!this.#isGapDue) return;
     this.#isGapDue = false;
+    this.#gaps++;
     this.listener.onGap?.();
   }
 
@@ -198,6 +201,6 @@ export class Reader {
   #give(frame: MessageFrame, bytes: number): void {
     this.reportGap();
     this.#hasRead = true;
-    this.listener.onMessage(frame, bytes);
+    this.listener.onMessage(frame, bytes, this.#gaps);
   }
 }

@@ -19,7 +19,11 @@ export interface StreamText {
    * error but `Cancelled`.
    */
   readonly error?: StreamPosition["error"];
-  /** True if the beginning of the text is missing, or any other part of it. */
+  /**
+   * True if a part is missing, or if the stream was open at a gap. A gap can
+   * hide the start of another attempt, so the text may then be of several. It
+   * stays true until the first part comes again, whatever the `status`.
+   */
   readonly truncated: boolean;
   /**
    * Counts from 1 how often the reader has seen the text start under this id.
@@ -30,6 +34,13 @@ export interface StreamText {
   readonly fromUserId?: string;
   /** The position of the attempt's first message. */
   readonly position?: string;
+}
+
+interface OpenStream {
+  state: StreamText;
+  nextNumber: number;
+  /** That of its last message. */
+  gapsBefore: number | undefined;
 }
 
 /**
@@ -44,10 +55,7 @@ export class StreamReader {
    * The open ones by group, id and writer, in the order of their last messages.
    * Two users can use one id at the same time.
    */
-  readonly #streams = new Map<
-    string,
-    { state: StreamText; nextNumber: number }
-  >();
+  readonly #streams = new Map<string, OpenStream>();
   /** By group and id, because a job's attempts can have different writers. */
   readonly #attempts = new Map<string, number>();
   #characters = 0;
@@ -63,6 +71,7 @@ export class StreamReader {
     metadata,
     fromUserId,
     position,
+    gapsBefore,
   }: GroupMessage): StreamText | undefined {
     if (!stream) return undefined;
     const {
@@ -94,16 +103,33 @@ export class StreamReader {
       fromUserId,
       position,
     };
+    const followsDirectly = continued
+      ? number === continued.nextNumber && gapsBefore === continued.gapsBefore
+      : number === 1;
     const state: StreamText = {
       ...before,
       text: before.text + (data.text ?? ""),
-      truncated: before.truncated || number !== (continued?.nextNumber ?? 1),
+      truncated: before.truncated || !followsDirectly,
       status,
       error,
     };
     if (endOfStream) this.#forget(key);
-    else this.#remember(key, state, number + parts);
+    else this.#remember(key, { state, nextNumber: number + parts, gapsBefore });
     return state;
+  }
+
+  /**
+   * Truncates the open streams, and returns their new states. After a gap,
+   * `read` does so by itself, but only when a stream has another message.
+   */
+  truncateOpen(): StreamText[] {
+    const states: StreamText[] = [];
+    for (const open of this.#streams.values()) {
+      if (open.state.truncated) continue;
+      open.state = { ...open.state, truncated: true };
+      states.push(open.state);
+    }
+    return states;
   }
 
   #countAttempt(key: string): number {
@@ -116,10 +142,10 @@ export class StreamReader {
     return attempt;
   }
 
-  #remember(key: string, state: StreamText, nextNumber: number): void {
+  #remember(key: string, open: OpenStream): void {
     this.#forget(key);
-    this.#streams.set(key, { state, nextNumber });
-    this.#characters += state.text.length;
+    this.#streams.set(key, open);
+    this.#characters += open.state.text.length;
     while (
       this.#streams.size > STREAMS_MAX ||
       this.#characters > CHARACTERS_MAX

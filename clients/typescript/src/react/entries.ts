@@ -52,12 +52,12 @@ export interface DataPart<Json = any> {
 }
 
 /**
- * The error of a stream whose further messages may have been in a gap. The
+ * The error of a stream whose further messages the page may have missed. The
  * gateway has no error of this name.
  */
 export const GAP = {
   name: "Gap",
-  message: "the page was away for longer than history reaches back",
+  message: "the page may have missed parts of the stream",
 };
 
 let lastKey = 0;
@@ -137,22 +137,7 @@ export class Entries {
   addGap(): void {
     this.#gapAfter = lastKey;
     for (const entry of this.list()) {
-      if (!entry.stream || isFinal(entry.stream)) continue;
-      const { stream } = entry;
-      // The next attempt starts anew, so what a stale one has is no part of the
-      // answer.
-      const isStale = stream.error?.name === "Stale";
-      this.#set({
-        ...entry,
-        dataParts: isStale ? [] : entry.dataParts,
-        stream: {
-          ...stream,
-          text: isStale ? "" : stream.text,
-          status: "failed",
-          error: GAP,
-          truncated: true,
-        },
-      });
+      if (entry.stream && !isFinal(entry.stream)) this.#set(truncate(entry));
     }
   }
 
@@ -163,7 +148,8 @@ export class Entries {
 
   /**
    * Puts the messages of a listing in front, except for the beginnings of the
-   * list's streams. Returns the number of new entries.
+   * list's streams. A stream that is unfinished there fails as at a gap, because
+   * a rewind leaves out the rest of a stream that does not fit. Returns the number of new entries.
    */
   prepend(messages: GroupMessage[]): number {
     const page = new Entries();
@@ -179,7 +165,9 @@ export class Entries {
         if (knownStreams.has(stream.id)) continue;
         this.#setUnfinished(stream.id, entry.key, true);
       }
-      older.push(entry);
+      const isUnfinished =
+        stream?.status === "open" || stream?.error?.name === "Stale";
+      older.push(isUnfinished ? truncate(entry) : entry);
     }
     const all = [...older, ...known].slice(-ENTRIES_MAX);
     this.#entries = new Map(all.map((entry) => [entry.key, entry]));
@@ -219,6 +207,26 @@ export class Entries {
     if (stream) this.#setUnfinished(stream.id, key, false);
     return true;
   }
+}
+
+/** Returns a stream's entry as failed with `GAP`. */
+function truncate(entry: Entry): Entry {
+  if (!entry.stream) return entry;
+  const { stream } = entry;
+  // The next attempt starts anew, so what a stale one has is no part of the
+  // answer.
+  const isStale = stream.error?.name === "Stale";
+  return {
+    ...entry,
+    dataParts: isStale ? [] : entry.dataParts,
+    stream: {
+      ...stream,
+      text: isStale ? "" : stream.text,
+      status: "failed",
+      error: GAP,
+      truncated: true,
+    },
+  };
 }
 
 /** Returns the data parts of the attempt that `data` has brought to `stream`. */

@@ -26,6 +26,7 @@ const NOTES: Record<string, string> = {
   waiting: "Waiting for a worker",
   stopped: "Stopped",
   failed: "This attempt failed",
+  truncated: "This answer failed to arrive whole",
 };
 const HUES = [25, 70, 150, 195, 245, 340];
 
@@ -126,9 +127,10 @@ export function Messages({ chat }: { chat: Chat }) {
               <Question key={id} userId={metadata?.userId ?? ""} text={text} />
             );
           }
-          return (
-            <Answer key={id} status={metadata?.status ?? ""} text={text} />
-          );
+          const { status = "", truncated } = metadata ?? {};
+          const isCut = status === "failed" && truncated;
+          const note = NOTES[isCut ? "truncated" : status];
+          return <Answer key={id} status={status} note={note} text={text} />;
         })}
       </div>
     </div>
@@ -224,7 +226,13 @@ function Question({ userId, text }: { userId: string; text: string }) {
   );
 }
 
-const Answer = memo(({ status, text }: { status: string; text: string }) => (
+interface AnswerProps {
+  status: string;
+  note?: string;
+  text: string;
+}
+
+const Answer = memo(({ status, note, text }: AnswerProps) => (
   <article
     className="answer"
     data-status={status}
@@ -232,7 +240,7 @@ const Answer = memo(({ status, text }: { status: string; text: string }) => (
   >
     <Spark />
     <header>
-      <b>Assistant</b> <small>{NOTES[status]}</small>
+      <b>Assistant</b> <small>{note}</small>
     </header>
     {/* A prompt can make the model write an image, which every page in the room would load from a stranger's server. */}
     <div className="text">
