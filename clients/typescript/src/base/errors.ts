@@ -88,8 +88,8 @@ export class OutstandingLimitError extends Error {
 }
 
 /**
- * The client is not running, or the stream has been ended. A request that was
- * already sent may still take effect.
+ * The client is not running, or the stream has been ended. For a request that was
+ * sent, or stays in the store, the error is also an `OutcomeUnknownError`.
  */
 export class ClosedError extends Error {
   override readonly name = "ClosedError";
@@ -150,6 +150,19 @@ export class AccessDeniedError extends Error {
   constructor() {
     super("getUrl has denied access");
   }
+}
+
+/**
+ * Returns the error for a request that may take effect although `reason` has
+ * stopped its client. It is of the same class, and an `OutcomeUnknownError` too.
+ */
+export function interruptedBy(reason: Error): Error {
+  const error =
+    reason instanceof AccessDeniedError
+      ? new AccessDeniedError()
+      : new ClosedError(reason.message);
+  error.message += ", and the request may still take effect";
+  return Object.defineProperty(error, UNKNOWN, { value: true });
 }
 
 /**

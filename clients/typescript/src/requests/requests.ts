@@ -6,6 +6,7 @@
 import { backoff, type Deferred, deferred, ignore } from "../base/async.js";
 import { now } from "../base/clock.js";
 import {
+  interruptedBy,
   OutcomeUnknownError,
   RefusedError,
   SessionLostError,
@@ -487,11 +488,14 @@ export class Requests {
     this.#closedBy = error;
     clearTimeout(this.#retryTimer);
     for (const waiter of this.#capacityWaiters.splice(0)) waiter.reject(error);
+    const unknown = interruptedBy(error);
+    for (const { copies, result } of this.#outstanding) {
+      if (keep || copies > 0) result.reject(unknown);
+    }
     if (keep) {
       for (const request of this.#outstanding.splice(0)) {
         this.#resumeCountdown(request);
         request.expiry?.unwatch();
-        request.result.reject(error);
       }
     }
     this.failAll(() => true, error);
