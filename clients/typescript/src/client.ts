@@ -224,8 +224,9 @@ export class OncewireClient {
    * client can be started once.
    *
    * It rejects with a `StoreError`, a `HandshakeError`, an `AccessDeniedError`,
-   * a `TypeError` if `getUrl` or `watermark` returns something invalid, or a
-   * `ClosedError` if the client is stopped first.
+   * a `TypeError` if `getUrl` or `watermark` returns something invalid, the
+   * error of `getUrl` if that is due to `ERR_INVALID_URL`, or a `ClosedError` if
+   * the client is stopped first.
    */
   async start(): Promise<Api.StartResult> {
     if (this.#restored || this.#stopped) {

@@ -19,8 +19,16 @@ const EVENT_NAMES: EventName[] = [
   "frame",
 ];
 
+/** How many different errors the client remembers having logged. */
+const LOGGED_MAX = 100;
+
+/** A refusal can name the gateway's time, which differs at each attempt. */
+const TIME = /\d{4}-\d\d-\d\dT[\d:.]+Z/g;
+
 export class Events {
   readonly #listeners = new Map<EventName, Set<(event: any) => void>>();
+  /** The errors that were logged since the client last connected or renewed. */
+  readonly #logged = new Set<string>();
 
   /** Adds a listener, and returns the function that removes it. */
   on<Name extends EventName>(
@@ -43,12 +51,13 @@ export class Events {
   }
 
   emit<Name extends EventName>(name: Name, event: ClientEvents[Name]): void {
-    if (name === "error" && !this.hasListener(name)) log(event);
+    if (name === "connected" || name === "renewed") this.#logged.clear();
+    if (name === "error" && !this.hasListener(name)) this.#log(event);
     for (const listener of this.#listeners.get(name) ?? []) {
       try {
         listener(event);
       } catch (error) {
-        if (name === "error") log(error);
+        if (name === "error") this.#log(error);
         else this.emit("error", error as Error);
       }
     }
@@ -62,8 +71,23 @@ export class Events {
       this.emit("error", error as Error);
     }
   }
+
+  /** Logs an error once, because a retry can fail in the same way for ever. */
+  #log(error: unknown): void {
+    const text = textOf(error).replace(TIME, "");
+    if (this.#logged.has(text)) return;
+    if (this.#logged.size >= LOGGED_MAX) this.#logged.clear();
+    this.#logged.add(text);
+    console.error("oncewire-client:", error);
+  }
 }
 
-function log(error: unknown): void {
-  console.error("oncewire-client:", error);
+/** The application can throw any value, even one that `String` refuses. */
+function textOf(error: any): string {
+  try {
+    if (error?.message) return `${error.name}: ${error.message}`;
+    return JSON.stringify(error) ?? "";
+  } catch {
+    return "";
+  }
 }

@@ -36,6 +36,7 @@ export interface ClientOptions {
    * `null` or the status 403 stops the client with an `AccessDeniedError`. After
    * an exception, another error status or an HTML page, it is called again. A
    * 403 with HTML may be a firewall's, and stops the client only after 60 s.
+   * An error with the code `ERR_INVALID_URL`, also as a `cause`, rejects `start`.
    *
    * In a page, return `fetch(route, { method: "POST" })`. The response to a GET
    * may come from a cache, and be that of a user who has signed out.
@@ -288,7 +289,8 @@ export interface ClientEvents {
    * The store, `getUrl`, a renewal, a listener or a job's handler has failed, a
    * blocked event loop or a slow link has cost a lease, or a handler has
    * outlived its lease. The client carries on, except after an
-   * `AccessDeniedError`. Without a listener, it goes to the console.
+   * `AccessDeniedError`. Without a listener, it goes to the console. An error
+   * that repeats is logged once, until the client next connects or renews.
    */
   error: Error;
   /** For debugging and visualisation. Tokens are left out. */

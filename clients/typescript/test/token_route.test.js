@@ -2,7 +2,7 @@
 import assert from "node:assert/strict";
 import { after, describe, test } from "node:test";
 
-import { memoryStore } from "oncewire-client";
+import { memoryStore, OncewireClient } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
 import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
@@ -178,3 +178,79 @@ if (IS_FULL_SIZE) {
     assert.ok(lastedMs >= 60_000);
   });
 }
+
+describe("a client without a listener for errors", () => {
+  function quietClient(t, options) {
+    const logs = ["error", "warn"].map((name) =>
+      t.mock.method(console, name, () => {}),
+    );
+    const client = new OncewireClient(options);
+    t.after(() => client.close());
+    return { client, errors: logs[0].mock, warnings: logs[1].mock };
+  }
+
+  const INVALID = {
+    "the error itself": async () => new URL("/api/url"),
+    "a cause": () => fetch("/api/url"),
+    "the cause of a cause": () =>
+      fetch("/api/url").catch((cause) => {
+        throw new Error("a framework's error", { cause });
+      }),
+  };
+  for (const [name, getUrl] of Object.entries(INVALID)) {
+    test(`does not start if ERR_INVALID_URL is ${name}`, async (t) => {
+      const thrown = await getUrl().catch((error) => error);
+      const used = memoryStore();
+      await (await connect(t, gateway, { store: used })).suspend();
+      for (const store of [memoryStore(), used]) {
+        let calls = 0;
+        const { client, errors, warnings } = quietClient(t, {
+          getUrl: () => (++calls === 1 ? getUrl() : sign()),
+          store,
+        });
+        await assert.rejects(client.start(), { message: thrown.message });
+        assert.deepEqual(
+          [client.status, errors.callCount(), warnings.callCount()],
+          ["closed", 0, 0],
+        );
+      }
+    });
+  }
+
+  test("logs an error that repeats once, and again in the next outage", async (t) => {
+    const cyclic = new Error("cyclic");
+    cyclic.cause = cyclic;
+    const answers = [
+      () => respond(500, "", "text/plain"),
+      () => Promise.reject(cyclic),
+      () => respond(500, "", "text/plain"),
+    ];
+    const [first] = answers;
+    const user = "repeater";
+    const getUrl = () => answers.shift()?.() ?? sign({ user });
+    const { client, errors } = quietClient(t, { getUrl });
+    await within("the start", client.start());
+    assert.equal(errors.callCount(), 2);
+    answers.push(first);
+    await hub.revokeTokens(user);
+    await until("the next log", () => errors.callCount() === 3);
+  });
+
+  test("remembers 100 logged errors, whatever times they name", async (t) => {
+    const { client, errors } = quietClient(t, { getUrl: sign });
+    await client.start();
+    let [text, time] = ["", 0];
+    client.on("frame", () => {
+      throw new Error(`${text} at ${new Date(time++).toISOString()}`);
+    });
+    async function fail(next) {
+      text = next;
+      await client.publish("g", { text });
+      return errors.callCount();
+    }
+    for (let number = 1; number <= 100; number++) await fail(`error ${number}`);
+    assert.equal(await fail("error 1"), 100);
+    assert.equal(await fail("error 101"), 101);
+    assert.equal(await fail("error 1"), 102);
+  });
+});

@@ -36,6 +36,21 @@ export function isDoubtful(error: unknown): boolean {
   return error instanceof HtmlError && error.status === 403;
 }
 
+/** How many causes of an error are examined. They can form a cycle. */
+const CAUSES_MAX = 10;
+
+/**
+ * True if `getUrl` has asked for a URL that this host can't parse, as a relative
+ * one is during server rendering.
+ */
+export function isInvalidUrl(error: any): boolean {
+  for (let causes = 0; error && causes <= CAUSES_MAX; causes++) {
+    if (error.code === "ERR_INVALID_URL") return true;
+    error = error.cause;
+  }
+  return false;
+}
+
 export class TokenRoute {
   readonly #options: UrlSource;
   /**

@@ -8,7 +8,7 @@ import { type ClientUrl, isPage, parseClientUrl } from "./client_url.js";
 import { type Target, URL_IS_LATE } from "./connection.js";
 import type { Renewal } from "./renewal.js";
 import { resumeUrlOf, type Session, type StoredSession } from "./session.js";
-import { TokenRoute, type UrlSource } from "./token_route.js";
+import { isInvalidUrl, TokenRoute, type UrlSource } from "./token_route.js";
 
 /**
  * How long `start` or a renewal waits for `getUrl` before it asks again, as a
@@ -33,7 +33,7 @@ export interface UrlsOwner {
    * received.
    */
   sequenceIds(): { storedId: number; receivedId: number };
-  /** `getUrl` has returned something that is no client URL. */
+  /** `getUrl` has returned something that is no client URL, or can never work. */
   onInvalid(error: unknown): void;
   /** `getUrl` names another hub or user than the session has. */
   onForeign(): void;
@@ -200,7 +200,10 @@ export class Urls {
 
   async #fetch(): Promise<ClientUrl> {
     const call = ++this.#calls.count;
-    const text = await this.#route.call();
+    const text = await this.#route.call().catch((error) => {
+      if (isInvalidUrl(error)) this.#owner.onInvalid(error);
+      throw error;
+    });
     let url;
     try {
       url = parseClientUrl(text);
