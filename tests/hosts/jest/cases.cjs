@@ -31,6 +31,48 @@ module.exports = (load) => {
     await expect(hub.history("room")).rejects.toBeInstanceOf(RefusedError);
   });
 
+  describe("under a fake date", () => {
+    afterEach(() => jest.useRealTimers());
+
+    async function setUp() {
+      const { OncewireClient } = await load("oncewire-client");
+      const { Hub } = await load("oncewire-client/server");
+      const hub = new Hub("chat");
+      const start = async (getUrl) => {
+        const client = new OncewireClient({ getUrl });
+        await client.start();
+        await client.close();
+      };
+      return { hub, start, publish: () => hub.publish("room", { text: "" }) };
+    }
+
+    // jsdom hides `fetch` and WebCrypto.
+    const inNode = globalThis.document ? test.skip : test;
+    const NAMES_TIME = /The gateway's time is \d{4}-/;
+    const HOUR_MS = 3_600_000;
+
+    inNode("a refusal names the gateway's time", async () => {
+      const { hub, start, publish } = await setUp();
+      const realMs = Date.now();
+      jest.useFakeTimers({ advanceTimers: true, now: realMs - 48 * HOUR_MS });
+      await expect(start(() => hub.clientUrl())).rejects.toThrow(NAMES_TIME);
+      await expect(publish()).rejects.toThrow(NAMES_TIME);
+      jest.setSystemTime(realMs + 48 * HOUR_MS);
+      await expect(publish()).rejects.toThrow(NAMES_TIME);
+    });
+
+    inNode("the advice of the testing tutorial works", async () => {
+      const { hub, start, publish } = await setUp();
+      jest.useFakeTimers({ advanceTimers: true, doNotFake: ["Date"], now: 0 });
+      await publish();
+      const url = await hub.clientUrl();
+      for (const now of [0, new Date("2100-01-01")]) {
+        jest.useFakeTimers({ advanceTimers: true, now });
+        await start(() => url);
+      }
+    });
+  });
+
   test("the hooks of both entry points find the provider", async () => {
     // The AI SDK needs these, which jsdom hides.
     if (globalThis.document) {
