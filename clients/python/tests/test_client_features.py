@@ -15,6 +15,7 @@ from oncewire import start_gateway
 from oncewire_client import AccessDenied, AsyncClient, Message, Refused
 from oncewire_client._client.outbox import Outbox
 from oncewire_client._client.store import Store
+from oncewire_client._client.wire import encode_publish
 from support import BINARY, PATIENCE_SECONDS, data_in, until
 from websockets.sync.client import connect
 
@@ -114,8 +115,9 @@ def test_a_rate_limit_keeps_the_order(device):
 
 def test_a_session_that_a_rate_limit_has_ended_slows_the_next_one():
     outbox = Outbox(Store(None), 1000, itertools.count(1).__next__)
+    frame = encode_publish(Message("room.a", 1))
     for _ in range(100):
-        outbox.add(b"{}")
+        outbox.add(frame)
     for allowed in (100, 25, 6, 1, 1):
         assert len(outbox.due(1000)) == allowed
         outbox.on_ack(min(outbox.in_flight), "TooManyRequests", "")
@@ -125,7 +127,7 @@ def test_a_session_that_a_rate_limit_has_ended_slows_the_next_one():
     while outbox.due(1000):
         outbox.on_ack(min(outbox.in_flight), None, "")
     for _ in range(100):
-        outbox.add(b"{}")
+        outbox.add(frame)
     assert len(outbox.due(1000)) == 100
 
 

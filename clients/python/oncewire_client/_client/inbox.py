@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from .answer import Answer
 from .store import Store
-from .wire import Frame, parse_stored
+from .wire import Frame, parse_message
 
 UNREAD_MAX = 30_000
 UNREAD_BYTES_MAX = 32 * 1024 * 1024
@@ -70,7 +70,7 @@ class Inbox:
             "SELECT CAST(frame AS BLOB) FROM inbox WHERE name = ? ORDER BY number",
             [name],
         )
-        return [parse_stored(frame) for (frame,) in rows]
+        return [parse_message(frame) for (frame,) in rows]
 
     def clear(self, name: str) -> None:
         self._arrivals.pop(name, None)

@@ -25,7 +25,8 @@ from .wire import (
     Frame,
     backoff,
     error_of,
-    parse_stored,
+    is_publish,
+    parse_message,
     was_executed,
     with_ack_id,
 )
@@ -36,8 +37,8 @@ WINDOW_BYTES_MAX = 2 * 1024 * 1024
 # many times fewer messages in flight, until the queue is empty.
 SLOWDOWN = 4
 ACK_ID_MAX = 2**52
-# Damage can change the type of a column.
-FRAME = "CAST(ifnull(frame, '') AS BLOB)"
+# The SQL that reads a frame. Damage can turn the column into NULL, a number or text.
+FRAME_AS_BYTES = "CAST(ifnull(frame, '') AS BLOB)"
 
 
 @dataclass
@@ -50,16 +51,11 @@ class Publish:
 
 class Outbox:
     def __init__(
-        self,
-        store: Store,
-        queue_max: int,
-        next_ack_id: Callable[[], int],
-        is_intact: Callable[[bytes], bool] = bool,
+        self, store: Store, queue_max: int, next_ack_id: Callable[[], int]
     ) -> None:
         self._store = store
         self._queue_max = queue_max
         self._next_ack_id = next_ack_id
-        self._is_intact = is_intact
         self.window: dict[int, Publish] = {}
         """The oldest messages in their order, by ack id."""
         self.in_flight: set[int] = set()
@@ -67,7 +63,8 @@ class Outbox:
         self._rejected: set[int] = set()
         """The ack ids that were in flight when a socket was closed for a bad frame."""
         for id_, ack_id, frame in store.execute(
-            f"SELECT id, ack_id, {FRAME} FROM outbox ORDER BY id LIMIT ?", [WINDOW_MAX]
+            f"SELECT id, ack_id, {FRAME_AS_BYTES} FROM outbox ORDER BY id LIMIT ?",
+            [WINDOW_MAX],
         ):
             if ack_id is not None:
                 self.window[ack_id] = Publish(id_, frame)
@@ -113,7 +110,7 @@ class Outbox:
         self._store.answer(publisher, error)
 
     def withdraw_unsent(self, error: BaseException) -> None:
-        """Withdraws the message of each `publish` that can still fail with `error`."""
+        """Withdraws the unsent message of each waiting `publish`, which raises `error`."""
         for id_, publisher in self._publishers.items():
             if self._withdraw(id_):
                 self._store.answer(publisher, error)
@@ -133,7 +130,7 @@ class Outbox:
             self.flushes[waiter] = newest
 
     def failed(self) -> list[tuple[int, str, str, bytes]]:
-        query = f"SELECT id, error, reason, {FRAME} FROM failed ORDER BY id"
+        query = f"SELECT id, error, reason, {FRAME_AS_BYTES} FROM failed ORDER BY id"
         return self._store.execute(query).fetchall()
 
     def retry(self, id_: int) -> None:
@@ -156,7 +153,7 @@ class Outbox:
             if self.in_flight or time.monotonic() < self._retry_at:
                 return []
             self._retry_at = None
-        self._fail_damaged()
+        self._check_inherited_window()
         self._fill_window(frame_bytes_max)
         if not self.window:
             self._in_flight_max = WINDOW_MAX
@@ -236,13 +233,13 @@ class Outbox:
                 del self.flushes[waiter]
                 self._store.answer(waiter)
 
-    def _fail_damaged(self) -> None:
-        """Checks the window that an earlier run has left, and may have sent."""
+    def _check_inherited_window(self) -> None:
+        """Fails the damaged messages in the window. An earlier run may have sent them."""
         if self._is_window_checked:
             return
         self._is_window_checked = True
         for ack_id, publish in list(self.window.items()):
-            if not self._is_intact(publish.frame):
+            if not is_publish(publish.frame):
                 self._fail(self.window.pop(ack_id), "Unknown", DAMAGED)
 
     def _fill_window(self, frame_bytes_max: int) -> None:
@@ -250,14 +247,14 @@ class Outbox:
         newest = max((publish.id for publish in self.window.values()), default=0)
         while len(self.window) < WINDOW_MAX and size < WINDOW_BYTES_MAX:
             row = self._store.execute(
-                f"SELECT id, {FRAME} FROM outbox WHERE id > ? ORDER BY id LIMIT 1",
+                f"SELECT id, {FRAME_AS_BYTES} FROM outbox WHERE id > ? ORDER BY id LIMIT 1",
                 [newest],
             ).fetchone()
             if row is None:
                 return
             publish = Publish(*row)
             newest = publish.id
-            if not self._is_intact(publish.frame):
+            if not is_publish(publish.frame):
                 self._fail(publish, "BadRequest", DAMAGED)
             elif len(with_ack_id(publish.frame, ACK_ID_MAX)) > frame_bytes_max:
                 reason = f"The gateway's message_bytes_max is {frame_bytes_max}."
@@ -279,7 +276,7 @@ class Outbox:
 
     def _fail(self, publish: Publish, error: str, reason: str) -> None:
         if publish.id not in self._publishers:
-            fields = parse_stored(publish.frame) or {}
+            fields = parse_message(publish.frame) or {}
             log_later(
                 logging.WARNING,
                 "A message to %s has failed, and waits in client.failed(). %s: %s",

@@ -13,7 +13,7 @@ from .helpers import log_later
 from .inbox import DIRECT, Inbox
 from .outbox import Outbox
 from .store import Store
-from .wire import ClientUrl, Frame, is_publish
+from .wire import ClientUrl, Frame
 
 # Each run skips at least this many ack ids. If the store is an older copy, the next ids
 # are already used, and the gateway could take a new message for a duplicate.
@@ -59,7 +59,7 @@ class Session:
         if self.state.keys:
             self.state.ack_id += RESTART_ID_GAP + secrets.randbelow(RESTART_ID_GAP)
         self.inbox = Inbox(store)
-        self.outbox = Outbox(store, self._queue_max, self._next_ack_id, is_publish)
+        self.outbox = Outbox(store, self._queue_max, self._next_ack_id)
         self.groups = Groups(store, self.inbox, self._next_ack_id)
         self.can_resume = self.state.keys is not None
         self.is_attached = False

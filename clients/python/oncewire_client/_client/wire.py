@@ -61,30 +61,23 @@ def encode_publish(message: Message) -> bytes:
     return to_json({"type": "sendToGroup", **encode_message(message)})
 
 
-def parse_stored(frame: bytes | None) -> Frame | None:
-    """Returns None unless the frame is still a JSON object."""
-    try:
-        fields = from_json(frame or b"")
-    except (ValueError, RecursionError):
-        return None
-    return fields if isinstance(fields, dict) else None
-
-
 def parse_message(frame: bytes | None) -> Frame | None:
     """Returns a stored message with its `data` decoded, or None if it is damaged."""
-    fields = parse_stored(frame) or {}
     try:
-        return fields | {"data": decode_data(fields)}
-    except (ValueError, TypeError, KeyError):
+        fields: Frame = from_json(frame or b"")
+        fields["data"] = decode_data(fields)
+    except (ValueError, TypeError, KeyError, RecursionError):
         return None
+    return fields
 
 
 def is_publish(frame: bytes) -> bool:
     """False if the frame is so damaged that the gateway would end the session for it."""
     fields = parse_message(frame)
+    # `with_ack_id` replaces the last byte.
     if fields is None or not frame.endswith(b"}"):
         return False
-    # `from_json` accepts half of a surrogate pair, which is not UTF-8.
+    # `from_json` accepts the bytes of a lone surrogate, but the gateway does not.
     is_utf8 = frame.decode(errors="replace").encode() == frame
     return is_utf8 and fields.get("type") == "sendToGroup"
 
