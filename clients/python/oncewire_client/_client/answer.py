@@ -17,7 +17,7 @@ class Answer(Generic[T]):
     def __init__(self) -> None:
         self.is_given = False
         self.is_in_doubt = False
-        """True once the call's message is queued, and so may outlast a failure."""
+        """True once the call has queued a message, which may be sent even if the call fails."""
         self._wakers: list[Callable[[], object]] = []
 
     def give(self, result: T | BaseException) -> None:
@@ -57,7 +57,7 @@ class Answer(Generic[T]):
 
 
 def copy_of(error: BaseException) -> BaseException:
-    """Callers that raised the same error would share its traceback."""
+    """Gives each caller its own error, because raising one changes its traceback."""
     try:
         duplicate = copy.copy(error)
     except TypeError:

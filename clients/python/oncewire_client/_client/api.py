@@ -295,7 +295,8 @@ class AsyncClient:
                 await self.flush(CLOSE_FLUSH_SECONDS)
 
     def _on_exit(self) -> None:
-        """Runs if there is no store. A forked child has only a copy of the queue."""
+        """Flushes a client without a store that was never closed, and logs what is left."""
+        # A forked child has only a copy of the queue, which its parent sends.
         if os.getpid() != self._engine.process:
             return
         try:
@@ -306,7 +307,7 @@ class AsyncClient:
                 log.warning(text, count)
 
     def _flush_at_exit(self) -> None:
-        """The event loop that would run `get_url` has ended by now."""
+        """Does nothing here, because the event loop that runs `get_url` has ended."""
 
     def _source(self, get_url: Callable[[], object]) -> UrlSource:
         loop = asyncio.get_running_loop()
@@ -343,7 +344,9 @@ class _NeverSuspending(AsyncClient):
 
 
 async def _url_or_problem(call: Callable[[], Awaitable[object]]) -> ClientUrl | str:
-    """Runs outside the engine's thread, because an error's text is the application's code too."""
+    """Returns the URL from `get_url`, or the text of its error. The engine's thread
+    must not make that text, because `__str__` may be the application's code.
+    """
     try:
         return ClientUrl(await call())
     except AccessDenied:

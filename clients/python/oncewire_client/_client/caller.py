@@ -71,7 +71,7 @@ class Caller:
 
 class BlockingCaller(Caller):
     async def wait(self, answer: Answer[T], deadline: float = math.inf) -> T:
-        if self.engine.helpers.serves_this_thread():
+        if self.engine.helpers.is_engine_thread():
             # The garbage collector may call a `__del__` method in any thread.
             raise RuntimeError("the client's own thread can't wait for the client")
         given = threading.Lock()

@@ -144,7 +144,7 @@ class Engine:
     # The engine's thread
 
     def _serve(self, link: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        self.helpers.serve_this_thread()
+        self.helpers.mark_engine_thread()
         try:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
                 runner.run(self._run(link))
@@ -170,12 +170,14 @@ class Engine:
             self._fail_calls(error)
 
     def _stop(self, error: BaseException) -> None:
+        """Closes the store. It first withdraws the unsent message of each `publish`,
+        which the next run would otherwise send although the call has raised.
+        """
         self.session.is_attached = False
         if not isinstance(error, Closed):
             log_later(logging.ERROR, "The client has stopped: %r", error)
         outbox = self.session.outbox
         with contextlib.suppress(sqlite3.Error):
-            # The next run would send the message of a `publish` that has raised.
             with (
                 self.step_lock,
                 contextlib.closing(self.store),
@@ -188,6 +190,7 @@ class Engine:
             log_later(logging.WARNING, text, outbox.queued, outbox.failures)
 
     def _fail_calls(self, error: BaseException) -> None:
+        """Ends each waiting call with `error`, or OutcomeUnknown if it may take effect."""
         kind = DeniedAfterSending if isinstance(error, AccessDenied) else OutcomeUnknown
         unknown = kind(
             "The client was interrupted, and the message may be queued or published."

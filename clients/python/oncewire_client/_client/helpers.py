@@ -24,20 +24,24 @@ _thread = threading.local()
 
 
 class Helpers:
+    """One engine's threads for log handlers, `get_url` and name lookups."""
+
     def __init__(self) -> None:
         self.is_exiting = False
+        """True once the program exits. From then on, no thread is started."""
         self._logger = Pool(1)
         self._spare = Pool(1)
+        """Runs the calls for which no new thread can be started."""
 
     def start(self) -> None:
         """Starts the threads now, because Python may refuse that during the exit."""
         self._logger.submit(lambda: None)
         self._spare.submit(lambda: None)
 
-    def serve_this_thread(self) -> None:
+    def mark_engine_thread(self) -> None:
         _thread.helpers = self
 
-    def serves_this_thread(self) -> bool:
+    def is_engine_thread(self) -> bool:
         return _current() is self
 
     def run(self, function: Callable[[], T]) -> Future[T]:
@@ -51,7 +55,7 @@ class Helpers:
 
     def log(self, write: Callable[[], object]) -> None:
         def write_or_skip() -> None:
-            # A handler that calls the client may raise, and logging that would call it again.
+            # The pool would log a handler's error, and so call that handler again.
             with contextlib.suppress(Exception):
                 write()
 
@@ -84,7 +88,7 @@ def log_later(level: int, text: str, *arguments: object) -> None:
 
 
 def divert_records(logger: logging.Logger) -> None:
-    """Does the same for what a library logs in the engine's thread."""
+    """Moves what a library logs in an engine's thread to that engine's log thread."""
 
     def is_handled_here(record: logging.LogRecord) -> bool:
         helpers = _current()
@@ -96,6 +100,7 @@ def divert_records(logger: logging.Logger) -> None:
 
 
 def _current() -> Helpers | None:
+    """Returns the helpers of the engine whose thread this is, if any."""
     return getattr(_thread, "helpers", None)
 
 

@@ -87,10 +87,12 @@ class Store:
             log_bytes = os.path.getsize(f"{self._path}-wal")
         except OSError:
             return True
-        # The file never shrinks, and lacks the pages that are only in the log so far.
+        # The file never shrinks, so its free pages are room too. Pages that are only in
+        # the log so far will need room, and can make `unused_bytes` negative.
         [pages] = self.execute("PRAGMA page_count").fetchone()
         [free_pages] = self.execute("PRAGMA freelist_count").fetchone()
         unused_bytes = file_bytes - (pages - free_pages) * PAGE_BYTES
+        # The reserve includes the log, so what the log has already taken counts as room.
         room = disk.free + unused_bytes + min(log_bytes, LOG_BYTES)
         # Some file systems, such as ramfs, report no size.
         return disk.total == 0 or room - size >= RESERVE_BYTES

@@ -153,8 +153,8 @@ def _unlogged() -> Iterator[None]:
 
 def _tls_for(url: httpx.URL) -> ssl.SSLContext:
     """All hubs share a context, because loading its certificates takes about 60 ms."""
+    # A context is out of date if these variables change, or gevent replaces its class.
     authorities = (os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
-    # gevent's patches replace the class.
     return _cached_tls(url.scheme, (ssl.SSLContext, authorities))
 
 
