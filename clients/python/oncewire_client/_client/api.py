@@ -251,31 +251,15 @@ class AsyncClient:
         OutcomeUnknown if any may have been published, and otherwise the first refusal
         or Unavailable.
         """
-        is_first = not self._is_closed
+        was_closed = self._is_closed
         self._is_closed = True
         atexit.unregister(self._on_exit)
-        failed = []
-        try:
-            if is_first and self._engine.is_durable:
-                await self._try_to_flush()
-            # On a stopped client, `flush` raises the cause. That matters only if
-            # messages are lost.
-            elif is_first and (self._session.outbox.count or not self._engine.error):
-                with contextlib.suppress(TimeoutError):
-                    await self.flush(CLOSE_FLUSH_SECONDS)
-                failed = await self.failed()
-        finally:
-            self._engine.close()
-            await self._caller.wait(self._engine.ended)
-        if not is_first or self._engine.is_durable or not self._session.outbox.count:
-            return
-        text = f"The client has no store, and has closed with {self._session.outbox.count} messages left."
-        errors = [message.error for message in failed]
-        if self._session.outbox.window or any(
-            isinstance(e, OutcomeUnknown) for e in errors
-        ):
-            raise OutcomeUnknown(text)
-        raise errors[0] if errors else Unavailable(text)
+        if was_closed:
+            await self._end_engine()
+        elif self._engine.is_durable:
+            await self._close_with_store()
+        else:
+            await self._close_without_store()
 
     async def __aenter__(self) -> Self:
         return self
@@ -288,6 +272,36 @@ class AsyncClient:
                 raise
             # The block's own exception, such as Ctrl-C, must get through.
             log.warning("Messages were left at the close: %s", error)
+
+    async def _close_with_store(self) -> None:
+        try:
+            await self._try_to_flush()
+        finally:
+            await self._end_engine()
+
+    async def _close_without_store(self) -> None:
+        failed = []
+        try:
+            # On a stopped client, `flush` raises the cause. That matters only if
+            # messages are left.
+            if self._session.outbox.count or not self._engine.error:
+                with contextlib.suppress(TimeoutError):
+                    await self.flush(CLOSE_FLUSH_SECONDS)
+                failed = await self.failed()
+        finally:
+            await self._end_engine()
+        outbox = self._session.outbox
+        if not outbox.count:
+            return
+        text = f"The client has no store, and has closed with {outbox.count} messages left."
+        errors = [message.error for message in failed]
+        if outbox.window or any(isinstance(e, OutcomeUnknown) for e in errors):
+            raise OutcomeUnknown(text)
+        raise errors[0] if errors else Unavailable(text)
+
+    async def _end_engine(self) -> None:
+        self._engine.close()
+        await self._caller.wait(self._engine.ended)
 
     async def _try_to_flush(self) -> None:
         if not self._engine.error:
