@@ -22,7 +22,7 @@ LEFT_AT_EXIT = "The program exits with 2 messages left in a client without a sto
 
 def script(flush_seconds, body):
     return f"""
-import asyncio, atexit, os, sys, threading, time
+import asyncio, atexit, os, socket, threading
 from oncewire_client import AsyncClient, Client
 from oncewire_client._client import api
 api.CLOSE_FLUSH_SECONDS = {flush_seconds}
@@ -79,8 +79,9 @@ client.enqueue("room.a", 1)
 
 
 def test_only_the_process_that_made_a_client_logs_what_its_exit_leaves(run):
+    # `get_url` hangs, because a thread that logs during the fork may hold the lock of stderr.
     body = """
-client = Client(lambda: None)
+client = Client(threading.Event().wait, response_seconds=1000)
 client.enqueue("room.a", 1)
 client.enqueue("room.a", 2)
 if os.fork():
@@ -93,9 +94,13 @@ if os.fork():
 
 
 def test_an_async_client_only_logs_at_the_exit(run):
+    # The server never answers, so no daemon thread writes to stderr during the exit.
     body = """
+silent = socket.create_server(("127.0.0.1", 0))
+
 async def main():
-    client = AsyncClient("ws://127.0.0.1:1/client/hubs/chat")
+    url = f"ws://127.0.0.1:{silent.getsockname()[1]}/client/hubs/chat"
+    client = AsyncClient(url, response_seconds=1000)
     await client.enqueue("room.a", 1)
     await client.enqueue("room.a", 2)
 

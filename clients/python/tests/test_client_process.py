@@ -129,7 +129,7 @@ handler.emit = emit
 logging.basicConfig(level="DEBUG", handlers=[handler])
 threading.setprofile(profile)
 
-with oncewire_client.Client(get_url, store="device.db", response_seconds=1) as client:
+with oncewire_client.Client(get_url, store="device.db") as client:
     client.enqueue("plain", "x" * 2**20)
     with contextlib.suppress(oncewire_client.Refused):
         client.group(Name("secret"), metadata={{"id": Id(int=1)}}).joined()
