@@ -24,18 +24,12 @@ const root = fileURLToPath(new URL("..", import.meta.url));
 
 test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 45 KB", async () => {
   const builds = [
-    { names: ["browser.js"], bytesMax: 49_000 },
-    { names: ["node.js"], bytesMax: 45_000 },
+    { name: "browser.js", bytesMax: 49_000 },
+    { name: "node.js", bytesMax: 45_000 },
   ];
-  for (const { names, bytesMax } of builds) {
-    const { length } = gzipSync(
-      Buffer.concat(
-        await Promise.all(
-          names.map((name) => readFile(path.join(root, "dist", name))),
-        ),
-      ),
-    );
-    assert.ok(length <= bytesMax, `${names} have ${length} bytes`);
+  for (const { name, bytesMax } of builds) {
+    const { length } = gzipSync(await readFile(path.join(root, "dist", name)));
+    assert.ok(length <= bytesMax, `${name} has ${length} bytes`);
   }
 });
 

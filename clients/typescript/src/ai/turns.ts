@@ -14,8 +14,9 @@ export type AnswerStatus =
 
 /**
  * A question has `userId`. An answer has `status`, and `truncated` if a part of
- * it may be missing, which fails it. It has `error` if it has failed by an `error` chunk, or by a
- * part that can't be shown.
+ * it may be missing. Such an answer is `failed`, unless it was stopped or waits
+ * for another attempt. It has `error` if it has failed by an `error` chunk, or by
+ * a part that can't be shown.
  */
 export type ChatMessage = UIMessage<{
   userId?: string;
@@ -80,7 +81,8 @@ export function toTurns(
     } else if (data.json?.type === "stop") {
       stops.add(data.json.answerId);
     }
-    // A page that was loaded after the gap has higher keys, but comes first.
+    // Older history that was loaded after the gap has higher keys, but lies before
+    // it. So all questions up to the last entry with such a low key count.
     if (key <= gapAfter) questionsBeforeGap = order.questions.size;
   }
   const answerIds = [...order.questions.keys()];

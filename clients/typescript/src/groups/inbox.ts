@@ -76,8 +76,8 @@ export interface GroupMessage<Json = any> extends Envelope<Json> {
   /** Set if the message is a part of a stream, or its end. */
   readonly stream?: StreamPosition;
   /**
-   * How many gaps its reader has had since it joined, up to this message. Absent
-   * if none. Unlike a handle's `gaps`, it is exact while messages wait unread.
+   * How many gaps lie between the join and this message. Absent if none. A
+   * handle's `gaps` also counts those that follow messages which are still unread.
    */
   readonly gapsBefore?: number;
 }

@@ -39,7 +39,7 @@ export interface StreamText {
 interface OpenStream {
   state: StreamText;
   nextNumber: number;
-  /** That of its last message. */
+  /** The `gapsBefore` of the stream's last message. */
   gapsBefore: number | undefined;
 }
 

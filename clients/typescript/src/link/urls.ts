@@ -33,7 +33,7 @@ export interface UrlsOwner {
    * received.
    */
   sequenceIds(): { storedId: number; receivedId: number };
-  /** `getUrl` has returned something that is no client URL, or can never work. */
+  /** `getUrl` has returned no client URL, or has thrown `ERR_INVALID_URL`. */
   onInvalid(error: unknown): void;
   /** `getUrl` names another hub or user than the session has. */
   onForeign(): void;

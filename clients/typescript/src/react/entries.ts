@@ -148,8 +148,10 @@ export class Entries {
 
   /**
    * Puts the messages of a listing in front, except for the beginnings of the
-   * list's streams. A stream that is unfinished there fails as at a gap, because
-   * a rewind leaves out the rest of a stream that does not fit. Returns the number of new entries.
+   * list's streams. Returns the number of new entries.
+   *
+   * A stream that is unfinished in the listing fails as at a gap. Its later parts
+   * may never come, because a rewind leaves out a stream that does not fit.
    */
   prepend(messages: GroupMessage[]): number {
     const page = new Entries();
