@@ -225,7 +225,7 @@ export class OncewireClient {
    *
    * It rejects with a `StoreError`, a `HandshakeError`, an `AccessDeniedError`,
    * a `TypeError` if `getUrl` or `watermark` returns something invalid, the
-   * error of `getUrl` if that is due to `ERR_INVALID_URL`, or a `ClosedError` if
+   * error of `getUrl` if that is due to an invalid URL, or a `ClosedError` if
    * the client is stopped first.
    */
   async start(): Promise<Api.StartResult> {

@@ -37,6 +37,7 @@ export interface ClientOptions {
    * an exception, another error status or an HTML page, it is called again. A
    * 403 with HTML may be a firewall's, and stops the client only after 60 s.
    * An error with the code `ERR_INVALID_URL`, also as a `cause`, rejects `start`.
+   * So does SvelteKit's error for a relative URL on the server.
    *
    * In a page, return `fetch(route, { method: "POST" })`. The response to a GET
    * may come from a cache, and be that of a user who has signed out.

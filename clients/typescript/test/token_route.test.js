@@ -179,6 +179,21 @@ if (IS_FULL_SIZE) {
   });
 }
 
+const INVALID = {
+  "the error itself": async () => new URL("/api/url"),
+  "a cause": () => fetch("/api/url"),
+  "the cause of a cause": () =>
+    fetch("/api/url").catch((cause) => {
+      throw new Error("a framework's error", { cause });
+    }),
+  "replaced by SvelteKit's development server": () =>
+    Promise.reject(new Error("Cannot use relative URL (/api/url) with fetch")),
+  "replaced by SvelteKit while it renders": () =>
+    Promise.reject(
+      new Error("Cannot call `fetch` with relative URL (/api/url)"),
+    ),
+};
+
 describe("a client without a listener for errors", () => {
   function quietClient(t, options) {
     const logs = ["error", "warn"].map((name) =>
@@ -189,14 +204,6 @@ describe("a client without a listener for errors", () => {
     return { client, errors: logs[0].mock, warnings: logs[1].mock };
   }
 
-  const INVALID = {
-    "the error itself": async () => new URL("/api/url"),
-    "a cause": () => fetch("/api/url"),
-    "the cause of a cause": () =>
-      fetch("/api/url").catch((cause) => {
-        throw new Error("a framework's error", { cause });
-      }),
-  };
   for (const [name, getUrl] of Object.entries(INVALID)) {
     test(`does not start if ERR_INVALID_URL is ${name}`, async (t) => {
       const thrown = await getUrl().catch((error) => error);

@@ -40,12 +40,19 @@ export function isDoubtful(error: unknown): boolean {
 const CAUSES_MAX = 10;
 
 /**
+ * SvelteKit's development server replaces `fetch`, and refuses a relative URL
+ * with errors that have neither a code nor a cause.
+ */
+const SVELTEKIT_REFUSAL = /^Cannot .* relative URL \(/;
+
+/**
  * True if `getUrl` has asked for a URL that this host can't parse, as a relative
  * one is during server rendering.
  */
 export function isInvalidUrl(error: any): boolean {
   for (let causes = 0; error && causes <= CAUSES_MAX; causes++) {
     if (error.code === "ERR_INVALID_URL") return true;
+    if (SVELTEKIT_REFUSAL.test(error.message)) return true;
     error = error.cause;
   }
   return false;
