@@ -158,7 +158,7 @@ class Kiosk {
     for (const _ of numbers(count)) {
       const id = this.commands.length + 1;
       this.commands.push(id);
-      await this.#send(id, `step-${id}`);
+      await this.#send(String(id), `step-${id}`);
     }
   }
 
@@ -334,7 +334,7 @@ test(`${KIOSKS} kiosks of the tutorial go through all faults, with seed ${SEED}`
       rows.filter(([name]) => name === kiosk.name).map(([, value]) => value);
     checkReadings(kiosk, own(readings));
     repeats += checkCommands(kiosk);
-    assert.deepEqual(own(replies), [...kiosk.commands, "last"]);
+    assert.deepEqual(own(replies), [...kiosk.commands.map(String), "last"]);
     assert.doesNotMatch(kiosk.log.join("\n"), /may be missing|client\.failed/);
   }
   t.diagnostic(

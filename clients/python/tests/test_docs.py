@@ -11,6 +11,7 @@ from contextlib import closing
 import postgres
 import psycopg
 import pytest
+from malformed import publish_malformed
 from oncewire_client import Hub, Message
 from support import BINARY, PACKAGE, REPOSITORY, attempts_in, data_in, until
 
@@ -106,6 +107,7 @@ def test_the_page_for_devices(reader):
     reader.paste("kiosk.py", "rewind")
     reader.paste("failed.py", "AsyncClient")
     with Hub("chat", reader.connection_string) as hub:
+        publish_malformed(hub, "kiosk.7", {})
         hub.publish("kiosk.7", "unlock")
         kiosk = reader.start(".venv/bin/python kiosk.py")
         kiosk.printed("unlock")
@@ -199,12 +201,16 @@ def test_the_job_queue_tutorial(reader):
         until(lambda: hub.get_subscription("reports")["dead"] == 1)
     assert "no such month" in reader.output(reader.block("sh", "--state dead"))[-1]
     assert reader.output(reader.block("sh", "replay")) == ["replayed dead letters: 1"]
+
+    with Hub("chat", reader.connection_string) as hub:
+        publish_malformed(hub, "reports.wanted", {"month": "may"})
+    reader.output(".venv/bin/python submit.py april")
+    listener.printed("the report for april")
     assert reader.untested == []
 
 
-@pytest.mark.parametrize("reader", ["docs/tutorials/devices.md"], indirect=True)
-def test_the_devices_tutorial(reader, tmp_path):
-    """fleet.test.js runs the same programs under faults."""
+def start_devices_tutorial(reader):
+    """Saves the files, and starts the gateway and the token server."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = str(free.getsockname()[1])
     for name, language, word in [
@@ -216,9 +222,17 @@ def test_the_devices_tutorial(reader, tmp_path):
         ("command.py", "python", "uuid"),
         ("online.py", "python", "presence"),
     ]:
-        (tmp_path / name).write_text(reader.block(language, word).replace("8000", port))
+        (reader.folder / name).write_text(
+            reader.block(language, word).replace("8000", port)
+        )
     reader.start(reader.block("sh", "oncewire dev")).printed("client URL")
     reader.start(reader.block("sh", "tokens.py"))
+
+
+@pytest.mark.parametrize("reader", ["docs/tutorials/devices.md"], indirect=True)
+def test_the_devices_tutorial(reader, tmp_path):
+    """fleet.test.js runs the same programs under faults."""
+    start_devices_tutorial(reader)
     collector = reader.start(reader.block("sh", "collector.py"))
     collector.printed("collecting")
     start_kiosk = reader.block("sh", "kiosk.py")
@@ -251,3 +265,71 @@ def test_the_devices_tutorial(reader, tmp_path):
     assert reader.output(online) == ["{}"]
     hub.close()
     assert reader.untested == []
+
+
+@pytest.mark.parametrize("reader", ["docs/tutorials/devices.md"], indirect=True)
+def test_the_kiosk_goes_on_after_malformed_commands(reader):
+    start_devices_tutorial(reader)
+    with Hub("kiosks", reader.connection_string) as hub:
+        command = {"id": "a", "action": "wave", "deadline": 1e12}
+        publish_malformed(hub, "commands.lobby", command)
+    reader.output(reader.block("sh", "command.py"))
+    start_kiosk = reader.block("sh", "kiosk.py")
+    assert "running unlock" in "\n".join(reader.output(start_kiosk))
+    reader.start(start_kiosk).printed("running lock")
+
+
+# Runs the kiosk with a store that fails at first, and then reports a full queue.
+KIOSK_WITH_ERRORS = """
+import runpy
+from oncewire_client import Client, QueueFull, StoreError
+
+errors = [QueueFull("full"), StoreError("broken")]
+enqueue = Client.enqueue
+
+def failing_enqueue(*arguments):
+    if errors:
+        raise errors.pop()
+    enqueue(*arguments)
+
+Client.enqueue = failing_enqueue
+runpy.run_path("kiosk.py")
+"""
+
+
+@pytest.mark.parametrize("reader", ["docs/tutorials/devices.md"], indirect=True)
+def test_the_kiosk_goes_on_measuring_after_errors_of_its_store(reader, tmp_path):
+    start_devices_tutorial(reader)
+    (tmp_path / "errors.py").write_text(KIOSK_WITH_ERRORS)
+    kiosk = reader.start(
+        reader.block("sh", "kiosk.py").replace("kiosk.py", "errors.py")
+    )
+    until(
+        lambda: re.search("^(queued|Traceback)", "\n".join(kiosk.lines), re.MULTILINE)
+    )
+    assert "Traceback" not in "\n".join(kiosk.lines)
+
+
+@pytest.mark.parametrize("reader", ["docs/tutorials/devices.md"], indirect=True)
+def test_the_collector_skips_what_is_malformed(reader, tmp_path):
+    start_devices_tutorial(reader)
+    collector = reader.start(reader.block("sh", "collector.py"))
+    collector.printed("collecting")
+    reading = {"time": 1, "celsius": 20}
+    reply = {"command": "a", "result": "done"}
+    with Hub("kiosks", reader.connection_string) as hub:
+        publish_malformed(hub, "readings.lobby", reading, user="lobby")
+        publish_malformed(hub, "replies.lobby", reply, user="lobby")
+        hub.publish("readings.lobby", reading)
+        hub.publish("replies.lobby", reply | {"command": "last"})
+
+    def has_stored_both():
+        # A failed job would hold up the kiosk's later messages.
+        output = "\n".join(collector.lines)
+        assert "Traceback" not in output
+        return str(reading) in output and "'last'" in output
+
+    until(has_stored_both)
+    with closing(sqlite3.connect(tmp_path / "fleet.db")) as database:
+        rows = database.execute("SELECT time, celsius FROM readings").fetchall()
+    assert rows == [(1, 20)]
