@@ -16,6 +16,8 @@ from oncewire_client import Hub, LeaseLost
 # It must have `outstandingMax` 1. Only then do the entries come in order, so that one
 # watermark covers all earlier ones.
 SUBSCRIPTION = "balances"
+# SQLite's integers have 64 bits, and a balance is the sum of many amounts.
+AMOUNT_MAX = 10**12
 
 # The entries are handled one after the other, but not in this thread.
 database = sqlite3.connect(
@@ -60,7 +62,19 @@ def apply(job):
     return True
 
 
+def is_entry(data):
+    match data:
+        case {"id": str(name), "account": str(account), "amount": amount}:
+            is_amount = type(amount) is int and abs(amount) <= AMOUNT_MAX
+            return is_amount and name.isprintable() and account.isprintable()
+    return False
+
+
 def handle(job):
+    if not is_entry(job.data):
+        # No further attempt would succeed, and each would hold up the later entries.
+        job.dead_letter("not a ledger entry")
+        return
     name = job.data["id"]
     failpoint("before-write", name)
     print(
