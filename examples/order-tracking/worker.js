@@ -14,10 +14,8 @@ function cancelIfUnpaid({ group }) {
 }
 
 const delaySeconds = Number(process.env.SECONDS_TO_PAY);
-await hub.putSubscription("mail", ["order.*"], {
-  ordered: true,
-  ackWaitSeconds: 5,
-});
+const inOrder = { ordered: true, ackWaitSeconds: 5 };
+await hub.putSubscription("mail", ["order.*"], inOrder);
 await hub.putSubscription("unpaid", ["order.*"], { delaySeconds });
 
 const getUrl = () => hub.clientUrl({ roles: ["oncewire.subscribe"] });
@@ -25,4 +23,4 @@ const client = new OncewireClient({ getUrl });
 await client.start();
 client.work("mail", mail, { concurrency: 10 });
 client.work("unpaid", cancelIfUnpaid);
-for await (const _ of setInterval(500)) await relay();
+for await (const _ of setInterval(500)) await relay().catch(console.error);

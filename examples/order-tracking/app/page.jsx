@@ -50,7 +50,9 @@ function Shop({ me, reload, ...rows }) {
 
 function Courier({ name }) {
   const { data } = useLatest(`pos.${name}`);
-  return data && <Pin name={name} position={data.json} />;
+  const { x, y, time } = data?.json ?? {};
+  if (![x, y, time].every(Number.isFinite)) return null;
+  return <Pin name={name} position={{ x, y, time }} />;
 }
 
 function Staff(props) {

@@ -3,6 +3,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { isDeepStrictEqual } from "node:util";
 
+import { publishMalformed } from "../../sdk/js/support/malformed.js";
 import { page } from "../../sdk/js/support/pages.js";
 import { sleep, until } from "../../sdk/js/support/waiting.js";
 import { Shop } from "./shop.js";
@@ -169,6 +170,55 @@ test("the shop", async (t) => {
         new Set(ada.received.map(({ group }) => group)),
         new Set(["customer.Ada"]),
       );
+    },
+  );
+
+  await t.test("the map survives malformed positions", async (t) => {
+    const url = await shop.url("Sam");
+    const position = { x: 0, y: 0, time: 1 };
+    let time = 1;
+    /** Shows Sam at a valid position, so that the test can see the next one replace it. */
+    async function showSam() {
+      time++;
+      await shop.hub.publish("pos.Sam", { json: { ...position, time } });
+      await until("Sam's pin", async () => (await dana.pins()).Sam === time);
+    }
+    await showSam();
+    await publishMalformed(t, url, "pos.Sam", position, async () => {
+      await until("the change", async () => (await dana.pins()).Sam !== time);
+      assert.ok(await dana.page.isVisible(".screen"), "the page is blank");
+      await showSam();
+    });
+
+    await shop.hub.publish("pos.Sam", { text: "in history" });
+    await until("no pin", async () => !(await dana.pins()).Sam);
+    dana.received.length = 0;
+    await dana.page.reload();
+    await until("the rewind", () =>
+      dana.received.some(({ data }) => data === "in history"),
+    );
+    await showSam();
+  });
+
+  await t.test(
+    "the worker survives a refusal and malformed events",
+    async (t) => {
+      const workers = shop.processes("worker");
+      const roles = ["webpubsub.sendToGroup"];
+      const url = await shop.hub.clientUrl({ roles });
+      await publishMalformed(t, url, "order.0", {});
+      shop.database.exec("INSERT INTO outbox (topic, text) VALUES (' ', '')");
+      await until("the refusal", () => shop.output.includes("RefusedError"));
+      shop.database.exec("DELETE FROM outbox WHERE topic = ' '");
+      await until("an empty queue", async () => {
+        const { waiting, outstanding, delayed } =
+          await shop.hub.getSubscription("mail");
+        return waiting + outstanding + delayed === 0;
+      });
+      shop.mail.exec("DELETE FROM sent WHERE about = 'order.0'");
+      await shop.order("Ada");
+      await allMailed(shop);
+      assert.deepEqual(shop.processes("worker"), workers);
     },
   );
 
