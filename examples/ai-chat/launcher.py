@@ -145,6 +145,7 @@ def main():
         for _ in range(2):
             chat.start("worker", [sys.executable, HERE / "worker.py"], hub | model)
         chat.wait_for(PAGE_PORT)
+        print(f"\nONCEWIRE_CONNECT='{sandbox.connection_string}'")
         print(
             f"\nOpen http://127.0.0.1:{PAGE_PORT}, and again in a private window as a second user. Ctrl-C ends the chat.\n"
         )

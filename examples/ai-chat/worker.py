@@ -15,14 +15,19 @@ def user_turn(question):
     return {"role": "user", "content": f"{name}: {question['message']['parts'][0]['text']}"}
 
 
+def is_question(data):
+    match data:
+        case {"type": "question", "answerId": str(), "userId": str(), "message": {"id": _, "parts": [{"text": _}]}}:
+            return True
+    return False
+
+
 def questions_before(history, question):
-    logged = [entry["data"] for entry in history if entry["dataType"] == "json" and "stream" not in entry]
+    logged = [entry["data"] for entry in history if "stream" not in entry and is_question(entry["data"])]
     if question in logged:
         logged = logged[: logged.index(question)]
     asked = []
     for data in [*logged, question]:
-        if data["type"] != "question":
-            continue
         # An edited question replaces its turn, and that user's later ones.
         own = [earlier for earlier in asked if earlier["userId"] == data["userId"]]
         ids = [earlier["message"]["id"] for earlier in own]
@@ -44,8 +49,7 @@ def conversation(history, question):
 
 async def tokens(question):
     history = (await hub.history(ROOM))["value"]
-    from_server = [entry for entry in history if "fromUserId" not in entry]
-    messages = conversation(from_server, question)
+    messages = conversation([entry for entry in history if "fromUserId" not in entry], question)
     async with await openai.chat.completions.create(model=MODEL, messages=messages, stream=True) as chunks:
         async for chunk in chunks:
             if chunk.choices:

@@ -6,6 +6,8 @@ import path from "node:path";
 import { test } from "node:test";
 import { isDeepStrictEqual, promisify } from "node:util";
 
+import { Hub } from "../../../clients/typescript/dist/server.js";
+import { publishMalformed } from "../../sdk/js/support/malformed.js";
 import { page } from "../../sdk/js/support/pages.js";
 import { repositoryFile } from "../../sdk/js/support/processes.js";
 import { sleep, until } from "../../sdk/js/support/waiting.js";
@@ -102,9 +104,57 @@ test("without settings, the scripted model answers, the types are right, and Ctr
     ["Ada", "Count to 12"],
     ["complete", "1 2 3 4 5 6 7 8 9 10 11 12"],
   ]);
+  assert.deepEqual(example.pageErrors, []);
+
+  const hub = new Hub("chat", example.output.match(/CONNECT='(.*)'/)[1]);
+  const isShown = async (text) => {
+    assert.ok(await ada.page.isVisible(".room"), "the page is blank");
+    return (await ada.messages()).some(([, shown]) => shown === text);
+  };
+
+  await t.test(
+    "the page shows Markdown that is nested too deeply as text",
+    async () => {
+      const answer = `${">".repeat(5_000)} deep`;
+      await hub.stream("lobby", [answer], { id: "deep" });
+      await until("the answer", () => isShown(answer));
+    },
+  );
+
+  await t.test(
+    "the page and the worker survive malformed messages",
+    async (t) => {
+      const url = await hub.clientUrl({ roles: ["webpubsub.sendToGroup"] });
+      const message = { id: "q", parts: [{ type: "text", text: "Hm?" }] };
+      const question = {
+        type: "question",
+        answerId: "a",
+        userId: "eve",
+        message,
+      };
+      await publishMalformed(t, url, "lobby", question);
+      const json = {
+        ...question,
+        answerId: "b",
+        userId: {},
+        message: { ...message, id: "r" },
+      };
+      await hub.publish("lobby", { json });
+      // The chat takes a question without a user for its own, and waits for the answer.
+      await hub.publish("lobby", { json: { type: "stop", answerId: "a" } });
+      await ada.page.reload();
+      await ada.ask("Count to 3");
+      await until("the answer", () => {
+        assert.doesNotMatch(example.output, /Traceback/);
+        return isShown("1 2 3");
+      });
+    },
+  );
+
   assert.deepEqual(await example.interrupt(), { status: 130, left: [] });
   assert.doesNotMatch(example.output, /Traceback|error/i);
-  assert.deepEqual(example.pageErrors, []);
+  // React logs the error that the boundary has caught.
+  for (const error of example.pageErrors) assert.match(error, /RangeError/);
   await promisify(execFile)("npm", ["run", "check"], {
     cwd: path.join(FOLDER, "web"),
   }).catch((error) => assert.fail(error.stdout));

@@ -5,6 +5,7 @@
 import type { Member, Status } from "oncewire-client";
 import type { useOncewireChat } from "oncewire-client/ai";
 import {
+  Component,
   type CSSProperties,
   type FormEvent,
   memo,
@@ -123,9 +124,9 @@ export function Messages({ chat }: { chat: Chat }) {
             .map((part) => (part.type === "text" ? part.text : ""))
             .join("");
           if (role === "user") {
-            return (
-              <Question key={id} userId={metadata?.userId ?? ""} text={text} />
-            );
+            const userId =
+              typeof metadata?.userId === "string" ? metadata.userId : "";
+            return <Question key={id} userId={userId} text={text} />;
           }
           const { status = "", truncated } = metadata ?? {};
           const isCut = status === "failed" && truncated;
@@ -244,10 +245,31 @@ const Answer = memo(({ status, note, text }: AnswerProps) => (
     </header>
     {/* A prompt can make the model write an image, which every page in the room would load from a stranger's server. */}
     <div className="text">
-      <Markdown disallowedElements={["img"]}>{text}</Markdown>
+      <ErrorBoundary fallback={text}>
+        <Markdown disallowedElements={["img"]}>{text}</Markdown>
+      </ErrorBoundary>
     </div>
   </article>
 ));
+
+/**
+ * Markdown that is nested some thousand levels deep overflows the stack, which
+ * would blank every page in the room.
+ */
+class ErrorBoundary extends Component<{
+  fallback: string;
+  children: ReactNode;
+}> {
+  state = { hasFailed: false };
+
+  static getDerivedStateFromError() {
+    return { hasFailed: true };
+  }
+
+  render() {
+    return this.state.hasFailed ? this.props.fallback : this.props.children;
+  }
+}
 
 /**
  * A user id is `NAME#TAG`. Anybody can choose a name, but the server chooses
