@@ -130,7 +130,9 @@ export class Editor {
 
   async #install(t) {
     this.folder = await applicationFolder(t);
+    const apply = guide.block("js", "function apply(");
     const files = {
+      "apply.mjs": apply,
       "database.mjs": guide.block("js", "CREATE TABLE"),
       // With the default, each killed worker would cost the test 30 s.
       "worker.mjs": guide
@@ -140,6 +142,7 @@ export class Editor {
       "server.mjs": SERVER,
       "page.js": await bundleFiles(t, {
         "page.js": PAGE,
+        "apply.mjs": apply,
         "follow.js": guide.block("js", "function follow"),
       }),
     };

@@ -6,6 +6,7 @@ import path from "node:path";
 import { describe, test } from "node:test";
 import { promisify } from "node:util";
 
+import { publishMalformed } from "../../sdk/js/support/malformed.js";
 import { binary } from "../../sdk/js/support/processes.js";
 import { DOWN, UP } from "../../sdk/js/support/proxy.js";
 import { until } from "../../sdk/js/support/waiting.js";
@@ -16,6 +17,9 @@ const LOST_SESSIONS = 20;
 /** Both ends notice a cut. Behind a silent link, the page goes on writing into a socket that the gateway has given up. */
 const CUT = "cut_rst";
 const SILENCE = "server_dies";
+
+/** Yjs can decode this update, but throws when it applies it: its one item follows a later item of the same client. */
+const IMPOSSIBLE_UPDATE = Uint8Array.of(1, 1, 2, 0, 132, 2, 5, 1, 122, 0);
 
 const run = promisify(execFile);
 
@@ -238,11 +242,17 @@ async function openThroughFaults(t) {
 
   await t.test("although a message is no update", async () => {
     const { errors } = editor.browser;
-    await hub.publish(GROUP, { text: "no update" });
-    await until("the page's warning", () => errors.length > 0);
-    await ada.waitFor("a second join", ({ joins }) => joins.length > 1);
+    const joins = await joinsOf(ada);
+    const url = await hub.clientUrl({ roles: ["webpubsub.sendToGroup"] });
+    await hub.publish(GROUP, { binary: IMPOSSIBLE_UPDATE });
+    await publishMalformed(t, url, GROUP, {});
     await ada.type(3);
     await editor.agreeWithDatabase([ada], authors);
+    assert.deepEqual(
+      await joinsOf(ada),
+      joins,
+      "the page has not loaded again",
+    );
     const cy = await editor.open("cy");
     authors.push(cy);
     await cy.type(3);
@@ -252,7 +262,8 @@ async function openThroughFaults(t) {
     await until("the worker's warning", () =>
       editor.workerErrors.some((line) => line.includes("not a Yjs update")),
     );
-    for (const warning of errors.splice(0)) assert.match(warning, /TypeError/);
+    for (const warning of errors.splice(0))
+      assert.match(warning, /not a Yjs update/);
   });
 
   await t.test("in a new epoch, with what the backup lacked", async () => {
