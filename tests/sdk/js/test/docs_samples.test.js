@@ -19,6 +19,8 @@ import { IS_FULL_SIZE } from "../support/deployment.js";
 import { assertRefusesForgeries } from "../support/forged_events.js";
 import { ACCESS_KEY, Gateway } from "../support/gateway.js";
 import { Issuer } from "../support/issuer.js";
+import { JsonClient } from "../support/json_client.js";
+import { publishMalformed } from "../support/malformed.js";
 import { page, pages } from "../support/pages.js";
 import { python, repositoryFile } from "../support/processes.js";
 import { DOWN, ProxyProcess, UP } from "../support/proxy.js";
@@ -522,6 +524,25 @@ test("two replicas of the sample for a repeated job queue each tick once", async
   }
 });
 
+test("the sample for a repeated job outlasts an outage that its publish does not", async (t) => {
+  const { reader, gateway, env } = await withOurClients(t);
+  const sample = page("docs/guides/job-timing.md")
+    .block("python", "PERIOD_SECONDS")
+    .replace(
+      "while True:",
+      'hub = Hub("chat", retry_seconds=0)\nprint("ready")\n$&',
+    );
+  await reader.paste("ticks.py", sample);
+  const ticks = reader.run("python ticks.py", { env });
+  await ticks.printed(/^ready$/);
+  gateway.stop();
+  await within("its end", gateway.ended);
+  await ticks.printed(/^\d+ failed/);
+  ticks.lines.length = 0;
+  await dev(reader);
+  await ticks.printed(/^\d+ queued$/);
+});
+
 test("the sample's trace continues in its worker", async (t) => {
   const { reader, env } = await withOurClients(t);
   const guide = page("docs/operations/traces.md");
@@ -968,6 +989,19 @@ test("the samples for the TypeScript client do what the guide says", async (t) =
 
   await run(guide.block("sh", "subscription create")).done();
   await start("worker").printed(/^attempt 1: water the plants$/);
+});
+
+test("the guide's consumer skips malformed orders", async (t) => {
+  const { reader, env } = await withOurClients(t);
+  const guide = page("docs/clients/oncewire-typescript-in-depth.md");
+  await reader.paste("consumer.mjs", guide.block("js", "consumer-session"));
+  const consumer = reader.run("exec node consumer.mjs", { env });
+  await consumer.printed(/^waiting for orders$/);
+  await publishMalformed(t, env.CLIENT_URL, "orders", { order: 1 });
+  const publisher = await JsonClient.connect(t, env.CLIENT_URL);
+  const order = { dataType: "json", data: { order: 7 } };
+  publisher.send({ type: "sendToGroup", group: "orders", ...order });
+  assert.equal(await consumer.printed(/ orders, /), "1 orders, sum 7");
 });
 
 for (const [outcome, kept] of [
