@@ -9,7 +9,7 @@ use crate::support::with_timeout;
 macro_rules! samples {
     ($($name:ident),+) => {
         $(
-            #[allow(clippy::print_stderr, reason = "a sample prints its events")]
+            #[allow(clippy::print_stderr, reason = "a sample prints its events and errors")]
             mod $name {
                 include!(concat!("samples/", stringify!($name), ".rs"));
 
@@ -113,6 +113,42 @@ fn the_ledger_stops_once_if_it_has_lost_its_store() {
         ledger.wait_for("balance 1").await;
         pay(100).await.unwrap();
         assert_eq!(ledger.line().await, "balance 101");
+    });
+}
+
+#[test]
+fn the_consumers_skip_malformed_payments() {
+    run(Setup::Json, async |hub| {
+        let observer = hub.bystander(&["receipts"]).await;
+        let mut ledger = hub.spawn("sample ledger");
+        let mut receipts = hub.spawn("sample receipts");
+        ledger.wait_for("balance 0").await;
+        receipts.wait_for("waiting for payments").await;
+        let too_much = u64::MAX.to_string();
+        let malformed = include_str!("../support/malformed.txt").lines();
+        for payment in malformed.chain([too_much.as_str(), "7"]) {
+            with_timeout(observer.publish("payments", payment))
+                .await
+                .unwrap();
+        }
+        assert_eq!(ledger.line().await, "balance 7");
+        let receipt = with_timeout(observer.next_message()).await.unwrap();
+        assert_eq!(receipt.text().unwrap(), "received 7");
+    });
+}
+
+#[test]
+fn the_worker_goes_on_after_a_result_that_is_too_large() {
+    run(Setup::Json, async |hub| {
+        hub.rest("PUT", "subscriptions/shouting", r#"{"groups":["tasks"]}"#)
+            .await;
+        // In upper case, this letter takes three times as many bytes.
+        let large = "\u{390}".repeat(200_000);
+        let client = hub.bystander(&[]).await;
+        for task in [large.as_str(), "hello"] {
+            with_timeout(client.publish("tasks", task)).await.unwrap();
+        }
+        assert_eq!(hub.spawn("sample worker").line().await, "HELLO");
     });
 }
 

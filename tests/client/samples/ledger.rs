@@ -23,7 +23,13 @@ async fn main() -> anyhow::Result<()> {
     println!("balance {balance}");
     loop {
         let payment = client.next_message().await?;
-        balance += payment.json::<u64>()?;
+        // With `?`, a malformed payment would end the program again at each start.
+        let Ok(amount) = payment.json::<u32>() else {
+            eprintln!("skipped a malformed payment");
+            payment.processed();
+            continue;
+        };
+        balance += u64::from(amount);
         save(balance, &payment.watermark().to_string())?;
         payment.processed();
         println!("balance {balance}");

@@ -11,7 +11,12 @@ async fn main() -> anyhow::Result<()> {
     println!("waiting for payments");
     loop {
         let payment = client.next_message().await?;
-        let receipt = format!("received {}", payment.json::<u64>()?);
+        let Ok(amount) = payment.json::<u32>() else {
+            eprintln!("skipped a malformed payment");
+            payment.processed();
+            continue;
+        };
+        let receipt = format!("received {amount}");
         client.transaction().publish("receipts", receipt).processed(&payment).commit().await?;
     }
 }

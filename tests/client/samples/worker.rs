@@ -7,7 +7,9 @@ async fn main() -> anyhow::Result<()> {
     loop {
         let job = jobs.next().await?;
         let Some(task) = job.message().text() else {
-            job.with_reason("the task is not text").dead_letter().await?;
+            if let Err(error) = job.with_reason("the task is not text").dead_letter().await {
+                eprintln!("the attempt has failed: {error}");
+            }
             continue;
         };
         let result = tokio::select! {
@@ -17,7 +19,7 @@ async fn main() -> anyhow::Result<()> {
         match client.transaction().publish("results", result.as_str()).complete(&job).commit().await {
             Ok(_) => println!("{result}"),
             Err(error) if error.name() == Some(ErrorName::Stale) => println!("another worker took over"),
-            Err(error) => return Err(error.into()),
+            Err(error) => eprintln!("the attempt has failed: {error}"),
         }
     }
 }
