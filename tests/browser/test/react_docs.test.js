@@ -5,6 +5,7 @@ import path from "node:path";
 import { test } from "node:test";
 
 import { HttpProxy } from "../../../clients/typescript/test/support/http_proxy.js";
+import { publishMalformed } from "../../sdk/js/support/malformed.js";
 import { page as docsPage } from "../../sdk/js/support/pages.js";
 import { freePort } from "../../sdk/js/support/ports.js";
 import { BUILD_PATIENCE_MS, dev, Reader } from "../../sdk/js/support/reader.js";
@@ -93,6 +94,17 @@ test("the chat room has messages, presence and older messages, and outlasts a ki
   await bob.getByText("Older messages").click();
   await bob.getByText("ada: m1", { exact: true }).waitFor();
   assert.deepEqual(await bob.locator("li").allTextContents(), lines);
+
+  // Any user can publish anything. A reload gets it from the rewind, and then from history.
+  const route = `http://127.0.0.1:${port}/api/url?user=eve`;
+  const url = await (await fetch(route, { method: "POST" })).text();
+  await publishMalformed(t, url, "room.lobby", { text: "hi" });
+  await bob.reload();
+  await bob.getByText("Older messages").click();
+  await bob.getByText("ada: m25").waitFor();
+  await bob.getByLabel("Message").fill("still here");
+  await bob.keyboard.press("Enter");
+  await ada.getByText("bob: still here").waitFor();
   assert.deepEqual(tutorial.leftOut(), []);
 });
 

@@ -12,7 +12,7 @@ import { JsonClient } from "../support/json_client.js";
 import { freePort } from "../support/ports.js";
 import { repositoryFile, startCommand } from "../support/processes.js";
 import { KEY_OF_DEV, Reader } from "../support/reader.js";
-import { callRest } from "../support/service.js";
+import { callRest, fetchRest } from "../support/service.js";
 import { until, within } from "../support/waiting.js";
 
 const folder = "web-demo/event-handler";
@@ -91,6 +91,22 @@ test("two users chat, even across a crash, and an unauthorized user is refused",
   await ann.printed("bob: all quiet");
   for (const { lines } of [ann, bob])
     assert.equal(lines.filter((line) => line === "ann: boom").length, 1);
+
+  // A user can only send events. A holder of the access key can also publish to the room.
+  const urlOfEve = await clientUrl(gateway.endpoint, { userId: "eve" });
+  for (const [dataType, data] of [
+    ["json", {}],
+    ["binary", "/w=="],
+    ["text", "x".repeat(501)],
+  ]) {
+    const eve = await JsonClient.connect(t, urlOfEve);
+    eve.send({ type: "event", event: "say", dataType, data, ackId: 1 });
+    await until("the refusal", () => eve.closedWith ?? eve.of("ack")[0]?.error);
+  }
+  for (const json of [null, 1, { from: { toString: null } }])
+    await fetchRest(gateway, "POST", "chat/groups/lobby/:send", { json });
+  bob.child.stdin.write("what was that?\n");
+  await ann.printed("bob: what was that?");
 
   // A renewal keeps the room and the count.
   const urlOfDan = (expirationTimeInMinutes) =>
