@@ -34,22 +34,28 @@ def stream_texts(entries: Iterable[Mapping[str, Any]]) -> dict[str, str]:
     id.
 
     Only a job's latest attempt counts. A stream that is open or was cancelled has its
-    text so far. One that has failed, or whose beginning is missing, is left out.
+    text so far. One that has failed, or that lacks a part, is left out.
     """
     texts: dict[str, list[str]] = {}
     writers: dict[str, str | None] = {}
+    next_numbers: dict[str, int] = {}
     for entry in entries:
         stream = entry.get("stream")
         if stream is None:
             continue
         stream_id = stream["streamId"]
-        if stream["streamSequenceId"] == 1:
+        number = stream["streamSequenceId"]
+        if number == 1:
+            next_numbers[stream_id] = 1
             texts[stream_id] = []
             writers[stream_id] = entry.get("fromUserId")
         # Another user can write a stream with the same id at the same time.
         if entry.get("fromUserId") != writers.get(stream_id):
             continue
-        if "error" in stream and stream["error"]["name"] != "Cancelled":
+        follows_directly = number == next_numbers.get(stream_id)
+        next_numbers[stream_id] = number + stream.get("parts", 1)
+        has_failed = "error" in stream and stream["error"]["name"] != "Cancelled"
+        if has_failed or not follows_directly:
             texts.pop(stream_id, None)
         elif stream_id in texts and entry["dataType"] == "text":
             texts[stream_id].append(entry["data"])

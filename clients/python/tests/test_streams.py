@@ -224,6 +224,27 @@ def test_stream_texts_leaves_out_failed_and_headless_streams(admin):
     assert stream_texts(entries[1:]) == {"stopped": "half"}
 
 
+@pytest.mark.parametrize(
+    ("numbers", "texts"),
+    [
+        ([1, 3, 4], {}),
+        ([1, 2, 2, 3], {}),
+        ([1, 2, 3, 2, 3, 4], {}),
+        ([1, 3, 1, 2], {"a": "12"}),
+    ],
+)
+def test_stream_texts_leaves_out_a_stream_that_lacks_parts(numbers, texts):
+    entries = [
+        {
+            "dataType": "text",
+            "data": str(number),
+            "stream": {"streamId": "a", "streamSequenceId": number},
+        }
+        for number in numbers
+    ]
+    assert stream_texts(entries) == texts
+
+
 def test_stream_texts_never_adds_one_users_parts_to_anothers_text():
     def part(user, number, text):
         return {
