@@ -93,6 +93,32 @@ if os.fork():
     assert not any("Traceback" in line for line in program.lines)
 
 
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+def test_a_child_of_multiprocessing_flushes_and_logs_at_its_exit(
+    admin, run, tmp_path, method
+):
+    body = f"""
+import multiprocessing
+
+async def leave_two():
+    client = AsyncClient("ws://127.0.0.1:1/client/hubs/chat")
+    await client.enqueue("room.a", 1)
+    await client.enqueue("room.a", 2)
+
+def work():
+    asyncio.run(leave_two())
+    Client({admin.client_url(roles=[SEND])!r}).enqueue("room.a", 3)
+
+if __name__ == "__main__":
+    multiprocessing.get_context({method!r}).Process(target=work).start()
+"""
+    (tmp_path / "main.py").write_text(script(PATIENCE_SECONDS, body))
+    program = run(sys.executable, "main.py")
+    assert program.wait() == 0
+    assert data_in(admin, "room.a") == [3]
+    assert program.lines.count(LEFT_AT_EXIT) == 1
+
+
 def test_an_async_client_only_logs_at_the_exit(run):
     # The server never answers, so no daemon thread writes to stderr during the exit.
     body = """

@@ -1,7 +1,6 @@
 """`Client` and `AsyncClient`."""
 
 import asyncio
-import atexit
 import contextlib
 import inspect
 import math
@@ -25,6 +24,7 @@ from .._threads import blocking, in_thread, log, run_blocking
 from .answer import Answer
 from .caller import BlockingCaller, Caller, deadline_after
 from .engine import Engine
+from .exit_hook import ExitHook
 from .inbox import DIRECT
 from .link import Link, UrlSource
 from .reader import AsyncReader, BlockingContent, Content, OnGap, Reader
@@ -114,8 +114,8 @@ class AsyncClient:
         self._is_closed = False
         link = Link(self._engine, source, response_seconds)
         self._engine.start(link.run)
-        if not self._engine.is_durable:
-            atexit.register(self._on_exit)
+        self._left_at_exit = 0
+        self._exit_hook = None if self._engine.is_durable else ExitHook(self._on_exit)
 
     @property
     def connection_id(self) -> str | None:
@@ -253,7 +253,8 @@ class AsyncClient:
         """
         was_closed = self._is_closed
         self._is_closed = True
-        atexit.unregister(self._on_exit)
+        if self._exit_hook:
+            self._exit_hook.cancel()
         if was_closed:
             await self._end_engine()
         elif self._engine.is_durable:
@@ -313,12 +314,16 @@ class AsyncClient:
         # A forked child has only a copy of the queue, which its parent sends.
         if os.getpid() != self._engine.process:
             return
+        # This can run twice, but reports the same messages only once.
+        if self._session.outbox.count == self._left_at_exit:
+            return
         try:
             self._flush_at_exit()
         finally:
-            if count := self._session.outbox.count:
+            self._left_at_exit = self._session.outbox.count
+            if self._left_at_exit:
                 text = "The program exits with %d messages left in a client without a store"
-                log.warning(text, count)
+                log.warning(text, self._left_at_exit)
 
     def _flush_at_exit(self) -> None:
         """Does nothing here, because the event loop that runs `get_url` has ended."""
