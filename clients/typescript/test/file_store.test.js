@@ -69,6 +69,36 @@ test("a write that is torn at any byte is undone as a whole, and earlier damage 
   });
 });
 
+test("a flipped bit never undoes the last write silently, but lost sectors do", async (t) => {
+  const directory = await temporaryDirectory(t);
+  const file = path.join(directory, "session.log");
+  await use(directory, {}, { a: "1" }, { a: "2" });
+  const bytes = await readFile(file);
+  const start = bytes.lastIndexOf("\n", -2) + 1;
+  async function flip(index, bit) {
+    const damaged = Buffer.from(bytes);
+    damaged[index] ^= 1 << bit;
+    await writeFile(file, damaged);
+  }
+  // Bit 5 turns the space into a zero.
+  for (const bit of [0, 5, 7]) {
+    for (let index = start - 1; index < bytes.length - 1; index++) {
+      await flip(index, bit);
+      await assert.rejects(use(directory), { name: "StoreError" });
+    }
+    await flip(bytes.length - 1, bit);
+    assert.deepEqual(await use(directory), { a: "2" });
+  }
+  for (const [from, to] of [
+    [start, start + 1],
+    [start + 5, start + 10],
+    [start + 5, bytes.length],
+  ]) {
+    await writeFile(file, Buffer.from(bytes).fill(0, from, to));
+    assert.deepEqual(await use(directory), { a: "1" });
+  }
+});
+
 test("the file stays small and private", async (t) => {
   const directory = await temporaryDirectory(t);
   await use(

@@ -124,19 +124,37 @@ class FileStore implements Store {
 async function read(file: string): Promise<Map<string, string>> {
   const entries = new Map<string, string>();
   const text = await readFile(file, "utf8").catch(ignoreMissing);
-  const lines = text?.replace(/\n$/, "").split("\n") ?? [];
+  if (text === undefined) return entries;
+  const lines = text.replace(/\n$/, "").split("\n");
   for (const [index, line] of lines.entries()) {
-    const json = line.slice(CHECKSUM_LENGTH + 1);
-    if (line.slice(0, CHECKSUM_LENGTH) === checksum(json)) {
-      applyChanges(entries, JSON.parse(json));
+    // The second try is for a line whose line break is damaged.
+    const changes = decodeLine(line) ?? decodeLine(line.slice(0, -1));
+    if (changes) {
+      applyChanges(entries, changes);
+      continue;
     }
     // A crash can tear only the last append, which nobody has relied on. The
     // first line was synced before the file got its name.
-    else if (index === 0 || index < lines.length - 1) {
+    const isLastAppend = index > 0 && index === lines.length - 1;
+    const isTorn = !text.endsWith("\n") || hasLostSector(line);
+    if (!isLastAppend || !isTorn) {
       throw new StoreError(`line ${index + 1} of ${file} is damaged`);
     }
   }
   return entries;
+}
+
+/**
+ * A sector that a power failure kept from the disk reads as zeros. One flipped
+ * bit can't look like that.
+ */
+function hasLostSector(line: string): boolean {
+  return line.startsWith("\0") || line.includes("\0\0");
+}
+
+function decodeLine(line: string): Changes | undefined {
+  const json = line.slice(CHECKSUM_LENGTH + 1);
+  return line === `${checksum(json)} ${json}` ? JSON.parse(json) : undefined;
 }
 
 function encodeLine(changes: Changes): Buffer {
