@@ -1,6 +1,19 @@
 /** The package's entry point for browsers. */
 export { OncewireClient } from "./client.js";
-export * from "./base/errors.js";
+export {
+  AccessDeniedError,
+  ClosedError,
+  HandshakeError,
+  MessagesDroppedError,
+  OutcomeUnknownError,
+  OutstandingLimitError,
+  RefusedError,
+  SessionLostError,
+  StoreError,
+  StoreLockedError,
+  StoreVersionError,
+  WorkerStuckError,
+} from "./base/errors.js";
 export type { Metadata, StreamPosition } from "./wire/frames.js";
 export type { Group } from "./groups/group.js";
 export type { JoinOptions, Rejoined } from "./groups/join.js";

@@ -33,6 +33,11 @@ test("gzipped, the build for browsers has at most 49 KB, and that for Node.js 45
   }
 });
 
+test("the package exports only classes and stores", () => {
+  const others = Object.keys(exported).filter((name) => !/^[A-Z]/.test(name));
+  assert.deepEqual(others, ["fileStore", "memoryStore", "sessionStore"]);
+});
+
 test("the minified build for Node.js keeps the names of its classes", () => {
   for (const [name, value] of Object.entries(exported)) {
     if (/^[A-Z]/.test(name)) assert.equal(value.name, name);
