@@ -320,3 +320,29 @@ test("a text is shown as complete only if it is all of one attempt", async (t) =
   assert.ok(reached.hiddenRetries > 0, "no gap has hidden a retry");
   assert.ok(reached.unfinishedInPages > 0, "no page has cut an answer");
 });
+
+test("a retry that a removal hides truncates the text, once a part's number comes again", async (t) => {
+  const room = new Room("removed");
+  await hub.putSubscription(room.name, [room.name], {
+    ackWaitSeconds: 3_600,
+    backoffSeconds: [0],
+  });
+  const client = new OncewireClient({ getUrl: room.getUrl });
+  t.after(() => client.close());
+  await client.start();
+  const handle = client.group(room.group);
+  await handle.ready;
+  const member = `groups/${room.group}/connections/${client.connectionId}`;
+
+  const answer = await room.ask();
+  await room.write(answer, 2);
+  await rest("DELETE", member);
+  await room.retry(answer, 1);
+  await rest("PUT", member);
+  await room.write(answer, 3, true);
+  for await (const { status, truncated } of handle.streams()) {
+    if (status !== "complete") continue;
+    assert.equal(truncated, true);
+    break;
+  }
+});

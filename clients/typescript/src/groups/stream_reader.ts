@@ -39,8 +39,9 @@ export interface StreamText {
 interface OpenStream {
   state: StreamText;
   nextNumber: number;
-  /** The `gapsBefore` of the stream's last message. */
+  /** The `gapsBefore` and `revision` of the stream's last message. */
   gapsBefore: number | undefined;
+  revision: number | undefined;
 }
 
 /**
@@ -71,6 +72,7 @@ export class StreamReader {
     metadata,
     fromUserId,
     position,
+    revision,
     gapsBefore,
   }: GroupMessage): StreamText | undefined {
     if (!stream) return undefined;
@@ -84,6 +86,11 @@ export class StreamReader {
     const key = JSON.stringify([group, id, fromUserId]);
     const open = number > 1 ? this.#streams.get(key) : undefined;
     if (open && !endOfStream && number + parts <= open.nextNumber) {
+      // A newer message is no repeat. It is of another attempt, whose start was
+      // missed without a gap, as during a removal over REST.
+      if (revision && open.revision && revision > open.revision) {
+        open.state = { ...open.state, truncated: true };
+      }
       return undefined;
     }
 
@@ -113,8 +120,9 @@ export class StreamReader {
       status,
       error,
     };
+    const nextNumber = number + parts;
     if (endOfStream) this.#forget(key);
-    else this.#remember(key, { state, nextNumber: number + parts, gapsBefore });
+    else this.#remember(key, { state, nextNumber, gapsBefore, revision });
     return state;
   }
 
