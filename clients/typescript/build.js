@@ -83,7 +83,14 @@ await build({
   outfile: path.join(out, "node.js"),
   platform: "node",
   target: "node20",
-  external: ["ws"],
+  // Imports move to the top of a bundle, so what must precede `ws` is one too.
+  external: ["ws", "./lend_require.js"],
+});
+await build({
+  ...common,
+  entryPoints: ["src/node/lend_require.ts"],
+  outfile: path.join(out, "lend_require.js"),
+  platform: "node",
 });
 
 // Jest loads only CommonJS by default. The condition `module-sync` in

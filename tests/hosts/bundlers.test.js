@@ -19,7 +19,6 @@ import {
   urlOf,
 } from "../../clients/typescript/test/support/scene.js";
 import { Gateway } from "../sdk/js/support/gateway.js";
-import { repositoryFile } from "../sdk/js/support/processes.js";
 
 /** `ws` masks a message of this length with its optional native helper, which a bundler may replace by a stub. */
 const TEXT = "x".repeat(500);
@@ -29,6 +28,7 @@ import { OncewireClient } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
 async function main(url, text) {
+  if ("require" in globalThis) throw new Error("the client has left a global");
   const client = new OncewireClient({ getUrl: () => url });
   await client.start();
   const group = client.group(new Hub("chat").constructor.name + client.connectionId);
@@ -41,23 +41,15 @@ async function main(url, text) {
 }
 main(...globalThis.process.argv.slice(2));`;
 
-const guide = await readFile(
-  repositoryFile("docs/clients/oncewire-typescript-in-depth.md"),
-  "utf8",
-);
-const [, BANNER] = /--banner:js='(.*?)'/.exec(guide);
-
 /** Each bundles the file `entry` into the file `output`. */
 const BUNDLERS = {
   async esbuild({ entry, output, platform, format }) {
-    const needsBanner = platform === "node" && format === "esm";
     await esbuild.build({
       entryPoints: [entry],
       outfile: output,
       bundle: true,
       platform,
       format,
-      banner: needsBanner ? { js: BANNER } : {},
     });
   },
 

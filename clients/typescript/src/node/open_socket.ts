@@ -4,11 +4,15 @@
  */
 import type { Socket } from "node:net";
 
+// The order of these two matters.
+import { takeBackRequire } from "./lend_require.js";
 import WebSocket from "ws";
 
 import { ERROR_CODE_HEADER, hasNoRoute, NO_ROUTE } from "../wire/responses.js";
 import type { OpenSocket } from "../wire/socket.js";
 import { OFFER, useSynchronousZlib } from "./compression.js";
+
+takeBackRequire();
 
 /**
  * How much of a refused handshake's body goes into the reason, in characters.
