@@ -93,6 +93,17 @@ if os.fork():
     assert not any("Traceback" in line for line in program.lines)
 
 
+def test_the_exit_also_flushes_what_a_later_exit_hook_enqueues(admin, run):
+    # Hooks run in reverse order. That of `logging` is early too, and flushes handlers.
+    body = f"""
+atexit.register(lambda: (client.enqueue("room.a", 1), os._exit(client.queued)))
+client = Client({admin.client_url(roles=[SEND])!r})
+"""
+    program = run(sys.executable, "-c", script(PATIENCE_SECONDS, body))
+    assert program.wait() == 0
+    assert data_in(admin, "room.a") == [1]
+
+
 @pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
 def test_a_child_of_multiprocessing_flushes_and_logs_at_its_exit(
     admin, run, tmp_path, method

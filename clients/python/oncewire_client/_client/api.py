@@ -146,6 +146,9 @@ class AsyncClient:
         message = Message(group, data, message_id=message_id, metadata=metadata)
         frame = encode_publish(message)
         await self._caller.call(lambda: self._session.outbox.add(frame))
+        if self._engine.helpers.is_exiting:
+            # The caller may be a later exit hook, such as that of `logging`.
+            self._on_exit()
 
     async def publish(
         self,
@@ -314,8 +317,8 @@ class AsyncClient:
         # A forked child has only a copy of the queue, which its parent sends.
         if os.getpid() != self._engine.process:
             return
-        # This can run twice, but reports the same messages only once.
-        if self._session.outbox.count == self._left_at_exit:
+        # This can run again, but the exit waits in vain and warns only once.
+        if self._left_at_exit:
             return
         try:
             self._flush_at_exit()
