@@ -4,7 +4,8 @@ One rule makes a crash harmless. The client works in *steps*: it takes the frame
 calls that have arrived, commits their effects to the store, and only then sends frames
 and answers calls. So a crash can't undo what the gateway or the application was told.
 
-To learn the protocol, read these modules beside docs/reference/protocol.md:
+To learn the protocol, read these modules beside
+docs/reference/client-specification.md:
 
     session   opens and resumes a session, and hands each frame to outbox or groups
     outbox    publishes once and in order: ack ids, refusals and tombstones

@@ -33,14 +33,15 @@ function links({ file, prose }) {
   });
 }
 
-/** The anchors that GitHub and mdBook give to a page's headings. */
+/** The anchors that GitHub and mdBook give to a page's headings, and those that it sets itself. */
 function anchors({ prose }) {
-  return all(/^#+ (.*)$/gm, prose).map((heading) =>
+  const ofHeadings = all(/^#+ (.*)$/gm, prose).map((heading) =>
     heading
       .toLowerCase()
       .replace(/[^\w -]/g, "")
       .replaceAll(" ", "-"),
   );
+  return [...ofHeadings, ...all(/<a id="([^"]+)">/g, prose)];
 }
 
 /** Fails for names that the text does not have in backticks. */
