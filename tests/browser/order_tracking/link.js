@@ -11,6 +11,9 @@ export class Link {
   #isCut = false;
   /** While the link is silent, the writes and closes that it holds back. */
   #held;
+  /** The sockets whose bytes are thrown away. */
+  #unheard = new WeakSet();
+  #browserSockets = new WeakSet();
 
   static async open() {
     const link = new Link();
@@ -33,6 +36,14 @@ export class Link {
     this.#held ??= [];
   }
 
+  /** Loses all that the open connections carry in one `direction`: "up" from the browser, or "down" to it. */
+  lose(direction) {
+    for (const socket of this.#sockets) {
+      const carries = this.#browserSockets.has(socket) ? "up" : "down";
+      if (carries === direction) this.#unheard.add(socket);
+    }
+  }
+
   restore() {
     const held = this.#held ?? [];
     this.#isCut = false;
@@ -47,6 +58,7 @@ export class Link {
 
   #accept(browser) {
     this.#track(browser);
+    this.#browserSockets.add(browser);
     if (this.#isCut) return browser.destroy();
     browser.once("data", () => {
       browser.write(NO_AUTHENTICATION);
@@ -65,7 +77,9 @@ export class Link {
       [browser, server],
       [server, browser],
     ]) {
-      from.on("data", (bytes) => this.#pass(() => to.write(bytes)));
+      from.on("data", (bytes) => {
+        if (!this.#unheard.has(from)) this.#pass(() => to.write(bytes));
+      });
       from.on("close", () => this.#pass(() => to.end()));
     }
   }

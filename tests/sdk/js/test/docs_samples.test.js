@@ -1158,6 +1158,7 @@ test("every code block is tested; docs/architecture/testing.md has the rules", (
     page("docs/guides/live-data.md"),
     page("docs/tutorials/chat-room.md"),
     page("docs/tutorials/notifications.md"),
+    page("docs/tutorials/plain-page.md"),
     page("docs/clients/oncewire-react.md"),
     page("docs/clients/oncewire-server.md"),
     page("docs/guides/hub-per-customer.md"),
