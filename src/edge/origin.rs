@@ -69,24 +69,48 @@ pub(super) fn is_listed(origin: &str, config: &Config) -> bool {
         .any(|allowed| allowed.matches(origin))
 }
 
-/// Returns true if a request passes the stricter check that applies when the access key is publicly known,
-/// like the default key of `oncewire dev`. Any web page could sign access tokens with such a key.
+/// Why a request fails [`check_local_request`], and what to do about it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
+pub(super) enum NotLocal {
+    #[error("its host is not local; connect to localhost or 127.0.0.1")]
+    Host,
+    #[error(
+        "its page has no origin, as when it is opened from a file; serve the page from localhost, for \
+         example with `python3 -m http.server --bind 127.0.0.1`"
+    )]
+    PageWithoutOrigin,
+    #[error("its page is not local; open the page at http://localhost or http://127.0.0.1")]
+    Page,
+    #[error("a proxy has forwarded it from another machine; connect from this machine")]
+    Client,
+}
+
+/// The stricter check that applies when the access key is publicly known, like the default key of
+/// `oncewire dev`. Any web page could sign access tokens with such a key.
 ///
 /// `Host` must be loopback, which prevents DNS rebinding. Any `Origin` must be loopback too, or be in
 /// `allowed_origins`. Anybody can send such headers to a proxy, so no proxy may report another machine.
-pub(super) fn is_local_request(headers: &HeaderMap, config: &Config) -> bool {
-    let is_allowed_origin = |origin: &str| {
-        let url = Url::parse(origin)
-            .ok()
-            .filter(|url| matches!(url.scheme(), "http" | "https"));
-        is_listed(origin, config) || url.as_ref().is_some_and(is_loopback)
-    };
-    let mut origins = headers.get_all(ORIGIN).iter();
-    requested_url("http", headers)
-        .as_ref()
-        .is_some_and(is_loopback)
-        && origins.all(|origin| origin.to_str().is_ok_and(is_allowed_origin))
-        && !proxy::names_remote_client(headers)
+pub(super) fn check_local_request(headers: &HeaderMap, config: &Config) -> Result<(), NotLocal> {
+    if !requested_url("http", headers).is_some_and(|url| is_loopback(&url)) {
+        return Err(NotLocal::Host);
+    }
+    for origin in headers.get_all(ORIGIN) {
+        match origin.to_str() {
+            Ok(origin) if is_listed(origin, config) || is_local_page(origin) => {}
+            Ok("null" | "file://") => return Err(NotLocal::PageWithoutOrigin),
+            _ => return Err(NotLocal::Page),
+        }
+    }
+    if proxy::names_remote_client(headers) {
+        return Err(NotLocal::Client);
+    }
+    Ok(())
+}
+
+/// Returns true if `origin` is that of a web server on loopback.
+fn is_local_page(origin: &str) -> bool {
+    Url::parse(origin)
+        .is_ok_and(|url| matches!(url.scheme(), "http" | "https") && is_loopback(&url))
 }
 
 /// Returns true if `origin` is that of a public URL, or if it matches the `Host` header and is an IP address
@@ -226,21 +250,24 @@ mod tests {
             ("", &[], false),
         ] {
             assert_eq!(
-                is_local_request(&headers(host, origins), &config(&[], &[])),
+                check_local_request(&headers(host, origins), &config(&[], &[])).is_ok(),
                 is_allowed,
                 "{origins:?} at {host}"
             );
         }
-        assert!(!is_local_request(&HeaderMap::new(), &config(&[], &[])));
+        assert_eq!(
+            check_local_request(&HeaderMap::new(), &config(&[], &[])),
+            Err(NotLocal::Host)
+        );
         let listed = config(&["https://app.example"], &[]);
-        assert!(is_local_request(
-            &headers("localhost", &["https://app.example"]),
-            &listed
-        ));
-        assert!(!is_local_request(
-            &headers("localhost", &["https://other.example"]),
-            &listed
-        ));
+        assert_eq!(
+            check_local_request(&headers("localhost", &["https://app.example"]), &listed),
+            Ok(())
+        );
+        assert_eq!(
+            check_local_request(&headers("localhost", &["https://other.example"]), &listed),
+            Err(NotLocal::Page)
+        );
     }
 
     #[test]

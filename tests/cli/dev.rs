@@ -165,6 +165,57 @@ fn a_file_for_production_does_not_open_dev_to_other_machines() {
 }
 
 #[test]
+fn each_cause_of_a_refused_page_is_logged_once_with_its_remedy() {
+    let running = RunningProcess::start(&mut oncewire(&["dev", "--listen", "127.0.0.1:0"]));
+    let (endpoint, _) = connection_string(&running.line_starting_with("connection string"));
+    let address = endpoint.split_once("//").unwrap().1;
+    let long_origin = format!("https://{}.example", "a".repeat(300));
+    let causes = [
+        (
+            "Host: localhost\r\nOrigin: null".to_owned(),
+            "from a file; serve the page from localhost",
+            r#"origin="null""#.to_owned(),
+        ),
+        (
+            format!("Host: localhost\r\nOrigin: {long_origin}"),
+            "open the page at http://localhost",
+            format!(r#"origin="{}…""#, &long_origin[..200]),
+        ),
+        (
+            "Host: laptop.example".to_owned(),
+            "connect to localhost",
+            r#"host="laptop.example""#.to_owned(),
+        ),
+        (
+            "Host: localhost\r\nX-Forwarded-For: 192.0.2.1".to_owned(),
+            "connect from this machine",
+            r#"host="localhost""#.to_owned(),
+        ),
+    ];
+    for (headers, _, _) in causes.iter().chain(&causes) {
+        let mut stream = TcpStream::connect(address).unwrap();
+        let target = "/client/hubs/chat?access_token=not-for-the-log";
+        write!(stream, "GET {target} HTTP/1.1\r\n{headers}\r\n\r\n").unwrap();
+        let mut line = String::new();
+        BufReader::new(stream).read_line(&mut line).unwrap();
+        assert!(line.contains("403"), "{headers}: {line}");
+    }
+
+    running.signal("TERM");
+    let (_, log) = running.end();
+    let warnings = Vec::from_iter(
+        log.lines()
+            .filter(|line| line.contains("refusing a request")),
+    );
+    assert_eq!(warnings.len(), causes.len(), "{log}");
+    for (warning, (_, remedy, header)) in warnings.iter().zip(&causes) {
+        assert!(warning.contains(remedy), "{warning}");
+        assert!(warning.contains(header), "{warning}");
+    }
+    assert!(!log.contains("not-for-the-log"), "{log}");
+}
+
+#[test]
 fn a_file_that_dev_cannot_use_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("cluster.toml"), "store = 'nats'").unwrap();

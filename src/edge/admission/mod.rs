@@ -35,10 +35,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use axum::http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::config::{AddressRange, Config};
+use crate::edge::origin::NotLocal;
 use crate::engine::descriptor_limit;
 use crate::telemetry::Counters;
 pub(super) use crate::telemetry::Rejection;
@@ -183,6 +185,11 @@ impl Admission {
     /// Logs and counts a rejected connection or request.
     pub(super) fn report_rejection(&self, reason: Rejection, peer: SocketAddr) {
         self.rejections.report(reason, peer);
+    }
+
+    /// Logs why a request is refused under the development key. This does not count the rejection.
+    pub(super) fn explain_not_local(&self, cause: NotLocal, headers: &HeaderMap) {
+        self.rejections.explain_not_local(cause, headers);
     }
 
     /// Registers a listener's table.

@@ -4,7 +4,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::telemetry::{Counters, LogThrottle, Rejection};
+use axum::http::HeaderMap;
+use axum::http::header::{HOST, ORIGIN};
+
+use crate::edge::origin::NotLocal;
+use crate::telemetry::{
+    Counters, KeyedLogThrottle, LogThrottle, Rejection, truncate_with_ellipsis,
+};
+
+/// The maximum length of a header's value in the log, in bytes.
+const LOGGED_HEADER_BYTES_MAX: usize = 200;
 
 /// Reports rejected connections. Each gets a debug line and is counted. Rejections caused by a limit on
 /// connections or file descriptors, or by a missing PROXY header, also log a warning. Each kind of warning
@@ -16,6 +25,7 @@ pub(super) struct RejectionReporter {
     descriptors_throttle: LogThrottle,
     http_limit_throttle: LogThrottle,
     proxy_header_throttle: LogThrottle,
+    not_local_throttle: KeyedLogThrottle<NotLocal>,
 }
 
 impl RejectionReporter {
@@ -32,7 +42,26 @@ impl RejectionReporter {
             proxy_header_throttle: throttle(
                 "rejecting connections without a PROXY protocol header",
             ),
+            not_local_throttle: KeyedLogThrottle::new("refusing requests that are not local"),
         }
+    }
+
+    /// Logs why a request is refused under the development key. A browser does not tell a page why its
+    /// WebSocket has failed, so the page's author can only learn it here.
+    pub(super) fn explain_not_local(&self, cause: NotLocal, headers: &HeaderMap) {
+        if !self.not_local_throttle.should_log(&cause, Instant::now()) {
+            return;
+        }
+        let logged = |name| {
+            let value = headers.get(name)?.to_str().ok()?;
+            Some(truncate_with_ellipsis(value, LOGGED_HEADER_BYTES_MAX))
+        };
+        tracing::warn!(
+            origin = logged(ORIGIN).as_deref(),
+            host = logged(HOST).as_deref(),
+            "refusing a request: {cause}. The development key is public, so other pages and machines need \
+             `oncewire serve` with your own access key"
+        );
     }
 
     /// Logs and counts one rejection.

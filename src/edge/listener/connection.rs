@@ -312,8 +312,9 @@ impl Connection {
         let config = &self.listener.config;
         if config.is_key_public
             && self.listener.is_public()
-            && !origin::is_local_request(headers, config)
+            && let Err(cause) = origin::check_local_request(headers, config)
         {
+            self.listener.admission.explain_not_local(cause, headers);
             return Err(Rejection::ForeignOrigin);
         }
         Ok(())
