@@ -8,6 +8,7 @@ import { judge } from "./judge/judge.js";
 const FEATURES = [
   "streams",
   "queue",
+  "tombstones",
   "history",
   "tokenHistory",
   "restartHistory",
@@ -285,6 +286,10 @@ const ACCEPTED = {
       ends(3, "unknown"),
       ends(4, "unknown"),
     ],
+  ],
+  "an unknown outcome in a client that reads no tombstone": [
+    [publish(3), LOSS, ends(3, "unknown")],
+    { lacks: "tombstones" },
   ],
   "a publish of a killed process": [[publish(3), publish(4), STOP, logged(3)]],
   "the beginning of a failed stream": [

@@ -23,7 +23,7 @@ function adapter(...args) {
   return [python, script, ...args];
 }
 
-describeWorlds({
+describeWorlds(4, {
   Client: adapter("Client"),
   AsyncClient: adapter("AsyncClient"),
 });
@@ -32,7 +32,7 @@ describe("the judge catches", { concurrency: true }, () => {
   for (const [bug, [step, verdict]] of Object.entries(BUGS)) {
     test(`the bug ${bug}`, async (t) => {
       const world = new World(await sharedDeployment(1), bug, bug);
-      await world.prepare(t, adapter("Client", bug));
+      await world.prepare(t, adapter("Client", bug), { level: 4 });
       await world.start({ isConsumer: true });
       await step(world);
       await assert.rejects(world.settle(), verdict);

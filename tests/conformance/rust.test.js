@@ -1,4 +1,4 @@
 import { binary } from "../sdk/js/support/processes.js";
 import { describeWorlds } from "./suite.js";
 
-describeWorlds({ Rust: [binary("oncewire-rust-adapter")] });
+describeWorlds(3, { Rust: [binary("oncewire-rust-adapter")] });

@@ -26,8 +26,11 @@ const deployments = new Map();
 const cleanups = [];
 after(() => Promise.all(cleanups.map((cleanup) => cleanup())));
 
-/** `adapters` has, by name, the command of each form of the client. They take turns, and so do the deployments. */
-export function describeWorlds(adapters) {
+/**
+ * `adapters` has, by name, the command of each form of a client of that `level`. They take turns, and so do the
+ * deployments.
+ */
+export function describeWorlds(level, adapters) {
   const forms = Object.entries(adapters);
   const [single, cluster] = Object.entries(DEPLOYMENTS);
   describe(`seed ${SEED}`, { concurrency: WORLDS_AT_ONCE }, () => {
@@ -39,19 +42,19 @@ export function describeWorlds(adapters) {
           turn % TURNS_PER_CLUSTER === 1 ? cluster : single;
         const [form, command] = forms[Math.floor(turn / 2) % forms.length];
         test(`world ${number}, ${form} with ${kind.name} ${where}`, (t) =>
-          testWorld(t, { number, kind, count, command }));
+          testWorld(t, { number, kind, count, command, level }));
       }
     }
   });
 }
 
-async function testWorld(t, { number, kind, count, command }) {
+async function testWorld(t, { number, kind, count, command, level }) {
   const deployment = kind.needsOwnGateways
     ? await Deployment.start(t, count, { toml: CONFIG })
     : await sharedDeployment(count);
   const world = new World(deployment, `w${number}`, `${SEED} ${number}`);
   try {
-    await world.prepare(t, command);
+    await world.prepare(t, command, { level });
     if (kind.isConsumer && !world.has("store")) {
       return t.skip("the client has no store");
     }

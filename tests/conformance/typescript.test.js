@@ -6,4 +6,4 @@ const ADAPTER = repositoryFile("tests/conformance/adapters/typescript.js");
 // Reading certificates would take half of the CPU time of each start.
 delete process.env.NODE_EXTRA_CA_CERTS;
 
-describeWorlds({ TypeScript: [process.execPath, ADAPTER] });
+describeWorlds(4, { TypeScript: [process.execPath, ADAPTER] });

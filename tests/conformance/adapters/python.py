@@ -20,11 +20,10 @@ CLASS = sys.argv[1]
 FEATURES = [
     "store",
     "queue",
-    "history",
-    "tokenHistory",
     "restartHistory",
-    "renewal",
     "strictGaps",
+    "skipsStreams",
+    "badRoutes",
 ]
 POLL_SECONDS = 0.05
 REJOIN_SECONDS = 0.5
@@ -58,7 +57,7 @@ def new_client(settings):
     # Without a store, `close` would give up what is queued.
     return getattr(oncewire_client, CLASS)(
         get_url if CLASS == "Client" else get_url_async,
-        store="store.db",
+        store=os.path.join(settings["directory"], "store.db"),
         retry_seconds=0.5,
         response_seconds=settings["responseTimeoutMs"] / 1000,
     )

@@ -1,4 +1,5 @@
 /** The adapter of the TypeScript client. `../README.md` describes its protocol. */
+import path from "node:path";
 import readline from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -20,10 +21,8 @@ const FEATURES = [
   "jobs",
   "store",
   "endSession",
-  "history",
-  "tokenHistory",
   "restartHistory",
-  "renewal",
+  "badRoutes",
 ];
 /** Around a write to the store, so that kills fall on both sides of it. */
 const STORE_DELAYS_MS = [0, 0, 0, 3, 30];
@@ -80,8 +79,8 @@ function getUrlFrom(route) {
   };
 }
 
-function slowStore() {
-  const store = fileStore("store");
+function slowStore(directory) {
+  const store = fileStore(path.join(directory, "store"));
   async function delay() {
     const index = Math.floor(Math.random() * STORE_DELAYS_MS.length);
     if (STORE_DELAYS_MS[index] > 0) await sleep(STORE_DELAYS_MS[index]);
@@ -100,7 +99,7 @@ function slowStore() {
 function newClient(settings) {
   const { route, protocol, responseTimeoutMs, outstandingMax } = settings;
   const consumer = {
-    store: slowStore(),
+    store: slowStore(settings.directory),
     acknowledge: "processed",
     watermark: () => settings.watermark,
   };

@@ -85,10 +85,13 @@ function faultsOf({ time, outcomeAt, messages }, run) {
   const process = run
     .all("start", "stop")
     .findLast((one) => one.time < outcomeAt);
+  const hasLostSession = run.between("sessionEnd", from, to) !== undefined;
   return {
     isStopping: process?.event === "stop",
-    hasLostSession: run.between("sessionEnd", from, to) !== undefined,
-    hasLostTombstone: run.between("tombstoneLost", from, to) !== undefined,
+    hasLostSession,
+    hasLostTombstone: run.features.includes("tombstones")
+      ? run.between("tombstoneLost", from, to) !== undefined
+      : hasLostSession,
     hasChangedRights: messages.some(({ group }) => group.rightsAt < to),
   };
 }

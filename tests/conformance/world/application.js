@@ -172,12 +172,10 @@ export class Application {
   async #launch() {
     this.#world.note("the application starts");
     this.#world.record({ event: "start" });
-    this.#adapter = await Adapter.start(
-      this.#world,
-      this.#command,
-      this.#folder,
-      (event, adapter) => this.#onEvent(event, adapter),
+    this.#adapter = new Adapter(this.#world, this.#command, (event, adapter) =>
+      this.#onEvent(event, adapter),
     );
+    await this.#adapter.greeted();
   }
 
   #startClient() {
@@ -185,6 +183,7 @@ export class Application {
     const joined = groups.filter((group) => this.#joins(group));
     this.#adapter.tell("start", {
       ...this.#settings,
+      directory: this.#folder,
       groups: groups.filter(
         (one) => rights[one] !== "role" && !joined.includes(one),
       ),
@@ -270,7 +269,7 @@ export class Application {
   }
 
   #onOutcome({ id, text, outcome }) {
-    if (id === undefined) {
+    if (id === undefined && this.#publishes.has(text)) {
       const request = this.#publishes.get(text);
       this.#world.note(
         `  the earlier publish ${text.slice(0, 12)} is ${outcome}`,

@@ -80,17 +80,20 @@ const CRASHES = Array(5).fill(steps.crashGateway);
 /**
  * A world first takes the steps of its `opening`. Then the fault that it `interrupts` with must strike inside a
  * transaction, and inside a stream. Then it takes random `steps`. `access` limits how its token gives the groups.
+ * The kit uses a kind from its `level` on.
  */
 export const KINDS = [
   {
     // Nothing excuses a gap here.
     name: "bad links",
+    level: 1,
     opening: [steps.publishInvalid],
     interrupts: "cut",
     steps: [...USES, ...FAULTS],
   },
   {
     name: "lost sessions",
+    level: 1,
     opening: [
       scenes.missMessages,
       scenes.missWholeHistory,
@@ -101,10 +104,12 @@ export const KINDS = [
   },
   {
     name: "changing rights",
+    level: 4,
     steps: [...USES, ...FAULTS, ...CHANGES],
   },
   {
     name: "lost sessions and changing rights",
+    level: 4,
     access: ["named", "both"],
     opening: [scenes.missMessages, scenes.missTooMuch],
     interrupts: "sessionEnd",
@@ -112,6 +117,7 @@ export const KINDS = [
   },
   {
     name: "restarts",
+    level: 3,
     isConsumer: true,
     access: ["named"],
     opening: [scenes.missMessages],
@@ -120,17 +126,20 @@ export const KINDS = [
   },
   {
     name: "restarts on bad links",
+    level: 3,
     isConsumer: true,
     steps: [...SENDS, ...RESTARTS, ...FAULTS, ...LOSSES, scenes.loseTombstone],
   },
   {
     name: "restarts and changing rights",
+    level: 4,
     isConsumer: true,
     steps: [...SENDS, ...RESTARTS, ...FAULTS, ...LOSSES, ...CHANGES],
   },
   {
     // Nor here.
     name: "crashing gateways",
+    level: 1,
     needsOwnGateways: true,
     opening: [steps.crashGateway],
     steps: [...USES, ...FAULTS, ...CRASHES],
@@ -158,6 +167,7 @@ export async function play(world, kind, rounds) {
 }
 
 async function reach(world, fault, whole) {
+  if (whole === "stream" && !world.hasStreams) return;
   const count = () => countInterruptions(world.events, fault, whole);
   for (let attempts = 0; count() === 0; attempts++) {
     assert.ok(attempts < ATTEMPTS_MAX, `no ${fault} came inside a ${whole}`);

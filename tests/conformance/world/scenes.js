@@ -1,7 +1,7 @@
 /** Longer steps, which lead the client into cases that chance alone seldom reaches. */
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { connect } from "./socket.js";
+import { connect } from "../wire/socket.js";
 import { goOffline, hang, loseSession, waitBriefly } from "./steps.js";
 import { HISTORY_MAX } from "./world.js";
 
@@ -59,6 +59,7 @@ const INTERRUPTIONS = {
 /** Returns a step in which `fault` strikes while the client has a part of a `"transaction"` or a `"stream"`. */
 export function interrupt(fault, whole) {
   return async (world) => {
+    if (whole === "stream" && !world.hasStreams) return;
     const [, short, long] = world.groups;
     const groups = world.dice.pick([
       [short, long],
@@ -153,6 +154,7 @@ export async function killInHandler(world) {
 
 /** Ends the session and removes its tombstone, after a publish whose ack is lost. */
 export async function loseTombstone(world) {
+  if (!world.has("tombstones")) return;
   await publishWithoutAck(world);
   await world.intercept(async (url) => {
     world.record({ event: "tombstoneLost" });
@@ -185,7 +187,7 @@ async function publishWithoutAck(world) {
 }
 
 /** Returns false while the gateway answers 503, because the tombstone is not final yet (R10). */
-async function forget(url) {
+export async function forget(url) {
   try {
     const resume = await connect(url.href, () => {});
     await resume.closed;

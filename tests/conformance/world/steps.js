@@ -61,6 +61,7 @@ export function publish(world) {
 
 /** The publishes around the invalid one must not suffer from it. */
 export function publishInvalid(world) {
+  if (!world.has("tombstones")) return;
   publish(world);
   const queue = world.dice.pick([false, true]) && world.has("queue");
   world.application.publishInvalid({ queue });
@@ -114,7 +115,8 @@ function pickTransaction({ dice, groups }) {
 }
 
 /** Writes two streams of one group in turns. Those that it does not end stay open for later steps. */
-export async function sendStreams({ dice, groups, sender }) {
+export async function sendStreams({ dice, groups, sender, hasStreams }) {
+  if (!hasStreams) return;
   const group = dice.pick(groups);
   const streams = sender.streams.filter((stream) => stream.group === group);
   while (streams.length < 2) streams.push(sender.newStream(group));
@@ -169,6 +171,7 @@ export function mendLink(world) {
 }
 
 export function failRoute(world) {
+  if (!world.has("badRoutes")) return;
   const { dice, route } = world;
   const failure = dice.pick(ROUTE_FAILURES);
   const calls = dice.pick([1, 2, Infinity]);

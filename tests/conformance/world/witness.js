@@ -3,7 +3,7 @@ import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { until, within } from "../../sdk/js/support/waiting.js";
-import { connect } from "./socket.js";
+import { connect } from "../wire/socket.js";
 
 const RETRY_MS = 100;
 

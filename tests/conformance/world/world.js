@@ -4,14 +4,15 @@ import { once } from "node:events";
 import http from "node:http";
 
 import { Link } from "../../sdk/js/support/link.js";
-import { until } from "../../sdk/js/support/waiting.js";
 import { judge } from "../judge/judge.js";
+import { Tap } from "../wire/tap.js";
 import { Application } from "./application.js";
 import { Dice } from "./dice.js";
 import { Hub } from "./hub.js";
 import { Readers } from "./readers.js";
 import { Sender } from "./sender.js";
 import { TokenRoute } from "./token_route.js";
+import { Trial } from "./trial.js";
 
 const RESPONSE_TIMEOUT_MS = 500;
 
@@ -35,22 +36,26 @@ messages_max = ${HISTORY_MAX.long}
 /** A consumer's world does not use these features, because what they open ends with the process. */
 const NOT_FOR_CONSUMERS = ["handles", "leave", "jobs"];
 
-export class World {
-  /** Lines for the report of a failure. */
-  trace = [];
+/** What each level of the specification promises, as features that an adapter need not announce. */
+const FEATURES_OF_LEVELS = [
+  [],
+  ["tombstones"],
+  ["history", "tokenHistory"],
+  ["renewal"],
+];
+
+export class World extends Trial {
   /** See `judge.js`. */
   events = [];
   /** By group, one of `ACCESS`, or `"none"`. */
   rights = {};
   hasChangedRights = false;
-  #startedAt = performance.now();
-  /** What has gone wrong outside of what the judge sees. */
-  #failures = [];
   /** While this is set, it gets the path of each of the client's connections, which then fail. */
   #onIntercepted;
 
   /** `user` is a name that no other world on the deployment has. */
-  constructor(deployment, user, seed) {
+  constructor(deployment, user, seed, patienceMs) {
+    super(patienceMs);
     this.deployment = deployment;
     this.hub = new Hub(deployment.gateways[0].endpoint);
     this.user = user;
@@ -60,13 +65,18 @@ export class World {
     this.queue = `jobs-${user}`;
   }
 
-  /** Starts the adapter `command`, but not yet its client. All ends after test `t`. */
-  async prepare(t, command) {
+  /**
+   * Starts the adapter `command`, but not yet its client, which must keep the promises of `level`. With `showsFrames`,
+   * the trace has the frames, and the client only uses the first gateway. All ends after test `t`.
+   */
+  async prepare(t, command, { level, showsFrames }) {
     const { groups, queue } = this;
     this.application = await Application.create(t, this, command);
-    this.record({ event: "client", features: this.application.features });
+    const promised = FEATURES_OF_LEVELS.slice(0, level).flat();
+    this.features = [...this.application.features, ...promised];
+    this.record({ event: "client", features: this.features });
     this.sender = await Sender.start(t, this, [...groups, queue]);
-    await this.#startLink(t);
+    await this.#startLink(t, showsFrames);
     this.route = await TokenRoute.start(t, {
       sign: (life) => this.hub.clientUrl({ ...this.#claims(), ...life }),
       dice: new Dice(`${this.seed} route`),
@@ -74,8 +84,8 @@ export class World {
     });
   }
 
-  /** Starts the client, and waits until it reads all groups. */
-  async start({ isConsumer = false, access = ACCESS }) {
+  /** Starts the client, and waits until it reads all groups. Without a `protocol`, the dice choose one. */
+  async start({ isConsumer = false, access = ACCESS, protocol }) {
     const { dice, groups, queue } = this;
     this.isConsumer = isConsumer;
     this.tokenSeconds = dice.pick([3_600, 3_600, 4]);
@@ -89,10 +99,10 @@ export class World {
     this.readers = new Readers(this);
     if (this.can("jobs")) await this.#createSubscription();
 
-    const protocol = dice.pick(["json", "protobuf"]);
+    const chosen = dice.pick(["json", "protobuf"]);
     const settings = {
       route: this.route.url,
-      protocol: this.has("protobuf") ? protocol : "json",
+      protocol: protocol ?? (this.has("protobuf") ? chosen : "json"),
       responseTimeoutMs: RESPONSE_TIMEOUT_MS,
       outstandingMax: dice.pick([100, 100, 2]),
       isConsumer,
@@ -102,9 +112,14 @@ export class World {
     await this.application.start(settings);
   }
 
-  /** Returns true if the adapter has announced the feature. */
+  /** Returns true if the adapter has announced the feature, or its level has it. */
   has(feature) {
-    return this.application.features.includes(feature);
+    return this.features.includes(feature);
+  }
+
+  /** True if others may write streams to the client's groups. */
+  get hasStreams() {
+    return this.has("streams") || this.has("skipsStreams");
   }
 
   /** Returns true if this world uses it, too. */
@@ -115,34 +130,6 @@ export class World {
 
   record(event) {
     this.events.push(event);
-  }
-
-  note(text) {
-    const seconds = (performance.now() - this.#startedAt) / 1_000;
-    this.trace.push(`${seconds.toFixed(3).padStart(8)} ${text}`);
-  }
-
-  /** Makes the next wait or check fail. */
-  fail(text) {
-    this.note(`FAILURE: ${text}`);
-    this.#failures.push(text);
-  }
-
-  /** Runs a callback's code, whose exceptions would otherwise reach no test. */
-  guard(action) {
-    try {
-      action();
-    } catch (error) {
-      this.fail(error.message);
-    }
-  }
-
-  /** Waits for a condition, but not after a failure. */
-  until(what, condition) {
-    return until(what, () => {
-      assert.ok(this.#failures.length === 0, this.#failures.join("\n"));
-      return condition();
-    });
   }
 
   setAccess(group, access) {
@@ -212,7 +199,7 @@ export class World {
     await this.sender.catchUp();
     const later = this.events.slice(before.length);
     const logged = later.filter(({ event }) => event === "logged");
-    const violations = [...this.#failures, ...judge([...before, ...logged])];
+    const violations = [...this.failures, ...judge([...before, ...logged])];
     assert.ok(violations.length === 0, violations.join("\n"));
   }
 
@@ -235,7 +222,7 @@ export class World {
   }
 
   /** The link leads each connection to any of the gateways. */
-  async #startLink(t) {
+  async #startLink(t, showsFrames) {
     const interceptor = http.createServer(({ url }, response) => {
       this.#onIntercepted?.(url);
       response.writeHead(502).end();
@@ -243,10 +230,12 @@ export class World {
     await once(interceptor.listen(0, "127.0.0.1"), "listening");
     t.after(() => interceptor.close());
     const dice = new Dice(`${this.seed} gateways`);
+    let targets = this.deployment.gateways;
+    if (showsFrames) targets = [await Tap.start(t, targets[0].address, this)];
     const get = () =>
       this.#onIntercepted
         ? `127.0.0.1:${interceptor.address().port}`
-        : dice.pick(this.deployment.gateways).address;
+        : dice.pick(targets).address;
     this.link = await Link.start(t);
     Object.defineProperty(this.link, "upstream", { get });
   }

@@ -25,13 +25,13 @@ export const DEPLOYMENTS = { "on one gateway": 1, "across three gateways": 3 };
 
 export class Deployment {
   /**
-   * Starts `count` gateways with the same `toml` and `args`. All ends after test `t`. With `hasNatsLinks`, each reaches
+   * Starts `count` gateways with the same `toml`, `args` and `program`. All ends after test `t`. With `hasNatsLinks`, each reaches
    * NATS through its own `Link` in `natsLinks`.
    */
   static async start(
     t,
     count,
-    { toml = "", args = [], hasNatsLinks = false } = {},
+    { toml = "", args = [], program, hasNatsLinks = false } = {},
   ) {
     // Hooks run in the order of their registration, but NATS must outlive the gateways.
     const cleanups = [];
@@ -59,7 +59,9 @@ export class Deployment {
             args: ["--store", "nats", ...args],
           }
         : { toml, args, disk: true };
-      deployment.gateways.push(await Gateway.start(scope, options));
+      deployment.gateways.push(
+        await Gateway.start(scope, { ...options, program }),
+      );
     }
     return deployment;
   }

@@ -21,12 +21,19 @@ export class Gateway {
    * Starts a gateway on a free port of loopback, which it keeps over restarts.
    * `toml` is the text of its configuration file, `env` its extra environment; `disk` keeps its log over restarts. With
    * `secured` it does that, too, and serves https alone, with a certificate of its own making. `args` are further
-   * flags; they may name another store.
+   * flags; they may name another store. `program` is the binary.
    * It is stopped after test `t`, which fails if the gateway logged an error or ended badly.
    */
   static async start(
     t,
-    { toml = "", env = {}, disk = false, secured = false, args = [] } = {},
+    {
+      toml = "",
+      env = {},
+      disk = false,
+      secured = false,
+      args = [],
+      program = binary("oncewire"),
+    } = {},
   ) {
     const gateway = new Gateway();
     gateway.folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-sdk-"));
@@ -36,7 +43,7 @@ export class Gateway {
     gateway.args = args;
     gateway.disk = disk || secured;
     gateway.secured = secured;
-    gateway.program = binary("oncewire");
+    gateway.program = program;
     gateway.port = await freePort();
     gateway.lines = [];
     gateway.output = "";

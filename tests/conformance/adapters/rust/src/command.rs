@@ -26,6 +26,7 @@ pub enum Command {
 #[serde(rename_all = "camelCase")]
 pub struct Start {
     pub route: String,
+    pub directory: String,
     pub protocol: Option<String>,
     pub response_timeout_ms: u64,
     pub outstanding_max: u32,

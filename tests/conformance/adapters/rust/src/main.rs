@@ -23,7 +23,7 @@ use url::{Position, Url};
 
 use command::{Command, Request, Start};
 
-const FEATURES: [&str; 11] = [
+const FEATURES: [&str; 10] = [
     "protobuf",
     "noEcho",
     "leave",
@@ -33,8 +33,7 @@ const FEATURES: [&str; 11] = [
     "jobs",
     "store",
     "endSession",
-    "history",
-    "tokenHistory",
+    "badRoutes",
 ];
 /// The file with the id of the latest session. The client does not name a session that it resumes.
 const SESSION_FILE: &str = "connection-id";
@@ -76,6 +75,7 @@ async fn serve() -> Result<()> {
         };
         match serde_json::from_str(&line).context(line)? {
             Command::Start(start) => {
+                std::env::set_current_dir(&start.directory)?;
                 tasks.spawn(Arc::clone(&adapter).read(start));
             }
             Command::Work { subscription } => {

@@ -1,0 +1,156 @@
+/** The kit: it starts a gateway, and runs the scenarios and then the random test. */
+import { Deployment } from "../../sdk/js/support/deployment.js";
+import { inParallel } from "../../sdk/js/support/waiting.js";
+import { SCENARIOS } from "../scenarios/index.js";
+import { Adapter } from "../world/adapter.js";
+import { KINDS, play } from "../world/kinds.js";
+import { Trial } from "../world/trial.js";
+import { CONFIG, World } from "../world/world.js";
+import { parseOptions, USAGE } from "./options.js";
+import { Report } from "./report.js";
+import { inScope } from "./scope.js";
+import { Stage } from "./stage.js";
+
+const STATUS = { passed: 0, failed: 1, unusable: 2 };
+const ROUNDS = 2;
+
+class Kit {
+  #options;
+  #report;
+  #deployment;
+  #features;
+  #userCount = 0;
+
+  constructor(options) {
+    this.#options = options;
+    this.#report = new Report(options);
+  }
+
+  /** Returns true if the client passes. */
+  async run(t) {
+    const { only } = this.#options;
+    await this.#askForFeatures();
+    if (this.#report.hasFailures) return this.#report.finish();
+
+    this.#deployment = await this.#deploy(t);
+    if (only !== "random") await this.#runScenarios();
+    // A client that breaks a rule would fail here too, with a longer trace.
+    if (only !== "scenarios" && !this.#report.hasFailures) {
+      await this.#runWorlds();
+    }
+    return this.#report.finish();
+  }
+
+  /** An adapter that can't even say hello fails once, and not in each scenario. */
+  async #askForFeatures() {
+    const { command, patienceMs } = this.#options;
+    const trial = new Trial(patienceMs);
+    await this.#attempt({ name: "the adapter starts" }, trial, async (t) => {
+      const adapter = new Adapter(trial, command, () => {});
+      t.after(() => adapter.kill());
+      this.#features = await adapter.greeted();
+    });
+  }
+
+  get #protocols() {
+    const { protocol } = this.#options;
+    if (protocol) return [protocol];
+    const hasBoth = this.#features.includes("protobuf");
+    return hasBoth ? ["json", "protobuf"] : ["json"];
+  }
+
+  #deploy(t) {
+    const program = this.#options.gateway;
+    return Deployment.start(t, 1, { toml: CONFIG, program });
+  }
+
+  async #runScenarios() {
+    const { level, rules, jobs } = this.#options;
+    const runs = [];
+    for (const scenario of SCENARIOS) {
+      if (scenario.level > level) continue;
+      if (scenario.needs && !scenario.needs(this.#features)) continue;
+      if (rules.length > 0 && !rules.includes(scenario.rule)) continue;
+      for (const protocol of this.#protocols) runs.push({ scenario, protocol });
+    }
+    await inParallel(runs, jobs, (run) => this.#runScenario(run));
+  }
+
+  async #runScenario({ scenario, protocol }) {
+    const { rule, title, run } = scenario;
+    const user = `s${++this.#userCount}`;
+    const options = { ...this.#options, protocol };
+    const stage = new Stage(this.#deployment.gateways[0], user, options);
+    const name = `${rule} ${title} (${protocol})`;
+    const repeat = `--rule ${rule} --protocol ${protocol}`;
+    await this.#attempt({ name, rule, repeat }, stage, async (t) => {
+      await stage.prepare(t);
+      await run(stage);
+      await stage.finish();
+    });
+  }
+
+  async #runWorlds() {
+    const { level, jobs } = this.#options;
+    const runs = [];
+    for (const kind of KINDS) {
+      if (kind.level > level) continue;
+      if (kind.isConsumer && !this.#features.includes("store")) continue;
+      for (const protocol of this.#protocols) runs.push({ ...kind, protocol });
+    }
+    await inParallel(runs, jobs, (kind) =>
+      inScope((t) => this.#runWorld(t, kind)),
+    );
+  }
+
+  async #runWorld(outer, kind) {
+    const { command, level, seed, patienceMs } = this.#options;
+    const user = `w${++this.#userCount}`;
+    let deployment = this.#deployment;
+    if (kind.needsOwnGateways) deployment = await this.#deploy(outer);
+    const name = `random test with ${kind.name} (${kind.protocol})`;
+    const world = new World(deployment, user, `${seed} ${name}`, patienceMs);
+    const repeat = `--only random --protocol ${kind.protocol} --seed ${seed}`;
+    await this.#attempt({ name, repeat }, world, async (t) => {
+      await world.prepare(t, command, { level, showsFrames: true });
+      await play(world, kind, ROUNDS);
+    });
+  }
+
+  /** Reports before the cleanups, which would add to the trace. */
+  #attempt(test, trial, work) {
+    return inScope(async (t) => {
+      try {
+        await work(t);
+        this.#report.pass(test, trial.trace);
+      } catch (error) {
+        this.#report.fail(test, trial.trace, error);
+      }
+    });
+  }
+}
+
+async function main() {
+  let options;
+  try {
+    options = parseOptions(process.argv.slice(2));
+  } catch (error) {
+    console.error(`run: ${error.message}\nTry run --help.`);
+    return STATUS.unusable;
+  }
+  if (!options) {
+    console.log(USAGE);
+    return STATUS.passed;
+  }
+  try {
+    const hasPassed = await inScope((t) => new Kit(options).run(t));
+    return hasPassed ? STATUS.passed : STATUS.failed;
+  } catch (error) {
+    console.error(`run: ${error.message}`);
+    return STATUS.unusable;
+  }
+}
+
+const status = await main();
+// A failed test may have left a timer behind. The callback comes when a pipe has taken all output.
+process.stdout.write("", () => process.exit(status));

@@ -1,0 +1,353 @@
+/** What a scenario works with: one client, the link to its gateway, its token route, and a witness. */
+import assert from "node:assert/strict";
+import { isDeepStrictEqual } from "node:util";
+
+import { CODECS } from "../wire/codecs.js";
+import { show, Tap } from "../wire/tap.js";
+import { Dice } from "../world/dice.js";
+import { Hub } from "../world/hub.js";
+import { TokenRoute } from "../world/token_route.js";
+import { Trial } from "../world/trial.js";
+import { Witness } from "../world/witness.js";
+import { Client, GAP } from "./client.js";
+
+export const ROLES = {
+  join: "webpubsub.joinLeaveGroup",
+  send: "webpubsub.sendToGroup",
+};
+/** So long that a client does not give its socket up while a scenario loses frames. */
+const RESPONSE_TIMEOUT_MS = 10_000;
+/** When something has not happened for this long, a scenario goes on without it. That never fails a correct client. */
+const QUIET_MS = 700;
+const MARKER = "marker";
+const MARKER_PAUSE_MS = 250;
+
+export class Stage extends Trial {
+  /** The `user`, `roles` and `groups` of the route's next tokens. */
+  token;
+  /** The tokens that the route has signed. */
+  tokens = [];
+  #gateway;
+  #options;
+  #witness;
+  /** The messages that the hub has stored. */
+  #log = [];
+
+  /** `options` are the kit's, with one `protocol`. */
+  constructor(gateway, user, options) {
+    super(options.patienceMs);
+    this.#gateway = gateway;
+    this.#options = options;
+    this.hub = new Hub(gateway.endpoint);
+    this.token = { user, roles: Object.values(ROLES), groups: [] };
+    /** Two groups without history, two with a history of 100 messages, and one with 20. */
+    this.plain = `plain.${user}`;
+    this.otherPlain = `plain.${user}.other`;
+    this.kept = `long.${user}`;
+    this.otherKept = `long.${user}.other`;
+    this.short = `short.${user}`;
+  }
+
+  /** Starts the adapter, but not yet its client. All ends after test `t`. */
+  async prepare(t) {
+    const groups = [this.plain, this.otherPlain, this.#witnessGroup];
+    this.#witness = await Witness.start(t, this.hub, groups, (message) =>
+      this.#log.push(message),
+    );
+    this.tap = await Tap.start(t, this.#gateway.address, this);
+    this.route = await TokenRoute.start(t, {
+      sign: () => this.#sign(),
+      dice: new Dice(1),
+      note: (text) => this.note(text),
+    });
+    this.client = await Client.create(t, this, this.#options.command);
+  }
+
+  /** Starts the client, and waits until it has a session and has joined `joins`. `settings` go into `start`. */
+  async start({ joins = [], ...settings } = {}) {
+    const { protocol } = this.#options;
+    this.client.start({
+      route: this.route.url,
+      groups: this.token.groups,
+      protocol,
+      responseTimeoutMs: RESPONSE_TIMEOUT_MS,
+      outstandingMax: 100,
+      isConsumer: false,
+      ...settings,
+    });
+    const isAccepted = ({ status }) => status === 101;
+    const first = await this.until("the client's first socket", () =>
+      this.tap.sockets.find(isAccepted),
+    );
+    const { subprotocol } = CODECS[protocol];
+    assert.ok(
+      first.codec === CODECS[protocol],
+      `the client must offer the subprotocol ${subprotocol} (rule 1.1)`,
+    );
+    await this.until("the event session", () => this.client.connectionId);
+    for (const group of joins) await this.ask("join", group);
+  }
+
+  /** Throws if a callback has failed. */
+  finish() {
+    return this.until("the end", () => true);
+  }
+
+  /** The latest socket that the gateway has accepted, apart from those that delete a tombstone. */
+  get socket() {
+    return this.tap.sockets.findLast(
+      ({ status, query }) => status === 101 && !query.has("oncewire_tombstone"),
+    );
+  }
+
+  /** The `connected` of each session. */
+  get sessions() {
+    return this.tap.frames("connected");
+  }
+
+  get connectionId() {
+    return this.sessions.at(-1).connectionId;
+  }
+
+  /** Returns each time that the client has sent `text`. */
+  copiesOf(text) {
+    return this.tap.frames("sendToGroup").filter(({ data }) => data === text);
+  }
+
+  // What the application and the server do
+
+  /** Has the client `"join"` or `"leave"` a group, which must succeed. */
+  ask(command, group) {
+    const request = this.client.request(command, { group });
+    return this.expectOutcomes([request], "acknowledged");
+  }
+
+  /** Has the client publish, and waits until it has sent as much as it will without an ack. Returns the requests. */
+  async publishUnanswered(group, ...texts) {
+    const requests = this.client.publish(group, ...texts);
+    await this.until("a sendToGroup", () => this.copiesOf(texts[0]).length > 0);
+    const count = () => this.tap.frames("sendToGroup").length;
+    await this.untilQuiet(count, () => this.copiesOf(texts.at(-1)).length > 0);
+    return requests;
+  }
+
+  /** The same, but the gateway answers them, and its acks are lost. */
+  async publishWithoutAcks(group, ...texts) {
+    this.lose("ack");
+    const requests = await this.publishUnanswered(group, ...texts);
+    await this.untilAnswered("sendToGroup");
+    return requests;
+  }
+
+  /** Another client publishes. */
+  async send(group, ...texts) {
+    this.note(`somebody sends ${show(texts.slice(0, 5))} to ${group}`);
+    const fields = { type: "sendToGroup", group, dataType: "text" };
+    await Promise.all(
+      texts.map((data) => this.#witness.request({ ...fields, data })),
+    );
+  }
+
+  async sendTransaction(group, ...texts) {
+    this.note(`somebody sends ${show(texts)} to ${group}, in a transaction`);
+    const messages = texts.map((data) => ({ group, dataType: "text", data }));
+    await this.#witness.request({ type: "transaction", messages });
+  }
+
+  async endSession() {
+    this.note(`the server ends the session ${this.connectionId}`);
+    await this.hub.request("DELETE", `connections/${this.connectionId}`);
+  }
+
+  /** Revokes the user's tokens, after which the route has the `changes`. Returns the gateway's next `renewed`. */
+  async changeRights(changes) {
+    this.note(`the server revokes the tokens. New ones have ${show(changes)}`);
+    const socketCount = this.tap.sockets.length;
+    Object.assign(this.token, changes);
+    const tokenCount = this.tokens.length;
+    await this.hub.revokeTokens(this.token.user);
+    const hasNewToken = ({ query }) =>
+      this.tokens.indexOf(query.get("oncewire_token")) >= tokenCount;
+    return this.until("a resume with a new token (rules 4.1 and 4.2)", () =>
+      this.tap.sockets
+        .slice(socketCount)
+        .filter(hasNewToken)
+        .flatMap((socket) => socket.frames("renewed"))
+        .at(0),
+    );
+  }
+
+  // Faults
+
+  /** Until the link is mended, frames with these types or events are lost. */
+  lose(...names) {
+    this.tap.loses = ({ type, event }) => names.includes(event ?? type);
+  }
+
+  /** Cuts the socket, and refuses others until the link is mended. */
+  goOffline() {
+    this.tap.onHandshake = () => "reset";
+    this.tap.cut();
+  }
+
+  /** Mends the link, cuts the socket, and returns the client's next one. */
+  async reconnect() {
+    const before = this.socket;
+    this.tap.mend();
+    this.tap.cut();
+    await this.until("a resume", () => this.socket !== before);
+    return this.socket;
+  }
+
+  /** Ends the session while the client is offline, where it stays. */
+  async loseSession() {
+    this.goOffline();
+    await this.endSession();
+  }
+
+  /** Ends the session, and closes its socket with `code`, as the gateway does when it ends a session itself. */
+  async endSessionWith(code) {
+    const { socket } = this;
+    socket.isSilent = true;
+    await this.endSession();
+    socket.close(code);
+  }
+
+  /** Mends the link, except for the new `faults` of the tap, and waits for the next session. */
+  async untilNewSession(faults) {
+    const count = this.sessions.length;
+    this.tap.mend();
+    Object.assign(this.tap, faults);
+    await this.until("a new session", () => this.sessions.length > count);
+  }
+
+  // Waits and checks
+
+  /** Waits until `count()` has stopped changing, or `isComplete()`. */
+  untilQuiet(count, isComplete = () => false) {
+    let last;
+    let changedAt;
+    return this.until("a pause", () => {
+      if (count() !== last) changedAt = performance.now();
+      last = count();
+      return isComplete() || performance.now() - changedAt > QUIET_MS;
+    });
+  }
+
+  /** Waits until the socket has requests of this type, and the gateway has answered all of them. */
+  untilAnswered(type) {
+    return this.until(`a ${type}, and the gateway's ack`, () => {
+      const requests = this.socket.frames(type);
+      const acked = this.socket.frames("ack").map(({ ackId }) => ackId);
+      const isAnswered = ({ ackId }) => acked.includes(ackId);
+      return requests.length > 0 && requests.every(isAnswered);
+    });
+  }
+
+  /** Waits until the gateway has sent `text` to the client, and returns that frame. */
+  untilForwarded(text) {
+    return this.until(`the gateway's message "${text}"`, () =>
+      this.tap.frames("message").find(({ data }) => data === text),
+    );
+  }
+
+  /** Sends `text` to the group, and waits until the application has it. */
+  async deliver(group, text) {
+    await this.send(group, text);
+    await this.until(`the event message with "${text}"`, () =>
+      this.client.read(group).includes(text),
+    );
+  }
+
+  /** Each request must have one of the `allowed` outcomes. */
+  async expectOutcomes(requests, ...allowed) {
+    const outcomes = await this.client.outcomes(requests);
+    for (const [index, outcome] of outcomes.entries()) {
+      assert.ok(
+        allowed.includes(outcome),
+        `request ${requests[index].id} is ${outcome}, but must be ${allowed.join(" or ")}`,
+      );
+    }
+  }
+
+  /** Returns the texts that the hub has stored for a group without history. */
+  async stored(group) {
+    const data = `${MARKER} ${this.#log.length}`;
+    const fields = { group: this.#witnessGroup, dataType: "text", data };
+    await this.#witness.request({ type: "sendToGroup", ...fields });
+    await this.until("the witness", () =>
+      this.#log.some((message) => message.data === data),
+    );
+    const messages = this.#log.filter((message) => message.group === group);
+    return messages.map((message) => message.data);
+  }
+
+  /** The group's members must have got one of the `allowed` lists of texts. */
+  async expectStored(group, ...allowed) {
+    expectOneOf("the group's members got", await this.stored(group), allowed);
+  }
+
+  /** When the client has caught up, its application must have one of the `allowed` lists of texts and gaps. */
+  async expectRead(group, ...allowed) {
+    await this.#untilCaughtUp(group);
+    const read = () => summaryOf(this.client.read(group));
+    // An adapter may learn of a gap by another way than of the messages.
+    if (!isOneOf(read(), allowed) && isOneOf([...read(), GAP], allowed)) {
+      const what = `the event gap for ${group}`;
+      await this.until(what, () => read().at(-1) === GAP);
+    }
+    expectOneOf(`in ${group}, the application got`, read(), allowed);
+  }
+
+  /** The client may not be in the group yet, so this sends markers until one arrives. */
+  #untilCaughtUp(group) {
+    const marker = `${MARKER} ${this.trace.length}`;
+    let pauseMs = MARKER_PAUSE_MS;
+    let dueAt = 0;
+    return this.until(
+      `a new message of ${group} from the adapter`,
+      async () => {
+        if (this.client.read(group).includes(marker)) return true;
+        if (performance.now() < dueAt) return false;
+        await this.send(group, marker);
+        dueAt = performance.now() + pauseMs;
+        pauseMs *= 2;
+        return false;
+      },
+    );
+  }
+
+  expectOneSession() {
+    assert.ok(
+      this.sessions.length === 1,
+      "the client has opened a new session",
+    );
+  }
+
+  get #witnessGroup() {
+    return `witness.${this.plain}`;
+  }
+
+  #sign() {
+    const endpoint = `http://${this.tap.address}`;
+    const url = this.hub.clientUrl({ ...this.token, endpoint });
+    this.tokens.push(new URL(url).searchParams.get("access_token"));
+    return url;
+  }
+}
+
+/** Leaves out the markers, and a gap that follows another. */
+function summaryOf(read) {
+  const texts = read.filter((text) => !text.startsWith(MARKER));
+  return texts.filter((text, at) => text !== GAP || texts[at - 1] !== GAP);
+}
+
+function isOneOf(list, allowed) {
+  return allowed.some((one) => isDeepStrictEqual(list, one));
+}
+
+function expectOneOf(subject, list, allowed) {
+  const expected = allowed.map(show).join(" or ");
+  const message = `${subject} ${show(list)}, and not ${expected}`;
+  assert.ok(isOneOf(list, allowed), message);
+}

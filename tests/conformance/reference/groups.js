@@ -1,0 +1,201 @@
+/** The reference client's groups. */
+import { backoffMs, isTemporary } from "./requests.js";
+
+class Group {
+  /** True if the application has joined it. */
+  isJoined = false;
+  /** True once the session has been in it. */
+  isRead = false;
+  isInterrupted = false;
+  place;
+  /** True while its messages are dropped until the ack of a continuation. */
+  isContinuing = false;
+  dropThrough = 0;
+  /** The client's own join that has no outcome. */
+  request;
+
+  constructor(name) {
+    this.name = name;
+  }
+}
+
+export class Groups {
+  #client;
+  #groups = new Map();
+  /** The `groups` of the session's last `renewed`. */
+  #members;
+
+  constructor(client) {
+    this.#client = client;
+  }
+
+  join(name, onOutcome) {
+    const { breaks, requests } = this.#client;
+    const group = this.#get(name);
+    const onAck = (outcome, ack) => {
+      const isUndone =
+        ack?.error?.name === "Duplicate" && this.#members?.has(name) === false;
+      if (isUndone && !breaks("4.8")) return this.join(name, onOutcome);
+      if (outcome === "acknowledged") {
+        group.isJoined = true;
+        this.#onJoined(group, ack);
+      }
+      onOutcome(outcome);
+    };
+    requests.add({
+      frame: { type: "joinGroup", group: name },
+      onOutcome: onAck,
+    });
+  }
+
+  leave(name, onOutcome) {
+    const { breaks, requests } = this.#client;
+    const onAck = (outcome) => {
+      const old = this.#get(name);
+      if (outcome === "acknowledged") {
+        requests.remove(old.request);
+        this.#groups.delete(name);
+        if (breaks("3.3")) this.#get(name).place = old.place;
+      }
+      onOutcome(outcome);
+    };
+    requests.add({
+      frame: { type: "leaveGroup", group: name },
+      onOutcome: onAck,
+    });
+  }
+
+  onConnected({ groups: named = this.#client.tokenGroups, position }) {
+    const { breaks, level } = this.#client;
+    this.#members = undefined;
+    for (const name of named) this.#get(name);
+    for (const group of this.#groups.values()) {
+      const isNamed = named.includes(group.name);
+      if (isRolledBack(group.place, position) && !breaks("3.3")) {
+        group.place = undefined;
+      }
+      if (!group.isRead && isNamed && !breaks("3.2")) group.place = position;
+      const canContinue = level >= 3 && group.isInterrupted && group.place;
+      const mayJoin = group.isJoined || (isNamed && !breaks("3.4"));
+      if (canContinue && mayJoin) {
+        this.#continue(group);
+        continue;
+      }
+      if (group.isJoined) this.#rejoin(group);
+      if (breaks("1.16") && isNamed) group.isInterrupted = false;
+      if (isNamed || breaks("1.16")) this.#enter(group);
+    }
+  }
+
+  onRenewed({ groups, interrupted = [] }) {
+    const { breaks } = this.#client;
+    this.#members = new Set(groups);
+    if (!breaks("4.7")) for (const name of groups) this.#get(name);
+    for (const group of this.#groups.values()) {
+      const isMember = groups.includes(group.name);
+      const isLost = !isMember && !breaks("4.4");
+      const wasLost = interrupted.includes(group.name) && !breaks("4.5");
+      if (group.isRead && (isLost || wasLost)) group.isInterrupted = true;
+      if (isMember && !group.isContinuing && !breaks("4.6")) this.#enter(group);
+    }
+  }
+
+  onSocketEnd() {
+    for (const group of this.#groups.values()) {
+      if (!group.isContinuing || this.#client.breaks("3.6")) continue;
+      if (group.request?.ackId) this.#continue(group);
+    }
+  }
+
+  onSessionLost() {
+    for (const group of this.#groups.values()) {
+      this.#client.requests.remove(group.request);
+      group.isInterrupted = group.isRead;
+      group.isContinuing = false;
+      group.dropThrough = 0;
+    }
+  }
+
+  onMessage({ group: name, data, sequenceId, revision, part = 0 }) {
+    const { breaks, level, report, session } = this.#client;
+    const group = this.#get(name);
+    const isEarly = group.isContinuing || sequenceId <= group.dropThrough;
+    if (isEarly && !breaks("3.5")) return;
+    if (!group.isJoined && breaks("1.6") && !data.startsWith("marker")) return;
+
+    const isGapLate = breaks("3.9") || breaks("4.6");
+    if (!isGapLate && !isEarly) this.#enter(group);
+    report("message", { group: name, text: data });
+    if (isGapLate) this.#enter(group);
+    if (level < 3 || revision === undefined) return;
+    const [epoch] = session.position.split(".");
+    group.place = `${epoch}.${revision}`;
+    if (!breaks("3.1")) group.place += `.${part}`;
+  }
+
+  #get(name) {
+    if (!this.#groups.has(name)) this.#groups.set(name, new Group(name));
+    return this.#groups.get(name);
+  }
+
+  /** The session is in the group, and no rewind will bring what it has missed. */
+  #enter(group) {
+    if (group.isInterrupted) this.#client.report("gap", { group: group.name });
+    group.isInterrupted = false;
+    group.isRead = true;
+  }
+
+  #onJoined(group, { position }) {
+    this.#members?.add(group.name);
+    if (group.isContinuing) return;
+    if (!this.#client.breaks("3.2")) group.place ??= position;
+    this.#enter(group);
+  }
+
+  #rejoin(group) {
+    this.#ask(group, {}, (outcome, ack) => {
+      if (outcome === "acknowledged") this.#onJoined(group, ack);
+    });
+  }
+
+  #continue(group) {
+    const { breaks, session } = this.#client;
+    const fields = { rewind: `${group.place}~${group.place}` };
+    group.isContinuing = true;
+    this.#ask(group, fields, (outcome, ack) => {
+      if (isTemporary(outcome) && !breaks("3.6")) {
+        const retry = () => {
+          if (this.#client.session === session) this.#continue(group);
+        };
+        setTimeout(retry, backoffMs(1));
+        return;
+      }
+      if (outcome !== "acknowledged" && breaks("3.8")) return;
+      group.isContinuing = false;
+      if (outcome !== "acknowledged") return;
+      group.dropThrough = ack.rewoundAfter ?? 0;
+      if (ack.complete || (breaks("3.7") && ack.rewound > 1)) {
+        group.isInterrupted = false;
+      }
+      this.#enter(group);
+      if (!ack.rewound && !breaks("3.7")) group.place = ack.position;
+    });
+  }
+
+  /** Sends a join of the client's own, in place of an earlier one. */
+  #ask(group, fields, onOutcome) {
+    const { requests } = this.#client;
+    const frame = { type: "joinGroup", group: group.name, ...fields };
+    const isSentOnce = "rewind" in fields;
+    requests.remove(group.request);
+    group.request = { frame, onOutcome, isUrgent: true, isSentOnce };
+    requests.add(group.request);
+  }
+}
+
+function isRolledBack(place, position) {
+  if (!place || !position) return false;
+  const [epoch, revision] = place.split(".");
+  const [newEpoch, newRevision] = position.split(".");
+  return epoch === newEpoch && Number(newRevision) <= Number(revision);
+}

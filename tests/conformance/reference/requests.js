@@ -1,0 +1,194 @@
+/** The reference client's requests. */
+
+const IN_FLIGHT_MAX = 100;
+const BYTES_IN_FLIGHT_MAX = 2 * 2 ** 20;
+const LARGEST_ACK_ID = 2 ** 52;
+const TEMPORARY_ERRORS = ["InternalServerError", "TooManyRequests"];
+
+export function backoffMs(failures) {
+  const longest = Math.min(100 * 2 ** failures, 2_000);
+  return (longest * (1 + Math.random())) / 2;
+}
+
+export function isTemporary(outcome) {
+  return TEMPORARY_ERRORS.includes(outcome);
+}
+
+export class Requests {
+  #client;
+  /**
+   * The requests without an outcome, in their order. Each has `frame` and `onOutcome(outcome, ack)`, an `ackId` once it
+   * has been sent in this session, and `isInFlight`.
+   */
+  #queue = [];
+  #ackId = 0;
+  #inFlightMax = IN_FLIGHT_MAX;
+  /** The ack id of the session's last publish that has succeeded. */
+  #lastSuccess = 0;
+  #lastError;
+  #retries = 0;
+  /** `"draining"` or `"pausing"`, after a temporary error. */
+  #retryState;
+  #userId;
+
+  constructor(client) {
+    this.#client = client;
+  }
+
+  get hasUnanswered() {
+    return this.#queue.some(({ ackId }) => ackId);
+  }
+
+  publish(group, data, onOutcome) {
+    const frame = { type: "sendToGroup", group, dataType: "text", data };
+    this.add({ frame, onOutcome });
+  }
+
+  /** A request with `isUrgent` goes before the publishes. */
+  add(request) {
+    const index = this.#queue.findIndex(isPublish);
+    if (request.isUrgent && index >= 0) this.#queue.splice(index, 0, request);
+    else this.#queue.push(request);
+    this.#send();
+  }
+
+  /** Drops a request, so that its ack is ignored. */
+  remove(request) {
+    this.#queue = this.#queue.filter((other) => other !== request);
+  }
+
+  onConnected({ userId }) {
+    const isOtherUser = userId !== this.#userId && !this.#client.breaks("2.7");
+    this.#userId = userId;
+    for (const request of this.#queue) {
+      if (request.isLeftOver && isOtherUser) this.#finish(request, "unknown");
+    }
+    this.#send();
+  }
+
+  onResume() {
+    const { breaks } = this.#client;
+    if (breaks("1.7") && !this.hasUnanswered) this.#ackId = 0;
+    for (const request of this.#queue) {
+      request.isInFlight = false;
+      if (breaks("1.12")) request.ackId = undefined;
+    }
+    this.#send();
+  }
+
+  onAck(ack) {
+    const { breaks } = this.#client;
+    const request = this.#queue.find(({ ackId }) => ackId === ack.ackId);
+    if (!request) return;
+    const name = ack.error?.name;
+    request.isInFlight = false;
+    this.#lastError = name;
+    if (isTemporary(name) && !request.isSentOnce) {
+      if (breaks("1.9")) request.ackId = undefined;
+      this.#retryState ??= "draining";
+    } else if (name === "Forbidden" && breaks("4.9")) {
+      request.ackId = undefined;
+      this.#client.renew();
+    } else {
+      this.#retries = 0;
+      this.#finish(request, this.#outcomeOf(name), ack);
+    }
+    this.#send();
+  }
+
+  #outcomeOf(name) {
+    if (this.#client.breaks("1.8") && name) {
+      return name === "Forbidden" ? "acknowledged" : name;
+    }
+    if (name === undefined || name === "Duplicate") return "acknowledged";
+    return name === "AlreadyUsed" ? "unknown" : name;
+  }
+
+  onSessionLost(session) {
+    const { breaks } = this.#client;
+    const sent = this.#queue.filter(({ ackId }) => ackId);
+    const isListed = (ackId, [first, last]) =>
+      first <= ackId && (breaks("2.4") ? ackId < last : ackId <= last);
+    for (const request of sent.filter(isPublish)) {
+      const ranges = session.tombstone?.executed ?? [];
+      if (ranges.some((range) => isListed(request.ackId, range))) {
+        this.#finish(request, "acknowledged");
+      }
+    }
+    for (const request of this.#queue.filter(({ ackId }) => ackId)) {
+      const outcome = this.#outcomeAfterLoss(request, session);
+      if (outcome) this.#finish(request, outcome);
+      request.isLeftOver = isPublish(request);
+      request.ackId = undefined;
+      request.isInFlight = false;
+    }
+    if (this.#lastError === "TooManyRequests" && !breaks("2.10")) {
+      this.#inFlightMax = Math.ceil(this.#inFlightMax / 4);
+    }
+    this.#lastError = undefined;
+    this.#ackId = 0;
+    this.#lastSuccess = 0;
+  }
+
+  /** Returns nothing if the next session sends the request. */
+  #outcomeAfterLoss(request, { tombstone, hadBadFrame }) {
+    const { breaks, level } = this.#client;
+    const { ackId } = request;
+    if (!isPublish(request)) return breaks("2.9") ? "unknown" : undefined;
+    if (level < 2) return breaks("1.15") ? undefined : "unknown";
+    const isKnown = tombstone && ackId >= (tombstone.knownFrom ?? 0);
+    if (!isKnown) return breaks("2.7") ? undefined : "unknown";
+    if (hadBadFrame && !breaks("2.8")) return "BadRequest";
+    if (ackId < this.#lastSuccess && !breaks("2.6")) return "unknown";
+    return breaks("2.5") ? "unknown" : undefined;
+  }
+
+  #finish(request, outcome, ack) {
+    this.remove(request);
+    if (isPublish(request) && outcome === "acknowledged") {
+      this.#lastSuccess = Math.max(this.#lastSuccess, request.ackId);
+    }
+    request.onOutcome(outcome, ack);
+  }
+
+  #send() {
+    const { breaks, codec, session, socket } = this.#client;
+    if (!socket || this.#isRetryPending()) return;
+    let count = 0;
+    let bytes = 0;
+    for (const request of [...this.#queue]) {
+      const isFull = count >= this.#inFlightMax || bytes >= BYTES_IN_FLIGHT_MAX;
+      if (isFull && !breaks("1.10")) return;
+      const longest = { ...request.frame, ackId: LARGEST_ACK_ID };
+      request.bytes ??= codec.encode(longest, "up").length;
+      if (request.bytes > session.messageBytesMax && !breaks("2.2")) {
+        this.#finish(request, "BadRequest");
+        continue;
+      }
+      count++;
+      bytes += request.bytes;
+      if (request.isInFlight) continue;
+      request.isInFlight = true;
+      request.ackId ??= ++this.#ackId;
+      socket.send({ ...request.frame, ackId: request.ackId });
+    }
+  }
+
+  /** After a temporary error, this waits for the acks of all that is in flight, and then backs off. */
+  #isRetryPending() {
+    const isDrained = !this.#queue.some(({ isInFlight }) => isInFlight);
+    if (this.#retryState === "draining" && isDrained) {
+      this.#retryState = "pausing";
+      const retry = () => {
+        this.#retryState = undefined;
+        this.#send();
+      };
+      setTimeout(retry, backoffMs(this.#retries++));
+    }
+    return this.#retryState !== undefined;
+  }
+}
+
+function isPublish({ frame }) {
+  return frame.type === "sendToGroup";
+}

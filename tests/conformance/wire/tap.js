@@ -1,0 +1,258 @@
+/**
+ * A link between a client and a gateway that reads each frame. It can lose a frame, or answer in the gateway's place.
+ * It removes a client's offer of compression.
+ */
+import { once } from "node:events";
+import http from "node:http";
+
+import { CODECS } from "./codecs.js";
+import {
+  closeCodeOf,
+  closePayloadOf,
+  frameOf,
+  OPCODES,
+  readMessages,
+} from "./websocket.js";
+
+const ARROWS = { up: "→", down: "←" };
+/** A longer text, such as a token, is shortened in the trace. */
+const SHOWN_CHARACTERS_MAX = 80;
+const FRAGMENT_BYTES = 100_000;
+
+export class Tap {
+  /** Each socket that the client has tried to open, in their order. */
+  sockets = [];
+  /** Gets each new socket. It may return an HTTP status that refuses it, `"reset"` or `"hang"`. */
+  onHandshake;
+  /** Gets `(frame, socket)` for each frame in both directions. The frame is lost if it returns true. */
+  loses;
+
+  /** `upstream` is the gateway's `host:port`, and `trial` gets a note of all that passes. It ends after test `t`. */
+  static async start(t, upstream, trial) {
+    const tap = new Tap();
+    // A page may ask with `HEAD` whether the gateway is there.
+    const server = http.createServer((_, response) => {
+      response.writeHead(204, { "access-control-allow-origin": "*" }).end();
+    });
+    server.on("upgrade", (request, stream, head) => {
+      stream.unshift(head);
+      const socket = new TappedSocket(tap, trial, request, stream);
+      tap.sockets.push(socket);
+      socket.begin(upstream, tap.onHandshake?.(socket));
+    });
+    await once(server.listen(0, "127.0.0.1"), "listening");
+    tap.address = `127.0.0.1:${server.address().port}`;
+    t.after(() => {
+      server.close();
+      server.closeAllConnections();
+      tap.cut();
+    });
+    return tap;
+  }
+
+  /** Returns the frames of a `type`, or of a system `event`, on all sockets. Lost ones count too. */
+  frames(name) {
+    return this.sockets.flatMap((socket) => socket.frames(name));
+  }
+
+  /** Drops each socket, without a close frame. */
+  cut() {
+    for (const socket of this.sockets) socket.cut();
+  }
+
+  /** Lets all handshakes and frames pass again. */
+  mend() {
+    this.onHandshake = undefined;
+    this.loses = undefined;
+  }
+}
+
+class TappedSocket {
+  startedAt = performance.now();
+  /** The codec of the subprotocol that the gateway has chosen, if that is a reliable one. */
+  codec;
+  /** The status of the handshake, once it has one. */
+  status;
+  /** By direction, the code of the close frame. */
+  closeCodes = {};
+  /** While this is true, nothing passes, not even the end of the socket. */
+  isSilent = false;
+  #tap;
+  #trial;
+  #request;
+  #name;
+  #frames = [];
+  #held;
+  /** By direction, the stream that leads there. */
+  #streams = {};
+
+  constructor(tap, trial, request, stream) {
+    this.#tap = tap;
+    this.#trial = trial;
+    this.#request = request;
+    this.#name = `socket ${tap.sockets.length + 1}`;
+    this.#streams.down = stream.setNoDelay().on("error", () => {});
+    this.query = new URL(request.url, "http://tap").searchParams;
+    /** The session that it resumes or has opened. */
+    this.connectionId = this.query.get("awps_connection_id") ?? undefined;
+    this.isResume = this.connectionId !== undefined;
+  }
+
+  get isOpen() {
+    return this.status === 101 && this.#streams.down.writable;
+  }
+
+  frames(name) {
+    return this.#frames.filter(
+      ({ type, event }) => name === undefined || name === (event ?? type),
+    );
+  }
+
+  /** `refusal` is what `Tap.onHandshake` has returned. */
+  begin(upstream, refusal) {
+    const { url, headers } = this.#request;
+    const shown = url.replace(/(?<=token=[^&]{6})[^&]*(?=[^&]{6})/g, "…");
+    this.#note(`→ GET ${shown} (${headers["sec-websocket-protocol"]})`);
+    if (refusal === undefined) return this.#dial(upstream);
+    this.#note(`← ${refusal}, by the kit`);
+    if (refusal === "reset") this.#streams.down.resetAndDestroy();
+    if (typeof refusal !== "number") return;
+    this.status = refusal;
+    const fields = ["content-length", 0, "connection", "close"];
+    this.#streams.down.end(headOf(refusal, fields));
+  }
+
+  /** Sends a frame to the client, as if from the gateway. */
+  inject(frame) {
+    this.#note(`← ${show(frame)}, by the kit`);
+    const payload = this.codec.encode(frame, "down");
+    for (let start = 0; start < payload.length; start += FRAGMENT_BYTES) {
+      const opcode = start === 0 ? this.codec.opcode : OPCODES.continuation;
+      const fragment = payload.subarray(start, start + FRAGMENT_BYTES);
+      const isFinal = start + FRAGMENT_BYTES >= payload.length;
+      this.#streams.down.write(frameOf(opcode, fragment, { isFinal }));
+    }
+  }
+
+  /** Delays what the client sends, until `release`. */
+  hold() {
+    this.#held = [];
+  }
+
+  release() {
+    if (!this.#held) return;
+    this.#note("passes on what the client has sent so far");
+    for (const raw of this.#held) this.#streams.up.write(raw);
+    this.#held = undefined;
+  }
+
+  /** Closes the socket with `code`, as if by the gateway. The gateway itself sees a cut, and keeps the session. */
+  close(code) {
+    this.#note(`← close ${code}, by the kit`);
+    this.#streams.down.end(frameOf(OPCODES.close, closePayloadOf(code)));
+    this.#streams.up.destroy();
+  }
+
+  cut() {
+    if (this.isOpen) this.#note("is cut");
+    for (const stream of Object.values(this.#streams)) stream.destroy();
+  }
+
+  #dial(upstream) {
+    const client = this.#streams.down;
+    const headers = { ...this.#request.headers };
+    delete headers["sec-websocket-extensions"];
+    const url = `http://${upstream}${this.#request.url}`;
+    const request = http.get(url, { agent: false, headers });
+    request.on("error", () => client.destroy());
+    request.on("response", (response) => {
+      this.#answer(response);
+      response.pipe(client);
+    });
+    request.on("upgrade", (response, gateway, head) => {
+      gateway.unshift(head);
+      this.#streams.up = gateway.setNoDelay().on("error", () => {});
+      if (client.destroyed) return gateway.destroy();
+      this.#answer(response);
+      this.#forward(client, "up");
+      this.#forward(gateway, "down");
+    });
+  }
+
+  #answer({ statusCode, headers, rawHeaders }) {
+    this.status = statusCode;
+    this.codec = Object.values(CODECS).find(
+      ({ subprotocol }) => subprotocol === headers["sec-websocket-protocol"],
+    );
+    this.#note(`← ${statusCode}`);
+    this.#streams.down.write(headOf(statusCode, rawHeaders));
+  }
+
+  #forward(from, direction) {
+    const to = this.#streams[direction];
+    readMessages(from, (message) => {
+      if (!to.writable) return;
+      this.#trial.guard(() => {
+        if (!this.#passes(message, direction)) return;
+        if (direction === "up" && this.#held) this.#held.push(message.raw);
+        else to.write(message.raw);
+      });
+    });
+    from.on("end", () => from.destroySoon());
+    from.on("close", () => {
+      if (!to.writable) return;
+      this.#note(`${ARROWS[direction]} end`);
+      if (!this.isSilent) to.end();
+    });
+  }
+
+  #passes({ opcode, payload }, direction) {
+    const arrow = ARROWS[direction];
+    if (opcode === OPCODES.close) {
+      this.closeCodes[direction] = closeCodeOf(payload);
+      const reason = payload.subarray(2);
+      this.#note(`${arrow} close ${closeCodeOf(payload)} ${reason}`);
+    }
+    if (opcode >= OPCODES.close) return !this.isSilent;
+
+    const frame = this.#decode(opcode, payload, direction);
+    this.#frames.push(frame);
+    if (frame.event === "connected") this.connectionId = frame.connectionId;
+    this.#note(`${arrow} ${show(frame)}`);
+    const isLost = this.isSilent || this.#tap.loses?.(frame, this);
+    if (isLost) this.#note("  that frame is lost");
+    return !isLost;
+  }
+
+  #decode(opcode, payload, direction) {
+    const undecodable = { type: "undecodable", hex: payload.toString("hex") };
+    if (opcode !== this.codec?.opcode) return undecodable;
+    try {
+      return { ...this.codec.decode(payload, direction) };
+    } catch {
+      return undecodable;
+    }
+  }
+
+  #note(text) {
+    this.#trial.note(`${this.#name} ${text}`);
+  }
+}
+
+/** `fields` has each header's name, and then its value. */
+function headOf(status, fields) {
+  let head = `HTTP/1.1 ${status} ${http.STATUS_CODES[status]}\r\n`;
+  for (let index = 0; index < fields.length; index += 2) {
+    head += `${fields[index]}: ${fields[index + 1]}\r\n`;
+  }
+  return `${head}\r\n`;
+}
+
+/** Returns JSON for a trace. */
+export function show(frame) {
+  return JSON.stringify(frame, (_, value) => {
+    if (typeof value !== "string") return value;
+    if (value.length <= SHOWN_CHARACTERS_MAX) return value;
+    return `${value.slice(0, SHOWN_CHARACTERS_MAX)}…`;
+  });
+}
