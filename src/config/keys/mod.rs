@@ -413,6 +413,8 @@ config_tables! {
         /// `hub_log_bytes_max` and of NATS's storage limit. This is a hub rule: lowering it needs
         /// `oncewire rules apply`.
         ///
+        /// Experimental: a later version may change or remove this key.
+        ///
         /// Cost: a log in memory does not count against `message_memory_bytes_max`.
         #[schemars(extend("x-hub-override" = true))]
         log_retention_bytes_max: Option<u64> = None,
@@ -577,6 +579,8 @@ config_tables! {
         /// Time for which a hub's log is kept so that the REST API can read earlier messages of any group, in
         /// seconds. Off if 0. This is a hub rule: lowering it needs `oncewire rules apply`.
         ///
+        /// Experimental: a later version may change or remove this key.
+        ///
         /// Cost: up to `log_retention_bytes_max` of storage for each hub.
         log_retention_seconds: u32 = 0, range: 0..=history::KEEP_SECONDS_MAX, reloadable: true;
     }
@@ -610,6 +614,8 @@ config_tables! {
 
         /// Maximum size of this hub's retained log, in bytes. Overrides the general
         /// `log_retention_bytes_max`.
+        ///
+        /// Experimental: a later version may change or remove this key.
         log_retention_bytes_max: Option<u64> = None, range: MIB..=1024 * GIB, reloadable: true;
 
         /// Maximum size of this hub's history, in bytes. Overrides the general `history_bytes_max`.

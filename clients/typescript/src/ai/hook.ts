@@ -87,6 +87,8 @@ export interface ChatResult
 /**
  * `useChat` for a group. It resumes after a reload, and a worker's retry
  * replaces the half answer.
+ *
+ * @experimental A later version may change this API.
  */
 export function useOncewireChat(given: ChatOptions): ChatResult {
   checkOptions(given, CHAT_OPTIONS);

@@ -1,4 +1,8 @@
-/** The entry point `oncewire-client/ai`. */
+/**
+ * The entry point `oncewire-client/ai`.
+ *
+ * @experimental A later version may change this API.
+ */
 export { AnswerError, ChatRequestError } from "./errors.js";
 export { type ChatOptions, type ChatResult, useOncewireChat } from "./hook.js";
 export type { RequestOptions, TrustOptions } from "./room.js";

@@ -31,6 +31,8 @@ export interface TransportOptions extends RequestOptions, TrustOptions {
  * Reads answers from the group whose name is the chat's id. A transport can't
  * take text back, so a worker's retry ends the response with an `AnswerError`.
  * `useOncewireChat` replaces the text instead.
+ *
+ * @experimental A later version may change this API.
  */
 export class OncewireChatTransport<
   Message extends UIMessage = UIMessage,
