@@ -34,6 +34,27 @@ jobs:
           name: test-logs
           path: target/test-logs/*.log
 
+  # The steps for which .ci/run has no time.
+  slow-steps:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    env:
+      CARGO_INCREMENTAL: "0"
+    steps:
+      - uses: actions/checkout@v6
+      - uses: ./.github/actions/tools
+      # --only installs no system package, and skips a step that lacks one.
+      - run: tests/run --all --prepare
+      - run: tests/run --only packages,operations,orders,ai-chat,firefox,outbox,autobahn
+      - uses: actions/upload-artifact@v7
+        if: failure()
+        with:
+          name: test-logs-slow-steps
+          path: target/test-logs/*.log
+
   rustdoc:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
