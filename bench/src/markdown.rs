@@ -50,6 +50,17 @@ pub fn number(value: f64) -> String {
     }
 }
 
+/// Formats a value from 0.1 to 99 with two significant digits. A larger one is rounded to a whole number.
+pub fn two_digits(value: f64) -> String {
+    if value < 0.995 {
+        format!("{value:.2}")
+    } else if value < 9.95 {
+        format!("{value:.1}")
+    } else {
+        format!("{value:.0}")
+    }
+}
+
 /// Formats a value that is only an estimate, rounded down to two significant digits.
 pub fn estimate(value: f64) -> String {
     let whole = value as u64;
@@ -99,6 +110,12 @@ mod tests {
             "1,234,567",
         ];
         assert_eq!(formatted, expected);
+    }
+
+    #[test]
+    fn rounding_up_adds_no_third_digit() {
+        let formatted = [0.344, 0.994, 0.996, 1.67, 9.94, 9.96, 35.7].map(two_digits);
+        assert_eq!(formatted, ["0.34", "0.99", "1.0", "1.7", "9.9", "10", "36"]);
     }
 
     #[test]

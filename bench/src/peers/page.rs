@@ -4,7 +4,7 @@ use super::ledger::Counts;
 use super::results::{Figure, MEASURED_SECONDS_MIN, ROUNDS_MIN, Results};
 use super::scenario::Scenario;
 use super::server::Server;
-use crate::markdown::{NOT_MEASURED, Table, integer, number, with_range};
+use crate::markdown::{NOT_MEASURED, Table, integer, number, two_digits, with_range};
 use crate::plot::{self, Bar, BarChart};
 use crate::stats::Summary;
 
@@ -121,16 +121,19 @@ const COMPRESSED_SECTIONS: [Section; 3] = [
 ];
 
 const README_COLUMNS: [Column; 5] = [
-    ("Fan-out, µs", Scenario::Burst1, Figure::CpuUs),
-    ("In bursts of 64, µs", Scenario::Burst64, Figure::CpuUs),
-    ("One to one, µs", Scenario::Pairs, Figure::CpuUs),
-    ("Latency p50, ms", Scenario::Latency, Figure::P50Ms),
+    ("CPU, fan-out", Scenario::Burst1, Figure::CpuUs),
+    ("CPU, bursts", Scenario::Burst64, Figure::CpuUs),
+    ("CPU, one-to-one", Scenario::Pairs, Figure::CpuUs),
+    ("Median latency", Scenario::Latency, Figure::P50Ms),
     (
-        "KiB per connection",
+        "Memory per connection",
         Scenario::Memory,
         Figure::ConnectionKib,
     ),
 ];
+
+/// The server that the README compares the others with: the gateway with its default store.
+const README_REFERENCE: Server = Server::OncewireDisk;
 
 impl Layout {
     /// Returns the file name and the SVG of each plot that [`Layout::tables`] links to.
@@ -274,7 +277,7 @@ pub fn idle_cost(results: &Results) -> String {
     text
 }
 
-/// Returns the table of the README: the medians of the main figures, and their ratios to the memory store.
+/// Returns the table of the README: the main figures as ratios to the disk store, which comes first.
 pub fn overview(results: &Results) -> String {
     let headings = README_COLUMNS.map(|column| column.0);
     let mut table = Table::new(
@@ -282,7 +285,9 @@ pub fn overview(results: &Results) -> String {
             .into_iter()
             .chain(headings),
     );
-    for &server in results.versions.keys() {
+    let mut servers = Vec::from_iter(results.versions.keys().copied());
+    servers.sort_by_key(|&server| server != README_REFERENCE);
+    for server in servers {
         let mut guarantee = server.guarantee().to_owned();
         let mut outcomes = results.outcomes_of(server);
         if outcomes.any(|outcome| outcome.error.is_some() || outcome.counts.faults() > 0) {
@@ -327,25 +332,21 @@ pub fn builds(results: &Results) -> String {
     table.finish()
 }
 
-/// Returns the median and its ratio to the memory store: in bold if another server wins, and in italics if it loses.
+/// Returns the median of each round's ratio to the disk store, in bold if another server wins.
 fn overview_cell(results: &Results, column: Column, server: Server) -> String {
     let (_, scenario, figure) = column;
-    let ours = Server::OncewireMemory;
-    let median = match value(results, column, server) {
-        Ok(value) => number(value.median),
-        Err(reason) => return reason.to_owned(),
+    if let Err(reason) = value(results, column, server) {
+        return reason.to_owned();
+    }
+    let Some(ratio) = results.ratio(scenario, figure, server, README_REFERENCE) else {
+        return NOT_MEASURED.to_owned();
     };
-    let ratio = match results.ratio(scenario, figure, server, ours) {
-        Some(ratio) if server != ours => number(ratio.median),
-        _ => return median,
-    };
-    let mark = match results.winner(scenario, figure, server, ours) {
-        _ if server.is_oncewire() => "",
-        Some(winner) if winner == server => "**",
-        Some(_) => "*",
-        None => "",
-    };
-    format!("{mark}{median} ({ratio}×){mark}")
+    let ratio = two_digits(ratio.median);
+    let winner = results.winner(scenario, figure, server, README_REFERENCE);
+    if winner == Some(server) && !server.is_oncewire() {
+        return format!("**{ratio}×**");
+    }
+    format!("{ratio}×")
 }
 
 fn chart(results: &Results, title: &str, column: Column) -> BarChart {
@@ -454,15 +455,29 @@ mod tests {
             "<br>1.33× disk (1.33 to 1.33)<br>4 of 8 rounds failed |",
         ];
         assert_contains(&PLAIN.tables(&results), &parts);
-        let cells = [
-            "| 3.00 |",
-            "| 5.00 (1.75×) |",
-            "| **2.00 (0.62×)** |",
-            "| *4.00 (1.38×)* |",
-            "| 8.00 (2.00×) |",
-        ];
-        assert_contains(&overview(&results), &cells);
         assert_contains(&rounds(&results), &["8 rounds of 2 s"]);
+    }
+
+    #[test]
+    fn the_overview_shows_only_ratios_to_the_disk_store_and_marks_its_losses() {
+        let mut results = long_results();
+        results.remove_other_build();
+        let text = overview(&results);
+        let mut rows = Vec::new();
+        for line in text.lines().skip(2) {
+            let cells = Vec::from_iter(line.split('|').map(str::trim));
+            rows.push((cells[1], cells[3]));
+        }
+        let expected = [
+            ("Oncewire, disk", "1.0×"),
+            // The ratio of the two medians would be 0.60.
+            ("Oncewire, memory", "0.58×"),
+            ("uWebSockets, bare", "**0.38×**"),
+            ("uWebSockets, same bytes", "**0.79×**"),
+            ("Centrifugo", "1.3×"),
+            ("Socket.IO", "failed"),
+        ];
+        assert_eq!(rows, expected);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-/** Takes the pictures of the AI chat for the README and the tutorial: `node ai_chat/picture.js`. */
+/** Takes the pictures of the AI chat for its README and the tutorial: `node ai_chat/picture.js`. */
 import { writeFile } from "node:fs/promises";
 
 import { repositoryFile } from "../../sdk/js/support/processes.js";

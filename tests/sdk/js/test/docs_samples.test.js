@@ -127,7 +127,7 @@ test("the README alone leads to a first message", async (t) => {
   const url = (
     await reader.run(README.block("sh", "cargo run")).printed(/^client URL: /)
   ).replace("client URL: ", "");
-  await reader.paste("hello.mjs", README.block("js"));
+  await reader.paste("hello.mjs", README.block("js", "WebPubSubClient"));
   const command = README.block("sh", "hello.mjs").replace("<client URL>", url);
   assert.deepEqual(await reader.runPrinted(command).done(), [
     "hello from JavaScript",
@@ -1165,6 +1165,8 @@ test("every code block is tested; docs/architecture/testing.md has the rules", (
     page("docs/operations/backups.md"),
     page("docs/operations/to-cluster.md"),
   ];
+  // tests/browser/test/readme.test.js runs this one.
+  README.block("js", "OncewireClient");
   elsewhere.push(page("docs/tutorials/ai-chat.md"));
   elsewhere.push(page("docs/tutorials/order-tracking.md"));
   assert.deepEqual(
