@@ -323,6 +323,7 @@ impl Gateway {
     ) -> Result<(), GatewayError> {
         let admission = Admission::new(&self.config, Arc::clone(self.engine.counters()));
         let apis = self.shared_apis();
+        let admin_address = listeners.admin_address().ok().flatten();
         // Start the admin listener first, so that it responds even while the store is slow.
         let admin_task = listeners
             .admin
@@ -354,7 +355,7 @@ impl Gateway {
         }
         if self.config.demo {
             let faults = FaultInjector::new(&DEMO_HUBS);
-            routes.demo = self.demo_router(Arc::clone(&faults));
+            routes.demo = self.demo_router(Arc::clone(&faults), admin_address);
             self.faults = Some(faults);
         }
         let edge = Edge {
@@ -455,9 +456,10 @@ impl Gateway {
             .ok()
     }
 
-    fn demo_router(&self, faults: Arc<FaultInjector>) -> Router {
+    fn demo_router(&self, faults: Arc<FaultInjector>, admin_address: Option<SocketAddr>) -> Router {
         demo::router(Demo {
             config: Arc::clone(&self.config),
+            admin_address: admin_address.filter(|_| self.config.admin_key.is_some()),
             access_keys: self.identity.local_keys().clone(),
             boot: self.boot,
             is_supervised: self.is_supervised,

@@ -7,10 +7,12 @@
 mod body;
 mod error;
 mod handlers;
+mod links;
 mod page;
 mod queues;
 mod site;
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::extract::DefaultBodyLimit;
@@ -45,6 +47,8 @@ const STALL_MILLISECONDS_MAX: u64 = 60_000;
 pub struct Demo {
     /// The gateway's configuration.
     pub config: Arc<Config>,
+    /// The address of the admin listener, if the gateway serves the admin page there.
+    pub admin_address: Option<SocketAddr>,
     /// The keys that sign the page's access tokens.
     pub access_keys: AccessKeys,
     /// The id of this run of the process.
@@ -68,6 +72,7 @@ pub fn router(demo: Demo) -> Router {
         .route("/demo/negotiate", post(handlers::negotiate))
         .route("/demo/queue", post(handlers::queue))
         .route("/demo/status", get(handlers::status))
+        .route("/demo/links", get(links::show))
         .route("/demo/faults/cut", post(handlers::cut))
         .route("/demo/faults/stall", post(handlers::stall))
         .route("/demo/faults/lose-next-ack", post(handlers::lose_next_ack))

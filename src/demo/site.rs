@@ -104,7 +104,7 @@ fn matching_base_urls(
 }
 
 /// Returns true for `localhost` and loopback addresses, but not for subdomains of `localhost`.
-fn is_localhost_or_loopback_ip(url: &Url) -> bool {
+pub(super) fn is_localhost_or_loopback_ip(url: &Url) -> bool {
     match url.host() {
         Some(Host::Domain(name)) => name == "localhost",
         Some(Host::Ipv4(address)) => address.is_loopback(),

@@ -34,6 +34,13 @@ export interface GatewayStatus {
   sockets: string[];
 }
 
+/** The URLs of other pages. One that this browser can't open is null. */
+export interface GatewayLinks {
+  admin: string | null;
+  /** The start page of the documentation, on the repository's site. */
+  docs: string | null;
+}
+
 /**
  * The maximum number of attempts to reach, through a cluster's load balancer,
  * the gateway that has a given socket.
@@ -83,16 +90,15 @@ export function reportUnlessOffline(error: Error): void {
 export async function gatewayStatus(
   sessions: string[],
 ): Promise<GatewayStatus> {
-  const response = await fetch(
-    routeUrl(`demo/status?sessions=${encodeURIComponent(sessions.join())}`),
-    { cache: "no-store" },
+  const status = await get<GatewayStatus>(
+    `demo/status?sessions=${encodeURIComponent(sessions.join())}`,
   );
-  if (!response.ok) {
-    throw new Error(`the gateway responded with ${response.status}`);
-  }
-  const status: GatewayStatus = await response.json();
   isCluster = status.node !== null;
   return status;
+}
+
+export function gatewayLinks(): Promise<GatewayLinks> {
+  return get("demo/links");
 }
 
 /**
@@ -124,6 +130,14 @@ export async function restartGateway(connectionId?: string): Promise<void> {
  */
 function routeUrl(path: string): URL {
   return new URL(path, document.baseURI);
+}
+
+async function get<Body>(path: string): Promise<Body> {
+  const response = await fetch(routeUrl(path), { cache: "no-store" });
+  if (!response.ok) {
+    throw new Error(`the gateway responded with ${response.status}`);
+  }
+  return response.json();
 }
 
 async function post(path: string, body: object): Promise<Response> {

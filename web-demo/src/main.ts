@@ -1,5 +1,6 @@
 /**
- * The page's entry point: routing between its views, and the theme button.
+ * The page's entry point: routing between its views, the links to other pages,
+ * and the theme button.
  */
 import "./styles/base.css";
 import "./styles/lab.css";
@@ -7,9 +8,12 @@ import "./styles/tour.css";
 import "./styles/guard.css";
 import "./styles/chat.css";
 import "./styles/workers.css";
+import "./styles/docs.css";
 
 import { ChatView } from "./chat/chat_view.js";
+import { DocsView } from "./docs_view.js";
 import { h, onClick, setText } from "./dom.js";
+import { gatewayLinks, type GatewayLinks } from "./gateway.js";
 import { LabView } from "./lab/lab_view.js";
 import { applyTheme, setTheme, theme, type Theme } from "./theme.js";
 import { WorkersView } from "./workers/workers_view.js";
@@ -25,6 +29,7 @@ const viewFactories: Record<string, () => View> = {
   lab: () => new LabView(),
   chat: () => new ChatView(),
   workers: () => new WorkersView(),
+  docs: () => new DocsView(),
 };
 const views = new Map<string, View>();
 const main = document.querySelector("main") as HTMLElement;
@@ -45,6 +50,18 @@ function route(): void {
   }
   document.title = `${view.title} · Oncewire`;
   view.show();
+}
+
+/** These links open a new tab, so that the lab and the chat go on. */
+function showLinks({ admin, docs }: GatewayLinks): void {
+  const docsLink = document.querySelector("#docs-link") as HTMLAnchorElement;
+  if (docs !== null) {
+    docsLink.href = docs;
+    docsLink.target = "_blank";
+  }
+  if (admin !== null) {
+    docsLink.after(h("a", { href: admin, target: "_blank" }, "Admin"));
+  }
 }
 
 const themes: Theme[] = ["auto", "light", "dark"];
@@ -74,3 +91,5 @@ if (!("locks" in navigator)) {
 showTheme();
 addEventListener("hashchange", route);
 route();
+// The views report a gateway that can't be reached.
+gatewayLinks().then(showLinks, () => {});

@@ -30,6 +30,8 @@ async function show(page, gateway, view) {
     await page.click("#workers-ask");
     await page.click('#workers-kill[aria-disabled="false"]');
     await page.waitForSelector('[data-worker="killed"]');
+  } else if (view === "docs") {
+    await page.getByRole("link", { name: "Admin" }).waitFor();
   } else {
     await page.click("#chat-enter");
     await page.waitForSelector('.room-state[data-open="true"]');
@@ -49,7 +51,7 @@ for (const colorScheme of ["light", "dark"]) {
     test(`axe reports no violations, ${colorScheme}, ${name}`, async (t) => {
       const gateway = await DevGateway.start(t, { store: "memory" });
       const browser = await Browser.launch(gateway, { colorScheme, viewport });
-      for (const view of ["lab", "chat", "workers"]) {
+      for (const view of ["lab", "chat", "workers", "docs"]) {
         const page = await browser.page();
         await show(page, gateway, view);
         assert.equal(
