@@ -42,12 +42,14 @@ class Script:
                 "group": "a",
                 "sequenceId": self.sequence_id,
                 "revision": revision,
+                "dataType": "json",
+                "data": revision,
             }
             if self.groups.accepts(message):
                 self.inbox.add("a", "key", json.dumps(message).encode())
 
     def received(self):
-        return [entry["revision"] if entry else "gap" for entry in self.inbox.all("a")]
+        return [entry["data"] if entry else "gap" for entry in self.inbox.all("a")]
 
 
 @pytest.fixture
