@@ -127,6 +127,7 @@ impl Settings {
             pending_bytes_max: usize::MAX,
             // The driver rejoins groups itself, with a rewind.
             auto_rejoin: false,
+            defer_queued: true,
             use_tombstones: true,
             ..ClientSettings::default()
         }

@@ -270,7 +270,12 @@ impl Driver {
         if let Some(ready) = self.ready.take() {
             self.session.reply(ready, Ok(is_resumed));
         }
+        // Joins go first, so that a reader gets the replies to what is published next.
         self.groups.catch_up(&mut self.session);
+        if !is_resumed {
+            let now = self.session.now();
+            self.session.protocol.send_queued(now);
+        }
         self.workers.resubscribe(&mut self.session);
         self.streams.resend(&mut self.session);
         self.invocations.resend(&mut self.session);

@@ -410,7 +410,17 @@ impl Client {
                 self.requests.push(pending);
             }
         }
-        self.send_unsent_requests(now);
+        if !self.settings.defer_queued {
+            self.send_unsent_requests(now);
+        }
+    }
+
+    /// Sends the requests that have waited for a new session. With `defer_queued`, call it after each
+    /// [`Output::Connected`], and before any request that must not overtake them.
+    pub fn send_queued(&mut self, now: ClientTime) {
+        if self.can_send() {
+            self.send_unsent_requests(now);
+        }
     }
 
     /// Handles an ack: reports the request's outcome, or schedules a retry. Two errors are retried:

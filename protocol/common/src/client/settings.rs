@@ -65,6 +65,9 @@ pub struct ClientSettings {
     pub requests_before_connected: bool,
     /// If true, a new session rejoins the client's groups.
     pub auto_rejoin: bool,
+    /// If true, a new session sends the queued requests only at [`Client::send_queued`](super::Client::send_queued),
+    /// so that the caller's own rejoins can go first.
+    pub defer_queued: bool,
     /// The maximum number of groups to remember for rejoining, including pending joins.
     pub rejoin_groups_max: usize,
     /// If true, unacknowledged requests of a lost session are resent in the next one. That session does not
@@ -128,6 +131,7 @@ impl Default for ClientSettings {
             watchdog: None,
             requests_before_connected: false,
             auto_rejoin: true,
+            defer_queued: false,
             rejoin_groups_max: 1000,
             resend_to_new_session: false,
             use_tombstones: false,
