@@ -497,7 +497,7 @@ export class Membership {
       isJoined || this.#isNamed || this.#readers.isJoiningMessages;
     const wasInGroup = isJoined || wasNamed || reader?.place !== undefined;
     if (reader && isWanted && wasInGroup) {
-      this.#rejoin(reader);
+      this.#rejoinInNewSession(reader);
     } else if (this.#isNamed) {
       const opened = this.#openMessages();
       opened.start(start);
@@ -521,7 +521,7 @@ export class Membership {
   #continueHandle(reader: Reader, start: Place | undefined): void {
     const isContinued = reader.hasRead && reader.place !== undefined;
     if (isContinued || !this.#readers.isNew(reader)) {
-      return this.#rejoin(reader);
+      return this.#rejoinInNewSession(reader);
     }
     reader.onEarlyInterruption();
     if (this.#isNamed && reader.state === "joining") reader.start(start);
@@ -530,6 +530,13 @@ export class Membership {
   /** False after a rollback of the log, which uses old revisions again. */
   #precedesSession(place: Place): boolean {
     return isBeyond(this.#context.sessionStart(), place);
+  }
+
+  #rejoinInNewSession(reader: Reader): void {
+    if (reader.place && !this.#precedesSession(reader.place)) {
+      reader.place = undefined;
+    }
+    this.#rejoin(reader);
   }
 
   #rejoin(reader: Reader): void {
