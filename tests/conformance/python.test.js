@@ -2,8 +2,8 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { repositoryFile } from "../sdk/js/support/processes.js";
-import { describeWorlds, sharedDeployment } from "./suite.js";
+import { python } from "./commands.js";
+import { describeClient, sharedDeployment } from "./suite.js";
 import { killInHandler, loseTombstone } from "./world/scenes.js";
 import { World } from "./world/world.js";
 
@@ -13,26 +13,16 @@ const BUGS = {
   save_the_place_too_early: [killInHandler, /and was told of no gap/],
 };
 
-process.env.PYTHONPATH = repositoryFile("clients/python");
-// Otherwise each of the many starts may compile all its modules.
-process.env.PYTHONDONTWRITEBYTECODE = "";
-
-function adapter(...args) {
-  const python = repositoryFile("clients/python/.venv/bin/python");
-  const script = repositoryFile("tests/conformance/adapters/python.py");
-  return [python, script, ...args];
-}
-
-describeWorlds(4, {
-  Client: adapter("Client"),
-  AsyncClient: adapter("AsyncClient"),
+describeClient(4, {
+  Client: python("Client"),
+  AsyncClient: python("AsyncClient"),
 });
 
 describe("the judge catches", { concurrency: true }, () => {
   for (const [bug, [step, verdict]] of Object.entries(BUGS)) {
     test(`the bug ${bug}`, async (t) => {
       const world = new World(await sharedDeployment(1), bug, bug);
-      await world.prepare(t, adapter("Client", bug), { level: 4 });
+      await world.prepare(t, python("Client", bug), { level: 4 });
       await world.start({ isConsumer: true });
       await step(world);
       await assert.rejects(world.settle(), verdict);

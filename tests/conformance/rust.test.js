@@ -1,4 +1,4 @@
 import { binary } from "../sdk/js/support/processes.js";
-import { describeWorlds } from "./suite.js";
+import { describeClient } from "./suite.js";
 
-describeWorlds(3, { Rust: [binary("oncewire-rust-adapter")] });
+describeClient(3, { Rust: [binary("oncewire-rust-adapter")] });

@@ -1,7 +1,8 @@
 /**
- * Declares the tests that put a client through each kind of world. `ONCEWIRE_SEED` selects other worlds, and
+ * Declares the tests that put a client through the kit's scenarios and each kind of world. `ONCEWIRE_SEED` selects other worlds, and
  * `ONCEWIRE_FULL_SIZE=1` more and longer ones. A seed repeats the steps, but not their timing.
  */
+import assert from "node:assert/strict";
 import path from "node:path";
 import { after, describe, test } from "node:test";
 
@@ -10,6 +11,7 @@ import {
   DEPLOYMENTS,
   IS_FULL_SIZE,
 } from "../sdk/js/support/deployment.js";
+import { runKit } from "./commands.js";
 import { KINDS, play } from "./world/kinds.js";
 import { CONFIG, World } from "./world/world.js";
 
@@ -27,10 +29,28 @@ const cleanups = [];
 after(() => Promise.all(cleanups.map((cleanup) => cleanup())));
 
 /**
- * `adapters` has, by name, the command of each form of a client of that `level`. They take turns, and so do the
- * deployments.
+ * `adapters` has, by name, the command of each form of a client of that `level`. At the small size, only the first
+ * form runs the scenarios, and only in `protocol` if that is set. At the full size, each runs the whole kit.
  */
-export function describeWorlds(level, adapters) {
+export function describeClient(level, adapters, { protocol } = {}) {
+  let forms = Object.entries(adapters);
+  const options = ["--level", level, "--seed", SEED];
+  if (!IS_FULL_SIZE) {
+    forms = forms.slice(0, 1);
+    options.push("--only", "scenarios");
+    if (protocol) options.push("--protocol", protocol);
+  }
+  for (const [form, command] of forms) {
+    test(`${form} passes the kit's level ${level}`, async () => {
+      const { status, output } = await runKit([...options, "--", ...command]);
+      assert.equal(status, 0, output);
+    });
+  }
+  describeWorlds(level, adapters);
+}
+
+/** The forms take turns, and so do the deployments. */
+function describeWorlds(level, adapters) {
   const forms = Object.entries(adapters);
   const [single, cluster] = Object.entries(DEPLOYMENTS);
   describe(`seed ${SEED}`, { concurrency: WORLDS_AT_ONCE }, () => {

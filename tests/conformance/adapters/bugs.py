@@ -1,5 +1,6 @@
-"""Deliberate bugs, which python.test.js must catch. Each function puts one into the client."""
+"""Deliberate bugs, which python.test.js and reference/bugs.test.js must catch. Each function puts one into the client."""
 
+from oncewire_client._client import link
 from oncewire_client._client.inbox import Inbox
 from oncewire_client._client.outbox import Outbox
 
@@ -25,3 +26,30 @@ def save_the_place_too_early():
         return entry
 
     Inbox.first = take_first
+
+
+def forget_the_ack_ids():
+    """After a restart, the unanswered messages get new ack ids."""
+    initialize = Outbox.__init__
+
+    def start_without_a_window(self, *arguments):
+        initialize(self, *arguments)
+        self.window.clear()
+
+    Outbox.__init__ = start_without_a_window
+
+
+def end_the_session_at_a_stop():
+    """A client with a store closes its socket with 1000."""
+    link.CLOSE_TO_RESUME = link.CLOSE_NORMAL
+
+
+def keep_the_tombstone():
+    """A lost session's messages are sent again while its tombstone is there."""
+
+    async def skip(self, _url):
+        if self._session.state.predecessor:
+            self._session.state.predecessor = None
+            self._engine.request_step()
+
+    link.Link._forget_predecessor = skip

@@ -1,4 +1,4 @@
-"""The adapter of the Python client: `python.py CLASS [BUG]`.
+"""The adapter of the Python client: `python.py CLASS [BUG...]`.
 
 ../README.md describes its protocol. BUG names a function of bugs.py.
 """
@@ -24,6 +24,7 @@ FEATURES = [
     "strictGaps",
     "skipsStreams",
     "badRoutes",
+    "slowdown",
 ]
 POLL_SECONDS = 0.05
 REJOIN_SECONDS = 0.5

@@ -36,6 +36,8 @@ let started;
 let onProcessed;
 /** By reader, its `handle`, and the `gaps` that have been reported. */
 const handles = new Map();
+/** The groups that a renewal has taken away. If one comes back, that is a gap. */
+const lostGroups = new Set();
 
 function report(event, fields) {
   // Node.js writes to a pipe at once.
@@ -117,6 +119,9 @@ function newClient(settings) {
     if (!complete) report("gap", { group });
     for (const reader of handles.keys()) reportGaps(reader);
   });
+  client.on("renewed", ({ lost }) => {
+    for (const group of lost) lostGroups.add(group);
+  });
   for (const name of ["disconnected", "renewed", "rejoined", "sessionLost"]) {
     client.on(name, (event) => console.error(name, JSON.stringify(event)));
   }
@@ -150,6 +155,7 @@ async function start(settings) {
 async function readMessages(isConsumer) {
   for await (const message of client.messages()) {
     const { group, watermark } = message;
+    if (lostGroups.delete(group)) report("gap", { group });
     report("message", { group, watermark, ...contentOf(message) });
     if (!isConsumer) continue;
     await new Promise((resolve) => (onProcessed = resolve));

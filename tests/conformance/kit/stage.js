@@ -30,6 +30,7 @@ export class Stage extends Trial {
   #gateway;
   #options;
   #witness;
+  #firstConnectionId;
   /** The messages that the hub has stored. */
   #log = [];
 
@@ -86,6 +87,7 @@ export class Stage extends Trial {
     );
     await this.until("the event session", () => this.client.connectionId);
     for (const group of joins) await this.ask("join", group);
+    this.#firstConnectionId = this.connectionId;
   }
 
   /** Throws if a callback has failed. */
@@ -234,6 +236,11 @@ export class Stage extends Trial {
     });
   }
 
+  /** Gives the client a moment for something that it need not do, or must not do. */
+  allowTime(hasDoneIt) {
+    return this.untilQuiet(() => 0, hasDoneIt);
+  }
+
   /** Waits until the socket has requests of this type, and the gateway has answered all of them. */
   untilAnswered(type) {
     return this.until(`a ${type}, and the gateway's ack`, () => {
@@ -248,6 +255,13 @@ export class Stage extends Trial {
   untilForwarded(text) {
     return this.until(`the gateway's message "${text}"`, () =>
       this.tap.frames("message").find(({ data }) => data === text),
+    );
+  }
+
+  /** Waits until the application has had a gap in the group. */
+  untilGap(group) {
+    return this.until(`the event gap for ${group}`, () =>
+      this.client.read(group).includes(GAP),
     );
   }
 
@@ -319,7 +333,7 @@ export class Stage extends Trial {
 
   expectOneSession() {
     assert.ok(
-      this.sessions.length === 1,
+      this.connectionId === this.#firstConnectionId,
       "the client has opened a new session",
     );
   }

@@ -39,7 +39,7 @@ function execute(command) {
   if (command.do === "stop") void stop();
 }
 
-report("hello", { features: ["protobuf", "leave"] });
+report("hello", { features: ["protobuf", "leave", "slowdown"] });
 readline
   .createInterface({ input: process.stdin })
   .on("close", stop)

@@ -65,8 +65,9 @@ export class Groups {
     });
   }
 
-  onConnected({ groups: named = this.#client.tokenGroups, position }) {
-    const { breaks, level } = this.#client;
+  onConnected({ groups, position }) {
+    const { breaks, level, tokenGroups } = this.#client;
+    const named = level < 2 ? tokenGroups : groups;
     this.#members = undefined;
     for (const name of named) this.#get(name);
     for (const group of this.#groups.values()) {
@@ -123,7 +124,8 @@ export class Groups {
     if (isEarly && !breaks("3.5")) return;
     if (!group.isJoined && breaks("1.6") && !data.startsWith("marker")) return;
 
-    const isGapLate = breaks("3.9") || breaks("4.6");
+    if (breaks("3.9")) group.isInterrupted = false;
+    const isGapLate = breaks("4.6");
     if (!isGapLate && !isEarly) this.#enter(group);
     report("message", { group: name, text: data });
     if (isGapLate) this.#enter(group);
@@ -148,8 +150,8 @@ export class Groups {
   #onJoined(group, { position }) {
     this.#members?.add(group.name);
     if (group.isContinuing) return;
-    if (!this.#client.breaks("3.2")) group.place ??= position;
     this.#enter(group);
+    if (!this.#client.breaks("3.2")) group.place ??= position;
   }
 
   #rejoin(group) {
@@ -174,7 +176,7 @@ export class Groups {
       group.isContinuing = false;
       if (outcome !== "acknowledged") return;
       group.dropThrough = ack.rewoundAfter ?? 0;
-      if (ack.complete || (breaks("3.7") && ack.rewound > 1)) {
+      if (ack.complete || (breaks("3.7") && ack.rewound > 10)) {
         group.isInterrupted = false;
       }
       this.#enter(group);

@@ -127,15 +127,18 @@ const READ = [
     rule: "1.5",
     title: "each message gets a sequenceAck, also a repeated one",
     async run(stage) {
-      const { plain, tap } = stage;
+      const { plain } = stage;
       await stage.start({ joins: [plain] });
+      stage.lose("sequenceAck");
       await stage.send(plain, "a");
       const message = await stage.untilForwarded("a");
       const isItsAck = ({ sequenceId }) => sequenceId === message.sequenceId;
-      const count = () => tap.frames("sequenceAck").filter(isItsAck).length;
-      const before = await stage.until("the message's sequenceAck", count);
-      stage.socket.inject(message);
-      await stage.until("a sequenceAck for the repeat", () => count() > before);
+      const hasAcked = () => stage.socket.frames("sequenceAck").some(isItsAck);
+      await stage.until("the message's sequenceAck", hasAcked);
+      const { query } = await stage.reconnect();
+      // That parameter is a sequenceAck too, so the gateway repeats nothing.
+      if (Number(query.get("oncewire_sequence")) === message.sequenceId) return;
+      await stage.until("a sequenceAck for the repeat", hasAcked);
     },
   },
   {
@@ -149,16 +152,12 @@ const READ = [
       await stage.untilAnswered("joinGroup");
       await stage.send(plain, "a");
       await stage.untilForwarded("a");
-      stage.goOffline();
-      stage.tap.onHandshake = undefined;
+      stage.tap.cut();
       stage.lose("ack");
       await stage.until("the message again, after a resume", () => {
         return stage.tap.frames("message").length > 1;
       });
-      await stage.untilQuiet(
-        () => 0,
-        () => stage.client.read(plain).length > 0,
-      );
+      await stage.allowTime(() => stage.client.read(plain).length > 0);
       await stage.reconnect();
       await stage.expectOutcomes([join], "acknowledged");
       await stage.expectRead(plain, ["a"]);
@@ -415,14 +414,12 @@ const END = [
     rule: "1.15",
     title: "sequence ids start again in a new session",
     async run(stage) {
-      const { client, plain } = stage;
+      const { plain } = stage;
       await stage.start({ joins: [plain] });
       await stage.deliver(plain, "a");
       await stage.loseSession();
       await stage.untilNewSession();
-      await stage.until("the event gap", () =>
-        client.read(plain).includes(GAP),
-      );
+      await stage.untilGap(plain);
       await stage.send(plain, "b");
       await stage.expectRead(plain, ["a", GAP, "b"]);
     },
@@ -439,6 +436,8 @@ const END = [
       await stage.untilNewSession();
       await client.outcomes(client.publish(stage.kept, "b"));
       expectJoinsFirst(stage, [plain]);
+      await stage.untilGap(plain);
+      await stage.untilGap(otherPlain);
       await stage.expectRead(plain, [GAP]);
       await stage.expectRead(otherPlain, ["a", GAP]);
     },
@@ -457,7 +456,7 @@ const END = [
         "a joinGroup",
         () => stage.socket.frames("joinGroup")[0],
       );
-      await stage.untilQuiet(() => 0);
+      await stage.allowTime();
       assert.ok(
         client.read(plain).length === 0,
         "the gap came before the join",

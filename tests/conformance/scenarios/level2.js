@@ -97,7 +97,7 @@ const TOMBSTONES = [
       const refused = await stage.publishWithoutAcks(otherPlain, "a");
       const later = client.publish(plain, "b");
       const isSent = () => stage.copiesOf("b").length > 0;
-      await stage.untilQuiet(() => 0, isSent);
+      await stage.allowTime(isSent);
       await stage.untilAnswered("sendToGroup");
       await stage.loseSession();
       // With one request in flight, nothing can pass it.
@@ -177,15 +177,17 @@ const TOMBSTONES = [
   },
   ...["joinGroup", "ack"].map((lost) => ({
     rule: "2.9",
-    title: `a join is sent again in the new session, if its ${lost} was lost`,
+    title: `a join survives its session, if the ${lost} was lost`,
     async run(stage) {
       const { plain } = stage;
       await stage.start();
       stage.lose(lost);
       const join = stage.client.request("join", { group: plain });
-      await stage.until(`a ${lost}`, () => stage.tap.frames(lost)[0]);
+      await stage.until(`the ${lost}`, () => stage.tap.frames(lost)[0]);
       await stage.loseSession();
       await stage.untilNewSession();
+      const [outcome] = await stage.client.outcomes([join]);
+      if (outcome === "unknown" && stage.client.has("unknownJoins")) return;
       await stage.expectOutcomes([join], "acknowledged");
       await stage.expectRead(plain, [], [GAP]);
     },
@@ -193,6 +195,7 @@ const TOMBSTONES = [
   {
     rule: "2.10",
     title: "after a rate limit, fewer requests are in flight",
+    needs: (features) => features.includes("slowdown"),
     async run(stage) {
       const texts = numbered(IN_FLIGHT_MAX);
       await stage.start();

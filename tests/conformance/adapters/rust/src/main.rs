@@ -8,11 +8,12 @@
 
 mod command;
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use oncewire_client::wire::{GroupName, StreamOptions};
+use oncewire_client::wire::{GroupName, StreamOptions, Upstream};
 use oncewire_client::{Acknowledge, Client, Content, Error, Event, FileStore, Protocol, Watermark};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -38,6 +39,13 @@ const FEATURES: [&str; 10] = [
 /// The file with the id of the latest session. The client does not name a session that it resumes.
 const SESSION_FILE: &str = "connection-id";
 const START_RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The groups that the client could not join again. If one comes back, that is a gap.
+static LOST_GROUPS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+fn lost_groups() -> MutexGuard<'static, BTreeSet<String>> {
+    LOST_GROUPS.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 #[derive(Default)]
 struct Adapter {
@@ -113,6 +121,10 @@ impl Adapter {
         self.client.set(client.clone())?;
         loop {
             let message = client.next_message().await?;
+            let lost = message.group().and_then(|name| lost_groups().take(name));
+            if let Some(group) = lost {
+                write(&json!({"event": "gap", "group": group}));
+            }
             let mut event =
                 json!({"event": "message", "group": message.group(), "text": message.text()});
             if let Some(part) = message.stream() {
@@ -142,7 +154,7 @@ impl Adapter {
                 let outcome = match execute(&client, request).await {
                     Ok(()) => "acknowledged",
                     Err(Error::Refused { name, .. }) => name.as_str(),
-                    Err(Error::Invalid(_)) => "BadRequest",
+                    Err(Error::Invalid(_) | Error::TooLarge { .. }) => "BadRequest",
                     Err(_) => "unknown",
                 };
                 write(&json!({"event": "outcome", "id": id, "outcome": outcome}));
@@ -214,6 +226,11 @@ fn on_event(event: Event) {
             group,
             is_complete: false,
         } => write(&json!({"event": "gap", "group": group.as_str()})),
+        Event::Failed { request, .. } => {
+            if let Upstream::JoinGroup { group, .. } = *request {
+                lost_groups().insert(group.as_str().to_owned());
+            }
+        }
         _ => {}
     }
 }

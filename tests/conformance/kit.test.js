@@ -1,0 +1,84 @@
+/** The kit's command line, its reports, and its agreement with the specification. */
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+
+import { repositoryFile } from "../sdk/js/support/processes.js";
+import { reference, runKit } from "./commands.js";
+import { readRules } from "./kit/rules.js";
+import { INVISIBLE_RULES, SCENARIOS } from "./scenarios/index.js";
+
+const HELLO = `echo '{"event":"hello","features":[]}'`;
+
+test("each rule has a scenario, or a reason why the wire can't show it", () => {
+  const tested = new Set(SCENARIOS.map(({ rule }) => rule));
+  const covered = [...tested, ...Object.keys(INVISIBLE_RULES)];
+  assert.deepEqual(covered.sort(), [...readRules().keys()].sort());
+});
+
+/** By the arguments, the error. */
+const BAD_ARGUMENTS = {
+  "-- true": /--level is missing/,
+  "--level 5 -- true": /--level takes a number from 1 to 4/,
+  "--level 1 true": /put the adapter's command after --/,
+  "--level 1 --rule 2.1 -- true": /level 1 has scenarios for 1\.1, 1\.2,/,
+  "--level 1 --protocol xml -- true": /--protocol takes json or protobuf/,
+  "--level 1 --fast -- true": /Unknown option '--fast'/,
+  "--level 1 --gateway /none -- true": /\/none is no program/,
+};
+
+test("a bad argument is named, and the status is 2", async () => {
+  for (const [args, error] of Object.entries(BAD_ARGUMENTS)) {
+    const { status, output } = await runKit(args.split(" "));
+    assert.match(output, error);
+    assert.equal(status, 2);
+  }
+});
+
+/** By name, a shell script, and what the kit must say. */
+const BAD_ADAPTERS = {
+  crashes: ["echo oops >&2; exit 3", /ended with the status 3.*log: oops/s],
+  "prints garbage": ["echo Welcome; cat", /not JSON .*: Welcome/],
+  "has an unknown event": [`${HELLO}; echo null; cat`, /unknown event: null/],
+  "leaves out a field": [
+    `${HELLO}; echo '{"event":"session"}'; cat`,
+    /an event without connectionId/,
+  ],
+};
+
+describe("the kit", { concurrency: true }, () => {
+  async function expectFailure(args, expected) {
+    const rule = ["--level", 1, "--rule", "1.4", "--protocol", "json"];
+    const { status, output } = await runKit([...rule, ...args]);
+    assert.match(output, expected);
+    assert.equal(status, 1);
+  }
+
+  for (const [name, [script, expected]] of Object.entries(BAD_ADAPTERS)) {
+    test(`fails an adapter that ${name}`, () =>
+      expectFailure(["--", "sh", "-c", script], expected));
+  }
+
+  test("fails an adapter that does not exist", () =>
+    expectFailure(["--", "/none"], /can't be started: spawn \/none ENOENT/));
+
+  // The kit would wait for the shell's child, if it did not end that too.
+  test("fails an adapter that hangs", () =>
+    expectFailure(
+      ["--patience", 1, "--", "sh", "-c", "sleep 3600; true"],
+      /timed out: waiting for the adapter's hello/,
+    ));
+
+  test("names a broken rule, and shows the frames", () =>
+    expectFailure(
+      ["--", ...reference(1, "1.4")],
+      /^FAIL 1\.4 .*Rule 1\.4: Drop a `message`.*← \{"sequenceId":1,/ms,
+    ));
+
+  test("runs a relative command in the current directory", async () => {
+    const args = ["--level", 1, "--rule", "1.6", "--", "node", "adapter.js", 1];
+    const cwd = repositoryFile("tests/conformance/reference");
+    const { status, output } = await runKit(args, { cwd });
+    assert.match(output, /5 passed, 0 failed/);
+    assert.equal(status, 0);
+  });
+});

@@ -1,0 +1,67 @@
+/** Each scenario passes a client that keeps its rule, and fails one that breaks it. This takes minutes. */
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+
+import { python, reference, runKit } from "../commands.js";
+import { SCENARIOS } from "../scenarios/index.js";
+
+const SEED = process.env.ONCEWIRE_SEED ?? 1;
+const LEVELS = [1, 2, 3, 4];
+/** Many bugs show as a wait that fails. */
+const PATIENCE = ["--patience", 20];
+
+/** The reference client has no store, so these rules get their bugs from `bugs.py`. */
+const PYTHON_BUGS = {
+  2.11: [
+    "forget_the_ack_ids",
+    "save_the_place_too_early",
+    "end_the_session_at_a_stop",
+  ],
+  2.12: ["keep_the_tombstone"],
+};
+
+for (const level of LEVELS) {
+  test(`the reference client of level ${level} passes that level`, async () => {
+    const args = ["--level", level, "--seed", SEED, "--", ...reference(level)];
+    const { status, output } = await runKit(args);
+    assert.equal(status, 0, output);
+  });
+}
+
+for (const level of LEVELS.slice(1)) {
+  test(`a client of level ${level - 1} fails level ${level}`, async () => {
+    const options = ["--level", level, "--protocol", "json", ...PATIENCE];
+    const { output } = await runKit([
+      ...options,
+      "--",
+      ...reference(level - 1),
+    ]);
+    assert.match(output, new RegExp(`^FAIL ${level}\\.`, "m"));
+  });
+}
+
+describe("its scenarios fail a client that breaks", { concurrency: 4 }, () => {
+  for (const rule of new Set(SCENARIOS.map((scenario) => scenario.rule))) {
+    test(`rule ${rule}`, () => testRule(rule));
+  }
+});
+
+async function testRule(rule) {
+  const scenarios = SCENARIOS.filter((scenario) => scenario.rule === rule);
+  const [{ level }] = scenarios;
+  let command = reference(level, rule);
+  let protocols = ["json", "protobuf"];
+  if (rule in PYTHON_BUGS) {
+    command = python("Client", ...PYTHON_BUGS[rule]);
+    protocols = ["json"];
+  }
+  const options = ["--level", level, "--rule", rule, ...PATIENCE];
+  const { output } = await runKit([...options, "--", ...command]);
+  assert.doesNotMatch(output, /the adapter has ended/, output);
+  for (const { title } of scenarios) {
+    for (const protocol of protocols) {
+      const line = `FAIL ${rule} ${title} (${protocol})`;
+      assert.ok(output.includes(line), `there is no "${line}" in:\n${output}`);
+    }
+  }
+}
