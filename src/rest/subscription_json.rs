@@ -130,6 +130,9 @@ pub struct MessageDetails {
     pub died_at: Option<String>,
 }
 
+/// The largest `backlogMax`. A client that is generated from `openapi.yaml` could not read a larger one.
+const BACKLOG_MESSAGES_MAX: u64 = i64::MAX.unsigned_abs();
+
 /// The settings that a request names. `SubscriptionSettings` describes the fields.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields, default)]
@@ -169,13 +172,15 @@ pub(super) struct NamedSettings {
 pub(super) enum InvalidSettings {
     #[error("backlogBytesMax must be at most {0}, a quarter of the store.")]
     BacklogTooLarge(u64),
+    #[error("backlogMax must be at most {BACKLOG_MESSAGES_MAX}, or null for no limit.")]
+    BacklogTooLong,
     #[error(transparent)]
     Other(#[from] SettingsError),
 }
 
 impl NamedSettings {
     /// Returns `old` with the named settings replaced. Fails if the result is invalid, or if the request names
-    /// a `backlogBytesMax` above `bytes_max`.
+    /// a `backlogBytesMax` above `bytes_max` or a `backlogMax` above [`BACKLOG_MESSAGES_MAX`].
     pub fn apply(
         &self,
         old: SubscriptionSettings,
@@ -183,6 +188,9 @@ impl NamedSettings {
     ) -> Result<SubscriptionSettings, InvalidSettings> {
         if self.backlog_bytes_max.or(0) > bytes_max {
             return Err(InvalidSettings::BacklogTooLarge(bytes_max));
+        }
+        if self.backlog_max.or(None).unwrap_or(0) > BACKLOG_MESSAGES_MAX {
+            return Err(InvalidSettings::BacklogTooLong);
         }
         let old_rate = old.deliveries_per_second.map(DeliveryRate::per_second);
         let rate = self.deliveries_per_second.or(old_rate);

@@ -40,6 +40,7 @@ impl From<InvalidSettings> for RestError {
     fn from(error: InvalidSettings) -> Self {
         let target = match error {
             InvalidSettings::BacklogTooLarge(_) => "backlogBytesMax",
+            InvalidSettings::BacklogTooLong => "backlogMax",
             InvalidSettings::Other(_) => "Request",
         };
         Self::bad_request(target, error.to_string())

@@ -24,7 +24,7 @@ async fn a_subscription_is_created_changed_listed_and_deleted() {
     api.create("a", json!({"groups": ["other"]})).await;
     api.publish("in", &["kept"]).await;
     let largest = json!({"groups": ["in"], "ackWaitSeconds": 43_200, "deliveriesMax": 100, "backoffSeconds": [43_200],
-        "outstandingMax": 1000, "retentionSeconds": 2_592_000, "backlogMax": 5, "backlogBytesMax": 1000});
+        "outstandingMax": 1000, "retentionSeconds": 2_592_000, "backlogMax": i64::MAX, "backlogBytesMax": 1000});
     assert!(contains(
         &json_of(&put("b", largest.clone()).await, 200),
         &largest
@@ -135,7 +135,7 @@ async fn invalid_settings_get_an_error_that_names_them_and_create_no_hub() {
         ("paused", json!([1, "true", null])),
         ("ordered", json!([1, "true", null])),
         ("deliveriesPerSecond", json!([0, -0.5, "1", true])),
-        ("backlogMax", json!([0, -1])),
+        ("backlogMax", json!([0, -1, 1_u64 << 63])),
         ("maxDeliveries", json!([3])),
         ("backlogBytesMax", json!([0, -1, "1"])),
     ] {
