@@ -14,7 +14,8 @@
 //! The admin API shares the errors of this API, and mounts some of its operations (see `operator.rs`).
 //!
 //! The operations are defined in `route.rs`. `openapi.yaml` describes them for tools and is written by hand;
-//! `tests/sdk/python/test/test_openapi.py` checks that the two files agree.
+//! `tests/sdk/python/test/test_openapi.py` checks that the two files agree, and `tests/sdk/generated` runs
+//! clients that are generated from it.
 
 mod audit;
 mod backlog;

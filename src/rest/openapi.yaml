@@ -1,3 +1,12 @@
+# Clients are generated from this file. So that they send only what their caller has set:
+#
+# - Each body is `required`. The Go client of openapi-generator would send `null` for a missing one.
+# - No property of a body has a `default`, because generators send it. Its description gives the default.
+# - An optional list or map of a request is `nullable`, or `x-nullable` if the gateway refuses `null`. Otherwise the Java client of
+#   openapi-generator sends it empty.
+# - A `nullable` property whose `null` changes something has `x-omitempty`. Otherwise older versions of oapi-codegen send it unasked.
+#
+# tests/sdk/python/test/test_openapi_rules.py checks these and the other rules of generators.
 openapi: 3.0.3
 info:
   title: Oncewire REST API
@@ -12,6 +21,10 @@ info:
 
     With the experimental `gateway_sets`, an operation on a hub of another set gets 421 `Error.Hub.OtherSet`, and has no effect. The header
     `x-oncewire-set` names that set.
+
+    A generated client must sign each request, unless it has the token of a provider. Let it wait at least 30 s for a response,
+    because a pull takes up to 20 s. If its HTTP library repeats requests by itself, as OkHttp does, give each call a new
+    `x-ms-client-request-id`.
 servers:
   - url: /
     description: The gateway that serves this file. Behind a proxy with a path prefix, use the public URL instead.
@@ -74,6 +87,9 @@ paths:
     post:
       operationId: sendToAll
       summary: Send to all connections
+      description: >-
+        Some generated clients send only JSON here, so that a string arrives as a JSON string, and can't add metadata. With
+        those, use `sendTransaction` for text, bytes and metadata.
       x-right: hub/send/action
       parameters:
         - $ref: "#/components/parameters/excluded"
@@ -81,7 +97,7 @@ paths:
         - $ref: "#/components/parameters/messageTtlSeconds"
         - $ref: "#/components/parameters/messageId"
         - $ref: "#/components/parameters/producer"
-      requestBody: { $ref: "#/components/requestBodies/Message" }
+      requestBody: { $ref: "#/components/requestBodies/MessageBody" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
         "400": { $ref: "#/components/responses/BadRequestOrFilter" }
@@ -106,6 +122,9 @@ paths:
     post:
       operationId: sendToGroup
       summary: Send to a group
+      description: >-
+        Some generated clients send only JSON here, so that a string arrives as a JSON string, and can't add metadata. With
+        those, use `sendTransaction` for text, bytes and metadata.
       x-right: group/send/action
       parameters:
         - $ref: "#/components/parameters/excluded"
@@ -113,7 +132,7 @@ paths:
         - $ref: "#/components/parameters/messageTtlSeconds"
         - $ref: "#/components/parameters/messageId"
         - $ref: "#/components/parameters/producer"
-      requestBody: { $ref: "#/components/requestBodies/Message" }
+      requestBody: { $ref: "#/components/requestBodies/MessageBody" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
         "400": { $ref: "#/components/responses/BadRequestOrFilter" }
@@ -138,13 +157,16 @@ paths:
     post:
       operationId: sendToUser
       summary: Send to a user
+      description: >-
+        Some generated clients send only JSON here, so that a string arrives as a JSON string, and can't add metadata. With
+        those, use `sendTransaction` for text, bytes and metadata.
       x-right: user/send/action
       parameters:
         - $ref: "#/components/parameters/filter"
         - $ref: "#/components/parameters/messageTtlSeconds"
         - $ref: "#/components/parameters/messageId"
         - $ref: "#/components/parameters/producer"
-      requestBody: { $ref: "#/components/requestBodies/Message" }
+      requestBody: { $ref: "#/components/requestBodies/MessageBody" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
         "400": { $ref: "#/components/responses/BadRequestOrFilter" }
@@ -169,12 +191,15 @@ paths:
     post:
       operationId: sendToConnection
       summary: Send to a connection
+      description: >-
+        Some generated clients send only JSON here, so that a string arrives as a JSON string, and can't add metadata. With
+        those, use `sendTransaction` for text, bytes and metadata.
       x-right: clientConnection/send/action
       parameters:
         - $ref: "#/components/parameters/messageTtlSeconds"
         - $ref: "#/components/parameters/messageId"
         - $ref: "#/components/parameters/producer"
-      requestBody: { $ref: "#/components/requestBodies/Message" }
+      requestBody: { $ref: "#/components/requestBodies/MessageBody" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
         "400": { $ref: "#/components/responses/BadRequest" }
@@ -477,7 +502,7 @@ paths:
       operationId: addConnectionsToGroups
       summary: Add the connections that a filter selects to groups
       x-right: group/write
-      requestBody: { $ref: "#/components/requestBodies/Selection" }
+      requestBody: { $ref: "#/components/requestBodies/SelectionBody" }
       responses:
         "200": { $ref: "#/components/responses/Done" }
         "400": { $ref: "#/components/responses/BadRequestOrFilter" }
@@ -502,7 +527,7 @@ paths:
       operationId: removeConnectionsFromGroups
       summary: Remove the connections that a filter selects from groups
       x-right: group/write
-      requestBody: { $ref: "#/components/requestBodies/Selection" }
+      requestBody: { $ref: "#/components/requestBodies/SelectionBody" }
       responses:
         "200": { $ref: "#/components/responses/Done" }
         "400": { $ref: "#/components/responses/BadRequestOrFilter" }
@@ -589,7 +614,7 @@ paths:
         - $ref: "#/components/parameters/top"
         - $ref: "#/components/parameters/continuationToken"
       responses:
-        "200": { $ref: "#/components/responses/Page" }
+        "200": { $ref: "#/components/responses/ConnectionsListed" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -616,7 +641,7 @@ paths:
         - $ref: "#/components/parameters/top"
         - $ref: "#/components/parameters/continuationToken"
       responses:
-        "200": { $ref: "#/components/responses/PresencePage" }
+        "200": { $ref: "#/components/responses/PresenceListed" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -648,7 +673,7 @@ paths:
         - $ref: "#/components/parameters/historyTop"
         - $ref: "#/components/parameters/continuationToken"
       responses:
-        "200": { $ref: "#/components/responses/HistoryPage" }
+        "200": { $ref: "#/components/responses/HistoryRead" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -689,7 +714,7 @@ paths:
         - $ref: "#/components/parameters/minutesToExpire"
         - $ref: "#/components/parameters/clientType"
       responses:
-        "200": { $ref: "#/components/responses/Token" }
+        "200": { $ref: "#/components/responses/TokenGenerated" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -713,7 +738,7 @@ paths:
       x-right: "*/send/action"
       parameters:
         - $ref: "#/components/parameters/producer"
-      requestBody: { $ref: "#/components/requestBodies/Transaction" }
+      requestBody: { $ref: "#/components/requestBodies/TransactionBody" }
       responses:
         "202": { $ref: "#/components/responses/Done" }
         "400": { $ref: "#/components/responses/BadRequest" }
@@ -745,7 +770,7 @@ paths:
       x-right: group/send/action
       parameters:
         - $ref: "#/components/parameters/producer"
-      requestBody: { $ref: "#/components/requestBodies/Append" }
+      requestBody: { $ref: "#/components/requestBodies/AppendBody" }
       responses:
         "200": { $ref: "#/components/responses/Appended" }
         "400": { $ref: "#/components/responses/BadRequest" }
@@ -800,7 +825,7 @@ paths:
       summary: Start a producer's new epoch, so that its earlier instances can't publish
       x-right: producer/write
       responses:
-        "200": { $ref: "#/components/responses/Epoch" }
+        "200": { $ref: "#/components/responses/Fenced" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -872,7 +897,7 @@ paths:
       summary: List the durable subscriptions
       x-right: subscription/read
       responses:
-        "200": { $ref: "#/components/responses/Subscriptions" }
+        "200": { $ref: "#/components/responses/SubscriptionsListed" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -883,7 +908,7 @@ paths:
   /api/hubs/{hub}/subscriptions/{subscription}:
     parameters:
       - $ref: "#/components/parameters/hub"
-      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/subscriptionInPath"
       - $ref: "#/components/parameters/apiVersion"
       - $ref: "#/components/parameters/requestId"
       - $ref: "#/components/parameters/repeatabilityId"
@@ -894,10 +919,10 @@ paths:
       summary: Create a durable subscription, or replace its settings
       description: A setting that is left out gets its default, but `paused` is kept. `groups` and `ordered` can't be changed.
       x-right: subscription/write
-      requestBody: { $ref: "#/components/requestBodies/SubscriptionSettings" }
+      requestBody: { $ref: "#/components/requestBodies/SettingsBody" }
       responses:
-        "200": { $ref: "#/components/responses/Subscription" }
-        "201": { $ref: "#/components/responses/Subscription" }
+        "200": { $ref: "#/components/responses/SubscriptionReported" }
+        "201": { $ref: "#/components/responses/SubscriptionReported" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -911,11 +936,13 @@ paths:
     patch:
       operationId: updateSubscription
       summary: Change some of a subscription's settings
-      description: A setting that is left out stays as it is. `groups` and `ordered` can't be changed.
+      description: >-
+        A setting that is left out stays as it is. `groups` and `ordered` can't be changed. `null` removes the limit
+        `deliveriesPerSecond` or `backlogMax`. With a generated client that can't send `null`, use `putSubscription` for that.
       x-right: subscription/write
-      requestBody: { $ref: "#/components/requestBodies/SubscriptionChanges" }
+      requestBody: { $ref: "#/components/requestBodies/ChangesBody" }
       responses:
-        "200": { $ref: "#/components/responses/Subscription" }
+        "200": { $ref: "#/components/responses/SubscriptionReported" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -931,7 +958,7 @@ paths:
       summary: Get a subscription's settings and counters
       x-right: subscription/read
       responses:
-        "200": { $ref: "#/components/responses/Subscription" }
+        "200": { $ref: "#/components/responses/SubscriptionReported" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -955,7 +982,7 @@ paths:
   /api/hubs/{hub}/subscriptions/{subscription}/:pull:
     parameters:
       - $ref: "#/components/parameters/hub"
-      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/subscriptionInPath"
       - $ref: "#/components/parameters/apiVersion"
     post:
       operationId: pullMessages
@@ -970,7 +997,7 @@ paths:
         - $ref: "#/components/parameters/pullWorker"
         - $ref: "#/components/parameters/producer"
       responses:
-        "200": { $ref: "#/components/responses/Deliveries" }
+        "200": { $ref: "#/components/responses/Pulled" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -982,7 +1009,7 @@ paths:
   /api/hubs/{hub}/subscriptions/{subscription}/:settle:
     parameters:
       - $ref: "#/components/parameters/hub"
-      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/subscriptionInPath"
       - $ref: "#/components/parameters/apiVersion"
       - $ref: "#/components/parameters/requestId"
       - $ref: "#/components/parameters/repeatabilityId"
@@ -993,7 +1020,7 @@ paths:
       summary: End or renew a lease
       description: A retry with the same request id gets the first success.
       x-right: subscription/consume/action
-      requestBody: { $ref: "#/components/requestBodies/Settlement" }
+      requestBody: { $ref: "#/components/requestBodies/SettlementBody" }
       responses:
         "204": { $ref: "#/components/responses/Done" }
         "400": { $ref: "#/components/responses/BadRequest" }
@@ -1009,7 +1036,7 @@ paths:
   /api/hubs/{hub}/subscriptions/{subscription}/messages:
     parameters:
       - $ref: "#/components/parameters/hub"
-      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/subscriptionInPath"
       - $ref: "#/components/parameters/apiVersion"
       - $ref: "#/components/parameters/requestId"
       - $ref: "#/components/parameters/repeatabilityId"
@@ -1024,7 +1051,7 @@ paths:
         - $ref: "#/components/parameters/messagePageSize"
         - $ref: "#/components/parameters/continuationToken"
       responses:
-        "200": { $ref: "#/components/responses/MessagePage" }
+        "200": { $ref: "#/components/responses/MessagesListed" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -1037,7 +1064,7 @@ paths:
   /api/hubs/{hub}/subscriptions/{subscription}/:replay:
     parameters:
       - $ref: "#/components/parameters/hub"
-      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/subscriptionInPath"
       - $ref: "#/components/parameters/apiVersion"
       - $ref: "#/components/parameters/requestId"
       - $ref: "#/components/parameters/repeatabilityId"
@@ -1050,7 +1077,7 @@ paths:
         They get new attempts and new keys. After an error, some may have been replayed, and a retry replays the others. A retry
         of a success with the same request id replays nothing.
       x-right: subscription/write
-      requestBody: { $ref: "#/components/requestBodies/Replay" }
+      requestBody: { $ref: "#/components/requestBodies/ReplayBody" }
       responses:
         "200": { $ref: "#/components/responses/Replayed" }
         "400": { $ref: "#/components/responses/BadRequest" }
@@ -1067,7 +1094,7 @@ paths:
   /api/hubs/{hub}/subscriptions/{subscription}/:purge:
     parameters:
       - $ref: "#/components/parameters/hub"
-      - $ref: "#/components/parameters/subscription"
+      - $ref: "#/components/parameters/subscriptionInPath"
       - $ref: "#/components/parameters/apiVersion"
       - $ref: "#/components/parameters/requestId"
       - $ref: "#/components/parameters/repeatabilityId"
@@ -1106,7 +1133,7 @@ paths:
       parameters:
         - $ref: "#/components/parameters/auditedConnection"
       responses:
-        "200": { $ref: "#/components/responses/Audit" }
+        "200": { $ref: "#/components/responses/Audited" }
         "400": { $ref: "#/components/responses/BadRequest" }
         "401": { $ref: "#/components/responses/Unauthorized" }
         "403": { $ref: "#/components/responses/Forbidden" }
@@ -1137,7 +1164,7 @@ components:
       in: path
       required: true
       description: The group.
-      schema: { $ref: "#/components/schemas/Group" }
+      schema: { $ref: "#/components/schemas/GroupName" }
     userId:
       name: userId
       in: path
@@ -1156,7 +1183,7 @@ components:
       description: >-
         If no such stream is open, cancel the next one that opens within this time. Nothing is kept for a stream that is
         known to be complete or cancelled.
-      schema: { type: integer, minimum: 0, maximum: 86400, default: 0 }
+      schema: { type: integer, format: int32, minimum: 0, maximum: 86400, default: 0 }
     permission:
       name: permission
       in: path
@@ -1176,7 +1203,7 @@ components:
       required: true
       description: The producer. Case matters.
       schema: { type: string, pattern: '^[A-Za-z][A-Za-z0-9_.-]{0,127}$' }
-    subscription:
+    subscriptionInPath:
       name: subscription
       in: path
       required: true
@@ -1192,12 +1219,12 @@ components:
       name: max
       in: query
       description: The most messages in the response.
-      schema: { type: integer, minimum: 1, maximum: 100, default: 1 }
+      schema: { type: integer, format: int32, minimum: 1, maximum: 100, default: 1 }
     pullWait:
       name: waitSeconds
       in: query
       description: The longest wait for a message. It is cut to two thirds of `request_timeout_seconds`.
-      schema: { type: integer, minimum: 1, maximum: 20, default: 20 }
+      schema: { type: integer, format: int32, minimum: 1, maximum: 20, default: 20 }
     pullWorker:
       name: worker
       in: query
@@ -1221,12 +1248,12 @@ components:
       description: >-
         With `state=waiting`, drops only this group's messages. The held ones go at once, and the response counts them.
         The others count as waiting until the subscription reaches them. Later publishes are kept.
-      schema: { $ref: "#/components/schemas/Group" }
+      schema: { $ref: "#/components/schemas/GroupName" }
     messagePageSize:
       name: maxpagesize
       in: query
       description: The most messages on one page. A page also ends at about 4 MiB.
-      schema: { type: integer, minimum: 1, maximum: 1000, default: 100 }
+      schema: { type: integer, format: int32, minimum: 1, maximum: 1000, default: 100 }
     messageId:
       name: x-webpubsub-metadata-oncewire-message-id
       in: header
@@ -1238,7 +1265,7 @@ components:
       name: x-oncewire-producer
       in: header
       description: The text that `:fence` has returned. Nothing is published or pulled unless it is the producer's current epoch.
-      schema: { $ref: "#/components/schemas/Producer" }
+      schema: { $ref: "#/components/schemas/ProducerEpoch" }
     auditedConnection:
       name: connectionId
       in: query
@@ -1258,12 +1285,12 @@ components:
       name: filter
       in: query
       description: Only the connections that it selects get the message.
-      schema: { $ref: "#/components/schemas/Filter" }
+      schema: { $ref: "#/components/schemas/FilterExpression" }
     messageTtlSeconds:
       name: messageTtlSeconds
       in: query
       description: The message is not delivered after this many seconds. 0 means no limit.
-      schema: { type: integer, minimum: 0, maximum: 300, default: 0 }
+      schema: { type: integer, format: int32, minimum: 0, maximum: 300, default: 0 }
     rewind:
       name: rewind
       in: query
@@ -1282,17 +1309,17 @@ components:
       in: query
       required: true
       description: The group that the permission is for.
-      schema: { $ref: "#/components/schemas/Group" }
+      schema: { $ref: "#/components/schemas/GroupName" }
     maxpagesize:
       name: maxpagesize
       in: query
       description: The most connections on one page.
-      schema: { type: integer, minimum: 1, maximum: 200, default: 200 }
+      schema: { type: integer, format: int32, minimum: 1, maximum: 200, default: 200 }
     top:
       name: top
       in: query
       description: The most connections on all pages together.
-      schema: { type: integer, minimum: 1, maximum: 2147483647 }
+      schema: { type: integer, format: int32, minimum: 1, maximum: 2147483647 }
     historyFrom:
       name: from
       in: query
@@ -1307,7 +1334,7 @@ components:
       name: last
       in: query
       description: Reads the last so many messages, and as many older ones as keep transactions and streams whole. A stream counts as one.
-      schema: { type: integer, minimum: 1, maximum: 2147483647 }
+      schema: { type: integer, format: int32, minimum: 1, maximum: 2147483647 }
     historyBefore:
       name: before
       in: query
@@ -1317,12 +1344,12 @@ components:
       name: maxpagesize
       in: query
       description: The most messages on one page.
-      schema: { type: integer, minimum: 1, maximum: 1000, default: 1000 }
+      schema: { type: integer, format: int32, minimum: 1, maximum: 1000, default: 1000 }
     historyTop:
       name: top
       in: query
       description: The most messages on all pages together.
-      schema: { type: integer, minimum: 1, maximum: 2147483647 }
+      schema: { type: integer, format: int32, minimum: 1, maximum: 2147483647 }
     continuationToken:
       name: continuationToken
       in: query
@@ -1342,12 +1369,12 @@ components:
       name: group
       in: query
       description: The groups that the client joins when it connects.
-      schema: { type: array, items: { $ref: "#/components/schemas/Group" } }
+      schema: { type: array, items: { $ref: "#/components/schemas/GroupName" } }
     minutesToExpire:
       name: minutesToExpire
       in: query
       description: How long the token is valid.
-      schema: { type: integer, minimum: 1, maximum: 2147483647, default: 60 }
+      schema: { type: integer, format: int32, minimum: 1, maximum: 2147483647, default: 60 }
     clientType:
       name: clientType
       in: query
@@ -1377,149 +1404,63 @@ components:
       schema: { type: string }
 
   requestBodies:
-    Message:
+    MessageBody:
       description: The message, by default up to 1 MiB. Each header `x-webpubsub-metadata-NAME` adds metadata.
+      required: true
       content:
+        # JSON comes first, because openapi-generator takes the first schema, but labels the body as JSON in any case.
+        application/json:
+          schema: { description: "Any JSON but `null`, with at most 63 levels." }
         text/plain:
           schema: { type: string }
-        application/json:
-          schema:
-            description: "Any JSON but `null`, with at most 63 levels."
-            anyOf: [{ type: object }, { type: array, items: {} }, { type: string }, { type: number }, { type: boolean }]
         application/octet-stream:
           schema: { type: string, format: binary }
-    Transaction:
+    TransactionBody:
       required: true
       content:
         application/json:
-          schema:
-            description: It needs at least one message or settlement.
-            type: object
-            additionalProperties: false
-            properties:
-              messages: { type: array, nullable: true, maxItems: 100, items: { $ref: "#/components/schemas/TransactionMessage" } }
-              settle:
-                type: array
-                nullable: true
-                maxItems: 100
-                items:
-                  type: object
-                  required: [subscription, delivery, outcome]
-                  additionalProperties: false
-                  properties:
-                    subscription: { $ref: "#/components/schemas/SubscriptionName" }
-                    delivery: { $ref: "#/components/schemas/DeliveryId" }
-                    outcome: { $ref: "#/components/schemas/Outcome" }
-                    delaySeconds: { $ref: "#/components/schemas/Delay" }
-                    reason: { $ref: "#/components/schemas/Reason" }
-    Append:
+          schema: { $ref: "#/components/schemas/Transaction" }
+    AppendBody:
       required: true
       content:
         application/json:
-          schema:
-            description: Without parts and without an end, it is a keepalive.
-            type: object
-            additionalProperties: false
-            properties:
-              from: { type: integer, format: int64, nullable: true, minimum: 1, description: "The number of the first of `parts`, which need it. 1 opens the stream." }
-              parts:
-                type: array
-                nullable: true
-                maxItems: 25000
-                items:
-                  type: object
-                  required: [data]
-                  additionalProperties: false
-                  properties:
-                    dataType: { type: string, enum: [json, text, binary, protobuf], default: json }
-                    data: { description: "By `dataType`: any JSON but `null`, a string, or base64." }
-              end: { type: boolean, nullable: true, description: Completes the stream after the parts. }
-              error:
-                description: Aborts the stream after the parts, instead of `end`. Each text is cut to 1,024 bytes.
-                type: object
-                nullable: true
-                required: [message]
-                additionalProperties: false
-                properties:
-                  message: { type: string }
-                  userErrorCode: { type: string, nullable: true }
-              idleTimeoutMs: { type: integer, nullable: true, minimum: 1000, maximum: 3600000, default: 300000, description: Set by the request that opens the stream. }
-              metadata: { type: object, nullable: true, additionalProperties: { type: string }, description: "Set likewise, for all of the stream's messages." }
-              subscription: { type: string, nullable: true, description: "With `delivery`, the lease under which the stream is written. Repeat both in every append." }
-              delivery: { type: string, nullable: true }
-    Settlement:
+          schema: { $ref: "#/components/schemas/StreamAppend" }
+    SettlementBody:
       required: true
       content:
         application/json:
-          schema:
-            type: object
-            required: [delivery, outcome]
-            additionalProperties: false
-            properties:
-              delivery: { $ref: "#/components/schemas/DeliveryId" }
-              outcome: { $ref: "#/components/schemas/Outcome" }
-              delaySeconds: { $ref: "#/components/schemas/Delay" }
-              reason: { $ref: "#/components/schemas/Reason" }
-    SubscriptionSettings:
+          schema: { $ref: "#/components/schemas/Settlement" }
+    SettingsBody:
       required: true
       content:
         application/json:
           schema: { $ref: "#/components/schemas/SubscriptionSettings" }
-    SubscriptionChanges:
+    ChangesBody:
       required: true
       content:
         application/json:
-          schema:
-            type: object
-            additionalProperties: false
-            properties:
-              groups: { $ref: "#/components/schemas/SubscriptionSettings/properties/groups" }
-              ackWaitSeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/ackWaitSeconds" }
-              deliveriesMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/deliveriesMax" }
-              backoffSeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/backoffSeconds" }
-              outstandingMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/outstandingMax" }
-              deliveriesPerSecond: { $ref: "#/components/schemas/SubscriptionSettings/properties/deliveriesPerSecond" }
-              retentionSeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/retentionSeconds" }
-              backlogMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/backlogMax" }
-              backlogBytesMax: { $ref: "#/components/schemas/SubscriptionSettings/properties/backlogBytesMax" }
-              delaySeconds: { $ref: "#/components/schemas/SubscriptionSettings/properties/delaySeconds" }
-              paused: { $ref: "#/components/schemas/SubscriptionSettings/properties/paused" }
-              ordered: { $ref: "#/components/schemas/SubscriptionSettings/properties/ordered" }
-    Replay:
-      content:
-        application/json:
-          schema:
-            type: object
-            additionalProperties: false
-            properties:
-              keys:
-                description: The dead letters to replay. Without it, all are. A key that is not that of a dead letter is skipped.
-                type: array
-                items: { $ref: "#/components/schemas/MessageKey" }
-    Selection:
+          schema: { $ref: "#/components/schemas/SubscriptionChanges" }
+    ReplayBody:
+      description: An empty object replays all dead letters.
       required: true
       content:
         application/json:
-          schema:
-            type: object
-            required: [groups]
-            properties:
-              groups: { type: array, minItems: 1, maxItems: 20000, items: { $ref: "#/components/schemas/Group" } }
-              filter: { type: string, format: filter, nullable: true, description: Without it all connections are selected. }
+          schema: { $ref: "#/components/schemas/Replay" }
+    SelectionBody:
+      required: true
+      content:
+        application/json:
+          schema: { $ref: "#/components/schemas/Selection" }
 
   responses:
     Done:
       description: It has taken effect.
       headers:
-        x-oncewire-duplicate:
-          description: The request was executed earlier, or the message was published with its id. Nothing was done.
-          schema: { type: string, enum: ["true"] }
+        x-oncewire-duplicate: { $ref: "#/components/headers/Duplicate" }
         x-oncewire-position:
           description: The position of a send or transaction whose message history or the retained log keeps.
           schema: { $ref: "#/components/schemas/Position" }
-        Repeatability-Result:
-          description: Each retry gets this answer.
-          schema: { type: string, enum: [accepted] }
+        Repeatability-Result: { $ref: "#/components/headers/RepeatabilityResult" }
     Added:
       description: The connection is in the group. The first three headers come only for a group with history.
       headers:
@@ -1528,12 +1469,12 @@ components:
           schema: { $ref: "#/components/schemas/Position" }
         x-oncewire-rewound:
           description: The number of earlier messages that it gets.
-          schema: { type: integer }
+          schema: { type: integer, format: int64 }
         x-oncewire-complete:
           description: False if some of the messages that were asked for are missing.
           schema: { type: string, enum: ["true", "false"] }
-        x-oncewire-duplicate: { $ref: "#/components/responses/Done/headers/x-oncewire-duplicate" }
-        Repeatability-Result: { $ref: "#/components/responses/Done/headers/Repeatability-Result" }
+        x-oncewire-duplicate: { $ref: "#/components/headers/Duplicate" }
+        Repeatability-Result: { $ref: "#/components/headers/RepeatabilityResult" }
     Found:
       description: The answer is yes.
     Absent:
@@ -1542,42 +1483,16 @@ components:
       description: The status means the same as for other methods. There is no body.
       headers:
         x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
-    Page:
+    ConnectionsListed:
       description: One page, ordered by connection id.
       content:
         application/json:
-          schema:
-            type: object
-            required: [value]
-            properties:
-              value:
-                type: array
-                items:
-                  type: object
-                  required: [connectionId]
-                  properties:
-                    connectionId: { type: string }
-                    userId: { type: string }
-              nextLink: { type: string, description: The URL of the next page. The last page has none. }
-    PresencePage:
+          schema: { $ref: "#/components/schemas/GroupMemberPage" }
+    PresenceListed:
       description: One page of members, ordered by connection id.
       content:
         application/json:
-          schema:
-            type: object
-            required: [value]
-            properties:
-              value:
-                type: array
-                items:
-                  type: object
-                  required: [connectionId, away, metadata]
-                  properties:
-                    connectionId: { type: string }
-                    userId: { type: string }
-                    away: { type: boolean, description: "True after 5 s without a socket, or 7 s without an answer to a ping." }
-                    metadata: { type: object, additionalProperties: { type: string }, description: The state that the client has set when it joined. }
-              nextLink: { type: string, description: The URL of the next page. The last page has none. }
+          schema: { $ref: "#/components/schemas/PresencePage" }
     NoPresenceRule:
       description: The group has no presence rule.
       headers:
@@ -1585,33 +1500,11 @@ components:
       content:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
-    HistoryPage:
+    HistoryRead:
       description: One page of messages, oldest first. It may be empty and still have a `nextLink`.
       content:
         application/json:
-          schema:
-            type: object
-            required: [value, first, end]
-            properties:
-              value:
-                type: array
-                items:
-                  type: object
-                  required: [revision, time, dataType, data]
-                  properties:
-                    revision: { type: integer, description: The messages of one transaction or batch of stream parts share it. }
-                    part: { type: integer, description: The message's index among those that share its revision. Left out if 0. }
-                    time: { type: string, format: date-time }
-                    fromUserId: { type: string }
-                    dataType: { type: string, enum: [json, text, binary, protobuf] }
-                    data: { description: "By `dataType`: any JSON, a string, or base64." }
-                    metadata: { type: object, additionalProperties: { type: string } }
-                    stream: { type: object, description: "For a part of a stream, as clients receive it. `parts` is the number of joined text parts, if above 1." }
-              first: { type: string, description: The position right before the oldest kept message. }
-              end: { type: string, description: "The position up to which the pages reach, unless `top` ends them earlier." }
-              before: { type: string, description: "With `last`: the `before` of the next older listing. The last page lacks it if nothing older is kept." }
-              complete: { type: boolean, description: "False if the page has passed damaged records, which may have had messages of the group. Otherwise absent." }
-              nextLink: { type: string, description: The URL of the next page. The last page has none. }
+          schema: { $ref: "#/components/schemas/HistoryPage" }
     NotKept:
       description: The group has no history rule, and the hub has no log retention.
       headers:
@@ -1626,24 +1519,16 @@ components:
       content:
         application/json:
           schema: { $ref: "#/components/schemas/Error" }
-    Token:
+    TokenGenerated:
       description: The token.
       content:
         application/json:
-          schema:
-            type: object
-            required: [token]
-            properties:
-              token: { type: string }
+          schema: { $ref: "#/components/schemas/ClientToken" }
     Appended:
       description: The request is stored.
       content:
         application/json:
-          schema:
-            type: object
-            required: [expected]
-            properties:
-              expected: { type: integer, description: The number of the stream's next part. }
+          schema: { $ref: "#/components/schemas/AppendResult" }
     StreamConflict:
       description: >
         Earlier parts are missing (`Error.Stream.Gap`), the stream has other content (`Error.Stream.Conflict`) or has ended
@@ -1652,151 +1537,51 @@ components:
         x-ms-error-code: { $ref: "#/components/headers/ErrorCode" }
       content:
         application/json:
-          schema:
-            allOf:
-              - $ref: "#/components/schemas/Error"
-              - type: object
-                properties:
-                  expected: { type: integer, description: The number of the stream's next part. }
-                  endOfStream: { type: boolean, description: "True if the stream has ended. Without `error`, it is complete." }
-                  error:
-                    type: object
-                    required: [name, message]
-                    properties:
-                      name: { type: string, example: Cancelled }
-                      message: { type: string }
-                      userErrorCode: { type: string }
-    Epoch:
+          schema: { $ref: "#/components/schemas/StreamProblem" }
+    Fenced:
       description: The producer has a new epoch.
       content:
         application/json:
-          schema:
-            type: object
-            required: [producer]
-            properties:
-              producer: { $ref: "#/components/schemas/Producer" }
-    Audit:
+          schema: { $ref: "#/components/schemas/FenceResult" }
+    Audited:
       description: The sums. From `owed` on, a message counts once for each receiver.
       content:
         application/json:
-          schema:
-            type: object
-            required: [published, suppressed, owed, delivered, acknowledged, expired, waiting, endedUnacknowledged, balanced]
-            properties:
-              published: { type: integer, description: Messages that clients and the application have published. }
-              suppressed: { type: integer, description: Requests that were recognized as duplicates. }
-              owed: { type: integer, description: Messages that were addressed to a session. }
-              delivered: { type: integer, description: Messages that entered a session's outbox. }
-              acknowledged: { type: integer, description: "Messages that were acknowledged, or sent to a client that is not reliable." }
-              expired: { type: integer, description: Messages whose time to live passed before they were sent. }
-              waiting: { type: integer, description: Messages that are still in an outbox. }
-              endedUnacknowledged: { type: integer, description: Messages that were in an outbox when its session ended. }
-              balanced: { type: boolean, description: "For each session, `owed` equals `delivered`, which equals the sum of the last four." }
-    Subscription:
+          schema: { $ref: "#/components/schemas/DeliveryAudit" }
+    SubscriptionReported:
       description: The subscription.
       content:
         application/json:
           schema: { $ref: "#/components/schemas/Subscription" }
-    Subscriptions:
+    SubscriptionsListed:
       description: All subscriptions of the hub, ordered by name.
       content:
         application/json:
-          schema:
-            type: object
-            required: [value]
-            properties:
-              value: { type: array, items: { $ref: "#/components/schemas/Subscription" } }
-    Deliveries:
+          schema: { $ref: "#/components/schemas/SubscriptionList" }
+    Pulled:
       description: The leased messages. The list is empty if the wait has ended without any.
       content:
         application/json:
-          schema:
-            type: object
-            required: [value]
-            properties:
-              value:
-                type: array
-                items:
-                  type: object
-                  required: [delivery, group, revision, time, dataType, data]
-                  properties:
-                    delivery:
-                      type: object
-                      required: [id, subscription, attempt, waitSeconds]
-                      properties:
-                        id: { $ref: "#/components/schemas/DeliveryId" }
-                        subscription: { type: string }
-                        attempt: { type: integer, description: 1 for the message's first delivery. }
-                        waitSeconds: { type: integer, description: How long the lease lasts unless it is renewed. }
-                    group: { type: string }
-                    revision: { type: integer }
-                    part: { type: integer }
-                    position:
-                      description: >-
-                        Where the message was published, as `EPOCH.REVISION.PART`. A rewind from it brings exactly the
-                        group's later messages. Absent if the message was replayed, or published in an earlier epoch.
-                      type: string
-                      pattern: '^[0-9a-f]{16}\.[0-9]+\.[0-9]+$'
-                      example: 3f2a9c1e5b7d0864.17.0
-                    time: { type: string, format: date-time, description: When the message was published. }
-                    fromUserId: { type: string }
-                    dataType: { type: string, enum: [json, text, binary, protobuf] }
-                    data: { description: "By `dataType`: any JSON, a string, or base64." }
-                    metadata: { type: object, additionalProperties: { type: string } }
-    MessagePage:
+          schema: { $ref: "#/components/schemas/JobList" }
+    MessagesListed:
       description: One page of messages, oldest first.
       content:
         application/json:
-          schema:
-            type: object
-            required: [value]
-            properties:
-              value:
-                type: array
-                items:
-                  type: object
-                  required: [key, ageSeconds, attempts, group, revision, time, dataType, data]
-                  properties:
-                    key: { $ref: "#/components/schemas/MessageKey" }
-                    ageSeconds: { type: integer, description: The time since the message was published or replayed. }
-                    attempts: { type: integer, description: Its deliveries so far. }
-                    reason: { type: string, description: The last reason that a settlement has given. }
-                    cause: { type: string, enum: [deadLetter, deliveriesMax, retention], description: Why a dead letter has died. }
-                    diedAt: { type: string, format: date-time }
-                    worker: { type: string, description: "For a lease, the name that its worker has given." }
-                    connectionId: { type: string, description: "For a lease, its worker's connection, unless that is a pull." }
-                    until: { type: string, format: date-time, description: When the lease or the delay ends. }
-                    group: { type: string }
-                    revision: { type: integer }
-                    part: { type: integer }
-                    time: { type: string, format: date-time, description: When the message was published or replayed. }
-                    fromUserId: { type: string }
-                    dataType: { type: string, enum: [json, text, binary, protobuf] }
-                    data: { description: "By `dataType`: any JSON, a string, or base64." }
-                    metadata: { type: object, additionalProperties: { type: string } }
-              nextLink: { type: string, description: The URL of the next page. The last page has none. }
+          schema: { $ref: "#/components/schemas/QueuedMessagePage" }
     Replayed:
       description: The number of messages. It is 0 for a duplicate, even for that of a repeatable request.
       headers:
-        x-oncewire-duplicate: { $ref: "#/components/responses/Done/headers/x-oncewire-duplicate" }
+        x-oncewire-duplicate: { $ref: "#/components/headers/Duplicate" }
       content:
         application/json:
-          schema:
-            type: object
-            required: [replayed]
-            properties:
-              replayed: { type: integer }
+          schema: { $ref: "#/components/schemas/ReplayResult" }
     Purged:
       description: The number of messages. It is 0 for a duplicate, even for that of a repeatable request.
       headers:
-        x-oncewire-duplicate: { $ref: "#/components/responses/Done/headers/x-oncewire-duplicate" }
+        x-oncewire-duplicate: { $ref: "#/components/headers/Duplicate" }
       content:
         application/json:
-          schema:
-            type: object
-            required: [purged]
-            properties:
-              purged: { type: integer }
+          schema: { $ref: "#/components/schemas/PurgeResult" }
     MessagesLost:
       description: >
         Some of the messages are missing from the store, or damaged (`Error.Subscription.MessagesLost`). `:purge?state=lost` gives
@@ -1817,11 +1602,7 @@ components:
       description: It takes no work.
       content:
         application/json:
-          schema:
-            type: object
-            required: [status]
-            properties:
-              status: { type: string, example: starting }
+          schema: { $ref: "#/components/schemas/Health" }
     BadRequest:
       description: A name, parameter, header or body is invalid.
       headers:
@@ -1901,18 +1682,25 @@ components:
         The caller's address, as a proxy reports it, has reached `connections_per_address_max`. Or, with `Retry-After`: a
         subscription of the group has reached a limit of its backlog, or there are too many pulls or workers.
       headers:
-        Retry-After: { $ref: "#/components/responses/Unavailable/headers/Retry-After" }
+        Retry-After: { $ref: "#/components/headers/RetryAfter" }
     Unavailable:
       description: The gateway, the hub or the token's issuer is not available now. Retry with the same request id.
       headers:
-        Retry-After:
-          description: Seconds to wait.
-          schema: { type: integer }
+        Retry-After: { $ref: "#/components/headers/RetryAfter" }
 
   headers:
     ErrorCode:
       description: The `code` of the error.
       schema: { type: string }
+    Duplicate:
+      description: The request was executed earlier, or the message was published with its id. Nothing was done.
+      schema: { type: string, enum: ["true"] }
+    RepeatabilityResult:
+      description: Each retry gets this answer.
+      schema: { type: string, enum: [accepted] }
+    RetryAfter:
+      description: Seconds to wait.
+      schema: { type: integer, format: int32 }
 
   schemas:
     Id:
@@ -1920,18 +1708,18 @@ components:
       type: string
       minLength: 1
       pattern: '[^\x09-\x0D\x20\x85\xA0\u1680\u2000-\u200A\u2028\u2029\u202F\u205F\u3000]'
-    Group:
+    GroupName:
       description: Any text that is not all white space. Its length counts in UTF-16 units.
       type: string
       minLength: 1
       maxLength: 1024
       pattern: '[^\x09-\x0D\x20\x85\xA0\u1680\u2000-\u200A\u2028\u2029\u202F\u205F\u3000]'
-    Filter:
+    FilterExpression:
       description: An OData expression over `userId`, `connectionId` and `groups`, up to 16 KiB.
       type: string
       format: filter
       example: userId ne 'bob' and 'lobby' in groups
-    Producer:
+    ProducerEpoch:
       description: A producer's name and epoch, as `NAME@POSITION`.
       type: string
       pattern: '^[A-Za-z][A-Za-z0-9_.-]{0,127}@[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})$'
@@ -1957,7 +1745,7 @@ components:
       type: string
       pattern: '^[0-9a-f]{16}\.(0|[1-9][0-9]{0,18})\.(0|[1-9][0-9]{0,3})$'
       example: 3f2a9c1e5b7d0864.1769860800000017.0
-    Reason:
+    SettlementReason:
       description: An explanation for operators, of up to 1,024 bytes. It replaces the message's earlier one.
       type: string
       nullable: true
@@ -1968,6 +1756,7 @@ components:
     Delay:
       description: The seconds until the next delivery. The default is `backoffSeconds` for `abandon`, and 1 for `release`.
       type: integer
+      format: int32
       nullable: true
       minimum: 0
       maximum: 43200
@@ -1983,66 +1772,88 @@ components:
           maxItems: 10
           items: { type: string, format: group-pattern }
         from:
-          description: "Where a new subscription starts: now, at the oldest kept message, or after a position."
+          description: "Where a new subscription starts: now (`new`, the default), at the oldest kept message, or after a position."
           type: string
           pattern: '^(new|first|[0-9a-f]{16}\.(0|[1-9][0-9]{0,18}))$'
-          default: new
-        ackWaitSeconds: { type: integer, minimum: 1, maximum: 43200, default: 30, description: How long a lease lasts. }
-        deliveriesMax: { type: integer, minimum: 1, maximum: 100, default: 10, description: The attempts before a message is dead. }
+        ackWaitSeconds: { type: integer, format: int32, minimum: 1, maximum: 43200, description: How long a lease lasts. The default is 30. }
+        deliveriesMax: { type: integer, format: int32, minimum: 1, maximum: 100, description: The attempts before a message is dead. The default is 10. }
         backoffSeconds:
-          description: The delay after each failed attempt. The last one repeats.
+          description: The delay after each failed attempt. The last one repeats. The default is 1, 5 and 30.
           type: array
+          x-nullable: true
           maxItems: 100
-          items: { type: integer, minimum: 0, maximum: 43200 }
-          default: [1, 5, 30]
+          items: { type: integer, format: int32, minimum: 0, maximum: 43200 }
         outstandingMax:
-          description: The most leases. With 1, and without `ordered`, a delayed message counts too, so that all messages are processed in order.
+          description: >
+            The most leases, by default 100. With 1, and without `ordered`, a delayed message counts too, so that all messages are
+            processed in order.
           type: integer
+          format: int32
           minimum: 1
           maximum: 1000
-          default: 100
         deliveriesPerSecond:
           description: >
             The limit on new leases for all workers together, retries included. They are spread evenly: a quiet time saves up at most
             a tenth of a second's worth, or one lease. `null`, the default, means no limit.
           type: number
+          format: double
           nullable: true
+          x-omitempty: true
           minimum: 0
           exclusiveMinimum: true
         retentionSeconds:
-          description: The age at which a message dies, and how long a dead letter is kept. A lower value holds only for later messages.
+          description: >
+            The age at which a message dies, and how long a dead letter is kept. The default is 604800, a week. A lower value holds
+            only for later messages.
           type: integer
+          format: int32
           minimum: 60
           maximum: 2592000
-          default: 604800
         backlogMax:
-          description: The number of messages, without dead letters, at which publishes to `groups` get 429. `null` means no limit.
+          description: The number of messages, without dead letters, at which publishes to `groups` get 429. `null`, the default, means no limit.
           type: integer
+          format: int64
           nullable: true
+          x-omitempty: true
           minimum: 1
-          maximum: 18446744073709551615
         backlogBytesMax:
           description: >
             The size of the messages, with dead letters, at which publishes to `groups` get 429. It may be at most a quarter of the
             store. The default is 1 GiB, or a quarter of the space that other data leaves if that is less.
           type: integer
+          format: int64
           minimum: 1
-          maximum: 18446744073709551615
         delaySeconds:
           description: >
             A message is due this long after its publish or replay, and counts as waiting until then. It must be below
-            `retentionSeconds`. A change applies to all waiting messages.
+            `retentionSeconds`. The default is 0. A change applies to all waiting messages.
           type: integer
+          format: int32
           minimum: 0
           maximum: 2591999
-          default: 0
         paused:
           description: No lease is given. Current leases, publishing and retention go on. A `PUT` without it keeps it, and it is false at first.
           type: boolean
         ordered:
-          description: One message of each group is leased at a time, in order. It can't be changed later.
+          description: One message of each group is leased at a time, in order. The default is false. It can't be changed later.
           type: boolean
-          default: false
+    SubscriptionChanges:
+      description: The settings to change. `SubscriptionSettings` describes them.
+      type: object
+      additionalProperties: false
+      properties:
+        groups: { type: array, x-nullable: true, minItems: 1, maxItems: 10, items: { type: string, format: group-pattern } }
+        ackWaitSeconds: { type: integer, format: int32, minimum: 1, maximum: 43200 }
+        deliveriesMax: { type: integer, format: int32, minimum: 1, maximum: 100 }
+        backoffSeconds: { type: array, x-nullable: true, maxItems: 100, items: { type: integer, format: int32, minimum: 0, maximum: 43200 } }
+        outstandingMax: { type: integer, format: int32, minimum: 1, maximum: 1000 }
+        deliveriesPerSecond: { type: number, format: double, nullable: true, x-omitempty: true, minimum: 0, exclusiveMinimum: true }
+        retentionSeconds: { type: integer, format: int32, minimum: 60, maximum: 2592000 }
+        backlogMax: { type: integer, format: int64, nullable: true, x-omitempty: true, minimum: 1 }
+        backlogBytesMax: { type: integer, format: int64, minimum: 1 }
+        delaySeconds: { type: integer, format: int32, minimum: 0, maximum: 2591999 }
+        paused: { type: boolean }
+        ordered: { type: boolean }
     Subscription:
       type: object
       required:
@@ -2052,54 +1863,314 @@ components:
       properties:
         name: { type: string }
         groups: { type: array, items: { type: string } }
-        ackWaitSeconds: { type: integer }
-        deliveriesMax: { type: integer }
-        backoffSeconds: { type: array, items: { type: integer } }
-        outstandingMax: { type: integer }
-        deliveriesPerSecond: { type: number }
-        retentionSeconds: { type: integer }
-        backlogMax: { type: integer }
-        backlogBytesMax: { type: integer }
-        delaySeconds: { type: integer }
+        ackWaitSeconds: { type: integer, format: int32 }
+        deliveriesMax: { type: integer, format: int32 }
+        backoffSeconds: { type: array, items: { type: integer, format: int32 } }
+        outstandingMax: { type: integer, format: int32 }
+        deliveriesPerSecond: { type: number, format: double }
+        retentionSeconds: { type: integer, format: int32 }
+        backlogMax: { type: integer, format: int64 }
+        backlogBytesMax: { type: integer, format: int64 }
+        delaySeconds: { type: integer, format: int32 }
         paused: { type: boolean }
         ordered: { type: boolean }
         position: { $ref: "#/components/schemas/Position" }
-        waiting: { type: integer, description: Messages that no worker has had yet. }
-        held: { type: integer, description: "Waiting messages that `ordered` has set aside, because their groups were busy." }
-        outstanding: { type: integer, description: The sum of `leased` and `delayed`. }
-        leased: { type: integer, description: Messages that a worker has now. }
-        delayed: { type: integer, description: Messages that wait for their next attempt. }
-        dead: { type: integer, description: Dead letters that the subscription has now. }
-        lost: { type: integer, description: "Messages, in any of those states, that were found missing from the store, or damaged." }
-        oldestWaitingSeconds: { type: integer, description: "The age of the oldest waiting message, or 0 if none waits." }
-        dueRetries: { type: integer, description: The delayed messages whose backoff or release delay is over. }
-        oldestDueSeconds: { type: integer, description: "The longest time for which a waiting or delayed message has been due, or 0 if none is." }
+        waiting: { type: integer, format: int64, description: Messages that no worker has had yet. }
+        held: { type: integer, format: int64, description: "Waiting messages that `ordered` has set aside, because their groups were busy." }
+        outstanding: { type: integer, format: int64, description: The sum of `leased` and `delayed`. }
+        leased: { type: integer, format: int64, description: Messages that a worker has now. }
+        delayed: { type: integer, format: int64, description: Messages that wait for their next attempt. }
+        dead: { type: integer, format: int64, description: Dead letters that the subscription has now. }
+        lost: { type: integer, format: int64, description: "Messages, in any of those states, that were found missing from the store, or damaged." }
+        oldestWaitingSeconds: { type: integer, format: int64, description: "The age of the oldest waiting message, or 0 if none waits." }
+        dueRetries: { type: integer, format: int64, description: The delayed messages whose backoff or release delay is over. }
+        oldestDueSeconds: { type: integer, format: int64, description: "The longest time for which a waiting or delayed message has been due, or 0 if none is." }
         stalled: { type: boolean, description: "No further message is started, because too many are held, delayed or dead, or held ones fill the backlog. Held messages don't stall it while all workers are busy, or wait for `deliveriesPerSecond`." }
         blockingGroup: { type: string, description: "If held messages stall it: the group with the most." }
-        completed: { type: integer }
-        redelivered: { type: integer, description: Attempts after a message's first. }
-        released: { type: integer, description: "Leases that a worker released, which count as no attempt." }
-        deadLettered: { type: integer, description: All messages that have died. }
-        replayed: { type: integer, description: Dead letters that were replayed. }
-        skipped: { type: integer, description: "Messages that were purged, given up as lost, or dead for `retentionSeconds`." }
-        workers: { type: integer, description: Subscribed sockets and waiting pulls. }
-        backlogBytes: { type: integer, description: The size of the messages in all states and of their reasons. }
+        completed: { type: integer, format: int64 }
+        redelivered: { type: integer, format: int64, description: Attempts after a message's first. }
+        released: { type: integer, format: int64, description: "Leases that a worker released, which count as no attempt." }
+        deadLettered: { type: integer, format: int64, description: All messages that have died. }
+        replayed: { type: integer, format: int64, description: Dead letters that were replayed. }
+        skipped: { type: integer, format: int64, description: "Messages that were purged, given up as lost, or dead for `retentionSeconds`." }
+        workers: { type: integer, format: int64, description: Subscribed sockets and waiting pulls. }
+        backlogBytes: { type: integer, format: int64, description: The size of the messages in all states and of their reasons. }
     TransactionMessage:
       description: A message. It needs exactly one of `group`, `user`, `connection` and `all`.
       type: object
       additionalProperties: false
       properties:
-        group: { $ref: "#/components/schemas/Group" }
+        group: { $ref: "#/components/schemas/GroupName" }
         user: { $ref: "#/components/schemas/Id" }
         connection: { $ref: "#/components/schemas/Id" }
         all: { type: boolean, enum: [true], description: Sends to all connections. }
-        dataType: { type: string, enum: [json, text, binary, protobuf], default: json }
+        dataType: { type: string, enum: [json, text, binary, protobuf], description: The default is `json`. }
         data: { description: "By `dataType`: any JSON but `null`, a string, or base64. Required unless there is `metadata`." }
         metadata:
           description: A message with a known `oncewire-message-id` is left out. If its content differs, the transaction gets 409.
           type: object
+          x-nullable: true
           additionalProperties: { type: string }
-        ttlSeconds: { type: integer, minimum: 0, maximum: 300, default: 0 }
+        ttlSeconds: { type: integer, format: int32, minimum: 0, maximum: 300, description: "The message is not delivered after this time. 0, the default, means no limit." }
+    Transaction:
+      description: It needs at least one message or settlement.
+      type: object
+      additionalProperties: false
+      properties:
+        messages: { type: array, nullable: true, maxItems: 100, items: { $ref: "#/components/schemas/TransactionMessage" } }
+        settle:
+          type: array
+          nullable: true
+          maxItems: 100
+          items: { $ref: "#/components/schemas/TransactionSettlement" }
+    TransactionSettlement:
+      type: object
+      required: [subscription, delivery, outcome]
+      additionalProperties: false
+      properties:
+        subscription: { $ref: "#/components/schemas/SubscriptionName" }
+        delivery: { $ref: "#/components/schemas/DeliveryId" }
+        outcome: { $ref: "#/components/schemas/Outcome" }
+        delaySeconds: { $ref: "#/components/schemas/Delay" }
+        reason: { $ref: "#/components/schemas/SettlementReason" }
+    StreamAppend:
+      description: Without parts and without an end, it is a keepalive.
+      type: object
+      additionalProperties: false
+      properties:
+        from: { type: integer, format: int64, nullable: true, minimum: 1, description: "The number of the first of `parts`, which need it. 1 opens the stream." }
+        parts:
+          type: array
+          nullable: true
+          maxItems: 25000
+          items: { $ref: "#/components/schemas/StreamPart" }
+        end: { type: boolean, nullable: true, description: Completes the stream after the parts. }
+        error: { $ref: "#/components/schemas/StreamAbort" }
+        idleTimeoutMs: { type: integer, format: int32, nullable: true, minimum: 1000, maximum: 3600000, description: Set by the request that opens the stream. The default is 300000. }
+        metadata: { type: object, nullable: true, additionalProperties: { type: string }, description: "Set likewise, for all of the stream's messages." }
+        subscription: { type: string, nullable: true, description: "With `delivery`, the lease under which the stream is written. Repeat both in every append." }
+        delivery: { type: string, nullable: true }
+    StreamPart:
+      type: object
+      required: [data]
+      additionalProperties: false
+      properties:
+        dataType: { type: string, enum: [json, text, binary, protobuf], description: The default is `json`. }
+        data: { description: "By `dataType`: any JSON but `null`, a string, or base64." }
+    StreamAbort:
+      description: Aborts the stream after the parts, instead of `end`. Each text is cut to 1,024 bytes.
+      type: object
+      nullable: true
+      required: [message]
+      additionalProperties: false
+      properties:
+        message: { type: string }
+        userErrorCode: { type: string, nullable: true }
+    Settlement:
+      type: object
+      required: [delivery, outcome]
+      additionalProperties: false
+      properties:
+        delivery: { $ref: "#/components/schemas/DeliveryId" }
+        outcome: { $ref: "#/components/schemas/Outcome" }
+        delaySeconds: { $ref: "#/components/schemas/Delay" }
+        reason: { $ref: "#/components/schemas/SettlementReason" }
+    Replay:
+      type: object
+      additionalProperties: false
+      properties:
+        keys:
+          description: The dead letters to replay. Without it, all are. A key that is not that of a dead letter is skipped.
+          type: array
+          x-nullable: true
+          items: { $ref: "#/components/schemas/MessageKey" }
+    Selection:
+      type: object
+      required: [groups]
+      properties:
+        groups: { type: array, minItems: 1, maxItems: 20000, items: { $ref: "#/components/schemas/GroupName" } }
+        filter: { type: string, format: filter, nullable: true, description: Without it all connections are selected. }
+    GroupMemberPage:
+      type: object
+      required: [value]
+      properties:
+        value:
+          type: array
+          items: { $ref: "#/components/schemas/GroupMember" }
+        nextLink: { type: string, description: The URL of the next page. The last page has none. }
+    GroupMember:
+      type: object
+      required: [connectionId]
+      properties:
+        connectionId: { type: string }
+        userId: { type: string }
+    PresencePage:
+      type: object
+      required: [value]
+      properties:
+        value:
+          type: array
+          items: { $ref: "#/components/schemas/PresenceMember" }
+        nextLink: { type: string, description: The URL of the next page. The last page has none. }
+    PresenceMember:
+      type: object
+      required: [connectionId, away, metadata]
+      properties:
+        connectionId: { type: string }
+        userId: { type: string }
+        away: { type: boolean, description: "True after 5 s without a socket, or 7 s without an answer to a ping." }
+        metadata: { type: object, additionalProperties: { type: string }, description: The state that the client has set when it joined. }
+    HistoryPage:
+      type: object
+      required: [value, first, end]
+      properties:
+        value:
+          type: array
+          items: { $ref: "#/components/schemas/HistoryMessage" }
+        first: { type: string, description: The position right before the oldest kept message. }
+        end: { type: string, description: "The position up to which the pages reach, unless `top` ends them earlier." }
+        before: { type: string, description: "With `last`: the `before` of the next older listing. The last page lacks it if nothing older is kept." }
+        complete: { type: boolean, description: "False if the page has passed damaged records, which may have had messages of the group. Otherwise absent." }
+        nextLink: { type: string, description: The URL of the next page. The last page has none. }
+    HistoryMessage:
+      type: object
+      required: [revision, time, dataType, data]
+      properties:
+        revision: { type: integer, format: int64, description: The messages of one transaction or batch of stream parts share it. }
+        part: { type: integer, format: int64, description: The message's index among those that share its revision. Left out if 0. }
+        time: { type: string, format: date-time }
+        fromUserId: { type: string }
+        dataType: { type: string, enum: [json, text, binary, protobuf] }
+        data: { description: "By `dataType`: any JSON, a string, or base64." }
+        metadata: { type: object, additionalProperties: { type: string } }
+        stream: { type: object, additionalProperties: true, description: "For a part of a stream, as clients receive it. `parts` is the number of joined text parts, if above 1." }
+    JobList:
+      type: object
+      required: [value]
+      properties:
+        value:
+          type: array
+          items: { $ref: "#/components/schemas/Job" }
+    Job:
+      type: object
+      required: [delivery, group, revision, time, dataType, data]
+      properties:
+        delivery: { $ref: "#/components/schemas/Delivery" }
+        group: { type: string }
+        revision: { type: integer, format: int64 }
+        part: { type: integer, format: int64 }
+        position:
+          description: >-
+            Where the message was published, as `EPOCH.REVISION.PART`. A rewind from it brings exactly the
+            group's later messages. Absent if the message was replayed, or published in an earlier epoch.
+          type: string
+          pattern: '^[0-9a-f]{16}\.[0-9]+\.[0-9]+$'
+          example: 3f2a9c1e5b7d0864.17.0
+        time: { type: string, format: date-time, description: When the message was published. }
+        fromUserId: { type: string }
+        dataType: { type: string, enum: [json, text, binary, protobuf] }
+        data: { description: "By `dataType`: any JSON, a string, or base64." }
+        metadata: { type: object, additionalProperties: { type: string } }
+    Delivery:
+      type: object
+      required: [id, subscription, attempt, waitSeconds]
+      properties:
+        id: { $ref: "#/components/schemas/DeliveryId" }
+        subscription: { type: string }
+        attempt: { type: integer, format: int32, description: 1 for the message's first delivery. }
+        waitSeconds: { type: integer, format: int32, description: How long the lease lasts unless it is renewed. }
+    QueuedMessagePage:
+      type: object
+      required: [value]
+      properties:
+        value:
+          type: array
+          items: { $ref: "#/components/schemas/QueuedMessage" }
+        nextLink: { type: string, description: The URL of the next page. The last page has none. }
+    QueuedMessage:
+      type: object
+      required: [key, ageSeconds, attempts, group, revision, time, dataType, data]
+      properties:
+        key: { $ref: "#/components/schemas/MessageKey" }
+        ageSeconds: { type: integer, format: int64, description: The time since the message was published or replayed. }
+        attempts: { type: integer, format: int32, description: Its deliveries so far. }
+        reason: { type: string, description: The last reason that a settlement has given. }
+        cause: { type: string, enum: [deadLetter, deliveriesMax, retention], description: Why a dead letter has died. }
+        diedAt: { type: string, format: date-time }
+        worker: { type: string, description: "For a lease, the name that its worker has given." }
+        connectionId: { type: string, description: "For a lease, its worker's connection, unless that is a pull." }
+        until: { type: string, format: date-time, description: When the lease or the delay ends. }
+        group: { type: string }
+        revision: { type: integer, format: int64 }
+        part: { type: integer, format: int64 }
+        time: { type: string, format: date-time, description: When the message was published or replayed. }
+        fromUserId: { type: string }
+        dataType: { type: string, enum: [json, text, binary, protobuf] }
+        data: { description: "By `dataType`: any JSON, a string, or base64." }
+        metadata: { type: object, additionalProperties: { type: string } }
+    StreamProblem:
+      allOf:
+        - $ref: "#/components/schemas/Error"
+        - type: object
+          properties:
+            expected: { type: integer, format: int64, description: The number of the stream's next part. }
+            endOfStream: { type: boolean, description: "True if the stream has ended. Without `error`, it is complete." }
+            error: { $ref: "#/components/schemas/StreamError" }
+    StreamError:
+      type: object
+      required: [name, message]
+      properties:
+        name: { type: string, example: Cancelled }
+        message: { type: string }
+        userErrorCode: { type: string }
+    ClientToken:
+      type: object
+      required: [token]
+      properties:
+        token: { type: string }
+    AppendResult:
+      type: object
+      required: [expected]
+      properties:
+        expected: { type: integer, format: int64, description: The number of the stream's next part. }
+    FenceResult:
+      type: object
+      required: [producer]
+      properties:
+        producer: { $ref: "#/components/schemas/ProducerEpoch" }
+    DeliveryAudit:
+      type: object
+      required: [published, suppressed, owed, delivered, acknowledged, expired, waiting, endedUnacknowledged, balanced]
+      properties:
+        published: { type: integer, format: int64, description: Messages that clients and the application have published. }
+        suppressed: { type: integer, format: int64, description: Requests that were recognized as duplicates. }
+        owed: { type: integer, format: int64, description: Messages that were addressed to a session. }
+        delivered: { type: integer, format: int64, description: Messages that entered a session's outbox. }
+        acknowledged: { type: integer, format: int64, description: "Messages that were acknowledged, or sent to a client that is not reliable." }
+        expired: { type: integer, format: int64, description: Messages whose time to live passed before they were sent. }
+        waiting: { type: integer, format: int64, description: Messages that are still in an outbox. }
+        endedUnacknowledged: { type: integer, format: int64, description: Messages that were in an outbox when its session ended. }
+        balanced: { type: boolean, description: "For each session, `owed` equals `delivered`, which equals the sum of the last four." }
+    SubscriptionList:
+      type: object
+      required: [value]
+      properties:
+        value: { type: array, items: { $ref: "#/components/schemas/Subscription" } }
+    ReplayResult:
+      type: object
+      required: [replayed]
+      properties:
+        replayed: { type: integer, format: int64 }
+    PurgeResult:
+      type: object
+      required: [purged]
+      properties:
+        purged: { type: integer, format: int64 }
+    Health:
+      type: object
+      required: [status]
+      properties:
+        status: { type: string, example: starting }
     Error:
       type: object
       required: [code, message, target]
@@ -2122,7 +2193,7 @@ components:
           properties:
             filter: { type: array, items: { type: string }, description: The message again. }
         title: { type: string }
-        status: { type: integer, enum: [400] }
+        status: { type: integer, format: int32, enum: [400] }
         type: { type: string, nullable: true, description: Always null. }
         detail: { type: string, nullable: true, description: Always null. }
         instance: { type: string, nullable: true, description: Always null. }

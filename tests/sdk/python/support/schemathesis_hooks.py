@@ -63,6 +63,9 @@ def before_call(context, case, kwargs):
             case.query["issuedBefore"] = PAST
         if "x-oncewire-producer" in case.headers:
             case.headers["x-oncewire-producer"] = "p@0123456789abcdef.1"
+        # A schema that excludes `null` from any JSON would be a union, which generators don't send correctly.
+        if case.path.endswith(":send") and case.body is None:
+            case.body = False
         # These limits count bytes, and the description counts characters.
         if "worker" in case.query:
             case.query["worker"] = case.query["worker"][:32]

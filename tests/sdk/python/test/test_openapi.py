@@ -205,6 +205,17 @@ def test_each_operation_gives_exactly_the_statuses_that_are_described(start_gate
         assert statuses | CAUSED_ELSEWHERE == set(map(int, operation["responses"])), hub
 
 
+def test_a_send_of_null_is_refused(gateway):
+    """The schema can't say this, so schemathesis does not try it."""
+    answer = requests.post(
+        f"{gateway.endpoint}/api/hubs/chat/:send",
+        data="null",
+        headers={"content-type": "application/json"},
+        auth=Signed(),
+    )
+    assert answer.status_code == 400
+
+
 def test_schemathesis_finds_no_failures(start_gateway, tmp_path):
     """ONCEWIRE_SCHEMATHESIS adds arguments, such as `--max-examples 100` for a longer search."""
     # Most requests name a new hub.
