@@ -1,10 +1,14 @@
 /**
- * The code of the Go guide, pasted into an empty folder.
+ * The code of the Go guide, pasted into an empty folder, and the client that it generates.
  */
 import assert from "node:assert/strict";
-import { spawnSync } from "node:child_process";
 import { test } from "node:test";
 
+import {
+  callEveryOperation,
+  copyDriver,
+} from "../generated/every_operation.js";
+import { runWorker } from "../generated/worker.js";
 import { page } from "../js/support/pages.js";
 import {
   BUILD_PATIENCE_MS,
@@ -14,28 +18,18 @@ import {
 } from "../js/support/reader.js";
 import { serviceOf } from "../js/support/service.js";
 import { until } from "../js/support/waiting.js";
+import { QUICK_BUILD, withoutGo } from "./toolchain.mjs";
 
-const [, minor = 0] =
-  /go1\.(\d+)/.exec(
-    spawnSync("go", ["version"], { encoding: "utf8" }).stdout,
-  ) ?? [];
-const skip = Number(minor) < 23 && "there is no Go 1.23 or later";
-
-/** On a fresh machine, Go also compiles its standard library. Without optimisation, that takes a third less time. */
-const QUICK_BUILD = {
-  CGO_ENABLED: "0",
-  GOFLAGS: "'-gcflags=all=-N -l -dwarf=false'",
-};
+const guide = page("docs/clients/azure-go.md");
 
 test(
   "the Go subscriber prints each message once, a large one too, also when the gateway is killed",
-  { skip },
+  { skip: withoutGo },
   async (t) => {
-    const guide = page("docs/clients/azure-go.md");
     const reader = await Reader.start(t);
-    await reader.paste("main.go", guide.block("go"));
+    await reader.paste("main.go", guide.block("go", "wsjson"));
     await reader
-      .run(guide.block("sh", "go build"), { env: QUICK_BUILD })
+      .run(guide.block("sh", "go mod init hello"), { env: QUICK_BUILD })
       .done(BUILD_PATIENCE_MS);
     const gateway = await dev(reader);
     const subscriber = reader.run(guide.block("sh", "./hello"));
@@ -55,6 +49,25 @@ test(
     await lobby.sendToAll("last", { contentType: "text/plain" });
     await subscriber.printed(/^"last"$/);
     assert.deepEqual(subscriber.lines, [`"${large}"`, '"last"']);
-    assert.deepEqual(guide.leftOut(), []);
   },
 );
+
+test("the client of oapi-codegen", { skip: withoutGo }, async (t) => {
+  const reader = await Reader.start(t);
+  await dev(reader);
+  await reader.paste("main.go", guide.block("go", "PullMessages"));
+  await reader
+    .run(guide.block("sh", "oapi-codegen"), { env: QUICK_BUILD })
+    .done(BUILD_PATIENCE_MS);
+
+  await t.test("the guide's worker completes a job", () =>
+    runWorker(reader, guide.block("sh", "./worker")),
+  );
+  assert.deepEqual(guide.leftOut(), []);
+
+  await copyDriver(reader, "driver.go", "driver_oapi_codegen.go");
+  await reader
+    .runPrinted("go build -o driver driver*.go", { env: QUICK_BUILD })
+    .done(BUILD_PATIENCE_MS);
+  await callEveryOperation(t, reader, "./driver");
+});

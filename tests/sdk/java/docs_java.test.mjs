@@ -4,6 +4,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { runWorker } from "../generated/worker.js";
 import { page } from "../js/support/pages.js";
 import {
   BUILD_PATIENCE_MS,
@@ -13,11 +14,10 @@ import {
 } from "../js/support/reader.js";
 import { fetchRest } from "../js/support/service.js";
 
+const guide = page("docs/clients/azure-java.md");
+
 test("the Java program gets its own message, over http and with a trust store over https", async (t) => {
-  const [guide, tls] = [
-    page("docs/clients/azure-java.md"),
-    page("docs/operations/tls.md"),
-  ];
+  const tls = page("docs/operations/tls.md");
   const reader = await Reader.start(t);
   await dev(reader, " --tls");
   // After this, the program connects only if it adds `iat` to its token.
@@ -29,9 +29,9 @@ test("the Java program gets its own message, over http and with a trust store ov
   );
   assert.equal(status, 204);
   await reader.paste("pom.xml", guide.block("xml"));
-  await reader.paste("Hello.java", guide.block("java"));
+  await reader.paste("Hello.java", guide.block("java", "class Hello"));
 
-  const overHttp = guide.block("sh");
+  const overHttp = guide.block("sh", "Hello.java");
   const [trust] = /-Djavax[^`]+/.exec(tls.prose);
   const overHttps = [
     ...tls.block("sh", "keytool").match(/^(certificate=|keytool ).*$/gm),
@@ -44,5 +44,15 @@ test("the Java program gets its own message, over http and with a trust store ov
     const lines = await reader.run(commands).done(BUILD_PATIENCE_MS);
     assert.match(lines.at(-1), /"data":"hello from Java"/);
   }
+});
+
+test("the Java worker completes a job with a generated client", async (t) => {
+  const reader = await Reader.start(t);
+  await dev(reader);
+  await reader.paste("Worker.java", guide.block("java", "class Worker"));
+  await reader
+    .run(guide.block("sh", "openapi-generator"))
+    .done(BUILD_PATIENCE_MS);
+  await runWorker(reader, guide.block("sh", "oncewire subscription"));
   assert.deepEqual(guide.leftOut(), []);
 });
