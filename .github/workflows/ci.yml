@@ -48,7 +48,7 @@ jobs:
       - uses: ./.github/actions/tools
       # --only installs no system package, and skips a step that lacks one.
       - run: tests/run --all --prepare
-      - run: tests/run --only packages,operations,orders,ai-chat,firefox,outbox,autobahn
+      - run: tests/run --only packages,operations,orders,ai-chat,firefox,outbox,generators,autobahn
       - uses: actions/upload-artifact@v7
         if: failure()
         with:
