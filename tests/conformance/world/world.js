@@ -182,6 +182,7 @@ export class World extends Trial {
     await application.restart();
     await application.awaitAnswers();
     await this.#awaitMarkers();
+    await this.#awaitJoins();
     this.record({ event: "settled" });
     await this.#awaitJobs();
     await this.check();
@@ -273,6 +274,15 @@ export class World extends Trial {
         await this.sender.send([reader.group]);
       });
     }
+  }
+
+  /**
+   * A marker can come before the ack of the join in a new session, and so before its gap (rules 1.6, 1.16 and 3.9). The ack
+   * of a later publish can't.
+   */
+  async #awaitJoins() {
+    this.application.publish(this.groups[0]);
+    await this.application.awaitAnswers();
   }
 
   async #awaitJobs() {
