@@ -1,5 +1,9 @@
 /** The kit's command line, its reports, and its agreement with the specification. */
 import assert from "node:assert/strict";
+import { spawnSync } from "node:child_process";
+import { copyFile, mkdtemp, rm } from "node:fs/promises";
+import os from "node:os";
+import path from "node:path";
 import { describe, test } from "node:test";
 
 import { repositoryFile } from "../sdk/js/support/processes.js";
@@ -32,6 +36,16 @@ test("a bad argument is named, and the status is 2", async () => {
     assert.match(output, error);
     assert.equal(status, 2);
   }
+});
+
+test("a copy of the kit that lacks a file has the status 2", async (t) => {
+  const folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-kit-"));
+  t.after(() => rm(folder, { recursive: true }));
+  const copy = path.join(folder, "run");
+  await copyFile(repositoryFile("tests/conformance/run"), copy);
+  const { status, stderr } = spawnSync(process.execPath, [copy]);
+  assert.match(String(stderr), /the kit can't run: .*main\.js/);
+  assert.equal(status, 2);
 });
 
 /** By name, a shell script, and what the kit must say. */
