@@ -48,9 +48,30 @@ test("a copy of the kit that lacks a file has the status 2", async (t) => {
   assert.equal(status, 2);
 });
 
+test("a rule that has no scenario for the adapter does not pass", async () => {
+  const options = ["--level", 2, "--rule", "2.12"];
+  const { status, output } = await runKit([...options, "--", ...reference(2)]);
+  assert.match(output, /rule 2\.12 needs a feature/);
+  assert.equal(status, 2);
+});
+
+test("an encoding that the adapter lacks is no failure of the client", async () => {
+  const options = ["--level", 1, "--protocol", "protobuf"];
+  const command = ["sh", "-c", `${HELLO}; cat`];
+  const { status, output } = await runKit([...options, "--", ...command]);
+  assert.match(output, /lacks the feature protobuf/);
+  assert.equal(status, 2);
+});
+
 /** By name, a shell script, and what the kit must say. */
 const BAD_ADAPTERS = {
   crashes: ["echo oops >&2; exit 3", /ended with the status 3.*log: oops/s],
+  "crashes and leaves a child": ["sleep 3600 & exit 3", /with the status 3/],
+  // The daemon is outside the adapter's process group, and ends when its pipe is closed.
+  "crashes and leaves a daemon": [
+    "setsid sh -c 'while echo >&2; do sleep 1; done' & sleep 1; exit 3",
+    /with the status 3/,
+  ],
   "prints garbage": ["echo Welcome; cat", /not JSON .*: Welcome/],
   "has an unknown event": [`${HELLO}; echo null; cat`, /unknown event: null/],
   "leaves out a field": [
@@ -81,6 +102,14 @@ describe("the kit", { concurrency: true }, () => {
       ["--patience", 1, "--", "sh", "-c", "sleep 3600; true"],
       /timed out: waiting for the adapter's hello/,
     ));
+
+  for (const [signal, expected] of Object.entries({ HUP: 129, INT: 130 })) {
+    test(`exits through its handlers after SIG${signal}`, async () => {
+      const script = `kill -${signal} $PPID; sleep 3600`;
+      const { status } = await runKit(["--level", 1, "--", "sh", "-c", script]);
+      assert.equal(status, expected);
+    });
+  }
 
   test("names a broken rule, and shows the frames", () =>
     expectFailure(

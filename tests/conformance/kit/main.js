@@ -54,8 +54,11 @@ class Kit {
 
   get #protocols() {
     const { protocol } = this.#options;
-    if (protocol) return [protocol];
     const hasBoth = this.#features.includes("protobuf");
+    if (protocol === "protobuf" && !hasBoth) {
+      throw new Error("the adapter's hello lacks the feature protobuf");
+    }
+    if (protocol) return [protocol];
     return hasBoth ? ["json", "protobuf"] : ["json"];
   }
 
@@ -72,6 +75,10 @@ class Kit {
       if (scenario.needs && !scenario.needs(this.#features)) continue;
       if (rules.length > 0 && !rules.includes(scenario.rule)) continue;
       for (const protocol of this.#protocols) runs.push({ scenario, protocol });
+    }
+    for (const rule of rules) {
+      if (runs.some(({ scenario }) => scenario.rule === rule)) continue;
+      throw new Error(`rule ${rule} needs a feature that the adapter lacks`);
     }
     await inParallel(runs, jobs, (run) => this.#runScenario(run));
   }

@@ -15,11 +15,15 @@ const FIELDS = {
   completed: { text: "string" },
 };
 
+/** After the adapter's exit, how long its output is read if a process outside its group keeps the pipes open. */
+const DRAIN_MS = 2_000;
+
 const running = new Set();
 process.on("exit", () => {
   for (const adapter of running) adapter.kill();
 });
 // An adapter has a process group of its own, which Ctrl-C does not reach.
+process.on("SIGHUP", () => process.exit(129));
 process.on("SIGINT", () => process.exit(130));
 process.on("SIGTERM", () => process.exit(143));
 
@@ -51,6 +55,7 @@ export class Adapter {
     readline.createInterface(child.stdout).on("line", (line) => {
       trial.guard(() => this.#onLine(line, onEvent));
     });
+    child.on("exit", () => this.#endChildren());
     this.#ended = new Promise((resolve) => {
       child.on("close", (code, signal) => resolve(this.#onEnd(code, signal)));
     });
@@ -75,12 +80,27 @@ export class Adapter {
 
   kill() {
     this.isStopping = true;
+    if (running.has(this)) this.#killGroup();
+    return this.#ended;
+  }
+
+  #killGroup() {
     try {
-      if (running.has(this)) process.kill(-this.#child.pid, "SIGKILL");
+      process.kill(-this.#child.pid, "SIGKILL");
     } catch {
       // It has just ended, or has never started.
     }
-    return this.#ended;
+  }
+
+  /** A child has the adapter's pipes, and `close` waits for their end. */
+  #endChildren() {
+    this.#killGroup();
+    const closePipes = () => {
+      this.#child.stdout.destroy();
+      this.#child.stderr.destroy();
+    };
+    // Timers run before reads. After a stall, `setImmediate` lets the last events in first.
+    setTimeout(() => setImmediate(closePipes), DRAIN_MS).unref();
   }
 
   #onLine(line, onEvent) {
