@@ -27,6 +27,8 @@ export class Stage extends Trial {
   token;
   /** The tokens that the route has signed. */
   tokens = [];
+  /** True if the route's URLs have Azure's other form, `/client/?hub=HUB`. */
+  isHubInQuery = false;
   #gateway;
   #options;
   #witness;
@@ -346,7 +348,8 @@ export class Stage extends Trial {
     const endpoint = `http://${this.tap.address}`;
     const url = this.hub.clientUrl({ ...this.token, endpoint });
     this.tokens.push(new URL(url).searchParams.get("access_token"));
-    return url;
+    if (!this.isHubInQuery) return url;
+    return url.replace(/hubs\/(\w+)\?/, "?hub=$1&");
   }
 }
 

@@ -19,6 +19,7 @@ export class Client {
   /** It is set while the client is online. */
   socket;
   #id = randomUUID();
+  #openCount = 0;
   #url;
   #needsUrl = true;
   #failures = 0;
@@ -84,7 +85,7 @@ export class Client {
 
   #openUrl() {
     const url = new URL(this.#url);
-    if (this.breaks("2.1")) this.#id = randomUUID();
+    if (this.breaks("2.1")) this.#id = `not-random-client-${this.#openCount++}`;
     if (this.level >= 2) url.searchParams.set("oncewire_client", this.#id);
     return url.href;
   }
@@ -100,6 +101,7 @@ export class Client {
       query.set("oncewire_removals", this.breaks("4.1") ? 0 : removals);
     }
     query.delete("access_token");
+    if (this.breaks("1.11")) query.delete("hub");
     return url.href;
   }
 

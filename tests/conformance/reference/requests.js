@@ -83,7 +83,8 @@ export class Requests {
     const name = ack.error?.name;
     request.isInFlight = false;
     this.#lastError = name;
-    if (isTemporary(name) && !request.isSentOnce) {
+    const givesUp = breaks("1.9") && !isPublish(request);
+    if (isTemporary(name) && !request.isSentOnce && !givesUp) {
       if (breaks("1.9")) request.ackId = undefined;
       this.#retryState ??= "draining";
     } else if (name === "Forbidden" && breaks("4.9")) {
@@ -98,7 +99,9 @@ export class Requests {
 
   #outcomeOf(name) {
     if (this.#client.breaks("1.8") && name) {
-      return name === "Forbidden" ? "acknowledged" : name;
+      return ["Duplicate", "AlreadyUsed"].includes(name)
+        ? name
+        : "acknowledged";
     }
     if (name === undefined || name === "Duplicate") return "acknowledged";
     return name === "AlreadyUsed" ? "unknown" : name;

@@ -17,6 +17,8 @@ const IMPATIENT = { responseTimeoutMs: 1_000 };
 const BYTES_IN_FLIGHT_MAX = 4 * 2 ** 20;
 /** Far less than the pauses of rule 1.13 take between six attempts. A slow machine only makes them longer. */
 const BACKOFF_MS_MIN = 250;
+/** Far more attempts than a client that backs off makes in `BACKOFF_MS_MIN`. */
+const ATTEMPTS_MAX = 10;
 
 const CONNECT = [
   {
@@ -97,7 +99,7 @@ function expectNewUrl(stage) {
 const READ = [
   {
     rule: "1.4",
-    title: "a repeated message is dropped",
+    title: "a repeat is dropped, but not a new message with the same text",
     async run(stage) {
       const { plain } = stage;
       await stage.start({ joins: [plain] });
@@ -107,7 +109,8 @@ const READ = [
       // A client can spare itself the gateway's own repeats, with `oncewire_sequence`.
       stage.socket.inject(await stage.untilForwarded("b"));
       await stage.reconnect();
-      await stage.expectRead(plain, ["a", "b"]);
+      await stage.send(plain, "b");
+      await stage.expectRead(plain, ["a", "b", "b"]);
     },
   },
   {
@@ -222,13 +225,13 @@ const SEND = [
   {
     rule: "1.8",
     title: "AlreadyUsed is unknown",
-    async run(stage) {
-      await stage.start();
-      stage.lose("sendToGroup");
-      const requests = await stage.publishUnanswered(stage.plain, "a");
-      stage.socket.inject(refusalOf(stage.copiesOf("a")[0], "AlreadyUsed"));
-      await stage.expectOutcomes(requests, "unknown");
-    },
+    run: (stage) => expectOutcomeOfError(stage, "AlreadyUsed", "unknown"),
+  },
+  {
+    rule: "1.8",
+    title: "any other error is a failure",
+    run: (stage) =>
+      expectOutcomeOfError(stage, "PayloadMismatch", "PayloadMismatch"),
   },
   ...["InternalServerError", "TooManyRequests"].map((name) => ({
     rule: "1.9",
@@ -244,6 +247,25 @@ const SEND = [
       await stage.expectStored(plain, ["a", "b", "c", "d"]);
     },
   })),
+  {
+    rule: "1.9",
+    title: "a join is sent again too, with pauses",
+    async run(stage) {
+      await stage.start();
+      const times = [];
+      stage.tap.loses = (frame, socket) => {
+        if (frame.type !== "joinGroup") return false;
+        times.push(performance.now());
+        if (times.at(-1) - times[0] > BACKOFF_MS_MIN) return false;
+        if (times.length > ATTEMPTS_MAX) {
+          stage.fail("the client does not pause");
+        }
+        socket.inject(refusalOf(frame, "InternalServerError"));
+        return true;
+      };
+      await stage.ask("join", stage.plain);
+    },
+  },
   {
     rule: "1.10",
     title: "the number of unanswered requests is limited",
@@ -269,6 +291,14 @@ const SEND = [
     },
   },
 ];
+
+async function expectOutcomeOfError(stage, name, outcome) {
+  await stage.start();
+  stage.lose("sendToGroup");
+  const requests = await stage.publishUnanswered(stage.plain, "a");
+  stage.socket.inject(refusalOf(stage.copiesOf("a")[0], name));
+  await stage.expectOutcomes(requests, outcome);
+}
 
 /**
  * Plays a gateway that fails for a while: it refuses the first publish `times` times, and each later one until all
@@ -301,12 +331,12 @@ function expectOldAckIds(stage, texts) {
 const RESUME = [
   {
     rule: "1.11",
-    title: "the session is resumed after a cut, 1001 and 1013",
+    title: "the session is resumed after a cut, 1001, 1011 and 1013",
     async run(stage) {
       const { plain } = stage;
       await stage.start({ joins: [plain] });
       const { codec } = stage.socket;
-      for (const end of ["cut", 1001, 1013]) {
+      for (const end of ["cut", 1001, 1011, 1013]) {
         const before = stage.socket;
         if (end === "cut") before.cut();
         else before.close(end);
@@ -316,6 +346,21 @@ const RESUME = [
         await stage.deliver(plain, `after ${end}`);
       }
       stage.expectOneSession();
+    },
+  },
+  {
+    rule: "1.11",
+    title: "a resume keeps the client URL's other parameters",
+    async run(stage) {
+      const { plain, tap } = stage;
+      stage.isHubInQuery = true;
+      await stage.start({ joins: [plain] });
+      tap.cut();
+      const { query } = await stage.until("a resume", () =>
+        tap.sockets.find(({ isResume }) => isResume),
+      );
+      assert.ok(query.has("hub"), "the resume URL has no hub");
+      await stage.deliver(plain, "a");
     },
   },
   {
@@ -404,8 +449,10 @@ const END = [
       const requests = await stage.publishWithoutAcks(plain, "a");
       await stage.loseSession();
       await stage.untilNewSession();
-      // A client of level 2 knows the outcome.
-      await stage.expectOutcomes(requests, "unknown", "acknowledged");
+      // Only a client of level 2 gets a tombstone, which shows the outcome.
+      const allowed = ["unknown"];
+      if (stage.tap.frames("ended").length > 0) allowed.push("acknowledged");
+      await stage.expectOutcomes(requests, ...allowed);
       await stage.expectOutcomes(client.publish(plain, "b"), "acknowledged");
       await stage.expectStored(plain, ["a", "b"]);
     },

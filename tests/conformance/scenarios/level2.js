@@ -29,6 +29,20 @@ const TOMBSTONES = [
     },
   },
   {
+    rule: "2.1",
+    title: "another client has another oncewire_client",
+    needs: (features) => !features.includes("store"),
+    async run(stage) {
+      await stage.start();
+      const first = stage.socket;
+      await stage.client.kill();
+      await stage.client.restart();
+      await stage.until("a socket", () => stage.socket !== first);
+      const idOf = ({ query }) => query.get("oncewire_client");
+      assert.ok(idOf(stage.socket) !== idOf(first), "the id is not random");
+    },
+  },
+  {
     rule: "2.2",
     title: "a publish above messageBytesMax fails, and is not sent",
     async run(stage) {
@@ -60,11 +74,17 @@ const TOMBSTONES = [
   },
   {
     rule: "2.4",
-    title: "what the tombstone lists has succeeded",
+    title: "what any range of the tombstone lists has succeeded",
     async run(stage) {
-      const { plain } = stage;
+      const { client, plain, otherPlain } = stage;
+      stage.token.roles = [`${ROLES.send}.${plain}`];
       await stage.start();
-      const requests = await stage.publishWithoutAcks(plain, "a", "b", "c");
+      const requests = await stage.publishWithoutAcks(plain, "a");
+      // This one is refused, so the others are in two ranges.
+      client.publish(otherPlain, "refused");
+      requests.push(...client.publish(plain, "b", "c"));
+      await stage.allowTime(() => stage.copiesOf("c").length > 0);
+      await stage.untilAnswered("sendToGroup");
       await stage.loseSession();
       await stage.untilNewSession();
       await stage.expectOutcomes(requests, "acknowledged");
@@ -163,18 +183,18 @@ const TOMBSTONES = [
       await stage.expectStored(stage.plain, []);
     },
   },
-  {
+  ...[1003, 1007, 1009].map((code) => ({
     rule: "2.8",
-    title: "after 1009, what was not executed fails",
+    title: `after ${code}, what was not executed fails`,
     async run(stage) {
       await stage.start();
       stage.lose("sendToGroup");
       const requests = await stage.publishUnanswered(stage.plain, "a");
-      await Promise.all([stage.endSessionWith(1009), stage.untilNewSession()]);
+      await Promise.all([stage.endSessionWith(code), stage.untilNewSession()]);
       await stage.expectOutcomes(requests, "BadRequest");
       await expectOnlyLater(stage, []);
     },
-  },
+  })),
   ...["joinGroup", "ack"].map((lost) => ({
     rule: "2.9",
     title: `a join survives its session, if the ${lost} was lost`,
