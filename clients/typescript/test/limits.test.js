@@ -24,6 +24,8 @@ async function setUp(t, options) {
   const peer = {
     frames: [],
     urls: [],
+    /** Where the next session begins. One that is not above a place shows a rollback. */
+    position: "e.0",
     say: (frame) => peer.socket.send(JSON.stringify(frame)),
     greetResume: () =>
       peer.say({ type: "system", event: "renewed", groups: ["g"], named: [] }),
@@ -51,7 +53,7 @@ async function setUp(t, options) {
         event: "connected",
         connectionId: `c${peer.urls.length}`,
         reconnectionToken: "secret",
-        position: "e.0",
+        position: peer.position,
       });
     socket.on("message", (text) => {
       const frame = JSON.parse(text);
@@ -535,6 +537,7 @@ test("a rejoin keeps the metadata, and continues after the last part of the last
   ]);
   const messages = collect(client);
   deliver(1, 7);
+  peer.position = "e.10";
   for (const [expected, revision, part] of [
     ["e.7.0~e.7", 7, 2],
     ["e.7.2~e.11", 7, 2],
@@ -562,6 +565,7 @@ test("a member gets each message once and in order, wherever the rejoin's ack ar
     const { client, peer } = await setUp(t);
     await Promise.all([client.join("g"), acceptJoin(peer)]);
     const messages = collect(client);
+    peer.position = "e.7";
     peer.socket.close(1008);
     await until("the rejoin", () => peer.ackIds().length === 2);
     // The gateway sends a rewind ahead of its ack only after a resume.
@@ -660,6 +664,7 @@ test("a restart between a rejoin and its rewind drops exactly the repeats", asyn
   deliver(peer, 1, "expires", 0);
   deliver(peer, 2, "a", 1);
   await until("the messages", () => before.length === 2);
+  peer.position = "e.8";
   peer.socket.close(1008);
   await acceptJoin(2, { position: "e.9", rewound: 3, rewoundAfter: 0 });
   await until("the event", () => client.events.rejoined.length === 1);
