@@ -474,6 +474,8 @@ impl Oracle {
                 }
                 let own = Selection::unfiltered(Audience::Connection(connection_id.clone()));
                 let is_asked = rewind.as_ref().is_some_and(|plan| plan.start.is_some());
+                // A join in flight takes effect in a suspended session, if the revocation has spared its token.
+                self.note_selection(&own, &Effect::Add(groups.clone()));
                 self.join(offset, &own, groups, rewind.as_deref(), is_asked);
                 return Ok(path);
             }
@@ -491,7 +493,11 @@ impl Oracle {
                     .on_away(member, *is_away, &session.groups, &self.rules);
             }
             (Body::Session(SessionRecord::Left { groups, .. }), Some(session)) => {
-                session.groups.retain(|group| !groups.contains(group))
+                let own = Selection::unfiltered(Audience::Connection(session.id.clone()));
+                self.note_selection(&own, &Effect::Remove(groups.clone()));
+                for session in self.selected(&own) {
+                    session.groups.retain(|group| !groups.contains(group));
+                }
             }
             (Body::Cluster(ClusterRecord::Attached { subprotocol, .. }), Some(session)) => {
                 let can_resume = subprotocol.is_reliable() && *subprotocol == session.subprotocol;
