@@ -457,9 +457,10 @@ impl Gateway {
     }
 
     fn demo_router(&self, faults: Arc<FaultInjector>, admin_address: Option<SocketAddr>) -> Router {
+        let has_admin_page = self.config.admin_key.is_some();
         demo::router(Demo {
             config: Arc::clone(&self.config),
-            admin_address: admin_address.filter(|_| self.config.admin_key.is_some()),
+            admin_address: if has_admin_page { admin_address } else { None },
             access_keys: self.identity.local_keys().clone(),
             boot: self.boot,
             is_supervised: self.is_supervised,

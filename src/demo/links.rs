@@ -26,9 +26,13 @@ pub(super) async fn show(
     Extension(BaseUrl(base)): Extension<BaseUrl>,
 ) -> Response {
     // The admin listener is private, so only a browser on the gateway's machine is expected to reach it.
-    let is_local = is_localhost_or_loopback_ip(&base);
+    let admin = if is_localhost_or_loopback_ip(&base) {
+        demo.admin_address.map(admin_url)
+    } else {
+        None
+    };
     json_response(Links {
-        admin: demo.admin_address.filter(|_| is_local).map(admin_url),
+        admin,
         docs: DOCS_URL,
     })
 }
