@@ -14,7 +14,7 @@ from contextlib import closing
 
 import bugs
 import oncewire_client
-from oncewire_client import Closed, OutcomeUnknown, Refused, Unavailable
+from oncewire_client import OutcomeUnknown, Refused, Unavailable
 
 CLASS = sys.argv[1]
 FEATURES = [
@@ -76,7 +76,9 @@ class Adapter:
         self.processed = {}
 
     def spawn(self, coroutine):
-        self.running.append(self.tasks.create_task(coroutine))
+        task = self.tasks.create_task(coroutine)
+        self.running.append(task)
+        return task
 
     async def serve(self):
         self.spawn(self.watch_session())
@@ -135,13 +137,17 @@ class Adapter:
         while True:
             reader = self.client.group(group, on_gap=lambda: report("gap", group=group))
             # It does not wait for the join, because it must read its store while offline.
+            answer = None
             if join_id is not None:
-                self.spawn(self.answer_join(reader, join_id))
-            try:
-                with closing(reader):
+                answer = self.spawn(self.answer_join(reader, join_id))
+            with closing(reader):
+                try:
                     await self.pass_messages(reader, group)
-            except Refused as error:
-                logging.getLogger(__name__).info("%s is refused: %s", group, error)
+                except Refused as error:
+                    logging.getLogger(__name__).info("%s is refused: %s", group, error)
+                # A closed reader would not tell it the refusal.
+                if answer:
+                    await answer
             join_id = None
             await asyncio.sleep(REJOIN_SECONDS)
 
@@ -151,9 +157,6 @@ class Adapter:
             outcome = "acknowledged"
         except Refused as error:
             outcome = error.code
-        except Closed:
-            # `read` has seen the refusal first.
-            outcome = "Forbidden"
         report("outcome", id=join_id, outcome=outcome)
 
     async def pass_messages(self, reader, group):
