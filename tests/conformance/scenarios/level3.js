@@ -230,14 +230,17 @@ const CONTINUATIONS = [
     rule: "3.8",
     title: "a group whose continuation is refused can come back",
     async run(stage) {
-      const { kept } = stage;
+      const { kept, tap } = stage;
       await stage.start({ joins: [kept] });
       await stage.deliver(kept, "a");
       await stage.loseSession();
       await stage.send(kept, "b");
       stage.token.roles = [];
       await stage.untilNewSession();
-      await stage.untilAnswered("joinGroup");
+      // The client may be on its next socket already, with a new token (rule 4.9).
+      await stage.until("a continuation, and the gateway's refusal", () =>
+        tap.frames("ack").some(({ error }) => error?.name === "Forbidden"),
+      );
       stage.note(`the server adds the session to ${kept}`);
       const path = `groups/${kept}/connections/${stage.connectionId}`;
       await stage.hub.request("PUT", path);
