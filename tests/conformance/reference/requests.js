@@ -110,11 +110,8 @@ export class Requests {
   onSessionLost(session) {
     const { breaks } = this.#client;
     const sent = this.#queue.filter(({ ackId }) => ackId);
-    const isListed = (ackId, [first, last]) =>
-      first <= ackId && (breaks("2.4") ? ackId < last : ackId <= last);
     for (const request of sent.filter(isPublish)) {
-      const ranges = session.tombstone?.executed ?? [];
-      if (ranges.some((range) => isListed(request.ackId, range))) {
+      if (this.#wasExecuted(request, session.tombstone)) {
         this.#finish(request, "acknowledged");
       }
     }
@@ -133,15 +130,28 @@ export class Requests {
     this.#lastSuccess = 0;
   }
 
+  #wasExecuted({ ackId }, tombstone) {
+    for (const [first, last] of tombstone?.executed ?? []) {
+      if (ackId === last && this.#client.breaks("2.4")) continue;
+      if (first <= ackId && ackId <= last) return true;
+    }
+    return false;
+  }
+
   /** Returns nothing if the next session sends the request. */
   #outcomeAfterLoss(request, { tombstone, hadBadFrame }) {
     const { breaks, level } = this.#client;
     const { ackId } = request;
-    if (!isPublish(request)) return breaks("2.9") ? "unknown" : undefined;
+    const isSuspect = level >= 2 && hadBadFrame && !breaks("2.8");
+    if (!isPublish(request)) {
+      const wasExecuted = this.#wasExecuted(request, tombstone);
+      if (isSuspect && !wasExecuted) return "BadRequest";
+      return breaks("2.9") ? "unknown" : undefined;
+    }
     if (level < 2) return breaks("1.15") ? undefined : "unknown";
     const isKnown = tombstone && ackId >= (tombstone.knownFrom ?? 0);
     if (!isKnown) return breaks("2.7") ? undefined : "unknown";
-    if (hadBadFrame && !breaks("2.8")) return "BadRequest";
+    if (isSuspect) return "BadRequest";
     if (ackId < this.#lastSuccess && !breaks("2.6")) return "unknown";
     return breaks("2.5") ? "unknown" : undefined;
   }

@@ -195,6 +195,22 @@ const TOMBSTONES = [
       await expectOnlyLater(stage, []);
     },
   })),
+  {
+    rule: "2.8",
+    title: "a join that was not executed fails too",
+    async run(stage) {
+      const { client, otherPlain, tap } = stage;
+      await stage.start();
+      stage.lose("joinGroup");
+      const join = client.request("join", { group: otherPlain });
+      await stage.until("a joinGroup", () => tap.frames("joinGroup")[0]);
+      await Promise.all([stage.endSessionWith(1007), stage.untilNewSession()]);
+      const allowed = ["BadRequest"];
+      if (client.has("unknownJoins")) allowed.push("unknown");
+      await stage.expectOutcomes([join], ...allowed);
+      await expectOnlyLater(stage, []);
+    },
+  },
   ...["joinGroup", "ack"].map((lost) => ({
     rule: "2.9",
     title: `a join survives its session, if the ${lost} was lost`,
