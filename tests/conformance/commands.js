@@ -30,13 +30,14 @@ export function reference(...args) {
 }
 
 /** Returns the kit's exit `status`, and its `output` on both streams. `args` may override the gateway and the patience. */
-export async function runKit(args, { cwd } = {}) {
+export async function runKit(args, { cwd, env } = {}) {
   const gateway = ["--gateway", binary("oncewire")];
   const patience = ["--patience", PATIENCE_MS / 1_000];
   const words = [ownFile("run"), ...gateway, ...patience, ...args].map(String);
   let output = "";
   const { ended } = startCommand(process.execPath, words, {
     cwd,
+    env,
     onLine: (_, line) => (output += `${line}\n`),
   });
   const { code } = await ended;

@@ -1,12 +1,13 @@
 /** The kit's command line, its reports, and its agreement with the specification. */
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
-import { copyFile, mkdtemp, rm } from "node:fs/promises";
+import { copyFile, mkdtemp, readdir, readFile, rm } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 
 import { repositoryFile } from "../sdk/js/support/processes.js";
+import { until } from "../sdk/js/support/waiting.js";
 import { reference, runKit } from "./commands.js";
 import { readRules } from "./kit/rules.js";
 import { INVISIBLE_RULES, SCENARIOS } from "./scenarios/index.js";
@@ -80,6 +81,20 @@ const BAD_ADAPTERS = {
   ],
 };
 
+/** Returns true if a running process has `text` in its command line. */
+async function isInAnyCommand(text) {
+  for (const name of await readdir("/proc")) {
+    if (!/^\d+$/.test(name)) continue;
+    // The process may have ended since.
+    const command = await readFile(`/proc/${name}/cmdline`).catch(() => "");
+    if (command.includes(text)) return true;
+  }
+  return false;
+}
+
+/** By signal, the kit's exit status. */
+const SIGNALS = { HUP: 129, INT: 130, TERM: 143 };
+
 describe("the kit", { concurrency: true }, () => {
   async function expectFailure(args, expected) {
     const rule = ["--level", 1, "--rule", "1.4", "--protocol", "json"];
@@ -103,11 +118,20 @@ describe("the kit", { concurrency: true }, () => {
       /timed out: waiting for the adapter's hello/,
     ));
 
-  for (const [signal, expected] of Object.entries({ HUP: 129, INT: 130 })) {
-    test(`exits through its handlers after SIG${signal}`, async () => {
-      const script = `kill -${signal} $PPID; sleep 3600`;
-      const { status } = await runKit(["--level", 1, "--", "sh", "-c", script]);
+  for (const [signal, expected] of Object.entries(SIGNALS)) {
+    test(`leaves no file and no process after SIG${signal}`, async (t) => {
+      const folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-kit-"));
+      t.after(() => rm(folder, { recursive: true }));
+      // The command `start` comes once the gateway and the client's directory exist.
+      const script = `${HELLO}; read start; kill -${signal} $PPID; sleep 3600; true`;
+      // So the adapter's command line names the folder, as the gateway's does.
+      const command = ["sh", "-c", script, folder];
+      const args = ["--level", 1, "--rule", "1.1", "--", ...command];
+      const { status } = await runKit(args, { env: { TMPDIR: folder } });
       assert.equal(status, expected);
+      const haveEnded = async () => !(await isInAnyCommand(folder));
+      await until("the end of the gateway and the adapter", haveEnded);
+      assert.deepEqual(await readdir(folder), []);
     });
   }
 

@@ -10,6 +10,7 @@ import { parseOptions, USAGE } from "./options.js";
 import { Report } from "./report.js";
 import { inScope } from "./scope.js";
 import { Stage } from "./stage.js";
+import { useOwnTmpdir } from "./temporary.js";
 
 const STATUS = { passed: 0, failed: 1, unusable: 2 };
 const ROUNDS = 2;
@@ -150,6 +151,7 @@ async function main() {
     return STATUS.passed;
   }
   try {
+    useOwnTmpdir();
     const hasPassed = await inScope((t) => new Kit(options).run(t));
     return hasPassed ? STATUS.passed : STATUS.failed;
   } catch (error) {

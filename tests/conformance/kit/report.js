@@ -1,9 +1,9 @@
 /** What the kit prints. */
 import { mkdtempSync, writeFileSync } from "node:fs";
-import os from "node:os";
 import path from "node:path";
 
 import { readRules } from "./rules.js";
+import { SYSTEM_TMPDIR } from "./temporary.js";
 
 /** Of a longer trace, only the end is printed. */
 const TRACE_LINES_MAX = 80;
@@ -84,7 +84,7 @@ export class Report {
   }
 
   #save(trace) {
-    this.#folder ??= mkdtempSync(path.join(os.tmpdir(), "oncewire-traces-"));
+    this.#folder ??= mkdtempSync(path.join(SYSTEM_TMPDIR, "oncewire-traces-"));
     const file = path.join(this.#folder, `${this.#failedNames.length}.txt`);
     writeFileSync(file, `${trace.join("\n")}\n`);
     return file;
