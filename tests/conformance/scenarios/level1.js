@@ -233,6 +233,17 @@ const SEND = [
     run: (stage) =>
       expectOutcomeOfError(stage, "PayloadMismatch", "PayloadMismatch"),
   },
+  {
+    rule: "1.8",
+    title: "an error that the client does not know is a failure",
+    async run(stage) {
+      const requests = await publishRefused(stage, "FutureError");
+      // The client need not keep the name.
+      const [outcome] = await stage.client.outcomes(requests);
+      const isFailure = outcome !== "acknowledged" && outcome !== "unknown";
+      assert.ok(isFailure, `the publish is ${outcome}, but must fail`);
+    },
+  },
   ...["InternalServerError", "TooManyRequests"].map((name) => ({
     rule: "1.9",
     title: `publishes are sent again in order after ${name}`,
@@ -292,11 +303,17 @@ const SEND = [
   },
 ];
 
-async function expectOutcomeOfError(stage, name, outcome) {
+/** Starts the client, and refuses its publish with the error `name`. A retry gets no answer. Returns the requests. */
+async function publishRefused(stage, name) {
   await stage.start();
   stage.lose("sendToGroup");
   const requests = await stage.publishUnanswered(stage.plain, "a");
   stage.socket.inject(refusalOf(stage.copiesOf("a")[0], name));
+  return requests;
+}
+
+async function expectOutcomeOfError(stage, name, outcome) {
+  const requests = await publishRefused(stage, name);
   await stage.expectOutcomes(requests, outcome);
 }
 
