@@ -263,13 +263,13 @@ fn ack_result(error: ErrorName) -> AckResult {
         }
         ErrorName::Compacted => AckResult::Compacted,
         ErrorName::Stale => AckResult::Stale,
-        // Of these errors, only `InternalServerError` occurs in an ack. The others are for invocations and
-        // streams.
+        // Of these errors, the gateway puts only `InternalServerError` into an ack.
         ErrorName::InternalServerError
         | ErrorName::NotKept
         | ErrorName::Cancelled
         | ErrorName::InvalidSequenceId
         | ErrorName::IdleTimeout
-        | ErrorName::UserError => AckResult::InternalServerError,
+        | ErrorName::UserError
+        | ErrorName::Other => AckResult::InternalServerError,
     }
 }

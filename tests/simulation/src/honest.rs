@@ -266,7 +266,8 @@ impl HonestClient {
                         | ErrorName::StreamNotFound
                         | ErrorName::InvalidSequenceId
                         | ErrorName::IdleTimeout
-                        | ErrorName::UserError),
+                        | ErrorName::UserError
+                        | ErrorName::Other),
                     ) => {
                         return world.fail(Failure::Driver(format!(
                             "{session}: {ack_id} was answered {name:?}"

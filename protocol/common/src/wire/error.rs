@@ -56,6 +56,9 @@ pub enum ErrorName {
     IdleTimeout,
     /// The publisher ended the stream with an error of its own.
     UserError,
+    /// A name that this version does not know, as from a newer gateway. The request had no effect, and is not
+    /// retried (rule 1.8 of the specification for clients). The gateway never sends it.
+    Other,
 }
 
 stored_as_text!(ErrorName, ErrorName::from_wire);
@@ -80,15 +83,16 @@ impl ErrorName {
             Self::InvalidSequenceId => "InvalidSequenceId",
             Self::IdleTimeout => "IdleTimeout",
             Self::UserError => "UserError",
+            Self::Other => "Other",
         }
     }
 
-    /// Parses a name from the wire. An unknown name is treated as a temporary failure
-    /// (`InternalServerError`), as in the official clients.
+    /// Parses a name from the wire. Returns [`Other`](Self::Other) for an unknown one.
     pub fn from_wire(name: &str) -> Self {
         [
             Self::Duplicate,
             Self::Forbidden,
+            Self::InternalServerError,
             Self::PayloadMismatch,
             Self::AlreadyUsed,
             Self::BadRequest,
@@ -105,7 +109,7 @@ impl ErrorName {
         ]
         .into_iter()
         .find(|candidate| candidate.as_str() == name)
-        .unwrap_or(Self::InternalServerError)
+        .unwrap_or(Self::Other)
     }
 }
 

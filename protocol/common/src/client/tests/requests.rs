@@ -38,6 +38,16 @@ fn permanent_errors_are_not_retried() {
 }
 
 #[test]
+fn an_error_with_an_unknown_name_is_not_retried() {
+    let mut harness = Harness::connected();
+    harness.request(publish("a", 1));
+    harness.receive(&failure(1, "FromANewerGateway"));
+    harness.expect(&[&sent_publish("a", 1), "1 refused: Other"]);
+    harness.wait_ms(1_000_000);
+    harness.expect(&[]);
+}
+
+#[test]
 fn a_request_whose_ack_id_is_already_used_may_have_happened_and_is_not_retried() {
     let mut harness = Harness::connected();
     harness.request(publish("a", 1));

@@ -283,9 +283,9 @@ fn clients_ignore_unknown_messages() {
 }
 
 #[test]
-fn clients_treat_an_unknown_error_name_as_a_transient_failure() {
+fn an_unknown_error_name_is_no_decoding_error() {
     let error = AckError {
-        name: ErrorName::InternalServerError,
+        name: ErrorName::Other,
         message: "later".into(),
     };
     assert_eq!(
