@@ -150,6 +150,7 @@ const STEPS = {
   async "shows markup as text"(t, scene) {
     await scene.adaSays("grüß dich 👋");
     await scene.check();
+    await scene.bobSays(t, "\ufeffafter a byte order mark");
     await scene.bobSays(t, "<img src=x onerror=alert(1)>");
     await scene.check();
     assert.equal(await scene.page.locator("img").count(), 0);
