@@ -509,14 +509,18 @@ fn detail() -> impl Strategy<Value = MessageDetail> {
         any::<bool>(),
         option::of(user_error()),
         1..3u32,
+        any::<Option<u64>>(),
     )
-        .prop_map(|(stream_id, number, is_end, error, parts)| StreamPart {
-            stream_id,
-            number,
-            is_end,
-            error,
-            parts,
-        });
+        .prop_map(
+            |(stream_id, number, is_end, error, parts, lease)| StreamPart {
+                stream_id,
+                number,
+                is_end,
+                error,
+                parts,
+                lease,
+            },
+        );
     let delivery = any::<(String, String, u32, u32, Option<String>)>().prop_map(
         |(id, subscription, attempt, wait_seconds, position)| Delivery {
             id,

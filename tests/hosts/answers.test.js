@@ -321,13 +321,13 @@ test("a text is shown as complete only if it is all of one attempt", async (t) =
   assert.ok(reached.unfinishedInPages > 0, "no page has cut an answer");
 });
 
-test("a retry that a removal hides truncates the text, once a part's number comes again", async (t) => {
-  const room = new Room("removed");
+/** Returns how a reader shows an answer whose retry began, with `hiddenParts` parts, while it was removed. */
+async function readAcrossRemoval(t, room, protocol, hiddenParts) {
   await hub.putSubscription(room.name, [room.name], {
     ackWaitSeconds: 3_600,
     backoffSeconds: [0],
   });
-  const client = new OncewireClient({ getUrl: room.getUrl });
+  const client = new OncewireClient({ getUrl: room.getUrl, protocol });
   t.after(() => client.close());
   await client.start();
   const handle = client.group(room.group);
@@ -337,12 +337,25 @@ test("a retry that a removal hides truncates the text, once a part's number come
   const answer = await room.ask();
   await room.write(answer, 2);
   await rest("DELETE", member);
-  await room.retry(answer, 1);
+  await room.retry(answer, hiddenParts);
   await rest("PUT", member);
   await room.write(answer, 3, true);
-  for await (const { status, truncated } of handle.streams()) {
-    if (status !== "complete") continue;
-    assert.equal(truncated, true);
-    break;
+  for await (const state of handle.streams()) {
+    if (state.status === "complete") return state;
   }
-});
+}
+
+for (const protocol of ["json", "protobuf"]) {
+  // The reader has three parts of the first attempt, so after three hidden ones the numbers line up.
+  for (const hiddenParts of [1, 3]) {
+    test(`a retry is truncated if a removal hides it up to part ${hiddenParts}, in ${protocol}`, async (t) => {
+      const room = new Room(`removed-${protocol}-${hiddenParts}`);
+      const state = await readAcrossRemoval(t, room, protocol, hiddenParts);
+      const text = [1, 2, 3].map((n) => `2.${hiddenParts + n} `).join("");
+      assert.deepEqual(
+        [state.truncated, state.attempt, state.text],
+        [true, 2, text],
+      );
+    });
+  }
+}

@@ -39,9 +39,9 @@ export interface StreamText {
 interface OpenStream {
   state: StreamText;
   nextNumber: number;
-  /** The `gapsBefore` and `revision` of the stream's last message. */
+  lease: number | undefined;
+  /** The `gapsBefore` of the stream's last message. */
   gapsBefore: number | undefined;
-  revision: number | undefined;
 }
 
 /**
@@ -72,7 +72,6 @@ export class StreamReader {
     metadata,
     fromUserId,
     position,
-    revision,
     gapsBefore,
   }: GroupMessage): StreamText | undefined {
     if (!stream) return undefined;
@@ -80,17 +79,16 @@ export class StreamReader {
       streamId: id,
       streamSequenceId: number,
       parts = 1,
+      lease,
       endOfStream,
       error,
     } = stream;
     const key = JSON.stringify([group, id, fromUserId]);
-    const open = number > 1 ? this.#streams.get(key) : undefined;
+    const known = this.#streams.get(key);
+    // Another attempt can begin unseen and without a gap, while the server has
+    // removed the session from the group.
+    const open = number > 1 && known?.lease === lease ? known : undefined;
     if (open && !endOfStream && number + parts <= open.nextNumber) {
-      // A newer message is no repeat. It is of another attempt, whose start was
-      // missed without a gap, as during a removal over REST.
-      if (revision && open.revision && revision > open.revision) {
-        open.state = { ...open.state, truncated: true };
-      }
       return undefined;
     }
 
@@ -122,7 +120,7 @@ export class StreamReader {
     };
     const nextNumber = number + parts;
     if (endOfStream) this.#forget(key);
-    else this.#remember(key, { state, nextNumber, gapsBefore, revision });
+    else this.#remember(key, { state, nextNumber, lease, gapsBefore });
     return state;
   }
 

@@ -112,6 +112,11 @@ export interface StreamPosition {
    * this message.
    */
   parts?: number;
+  /**
+   * If the stream answers a job, the number of its lease, which differs in each
+   * attempt.
+   */
+  lease?: number;
   /** True for the terminal message, whose data is an empty text. */
   endOfStream?: boolean;
   /** On the terminal message of a stream that is incomplete. */

@@ -93,6 +93,7 @@ const STREAM_POSITION: Schema = {
   3: boolean("endOfStream"),
   4: error,
   1001: integer("parts"),
+  1002: integer("lease"),
 };
 const DELIVERY: Schema = {
   1: string("id"),

@@ -580,6 +580,7 @@ impl Message {
             return false;
         };
         part.stream_id == before.stream_id
+            && part.lease == before.lease
             && before.number.checked_add(before.parts.into()) == Some(part.number)
             && !part.is_end
             && !before.is_end

@@ -284,6 +284,7 @@ fn only_a_joined_message_has_parts() {
             is_end: false,
             error: None,
             parts,
+            lease: None,
         };
         let message = Message {
             sender: Sender::Server,

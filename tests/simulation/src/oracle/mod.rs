@@ -784,6 +784,7 @@ impl Oracle {
                 is_end,
                 error: streamed.error().cloned(),
                 parts: 1,
+                lease: streams::lease_of(stream).map(|(_, delivery)| delivery.lease),
             })));
             let origin = Origin {
                 stream: Some(first_offset),

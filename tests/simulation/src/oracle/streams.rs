@@ -316,7 +316,7 @@ pub fn key_of(stream: &log::Stream) -> (Owner, StreamId) {
     (owner, stream.id.clone())
 }
 
-fn lease_of(stream: &log::Stream) -> Option<(SubscriptionName, DeliveryId)> {
+pub(super) fn lease_of(stream: &log::Stream) -> Option<(SubscriptionName, DeliveryId)> {
     let lease = stream.options.lease.as_ref()?;
     let name = SubscriptionName::new(&lease.subscription).ok()?;
     Some((name, DeliveryId::parse(&lease.delivery)?))

@@ -348,6 +348,7 @@ fn stream_part(object: &Object<'_>) -> Result<Option<StreamPart>, DecodeError> {
         is_end: stream.boolean(Property::EndOfStream)?.unwrap_or(false),
         error: error.transpose()?,
         parts: stream.saturating_u32(Property::Parts)?.unwrap_or(1).max(1),
+        lease: stream.integer(Property::Lease)?,
     }))
 }
 

@@ -505,6 +505,7 @@ impl Properties for StreamPart {
         if self.parts > 1 {
             object.serialize_entry("parts", &self.parts)?;
         }
+        optional(object, "lease", self.lease)?;
         flag(object, "endOfStream", self.is_end)?;
         optional(object, "error", self.error.as_ref().map(Object))
     }

@@ -492,6 +492,7 @@ fn stream_part(position: schema::StreamPosition) -> Result<StreamPart, DecodeErr
         is_end: position.end_of_stream.unwrap_or(false),
         error,
         parts: position.parts.unwrap_or(1).max(1),
+        lease: position.lease,
     })
 }
 

@@ -426,6 +426,7 @@ fn stream_part(part: &StreamPart) -> schema::StreamPosition {
                 user_error_code: error.user_error_code.clone(),
             }),
         parts: (part.parts > 1).then_some(part.parts),
+        lease: part.lease,
     }
 }
 

@@ -621,6 +621,9 @@ pub struct StreamPosition {
     /// The number of parts that history has joined into the message, if above 1. An Oncewire extension.
     #[prost(uint32, optional, tag = "1001")]
     pub parts: ::core::option::Option<u32>,
+    /// If the stream answers a job, the number of its lease, which differs in each attempt. An Oncewire extension.
+    #[prost(uint64, optional, tag = "1002")]
+    pub lease: ::core::option::Option<u64>,
 }
 /// Nested message and enum types in `StreamPosition`.
 pub mod stream_position {

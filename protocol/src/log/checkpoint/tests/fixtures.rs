@@ -85,6 +85,7 @@ fn the_encoding_of_messages_is_stable() {
         is_end: true,
         error: Some(stream_error()),
         parts: 2,
+        lease: Some(7),
     });
     let delivery = MessageDetail::Delivery(Delivery {
         id: "d".to_owned(),
