@@ -30,6 +30,7 @@ use std::process::{Command, Output};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Parser;
+use serde_json::Value;
 
 /// From this many worlds on, optimising the simulation saves more time than it takes.
 const OPTIMISED_WORLDS_MIN: u64 = 200;
@@ -158,6 +159,8 @@ impl Mutation {
 struct SourceCopy {
     tree: PathBuf,
     target: PathBuf,
+    /// What is copied, relative to the repository.
+    sources: Vec<PathBuf>,
     _lock: File,
 }
 
@@ -173,6 +176,7 @@ impl SourceCopy {
         let copy = Self {
             tree: dir.join("tree"),
             target: dir.join("target"),
+            sources: sources()?,
             _lock: lock,
         };
         copy.refresh()?;
@@ -182,22 +186,9 @@ impl SourceCopy {
     /// Resets the copy. Unchanged files keep their times, so that cargo does not build them again.
     fn refresh(&self) -> Result<()> {
         let root = root();
-        fs::create_dir_all(self.tree.join("tests"))?;
-        for name in [
-            "Cargo.toml",
-            "Cargo.lock",
-            "bench",
-            "clients/rust",
-            "fuzz",
-            "protocol",
-            "src",
-        ] {
-            mirror(&root.join(name), &self.tree.join(name))?;
-        }
-        for member in paths_in(&root.join("tests"))? {
-            if member.join("Cargo.toml").exists() {
-                mirror(&member, &self.tree.join(member.strip_prefix(&root)?))?;
-            }
+        fs::create_dir_all(&self.tree)?;
+        for source in &self.sources {
+            mirror(&root.join(source), &self.tree.join(source))?;
         }
         Ok(())
     }
@@ -326,7 +317,7 @@ impl SourceCopy {
     }
 
     fn cargo(&self, command: &str, profile: &str) -> Command {
-        let mut cargo = Command::new(env::var_os("CARGO").unwrap_or(OsString::from("cargo")));
+        let mut cargo = cargo();
         cargo
             .args([
                 command,
@@ -345,6 +336,32 @@ impl SourceCopy {
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
+}
+
+fn cargo() -> Command {
+    Command::new(env::var_os("CARGO").unwrap_or(OsString::from("cargo")))
+}
+
+/// Returns what cargo needs to load the workspace: the root package's sources, and each member's directory.
+fn sources() -> Result<Vec<PathBuf>> {
+    let root = root().canonicalize()?;
+    let output = cargo()
+        .args(["metadata", "--no-deps", "--format-version", "1"])
+        .current_dir(&root)
+        .output()?;
+    ensure!(output.status.success(), "{}", text(&output));
+    let metadata: Value = serde_json::from_slice(&output.stdout)?;
+    let packages = metadata["packages"].as_array();
+    let mut sources = Vec::from(["Cargo.toml", "Cargo.lock", "src"].map(PathBuf::from));
+    for package in packages.context("cargo lists no packages")? {
+        let manifest = package["manifest_path"].as_str();
+        let mut directory = PathBuf::from(manifest.context("a package has no manifest")?);
+        directory.pop();
+        if directory != root {
+            sources.push(directory.strip_prefix(&root)?.to_owned());
+        }
+    }
+    Ok(sources)
 }
 
 fn paths_in(dir: &Path) -> Result<Vec<PathBuf>> {
