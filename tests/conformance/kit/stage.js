@@ -15,6 +15,8 @@ export const ROLES = {
   join: "webpubsub.joinLeaveGroup",
   send: "webpubsub.sendToGroup",
 };
+/** The `outstandingMax` of each scenario. */
+export const OUTSTANDING_MAX = 100;
 /** So long that a client does not give its socket up while a scenario loses frames. */
 const RESPONSE_TIMEOUT_MS = 10_000;
 /** When something has not happened for this long, a scenario goes on without it. That never fails a correct client. */
@@ -74,7 +76,7 @@ export class Stage extends Trial {
       groups: this.token.groups,
       protocol,
       responseTimeoutMs: RESPONSE_TIMEOUT_MS,
-      outstandingMax: 100,
+      outstandingMax: OUTSTANDING_MAX,
       isConsumer: false,
       ...settings,
     });

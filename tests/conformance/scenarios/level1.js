@@ -5,7 +5,6 @@ import { GAP } from "../kit/client.js";
 import { ROLES } from "../kit/stage.js";
 import {
   expectJoinsFirst,
-  IN_FLIGHT_MAX,
   numbered,
   publishCountOf,
   refusalOf,
@@ -13,6 +12,7 @@ import {
 
 /** For the scenarios in which the client must give up waiting. */
 const IMPATIENT = { responseTimeoutMs: 1_000 };
+const IN_FLIGHT_MAX = 512;
 /** Rule 1.10 says "about 2 MiB". */
 const BYTES_IN_FLIGHT_MAX = 4 * 2 ** 20;
 /** Far less than the pauses of rule 1.13 take between six attempts. A slow machine only makes them longer. */

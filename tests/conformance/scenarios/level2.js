@@ -2,11 +2,10 @@
 import assert from "node:assert/strict";
 
 import { GAP } from "../kit/client.js";
-import { ROLES } from "../kit/stage.js";
+import { OUTSTANDING_MAX, ROLES } from "../kit/stage.js";
 import { forget } from "../world/scenes.js";
 import {
   expectJoinsFirst,
-  IN_FLIGHT_MAX,
   numbered,
   publishCountOf,
   refusalOf,
@@ -233,12 +232,12 @@ const TOMBSTONES = [
     title: "after a rate limit, fewer requests are in flight",
     needs: (features) => features.includes("slowdown"),
     async run(stage) {
-      const texts = numbered(IN_FLIGHT_MAX);
+      const texts = numbered(2 * OUTSTANDING_MAX);
       await stage.start();
       stage.lose("sendToGroup");
       await stage.publishUnanswered(stage.plain, ...texts);
-      const old = stage.socket;
-      old.inject(refusalOf(stage.copiesOf(texts[0])[0], "TooManyRequests"));
+      const [first] = stage.copiesOf(texts[0]);
+      stage.socket.inject(refusalOf(first, "TooManyRequests"));
       await Promise.all([
         stage.endSessionWith(1008),
         stage.untilNewSession({ loses: stage.tap.loses }),
@@ -246,11 +245,10 @@ const TOMBSTONES = [
       const count = () => publishCountOf(stage.socket);
       await stage.until("a sendToGroup in the new session", count);
       await stage.untilQuiet(count);
-      // A slow client may not have reached its limit in the old session.
-      const before = publishCountOf(old);
+      const limit = OUTSTANDING_MAX / 4;
       assert.ok(
-        count() <= Math.max(before / 2, IN_FLIGHT_MAX / 16),
-        `${before} publishes were in flight, and now ${count()} are`,
+        count() <= limit,
+        `${count()} publishes are in flight, but at most ${limit} may be`,
       );
     },
   },

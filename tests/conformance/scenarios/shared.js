@@ -1,8 +1,6 @@
 /** What the scenarios of several levels need. */
 import assert from "node:assert/strict";
 
-export const IN_FLIGHT_MAX = 512;
-
 /** Returns the texts "1", "2" and so on, each padded to `length`. */
 export function numbered(count, length = 0) {
   return Array.from({ length: count }, (_, index) =>
