@@ -10,14 +10,13 @@ import { repositoryFile } from "../sdk/js/support/processes.js";
 import { until } from "../sdk/js/support/waiting.js";
 import { reference, runKit } from "./commands.js";
 import { readRules } from "./kit/rules.js";
-import { INVISIBLE_RULES, SCENARIOS } from "./scenarios/index.js";
+import { SCENARIOS } from "./scenarios/index.js";
 
 const HELLO = `echo '{"event":"hello","features":[]}'`;
 
-test("each rule has a scenario, or a reason why the wire can't show it", () => {
+test("each rule has a scenario", () => {
   const tested = new Set(SCENARIOS.map(({ rule }) => rule));
-  const covered = [...tested, ...Object.keys(INVISIBLE_RULES)];
-  assert.deepEqual(covered.sort(), [...readRules().keys()].sort());
+  assert.deepEqual([...tested].sort(), [...readRules().keys()].sort());
 });
 
 /** By the arguments, the error. */

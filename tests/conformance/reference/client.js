@@ -62,10 +62,14 @@ export class Client {
     this.socket.destroy();
   }
 
-  /** Returns the close code. */
+  /** Returns the close code, if there was a socket. */
   async #useSocket() {
     if (this.#needsUrl) this.#url = new URL(await this.getUrl());
     this.#needsUrl = !this.session;
+    if (this.#hasOtherUser() && !this.breaks("4.3")) {
+      this.#isStopped = true;
+      return undefined;
+    }
     const socket = await connect(
       this.session ? this.#resumeUrl() : this.#openUrl(),
       (frame) => this.#onFrame(frame, socket),
@@ -81,6 +85,14 @@ export class Client {
     this.socket = undefined;
     this.groups.onSocketEnd();
     return code;
+  }
+
+  /** Returns true if the newest token is not of the session's user. */
+  #hasOtherUser() {
+    if (!this.session) return false;
+    const [, claims] = this.#url.searchParams.get("access_token").split(".");
+    const { sub } = JSON.parse(Buffer.from(claims, "base64url"));
+    return sub !== this.session.userId;
   }
 
   #openUrl() {

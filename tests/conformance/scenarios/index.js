@@ -13,8 +13,3 @@ import { LEVEL_4 } from "./level4.js";
 export const SCENARIOS = [...LEVEL_1, ...LEVEL_2, ...LEVEL_3, ...LEVEL_4].map(
   (scenario) => ({ ...scenario, level: Number.parseInt(scenario.rule) }),
 );
-
-/** By number, why the wire can't show a rule. */
-export const INVISIBLE_RULES = {
-  4.3: "Only the application knows that its user has changed. A client need not read its tokens.",
-};

@@ -63,6 +63,37 @@ export const LEVEL_4 = [
     },
   },
   {
+    rule: "4.3",
+    title: "another user's token does not get the session or its requests",
+    async run(stage) {
+      const { client, plain, tap } = stage;
+      await stage.start();
+      stage.lose("sendToGroup");
+      await stage.publishUnanswered(plain, "a");
+      const { connectionId } = stage;
+      const { user } = stage.token;
+      const tokenCount = stage.tokens.length;
+      // The client may stop.
+      client.adapter.mayEnd = true;
+      stage.note("the server revokes the tokens. New ones have another user");
+      stage.token.user += "-other";
+      await stage.hub.revokeTokens(user);
+      tap.mend();
+      await stage.until("a call of the route (rule 4.2)", () => {
+        return stage.tokens.length > tokenCount;
+      });
+      await stage.untilQuiet(() => stage.sessions.length);
+      for (const { query } of tap.sockets) {
+        if (query.get("awps_connection_id") !== connectionId) continue;
+        assert.ok(
+          stage.tokens.indexOf(query.get("oncewire_token")) < tokenCount,
+          "a resume has the other user's token in oncewire_token",
+        );
+      }
+      await stage.expectStored(plain, []);
+    },
+  },
+  {
     rule: "4.4",
     title: "a group that renewed lacks is interrupted",
     async run(stage) {
