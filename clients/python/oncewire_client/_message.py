@@ -37,7 +37,7 @@ def stream_texts(entries: Iterable[Mapping[str, Any]]) -> dict[str, str]:
     text so far. One that has failed, or that lacks a part, is left out.
     """
     texts: dict[str, list[str]] = {}
-    writers: dict[str, str | None] = {}
+    writers: dict[str, tuple[str | None, int | None]] = {}
     next_numbers: dict[str, int] = {}
     for entry in entries:
         stream = entry.get("stream")
@@ -45,12 +45,13 @@ def stream_texts(entries: Iterable[Mapping[str, Any]]) -> dict[str, str]:
             continue
         stream_id = stream["streamId"]
         number = stream["streamSequenceId"]
+        writer = (entry.get("fromUserId"), stream.get("lease"))
         if number == 1:
             next_numbers[stream_id] = 1
             texts[stream_id] = []
-            writers[stream_id] = entry.get("fromUserId")
-        # Another user can write a stream with the same id at the same time.
-        if entry.get("fromUserId") != writers.get(stream_id):
+            writers[stream_id] = writer
+        # Another user or job can write a stream with the same id at the same time.
+        if writer != writers.get(stream_id):
             continue
         follows_directly = number == next_numbers.get(stream_id)
         next_numbers[stream_id] = number + stream.get("parts", 1)

@@ -245,6 +245,16 @@ def test_stream_texts_leaves_out_a_stream_that_lacks_parts(numbers, texts):
     assert stream_texts(entries) == texts
 
 
+def test_stream_texts_never_joins_the_parts_of_two_leases():
+    def part(lease, number, text):
+        stream = {"streamId": "a", "streamSequenceId": number, "lease": lease}
+        return {"dataType": "text", "data": text, "stream": stream}
+
+    entries = [part(7, 1, "x"), part(8, 1, "a"), part(7, 2, "y"), part(8, 2, "b")]
+    assert stream_texts(entries[:3]) == {"a": "a"}
+    assert stream_texts(entries) == {"a": "ab"}
+
+
 def test_stream_texts_never_adds_one_users_parts_to_anothers_text():
     def part(user, number, text):
         return {

@@ -236,3 +236,24 @@ test("streamTexts leaves out failed and headless streams, and another user's par
     { a: "ab" },
   );
 });
+
+/** Returns the text of a stream whose parts are given as `[number, lease]`. Each part's text is its number. */
+function textOfParts(...parts) {
+  const messages = parts.map(([streamSequenceId, lease]) => ({
+    dataType: "text",
+    data: String(streamSequenceId),
+    stream: { streamId: "a", streamSequenceId, lease },
+  }));
+  return streamTexts(messages).get("a");
+}
+
+test("streamTexts leaves out a stream that lacks parts", () => {
+  assert.equal(textOfParts([1], [3], [4]), undefined);
+  assert.equal(textOfParts([1], [2], [2], [3]), undefined);
+  assert.equal(textOfParts([1], [3], [1], [2]), "12");
+});
+
+test("streamTexts never joins the parts of two leases", () => {
+  assert.equal(textOfParts([1, 7], [1, 8], [2, 7], [3, 7]), "1");
+  assert.equal(textOfParts([1, 7], [1, 8], [2, 7], [2, 8]), "12");
+});

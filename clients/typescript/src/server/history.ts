@@ -43,24 +43,30 @@ export interface History<Json = any> {
 /**
  * Returns the text of each stream among the messages of a history, by the
  * stream's id. Only a job's latest attempt counts. A stream that is open or was
- * cancelled has its text so far. One that has failed, or whose beginning is
- * missing, is left out.
+ * cancelled has its text so far. One that has failed, or that lacks a part, is
+ * left out.
  */
 export function streamTexts(
   messages: Iterable<StoredMessage>,
 ): Map<string, string> {
   const texts = new Map<string, string>();
-  const writers = new Map<string, string | undefined>();
+  const writers = new Map<string, string>();
+  const nextNumbers = new Map<string, number>();
   for (const { stream, fromUserId, dataType, data } of messages) {
     if (!stream) continue;
-    const { streamId: id, streamSequenceId, error } = stream;
-    if (streamSequenceId === 1) {
+    const { streamId: id, streamSequenceId: number, parts = 1, error } = stream;
+    const writer = JSON.stringify([fromUserId, stream.lease]);
+    if (number === 1) {
       texts.set(id, "");
-      writers.set(id, fromUserId);
+      writers.set(id, writer);
+      nextNumbers.set(id, 1);
     }
-    // Another user can write a stream with the same id at the same time.
-    if (!texts.has(id) || fromUserId !== writers.get(id)) continue;
-    if (error && error.name !== "Cancelled") texts.delete(id);
+    // Another user or job can write a stream with the same id at the same time.
+    if (!texts.has(id) || writer !== writers.get(id)) continue;
+    const followsDirectly = number === nextNumbers.get(id);
+    nextNumbers.set(id, number + parts);
+    const hasFailed = error !== undefined && error.name !== "Cancelled";
+    if (hasFailed || !followsDirectly) texts.delete(id);
     else if (dataType === "text") texts.set(id, texts.get(id) + data);
   }
   return texts;
