@@ -5,7 +5,7 @@ use oncewire_protocol::hub::{HistoryPage, PageError, PageReader, PageStart};
 use oncewire_protocol::log::{Offset, Position, Time};
 use oncewire_protocol::wire::{GroupName, MessageDetail, StreamPart};
 
-use super::{Link, RESULTS, ROOMS, Workload, group};
+use super::{Check, Link, RESULTS, ROOMS, Workload, group};
 use crate::Failure;
 use crate::coverage::Path;
 use crate::heal::Stage;
@@ -15,6 +15,11 @@ use crate::oracle::history::Entry;
 use crate::oracle::{Content, Oracle};
 use crate::rules::LONG_SECONDS;
 use crate::world::World;
+
+/// The groups that are listed.
+const GROUPS: [&str; 6] = [ROOMS[0], ROOMS[1], "g0", "g1", "jobs", RESULTS];
+/// The number of steps within which a listing must end once the world has settled.
+const FINAL_STEPS_MAX: usize = 10_000;
 
 #[derive(Default)]
 pub struct Pager {
@@ -56,11 +61,7 @@ struct Request {
 
 impl Listing {
     fn draw(world: &mut World, hub: usize) -> Self {
-        let group = group(
-            world
-                .random
-                .pick(&[ROOMS[0], ROOMS[1], "g0", "g1", "jobs", RESULTS]),
-        );
+        let group = group(world.random.pick(&GROUPS));
         let Oracle {
             last_offset, time, ..
         } = world.hubs[hub].oracle;
@@ -156,7 +157,9 @@ impl Listing {
         path.into_iter().for_each(|path| world.cover(path));
         if let Ok(Some(from)) = plan {
             request.scan = Some(from);
-            request.scan_at_us = world.now_us + world.random.pick(&[0, 0, 8_000_000]);
+            if world.stage != Stage::Finished {
+                request.scan_at_us = world.now_us + world.random.pick(&[0, 0, 8_000_000]);
+            }
             return None;
         }
         let reader = self.request.take()?.reader?;
@@ -412,18 +415,16 @@ fn entries_of(all: &[&Entry], content: &Content) -> Option<Vec<usize>> {
     (payload[..] == content.payload[..]).then_some(indexes)
 }
 
-impl Workload for Pager {
-    fn act(&mut self, link: &mut Link, world: &mut World) {
-        if self.listing.is_none() && world.stage == Stage::Faulty {
-            self.listing = Some(Listing::draw(world, link.hub));
-        }
+impl Pager {
+    /// Continues the listing, if there is one, and checks it after each page.
+    fn advance(&mut self, world: &mut World, hub: usize) {
         let Some(listing) = &mut self.listing else {
             return;
         };
-        let Some(result) = listing.advance(world, link.hub) else {
+        let Some(result) = listing.advance(world, hub) else {
             return;
         };
-        let oracle = &world.hubs[link.hub].oracle;
+        let oracle = &world.hubs[hub].oracle;
         let (check, next) = match &result {
             Ok(HistoryPage {
                 messages,
@@ -470,13 +471,41 @@ impl Workload for Pager {
                 && world.stage == Stage::Faulty
                 && world.random.below(2) == 0 =>
             {
-                self.listing = listing.older(world.hubs[link.hub].oracle.last_offset);
+                self.listing = listing.older(world.hubs[hub].oracle.last_offset);
             }
             None => self.listing = None,
         }
     }
+}
+
+impl Workload for Pager {
+    fn act(&mut self, link: &mut Link, world: &mut World) {
+        if self.listing.is_none() && world.stage == Stage::Faulty {
+            self.listing = Some(Listing::draw(world, link.hub));
+        }
+        self.advance(world, link.hub);
+    }
 
     fn is_busy(&self) -> bool {
         self.listing.is_some()
+    }
+
+    /// Lists all that is kept of each group. The random listings are short, and seldom pass a record that the fold has
+    /// ignored.
+    fn finish(&self, link: &Link, world: &mut World) -> Check {
+        let last_offset = world.hubs[link.hub].oracle.last_offset;
+        for name in GROUPS {
+            let start = PageStart::Since(Time(0));
+            let mut pager = Self {
+                listing: Some(Listing::new(group(name), start, last_offset)),
+            };
+            for _ in 0..FINAL_STEPS_MAX {
+                pager.advance(world, link.hub);
+            }
+            if pager.is_busy() {
+                return Err(format!("the listing of {name} does not end"));
+            }
+        }
+        Ok(())
     }
 }
