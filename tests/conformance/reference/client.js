@@ -66,7 +66,9 @@ export class Client {
   async #useSocket() {
     if (this.#needsUrl) this.#url = new URL(await this.getUrl());
     this.#needsUrl = !this.session;
-    if (this.#hasOtherUser() && !this.breaks("4.3")) {
+    const isOtherUser =
+      this.session && this.session.subject !== this.#subject();
+    if (isOtherUser && !this.breaks("4.3")) {
       this.#isStopped = true;
       return undefined;
     }
@@ -87,12 +89,10 @@ export class Client {
     return code;
   }
 
-  /** Returns true if the newest token is not of the session's user. */
-  #hasOtherUser() {
-    if (!this.session) return false;
+  /** Returns the `sub` of the newest token. */
+  #subject() {
     const [, claims] = this.#url.searchParams.get("access_token").split(".");
-    const { sub } = JSON.parse(Buffer.from(claims, "base64url"));
-    return sub !== this.session.userId;
+    return JSON.parse(Buffer.from(claims, "base64url")).sub;
   }
 
   #openUrl() {
@@ -158,6 +158,7 @@ export class Client {
   #onConnected(frame, socket) {
     const sequenceId = this.breaks("1.15") ? this.#lastSequenceId : 0;
     this.session = { ...frame, sequenceId, removals: 0 };
+    this.session.subject = this.#subject();
     this.#firstToken ??= frame.reconnectionToken;
     if (this.breaks("1.2")) this.session.reconnectionToken = this.#firstToken;
     this.#needsUrl = false;
