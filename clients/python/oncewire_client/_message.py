@@ -50,7 +50,7 @@ def stream_texts(entries: Iterable[Mapping[str, Any]]) -> dict[str, str]:
             next_numbers[stream_id] = 1
             texts[stream_id] = []
             writers[stream_id] = writer
-        # Another user or job can write a stream with the same id at the same time.
+        # Another user or lease can have a stream with this id at the same time.
         if writer != writers.get(stream_id):
             continue
         follows_directly = number == next_numbers.get(stream_id)

@@ -61,7 +61,7 @@ export function streamTexts(
       writers.set(id, writer);
       nextNumbers.set(id, 1);
     }
-    // Another user or job can write a stream with the same id at the same time.
+    // Another user or lease can have a stream with this id at the same time.
     if (!texts.has(id) || writer !== writers.get(id)) continue;
     const followsDirectly = number === nextNumbers.get(id);
     nextNumbers.set(id, number + parts);
