@@ -9,10 +9,7 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { existsSync, readFileSync, writeFileSync } from "node:fs";
 
-import {
-  binary,
-  repositoryFile,
-} from "../../tests/sdk/js/support/processes.js";
+import { binary, repositoryFile } from "../../tests/support/js/processes.js";
 
 const COMMAND = "cargo build && node docs/reference/generate.mjs";
 const NOTICE = `<!-- Generated. Change the code, then run: ${COMMAND} -->`;

@@ -3,8 +3,8 @@ import {
   binary,
   repositoryFile,
   startCommand,
-} from "../sdk/js/support/processes.js";
-import { PATIENCE_MS } from "../sdk/js/support/waiting.js";
+} from "../support/js/processes.js";
+import { PATIENCE_MS } from "../support/js/waiting.js";
 
 process.env.PYTHONPATH = repositoryFile("clients/python");
 // Otherwise each of the many starts may compile all its modules.

@@ -6,8 +6,8 @@ import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 
-import { repositoryFile } from "../sdk/js/support/processes.js";
-import { until } from "../sdk/js/support/waiting.js";
+import { repositoryFile } from "../support/js/processes.js";
+import { until } from "../support/js/waiting.js";
 import { reference, runKit } from "./commands.js";
 import { readRules } from "./kit/rules.js";
 import { SCENARIOS } from "./scenarios/index.js";

@@ -10,7 +10,7 @@ import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../sdk/js/support/deployment.js";
+} from "../support/js/deployment.js";
 import { runKit } from "./commands.js";
 import { KINDS, play } from "./world/kinds.js";
 import { CONFIG, World } from "./world/world.js";

@@ -7,8 +7,8 @@ import os from "node:os";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
 
-import { repositoryFile } from "../sdk/js/support/processes.js";
-import { until } from "../sdk/js/support/waiting.js";
+import { repositoryFile } from "../support/js/processes.js";
+import { until } from "../support/js/waiting.js";
 
 const STEPS = `#!/bin/sh
 [ $# = 1 ] || exec printf '%s\\n' first part-1 part-2

@@ -16,10 +16,10 @@ import { Hub } from "../../clients/typescript/dist/server.js";
 import { installClient } from "../../clients/typescript/test/support/install.js";
 import { until } from "../../clients/typescript/test/support/scene.js";
 import { Dice } from "../conformance/world/dice.js";
-import { IS_FULL_SIZE } from "../sdk/js/support/deployment.js";
-import { Gateway } from "../sdk/js/support/gateway.js";
-import { repositoryFile } from "../sdk/js/support/processes.js";
-import { fetchRest } from "../sdk/js/support/service.js";
+import { IS_FULL_SIZE } from "../support/js/deployment.js";
+import { Gateway } from "../support/js/gateway.js";
+import { repositoryFile } from "../support/js/processes.js";
+import { fetchRest } from "../support/js/service.js";
 
 const SEEDS = IS_FULL_SIZE ? 40 : 2;
 const ROUNDS = 4;

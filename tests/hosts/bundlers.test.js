@@ -18,7 +18,7 @@ import {
   temporaryDirectory,
   urlOf,
 } from "../../clients/typescript/test/support/scene.js";
-import { Gateway } from "../sdk/js/support/gateway.js";
+import { Gateway } from "../support/js/gateway.js";
 
 /** `ws` masks a message of this length with its optional native helper, which a bundler may replace by a stub. */
 const TEXT = "x".repeat(500);

@@ -8,9 +8,9 @@ import { promisify } from "node:util";
 
 import { installClient } from "../../clients/typescript/test/support/install.js";
 import { urlOf } from "../../clients/typescript/test/support/scene.js";
-import { Gateway } from "../sdk/js/support/gateway.js";
-import { repositoryFile } from "../sdk/js/support/processes.js";
-import { PATIENCE_MS } from "../sdk/js/support/waiting.js";
+import { Gateway } from "../support/js/gateway.js";
+import { repositoryFile } from "../support/js/processes.js";
+import { PATIENCE_MS } from "../support/js/waiting.js";
 
 const JEST = repositoryFile("tests/hosts/node_modules/jest/bin/jest.js");
 

@@ -7,9 +7,9 @@ import {
   PROTOCOLS,
   urlOf,
 } from "../../clients/typescript/test/support/scene.js";
-import { Gateway } from "../sdk/js/support/gateway.js";
-import { fetchRest } from "../sdk/js/support/service.js";
-import { until } from "../sdk/js/support/waiting.js";
+import { Gateway } from "../support/js/gateway.js";
+import { fetchRest } from "../support/js/service.js";
+import { until } from "../support/js/waiting.js";
 import { bundle, Device, HERMES } from "./react_native/hermes.js";
 
 const skip = !HERMES && "there is no Hermes for this machine";

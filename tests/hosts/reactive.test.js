@@ -18,7 +18,7 @@ import {
   temporaryDirectory,
   until,
 } from "../../clients/typescript/test/support/scene.js";
-import { Gateway } from "../sdk/js/support/gateway.js";
+import { Gateway } from "../support/js/gateway.js";
 
 async function compileSvelte(source) {
   const runtime = "svelte/internal/client";

@@ -19,8 +19,8 @@ import path from "node:path";
 import { after, before, describe, test } from "node:test";
 import { promisify } from "node:util";
 
-import { page } from "../sdk/js/support/pages.js";
-import { binary, repositoryFile } from "../sdk/js/support/processes.js";
+import { page } from "../support/js/pages.js";
+import { binary, repositoryFile } from "../support/js/processes.js";
 
 const [INSTALL, GUIDE] = [
   "docs/tutorials/install.md",

@@ -8,11 +8,11 @@ import path from "node:path";
 import { test } from "node:test";
 
 import { installClient } from "../../clients/typescript/test/support/install.js";
-import { compressedBytes } from "../sdk/js/support/compression.js";
-import { ACCESS_KEY, Gateway } from "../sdk/js/support/gateway.js";
-import { Link } from "../sdk/js/support/link.js";
-import { repositoryFile, startCommand } from "../sdk/js/support/processes.js";
-import { within } from "../sdk/js/support/waiting.js";
+import { compressedBytes } from "../support/js/compression.js";
+import { ACCESS_KEY, Gateway } from "../support/js/gateway.js";
+import { Link } from "../support/js/link.js";
+import { repositoryFile, startCommand } from "../support/js/processes.js";
+import { within } from "../support/js/waiting.js";
 
 const CONFIG = `
 [[hubs."chat".history]]

@@ -1,4 +1,4 @@
-"""Messages that a sample does not expect, as tests/sdk/js/support/malformed.js makes them."""
+"""Messages that a sample does not expect, as tests/support/js/malformed.js makes them."""
 
 import json
 

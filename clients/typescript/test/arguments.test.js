@@ -6,8 +6,8 @@ import { OncewireClient } from "oncewire-client";
 import { OncewireChatTransport, useOncewireChat } from "oncewire-client/ai";
 import * as hooks from "oncewire-client/react";
 
-import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
-import { callRest, fetchRest } from "../../../tests/sdk/js/support/service.js";
+import { Gateway } from "../../../tests/support/js/gateway.js";
+import { callRest, fetchRest } from "../../../tests/support/js/service.js";
 import {
   CONFIG,
   connect,

@@ -15,9 +15,9 @@ import {
   compressedBytes,
   CONFIG,
   prose,
-} from "../../../tests/sdk/js/support/compression.js";
-import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
-import { startOurs } from "../../../tests/sdk/js/support/members.js";
+} from "../../../tests/support/js/compression.js";
+import { Gateway } from "../../../tests/support/js/gateway.js";
+import { startOurs } from "../../../tests/support/js/members.js";
 import {
   collect,
   connect,

@@ -5,8 +5,8 @@ import { after, test } from "node:test";
 import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
-import { Link } from "../../../tests/sdk/js/support/link.js";
+import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Link } from "../../../tests/support/js/link.js";
 import { Relay } from "./support/relay.js";
 import {
   clientOf,

@@ -8,8 +8,8 @@ import {
   Application,
   Gate,
   reply,
-} from "../../../tests/sdk/js/support/application.js";
-import { DEPLOYMENTS } from "../../../tests/sdk/js/support/deployment.js";
+} from "../../../tests/support/js/application.js";
+import { DEPLOYMENTS } from "../../../tests/support/js/deployment.js";
 import {
   clientOf,
   collect,

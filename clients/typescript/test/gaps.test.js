@@ -9,11 +9,8 @@ import { memoryStore } from "oncewire-client";
 import { Hub } from "oncewire-client/server";
 import WebSocket from "ws";
 
-import {
-  accept,
-  Application,
-} from "../../../tests/sdk/js/support/application.js";
-import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
+import { accept, Application } from "../../../tests/support/js/application.js";
+import { Gateway } from "../../../tests/support/js/gateway.js";
 import { Relay } from "./support/relay.js";
 import { collect, CONFIG, connect, until, within } from "./support/scene.js";
 

@@ -4,8 +4,8 @@ import { test } from "node:test";
 
 import { memoryStore } from "oncewire-client";
 
-import { Link } from "../../../tests/sdk/js/support/link.js";
-import { sleep } from "../../../tests/sdk/js/support/waiting.js";
+import { Link } from "../../../tests/support/js/link.js";
+import { sleep } from "../../../tests/support/js/waiting.js";
 import {
   CONFIG,
   connect,

@@ -17,7 +17,7 @@ import { gzipSync } from "node:zlib";
 
 import * as exported from "oncewire-client";
 
-import { page } from "../../../tests/sdk/js/support/pages.js";
+import { page } from "../../../tests/support/js/pages.js";
 import { temporaryDirectory } from "./support/scene.js";
 
 const root = fileURLToPath(new URL("..", import.meta.url));

@@ -10,9 +10,9 @@ import {
   Application,
   Gate,
   refuse,
-} from "../../../tests/sdk/js/support/application.js";
-import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
-import { ProxyProcess } from "../../../tests/sdk/js/support/proxy.js";
+} from "../../../tests/support/js/application.js";
+import { Gateway } from "../../../tests/support/js/gateway.js";
+import { ProxyProcess } from "../../../tests/support/js/proxy.js";
 import {
   clientOf,
   collect,

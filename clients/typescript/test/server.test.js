@@ -10,8 +10,8 @@ import {
   UnavailableError,
 } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
-import { freePort } from "../../../tests/sdk/js/support/ports.js";
+import { Gateway } from "../../../tests/support/js/gateway.js";
+import { freePort } from "../../../tests/support/js/ports.js";
 import { dataIn, setUp, toArray } from "./support/hub.js";
 import {
   clientOf,

@@ -7,8 +7,8 @@ import { test } from "node:test";
 
 import { Hub } from "oncewire-client/server";
 
-import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
-import { Link } from "../../../tests/sdk/js/support/link.js";
+import { Gateway } from "../../../tests/support/js/gateway.js";
+import { Link } from "../../../tests/support/js/link.js";
 import {
   collect,
   CONFIG,

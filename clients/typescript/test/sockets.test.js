@@ -5,9 +5,9 @@ import { test } from "node:test";
 
 import { fileStore, memoryStore, SessionLostError } from "oncewire-client";
 
-import { Gateway } from "../../../tests/sdk/js/support/gateway.js";
-import { ProxyProcess } from "../../../tests/sdk/js/support/proxy.js";
-import { fetchRest } from "../../../tests/sdk/js/support/service.js";
+import { Gateway } from "../../../tests/support/js/gateway.js";
+import { ProxyProcess } from "../../../tests/support/js/proxy.js";
+import { fetchRest } from "../../../tests/support/js/service.js";
 import {
   clientOf,
   collect,

@@ -4,7 +4,7 @@ import { test } from "node:test";
 
 import { memoryStore } from "oncewire-client";
 
-import { fetchRest } from "../../../tests/sdk/js/support/service.js";
+import { fetchRest } from "../../../tests/support/js/service.js";
 import {
   collect,
   CONFIG,

@@ -4,7 +4,7 @@ import path from "node:path";
 
 import { memoryStore, OutstandingLimitError } from "oncewire-client";
 
-import { callRest } from "../../../tests/sdk/js/support/service.js";
+import { callRest } from "../../../tests/support/js/service.js";
 import {
   connect,
   DOWN,

@@ -6,9 +6,9 @@ import assert from "node:assert/strict";
 import { randomInt } from "node:crypto";
 import { fileURLToPath } from "node:url";
 
-import { Deployment } from "../../sdk/js/support/deployment.js";
-import { startCommand } from "../../sdk/js/support/processes.js";
-import { sleep, until } from "../../sdk/js/support/waiting.js";
+import { Deployment } from "../../support/js/deployment.js";
+import { startCommand } from "../../support/js/processes.js";
+import { sleep, until } from "../../support/js/waiting.js";
 import { groupOf, GROUPS } from "./answers.js";
 import { call, SUBSCRIPTION } from "./connections.js";
 import {

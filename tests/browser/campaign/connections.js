@@ -3,13 +3,13 @@ import assert from "node:assert/strict";
 import { createHmac, randomInt, randomUUID } from "node:crypto";
 import { createRequire } from "node:module";
 
-import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { sleep } from "../../sdk/js/support/waiting.js";
+import { ACCESS_KEY } from "../../support/js/gateway.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { sleep } from "../../support/js/waiting.js";
 
-const WebSocket = createRequire(repositoryFile("tests/sdk/js/package.json"))(
-  "ws",
-);
+const WebSocket = createRequire(
+  repositoryFile("tests/support/js/package.json"),
+)("ws");
 
 export const SUBSCRIPTION = "jobs";
 const RETRY_MS = 100;

@@ -6,12 +6,12 @@ import { createRequire } from "node:module";
 import { test } from "node:test";
 
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { clientUrl } from "../../sdk/js/support/client.js";
-import { ACCESS_KEY, Gateway } from "../../sdk/js/support/gateway.js";
-import { Link } from "../../sdk/js/support/link.js";
-import { freePort } from "../../sdk/js/support/ports.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { clientUrl } from "../../support/js/client.js";
+import { ACCESS_KEY, Gateway } from "../../support/js/gateway.js";
+import { Link } from "../../support/js/link.js";
+import { freePort } from "../../support/js/ports.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { until } from "../../support/js/waiting.js";
 import { Firefox } from "../support/firefox.js";
 
 const CONFIG = `

@@ -6,10 +6,10 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { IS_FULL_SIZE } from "../../sdk/js/support/deployment.js";
-import { Gateway } from "../../sdk/js/support/gateway.js";
-import { Link } from "../../sdk/js/support/link.js";
-import { sleep, until } from "../../sdk/js/support/waiting.js";
+import { IS_FULL_SIZE } from "../../support/js/deployment.js";
+import { Gateway } from "../../support/js/gateway.js";
+import { Link } from "../../support/js/link.js";
+import { sleep, until } from "../../support/js/waiting.js";
 import { Firefox } from "../support/firefox.js";
 import { Front } from "../support/front.js";
 import { LinkedPage } from "../support/linked_page.js";

@@ -3,9 +3,9 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { isDeepStrictEqual } from "node:util";
 
-import { publishMalformed } from "../../sdk/js/support/malformed.js";
-import { page } from "../../sdk/js/support/pages.js";
-import { sleep, until } from "../../sdk/js/support/waiting.js";
+import { publishMalformed } from "../../support/js/malformed.js";
+import { page } from "../../support/js/pages.js";
+import { sleep, until } from "../../support/js/waiting.js";
 import { Shop } from "./shop.js";
 
 const COMMAND = page("docs/tutorials/order-tracking.md").block("sh");

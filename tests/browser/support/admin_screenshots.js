@@ -11,8 +11,8 @@ import {
   HOSTILE,
   publish,
 } from "../../operations/support/admin.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { sleep } from "../../sdk/js/support/waiting.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { sleep } from "../../support/js/waiting.js";
 import { Browser } from "./browser.js";
 
 const [folder] = process.argv.slice(2);

@@ -8,9 +8,9 @@ import path from "node:path";
 
 import { chromium } from "playwright-core";
 
-import { freePort } from "../../sdk/js/support/ports.js";
-import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
-import { PATIENCE_MS, until, within } from "../../sdk/js/support/waiting.js";
+import { freePort } from "../../support/js/ports.js";
+import { binary, repositoryFile } from "../../support/js/processes.js";
+import { PATIENCE_MS, until, within } from "../../support/js/waiting.js";
 import { chromiumPath, FLAGS } from "./browser.js";
 
 /** True for Chromium's report of a failed socket, or of a failed probe, which the client sends after several of those. */

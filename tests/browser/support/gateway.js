@@ -8,9 +8,9 @@ import os from "node:os";
 import path from "node:path";
 import tls from "node:tls";
 
-import { freePort } from "../../sdk/js/support/ports.js";
-import { start } from "../../sdk/js/support/processes.js";
-import { until, within } from "../../sdk/js/support/waiting.js";
+import { freePort } from "../../support/js/ports.js";
+import { start } from "../../support/js/processes.js";
+import { until, within } from "../../support/js/waiting.js";
 
 export class DevGateway {
   /** Starts it on free ports of loopback, to be stopped after test `t`, which fails if an error was logged. */

@@ -3,7 +3,7 @@
  */
 import assert from "node:assert/strict";
 
-import { until } from "../../sdk/js/support/waiting.js";
+import { until } from "../../support/js/waiting.js";
 
 export const PUBLISHERS = ["P1", "P2"];
 export const SUBSCRIBERS = ["S1", "S2"];

@@ -4,8 +4,8 @@
 import assert from "node:assert/strict";
 import { fileURLToPath } from "node:url";
 
-import { startCommand } from "../../sdk/js/support/processes.js";
-import { until, within } from "../../sdk/js/support/waiting.js";
+import { startCommand } from "../../support/js/processes.js";
+import { until, within } from "../../support/js/waiting.js";
 
 export class Observer {
   /** Joins `group` at `gateway`; it ends before the gateway is stopped. */

@@ -8,10 +8,10 @@ import path from "node:path";
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
 import { installClient } from "../../../clients/typescript/test/support/install.js";
-import { Gateway } from "../../sdk/js/support/gateway.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { fetchRest, serviceOf } from "../../sdk/js/support/service.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { Gateway } from "../../support/js/gateway.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { fetchRest, serviceOf } from "../../support/js/service.js";
+import { until } from "../../support/js/waiting.js";
 import { Browser } from "./browser.js";
 
 export const ROOM = "room.1";

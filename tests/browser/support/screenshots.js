@@ -6,8 +6,8 @@
  */
 import { mkdir, writeFile } from "node:fs/promises";
 
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { until } from "../../support/js/waiting.js";
 import { Browser } from "./browser.js";
 import { enter, say, words } from "./chat_page.js";
 import { DevGateway } from "./gateway.js";

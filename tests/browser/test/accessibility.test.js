@@ -4,7 +4,7 @@ import { test } from "node:test";
 
 import axe from "axe-core";
 
-import { until } from "../../sdk/js/support/waiting.js";
+import { until } from "../../support/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 

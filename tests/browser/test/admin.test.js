@@ -19,10 +19,10 @@ import {
   createWithPages,
   subscriptionCommand,
 } from "../../operations/support/subscriptions.js";
-import { clientUrl } from "../../sdk/js/support/client.js";
-import { JsonClient, refusal } from "../../sdk/js/support/json_client.js";
-import { fetchRest } from "../../sdk/js/support/service.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { clientUrl } from "../../support/js/client.js";
+import { JsonClient, refusal } from "../../support/js/json_client.js";
+import { fetchRest } from "../../support/js/service.js";
+import { until } from "../../support/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 

@@ -9,8 +9,8 @@ import {
   binary,
   repositoryFile,
   startCommand,
-} from "../../sdk/js/support/processes.js";
-import { until } from "../../sdk/js/support/waiting.js";
+} from "../../support/js/processes.js";
+import { until } from "../../support/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import {
   assertWholeAnswer,

@@ -6,10 +6,10 @@ import path from "node:path";
 import { describe, test } from "node:test";
 import { promisify } from "node:util";
 
-import { publishMalformed } from "../../sdk/js/support/malformed.js";
-import { binary } from "../../sdk/js/support/processes.js";
-import { DOWN, UP } from "../../sdk/js/support/proxy.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { publishMalformed } from "../../support/js/malformed.js";
+import { binary } from "../../support/js/processes.js";
+import { DOWN, UP } from "../../support/js/proxy.js";
+import { until } from "../../support/js/waiting.js";
 import { Editor, GROUP, guide } from "../support/editor.js";
 
 const LOST_SESSIONS = 20;

@@ -6,13 +6,13 @@ import path from "node:path";
 import { test } from "node:test";
 
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { JsonClient } from "../../sdk/js/support/json_client.js";
-import { publishMalformed } from "../../sdk/js/support/malformed.js";
-import { htmlOf, tutorial } from "../../sdk/js/support/plain_page.js";
-import { freePort } from "../../sdk/js/support/ports.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { KEY_OF_DEV, Reader } from "../../sdk/js/support/reader.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { JsonClient } from "../../support/js/json_client.js";
+import { publishMalformed } from "../../support/js/malformed.js";
+import { htmlOf, tutorial } from "../../support/js/plain_page.js";
+import { freePort } from "../../support/js/ports.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { KEY_OF_DEV, Reader } from "../../support/js/reader.js";
+import { until } from "../../support/js/waiting.js";
 import { Link } from "../order_tracking/link.js";
 import { Browser } from "../support/browser.js";
 

@@ -5,10 +5,10 @@ import path from "node:path";
 import { test } from "node:test";
 
 import { HttpProxy } from "../../../clients/typescript/test/support/http_proxy.js";
-import { publishMalformed } from "../../sdk/js/support/malformed.js";
-import { page as docsPage } from "../../sdk/js/support/pages.js";
-import { freePort } from "../../sdk/js/support/ports.js";
-import { BUILD_PATIENCE_MS, dev, Reader } from "../../sdk/js/support/reader.js";
+import { publishMalformed } from "../../support/js/malformed.js";
+import { page as docsPage } from "../../support/js/pages.js";
+import { freePort } from "../../support/js/ports.js";
+import { BUILD_PATIENCE_MS, dev, Reader } from "../../support/js/reader.js";
 import { Browser } from "../support/browser.js";
 import {
   applicationFolder,

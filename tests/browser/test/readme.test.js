@@ -5,11 +5,11 @@ import { readFile } from "node:fs/promises";
 import { createServer } from "node:http";
 import { test } from "node:test";
 
-import { page as docsPage } from "../../sdk/js/support/pages.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { KEY_OF_DEV } from "../../sdk/js/support/reader.js";
-import { serviceOf } from "../../sdk/js/support/service.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { page as docsPage } from "../../support/js/pages.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { KEY_OF_DEV } from "../../support/js/reader.js";
+import { serviceOf } from "../../support/js/service.js";
+import { until } from "../../support/js/waiting.js";
 import { Browser } from "../support/browser.js";
 import { DevGateway } from "../support/gateway.js";
 

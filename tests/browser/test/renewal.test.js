@@ -4,9 +4,9 @@ import { test } from "node:test";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { Deployment } from "../../sdk/js/support/deployment.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { Deployment } from "../../support/js/deployment.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { until } from "../../support/js/waiting.js";
 import { Browser } from "../support/browser.js";
 
 const CONFIG = `

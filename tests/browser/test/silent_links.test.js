@@ -4,10 +4,10 @@ import { test } from "node:test";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { Client } from "../../sdk/js/support/client.js";
-import { Gateway } from "../../sdk/js/support/gateway.js";
-import { DOWN, ProxyProcess, UP } from "../../sdk/js/support/proxy.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { Client } from "../../support/js/client.js";
+import { Gateway } from "../../support/js/gateway.js";
+import { DOWN, ProxyProcess, UP } from "../../support/js/proxy.js";
+import { until } from "../../support/js/waiting.js";
 import { Browser } from "../support/browser.js";
 
 const CONFIG = `

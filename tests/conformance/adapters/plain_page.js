@@ -9,8 +9,8 @@ import readline from "node:readline";
 import consumers from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { htmlOf } from "../../sdk/js/support/plain_page.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
+import { htmlOf } from "../../support/js/plain_page.js";
+import { repositoryFile } from "../../support/js/processes.js";
 
 const FEATURES = ["protobuf", "unknownJoins", "skipsStreams", "badRoutes"];
 /** The page's time for a `pong`. Its timers run faster, so that this becomes `responseTimeoutMs`. */
@@ -82,7 +82,7 @@ async function joinAgain(group) {
 
 /** In a browser, the page's import defines the global `protobuf`, which loads the schema from the site. */
 function protobufOfSite() {
-  const library = requireIn("tests/sdk/js")("protobufjs");
+  const library = requireIn("tests/support/js")("protobufjs");
   return {
     load: (name) => library.loadSync(repositoryFile(`protocol/proto/${name}`)),
   };

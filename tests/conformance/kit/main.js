@@ -1,6 +1,6 @@
 /** The kit: it starts a gateway, and runs the scenarios and then the random test. */
-import { Deployment } from "../../sdk/js/support/deployment.js";
-import { inParallel } from "../../sdk/js/support/waiting.js";
+import { Deployment } from "../../support/js/deployment.js";
+import { inParallel } from "../../support/js/waiting.js";
 import { SCENARIOS } from "../scenarios/index.js";
 import { Adapter } from "../world/adapter.js";
 import { KINDS, play } from "../world/kinds.js";

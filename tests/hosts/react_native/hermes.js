@@ -9,8 +9,8 @@ import readline from "node:readline";
 
 import babel from "@babel/core";
 
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { within } from "../../sdk/js/support/waiting.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { within } from "../../support/js/waiting.js";
 
 const PACKAGES = repositoryFile("tests/hosts/node_modules");
 const CLIENT = repositoryFile("clients/typescript");

@@ -6,9 +6,9 @@ import { existsSync } from "node:fs";
 import { readFile, writeFile } from "node:fs/promises";
 import { test } from "node:test";
 
-import { page } from "../../sdk/js/support/pages.js";
-import { callRest, serviceOf } from "../../sdk/js/support/service.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { page } from "../../support/js/pages.js";
+import { callRest, serviceOf } from "../../support/js/service.js";
+import { until } from "../../support/js/waiting.js";
 import { assertRestores } from "../support/backups.js";
 import { statusOf } from "../support/container.js";
 import { rollingRestart } from "../support/crowd.js";

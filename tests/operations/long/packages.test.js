@@ -5,8 +5,8 @@ import { cp } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { page } from "../../sdk/js/support/pages.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
+import { page } from "../../support/js/pages.js";
+import { repositoryFile } from "../../support/js/processes.js";
 import { assertImageWorks } from "../support/chroot.js";
 import { IMAGE } from "../support/dockerfile.js";
 import { Machine } from "../support/machine.js";

@@ -6,8 +6,8 @@ import assert from "node:assert/strict";
 import { mkdir, writeFile } from "node:fs/promises";
 import path from "node:path";
 
-import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
-import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
+import { ACCESS_KEY } from "../../support/js/gateway.js";
+import { binary, repositoryFile } from "../../support/js/processes.js";
 import { IMAGE } from "./dockerfile.js";
 import { Daemon, ownAddress, run, temporaryFolder } from "./programs.js";
 

@@ -11,8 +11,8 @@ import { createInterface } from "node:readline";
 import { text } from "node:stream/consumers";
 import { createSecureContext } from "node:tls";
 
-import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
-import { until, within } from "../../sdk/js/support/waiting.js";
+import { ACCESS_KEY } from "../../support/js/gateway.js";
+import { until, within } from "../../support/js/waiting.js";
 import { defer } from "./programs.js";
 
 /** It is shared, because creating one for each connection is slow. */

@@ -4,8 +4,8 @@
 import { existsSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
 
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { sleep } from "../../sdk/js/support/waiting.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { sleep } from "../../support/js/waiting.js";
 import { Daemon, defer, run, temporaryFolder } from "./programs.js";
 
 const DEBIAN = repositoryFile("target/operations/debian");

@@ -5,8 +5,8 @@
 import { cp, mkdir, writeFile } from "node:fs/promises";
 import path from "node:path";
 
-import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
-import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
+import { ACCESS_KEY } from "../../support/js/gateway.js";
+import { binary, repositoryFile } from "../../support/js/processes.js";
 import { LAST_STAGE } from "./dockerfile.js";
 import { Daemon, defer, run, temporaryFolder } from "./programs.js";
 

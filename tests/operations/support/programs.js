@@ -8,11 +8,8 @@ import net from "node:net";
 import os from "node:os";
 import path from "node:path";
 
-import {
-  repositoryFile,
-  startCommand,
-} from "../../sdk/js/support/processes.js";
-import { until, within } from "../../sdk/js/support/waiting.js";
+import { repositoryFile, startCommand } from "../../support/js/processes.js";
+import { until, within } from "../../support/js/waiting.js";
 
 /** Debian puts servers into sbin, which is not on a user's path. `tests/run` fills the last folder. */
 const FOLDERS = [

@@ -3,11 +3,11 @@
  */
 import assert from "node:assert/strict";
 
-import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
-import { JsonClient } from "../../sdk/js/support/json_client.js";
-import { binary } from "../../sdk/js/support/processes.js";
-import { serviceOf } from "../../sdk/js/support/service.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { ACCESS_KEY } from "../../support/js/gateway.js";
+import { JsonClient } from "../../support/js/json_client.js";
+import { binary } from "../../support/js/processes.js";
+import { serviceOf } from "../../support/js/service.js";
+import { until } from "../../support/js/waiting.js";
 import { run } from "./programs.js";
 
 /** Runs `oncewire subscription` against `gateway.endpoint`, and returns its output. */

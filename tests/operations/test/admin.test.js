@@ -4,9 +4,9 @@ import { writeFile } from "node:fs/promises";
 import http from "node:http";
 import { test } from "node:test";
 
-import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
-import { binary } from "../../sdk/js/support/processes.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { ACCESS_KEY } from "../../support/js/gateway.js";
+import { binary } from "../../support/js/processes.js";
+import { until } from "../../support/js/waiting.js";
 import { ADMIN_KEY, AdminGateway, HOSTILE, publish } from "../support/admin.js";
 import { Daemon, run } from "../support/programs.js";
 import {

@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { page } from "../../sdk/js/support/pages.js";
+import { page } from "../../support/js/pages.js";
 import { assertRestores } from "../support/backups.js";
 import { composeConfig, composeUp } from "../support/compose.js";
 import {

@@ -16,15 +16,15 @@ import {
   logged,
   restStatus,
   urlWith,
-} from "../../sdk/js/support/bearer.js";
-import { clientUrl } from "../../sdk/js/support/client.js";
-import { Gateway } from "../../sdk/js/support/gateway.js";
-import { Issuer, newKey, publicPart } from "../../sdk/js/support/issuer.js";
-import { JsonClient } from "../../sdk/js/support/json_client.js";
-import { page } from "../../sdk/js/support/pages.js";
-import { freePort } from "../../sdk/js/support/ports.js";
-import { binary } from "../../sdk/js/support/processes.js";
-import { until } from "../../sdk/js/support/waiting.js";
+} from "../../support/js/bearer.js";
+import { clientUrl } from "../../support/js/client.js";
+import { Gateway } from "../../support/js/gateway.js";
+import { Issuer, newKey, publicPart } from "../../support/js/issuer.js";
+import { JsonClient } from "../../support/js/json_client.js";
+import { page } from "../../support/js/pages.js";
+import { freePort } from "../../support/js/ports.js";
+import { binary } from "../../support/js/processes.js";
+import { until } from "../../support/js/waiting.js";
 import { AdminGateway } from "../support/admin.js";
 import { Daemon, needs, run, temporaryFolder } from "../support/programs.js";
 

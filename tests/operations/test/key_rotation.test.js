@@ -9,12 +9,12 @@ import http from "node:http";
 import path from "node:path";
 import { test } from "node:test";
 
-import { clientUrl } from "../../sdk/js/support/client.js";
-import { JsonClient, refusal } from "../../sdk/js/support/json_client.js";
-import { page } from "../../sdk/js/support/pages.js";
-import { binary } from "../../sdk/js/support/processes.js";
-import { serviceOf } from "../../sdk/js/support/service.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { clientUrl } from "../../support/js/client.js";
+import { JsonClient, refusal } from "../../support/js/json_client.js";
+import { page } from "../../support/js/pages.js";
+import { binary } from "../../support/js/processes.js";
+import { serviceOf } from "../../support/js/service.js";
+import { until } from "../../support/js/waiting.js";
 import { NATS_SERVER } from "../support/container.js";
 import { Daemon, defer, temporaryFolder } from "../support/programs.js";
 

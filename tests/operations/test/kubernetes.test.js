@@ -7,9 +7,9 @@ import { readFile, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
-import { sleep } from "../../sdk/js/support/waiting.js";
+import { ACCESS_KEY } from "../../support/js/gateway.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { sleep } from "../../support/js/waiting.js";
 import { assertRestores } from "../support/backups.js";
 import { GatewayContainer, singleNats } from "../support/container.js";
 import { assertNamesWork } from "../support/names.js";

@@ -8,11 +8,11 @@ import { mkdir, rm, writeFile } from "node:fs/promises";
 import http from "node:http";
 import { test } from "node:test";
 
-import { ACCESS_KEY } from "../../sdk/js/support/gateway.js";
-import { JsonClient, refusal } from "../../sdk/js/support/json_client.js";
-import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
-import { serviceOf } from "../../sdk/js/support/service.js";
-import { sleep } from "../../sdk/js/support/waiting.js";
+import { ACCESS_KEY } from "../../support/js/gateway.js";
+import { JsonClient, refusal } from "../../support/js/json_client.js";
+import { binary, repositoryFile } from "../../support/js/processes.js";
+import { serviceOf } from "../../support/js/service.js";
+import { sleep } from "../../support/js/waiting.js";
 import { NATS_SERVER } from "../support/container.js";
 import {
   Daemon,

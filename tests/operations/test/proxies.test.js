@@ -6,10 +6,10 @@ import http from "node:http";
 import https from "node:https";
 import { describe, test } from "node:test";
 
-import { Application } from "../../sdk/js/support/application.js";
-import { clientUrl } from "../../sdk/js/support/client.js";
-import { serviceOf } from "../../sdk/js/support/service.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { Application } from "../../support/js/application.js";
+import { clientUrl } from "../../support/js/client.js";
+import { serviceOf } from "../../support/js/service.js";
+import { until } from "../../support/js/waiting.js";
 import { GatewayContainer, singleNats } from "../support/container.js";
 import { rollingRestart } from "../support/crowd.js";
 import { defer, needs, ownAddress } from "../support/programs.js";

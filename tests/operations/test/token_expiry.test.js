@@ -5,23 +5,19 @@ import assert from "node:assert/strict";
 import { after, describe, test } from "node:test";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
-import { Application } from "../../sdk/js/support/application.js";
-import {
-  clientStatus,
-  keysFetched,
-  urlWith,
-} from "../../sdk/js/support/bearer.js";
-import { ALL_GROUPS, Client, clientUrl } from "../../sdk/js/support/client.js";
-import { Gateway } from "../../sdk/js/support/gateway.js";
-import { Issuer, now } from "../../sdk/js/support/issuer.js";
+import { Application } from "../../support/js/application.js";
+import { clientStatus, keysFetched, urlWith } from "../../support/js/bearer.js";
+import { ALL_GROUPS, Client, clientUrl } from "../../support/js/client.js";
+import { Gateway } from "../../support/js/gateway.js";
+import { Issuer, now } from "../../support/js/issuer.js";
 import {
   JSON_SUBPROTOCOL,
   JsonClient,
   RELIABLE_SUBPROTOCOL,
-} from "../../sdk/js/support/json_client.js";
-import { page } from "../../sdk/js/support/pages.js";
-import { serviceOf } from "../../sdk/js/support/service.js";
-import { until } from "../../sdk/js/support/waiting.js";
+} from "../../support/js/json_client.js";
+import { page } from "../../support/js/pages.js";
+import { serviceOf } from "../../support/js/service.js";
+import { until } from "../../support/js/waiting.js";
 import { AdminGateway } from "../support/admin.js";
 
 const REASON = "The access token has expired.";

@@ -11,9 +11,9 @@ import { test } from "node:test";
 
 import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
-import { Gateway } from "../../sdk/js/support/gateway.js";
-import { binary } from "../../sdk/js/support/processes.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { Gateway } from "../../support/js/gateway.js";
+import { binary } from "../../support/js/processes.js";
+import { until } from "../../support/js/waiting.js";
 import {
   Daemon,
   needs,

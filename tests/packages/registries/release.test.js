@@ -6,7 +6,7 @@ import { copyFile, cp, readdir, rm } from "node:fs/promises";
 import { test } from "node:test";
 
 import { needs, temporaryFolder } from "../../operations/support/programs.js";
-import { repositoryFile } from "../../sdk/js/support/processes.js";
+import { repositoryFile } from "../../support/js/processes.js";
 import {
   job,
   packageAllPlatforms,

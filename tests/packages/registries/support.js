@@ -13,8 +13,8 @@ import {
   temporaryFolder,
 } from "../../operations/support/programs.js";
 import { makeCertificate } from "../../operations/support/proxies.js";
-import { binary, repositoryFile } from "../../sdk/js/support/processes.js";
-import { until } from "../../sdk/js/support/waiting.js";
+import { binary, repositoryFile } from "../../support/js/processes.js";
+import { until } from "../../support/js/waiting.js";
 
 export const VERSION = /^version = "(.*)"/m.exec(
   await readFile(repositoryFile("Cargo.toml"), "utf8"),

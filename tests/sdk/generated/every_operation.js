@@ -10,9 +10,9 @@ import { createHmac } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { isDeepStrictEqual } from "node:util";
 
-import { ACCESS_KEY, Gateway } from "../js/support/gateway.js";
-import { repositoryFile } from "../js/support/processes.js";
-import { until } from "../js/support/waiting.js";
+import { ACCESS_KEY, Gateway } from "../../support/js/gateway.js";
+import { repositoryFile } from "../../support/js/processes.js";
+import { until } from "../../support/js/waiting.js";
 import { CALLS } from "./calls.js";
 import { Hub } from "./hub.js";
 

@@ -4,7 +4,7 @@
 import { test } from "node:test";
 
 import { QUICK_BUILD, withoutGo } from "../go/toolchain.mjs";
-import { BUILD_PATIENCE_MS, Reader } from "../js/support/reader.js";
+import { BUILD_PATIENCE_MS, Reader } from "../../support/js/reader.js";
 import {
   callEveryOperation,
   copyDriver,

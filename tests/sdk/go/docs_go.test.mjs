@@ -9,15 +9,15 @@ import {
   copyDriver,
 } from "../generated/every_operation.js";
 import { runWorker } from "../generated/worker.js";
-import { page } from "../js/support/pages.js";
+import { page } from "../../support/js/pages.js";
 import {
   BUILD_PATIENCE_MS,
   dev,
   KEY_OF_DEV,
   Reader,
-} from "../js/support/reader.js";
-import { serviceOf } from "../js/support/service.js";
-import { until } from "../js/support/waiting.js";
+} from "../../support/js/reader.js";
+import { serviceOf } from "../../support/js/service.js";
+import { until } from "../../support/js/waiting.js";
 import { QUICK_BUILD, withoutGo } from "./toolchain.mjs";
 
 const guide = page("docs/clients/azure-go.md");

@@ -5,14 +5,14 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 
 import { runWorker } from "../generated/worker.js";
-import { page } from "../js/support/pages.js";
+import { page } from "../../support/js/pages.js";
 import {
   BUILD_PATIENCE_MS,
   dev,
   KEY_OF_DEV,
   Reader,
-} from "../js/support/reader.js";
-import { fetchRest } from "../js/support/service.js";
+} from "../../support/js/reader.js";
+import { fetchRest } from "../../support/js/service.js";
 
 const guide = page("docs/clients/azure-java.md");
 

@@ -11,16 +11,13 @@ import { OncewireClient } from "oncewire-client";
 import {
   Deployment,
   DEPLOYMENTS,
-} from "../../../../tests/sdk/js/support/deployment.js";
-import { startCommand } from "../../../../tests/sdk/js/support/processes.js";
-import {
-  fetchRest,
-  serviceOf,
-} from "../../../../tests/sdk/js/support/service.js";
-import * as waiting from "../../../../tests/sdk/js/support/waiting.js";
+} from "../../../../tests/support/js/deployment.js";
+import { startCommand } from "../../../../tests/support/js/processes.js";
+import { fetchRest, serviceOf } from "../../../../tests/support/js/service.js";
+import * as waiting from "../../../../tests/support/js/waiting.js";
 
-export { IS_FULL_SIZE } from "../../../../tests/sdk/js/support/deployment.js";
-export { DOWN, UP } from "../../../../tests/sdk/js/support/proxy.js";
+export { IS_FULL_SIZE } from "../../../../tests/support/js/deployment.js";
+export { DOWN, UP } from "../../../../tests/support/js/proxy.js";
 export { Deployment, serviceOf };
 
 /** Some waits cover a thousand messages and dozens of reconnects. */

@@ -4,10 +4,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { clientUrl } from "../support/client.js";
-import { Gateway } from "../support/gateway.js";
-import { JsonClient } from "../support/json_client.js";
-import { serviceOf } from "../support/service.js";
+import { clientUrl } from "../../../support/js/client.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import { JsonClient } from "../../../support/js/json_client.js";
+import { serviceOf } from "../../../support/js/service.js";
 
 const toml = '[[hubs."chat".presence]]\ngroups = "inbox.*"';
 

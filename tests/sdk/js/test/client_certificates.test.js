@@ -6,11 +6,11 @@ import { readFileSync, writeFileSync } from "node:fs";
 import https from "node:https";
 import { after, test } from "node:test";
 
-import { Application } from "../support/application.js";
-import { logged, upgradeStatus, urlWith } from "../support/bearer.js";
-import { certificate } from "../support/certificates.js";
-import { clientUrl } from "../support/client.js";
-import { Gateway } from "../support/gateway.js";
+import { Application } from "../../../support/js/application.js";
+import { logged, upgradeStatus, urlWith } from "../../../support/js/bearer.js";
+import { certificate } from "../../../support/js/certificates.js";
+import { clientUrl } from "../../../support/js/client.js";
+import { Gateway } from "../../../support/js/gateway.js";
 
 const application = await Application.start("chat");
 after(() => application.stop());

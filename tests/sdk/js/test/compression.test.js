@@ -8,13 +8,17 @@ import {
   assertExactlyOnceWithCompression,
   CONFIG,
   prose,
-} from "../support/compression.js";
-import { Gateway } from "../support/gateway.js";
-import { Link } from "../support/link.js";
-import { startAzure } from "../support/members.js";
-import { python, repositoryFile, startCommand } from "../support/processes.js";
-import { RawClient } from "../support/raw_client.js";
-import { until } from "../support/waiting.js";
+} from "../../../support/js/compression.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import { Link } from "../../../support/js/link.js";
+import { startAzure } from "../../../support/js/members.js";
+import {
+  python,
+  repositoryFile,
+  startCommand,
+} from "../../../support/js/processes.js";
+import { RawClient } from "../../../support/js/raw_client.js";
+import { until } from "../../../support/js/waiting.js";
 
 /** Starts a member on Python's `websockets`. See `members.js`. */
 async function startPython(t, { url, group }) {

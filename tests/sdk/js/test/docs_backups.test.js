@@ -7,11 +7,11 @@ import path from "node:path";
 import { test } from "node:test";
 
 import { singleNats } from "../../../operations/support/container.js";
-import { ACCESS_KEY } from "../support/gateway.js";
-import { page } from "../support/pages.js";
-import { Reader } from "../support/reader.js";
-import { callRest, fetchRest } from "../support/service.js";
-import { within } from "../support/waiting.js";
+import { ACCESS_KEY } from "../../../support/js/gateway.js";
+import { page } from "../../../support/js/pages.js";
+import { Reader } from "../../../support/js/reader.js";
+import { callRest, fetchRest } from "../../../support/js/service.js";
+import { within } from "../../../support/js/waiting.js";
 
 const BACKUPS = page("docs/operations/backups.md");
 const MOVE = page("docs/operations/to-cluster.md");

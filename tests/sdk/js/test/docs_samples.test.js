@@ -13,21 +13,21 @@ import { promisify } from "node:util";
 import { WebPubSubServiceClient } from "@azure/web-pubsub";
 
 import { Worker } from "../../../operations/support/subscriptions.js";
-import { keysFetched } from "../support/bearer.js";
-import { Client, clientUrl } from "../support/client.js";
-import { IS_FULL_SIZE } from "../support/deployment.js";
-import { assertRefusesForgeries } from "../support/forged_events.js";
-import { ACCESS_KEY, Gateway } from "../support/gateway.js";
-import { Issuer } from "../support/issuer.js";
-import { JsonClient } from "../support/json_client.js";
-import { publishMalformed } from "../support/malformed.js";
-import { page, pages } from "../support/pages.js";
-import { python, repositoryFile } from "../support/processes.js";
-import { DOWN, ProxyProcess, UP } from "../support/proxy.js";
-import { freePort } from "../support/ports.js";
-import { dev, KEY_OF_DEV, Reader } from "../support/reader.js";
-import { serviceOf } from "../support/service.js";
-import { sleep, until, within } from "../support/waiting.js";
+import { keysFetched } from "../../../support/js/bearer.js";
+import { Client, clientUrl } from "../../../support/js/client.js";
+import { IS_FULL_SIZE } from "../../../support/js/deployment.js";
+import { assertRefusesForgeries } from "../../../support/js/forged_events.js";
+import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
+import { Issuer } from "../../../support/js/issuer.js";
+import { JsonClient } from "../../../support/js/json_client.js";
+import { publishMalformed } from "../../../support/js/malformed.js";
+import { page, pages } from "../../../support/js/pages.js";
+import { python, repositoryFile } from "../../../support/js/processes.js";
+import { DOWN, ProxyProcess, UP } from "../../../support/js/proxy.js";
+import { freePort } from "../../../support/js/ports.js";
+import { dev, KEY_OF_DEV, Reader } from "../../../support/js/reader.js";
+import { serviceOf } from "../../../support/js/service.js";
+import { sleep, until, within } from "../../../support/js/waiting.js";
 
 const LINES = Array.from({ length: 40 }, (_, number) => `line ${number}`);
 
@@ -72,7 +72,7 @@ async function withOurClients(t, toml) {
     path.join(modules, "oncewire-client"),
   );
   await symlink(
-    repositoryFile("tests/sdk/js/node_modules/web-pubsub-client-1.1"),
+    repositoryFile("tests/support/js/node_modules/web-pubsub-client-1.1"),
     path.join(modules, "@azure/web-pubsub-client"),
   );
   await reader.command(

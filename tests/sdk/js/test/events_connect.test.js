@@ -17,26 +17,26 @@ import {
   accept,
   refuse,
   reply,
-} from "../support/application.js";
+} from "../../../support/js/application.js";
 import {
   ALL_GROUPS,
   Client,
   NO_RETRIES,
   clientUrl,
-} from "../support/client.js";
+} from "../../../support/js/client.js";
 import {
   ACCESS_KEY,
   Gateway,
   SECONDARY_ACCESS_KEY,
-} from "../support/gateway.js";
+} from "../../../support/js/gateway.js";
 import {
   JSON_SUBPROTOCOL,
   JsonClient,
   RELIABLE_SUBPROTOCOL,
   refusal,
-} from "../support/json_client.js";
-import { RawClient } from "../support/raw_client.js";
-import { serviceOf } from "../support/service.js";
+} from "../../../support/js/json_client.js";
+import { RawClient } from "../../../support/js/raw_client.js";
+import { serviceOf } from "../../../support/js/service.js";
 
 const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))(
   "jsonwebtoken",

@@ -5,15 +5,15 @@ import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { test } from "node:test";
 
-import { clientUrl } from "../support/client.js";
-import { assertRefusesForgeries } from "../support/forged_events.js";
-import { Gateway } from "../support/gateway.js";
-import { JsonClient } from "../support/json_client.js";
-import { freePort } from "../support/ports.js";
-import { repositoryFile, startCommand } from "../support/processes.js";
-import { KEY_OF_DEV, Reader } from "../support/reader.js";
-import { callRest, fetchRest } from "../support/service.js";
-import { until, within } from "../support/waiting.js";
+import { clientUrl } from "../../../support/js/client.js";
+import { assertRefusesForgeries } from "../../../support/js/forged_events.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import { JsonClient } from "../../../support/js/json_client.js";
+import { freePort } from "../../../support/js/ports.js";
+import { repositoryFile, startCommand } from "../../../support/js/processes.js";
+import { KEY_OF_DEV, Reader } from "../../../support/js/reader.js";
+import { callRest, fetchRest } from "../../../support/js/service.js";
+import { until, within } from "../../../support/js/waiting.js";
 
 const folder = "web-demo/event-handler";
 

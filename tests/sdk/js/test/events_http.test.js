@@ -7,11 +7,16 @@ import { writeFile } from "node:fs/promises";
 import path from "node:path";
 import { after, beforeEach, test } from "node:test";
 
-import { Application, Gate, refuse, reply } from "../support/application.js";
-import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
-import { Gateway } from "../support/gateway.js";
-import { JsonClient, refusal } from "../support/json_client.js";
-import { until } from "../support/waiting.js";
+import {
+  Application,
+  Gate,
+  refuse,
+  reply,
+} from "../../../support/js/application.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import { JsonClient, refusal } from "../../../support/js/json_client.js";
+import { until } from "../../../support/js/waiting.js";
 
 /** The delays of retries shrink with the timeout. */
 const QUICK_RETRIES = "timeout_seconds = 10";

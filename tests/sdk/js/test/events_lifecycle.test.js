@@ -5,19 +5,24 @@
 import assert from "node:assert/strict";
 import { after, beforeEach, test } from "node:test";
 
-import { Application, Gate, accept, reply } from "../support/application.js";
-import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
-import { IS_FULL_SIZE } from "../support/deployment.js";
-import { Gateway } from "../support/gateway.js";
+import {
+  Application,
+  Gate,
+  accept,
+  reply,
+} from "../../../support/js/application.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
+import { IS_FULL_SIZE } from "../../../support/js/deployment.js";
+import { Gateway } from "../../../support/js/gateway.js";
 import {
   JSON_SUBPROTOCOL,
   JsonClient,
   RELIABLE_SUBPROTOCOL,
-} from "../support/json_client.js";
-import { repositoryFile, startCommand } from "../support/processes.js";
-import { RawClient } from "../support/raw_client.js";
-import { serviceOf } from "../support/service.js";
-import { until, within } from "../support/waiting.js";
+} from "../../../support/js/json_client.js";
+import { repositoryFile, startCommand } from "../../../support/js/processes.js";
+import { RawClient } from "../../../support/js/raw_client.js";
+import { serviceOf } from "../../../support/js/service.js";
+import { until, within } from "../../../support/js/waiting.js";
 
 const application = await Application.start("chat", "brief", "storm!");
 const toml = `
@@ -336,11 +341,7 @@ test("a storm of sessions resumes without a call to the application", async (t) 
   const lines = [];
   const storm = startCommand(
     process.execPath,
-    [
-      repositoryFile("tests/sdk/js/support/storm_process.js"),
-      url,
-      `${SESSIONS}`,
-    ],
+    [repositoryFile("tests/support/js/storm_process.js"), url, `${SESSIONS}`],
     {
       onLine: (stream, line) =>
         lines.push(stream === "stdout" ? JSON.parse(line) : { error: line }),

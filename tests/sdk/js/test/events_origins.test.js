@@ -12,11 +12,11 @@ import { test } from "node:test";
 import { WebPubSubEventHandler } from "@azure/web-pubsub-express";
 import express from "express";
 
-import { clientUrl } from "../support/client.js";
-import { ACCESS_KEY, Gateway } from "../support/gateway.js";
-import { JsonClient, refusal } from "../support/json_client.js";
-import { start } from "../support/processes.js";
-import { until } from "../support/waiting.js";
+import { clientUrl } from "../../../support/js/client.js";
+import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
+import { JsonClient, refusal } from "../../../support/js/json_client.js";
+import { start } from "../../../support/js/processes.js";
+import { until } from "../../../support/js/waiting.js";
 
 const PUBLIC_URLS = [
   "https://chat.example.com",

@@ -16,17 +16,17 @@ import {
   accept,
   refuse,
   reply,
-} from "../support/application.js";
-import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
-import { Gateway } from "../support/gateway.js";
+} from "../../../support/js/application.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
+import { Gateway } from "../../../support/js/gateway.js";
 import {
   JSON_SUBPROTOCOL,
   JsonClient,
   RELIABLE_SUBPROTOCOL,
-} from "../support/json_client.js";
-import { ProtobufClient, any } from "../support/protobuf_client.js";
-import { RawClient } from "../support/raw_client.js";
-import { inParallel, until } from "../support/waiting.js";
+} from "../../../support/js/json_client.js";
+import { ProtobufClient, any } from "../../../support/js/protobuf_client.js";
+import { RawClient } from "../../../support/js/raw_client.js";
+import { inParallel, until } from "../../../support/js/waiting.js";
 
 /** The id of the event with ack id 0: an event that is sent again has the same one. */
 const FIRST_ID_OF_ACKS = 10n ** 15n;

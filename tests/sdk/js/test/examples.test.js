@@ -11,8 +11,8 @@ import {
   python,
   repositoryFile,
   startCommand,
-} from "../support/processes.js";
-import { PATIENCE_MS, until, within } from "../support/waiting.js";
+} from "../../../support/js/processes.js";
+import { PATIENCE_MS, until, within } from "../../../support/js/waiting.js";
 
 /** For each example, what it must print. */
 const EXAMPLES = {

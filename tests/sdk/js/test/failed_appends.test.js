@@ -7,10 +7,10 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Client, NO_RETRIES } from "../support/client.js";
-import { Gateway } from "../support/gateway.js";
-import { History, Recorder } from "../support/history.js";
-import { until } from "../support/waiting.js";
+import { Client, NO_RETRIES } from "../../../support/js/client.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import { History, Recorder } from "../../../support/js/history.js";
+import { until } from "../../../support/js/waiting.js";
 
 const SENDS = 12;
 

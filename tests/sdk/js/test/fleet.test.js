@@ -5,16 +5,20 @@ import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 
-import { Client } from "../support/client.js";
+import { Client } from "../../../support/js/client.js";
 import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../support/deployment.js";
-import { ACCESS_KEY } from "../support/gateway.js";
-import { python, repositoryFile, startCommand } from "../support/processes.js";
-import { fetchRest } from "../support/service.js";
-import { PATIENCE_MS, sleep, until } from "../support/waiting.js";
+} from "../../../support/js/deployment.js";
+import { ACCESS_KEY } from "../../../support/js/gateway.js";
+import {
+  python,
+  repositoryFile,
+  startCommand,
+} from "../../../support/js/processes.js";
+import { fetchRest } from "../../../support/js/service.js";
+import { PATIENCE_MS, sleep, until } from "../../../support/js/waiting.js";
 
 const AGENTS = 7;
 const [TASKS, GATEWAY_KILLS, FAULT_INTERVAL] = IS_FULL_SIZE

@@ -5,9 +5,9 @@ import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { test } from "node:test";
 
-import { binary } from "../support/processes.js";
-import { dev, Reader } from "../support/reader.js";
-import { until } from "../support/waiting.js";
+import { binary } from "../../../support/js/processes.js";
+import { dev, Reader } from "../../../support/js/reader.js";
+import { until } from "../../../support/js/waiting.js";
 
 /** Returns the help of a command and of all commands below it. */
 function helpTexts(...command) {

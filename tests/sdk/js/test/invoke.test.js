@@ -5,17 +5,27 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { Application, Gate, refuse, reply } from "../support/application.js";
-import { Client } from "../support/client.js";
+import {
+  Application,
+  Gate,
+  refuse,
+  reply,
+} from "../../../support/js/application.js";
+import { Client } from "../../../support/js/client.js";
 import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../support/deployment.js";
-import { ProtobufClient } from "../support/protobuf_client.js";
-import { DOWN } from "../support/proxy.js";
-import { VERSIONS } from "../support/versions.js";
-import { inParallel, sleep, until, within } from "../support/waiting.js";
+} from "../../../support/js/deployment.js";
+import { ProtobufClient } from "../../../support/js/protobuf_client.js";
+import { DOWN } from "../../../support/js/proxy.js";
+import { VERSIONS } from "../../../support/js/versions.js";
+import {
+  inParallel,
+  sleep,
+  until,
+  within,
+} from "../../../support/js/waiting.js";
 
 /** A round must fit into the 256 responses that a session keeps. */
 const { KILLS, PER_ROUND } = IS_FULL_SIZE

@@ -6,15 +6,15 @@ import { readFile, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { certificate } from "../support/certificates.js";
-import { clientUrl } from "../support/client.js";
-import { ACCESS_KEY, Gateway } from "../support/gateway.js";
-import { JsonClient, refusal } from "../support/json_client.js";
-import { freePort } from "../support/ports.js";
-import { Reader } from "../support/reader.js";
-import { recordingHandler } from "../support/recording_handler.js";
-import { fetchRest } from "../support/service.js";
-import { until } from "../support/waiting.js";
+import { certificate } from "../../../support/js/certificates.js";
+import { clientUrl } from "../../../support/js/client.js";
+import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
+import { JsonClient, refusal } from "../../../support/js/json_client.js";
+import { freePort } from "../../../support/js/ports.js";
+import { Reader } from "../../../support/js/reader.js";
+import { recordingHandler } from "../../../support/js/recording_handler.js";
+import { fetchRest } from "../../../support/js/service.js";
+import { until } from "../../../support/js/waiting.js";
 
 const configFile = (gateway) => path.join(gateway.folder, "oncewire.toml");
 

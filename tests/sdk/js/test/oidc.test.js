@@ -18,23 +18,23 @@ import {
   restStatus,
   upgradeStatus,
   urlWith,
-} from "../support/bearer.js";
-import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
+} from "../../../support/js/bearer.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
 import {
   ACCESS_KEY,
   Gateway,
   SECONDARY_ACCESS_KEY,
-} from "../support/gateway.js";
+} from "../../../support/js/gateway.js";
 import {
   AUDIENCE,
   Issuer,
   newKey,
   now,
   publicPart,
-} from "../support/issuer.js";
-import { page } from "../support/pages.js";
-import { serviceOf } from "../support/service.js";
-import { until } from "../support/waiting.js";
+} from "../../../support/js/issuer.js";
+import { page } from "../../../support/js/pages.js";
+import { serviceOf } from "../../../support/js/service.js";
+import { until } from "../../../support/js/waiting.js";
 
 const [rsa, ec, ed] = ["RS256", "ES256", "EdDSA"].map((alg) => newKey(alg));
 const [issuer, restOnly, custom] = await Promise.all([

@@ -12,12 +12,17 @@ import {
   keysFetched,
   logged,
   restStatus,
-} from "../support/bearer.js";
-import { certificate } from "../support/certificates.js";
-import { Gateway } from "../support/gateway.js";
-import { DISCOVERY, Issuer, newKey, publicPart } from "../support/issuer.js";
-import { serviceOf } from "../support/service.js";
-import { inParallel, until } from "../support/waiting.js";
+} from "../../../support/js/bearer.js";
+import { certificate } from "../../../support/js/certificates.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import {
+  DISCOVERY,
+  Issuer,
+  newKey,
+  publicPart,
+} from "../../../support/js/issuer.js";
+import { serviceOf } from "../../../support/js/service.js";
+import { inParallel, until } from "../../../support/js/waiting.js";
 
 const BOTH = 'for = ["rest", "clients"]';
 const DOCUMENT_BYTES_MAX = 256 * 1024;

@@ -10,18 +10,18 @@ import { isDeepStrictEqual } from "node:util";
 import express from "express";
 import { WebPubSubEventHandler } from "web-pubsub-express-1.1";
 
-import { Client, clientUrl } from "../support/client.js";
+import { Client, clientUrl } from "../../../support/js/client.js";
 import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../support/deployment.js";
-import { Gateway } from "../support/gateway.js";
-import { JsonClient } from "../support/json_client.js";
-import { ProtobufClient } from "../support/protobuf_client.js";
-import { callRest, serviceOf } from "../support/service.js";
-import { VERSIONS } from "../support/versions.js";
-import { until } from "../support/waiting.js";
+} from "../../../support/js/deployment.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import { JsonClient } from "../../../support/js/json_client.js";
+import { ProtobufClient } from "../../../support/js/protobuf_client.js";
+import { callRest, serviceOf } from "../../../support/js/service.js";
+import { VERSIONS } from "../../../support/js/versions.js";
+import { until } from "../../../support/js/waiting.js";
 
 const { STEPS, KILLS } = IS_FULL_SIZE
   ? { STEPS: 1_000, KILLS: 20 }

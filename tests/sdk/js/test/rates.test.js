@@ -6,10 +6,10 @@ import { rename, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { Client, NO_RETRIES } from "../support/client.js";
-import { Gateway } from "../support/gateway.js";
-import { ProxyProcess } from "../support/proxy.js";
-import { sleep, until } from "../support/waiting.js";
+import { Client, NO_RETRIES } from "../../../support/js/client.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import { ProxyProcess } from "../../../support/js/proxy.js";
+import { sleep, until } from "../../../support/js/waiting.js";
 
 async function counter(gateway, name) {
   const metrics = await (await fetch(`${gateway.endpoint}/metrics`)).text();

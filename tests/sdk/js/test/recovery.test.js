@@ -11,11 +11,11 @@ import {
   Client,
   NO_RETRIES,
   clientUrl,
-} from "../support/client.js";
-import { ACCESS_KEY, Gateway } from "../support/gateway.js";
-import { CUTS, DOWN, ProxyProcess, UP } from "../support/proxy.js";
-import { serviceOf } from "../support/service.js";
-import { sleep, until, within } from "../support/waiting.js";
+} from "../../../support/js/client.js";
+import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
+import { CUTS, DOWN, ProxyProcess, UP } from "../../../support/js/proxy.js";
+import { serviceOf } from "../../../support/js/service.js";
+import { sleep, until, within } from "../../../support/js/waiting.js";
 
 const jwt = createRequire(import.meta.resolve("@azure/web-pubsub"))(
   "jsonwebtoken",

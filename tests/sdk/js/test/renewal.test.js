@@ -2,13 +2,18 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Application, Gate, accept, reply } from "../support/application.js";
-import { Client, clientUrl } from "../support/client.js";
-import { DEPLOYMENTS, Deployment } from "../support/deployment.js";
-import { JsonClient } from "../support/json_client.js";
-import { Link } from "../support/link.js";
-import { callRest, fetchRest, serviceOf } from "../support/service.js";
-import { until } from "../support/waiting.js";
+import {
+  Application,
+  Gate,
+  accept,
+  reply,
+} from "../../../support/js/application.js";
+import { Client, clientUrl } from "../../../support/js/client.js";
+import { DEPLOYMENTS, Deployment } from "../../../support/js/deployment.js";
+import { JsonClient } from "../../../support/js/json_client.js";
+import { Link } from "../../../support/js/link.js";
+import { callRest, fetchRest, serviceOf } from "../../../support/js/service.js";
+import { until } from "../../../support/js/waiting.js";
 
 const TEXT = { contentType: "text/plain" };
 

@@ -6,17 +6,21 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { Client, clientUrl } from "../support/client.js";
+import { Client, clientUrl } from "../../../support/js/client.js";
 import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../support/deployment.js";
-import { python, repositoryFile, startCommand } from "../support/processes.js";
-import { DOWN } from "../support/proxy.js";
-import { callRest, serviceOf } from "../support/service.js";
-import { VERSIONS } from "../support/versions.js";
-import { until, within } from "../support/waiting.js";
+} from "../../../support/js/deployment.js";
+import {
+  python,
+  repositoryFile,
+  startCommand,
+} from "../../../support/js/processes.js";
+import { DOWN } from "../../../support/js/proxy.js";
+import { callRest, serviceOf } from "../../../support/js/service.js";
+import { VERSIONS } from "../../../support/js/versions.js";
+import { until, within } from "../../../support/js/waiting.js";
 
 /** Each round has one kill. A multiple of `LANES` publishes keeps a number in the same lane in all rounds. */
 const { ROUNDS, PER_ROUND, CUT_BYTES_MAX } = IS_FULL_SIZE

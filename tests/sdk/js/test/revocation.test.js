@@ -6,11 +6,11 @@ import { WebPubSubClient } from "@azure/web-pubsub-client";
 import { decodeJwt } from "jose";
 import { WebPubSubClient as NewerClient } from "web-pubsub-client-1.1";
 
-import { Client, clientUrl } from "../support/client.js";
-import { Gateway } from "../support/gateway.js";
-import { JsonClient, refusal } from "../support/json_client.js";
-import { callRest, serviceOf } from "../support/service.js";
-import { until } from "../support/waiting.js";
+import { Client, clientUrl } from "../../../support/js/client.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import { JsonClient, refusal } from "../../../support/js/json_client.js";
+import { callRest, serviceOf } from "../../../support/js/service.js";
+import { until } from "../../../support/js/waiting.js";
 
 const QUICK_RETRIES = { reconnectRetryOptions: { retryDelayInMs: 100 } };
 

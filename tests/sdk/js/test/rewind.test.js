@@ -2,11 +2,11 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { Client, clientUrl } from "../support/client.js";
-import { Deployment, DEPLOYMENTS } from "../support/deployment.js";
-import { RawClient } from "../support/raw_client.js";
-import { serviceOf } from "../support/service.js";
-import { VERSIONS } from "../support/versions.js";
+import { Client, clientUrl } from "../../../support/js/client.js";
+import { Deployment, DEPLOYMENTS } from "../../../support/js/deployment.js";
+import { RawClient } from "../../../support/js/raw_client.js";
+import { serviceOf } from "../../../support/js/service.js";
+import { VERSIONS } from "../../../support/js/versions.js";
 
 const toml = `
 [[hubs."chat".history]]

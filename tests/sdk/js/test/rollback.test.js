@@ -7,13 +7,13 @@ import { test } from "node:test";
 
 import WebSocket from "ws";
 
-import { Client, clientUrl } from "../support/client.js";
-import { Gateway } from "../support/gateway.js";
-import { JsonClient } from "../support/json_client.js";
-import { start } from "../support/processes.js";
-import { ProxyProcess } from "../support/proxy.js";
-import { fetchRest, serviceOf } from "../support/service.js";
-import { sleep, until } from "../support/waiting.js";
+import { Client, clientUrl } from "../../../support/js/client.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import { JsonClient } from "../../../support/js/json_client.js";
+import { start } from "../../../support/js/processes.js";
+import { ProxyProcess } from "../../../support/js/proxy.js";
+import { fetchRest, serviceOf } from "../../../support/js/service.js";
+import { sleep, until } from "../../../support/js/waiting.js";
 
 async function publish(gateway, prefix, count) {
   const group = serviceOf(gateway).group("g");

@@ -3,16 +3,21 @@ import assert from "node:assert/strict";
 import { createRequire } from "node:module";
 import { test } from "node:test";
 
-import { Application, accept, refuse, reply } from "../support/application.js";
-import { Client, NO_RETRIES, clientUrl } from "../support/client.js";
+import {
+  Application,
+  accept,
+  refuse,
+  reply,
+} from "../../../support/js/application.js";
+import { Client, NO_RETRIES, clientUrl } from "../../../support/js/client.js";
 import {
   ACCESS_KEY,
   Gateway,
   SECONDARY_ACCESS_KEY,
-} from "../support/gateway.js";
-import { JsonClient, refusal } from "../support/json_client.js";
-import { ProxyProcess } from "../support/proxy.js";
-import { until } from "../support/waiting.js";
+} from "../../../support/js/gateway.js";
+import { JsonClient, refusal } from "../../../support/js/json_client.js";
+import { ProxyProcess } from "../../../support/js/proxy.js";
+import { until } from "../../../support/js/waiting.js";
 
 const WebSocket = createRequire(
   import.meta.resolve("@azure/web-pubsub-client"),

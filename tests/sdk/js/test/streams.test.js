@@ -5,17 +5,17 @@
 import assert from "node:assert/strict";
 import { describe, test } from "node:test";
 
-import { Client, clientUrl } from "../support/client.js";
+import { Client, clientUrl } from "../../../support/js/client.js";
 import {
   Deployment,
   DEPLOYMENTS,
   IS_FULL_SIZE,
-} from "../support/deployment.js";
-import { Gateway } from "../support/gateway.js";
-import { CUTS, DOWN, UP } from "../support/proxy.js";
-import { callRest, serviceOf } from "../support/service.js";
-import { VERSIONS } from "../support/versions.js";
-import { inParallel, sleep, until } from "../support/waiting.js";
+} from "../../../support/js/deployment.js";
+import { Gateway } from "../../../support/js/gateway.js";
+import { CUTS, DOWN, UP } from "../../../support/js/proxy.js";
+import { callRest, serviceOf } from "../../../support/js/service.js";
+import { VERSIONS } from "../../../support/js/versions.js";
+import { inParallel, sleep, until } from "../../../support/js/waiting.js";
 
 const Sdk = VERSIONS["1.1.0"];
 /** The smallest frame of a stream has about 40 bytes, so the small size cuts in each of them. */

@@ -11,11 +11,11 @@ import mqtt from "mqtt";
 import { io } from "socket.io-client";
 import WebSocket from "ws";
 
-import { Application, accept } from "../support/application.js";
-import { ACCESS_KEY, Gateway } from "../support/gateway.js";
-import { fetchRest, serviceOf } from "../support/service.js";
-import { VERSIONS } from "../support/versions.js";
-import { within } from "../support/waiting.js";
+import { Application, accept } from "../../../support/js/application.js";
+import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
+import { fetchRest, serviceOf } from "../../../support/js/service.js";
+import { VERSIONS } from "../../../support/js/versions.js";
+import { within } from "../../../support/js/waiting.js";
 
 async function urlFor(gateway, clientProtocol, hub = "chat") {
   return (

@@ -50,7 +50,7 @@ final class Gateway implements AutoCloseable {
         });
     }
 
-    /** Reserves a loopback port below the kernel's range, as tests/sdk/js/support/ports.js does. */
+    /** Reserves a loopback port below the kernel's range, as tests/support/js/ports.js does. */
     private static DatagramSocket reservePort() throws Exception {
         while (true) {
             try {

@@ -146,7 +146,7 @@ export class Reader {
 
 /** The scripts that stand in for the documented commands. */
 function commands(reader) {
-  const nodeModules = repositoryFile("tests/sdk/js/node_modules");
+  const nodeModules = repositoryFile("tests/support/js/node_modules");
   const gateway = binary("oncewire");
   return {
     // `dev` and `token` have a default port, which other test runs may be using.
@@ -156,7 +156,7 @@ send|listen|revoke|subscription) export ONCEWIRE_LISTEN=127.0.0.1:${reader.port}
 token) export ONCEWIRE_PUBLIC_URL=http://127.0.0.1:${reader.port} ;;
 esac
 exec "${gateway}" "$@"`,
-    websocat: `exec "${process.execPath}" "${repositoryFile("tests/sdk/js/support/websocat.js")}" "$@"`,
+    websocat: `exec "${process.execPath}" "${repositoryFile("tests/support/js/websocat.js")}" "$@"`,
     cargo: `[ "$*" != "run -- dev" ] || exec oncewire dev
 [ "$*" = "install --locked --path ." ]`,
     npm: `case "$1" in

@@ -42,9 +42,7 @@ export class Application {
     application.errors = [];
     application.answers = {};
     application.past = new Set();
-    const script = repositoryFile(
-      "tests/sdk/js/support/application_process.js",
-    );
+    const script = repositoryFile("tests/support/js/application_process.js");
     const onLine = (stream, line) => {
       if (stream === "stdout") application.#hear(JSON.parse(line));
       else application.errors.push(line);

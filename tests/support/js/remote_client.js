@@ -29,7 +29,7 @@ export class RemoteClient {
   static async javascript(t, via, token = {}) {
     const url = await clientUrl(via.endpoint, token);
     return RemoteClient.#connect(t, via, process.execPath, [
-      repositoryFile("tests/sdk/js/support/participant.js"),
+      repositoryFile("tests/support/js/participant.js"),
       url,
     ]);
   }

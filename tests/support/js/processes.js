@@ -8,7 +8,7 @@ import { fileURLToPath } from "node:url";
 
 const repository = path.resolve(
   path.dirname(fileURLToPath(import.meta.url)),
-  "../../../..",
+  "../../..",
 );
 
 /** The path of a workspace binary. `ONCEWIRE_BIN_DIR` overrides the directory. */

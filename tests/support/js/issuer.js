@@ -60,7 +60,7 @@ async function startServer() {
   // The gateways that start from now on inherit this.
   process.env.SSL_CERT_FILE = authority.file;
   const lines = [];
-  const script = repositoryFile("tests/sdk/js/support/issuer_process.js");
+  const script = repositoryFile("tests/support/js/issuer_process.js");
   const { child } = startCommand(process.execPath, [script, file, keyFile], {
     onLine: (_, line) => lines.push(line),
   });
