@@ -3,7 +3,7 @@
  */
 import { test } from "node:test";
 
-import { QUICK_BUILD, withoutGo } from "../go/toolchain.mjs";
+import { QUICK_BUILD, withoutGo } from "./go_toolchain.js";
 import { BUILD_PATIENCE_MS, Reader } from "../../support/js/reader.js";
 import {
   callEveryOperation,

@@ -37,7 +37,7 @@ class Page {
     return found[0].text;
   }
 
-  /** The blocks that need a test but have none. docs_pages.test.js checks all TOML. */
+  /** The blocks that need a test but have none. tests/docs/pages.test.js checks all TOML. */
   leftOut() {
     const needsTest = ({ excuse, language }) =>
       !excuse && !["text", "toml"].includes(language);

@@ -80,7 +80,7 @@ class RevocationTest {
         }
     }
 
-    /** The guide's program adds the claim, and docs_java.test.mjs runs it for a user who was revoked. */
+    /** The guide's program adds the claim, and tests/docs/generated/java.test.js runs it for a user who was revoked. */
     @Test
     void theSdksTokensHaveNoIssueTimeSoEvenNewOnesAreRefused() throws Exception {
         post("users/ann/:revokeTokens?issuedBefore=" + Instant.now().minusSeconds(60));

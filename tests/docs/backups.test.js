@@ -6,12 +6,12 @@ import { mkdir } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { singleNats } from "../../../operations/support/container.js";
-import { ACCESS_KEY } from "../../../support/js/gateway.js";
-import { page } from "../../../support/js/pages.js";
-import { Reader } from "../../../support/js/reader.js";
-import { callRest, fetchRest } from "../../../support/js/service.js";
-import { within } from "../../../support/js/waiting.js";
+import { singleNats } from "../operations/support/container.js";
+import { ACCESS_KEY } from "../support/js/gateway.js";
+import { page } from "../support/js/pages.js";
+import { Reader } from "../support/js/reader.js";
+import { callRest, fetchRest } from "../support/js/service.js";
+import { within } from "../support/js/waiting.js";
 
 const BACKUPS = page("docs/operations/backups.md");
 const MOVE = page("docs/operations/to-cluster.md");

@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { runWorker } from "../generated/worker.js";
+import { runWorker } from "../../sdk/generated/worker.js";
 import { page } from "../../support/js/pages.js";
 import {
   BUILD_PATIENCE_MS,

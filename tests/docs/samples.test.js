@@ -12,22 +12,22 @@ import { promisify } from "node:util";
 
 import { WebPubSubServiceClient } from "@azure/web-pubsub";
 
-import { Worker } from "../../../operations/support/subscriptions.js";
-import { keysFetched } from "../../../support/js/bearer.js";
-import { Client, clientUrl } from "../../../support/js/client.js";
-import { IS_FULL_SIZE } from "../../../support/js/deployment.js";
-import { assertRefusesForgeries } from "../../../support/js/forged_events.js";
-import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
-import { Issuer } from "../../../support/js/issuer.js";
-import { JsonClient } from "../../../support/js/json_client.js";
-import { publishMalformed } from "../../../support/js/malformed.js";
-import { page, pages } from "../../../support/js/pages.js";
-import { python, repositoryFile } from "../../../support/js/processes.js";
-import { DOWN, ProxyProcess, UP } from "../../../support/js/proxy.js";
-import { freePort } from "../../../support/js/ports.js";
-import { dev, KEY_OF_DEV, Reader } from "../../../support/js/reader.js";
-import { serviceOf } from "../../../support/js/service.js";
-import { sleep, until, within } from "../../../support/js/waiting.js";
+import { Worker } from "../operations/support/subscriptions.js";
+import { keysFetched } from "../support/js/bearer.js";
+import { Client, clientUrl } from "../support/js/client.js";
+import { IS_FULL_SIZE } from "../support/js/deployment.js";
+import { assertRefusesForgeries } from "../support/js/forged_events.js";
+import { ACCESS_KEY, Gateway } from "../support/js/gateway.js";
+import { Issuer } from "../support/js/issuer.js";
+import { JsonClient } from "../support/js/json_client.js";
+import { publishMalformed } from "../support/js/malformed.js";
+import { page, pages } from "../support/js/pages.js";
+import { python, repositoryFile } from "../support/js/processes.js";
+import { DOWN, ProxyProcess, UP } from "../support/js/proxy.js";
+import { freePort } from "../support/js/ports.js";
+import { dev, KEY_OF_DEV, Reader } from "../support/js/reader.js";
+import { serviceOf } from "../support/js/service.js";
+import { sleep, until, within } from "../support/js/waiting.js";
 
 const LINES = Array.from({ length: 40 }, (_, number) => `line ${number}`);
 
@@ -1145,7 +1145,7 @@ test("the guide to the outbox shows the command and the code of its example", as
 });
 
 test("every code block is tested; docs/architecture/testing.md has the rules", () => {
-  // docs_backups.test.js, docs_hubs.test.js, tests/sdk/go, tests/sdk/java, tests/packages and tests/browser check the same for their pages.
+  // backups.test.js, hubs.test.js, generated/, tests/packages and tests/browser check the same for their pages.
   const elsewhere = [
     page("docs/clients/oncewire-python.md"),
     page("docs/clients/oncewire-python-devices.md"),

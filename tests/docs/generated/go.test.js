@@ -7,8 +7,8 @@ import { test } from "node:test";
 import {
   callEveryOperation,
   copyDriver,
-} from "../generated/every_operation.js";
-import { runWorker } from "../generated/worker.js";
+} from "../../sdk/generated/every_operation.js";
+import { runWorker } from "../../sdk/generated/worker.js";
 import { page } from "../../support/js/pages.js";
 import {
   BUILD_PATIENCE_MS,
@@ -18,7 +18,7 @@ import {
 } from "../../support/js/reader.js";
 import { serviceOf } from "../../support/js/service.js";
 import { until } from "../../support/js/waiting.js";
-import { QUICK_BUILD, withoutGo } from "./toolchain.mjs";
+import { QUICK_BUILD, withoutGo } from "../../sdk/generated/go_toolchain.js";
 
 const guide = page("docs/clients/azure-go.md");
 

@@ -8,10 +8,10 @@ import path from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
 
-import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
-import { page, pages } from "../../../support/js/pages.js";
-import { repositoryFile } from "../../../support/js/processes.js";
-import { Reader } from "../../../support/js/reader.js";
+import { ACCESS_KEY, Gateway } from "../support/js/gateway.js";
+import { page, pages } from "../support/js/pages.js";
+import { repositoryFile } from "../support/js/processes.js";
+import { Reader } from "../support/js/reader.js";
 
 /** The first group of each match. */
 function all(pattern, text) {

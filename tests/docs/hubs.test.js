@@ -6,13 +6,13 @@ import { mkdir } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 
-import { ACCESS_KEY } from "../../../support/js/gateway.js";
-import { page } from "../../../support/js/pages.js";
-import { freePort } from "../../../support/js/ports.js";
-import { Reader } from "../../../support/js/reader.js";
-import { recordingHandler } from "../../../support/js/recording_handler.js";
-import { callRest } from "../../../support/js/service.js";
-import { within } from "../../../support/js/waiting.js";
+import { ACCESS_KEY } from "../support/js/gateway.js";
+import { page } from "../support/js/pages.js";
+import { freePort } from "../support/js/ports.js";
+import { Reader } from "../support/js/reader.js";
+import { recordingHandler } from "../support/js/recording_handler.js";
+import { callRest } from "../support/js/service.js";
+import { within } from "../support/js/waiting.js";
 
 const GUIDE = page("docs/guides/hub-per-customer.md");
 

@@ -4,12 +4,12 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { clientUrl } from "../../../support/js/client.js";
-import { Gateway } from "../../../support/js/gateway.js";
-import { JsonClient } from "../../../support/js/json_client.js";
-import { page } from "../../../support/js/pages.js";
-import { callRest, serviceOf } from "../../../support/js/service.js";
-import { until } from "../../../support/js/waiting.js";
+import { clientUrl } from "../support/js/client.js";
+import { Gateway } from "../support/js/gateway.js";
+import { JsonClient } from "../support/js/json_client.js";
+import { page } from "../support/js/pages.js";
+import { callRest, serviceOf } from "../support/js/service.js";
+import { until } from "../support/js/waiting.js";
 
 const SPECIFICATION = page("docs/reference/client-specification.md");
 const WORDS_MAX = 3500;
