@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use anyhow::{Context as _, Result};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
-use oncewire_testkit::token::Token;
+use oncewire_harness::token::Token;
 
 use crate::message::{GROUP, HUB};
 

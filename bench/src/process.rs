@@ -9,7 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use oncewire_testkit::nats::Nats;
+use oncewire_harness::nats::Nats;
 use rustix::process::{Resource, getrlimit, setrlimit};
 #[cfg(target_os = "linux")]
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};

@@ -25,7 +25,7 @@ impl Dev {
     }
 
     pub fn start_in(directory: tempfile::TempDir, flags: &[&str]) -> Self {
-        let address = oncewire_testkit::nats::free_address().unwrap().to_string();
+        let address = oncewire_harness::nats::free_address().unwrap().to_string();
         let running = RunningProcess::start(
             oncewire_in(directory.path(), &["dev", "--listen", &address]).args(flags),
         );

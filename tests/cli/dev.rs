@@ -109,7 +109,7 @@ fn without_a_file_a_change_that_deletes_data_waits_for_the_operator() {
 #[test]
 fn a_file_for_production_does_not_open_dev_to_other_machines() {
     let directory = tempfile::tempdir().unwrap();
-    let port = oncewire_testkit::nats::free_address().unwrap().port();
+    let port = oncewire_harness::nats::free_address().unwrap().port();
     let settings = format!(
         "listen = '0.0.0.0:{port}'\nadmin_listen = '[::]:0'\ntls_listen = '0.0.0.0:0'\ntls_self_signed = true\n\
          access_key = '{KEY}'\nadmin_key = '{{env:UNSET}}'\n\

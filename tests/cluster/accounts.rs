@@ -6,12 +6,12 @@ use futures_util::TryStreamExt;
 use futures_util::future::join_all;
 use oncewire::gateway::nats_settings;
 use oncewire::store::{CheckpointChange, NatsStore, Store, StoreErrorCause};
+use oncewire_harness::nats::Nats;
 use oncewire_protocol::log::{
     Body, BootId, CheckpointKey, HistoryRecord, MessageRecord, Offset, Proposer, Published, Record,
     Time,
 };
 use oncewire_protocol::wire::{HubName, Metadata, Payload, PayloadKind};
-use oncewire_testkit::nats::Nats;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use oncewire_harness::nats::Nats;
 use oncewire_proxy::Direction;
-use oncewire_testkit::nats::Nats;
 use rustix::process::Signal;
 
 use super::nodes::*;

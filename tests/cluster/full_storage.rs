@@ -1,7 +1,7 @@
 //! NATS storage that fills up.
 
 use futures_util::future::join_all;
-use oncewire_testkit::nats::Nats;
+use oncewire_harness::nats::Nats;
 
 use super::nodes::*;
 use crate::gateway::full_store::Queues;

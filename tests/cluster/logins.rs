@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use oncewire_testkit::nats::{Nats, Port};
+use oncewire_harness::nats::{Nats, Port};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::json;
 use tempfile::TempDir;

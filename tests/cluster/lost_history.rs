@@ -1,6 +1,6 @@
 //! Streams that are deleted or rolled back.
 
-use oncewire_testkit::nats::Nats;
+use oncewire_harness::nats::Nats;
 use rustix::process::Signal;
 
 use super::nodes::*;

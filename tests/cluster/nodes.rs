@@ -6,8 +6,8 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use oncewire::config::{Config, Overrides};
+use oncewire_harness::nats::Nats;
 use oncewire_proxy::Proxy;
-use oncewire_testkit::nats::Nats;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt, BufReader};

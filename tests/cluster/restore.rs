@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use oncewire::gateway::nats_settings;
 use oncewire::store::{NatsStore, StoreErrorCause};
+use oncewire_harness::nats::Nats;
 use oncewire_protocol::log::Offset;
 use oncewire_protocol::wire::HubName;
-use oncewire_testkit::nats::Nats;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::process::Command;

@@ -102,7 +102,7 @@ impl Dev {
 
 fn dev(directory: &Path) -> Command {
     let mut command = Command::new(BINARY);
-    let address = oncewire_testkit::nats::free_address().unwrap().to_string();
+    let address = oncewire_harness::nats::free_address().unwrap().to_string();
     command
         .args(["dev", "--listen", &address, "--data-dir"])
         .arg(directory);

@@ -151,7 +151,7 @@ async fn clients_refused_for_lack_of_descriptors_are_logged() {
 
 #[tokio::test]
 async fn connections_over_the_per_address_limit_are_logged() {
-    let operator = oncewire_testkit::nats::free_address().unwrap();
+    let operator = oncewire_harness::nats::free_address().unwrap();
     let gateway = LoggedGateway::start(&format!(
         "connections_per_address_max = 3\nadmin_listen = \"{operator}\""
     ))
@@ -190,7 +190,7 @@ async fn evicted_idle_connections_are_logged() {
 
 #[tokio::test]
 async fn requests_over_the_active_connection_limit_are_logged() {
-    let operator = oncewire_testkit::nats::free_address().unwrap();
+    let operator = oncewire_harness::nats::free_address().unwrap();
     let (handler, settings) = silent_handler().await;
     let gateway = LoggedGateway::start(&format!(
         "http_connections_max = 2\nadmin_listen = \"{operator}\"\n{settings}"

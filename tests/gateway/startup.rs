@@ -226,7 +226,7 @@ pub async fn serve(data: &Path, arguments: &[&str]) -> (Child, SocketAddr) {
 
 /// Like `serve`. Also returns the status of the admin listener's health check, and the damaged hubs that it names.
 pub async fn serve_damaged(data: &Path, arguments: &[&str]) -> (Child, SocketAddr, (u16, Value)) {
-    let admin = oncewire_testkit::nats::free_address().unwrap();
+    let admin = oncewire_harness::nats::free_address().unwrap();
     let admin_argument = format!("--admin-listen={admin}");
     let (child, address) = serve(data, &[arguments, &[&admin_argument]].concat()).await;
     let health = HttpRequest::new(admin, "GET", "/api/health").send().await;

@@ -619,7 +619,7 @@ async fn all_pipelined_requests_are_answered_even_if_the_last_offers_an_upgrade(
 
 #[tokio::test]
 async fn with_an_admin_listener_metrics_are_served_only_there() {
-    let free = oncewire_testkit::nats::free_address().unwrap();
+    let free = oncewire_harness::nats::free_address().unwrap();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), "metrics = true\n").unwrap();
     let arguments = [

@@ -1,6 +1,6 @@
 //! What the operator learns of the messages that a session takes with it.
 
-use oncewire_testkit::nats::free_address;
+use oncewire_harness::nats::free_address;
 use serde_json::Value;
 
 use super::startup::{log_output, serve};

@@ -15,7 +15,7 @@ pub use collector::Collector;
 pub use connector::{Connector, Refused};
 pub use gateway::{Gateway, limit_sockets};
 pub use http::{HttpRequest, HttpResponse, signed_at};
-pub use oncewire_testkit::token::{ACCESS_KEY, Algorithm, Token, now_unix_seconds};
+pub use oncewire_harness::token::{ACCESS_KEY, Algorithm, Token, now_unix_seconds};
 pub use pausable_store::{Failure, PausableStore};
 pub use process::GatewayProcess;
 pub(crate) use site::for_each_store;

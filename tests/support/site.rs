@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use futures_util::future::join_all;
+use oncewire_harness::nats::Nats;
 use oncewire_soak::{Gateway, GatewayCommand};
-use oncewire_testkit::nats::Nats;
 use tempfile::TempDir;
 
 use super::{BINARY, Connector, Identity, RELIABLE, Socket, Token, patient};

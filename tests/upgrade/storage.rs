@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use oncewire::config::{Config, Overrides};
-use oncewire_testkit::nats::Nats;
+use oncewire_harness::nats::Nats;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Command;

@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use oncewire_testkit::nats::Nats;
+use oncewire_harness::nats::Nats;
 
 use crate::compare::GatewayArgs;
 use crate::endpoint::Endpoint;

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use oncewire_testkit::nats::Nats;
+use oncewire_harness::nats::Nats;
 use serde::Serialize;
 use serde_json::{Value, json};
 

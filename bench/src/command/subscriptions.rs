@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use oncewire_testkit::nats::Nats;
+use oncewire_harness::nats::Nats;
 
 use crate::compare::{GatewayArgs, parse_seconds};
 use crate::endpoint::Endpoint;

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use oncewire_testkit::nats::{Client, Port, Process};
+use oncewire_harness::nats::{Client, Port, Process};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

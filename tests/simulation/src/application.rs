@@ -12,6 +12,7 @@
 //! module also checks the hub's state directly.
 
 use oncewire_checker::{Event as Seen, Membership};
+use oncewire_harness::recorder::{acked, opened};
 use oncewire_protocol::filter::Filter;
 use oncewire_protocol::hub::{Action, Command, CommandError, CommandId, CommandOutcome, Input};
 use oncewire_protocol::log::{
@@ -20,7 +21,6 @@ use oncewire_protocol::log::{
 use oncewire_protocol::wire::{
     ConnectionId, GroupName, Message, Metadata, Payload, PayloadKind, Sender, Upstream,
 };
-use oncewire_testkit::recorder::{acked, opened};
 
 use crate::Failure;
 use crate::actor::Actor;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use oncewire_checker::{Called, Event as Seen, Handled as Answered, Notified};
+use oncewire_harness::recorder::marker_in;
 use oncewire_protocol::hub::{
     CallId, ConnectedEvent, EventError, HandlerResponse, Hub, Input, UserEvent,
 };
@@ -14,7 +15,6 @@ use oncewire_protocol::log::{
     BootId, Disconnected, EventId, EventSubject, HandlerReply, HandlerState, SessionToken,
 };
 use oncewire_protocol::wire::{ConnectionId, Metadata};
-use oncewire_testkit::recorder::marker_in;
 
 use crate::Failure;
 use crate::coverage::Path;

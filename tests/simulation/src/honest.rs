@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use oncewire_checker::{ClosedBy, Event as Seen};
+use oncewire_harness::recorder::{acked, closed, dropped, message, opened, resumed};
 use oncewire_protocol::client::{
     Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, QUICK_ACK_JUMP, SocketId,
 };
@@ -12,7 +13,6 @@ use oncewire_protocol::wire::{
     AckId, CloseCode, Downstream, ErrorName, EventName, FrameKind, GroupName, Metadata, Opcode,
     Payload, PayloadKind, SequenceId, ServerMessage, Upstream, decode_downstream, decode_upstream,
 };
-use oncewire_testkit::recorder::{acked, closed, dropped, message, opened, resumed};
 
 use crate::Failure;
 use crate::application::as_published;

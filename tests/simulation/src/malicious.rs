@@ -5,12 +5,12 @@
 
 use bytes::Bytes;
 use oncewire_checker::{ClosedBy, Event as Seen};
+use oncewire_harness::recorder::{acked, closed, dropped, message, opened, resumed};
 use oncewire_protocol::wire::{
     AckId, CloseCode, Downstream, Encoding, ErrorName, EventName, FrameKind, GroupName, Metadata,
     Opcode, ReconnectionToken, SequenceId, ServerMessage, Subprotocol, Upstream, decode_downstream,
     encode_upstream,
 };
-use oncewire_testkit::recorder::{acked, closed, dropped, message, opened, resumed};
 
 use crate::Failure;
 use crate::application::as_published;

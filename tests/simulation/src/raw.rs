@@ -2,12 +2,12 @@
 //! it receives bare payloads. During the fault phase it opens a new session whenever it loses one.
 
 use oncewire_checker::{ClosedBy, Event as Seen};
+use oncewire_harness::recorder::{closed, dropped, message, opened};
 use oncewire_protocol::wire::raw::RawTarget;
 use oncewire_protocol::wire::{
     CloseCode, Encoding, FrameKind, GroupName, Message, Metadata, Opcode, Sender, ServerMessage,
     Subprotocol, Upstream, decode_downstream, encode_upstream,
 };
-use oncewire_testkit::recorder::{closed, dropped, message, opened};
 
 use crate::Failure;
 use crate::coverage::Path;

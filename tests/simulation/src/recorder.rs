@@ -44,6 +44,6 @@ impl Recorder {
         connection: &str,
         message: &Upstream,
     ) -> Option<Event> {
-        oncewire_testkit::recorder::request(connection, message, Some(checker_us / 1000))
+        oncewire_harness::recorder::request(connection, message, Some(checker_us / 1000))
     }
 }

@@ -8,9 +8,9 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use oncewire_checker::History;
+use oncewire_harness::token::ACCESS_KEY;
 use oncewire_soak::cluster::{Cluster, Fault, Round, Setup, Stats};
 use oncewire_soak::{FeatureLoad, GatewayCommand};
-use oncewire_testkit::token::ACCESS_KEY;
 use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 

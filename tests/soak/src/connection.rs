@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use futures_util::{SinkExt as _, StreamExt as _};
 use oncewire_checker::{Acked, ClosedBy, Event, History, RecorderId};
+use oncewire_harness::recorder::{acked, closed, dropped, message, opened, request, resumed};
 use oncewire_protocol::client::{
     Client, ClientSettings, ClientTime, Frame, Input, Outcome, Output, Recovery, SocketId,
 };
@@ -16,7 +17,6 @@ use oncewire_protocol::wire::{
     AckId, Downstream, FrameKind, GroupName, Metadata, Payload, PayloadKind, SequenceId,
     ServerMessage, Upstream, decode_downstream, decode_upstream,
 };
-use oncewire_testkit::recorder::{acked, closed, dropped, message, opened, request, resumed};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};

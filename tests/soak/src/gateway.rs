@@ -7,8 +7,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use oncewire_testkit::nats::Port;
-use oncewire_testkit::token::ACCESS_KEY;
+use oncewire_harness::nats::Port;
+use oncewire_harness::token::ACCESS_KEY;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;

@@ -26,9 +26,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use oncewire_checker::{History, Verdict, ViolationKind, check};
+use oncewire_harness::recorder::quiesced;
+use oncewire_harness::token::Token;
 use oncewire_proxy::{Action, Proxy, RandomFaults};
-use oncewire_testkit::recorder::quiesced;
-use oncewire_testkit::token::Token;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::watch;

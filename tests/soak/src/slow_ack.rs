@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use oncewire_checker::{History, Verdict, ViolationKind, check};
+use oncewire_harness::recorder::quiesced;
 use oncewire_protocol::client::ClientSettings;
 use oncewire_proxy::{Action, Proxy};
-use oncewire_testkit::recorder::quiesced;
 use tokio::sync::watch;
 use tokio::task::LocalSet;
 use tokio::time::Instant;

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use oncewire_testkit::nats::Nats;
+use oncewire_harness::nats::Nats;
 
 use super::{Axis, GrowthArgs, Lines, MIB, PAYLOAD_BYTES, Results};
 use crate::endpoint::ClientRole;

@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
-use oncewire_testkit::nats::Nats;
+use oncewire_harness::nats::Nats;
 use serde_json::{Value, json};
 
 use super::{ACK_WAIT, Completions, FILL_WINDOW, PAYLOAD_BYTES, Queue, number_in};

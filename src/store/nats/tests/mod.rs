@@ -13,11 +13,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::try_join_all;
+use oncewire_harness::nats::Nats;
 use oncewire_protocol::log::{
     Body, FailureCertainty, MessageRecord, Offset, Proposer, Published, Record,
 };
 use oncewire_protocol::wire::{Metadata, Payload, PayloadKind};
-use oncewire_testkit::nats::Nats;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 

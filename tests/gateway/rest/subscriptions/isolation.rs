@@ -17,7 +17,7 @@ const FENCED: &str = "409 Error.Producer.Fenced";
 const PAGE_JOB_BYTES: usize = 270_000;
 
 async fn start(settings: &str) -> (Site, Api) {
-    let admin = oncewire_testkit::nats::free_address().unwrap();
+    let admin = oncewire_harness::nats::free_address().unwrap();
     let settings = format!("durability = 'os'\nadmin_listen = '{admin}'\n{settings}");
     let site = Site::start(Store::Disk, &settings).await;
     let api = Api::new([site.address()]);

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use oncewire_harness::nats::Process;
 use oncewire_proxy::{Action, Direction, Proxy};
-use oncewire_testkit::nats::Process;
 
 use super::progress::{POLL_INTERVAL, wait_until};
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use oncewire_testkit::nats::{Port, Process};
-use oncewire_testkit::token::ACCESS_KEY;
+use oncewire_harness::nats::{Port, Process};
+use oncewire_harness::token::ACCESS_KEY;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};

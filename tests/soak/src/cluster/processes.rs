@@ -7,7 +7,7 @@ use std::{fs, io};
 
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
-use oncewire_testkit::nats::Nats;
+use oncewire_harness::nats::Nats;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::task::{JoinSet, spawn_blocking};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use memchr::memmem;
-use oncewire_testkit::token::Token;
+use oncewire_harness::token::Token;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 

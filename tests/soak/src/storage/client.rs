@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use anyhow::{Context as _, Result, bail};
 use futures_util::{SinkExt as _, StreamExt as _};
 use oncewire_checker::{Acked, ClosedBy, Event, Message, Opened, Publish, SequenceAck};
-use oncewire_testkit::recorder::{closed, dropped, resumed};
+use oncewire_harness::recorder::{closed, dropped, resumed};
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 use tokio_tungstenite::WebSocketStream;

@@ -27,9 +27,9 @@ use std::{fmt, fs};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use oncewire_checker::{Event, History, check};
-use oncewire_testkit::nats::Nats;
-use oncewire_testkit::recorder::quiesced;
-use oncewire_testkit::token::Token;
+use oncewire_harness::nats::Nats;
+use oncewire_harness::recorder::quiesced;
+use oncewire_harness::token::Token;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};

@@ -1,7 +1,7 @@
 //! Checks that the generated protobuf code in the protocol crate matches the schema in `protocol/proto`.
 //!
 //! The code is committed, so that building the gateway needs no generator. To update it, run
-//! `REGENERATE=1 cargo test -p oncewire-testkit --test schema`. The test is here because the generator is slow
+//! `REGENERATE=1 cargo test -p oncewire-harness --test schema`. The test is here because the generator is slow
 //! to build, and the tests of the protocol crate should not wait for it.
 
 use std::fs;
