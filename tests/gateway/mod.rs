@@ -22,9 +22,6 @@ mod diagnostics;
 mod erasure;
 mod event_handlers;
 mod exactly_once;
-#[cfg(target_os = "linux")]
-mod fair_share;
-mod fairness;
 mod faults;
 #[cfg(target_os = "linux")]
 mod floods;
@@ -35,13 +32,18 @@ mod handshake;
 mod hubs;
 pub mod lag;
 mod limits;
+#[cfg(target_os = "linux")]
+mod lockouts;
 mod lost_history;
 #[cfg(target_os = "linux")]
 mod memory;
+mod memory_shares;
 mod metrics;
 mod ordering;
 mod origins;
 mod outbound_proxy;
+#[cfg(target_os = "linux")]
+mod overload_reports;
 #[cfg(target_os = "linux")]
 mod owners;
 mod payloads;
@@ -52,9 +54,7 @@ mod process;
 mod proxy;
 mod raw;
 mod recovery;
-mod refusals;
-#[cfg(target_os = "linux")]
-mod rejections;
+mod refused_request_list;
 mod requests;
 pub mod rest;
 mod rewind;
