@@ -1,4 +1,5 @@
-# Runs CI and `tests/run --full`: weekly, by hand, and when the release workflow calls it. This workflow has never been run.
+# Runs CI, `tests/run --full` and `fuzz/run`: weekly, by hand, and when the release workflow calls it.
+# This workflow has never been run.
 name: Full
 
 on:
@@ -13,6 +14,22 @@ permissions:
 jobs:
   ci:
     uses: ./.github/workflows/ci.yml
+
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container:
+      image: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v6
+      - run: fuzz/run 300
+      - uses: actions/upload-artifact@v7
+        if: failure()
+        with:
+          name: fuzz-crashes
+          path: |
+            target/fuzz/crashes
+            target/fuzz/*.log
 
   # All parts get the same seed, also one that is run again on a later date.
   seed:

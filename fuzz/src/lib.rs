@@ -3,15 +3,8 @@
 //! The one-line programs in `targets/` pass libFuzzer's input to these functions. As a regression test, this
 //! crate also runs them on every file in `corpus/`.
 //!
-//! Fuzzing needs cargo-fuzz and a C++ compiler. `RUSTC_BOOTSTRAP` avoids the need for a nightly toolchain:
-//!
-//! ```sh
-//! mkdir -p target/fuzz && cargo run -p oncewire-fuzz --example seeds -- target/fuzz
-//! RUSTC_BOOTSTRAP=1 cargo fuzz run --fuzz-dir fuzz/targets hub target/fuzz/hub fuzz/corpus/hub -- -max_len=2500
-//! ```
-//!
-//! For the JSON targets, add `-dict=fuzz/dictionaries/json.dict`. Each committed corpus is a small
-//! subset with high coverage.
+//! `fuzz/run SECONDS [TARGET...]` fuzzes them, and the weekly workflow gives each five minutes. Each committed
+//! corpus is a small subset with high coverage.
 
 mod codecs;
 mod frames;
