@@ -8,9 +8,11 @@ import java.nio.file.Path;
 import java.util.List;
 import java.util.stream.IntStream;
 import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.extension.ExtendWith;
 import org.junit.jupiter.api.io.TempDir;
 
 /** Tests the delivery guarantee with default settings and a client that behaves like the Java client SDK. */
+@ExtendWith(GatewayLog.Printer.class)
 class ClientHabitsTest {
     @TempDir
     Path folder;

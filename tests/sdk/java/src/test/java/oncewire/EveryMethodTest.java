@@ -17,11 +17,13 @@ import com.azure.messaging.webpubsub.models.WebPubSubClientAccessToken;
 import java.nio.file.Path;
 import java.util.List;
 import java.util.stream.Stream;
+import org.junit.jupiter.api.extension.ExtendWith;
 import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.CsvSource;
 
 /** Tests every public method of the official service SDK by its effect on connected clients. */
+@ExtendWith(GatewayLog.Printer.class)
 class EveryMethodTest {
     private Gateway gateway;
     private Service service;

@@ -16,12 +16,14 @@ import com.azure.core.util.BinaryData;
 import java.nio.file.Path;
 import java.time.OffsetDateTime;
 import java.util.List;
+import org.junit.jupiter.api.extension.ExtendWith;
 import org.junit.jupiter.api.io.TempDir;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
 import reactor.core.publisher.Mono;
 
 /** The official service SDK when answers get lost, the gateway restarts, or the credential is wrong. */
+@ExtendWith(GatewayLog.Printer.class)
 class FailuresTest {
     @TempDir
     Path folder;

@@ -2,7 +2,6 @@ package oncewire;
 
 import static oncewire.Waiting.until;
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.fail;
 
 import com.azure.core.http.netty.NettyAsyncHttpClientBuilder;
@@ -24,6 +23,7 @@ import reactor.netty.http.client.HttpClient;
 final class Gateway implements AutoCloseable {
     static final String ACCESS_KEY = "sdk-tests-access-key-0123456789abcdef";
 
+    final GatewayLog log;
     private final Path folder;
     private final String scheme;
     private final DatagramSocket portReservation = reservePort();
@@ -34,6 +34,7 @@ final class Gateway implements AutoCloseable {
     Gateway(Path folder, String scheme) throws Exception {
         this.folder = folder;
         this.scheme = scheme;
+        log = new GatewayLog(folder.resolve("log"));
         start();
     }
 
@@ -42,10 +43,10 @@ final class Gateway implements AutoCloseable {
         var builder = Processes.of("oncewire", "serve", "--access-key", ACCESS_KEY, "--data-dir", folder + "/data");
         builder.command().addAll(isSecured() ? List.of("--tls-self-signed", "--tls-listen") : List.of("--listen"));
         builder.command().add(address());
-        builder.redirectOutput(output.toFile()).redirectError(Redirect.appendTo(folder.resolve("log").toFile()));
+        builder.redirectOutput(output.toFile()).redirectError(Redirect.appendTo(log.file.toFile()));
         process = builder.start();
         until("the gateway's ready line", () -> {
-            if (!process.isAlive()) fail("the gateway ended before it was ready\n" + log());
+            if (!process.isAlive()) fail("the gateway ended before it was ready\n" + log.text());
             return Files.readString(output).endsWith("\n");
         });
     }
@@ -66,13 +67,12 @@ final class Gateway implements AutoCloseable {
         process.destroyForcibly().waitFor();
     }
 
-    /** Ends it with SIGTERM. Fails if it ends badly or has logged an error. */
+    /** Ends it with SIGTERM. Fails if it ends badly or its log has a fault. */
     void stop() throws Exception {
         process.destroy();
         until("the gateway's end", () -> !process.isAlive());
-        var log = log();
-        assertEquals(0, process.exitValue(), log);
-        assertFalse(log.contains("ERROR") || log.contains("panicked at"), log);
+        log.check();
+        assertEquals(0, process.exitValue(), log.text());
     }
 
     @Override
@@ -97,7 +97,7 @@ final class Gateway implements AutoCloseable {
         var builder = new WebPubSubServiceClientBuilder().hub("chat");
         if (!isSecured()) return builder;
         var trust = trust();
-        var http = HttpClient.create().secure(tls -> tls.sslContext(trust).handshakeTimeoutMillis(120_000));
+        var http = HttpClient.create().secure(tls -> tls.sslContext(trust).handshakeTimeoutMillis(Waiting.PATIENCE_MS));
         return builder.httpClient(new NettyAsyncHttpClientBuilder(http).build());
     }
 
@@ -116,9 +116,5 @@ final class Gateway implements AutoCloseable {
 
     private boolean isSecured() {
         return scheme.equals("https");
-    }
-
-    private String log() throws Exception {
-        return Files.readString(folder.resolve("log"));
     }
 }

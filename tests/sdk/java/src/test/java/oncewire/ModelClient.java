@@ -156,7 +156,7 @@ final class ModelClient implements AutoCloseable {
                 .webSocketUri(url)
                 .subprotocol("json.reliable.webpubsub.azure.v1")
                 .maxFramePayloadLength(FRAME_BYTES_MAX)
-                .handshakeTimeoutMillis(120_000)
+                .handshakeTimeoutMillis(Waiting.PATIENCE_MS)
                 .handleCloseFrames(false)
                 .sendCloseFrame(null)
                 .build();
