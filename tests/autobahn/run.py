@@ -24,6 +24,10 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[1] / "support/python"))
+from gateway_log import GatewayLog
+from hang_timeout import hang_timeout_seconds
+
 HERE = Path(__file__).resolve().parent
 SUITE = HERE / ".suite"
 REQUIREMENTS = HERE / "requirements.txt"
@@ -32,7 +36,7 @@ ACCESS_KEY = "autobahn-tests-access-key-0123456789abcdef"
 GROUP = "echo"
 
 # Timeout of a case. It only guards against hangs.
-PATIENCE_SECONDS = 900.0
+PATIENCE_SECONDS = hang_timeout_seconds(900.0)
 
 IS_FULL_SIZE = "ONCEWIRE_FULL_SIZE" in os.environ
 
@@ -171,15 +175,17 @@ class Gateway:
         return self._log.read()
 
     def stop(self) -> None:
-        """Stops the gateway gracefully. Fails if it exited badly or logged an error."""
+        """Stops the gateway gracefully. Fails if it exited badly or its log has a fault."""
         self._process.terminate()
         try:
             code = self._process.wait(60)
         finally:
             self._process.kill()
-        broken = re.findall(r".*(?:\bERROR\b|panicked at).*", self.log())
-        if code != 0 or broken:
-            sys.exit(f"the gateway ended with {code}: {broken}")
+        log = GatewayLog()
+        log.add(self.log())
+        log.check()
+        if code != 0:
+            sys.exit(f"the gateway ended with {code}\n{log}")
 
 
 def read_results(client: subprocess.Popen) -> list[dict]:
@@ -220,7 +226,7 @@ def measure(
                     said.seek(0)
                     last = "".join(said.readlines()[-10:])
                     sys.exit(
-                        f"the suite ended with {client.returncode} after {len(results)} cases\n{last}"
+                        f"the suite ended with {client.returncode} after {len(results)} cases\n{last}{gateway.log()}"
                     )
         finally:
             gateway.stop()

@@ -6,10 +6,9 @@ import os
 
 import pytest
 from device import Device
-from oncewire import start_gateway
 from oncewire_client import AsyncHub, Hub
 from oncewire_client._client import api
-from support import BINARY, Program, Proxy
+from support import Program, Proxy, checked_gateway
 
 # `room.*` and `answers` keep their history.
 SETTINGS = {
@@ -46,7 +45,7 @@ class Awaited:
 
 @pytest.fixture
 def gateway():
-    with start_gateway(SETTINGS, binary=BINARY) as gateway:
+    with checked_gateway(SETTINGS) as gateway:
         yield gateway
 
 
@@ -104,6 +103,8 @@ def run(tmp_path):
     yield run
     for program in programs:
         program.kill()
+    for program in programs:
+        program.log.check()
 
 
 @pytest.fixture

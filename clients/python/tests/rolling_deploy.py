@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from oncewire_client import AsyncHub, Hub
-from support import BINARY, Program, until
+from support import Program, checked_gateway, until
 
 FORMS = ["blocking", "async", "blocking", "async"]
 CONCURRENCY = 20
@@ -149,11 +149,8 @@ def main():
         threading.Thread(target=announce_when_listening, daemon=True).start()
         work(arguments.worker)
         return
-    # The workers don't have this package on their path.
-    from oncewire import start_gateway
-
     with (
-        start_gateway(binary=BINARY) as gateway,
+        checked_gateway() as gateway,
         tempfile.TemporaryDirectory() as folder,
     ):
         run(

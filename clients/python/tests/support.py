@@ -5,6 +5,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import threading
 import time
 from pathlib import Path
@@ -14,8 +15,22 @@ REPOSITORY = PACKAGE.parents[1]
 BINARY = Path(
     os.environ.get("ONCEWIRE_BIN_DIR", REPOSITORY / "target/debug"), "oncewire"
 ).resolve()
+
+# Not in pyproject.toml, because the tests' child processes import this module too.
+sys.path.append(str(REPOSITORY / "tests/support/python"))
+from gateway_log import GatewayLog, checked
+from hang_timeout import hang_timeout_seconds
+
 # Only a hang reaches this.
-PATIENCE_SECONDS = 300
+PATIENCE_SECONDS = hang_timeout_seconds(300)
+
+
+def checked_gateway(settings=None):
+    """Starts a gateway for a `with` block, which fails if the gateway's log has a fault."""
+    # Child processes don't have this package on their path.
+    from oncewire import start_gateway
+
+    return checked(start_gateway(settings, binary=BINARY))
 
 
 def until(condition):
@@ -62,6 +77,8 @@ class Program:
             preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),  # noqa: PLW1509
         )
         self.lines = []
+        # The program may be a gateway.
+        self.log = GatewayLog()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
@@ -83,6 +100,8 @@ class Program:
         return status
 
     def kill(self):
+        # The gateway of `dev` may outlive its supervisor by a moment.
+        self.log.expect_error("the supervisor is gone")
         with contextlib.suppress(ProcessLookupError, PermissionError):
             self.signal(signal.SIGKILL)
         self.wait()
@@ -91,6 +110,7 @@ class Program:
         with self.process.stdout as output:
             for line in output:
                 self.lines.append(line.rstrip("\n"))
+                self.log.add(line)
                 print(self.process.pid, line, end="")
 
 

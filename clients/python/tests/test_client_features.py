@@ -11,12 +11,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from device import JOIN, SEND, joined, read
-from oncewire import start_gateway
 from oncewire_client import AccessDenied, AsyncClient, Message, Refused
 from oncewire_client._client.outbox import Outbox
 from oncewire_client._client.store import Store
 from oncewire_client._client.wire import encode_publish
-from support import BINARY, PATIENCE_SECONDS, data_in, until
+from support import PATIENCE_SECONDS, checked_gateway, data_in, until
 from websockets.sync.client import connect
 
 
@@ -53,7 +52,7 @@ def gateway(handler, request):
     }
     settings = {"compression": True, "hubs": {"chat": hub}}
     settings |= getattr(request, "param", {})
-    with start_gateway(settings, binary=BINARY) as gateway:
+    with checked_gateway(settings) as gateway:
         yield gateway
 
 

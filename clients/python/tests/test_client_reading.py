@@ -6,13 +6,12 @@ import threading
 
 import pytest
 from device import JOIN, SEND, joined, read
-from oncewire import start_gateway
 from oncewire_client import AsyncClient, Hub, Message, Refused, Unauthorized
 from oncewire_client._client.inbox import Inbox
 from oncewire_client._client.link import CLOSE_TO_RESUME
 from oncewire_client._client.socket import SUBPROTOCOL
 from oncewire_client._client.store import Store
-from support import BINARY, PATIENCE_SECONDS, until
+from support import PATIENCE_SECONDS, checked_gateway, until
 from websockets.sync.client import connect
 
 HISTORY = [{"groups": "room.*"}, {"groups": "short", "messages_max": 2}]
@@ -21,7 +20,7 @@ SETTINGS = {"hubs": {"chat": {"history": HISTORY, "presence": [{"groups": "fleet
 
 @pytest.fixture
 def gateway():
-    with start_gateway(SETTINGS, binary=BINARY) as gateway:
+    with checked_gateway(SETTINGS) as gateway:
         yield gateway
 
 
@@ -304,7 +303,7 @@ def test_another_epoch_is_a_gap_and_its_revisions_are_no_repeats(device, admin):
     with device.start() as client:
         client.group("room.a", rewind=1).get(PATIENCE_SECONDS).processed()
     with (
-        start_gateway(SETTINGS, binary=BINARY) as other,
+        checked_gateway(SETTINGS) as other,
         Hub("chat", other.connection_string) as hub,
     ):
         send(hub, "room.a", "new")

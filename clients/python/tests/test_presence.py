@@ -4,9 +4,8 @@ import json
 from contextlib import ExitStack
 
 import pytest
-from oncewire import start_gateway
 from oncewire_client import NotFound
-from support import BINARY
+from support import checked_gateway
 from websockets.sync.client import connect as open_socket
 
 GROUP = "fleet/ü 1"
@@ -15,7 +14,7 @@ GROUP = "fleet/ü 1"
 @pytest.fixture
 def gateway():
     settings = {"hubs": {"chat": {"presence": [{"groups": GROUP}]}}}
-    with start_gateway(settings, binary=BINARY) as gateway:
+    with checked_gateway(settings) as gateway:
         yield gateway
 
 

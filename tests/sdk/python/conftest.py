@@ -1,6 +1,7 @@
 """Fixtures: gateways, proxies and clients that end with their test."""
 
 import asyncio
+import contextlib
 import os
 import sys
 
@@ -24,11 +25,11 @@ def start_gateway(tmp_path):
         folder = tmp_path / f"gateway-{len(gateways)}"
         folder.mkdir()
         gateways.append(Gateway(folder, **options))
+        cleanups.callback(gateways[-1].close)
         return gateways[-1]
 
-    yield start
-    for gateway in gateways:
-        gateway.stop()
+    with contextlib.ExitStack() as cleanups:
+        yield start
 
 
 @pytest.fixture

@@ -6,6 +6,8 @@ import re
 import socket
 from pathlib import Path
 
+from gateway_log import GatewayLog
+
 from .processes import PATIENCE_SECONDS, Process
 
 ACCESS_KEY = "sdk-tests-access-key-0123456789abcdef"
@@ -47,7 +49,7 @@ class Gateway:
             ["--data-dir", str(folder / "data")] if disk else ["--store", "memory"]
         )
         self._process: Process | None = None
-        self._lines: list[str] = []
+        self.log = GatewayLog()
         self.port = free_port()
         self.launch()
 
@@ -59,7 +61,7 @@ class Gateway:
             if line is None:
                 ready.put(None)
                 return
-            self._lines.append(line)
+            self.log.add(line)
             found = re.search(r"connection string: (Endpoint=\S+)", line)
             if stream == "stdout" and found:
                 ready.put(found[1])
@@ -80,7 +82,7 @@ class Gateway:
         self._process = Process("oncewire", arguments, on_line, self._environment)
         self.connection_string = ready.get(timeout=PATIENCE_SECONDS)
         assert self.connection_string, (
-            "the gateway ended before it was ready\n" + "\n".join(self._lines)
+            f"the gateway ended before it was ready\n{self.log}"
         )
         assert re.match(r"Endpoint=[^;]+;AccessKey=", self.connection_string)
         self.endpoint = f"http://127.0.0.1:{self.port}"
@@ -91,18 +93,22 @@ class Gateway:
         return f"127.0.0.1:{self.port}"
 
     def stop(self) -> None:
-        """Ends the gateway gracefully; fails if it ended badly or had logged that something is broken."""
+        """Ends the gateway gracefully; fails if it ended badly."""
         process, self._process = self._process, None
         if process is None:
             return
         process.terminate()
         code = process.wait()
-        log = "\n".join(self._lines)
-        assert code == 0, f"the gateway ended with {code}\n{log}"
-        broken = [
-            line for line in self._lines if re.search(r"\bERROR\b|panicked at", line)
-        ]
-        assert not broken, f"the gateway logged errors: {broken}"
+        assert code == 0, f"the gateway ended with {code}\n{self.log}"
+
+    def close(self) -> None:
+        """Ends the gateway after its test, and checks its log, also if it was killed."""
+        try:
+            self.stop()
+        finally:
+            self.log.check()
+        # pytest shows this only if the test has failed.
+        print(self.log)
 
     def kill(self) -> None:
         """Kills the gateway."""

@@ -6,10 +6,12 @@ import subprocess
 import threading
 from pathlib import Path
 
+from hang_timeout import hang_timeout_seconds
+
 REPOSITORY = Path(__file__).resolve().parents[4]
 
 # Timeout for any wait. It only guards against hangs, so it is generous.
-PATIENCE_SECONDS = 180.0
+PATIENCE_SECONDS = hang_timeout_seconds(180.0)
 
 
 def binary(name: str) -> str:
