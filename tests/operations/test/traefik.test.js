@@ -13,7 +13,7 @@ import { OncewireClient } from "../../../clients/typescript/dist/node.js";
 import { Hub } from "../../../clients/typescript/dist/server.js";
 import { Gateway } from "../../support/js/gateway.js";
 import { binary } from "../../support/js/processes.js";
-import { until } from "../../support/js/waiting.js";
+import { hangTimeoutMs, until } from "../../support/js/waiting.js";
 import {
   Daemon,
   needs,
@@ -26,7 +26,7 @@ const PORT = 7080;
 const HISTORY = '[[hubs.chat.history]]\ngroups = "room"\nmessages_max = 10';
 const NO_ROUTE = /status 404, which is not a gateway's/;
 /** No call may give up because the machine is slow. */
-const PATIENCE_SECONDS = 240;
+const PATIENCE_SECONDS = hangTimeoutMs(240_000) / 1_000;
 
 /** Starts a Traefik that has no route to `gateway` until `addRoute` is called. */
 async function startTraefik(t, gateway) {

@@ -4,8 +4,20 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 export { sleep };
 
+/** Returns `defaultMs`, unless `ONCEWIRE_TEST_TIMEOUT_SECONDS` replaces it, so that a wait in vain fails sooner. */
+export function hangTimeoutMs(defaultMs) {
+  const text = process.env.ONCEWIRE_TEST_TIMEOUT_SECONDS;
+  if (text === undefined) return defaultMs;
+  if (!/^\d+$/.test(text) || Number(text) === 0) {
+    throw new Error(
+      `ONCEWIRE_TEST_TIMEOUT_SECONDS must be a positive integer, not "${text}"`,
+    );
+  }
+  return Number(text) * 1_000;
+}
+
 /** The default timeout of a wait. It must be enough for an unoptimised gateway on a busy machine. */
-export const PATIENCE_MS = 180_000;
+export const PATIENCE_MS = hangTimeoutMs(180_000);
 
 /** Timeouts are counted in timer ticks, so that a stall of the whole machine does not use them up. */
 const TURN_MS = 100;

@@ -21,7 +21,7 @@ export { DOWN, UP } from "../../../../tests/support/js/proxy.js";
 export { Deployment, serviceOf };
 
 /** Some waits cover a thousand messages and dozens of reconnects. */
-const PATIENCE_MS = 240_000;
+const PATIENCE_MS = waiting.hangTimeoutMs(240_000);
 
 export const until = (what, condition) =>
   waiting.until(what, condition, PATIENCE_MS);

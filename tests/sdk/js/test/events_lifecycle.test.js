@@ -22,7 +22,7 @@ import {
 import { repositoryFile, startCommand } from "../../../support/js/processes.js";
 import { RawClient } from "../../../support/js/raw_client.js";
 import { serviceOf } from "../../../support/js/service.js";
-import { until, within } from "../../../support/js/waiting.js";
+import { hangTimeoutMs, until, within } from "../../../support/js/waiting.js";
 
 const application = await Application.start("chat", "brief", "storm!");
 const toml = `
@@ -348,11 +348,12 @@ test("a storm of sessions resumes without a call to the application", async (t) 
     },
   );
   t.after(() => storm.child.kill());
+  const timeoutMs = hangTimeoutMs(300_000);
   const turn = (count) =>
     within(
       `answer ${count} of the storm`,
-      until("it", () => lines.length >= count && lines[count - 1], 300_000),
-      300_000,
+      until("it", () => lines.length >= count && lines[count - 1], timeoutMs),
+      timeoutMs,
     );
   const command = (text) => {
     storm.child.stdin.write(`${text}\n`);

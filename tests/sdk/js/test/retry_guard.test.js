@@ -20,14 +20,14 @@ import {
 import { DOWN } from "../../../support/js/proxy.js";
 import { callRest, serviceOf } from "../../../support/js/service.js";
 import { VERSIONS } from "../../../support/js/versions.js";
-import { until, within } from "../../../support/js/waiting.js";
+import { hangTimeoutMs, until, within } from "../../../support/js/waiting.js";
 
 /** Each round has one kill. A multiple of `LANES` publishes keeps a number in the same lane in all rounds. */
 const { ROUNDS, PER_ROUND, CUT_BYTES_MAX } = IS_FULL_SIZE
   ? { ROUNDS: 20, PER_ROUND: 500, CUT_BYTES_MAX: 50_000 }
   : { ROUNDS: 2, PER_ROUND: 60, CUT_BYTES_MAX: 10_000 };
 const LANES = 10;
-const ROUND_MS_MAX = 240_000;
+const ROUND_MS_MAX = hangTimeoutMs(240_000);
 
 function javascript(version) {
   const start = async (t, route, hub, group) => {
