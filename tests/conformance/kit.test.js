@@ -1,12 +1,19 @@
 /** The kit's command line, its reports, and its agreement with the specification. */
 import assert from "node:assert/strict";
 import { spawnSync } from "node:child_process";
-import { copyFile, mkdtemp, readdir, readFile, rm } from "node:fs/promises";
+import {
+  copyFile,
+  mkdtemp,
+  readdir,
+  readFile,
+  rm,
+  writeFile,
+} from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 
-import { repositoryFile } from "../support/js/processes.js";
+import { binary, repositoryFile } from "../support/js/processes.js";
 import { until } from "../support/js/waiting.js";
 import { reference, runKit } from "./commands.js";
 import { readRules } from "./kit/rules.js";
@@ -133,6 +140,23 @@ describe("the kit", { concurrency: true }, () => {
       assert.deepEqual(await readdir(folder), []);
     });
   }
+
+  test("does not blame the client for a gateway's panic", async (t) => {
+    const folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-kit-"));
+    t.after(() => rm(folder, { recursive: true }));
+    const gateway = path.join(folder, "oncewire");
+    const script = `#!/bin/sh\necho "panicked at start"\nexec "${binary("oncewire")}" "$@"`;
+    await writeFile(gateway, script, { mode: 0o755 });
+    const options = ["--level", 1, "--rule", "1.4", "--gateway", gateway];
+    const { status, output } = await runKit([
+      ...options,
+      "--",
+      ...reference(1, "1.4"),
+    ]);
+    assert.match(output, /panicked at start.*a fault of the gateway/s);
+    assert.doesNotMatch(output, /FAIL/);
+    assert.equal(status, 2);
+  });
 
   test("names a broken rule, and shows the frames", () =>
     expectFailure(

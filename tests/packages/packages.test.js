@@ -150,6 +150,12 @@ describe("the packages", { concurrency: true }, () => {
       );
     });
     await cp(here("javascript"), cwd, { recursive: true });
+    for (const name of ["gateway_log", "waiting"]) {
+      await cp(
+        repositoryFile(`tests/support/js/${name}.js`),
+        `${cwd}/${name}.mjs`,
+      );
+    }
     await t.test("node:test", () =>
       run("node --test --test-force-exit *.node.mjs"),
     );
@@ -229,6 +235,9 @@ describe("the packages", { concurrency: true }, () => {
     });
     await t.test("pytest-xdist", async () => {
       await cp(here("python"), cwd, { recursive: true });
+      await cp(repositoryFile("tests/support/python"), cwd, {
+        recursive: true,
+      });
       await paste(
         "test_settings.py",
         GUIDE.block("python", "oncewire_settings"),

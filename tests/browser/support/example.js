@@ -5,9 +5,11 @@ import { once } from "node:events";
 import { mkdtemp, readdir, rm } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
+import readline from "node:readline";
 
 import { chromium } from "playwright-core";
 
+import { GatewayLog } from "../../support/js/gateway_log.js";
 import { freePort } from "../../support/js/ports.js";
 import { binary, repositoryFile } from "../../support/js/processes.js";
 import { PATIENCE_MS, until, within } from "../../support/js/waiting.js";
@@ -27,6 +29,7 @@ export class RunningExample {
   /** Runs a shell command in a process group of its own, as a terminal does. It is ended after test `t`. */
   static async start(t, command, variables = {}) {
     const example = new this();
+    example.log = new GatewayLog(t, "the example");
     t.after(() => example.#cleanUp());
     await example.#start(command, variables);
     return example;
@@ -50,8 +53,12 @@ export class RunningExample {
     });
     // All its processes share its output, so this waits until none is left.
     this.ended = once(this.child, "close");
-    for (const stream of [this.child.stdout, this.child.stderr])
+    for (const stream of [this.child.stdout, this.child.stderr]) {
       stream.on("data", (text) => (this.output += text));
+      readline
+        .createInterface({ input: stream })
+        .on("line", (line) => this.log.add(line));
+    }
     await until(
       "the example's address",
       () => this.output.includes(`Open ${this.origin}`) || !this.#isRunning,
@@ -111,5 +118,6 @@ export class RunningExample {
   async #cleanUp() {
     await this.interrupt();
     await rm(this.folder, { recursive: true, force: true });
+    this.log.end();
   }
 }

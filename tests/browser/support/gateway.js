@@ -8,12 +8,13 @@ import os from "node:os";
 import path from "node:path";
 import tls from "node:tls";
 
+import { GatewayLog } from "../../support/js/gateway_log.js";
 import { freePort } from "../../support/js/ports.js";
 import { start } from "../../support/js/processes.js";
 import { until, within } from "../../support/js/waiting.js";
 
 export class DevGateway {
-  /** Starts it on free ports of loopback, to be stopped after test `t`, which fails if an error was logged. */
+  /** Starts it on free ports of loopback, to be stopped after test `t`, which fails if its `log` has a fault. */
   static async start(
     t,
     {
@@ -25,7 +26,8 @@ export class DevGateway {
   ) {
     const gateway = new DevGateway();
     gateway.folder = await mkdtemp(path.join(os.tmpdir(), "oncewire-browser-"));
-    gateway.lines = [];
+    gateway.log = new GatewayLog(t);
+    gateway.lines = gateway.log.lines;
     gateway.events = [];
     gateway.guests = [];
     t.after(async () => {
@@ -34,6 +36,7 @@ export class DevGateway {
       } finally {
         await gateway.stop();
         await rm(gateway.folder, { recursive: true, force: true });
+        gateway.log.end();
       }
     });
     const ports = { http: await freePort(), https: await freePort() };
@@ -116,14 +119,10 @@ export class DevGateway {
       child.kill("SIGKILL");
       throw error;
     });
-    const broken = this.lines.filter((line) =>
-      /"level":"ERROR"|panicked at/.test(line),
-    );
-    assert.deepEqual(broken, [], "the gateway logged errors");
   }
 
   #hear(stream, line) {
-    this.lines.push(line);
+    this.log.add(line);
     if (stream !== "stderr" || !line.startsWith("{")) return;
     const event = JSON.parse(line);
     if (event.fields?.fault !== undefined) this.events.push(event);
@@ -158,7 +157,7 @@ export class DevGateway {
     const raw = await until("the gateway's certificate", async () => {
       assert.ok(
         !this.hasEnded,
-        `the gateway ended before it served\n${this.lines.join("\n")}`,
+        `the gateway ended before it served\n${this.log}`,
       );
       return peerCertificate(port).catch(() => undefined);
     });

@@ -5,6 +5,7 @@ import assert from "node:assert/strict";
 import path from "node:path";
 import { test } from "node:test";
 
+import { GatewayLog } from "../../support/js/gateway_log.js";
 import {
   binary,
   repositoryFile,
@@ -22,7 +23,9 @@ import {
 import { LabPage } from "../support/lab_page.js";
 
 async function localCluster(t) {
-  const [lines, guests] = [[], []];
+  const log = new GatewayLog(t, "the cluster");
+  const { lines } = log;
+  const guests = [];
   let serves;
   const serving = new Promise((resolve) => (serves = resolve));
   const { child, ended } = startCommand(
@@ -31,7 +34,7 @@ async function localCluster(t) {
     {
       env: { ONCEWIRE_BIN_DIR: path.dirname(binary("oncewire")) },
       onLine: (_, line) => {
-        lines.push(line);
+        log.add(line);
         if (line.includes("demo page:")) serves(line.split(" ").at(-1));
       },
     },
@@ -41,11 +44,9 @@ async function localCluster(t) {
       for (const leave of guests) await leave();
     } finally {
       child.kill("SIGINT");
-      assert.deepEqual(
-        await ended,
-        { code: 0, signal: null },
-        lines.join("\n"),
-      );
+      const end = await ended;
+      log.end();
+      assert.deepEqual(end, { code: 0, signal: null }, lines.join("\n"));
     }
   });
   const origin = await Promise.race([serving, ended.then(() => undefined)]);

@@ -1,5 +1,6 @@
 /** The kit: it starts a gateway, and runs the scenarios and then the random test. */
 import { Deployment } from "../../support/js/deployment.js";
+import { GatewayFault } from "../../support/js/gateway_log.js";
 import { inParallel } from "../../support/js/waiting.js";
 import { SCENARIOS } from "../scenarios/index.js";
 import { Adapter } from "../world/adapter.js";
@@ -19,6 +20,7 @@ class Kit {
   #options;
   #report;
   #deployment;
+  #gateways = [];
   #features;
   #userCount = 0;
 
@@ -63,9 +65,11 @@ class Kit {
     return hasBoth ? ["json", "protobuf"] : ["json"];
   }
 
-  #deploy(t) {
+  async #deploy(t) {
     const program = this.#options.gateway;
-    return Deployment.start(t, 1, { toml: CONFIG, program });
+    const deployment = await Deployment.start(t, 1, { toml: CONFIG, program });
+    this.#gateways.push(...deployment.gateways);
+    return deployment;
   }
 
   async #runScenarios() {
@@ -132,6 +136,8 @@ class Kit {
         await work(t);
         this.#report.pass(test, trial.trace);
       } catch (error) {
+        // A broken gateway can fail a correct client, so it ends the run without a verdict.
+        for (const gateway of this.#gateways) gateway.log.check();
         this.#report.fail(test, trial.trace, error);
       }
     });
@@ -156,6 +162,11 @@ async function main() {
     return hasPassed ? STATUS.passed : STATUS.failed;
   } catch (error) {
     console.error(`run: ${error.message}`);
+    if (error instanceof GatewayFault) {
+      console.error(
+        "run: this is a fault of the gateway, not of the client. Please report it.",
+      );
+    }
     return STATUS.unusable;
   }
 }

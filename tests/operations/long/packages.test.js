@@ -187,7 +187,6 @@ test("an operator follows the guide with the Debian package", async (t) => {
       "a restore ends all sessions",
     );
     await sh(`oncewire send lobby restored ${connect(currentKey)}`);
-    assert.doesNotMatch(await sh("journalctl --unit oncewire"), /\bERROR\b/);
   });
 
   await t.test(

@@ -149,10 +149,6 @@ export class GatewayContainer extends Container {
       { code: 0, signal: null },
       daemon.lines.slice(-50).join("\n"),
     );
-    assert.deepEqual(
-      daemon.lines.filter((line) => /\bERROR\b/.test(line)),
-      [],
-    );
     await this.start().ready();
   }
 }

@@ -4,6 +4,7 @@
 import { existsSync } from "node:fs";
 import { rename, rm } from "node:fs/promises";
 
+import { GatewayLog } from "../../support/js/gateway_log.js";
 import { repositoryFile } from "../../support/js/processes.js";
 import { sleep } from "../../support/js/waiting.js";
 import { Daemon, defer, run, temporaryFolder } from "./programs.js";
@@ -72,6 +73,11 @@ export class Machine {
         .then(() => machine.sh("systemctl is-active multi-user.target"))
         .catch(() => false),
     );
+    defer(t, async () => {
+      const log = new GatewayLog(t);
+      log.add(await machine.sh("journalctl --unit oncewire"));
+      log.end();
+    });
     return machine;
   }
 

@@ -6,6 +6,7 @@ import { cp, mkdir, writeFile } from "node:fs/promises";
 import path from "node:path";
 
 import { ACCESS_KEY } from "../../support/js/gateway.js";
+import { GatewayLog } from "../../support/js/gateway_log.js";
 import { binary, repositoryFile } from "../../support/js/processes.js";
 import { LAST_STAGE } from "./dockerfile.js";
 import { Daemon, defer, run, temporaryFolder } from "./programs.js";
@@ -14,6 +15,8 @@ import { Daemon, defer, run, temporaryFolder } from "./programs.js";
 export const IMAGE_NAME = "docker.io/library/oncewire-gateway";
 
 export class Podman {
+  #gatewayLog;
+
   /** Builds the image. All containers are removed after test `t`. */
   static async start(t) {
     const folder = await temporaryFolder(t);
@@ -45,6 +48,8 @@ export class Podman {
       ONCEWIRE_ACCESS_KEY: ACCESS_KEY,
     };
     const podman = Object.assign(new Podman(), { t, folder, flags, env });
+    podman.#gatewayLog = new GatewayLog(t, "the containers");
+    defer(t, () => podman.#gatewayLog.end());
     defer(t, () => podman.removeContainers());
     await writeContext(`${folder}/context`);
     // The OCI format would drop the health check.
@@ -74,8 +79,24 @@ export class Podman {
     ).stderr;
   }
 
-  removeContainers() {
-    return this.run("rm", "--all", "--force", "--time", "0");
+  /** Keeps the logs of all containers for the check after the test. A container's log is removed with it. */
+  async collectLogs() {
+    const ids = await this.run("ps", "--all", "--quiet");
+    for (const id of ids.match(/\S+/g) ?? []) {
+      // A container of `run --rm` may be gone by now.
+      const options = { env: this.env, check: false };
+      const { stderr } = await run(
+        "podman",
+        [...this.flags, "logs", id],
+        options,
+      );
+      this.#gatewayLog.add(stderr);
+    }
+  }
+
+  async removeContainers() {
+    await this.collectLogs();
+    await this.run("rm", "--all", "--force", "--time", "0");
   }
 
   /** Starts the Docker API, and returns a function that runs Compose with `deploy/<sample>/compose.yaml` against it. */

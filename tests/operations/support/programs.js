@@ -8,6 +8,7 @@ import net from "node:net";
 import os from "node:os";
 import path from "node:path";
 
+import { GatewayLog } from "../../support/js/gateway_log.js";
 import { repositoryFile, startCommand } from "../../support/js/processes.js";
 import { until, within } from "../../support/js/waiting.js";
 
@@ -86,18 +87,22 @@ export async function run(name, args, { env, input, check = true } = {}) {
   return { code, ...output };
 }
 
-/** A program that runs until it is stopped, at the latest after test `t`. `lines` is its output. */
+/**
+ * A program that runs until it is stopped, at the latest after test `t`. `lines` is its output.
+ * Any program may be a gateway or wrap one, so the `log` of each is checked.
+ */
 export class Daemon {
   constructor(t, name, args, { env } = {}) {
     this.name = name;
-    this.lines = [];
+    this.log = new GatewayLog(t, path.basename(name));
+    this.lines = this.log.lines;
     const { child, ended } = startCommand(program(name) ?? name, args, {
       env,
-      onLine: (_, line) => this.lines.push(line),
+      onLine: (_, line) => this.log.add(line),
     });
     this.child = child;
     this.ended = ended.then((end) => (this.end = end));
-    defer(t, () => this.stop());
+    defer(t, () => this.stop().finally(() => this.log.end()));
   }
 
   /** Waits for `condition`. Fails with the program's output if the program ends first, or if it takes too long. */

@@ -12,7 +12,7 @@ import { ACCESS_KEY } from "../../support/js/gateway.js";
 import { JsonClient, refusal } from "../../support/js/json_client.js";
 import { binary, repositoryFile } from "../../support/js/processes.js";
 import { serviceOf } from "../../support/js/service.js";
-import { sleep } from "../../support/js/waiting.js";
+import { hangTimeoutMs, sleep } from "../../support/js/waiting.js";
 import { NATS_SERVER } from "../support/container.js";
 import {
   Daemon,
@@ -36,10 +36,11 @@ const LIBFAKETIME = readdirSync("/usr/lib")
 
 /** Waits until `condition()` is truthy, and returns its value. Polls slowly, because each attempt is expensive. */
 async function poll(what, condition) {
-  for (let attempts = 0; attempts < 300; attempts++) {
+  const pauseMs = 500;
+  for (let waited = 0; waited < hangTimeoutMs(150_000); waited += pauseMs) {
     const value = await condition();
     if (value) return value;
-    await sleep(500);
+    await sleep(pauseMs);
   }
   assert.fail(`timed out: ${what}`);
 }
@@ -252,6 +253,7 @@ const TROUBLES = {
     await mkdir(`${data}/hubs/chat`, { recursive: true });
     await writeFile(`${data}/hubs/chat/meta`, "garbage".repeat(1000));
     const gateway = await startGateway(t, `data_dir = "${data}"`);
+    gateway.daemon.log.expectError(/a hub can't be started/);
     return [
       gateway,
       {

@@ -19,6 +19,7 @@ import { SampleProxy } from "../support/proxies.js";
 const sample = (name) =>
   readFile(repositoryFile(`deploy/sets/${name}`), "utf8");
 const SETS = await sample("sets.toml");
+const TWO_COPIES = /a hub can't be started.*both store the hub/;
 
 /** Starts NATS, and returns a function that starts a gateway of a set on it. */
 async function startNats(t, settings = "", natsSettings = "") {
@@ -283,6 +284,8 @@ test("sets whose lists disagree never both serve a hub", async (t) => {
     start("ow", "ow-1"),
     start("games", "games-1", claimsAll),
   ]);
+  // If they race, each creates a copy.
+  for (const { daemon } of [ow, games]) daemon.log.expectError(TWO_COPIES);
   const statuses = (hub) =>
     Promise.all(
       [ow, games].map(
@@ -449,6 +452,7 @@ test("two copies from before the clusters became sets are refused and reported",
     );
   await unaware.daemon.stop();
   const games = await start("games", "games-1");
+  games.daemon.log.expectError(TWO_COPIES);
   await games.daemon.says(/games and ow both store the hub game/);
   assert.equal(
     (await upgrade(await clientUrl(games.endpoint, { hub: "game" })))[0],
@@ -483,6 +487,7 @@ test("a copy that was never used does not replace the lost copy of another set",
     (await upgrade(await clientUrl(ow.endpoint, { hub: "game" })))[0],
     503,
   );
+  ow.daemon.log.expectError(TWO_COPIES);
   await ow.daemon.says(/ow and games both store the hub game/);
 });
 

@@ -6,7 +6,7 @@ import { writeFileSync } from "node:fs";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 
-import { until } from "./support.mjs";
+import { checkLog, until } from "./support.mjs";
 
 const COMMAND = "node_modules/.bin/oncewire";
 const SERVE = ["serve", "--listen=127.0.0.1:0", "--store=memory"];
@@ -30,8 +30,11 @@ async function serve(t, command = [COMMAND], settings = {}) {
     ...settings,
   };
   const child = spawn(program, args, { env });
-  t.after(() => child.kill());
   const gateway = { child, output: "", ended: once(child, "close") };
+  t.after(() => {
+    child.kill();
+    checkLog(t, gateway.output);
+  });
   for (const stream of [child.stdout, child.stderr]) {
     stream.on("data", (text) => (gateway.output += text));
   }

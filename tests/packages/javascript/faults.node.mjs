@@ -6,7 +6,7 @@ import { WebPubSubServiceClient } from "@azure/web-pubsub";
 import { WebPubSubClient } from "@azure/web-pubsub-client";
 import { GatewayError, startGateway } from "oncewire";
 
-import { open, until } from "./support.mjs";
+import { open, stopAndCheck, until } from "./support.mjs";
 
 /** The close code of a socket that ended without a close frame. */
 const ABNORMAL = 1006;
@@ -17,7 +17,7 @@ async function setUp(t, settings) {
   const clients = [];
   t.after(() => {
     for (const client of clients) client.stop();
-    return gateway.stop();
+    return stopAndCheck(t, gateway);
   });
   const service = new WebPubSubServiceClient(gateway.connectionString, "chat", {
     allowInsecureConnection: true,

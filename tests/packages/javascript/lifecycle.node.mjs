@@ -16,7 +16,7 @@ import { test } from "node:test";
 
 import { binaryPath, startGateway } from "oncewire";
 
-import { open, until } from "./support.mjs";
+import { open, stopAndCheck, until } from "./support.mjs";
 
 const JSON_PROTOCOL = "json.webpubsub.azure.v1";
 const firstLine = async (child) =>
@@ -74,7 +74,7 @@ test("stop() ends a fault that waits for a socket", async () => {
 
 test("a client URL has its user and roles, and settings take effect", async (t) => {
   const gateway = await startGateway({ hubs: { open: { anonymous: true } } });
-  t.after(() => gateway.stop());
+  t.after(() => stopAndCheck(t, gateway));
   const socket = await open(
     gateway.clientUrl({ user: "-ünï cödé", roles: [] }),
     JSON_PROTOCOL,
@@ -245,7 +245,7 @@ test("an existing binary is used for the gateway and its tokens", async (t) => {
 
 test("a gateway has the defaults of serve, so its groups have no history and no presence", async (t) => {
   const gateway = await startGateway();
-  t.after(() => gateway.stop());
+  t.after(() => stopAndCheck(t, gateway));
   const { search } = new URL(gateway.clientUrl());
   const read = async (group, query) =>
     (

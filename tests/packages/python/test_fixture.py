@@ -16,8 +16,19 @@ from azure.messaging.webpubsubclient import WebPubSubClient
 from azure.messaging.webpubsubclient.models import SendMessageError
 from azure.messaging.webpubsubservice import WebPubSubServiceClient
 
+# packages.test.js copies these from tests/support/python.
+from gateway_log import checked
+from hang_timeout import hang_timeout_seconds
+
 # This only guards against a hang.
-PATIENCE_SECONDS = 120
+PATIENCE_SECONDS = hang_timeout_seconds(120)
+
+
+@pytest.fixture
+def oncewire_gateway(oncewire_gateway):
+    """The package's fixture, with a check of its log."""
+    with checked(oncewire_gateway):
+        yield oncewire_gateway
 
 
 def until(condition):

@@ -41,7 +41,10 @@ export class Deployment {
         await Promise.resolve(cleanup()).catch((error) => failures.push(error));
       if (failures.length > 0) throw failures[0];
     });
-    const scope = { after: (cleanup) => cleanups.push(cleanup) };
+    const scope = {
+      fullName: t.fullName,
+      after: (cleanup) => cleanups.push(cleanup),
+    };
     const deployment = Object.assign(new Deployment(), {
       scope,
       gateways: [],

@@ -6,6 +6,7 @@ import { mkdtemp, rm, writeFile } from "node:fs/promises";
 import os from "node:os";
 import path from "node:path";
 
+import { GatewayLog } from "./gateway_log.js";
 import { freePort } from "./ports.js";
 import { binary, startCommand } from "./processes.js";
 import { within } from "./waiting.js";
@@ -13,16 +14,13 @@ import { within } from "./waiting.js";
 export const ACCESS_KEY = "sdk-tests-access-key-0123456789abcdef";
 export const SECONDARY_ACCESS_KEY = "sdk-tests-secondary-key-0123456789abcdef";
 
-/** The most output lines that are kept to be shown when a test fails. */
-const LINES_MAX = 2_000;
-
 export class Gateway {
   /**
    * Starts a gateway on a free port of loopback, which it keeps over restarts.
    * `toml` is the text of its configuration file, `env` its extra environment; `disk` keeps its log over restarts. With
    * `secured` it does that, too, and serves https alone, with a certificate of its own making. `args` are further
    * flags; they may name another store. `program` is the binary.
-   * It is stopped after test `t`, which fails if the gateway logged an error or ended badly.
+   * It is stopped after test `t`, which fails if the gateway ended badly, or if its `log` has a fault.
    */
   static async start(
     t,
@@ -45,13 +43,14 @@ export class Gateway {
     gateway.secured = secured;
     gateway.program = program;
     gateway.port = await freePort();
-    gateway.lines = [];
-    gateway.output = "";
+    gateway.log = new GatewayLog(t, `the gateway at ${gateway.address}`);
+    gateway.lines = gateway.log.lines;
     t.after(async () => {
       try {
         await gateway.stop();
       } finally {
         await rm(gateway.folder, { recursive: true, force: true });
+        gateway.log.end();
       }
     });
     await gateway.launch();
@@ -86,8 +85,7 @@ export class Gateway {
     let ready;
     const connectionString = new Promise((resolve) => (ready = resolve));
     const onLine = (stream, line) => {
-      this.lines.push(line);
-      if (this.lines.length > LINES_MAX) this.lines.shift();
+      this.log.add(line);
       const found = /connection string: (Endpoint=\S+)/.exec(line);
       if (stream === "stdout" && found) ready(found[1]);
       else this.onOutput?.(line);
@@ -95,7 +93,7 @@ export class Gateway {
     this.process = startCommand(this.program, args, { env: this.env, onLine });
     const ended = this.process.ended.then(({ code, signal }) => {
       assert.fail(
-        `the gateway ended with ${code ?? signal} before it was ready\n${this.lines.join("\n")}`,
+        `the gateway ended with ${code ?? signal} before it was ready\n${this.log}`,
       );
     });
     this.connectionString = await within(
@@ -145,13 +143,8 @@ export class Gateway {
     assert.deepEqual(
       end,
       { code: 0, signal: null },
-      `the gateway ended badly\n${this.lines.join("\n")}`,
+      `the gateway ended badly\n${this.log}`,
     );
-    // ERROR means that something is broken, and so does a panic.
-    const broken = this.lines.filter((line) =>
-      /\bERROR\b|panicked at/.test(line),
-    );
-    assert.deepEqual(broken, [], "the gateway logged errors");
   }
 
   /** Kills the gateway. */

@@ -10,10 +10,11 @@ import path from "node:path";
 import readline from "node:readline";
 import { promisify } from "node:util";
 
+import { GatewayLog } from "./gateway_log.js";
 import { page } from "./pages.js";
 import { freePort } from "./ports.js";
 import { binary, python, repositoryFile } from "./processes.js";
-import { until, within } from "./waiting.js";
+import { sleep, until, within } from "./waiting.js";
 
 /** The port in the documentation. The tests replace it with free ones. */
 const DOCUMENTED_PORT = "7080";
@@ -23,6 +24,9 @@ export const KEY_OF_DEV = "oncewire-development-key-for-loopback-only";
 
 /** Timeout for a sample that downloads and compiles. */
 export const BUILD_PATIENCE_MS = 900_000;
+
+/** How long the output of killed commands is still read. A daemon that has left their group may keep the pipes open. */
+const LAST_OUTPUT_MS = 1_000;
 
 /** Runs `dev`, and returns a way to kill the serving process. */
 export async function dev(reader, more = "") {
@@ -45,10 +49,14 @@ export async function dev(reader, more = "") {
 }
 
 export class Reader {
+  /** The calls of `runPrinted` whose cleanup has not run yet. */
+  #runCount = 0;
+
   /** Starts in an empty directory, which is removed after test `t`. */
   static async start(t) {
     const reader = new Reader();
     reader.test = t;
+    reader.log = new GatewayLog(t, "the reader's commands");
     reader.home = await mkdtemp(path.join(os.tmpdir(), "oncewire-docs-"));
     reader.folder = path.join(reader.home, "empty");
     reader.commands = path.join(reader.home, "commands");
@@ -108,23 +116,20 @@ export class Reader {
       },
     });
     const [lines, errors] = [[], []];
-    readline
-      .createInterface({ input: child.stdout })
-      .on("line", (line) => lines.push(line));
-    readline
-      .createInterface({ input: child.stderr })
-      .on("line", (line) => errors.push(line));
+    readline.createInterface({ input: child.stdout }).on("line", (line) => {
+      lines.push(line);
+      this.log.add(line);
+    });
+    readline.createInterface({ input: child.stderr }).on("line", (line) => {
+      errors.push(line);
+      this.log.add(line);
+    });
     child.stdin.on("error", () => {});
     const ended = new Promise((resolve) =>
       child.on("close", (code) => resolve(code)),
     );
-    this.test.after(() => {
-      try {
-        process.kill(-child.pid, "SIGKILL");
-      } catch {
-        // All of its processes have ended.
-      }
-    });
+    this.#runCount++;
+    this.test.after(() => this.#cleanUp(child, ended));
     const printed = (pattern) =>
       until(`${pattern} in\n${text}`, () => {
         const line = lines.find((one) => pattern.test(one));
@@ -141,6 +146,20 @@ export class Reader {
     /** Asks all of its processes to end. */
     const stop = () => process.kill(-child.pid, "SIGTERM");
     return { child, lines, errors, printed, done, ended, stop };
+  }
+
+  async #cleanUp(child, ended) {
+    // The gateway of `dev` may outlive its supervisor by a moment.
+    this.log.expectError(/the supervisor is gone/);
+    try {
+      process.kill(-child.pid, "SIGKILL");
+    } catch {
+      // All of its processes have ended.
+    }
+    await Promise.race([ended, sleep(LAST_OUTPUT_MS, null, { ref: false })]);
+    // Node skips the hooks after one that fails, and their commands would be left running.
+    this.#runCount--;
+    if (this.#runCount === 0) this.log.end();
   }
 }
 

@@ -14,6 +14,7 @@ import express from "express";
 
 import { clientUrl } from "../../../support/js/client.js";
 import { ACCESS_KEY, Gateway } from "../../../support/js/gateway.js";
+import { GatewayLog } from "../../../support/js/gateway_log.js";
 import { JsonClient, refusal } from "../../../support/js/json_client.js";
 import { start } from "../../../support/js/processes.js";
 import { until } from "../../../support/js/waiting.js";
@@ -111,19 +112,20 @@ test("oncewire dev is also localhost", async (t) => {
   const handler = await serve(t, functionsTrigger("http://localhost", key));
   const cwd = await mkdtemp(path.join(os.tmpdir(), "oncewire-origins-"));
   await writeFile(path.join(cwd, "handler.toml"), handler.toml);
-  let output = "";
+  const log = new GatewayLog(t);
   const { child, ended } = start(
     "oncewire",
     ["dev", "--config", "handler.toml", "--listen", "127.0.0.1:0"],
-    { cwd, onLine: (_, line) => (output += `${line}\n`) },
+    { cwd, onLine: (_, line) => log.add(line) },
   );
   t.after(async () => {
     child.kill("SIGTERM");
     await ended;
     await rm(cwd, { recursive: true, force: true });
+    log.end();
   });
   const [, endpoint] = await until("the connection string", () =>
-    /Endpoint=([^;]+);/.exec(output),
+    /Endpoint=([^;]+);/.exec(log.lines.join("\n")),
   );
   const url = await clientUrl(endpoint, { key });
   await (await JsonClient.connect(t, url)).connected();

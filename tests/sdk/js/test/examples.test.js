@@ -6,6 +6,7 @@ import os from "node:os";
 import path from "node:path";
 import { describe, test } from "node:test";
 
+import { GatewayLog } from "../../../support/js/gateway_log.js";
 import {
   binary,
   python,
@@ -44,14 +45,19 @@ async function start(t, example) {
     TMPDIR: folder,
   };
   const output = { stdout: "", stderr: "" };
+  const log = new GatewayLog(t, example);
   const running = startCommand(repositoryFile(command), [], {
     env,
-    onLine: (stream, line) => (output[stream] += `${line}\n`),
+    onLine: (stream, line) => {
+      output[stream] += `${line}\n`;
+      log.add(line);
+    },
   });
   t.after(async () => {
     running.child.kill("SIGTERM");
     await running.ended;
     await rm(folder, { recursive: true, force: true });
+    log.end();
   });
   /** All its processes share its standard error, so this waits until none is left. */
   const end = async () => {
