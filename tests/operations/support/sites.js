@@ -74,6 +74,11 @@ export class Site {
     assert.ok(await this.tryStart(count), this.#daemons.map(outputOf).join());
   }
 
+  /** Declares an ERROR of the running gateways. */
+  expectError(pattern) {
+    for (const daemon of this.#daemons) daemon.log.expectError(pattern);
+  }
+
   async stop() {
     this.gateways = [];
     await Promise.all(this.#daemons.splice(0).map((daemon) => daemon.stop()));

@@ -111,6 +111,8 @@ test("a killed command leaves no hub that opens empty", async (t) => {
       if (state === "has data") await hub.check(t, site);
       return state;
     });
+    if (states.includes("out of service"))
+      site.expectError(/a hub can't be started/);
     await site.stop();
     return states;
   }
