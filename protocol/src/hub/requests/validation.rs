@@ -78,6 +78,7 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
         return Ok(slot);
     }
 
+    // A request that becomes a record is matched without `..`, so that the compiler reports a new property here.
     let body = match request {
         Upstream::SendToGroup {
             group,
@@ -85,40 +86,43 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
             metadata,
             no_echo,
             ttl_seconds,
-            ..
+            ack_id: _,
         } => publish(batch, group, payload, metadata, *no_echo, *ttl_seconds)?,
         Upstream::JoinGroup {
             group,
             rewind,
             metadata,
-            ..
+            ack_id: _,
         } => join(batch, group, rewind.as_deref(), metadata)?,
-        Upstream::LeaveGroup { group, .. } => leave(batch, group)?,
+        Upstream::LeaveGroup { group, ack_id: _ } => leave(batch, group)?,
         Upstream::Transaction {
             messages,
             sequence_id,
             settlements,
-            ..
+            ack_id: _,
         } => transactions::validate(batch, messages, *sequence_id, settlements)?,
         Upstream::Subscribe {
             subscription,
             credit,
             worker,
-            ..
+            ack_id: _,
         } => subscriptions::requests::subscribe(
             batch.session,
             subscription,
             *credit,
             worker.as_deref(),
         )?,
-        Upstream::Unsubscribe { subscription, .. } => {
-            subscriptions::requests::unsubscribe(batch.session, subscription)?
+        Upstream::Unsubscribe {
+            subscription,
+            ack_id: _,
+        } => subscriptions::requests::unsubscribe(batch.session, subscription)?,
+        Upstream::Settle { settle, ack_id: _ } => {
+            subscriptions::requests::settle(batch.session, settle)?
         }
-        Upstream::Settle { settle, .. } => subscriptions::requests::settle(batch.session, settle)?,
         Upstream::Stream {
             stream_id: id,
             action,
-            ..
+            ack_id: _,
         } => {
             let stream_request = streams::requests::StreamRequest {
                 id,

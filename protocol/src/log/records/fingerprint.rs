@@ -337,14 +337,16 @@ impl Head {
     ) -> &mut Self {
         self.tag(8).number(messages.len() as u64);
         for message in messages {
+            let TransactionMessage {
+                group,
+                payload,
+                metadata,
+                no_echo,
+                ttl_seconds,
+            } = message;
             let mut send = Head::new();
-            send.send(
-                &message.group,
-                message.no_echo,
-                message.ttl_seconds,
-                &message.metadata,
-            );
-            self.number(send.payload(&message.payload).0);
+            send.send(group, *no_echo, *ttl_seconds, metadata);
+            self.number(send.payload(payload).0);
         }
         self.number(u64::from(sequence_id.is_some()));
         self.number(sequence_id.unwrap_or_default());

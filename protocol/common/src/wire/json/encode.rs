@@ -433,9 +433,16 @@ impl Properties for Metadata {
 
 impl Properties for TransactionMessage {
     fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
-        object.serialize_entry("group", self.group.as_str())?;
-        self.payload.write(object)?;
-        publish_options(object, self.no_echo, self.ttl_seconds, &self.metadata)
+        let Self {
+            group,
+            payload,
+            metadata,
+            no_echo,
+            ttl_seconds,
+        } = self;
+        object.serialize_entry("group", group.as_str())?;
+        payload.write(object)?;
+        publish_options(object, *no_echo, *ttl_seconds, metadata)
     }
 }
 
@@ -467,11 +474,18 @@ impl Properties for Lease<'_> {
 
 impl Properties for Settle {
     fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
-        object.serialize_entry("subscription", &self.subscription)?;
-        object.serialize_entry("delivery", &self.delivery)?;
-        object.serialize_entry("outcome", self.outcome.as_str())?;
-        optional(object, "delaySeconds", self.delay_seconds)?;
-        optional(object, "reason", self.reason.as_ref())
+        let Self {
+            subscription,
+            delivery,
+            outcome,
+            delay_seconds,
+            reason,
+        } = self;
+        object.serialize_entry("subscription", subscription)?;
+        object.serialize_entry("delivery", delivery)?;
+        object.serialize_entry("outcome", outcome.as_str())?;
+        optional(object, "delaySeconds", *delay_seconds)?;
+        optional(object, "reason", reason.as_ref())
     }
 }
 
@@ -486,11 +500,20 @@ struct StreamStart<'a>(&'a StreamId, &'a StreamOptions);
 impl Properties for StreamStart<'_> {
     fn write<M: SerializeMap>(&self, object: &mut M) -> Result<(), M::Error> {
         let Self(id, options) = self;
+        let StreamOptions {
+            idle_timeout_ms,
+            lease,
+            // These are properties of the request around this object.
+            group: _,
+            metadata: _,
+            no_echo: _,
+            ttl_seconds: _,
+        } = options;
         id.write(object)?;
-        if options.idle_timeout_ms != STREAM_IDLE_MS_DEFAULT {
-            object.serialize_entry("idleTimeoutMs", &options.idle_timeout_ms)?;
+        if *idle_timeout_ms != STREAM_IDLE_MS_DEFAULT {
+            object.serialize_entry("idleTimeoutMs", idle_timeout_ms)?;
         }
-        if let Some(lease) = &options.lease {
+        if let Some(lease) = lease {
             object.serialize_entry("subscription", &lease.subscription)?;
             object.serialize_entry("delivery", &lease.delivery)?;
         }

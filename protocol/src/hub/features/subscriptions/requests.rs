@@ -94,13 +94,20 @@ fn require_access(session: &Session, subscription: &SubscriptionName) -> Result<
 }
 
 fn parse_settlement(settle: &Settle) -> Result<Settlement, Refusal> {
+    let Settle {
+        subscription,
+        delivery,
+        outcome,
+        delay_seconds,
+        reason,
+    } = settle;
     Ok(Settlement {
-        subscription: parse_name(&settle.subscription)?,
-        delivery: DeliveryId::parse(&settle.delivery)
+        subscription: parse_name(subscription)?,
+        delivery: DeliveryId::parse(delivery)
             .ok_or_else(|| Refusal::bad_request("'delivery' is not the id of a delivery."))?,
-        outcome: settle.outcome,
-        delay_seconds: settle.delay_seconds,
-        reason: settle.reason.clone(),
+        outcome: *outcome,
+        delay_seconds: *delay_seconds,
+        reason: reason.clone(),
     })
 }
 
