@@ -56,9 +56,7 @@ fn adapt_for_editors(schema: &mut Schema) {
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-
+pub(super) mod tests {
     use super::*;
     use crate::config::{ConfigError, Overrides};
 
@@ -95,7 +93,7 @@ mod tests {
     }
 
     /// Returns every key with the TOML that opens its table, and its schema.
-    fn all_keys() -> impl Iterator<Item = (&'static str, &'static str, &'static Value)> {
+    pub fn all_keys() -> impl Iterator<Item = (&'static str, &'static str, &'static Value)> {
         tables().into_iter().flat_map(|(header, table)| {
             table["properties"]
                 .as_object()
@@ -105,7 +103,8 @@ mod tests {
         })
     }
 
-    fn load(header: &str, key: &str, value: &Value) -> Result<Config, ConfigError> {
+    /// Loads `header` and then the key, which replaces any line of `header` that sets it.
+    pub fn load(header: &str, key: &str, value: &Value) -> Result<Config, ConfigError> {
         let lines = header
             .lines()
             .filter(|line| !line.starts_with(&format!("{key} = ")));
@@ -156,30 +155,6 @@ mod tests {
                 assert!(!is_unparsable, "{key} = {value}: {result:?}");
             }
         }
-    }
-
-    #[test]
-    fn the_loader_enforces_every_range() {
-        let mut range_count = 0;
-        for (header, key, schema) in
-            all_keys().filter(|(_, _, schema)| schema.get("enum").is_none())
-        {
-            let (Some(minimum), Some(maximum)) =
-                (schema["minimum"].as_i64(), schema["maximum"].as_i64())
-            else {
-                continue;
-            };
-            range_count += 1;
-            load(header, key, &json!(maximum)).unwrap();
-            for value in [minimum - 1, maximum + 1] {
-                let message = load(header, key, &json!(value)).unwrap_err().to_string();
-                assert!(
-                    message.contains(key) && message.contains("out of range"),
-                    "{message}"
-                );
-            }
-        }
-        assert!(range_count > 30, "{range_count}");
     }
 
     #[test]

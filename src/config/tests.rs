@@ -1,6 +1,8 @@
-use std::collections::BTreeMap;
 use std::io::Write;
 
+use serde_json::{Value, json};
+
+use super::schema::tests::{all_keys, load};
 use super::*;
 
 fn read(text: &str) -> Result<Config, ConfigError> {
@@ -35,113 +37,127 @@ fn an_empty_file_gives_the_documented_defaults() {
     assert_eq!(config.warnings(), []);
 }
 
+/// Returns the JSON pointer to a key in a serialized `Config`. `header` is the TOML that opens the key's table.
+fn pointer_to(header: &str, key: &str) -> String {
+    let Some(line) = header.lines().next() else {
+        return format!("/{key}");
+    };
+    let table = line.trim_matches(['[', ']']).replace('.', "/");
+    if line.starts_with("[[") {
+        return format!("/{table}/0/{key}");
+    }
+    format!("/{table}/{key}")
+}
+
+/// Adds to `header` the keys without which `key` is refused.
+fn with_needed_keys(header: &str, key: &str) -> String {
+    const NATS: &str =
+        "store = 'nats'\nnats_urls = ['nats://a']\nnode_name = 'a'\nallow_unchecked_sync = true";
+    if header.starts_with("[[gateway_sets]]") {
+        return format!("{NATS}\n{header}\nhubs = ['*']");
+    }
+    let needed = match key {
+        "admin_key" => "admin_listen = '127.0.0.1:1'",
+        "client_address_from" => "trusted_proxies = ['10.0.0.0/8']",
+        "client_ids" => "required_claims = { token_use = 'access' }",
+        "local_auth" => "oidc = [{ issuer = 'https://a' }]",
+        "nats_urls" => NATS,
+        "tls_cert" | "tls_key" => "tls_cert = 'c'\ntls_key = 'k'",
+        "tls_client_ca" | "tls_client_certificates" => {
+            "tls_self_signed = true\ntls_client_ca = 'ca'\ntls_client_certificates = 'optional'"
+        }
+        _ => "",
+    };
+    format!("{header}\n{needed}")
+}
+
+/// Returns a valid value for a key that is not its default.
+fn other_value(key: &str, schema: &Value) -> Value {
+    for value in valid_values(key, schema) {
+        if value != schema["default"] {
+            return value;
+        }
+    }
+    panic!("{key}: `valid_values` has no value but the default");
+}
+
+/// Returns valid values for a key. Only those with a format that the schema does not describe are listed by name.
+fn valid_values(key: &str, schema: &Value) -> Vec<Value> {
+    match key {
+        "allowed_origins" => vec![json!(["https://app.example.com"])],
+        "hubs" => vec![json!(["chat", "*"])],
+        // A single gateway set must have the gateway's own prefix.
+        "nats_prefix" => vec![json!("ow"), json!("games")],
+        "nats_urls" => vec![json!(["nats://nats.example.com"])],
+        "public_urls" => vec![json!(["https://chat.example.com/wps"])],
+        "tls_listen" => vec![json!("127.0.0.1:9443")],
+        "trusted_proxies" => vec![json!(["10.0.0.0/8"])],
+        _ => values_from_schema(schema),
+    }
+}
+
+fn values_from_schema(schema: &Value) -> Vec<Value> {
+    if schema["x-secret"] == true {
+        return vec![json!("a-secret-of-at-least-thirty-two-bytes")];
+    }
+    if let Some(values) = schema["examples"].as_array().or(schema["enum"].as_array()) {
+        return values.clone();
+    }
+    if let Some(choices) = schema["oneOf"].as_array() {
+        return choices
+            .iter()
+            .map(|choice| choice["const"].clone())
+            .collect();
+    }
+    match schema["type"].as_str().unwrap() {
+        "boolean" => vec![json!(true), json!(false)],
+        "integer" => vec![schema["maximum"].clone(), schema["minimum"].clone()],
+        "array" => {
+            let items = values_from_schema(&schema["items"]);
+            items.iter().map(|item| json!([item])).collect()
+        }
+        _ => vec![json!("other")],
+    }
+}
+
+fn assert_arrives(header: &str, key: &str, value: &Value) {
+    let pointer = pointer_to(header, key);
+    let config = match load(&with_needed_keys(header, key), key, value) {
+        Ok(config) => config,
+        Err(error) => panic!(
+            "{pointer} = {value} is refused: {error}. See `valid_values` and `with_needed_keys`"
+        ),
+    };
+    let loaded = json!(config);
+    let arrived = loaded.pointer(&pointer).unwrap_or(&Value::Null);
+    // A secret and a URL template are serialized with a digest in place of what must not be shown.
+    if arrived.get("digest").is_some() {
+        let secret = json!(Secret::new(value.as_str().unwrap()));
+        let is_same = *arrived == secret || arrived["display_text"] == *value;
+        assert!(is_same, "{pointer} = {value} became {arrived}");
+        return;
+    }
+    assert_eq!(arrived, value, "{pointer}");
+}
+
 #[test]
 fn every_key_can_be_set() {
-    let config = read(
-        r#"
-        listen = "0.0.0.0:9000"
-        admin_listen = "127.0.0.1:9001"
-        admin_key = "an-admin-key-of-thirty-two-bytes"
-        tls_cert = "/etc/oncewire/cert.pem"
-        tls_key = "/etc/oncewire/key.pem"
-        tls_self_signed = false
-        tls_listen = "0.0.0.0:9443"
-        access_key = "0123456789abcdef0123456789abcdef"
-        secondary_access_key = "fedcba9876543210fedcba9876543210"
-        public_urls = ["https://chat.example.com/wps"]
-        allowed_origins = ["https://app.example.com", "*"]
-        store = "memory"
-        data_dir = "/var/lib/oncewire"
-        durability = "memory"
-        session_retention_seconds = 31
-        outbox_messages_max = 2
-        outbox_bytes_max = 3
-        websocket_ping_seconds = 5
-        message_bytes_max = 6
-        http_connections_max = 70
-        connections_per_address_max = 73
-        trusted_proxies = ["10.0.0.0/8", "::1"]
-        client_address_from = "proxy-protocol"
-        drain_delay_seconds = 300
-        request_timeout_seconds = 10
-        sessions_max = 99
-        sessions_per_user_max = 97
-        hubs_max = 98
-        message_memory_bytes_max = 13000000
-        idempotency = "off"
-        messages_per_second = 14
-        bytes_per_second = 15
-        metrics = true
-
-        [hubs."chat"]
-        anonymous = true
-        on_event_failure = "close"
-        durability = "memory"
-        session_retention_seconds = 90
-        outbox_messages_max = 91
-        outbox_bytes_max = 92
-        websocket_ping_seconds = 94
-        idempotency = "sends"
-        "#,
-    )
-    .unwrap();
-    let expected = Config {
-        listen: Some("0.0.0.0:9000".parse().unwrap()),
-        admin_listen: Some("127.0.0.1:9001".parse().unwrap()),
-        admin_key: Some(Secret::new("an-admin-key-of-thirty-two-bytes")),
-        tls_cert: Some("/etc/oncewire/cert.pem".into()),
-        tls_key: Some("/etc/oncewire/key.pem".into()),
-        tls_self_signed: false,
-        tls_listen: "0.0.0.0:9443".parse().unwrap(),
-        access_key: Some(Secret::new("0123456789abcdef0123456789abcdef")),
-        secondary_access_key: Some(Secret::new("fedcba9876543210fedcba9876543210")),
-        public_urls: vec!["https://chat.example.com/wps".parse().unwrap()],
-        allowed_origins: vec![
-            "https://app.example.com".parse().unwrap(),
-            AllowedOrigin::Any,
-        ],
-        store: Store::Memory,
-        data_dir: "/var/lib/oncewire".into(),
-        durability: Some(Durability::Memory),
-        session_retention_seconds: 31,
-        outbox_messages_max: 2,
-        outbox_bytes_max: 3,
-        websocket_ping_seconds: 5,
-        message_bytes_max: 6,
-        http_connections_max: 70,
-        connections_per_address_max: Some(73),
-        trusted_proxies: vec!["10.0.0.0/8".parse().unwrap(), "::1".parse().unwrap()],
-        client_address_from: ClientAddressFrom::ProxyProtocol,
-        drain_delay_seconds: 300,
-        request_timeout_seconds: 10,
-        sessions_max: Some(99),
-        sessions_per_user_max: Some(97),
-        hubs_max: Some(98),
-        message_memory_bytes_max: 13_000_000,
-        idempotency: Idempotency::Off,
-        messages_per_second: 14,
-        bytes_per_second: 15,
-        metrics: true,
-        is_key_public: false,
-        hubs: BTreeMap::from([(
-            "chat".to_owned(),
-            HubOverrides {
-                anonymous: true,
-                on_event_failure: EventFailure::Close,
-                durability: Some(Durability::Memory),
-                session_retention_seconds: Some(90),
-                outbox_messages_max: Some(91),
-                outbox_bytes_max: Some(92),
-                websocket_ping_seconds: Some(94),
-                idempotency: Some(Idempotency::Sends),
-                ..HubOverrides::default()
-            },
-        )]),
-        // The cluster keys conflict with these, and have their own tests.
-        ..Config::default()
-    };
-    assert_eq!(config, expected);
-    assert_eq!(config.warnings(), []);
+    let mut pointers = Vec::new();
+    let mut tables = Vec::new();
+    for (header, key, schema) in all_keys() {
+        let pointer = pointer_to(header, key);
+        if schema["items"]["type"] == "object" || schema["additionalProperties"]["type"] == "object"
+        {
+            tables.push(format!("{pointer}/"));
+            continue;
+        }
+        assert_arrives(header, key, &other_value(key, schema));
+        pointers.push(pointer);
+    }
+    for table in tables {
+        let is_covered = pointers.iter().any(|pointer| pointer.starts_with(&table));
+        assert!(is_covered, "add {table} to `tables` in schema.rs");
+    }
 }
 
 #[test]
@@ -303,28 +319,25 @@ fn a_wrong_type_is_refused_by_key_and_line() {
 
 #[test]
 fn numbers_out_of_range_are_refused_by_key() {
-    for (key, minimum, maximum) in [
-        ("session_retention_seconds", 1, 604_800),
-        ("outbox_messages_max", 1, 1_000_000),
-        ("outbox_bytes_max", 1, 1 << 30),
-        ("websocket_ping_seconds", 1, 120),
-        ("message_bytes_max", 1, 64 << 20),
-        ("http_connections_max", 1, 1_000_000),
-        ("connections_per_address_max", 1, 10_000_000),
-        ("request_timeout_seconds", 1, 300),
-        ("sessions_max", 1, 100_000_000),
-        ("sessions_per_user_max", 1, 1_000_000),
-        ("hubs_max", 1, 1_000_000),
-        ("message_memory_bytes_max", 1 << 20, 1_u64 << 40),
-        ("hub_log_bytes_max", 1 << 20, 1 << 40),
-    ] {
+    for (header, key, schema) in all_keys() {
+        if schema["type"] != "integer" || schema.get("enum").is_some() {
+            continue;
+        }
+        let (Some(minimum), Some(maximum)) =
+            (schema["minimum"].as_i64(), schema["maximum"].as_i64())
+        else {
+            panic!("{key} needs a range");
+        };
         for good in [minimum, maximum] {
-            assert!(read(&format!("{key} = {good}")).is_ok(), "{key} = {good}");
+            assert_arrives(header, key, &json!(good));
         }
         for bad in [minimum - 1, maximum + 1] {
-            let message = refusal(&format!("{key} = {bad}"));
+            let Err(error) = load(&with_needed_keys(header, key), key, &json!(bad)) else {
+                panic!("{} = {bad} is accepted", pointer_to(header, key));
+            };
+            let message = error.to_string();
             assert!(
-                message.starts_with(key) && message.contains("out of range"),
+                message.contains(key) && message.contains("out of range"),
                 "{message}"
             );
         }
