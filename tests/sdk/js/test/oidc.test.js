@@ -700,7 +700,7 @@ test("without local_auth, generated client tokens outlive the access key, but no
 
   await own.stop();
   own.toml = `reconnection_secret = "a-new-secret-0123456789abcdefghijkl"\n${toml}`;
-  own.lines = [];
+  own.lines.length = 0;
   await own.launch();
   await keysFetched(own, issuer);
   assert.equal(await clientStatus(own, leaked), 401);
