@@ -101,7 +101,7 @@ class Program:
 
     def kill(self):
         # The gateway of `dev` may outlive its supervisor by a moment.
-        self.log.expect_error("the supervisor is gone")
+        self.log.allow_error("the supervisor is gone")
         with contextlib.suppress(ProcessLookupError, PermissionError):
             self.signal(signal.SIGKILL)
         self.wait()

@@ -147,7 +147,7 @@ for (const [place, error, env] of [
       error.test(gateway.lines.join("\n")),
     );
     assert.match(gateway.lines.join("\n"), /needs the newer version/);
-    gateway.log.expectError(/needs the newer version/);
+    gateway.log.allowError(/needs the newer version/);
     await gateway.stop();
     await assertLogCommandsRefuse(t, storeArgs);
     assert.deepEqual(await storedHubs(gateway), before);
@@ -348,7 +348,7 @@ function launch(gateway, program) {
 /** Accepts that a gateway has ended with an error. */
 async function forgetFailure(gateway) {
   await gateway.kill();
-  gateway.log.expectError(
+  gateway.log.allowError(
     /a hub can't be started|a hub's log cannot be read any more/,
   );
   gateway.lines.length = 0;

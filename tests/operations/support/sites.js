@@ -75,8 +75,8 @@ export class Site {
   }
 
   /** Declares an ERROR of the running gateways. */
-  expectError(pattern) {
-    for (const daemon of this.#daemons) daemon.log.expectError(pattern);
+  allowError(pattern) {
+    for (const daemon of this.#daemons) daemon.log.allowError(pattern);
   }
 
   async stop() {

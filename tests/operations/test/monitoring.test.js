@@ -253,7 +253,7 @@ const TROUBLES = {
     await mkdir(`${data}/hubs/chat`, { recursive: true });
     await writeFile(`${data}/hubs/chat/meta`, "garbage".repeat(1000));
     const gateway = await startGateway(t, `data_dir = "${data}"`);
-    gateway.daemon.log.expectError(/a hub can't be started/);
+    gateway.daemon.log.allowError(/a hub can't be started/);
     return [
       gateway,
       {

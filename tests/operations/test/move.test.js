@@ -112,7 +112,7 @@ test("a killed command leaves no hub that opens empty", async (t) => {
       return state;
     });
     if (states.includes("out of service"))
-      site.expectError(/a hub can't be started/);
+      site.allowError(/a hub can't be started/);
     await site.stop();
     return states;
   }

@@ -285,7 +285,7 @@ test("sets whose lists disagree never both serve a hub", async (t) => {
     start("games", "games-1", claimsAll),
   ]);
   // If they race, each creates a copy.
-  for (const { daemon } of [ow, games]) daemon.log.expectError(TWO_COPIES);
+  for (const { daemon } of [ow, games]) daemon.log.allowError(TWO_COPIES);
   const statuses = (hub) =>
     Promise.all(
       [ow, games].map(
@@ -452,7 +452,7 @@ test("two copies from before the clusters became sets are refused and reported",
     );
   await unaware.daemon.stop();
   const games = await start("games", "games-1");
-  games.daemon.log.expectError(TWO_COPIES);
+  games.daemon.log.allowError(TWO_COPIES);
   await games.daemon.says(/games and ow both store the hub game/);
   assert.equal(
     (await upgrade(await clientUrl(games.endpoint, { hub: "game" })))[0],
@@ -487,7 +487,7 @@ test("a copy that was never used does not replace the lost copy of another set",
     (await upgrade(await clientUrl(ow.endpoint, { hub: "game" })))[0],
     503,
   );
-  ow.daemon.log.expectError(TWO_COPIES);
+  ow.daemon.log.allowError(TWO_COPIES);
   await ow.daemon.says(/ow and games both store the hub game/);
 });
 

@@ -43,7 +43,7 @@ export class GatewayLog {
   }
 
   /** Allows the ERRORs that match, earlier ones too. It does not demand one, and never allows a panic. */
-  expectError(pattern) {
+  allowError(pattern) {
     this.#declared.push(pattern);
   }
 

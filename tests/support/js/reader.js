@@ -150,7 +150,7 @@ export class Reader {
 
   async #cleanUp(child, ended) {
     // The gateway of `dev` may outlive its supervisor by a moment.
-    this.log.expectError(/the supervisor is gone/);
+    this.log.allowError(/the supervisor is gone/);
     try {
       process.kill(-child.pid, "SIGKILL");
     } catch {

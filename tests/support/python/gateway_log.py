@@ -21,7 +21,7 @@ class GatewayLog:
         """Takes one or more whole lines."""
         self._lines.extend(COLOUR.sub("", text).splitlines())
 
-    def expect_error(self, pattern):
+    def allow_error(self, pattern):
         """Allows the ERRORs that match, earlier ones too. It does not demand one, and never allows a panic."""
         self._declared.append(pattern)
 

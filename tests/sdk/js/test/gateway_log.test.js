@@ -68,7 +68,7 @@ for (const [fault, LINE] of Object.entries({ ERROR, PANIC })) {
       const running = asTest(async (t) => {
         const options = { program: FAKE_GATEWAY, env: { LINE } };
         const gateway = await Gateway.start(t, options);
-        gateway.log.expectError(/something else/);
+        gateway.log.allowError(/something else/);
         await gateway[ending]();
       });
       await assert.rejects(running, {
@@ -81,7 +81,7 @@ for (const [fault, LINE] of Object.entries({ ERROR, PANIC })) {
 
 test("an ERROR can be declared, but not a panic", (t) => {
   const log = new GatewayLog(t);
-  log.expectError(/broken/);
+  log.allowError(/broken/);
   log.add(ERROR);
   log.check();
   log.add(PANIC);
@@ -107,7 +107,7 @@ for (const [format, options] of Object.entries(FORMATS)) {
       gateway.lines.some((line) => error.test(line)),
     );
     assert.throws(() => gateway.log.check(), GatewayFault);
-    gateway.log.expectError(error);
+    gateway.log.allowError(error);
   });
 }
 

@@ -28,7 +28,7 @@ def test_an_early_fault_fails_the_test(line, end, tmp_path, monkeypatch):
     program.chmod(0o755)
     monkeypatch.setenv("ONCEWIRE_BIN_DIR", str(tmp_path))
     gateway = Gateway(tmp_path, environment={"LINE": line})
-    gateway.log.expect_error("something else")
+    gateway.log.allow_error("something else")
     end(gateway)
     with pytest.raises(AssertionError, match="broken"):
         gateway.close()
@@ -36,7 +36,7 @@ def test_an_early_fault_fails_the_test(line, end, tmp_path, monkeypatch):
 
 def test_an_error_can_be_declared_but_not_a_panic():
     log = GatewayLog()
-    log.expect_error("broken")
+    log.allow_error("broken")
     log.add(ERROR)
     log.check()
     log.add(PANIC)

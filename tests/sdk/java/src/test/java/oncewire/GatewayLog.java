@@ -27,7 +27,7 @@ final class GatewayLog {
     }
 
     /** Allows the ERRORs that match, earlier ones too. It does not demand one, and never allows a panic. */
-    void expectError(String pattern) {
+    void allowError(String pattern) {
         declared.add(Pattern.compile(pattern));
     }
 

@@ -27,14 +27,14 @@ class GatewayLogTest {
     @ValueSource(strings = {ERROR, COLOURED, JSON, PANIC})
     void aFaultFailsHoweverMuchFollows(String line) throws Exception {
         var log = logOf(line + "\nfine".repeat(5_000));
-        log.expectError("something else");
+        log.allowError("something else");
         assertThrows(AssertionError.class, log::check);
     }
 
     @Test
     void anErrorCanBeDeclaredButNotAPanic() throws Exception {
         var log = logOf(ERROR + "\n");
-        log.expectError("broken");
+        log.allowError("broken");
         log.check();
         Files.writeString(log.file, PANIC, APPEND);
         assertThrows(AssertionError.class, log::check);
