@@ -100,17 +100,14 @@ impl Dev {
 }
 
 /// Waits for the first notice, which says that the listener is ready.
-fn await_join(child: &mut Child) {
-    let mut notice = String::new();
-    BufReader::with_capacity(1, child.stderr.as_mut().unwrap())
-        .read_line(&mut notice)
-        .unwrap();
+fn await_join(listener: &RunningProcess) {
+    let notice = listener.log_line();
     assert!(notice.starts_with("listening"), "{notice}");
 }
 
 pub fn start_listener(command: &mut Command) -> RunningProcess {
-    let mut running = RunningProcess::start(command);
-    await_join(&mut running.child);
+    let running = RunningProcess::start(command);
+    await_join(&running);
     running
 }
 
@@ -137,7 +134,7 @@ fn nothing_is_lost_or_duplicated_when_the_gateway_is_killed() {
     let mut dev = Dev::start(&[]);
     let listener = start_listener(&mut dev.command(&["listen", "lobby", "--count", "601"]));
     let mut sender = RunningProcess::start(dev.command(&["send", "lobby"]).stdin(Stdio::piped()));
-    let mut input = sender.child.stdin.take().unwrap();
+    let mut input = sender.child.take_stdin().unwrap();
     for first in [0, 200, 400] {
         (first..first + 200).for_each(|number| writeln!(input, "{number}").unwrap());
         for number in first..first + 200 {
@@ -349,18 +346,10 @@ fn wss_works_only_with_a_trusted_certificate() {
 #[cfg(target_os = "linux")]
 fn listen_ends_when_its_pipe_is_closed_without_waiting_for_a_message() {
     let dev = Dev::start(&[]);
-    let child = dev
-        .command(&["listen", "g"])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    let mut listener = RunningProcess {
-        child,
-        lines: channel().1,
-    };
-    await_join(&mut listener.child);
-    drop(listener.child.stdout.take());
+    let (reader, writer) = std::io::pipe().unwrap();
+    let listener = RunningProcess::start_with_stdout(&mut dev.command(&["listen", "g"]), writer);
+    await_join(&listener);
+    drop(reader);
     assert_eq!(listener.end(), (Some(141), String::new()));
 }
 

@@ -155,7 +155,6 @@ struct ReloadFixture {
     running: RunningProcess,
     directory: tempfile::TempDir,
     address: SocketAddr,
-    log: Receiver<String>,
 }
 
 impl ReloadFixture {
@@ -168,22 +167,13 @@ impl ReloadFixture {
             "--config",
             "oncewire.toml",
         ]);
-        let mut running =
+        let running =
             RunningProcess::start(without_authorities(serve.current_dir(directory.path())));
-        let stderr = BufReader::new(running.child.stderr.take().unwrap());
-        let (sender, log) = channel();
-        std::thread::spawn(move || {
-            stderr
-                .lines()
-                .map_while(Result::ok)
-                .try_for_each(|line| sender.send(line))
-        });
         let address = address(&connection_string(&running.line()).0);
         Self {
             running,
             directory,
             address,
-            log,
         }
     }
 
@@ -200,16 +190,9 @@ impl ReloadFixture {
 
     /// Waits for the next log line that contains all of `words`.
     fn wait_for_log(&self, words: &[&str]) {
-        loop {
-            let line = self
-                .log
-                .recv_timeout(TEST_TIMEOUT)
-                .unwrap_or_else(|_| panic!("no line has {words:?}"));
-            assert!(!line.contains(KEY) && !line.contains(OTHER_KEY), "{line}");
-            if words.iter().all(|word| line.contains(word)) {
-                return;
-            }
-        }
+        self.running.log_line_with(words);
+        let log = self.running.child.log().text();
+        assert!(!log.contains(KEY) && !log.contains(OTHER_KEY), "{log}");
     }
 
     /// Sends a `GET` with these header lines and returns the response head.

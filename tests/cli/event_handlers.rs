@@ -81,17 +81,6 @@ fn handlers_change_with_the_file_while_the_gateway_runs_and_a_wrong_file_changes
         .args(["--log", "debug"])
         .env("HOOK_CODE", "of-the-env");
     let mut running = RunningProcess::start(&mut command);
-    let mut log = BufReader::new(running.child.stderr.take().unwrap())
-        .lines()
-        .map(Result::unwrap);
-    let mut logged = Vec::new();
-    let mut until = |text: &str| {
-        let found = log
-            .by_ref()
-            .inspect(|line| logged.push(line.clone()))
-            .find(|line| line.contains(text));
-        found.unwrap_or_else(|| panic!("the log ends without {text:?}"))
-    };
     let gateway = address(&connection_string(&running.line()).0);
     assert!(
         handshake(gateway).starts_with("HTTP/1.1 402 "),
@@ -99,10 +88,10 @@ fn handlers_change_with_the_file_while_the_gateway_runs_and_a_wrong_file_changes
         handshake(gateway)
     );
     handler(&format!("http://{second}/{{event}}?code=s3cret"));
-    until("configuration reloaded");
+    running.log_line_with(&["configuration reloaded"]);
     assert!(handshake(gateway).starts_with("HTTP/1.1 403 "));
     handler("http://{hub}.example/?code=s3cret");
-    let refusal = until("can't reload");
+    let refusal = running.log_line_with(&["can't reload"]);
     assert!(
         refusal.contains("WARN")
             && refusal.contains("line 4")
@@ -111,13 +100,10 @@ fn handlers_change_with_the_file_while_the_gateway_runs_and_a_wrong_file_changes
     );
     assert!(handshake(gateway).starts_with("HTTP/1.1 403 "));
     running.signal("TERM");
-    assert_eq!(running.child.wait().unwrap().code(), Some(0));
-    logged.extend(log);
+    assert_eq!(running.child.blocking_wait().unwrap().code(), Some(0));
+    let log = running.child.log().text();
     for secret in ["of-the-env", "s3cret"] {
-        assert!(
-            !logged.iter().any(|line| line.contains(secret)),
-            "{logged:#?}"
-        );
+        assert!(!log.contains(secret), "{log}");
     }
 }
 

@@ -16,17 +16,17 @@ mod terminal;
 mod tls;
 mod versions;
 
+use std::cell::Cell;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
-use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, SystemTime};
+use std::process::{Command, Output, Stdio};
+use std::time::{Duration, Instant, SystemTime};
 
 use oncewire::auth::{AccessKeys, ClientAudience, ClientClaims, TokenError};
 
-use crate::support::{BINARY, TEST_TIMEOUT};
+use crate::support::{BINARY, GatewayChild, GatewayLog, TEST_TIMEOUT};
 
 const KEY: &str = "cli-test-key-0123456789abcdef-0123456789";
 
@@ -71,32 +71,31 @@ fn expect_usage_error(command: &mut Command) -> String {
     stderr
 }
 
-/// A running gateway, killed when dropped.
+/// A running command, killed when dropped.
 struct RunningProcess {
-    child: Child,
-    lines: Receiver<String>,
+    child: GatewayChild,
+    /// The number of lines of standard error that `log_line` has returned.
+    read_log_lines: Cell<usize>,
 }
 
 impl RunningProcess {
     fn start(command: &mut Command) -> Self {
-        let mut child = command
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let stdout = BufReader::new(child.stdout.take().unwrap());
-        let (sender, lines) = channel();
-        std::thread::spawn(move || {
-            stdout
-                .lines()
-                .map_while(Result::ok)
-                .try_for_each(|line| sender.send(line))
-        });
-        Self { child, lines }
+        Self::start_with_stdout(command, Stdio::piped())
     }
 
+    fn start_with_stdout(command: &mut Command, stdout: impl Into<Stdio>) -> Self {
+        command.stdout(stdout);
+        let child = GatewayChild::spawn(command, GatewayLog::temporary().unwrap()).unwrap();
+        Self {
+            child,
+            read_log_lines: Cell::new(0),
+        }
+    }
+
+    /// Returns the next line of standard output.
     fn line(&self) -> String {
-        self.lines.recv_timeout(TEST_TIMEOUT).unwrap()
+        let line = self.child.blocking_line().unwrap();
+        line.expect("the output has another line")
     }
 
     /// Returns the next line that starts with `prefix`.
@@ -106,28 +105,45 @@ impl RunningProcess {
             .unwrap()
     }
 
+    /// Returns the next line of standard error.
+    fn log_line(&self) -> String {
+        let index = self.read_log_lines.get();
+        self.read_log_lines.set(index + 1);
+        let started_at = Instant::now();
+        loop {
+            let log = self.child.log().text();
+            let line = log.split_inclusive('\n').nth(index).unwrap_or_default();
+            if let Some(complete) = line.strip_suffix('\n') {
+                return complete.to_owned();
+            }
+            assert!(
+                started_at.elapsed() < TEST_TIMEOUT,
+                "nothing more is logged"
+            );
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    }
+
+    /// Returns the next line of standard error that contains all of `words`.
+    fn log_line_with(&self, words: &[&str]) -> String {
+        loop {
+            let line = self.log_line();
+            if words.iter().all(|word| line.contains(word)) {
+                return line;
+            }
+        }
+    }
+
     fn signal(&self, name: &str) {
         oncewire_soak::send_signal(name, self.child.id()).unwrap();
     }
 
-    /// Waits for the process to exit, and returns its exit code and log.
+    /// Waits for the process to exit. Returns its exit code, and the part of its standard error that was not read.
     fn end(mut self) -> (Option<i32>, String) {
-        let mut log = String::new();
-        self.child
-            .stderr
-            .take()
-            .unwrap()
-            .read_to_string(&mut log)
-            .unwrap();
-        (self.child.wait().unwrap().code(), log)
-    }
-}
-
-impl Drop for RunningProcess {
-    fn drop(&mut self) {
-        // Errors mean that the process has already exited.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let status = self.child.blocking_wait().unwrap();
+        let log = self.child.log().text();
+        let unread = log.split_inclusive('\n').skip(self.read_log_lines.get());
+        (status.code(), unread.collect())
     }
 }
 
@@ -467,17 +483,15 @@ fn the_key_is_printed_neither_into_a_pipe_nor_into_a_file_unless_it_is_asked_for
     drop(running);
 
     let mut command = oncewire(&serve);
-    command
-        .env_remove("ONCEWIRE_PRINT_CONNECTION_STRING")
-        .stdout(std::fs::File::create(&file).unwrap());
-    let mut child = command.stderr(Stdio::null()).spawn().unwrap();
+    command.env_remove("ONCEWIRE_PRINT_CONNECTION_STRING");
+    let stdout = std::fs::File::create(&file).unwrap();
+    let running = RunningProcess::start_with_stdout(&mut command, stdout);
     let said = || std::fs::read_to_string(&file).unwrap();
     let begun = std::time::Instant::now();
     while !said().ends_with('\n') && begun.elapsed() < TEST_TIMEOUT {
         std::thread::sleep(Duration::from_millis(20));
     }
-    child.kill().unwrap();
-    child.wait().unwrap();
+    drop(running);
     assert!(
         said().starts_with("ready: http://127.0.0.1:") && !said().contains(KEY),
         "{}",

@@ -185,7 +185,7 @@ fn a_reload_with_a_malformed_url_does_not_log_its_password() {
         KEY,
         "--config",
     ];
-    let mut gateway = RunningProcess::start(oncewire(&arguments).arg(&file));
+    let gateway = RunningProcess::start(oncewire(&arguments).arg(&file));
     gateway.line();
     fs::write(
         file.with_extension("new"),
@@ -194,9 +194,6 @@ fn a_reload_with_a_malformed_url_does_not_log_its_password() {
     .unwrap();
     fs::rename(file.with_extension("new"), &file).unwrap();
     gateway.signal("HUP");
-    let log = BufReader::new(gateway.child.stderr.take().unwrap())
-        .lines()
-        .map(Result::unwrap);
-    let mut log = log.inspect(|line| assert_hidden(line, "a reload"));
-    assert!(log.any(|line| line.contains("the old one stays") && line.contains("public_urls")));
+    gateway.log_line_with(&["the old one stays", "public_urls"]);
+    assert_hidden(&gateway.child.log().text(), "a reload");
 }

@@ -11,7 +11,7 @@ use super::*;
 fn start_stream(dev: &Dev, id: &str) -> (RunningProcess, ChildStdin) {
     let mut command = dev.command(&["send", "g", "--stream", id]);
     let mut sender = RunningProcess::start(command.stdin(Stdio::piped()));
-    let input = sender.child.stdin.take().unwrap();
+    let input = sender.child.take_stdin().unwrap();
     (sender, input)
 }
 

@@ -1,58 +1,60 @@
 //! Output to a terminal, on a pseudo-terminal provided by `script` from util-linux.
 #![cfg(target_os = "linux")]
 
+use std::process::ChildStdin;
+use std::sync::mpsc::{Receiver, channel};
+
 use super::client::{Dev, with_input};
 use super::*;
 
 /// A shell command running on a terminal, and its output so far.
 struct Terminal {
     running: RunningProcess,
+    keyboard: ChildStdin,
+    pieces: Receiver<String>,
     screen: String,
 }
 
 impl Terminal {
     fn run(directory: &Path, line: &str) -> Self {
         let binaries = Path::new(BINARY).parent().unwrap();
-        let mut child = Command::new("script")
+        let mut command = Command::new("script");
+        command
             .args(["-qec", line, "/dev/null"])
             .current_dir(directory)
             .env_clear()
             .env("TERM", "xterm")
             .env("PATH", format!("{}:/usr/bin:/bin", binaries.display()))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut output = child.stdout.take().unwrap();
-        let (sender, lines) = channel();
+            .stdin(Stdio::piped());
+        let (mut output, writer) = std::io::pipe().unwrap();
+        let mut running = RunningProcess::start_with_stdout(&mut command, writer);
+        // A terminal mixes the log into the output.
+        let mut log = running.child.log().writer().unwrap();
+        let (sender, pieces) = channel();
         std::thread::spawn(move || {
             let mut piece = [0; 4096];
             while let Ok(length @ 1..) = output.read(&mut piece) {
+                log.write_all(&piece[..length]).unwrap();
                 let _ = sender.send(String::from_utf8_lossy(&piece[..length]).into_owned());
             }
         });
         Self {
-            running: RunningProcess { child, lines },
+            keyboard: running.child.take_stdin().unwrap(),
+            running,
+            pieces,
             screen: String::new(),
         }
     }
 
     fn wait_for(&mut self, text: &str) {
         while !self.screen.contains(text) {
-            let piece = self.running.lines.recv_timeout(TEST_TIMEOUT);
+            let piece = self.pieces.recv_timeout(TEST_TIMEOUT);
             self.screen += &piece.unwrap_or_else(|_| panic!("no {text:?} in {:?}", self.screen));
         }
     }
 
     fn press(&mut self, keys: &str) {
-        self.running
-            .child
-            .stdin
-            .as_ref()
-            .unwrap()
-            .write_all(keys.as_bytes())
-            .unwrap();
+        self.keyboard.write_all(keys.as_bytes()).unwrap();
     }
 }
 

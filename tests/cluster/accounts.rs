@@ -323,6 +323,7 @@ async fn a_lowered_max_payload_refuses_large_messages_for_good_and_a_raised_one_
     ] {
         let mut cluster = Cluster::on(Nats::start_with(1, &extra).unwrap(), "");
         let a = cluster.node("a").await;
+        a.allow_error("the max_payload of NATS is too small");
         let mut ann = a.reliable("ann").await;
         let mut bob = a.reliable("bob").await;
         assert_eq!(

@@ -49,6 +49,7 @@ async fn expect_back_in_service(node: &Node, old: &Identity) {
 async fn a_deleted_stream_stops_only_its_hub_until_the_operator_starts_a_discard() {
     let cluster = Cluster::start();
     let (a, b) = cluster.pair().await;
+    b.allow_errors_of_damage();
     let ann = a.reliable("ann").await;
     let bob = b.reliable("bob").await;
     let mut bystander = session_in(&a, "other").await;
@@ -103,6 +104,7 @@ async fn a_deleted_stream_stops_only_its_hub_until_the_operator_starts_a_discard
 async fn a_rollback_under_a_running_gateway_stays_detected_in_every_hub_across_restarts() {
     let mut cluster = Cluster::start();
     let a = cluster.node("a").await;
+    a.allow_errors_of_damage();
     let mut ann = a.reliable("ann").await;
     let _idle = session_in(&a, "idle").await;
     let identity = ann.identity();
@@ -143,6 +145,7 @@ async fn a_rollback_under_a_running_gateway_stays_detected_in_every_hub_across_r
 async fn a_gateway_that_slept_through_a_rollback_records_it_although_the_stream_has_grown() {
     let mut cluster = Cluster::start();
     let a = cluster.node("a").await;
+    a.allow_errors_of_damage();
     let ann = a.reliable("ann").await;
     cluster
         .nats

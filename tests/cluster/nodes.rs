@@ -2,16 +2,14 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::process::Stdio;
 use std::time::Instant;
 
 use oncewire::config::{Config, Overrides};
 use oncewire_harness::nats::Nats;
 use oncewire_proxy::Proxy;
-use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use tempfile::NamedTempFile;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
+use tokio::process::Command;
 
 use crate::support::*;
 
@@ -106,37 +104,18 @@ impl Cluster {
 
 /// A running gateway.
 pub struct Node {
-    child: Child,
+    child: GatewayChild,
     pub address: SocketAddr,
-    log: NamedTempFile,
 }
 
 impl Node {
     /// Runs a command of [`Cluster::serve`], and waits until the gateway is ready.
     pub async fn start(command: &mut Command) -> Self {
-        let log = NamedTempFile::new().unwrap();
-        let mut child = command
-            .stdout(Stdio::piped())
-            .stderr(log.reopen().unwrap())
-            .spawn()
-            .unwrap();
-        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        // Create the node first, so that a failed start prints its log on drop.
-        let mut node = Self {
-            child,
-            address: ([0; 4], 0).into(),
-            log,
-        };
-        let ready = with_timeout(lines.next_line())
-            .await
-            .unwrap()
-            .expect("the gateway starts");
-        node.address = ready
-            .strip_prefix("ready: http://")
-            .unwrap()
-            .parse()
-            .unwrap();
-        node
+        let child = spawn_gateway(command.as_std_mut());
+        let ready = child.line().await.unwrap().expect("the gateway starts");
+        let address = ready.strip_prefix("ready: http://").unwrap();
+        let address = address.parse().unwrap();
+        Self { child, address }
     }
 
     /// Returns a connector for a new session in the group `room`.
@@ -201,8 +180,10 @@ impl Node {
         .await;
     }
 
-    /// Waits until the health check reports damage, and the metrics name exactly these hubs as damaged.
+    /// Waits until the health check reports damage, and the metrics name exactly these hubs as damaged. The gateway
+    /// may log the damage as errors.
     pub async fn wait_for_damage(&self, hubs: &[&str]) {
+        self.allow_errors_of_damage();
         self.wait_for_line("/api/health", r#"{"status":"damaged"}"#)
             .await;
         wait_until(async || {
@@ -233,7 +214,17 @@ impl Node {
 
     /// Returns the gateway's standard error so far.
     pub fn log(&self) -> String {
-        fs::read_to_string(self.log.path()).unwrap()
+        self.child.log().text()
+    }
+
+    /// Allows the gateway's ERROR lines that contain `text`.
+    pub fn allow_error(&self, text: &str) {
+        self.child.log().allow_error(text);
+    }
+
+    /// Allows the errors with which the gateway reports damaged or missing data.
+    pub fn allow_errors_of_damage(&self) {
+        oncewire_soak::allow_errors_of_damage(self.child.log());
     }
 
     /// Waits until the gateway's standard error contains `text`.
@@ -243,7 +234,7 @@ impl Node {
 
     /// Sends a signal to the gateway.
     pub fn signal(&self, signal: Signal) {
-        kill_process(self.pid(), signal).unwrap();
+        self.child.signal(signal).unwrap();
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped.
@@ -261,40 +252,23 @@ impl Node {
     }
 
     fn pid(&self) -> Pid {
-        Pid::from_raw(self.child.id().unwrap() as i32).unwrap()
+        Pid::from_raw(self.child.id() as i32).unwrap()
     }
 
     /// Kills the gateway with SIGKILL.
     pub async fn kill(mut self) {
-        self.child.kill().await.unwrap();
+        self.child.kill().unwrap();
     }
 
     /// Waits for the gateway to exit with `code`, and returns its log.
     pub async fn expect_exit(mut self, code: i32) -> String {
-        assert_eq!(
-            with_timeout(self.child.wait()).await.unwrap().code(),
-            Some(code)
-        );
+        assert_eq!(self.child.wait().await.unwrap().code(), Some(code));
         self.log()
     }
 
     /// Stops the gateway gracefully.
-    pub async fn stop(self) {
-        self.signal(Signal::TERM);
-        let log = self.expect_exit(0).await;
-        assert!(!log.contains("ERROR"), "{log}");
-    }
-}
-
-impl Drop for Node {
-    #[expect(
-        clippy::print_stderr,
-        reason = "a failing test prints its gateways' logs"
-    )]
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("the gateway at {}:\n{}", self.address, self.log());
-        }
+    pub async fn stop(mut self) {
+        self.child.stop().await.unwrap();
     }
 }
 

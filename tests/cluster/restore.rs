@@ -97,6 +97,13 @@ impl Place {
         Node::start(&mut self.command(line)).await
     }
 
+    /// Starts the gateway on data that is damaged or incomplete, which it may log as errors.
+    async fn start_damaged(&self) -> Node {
+        let node = self.start().await;
+        node.allow_errors_of_damage();
+        node
+    }
+
     /// Starts the gateway, and gives its hub a queue with `jobs`, and the revocation of `user`.
     async fn start_with(&self, jobs: &[&str], user: &str) -> Node {
         let node = self.start().await;
@@ -648,7 +655,7 @@ async fn a_discarded_hub_keeps_its_subscriptions_and_revocations_unless_they_are
             &["oncewire log remove --hub chat"],
         )
         .await;
-    assert_eq!(connect(&place.start().await, "ann").await, 503);
+    assert_eq!(connect(&place.start_damaged().await, "ann").await, 503);
 }
 
 #[tokio::test]
@@ -657,10 +664,11 @@ async fn a_hub_that_nats_has_forgotten_is_not_taken_for_one_without_subscription
     let mut place = Place::in_nats("");
     let node = place.start_with(&["lost"], "ann").await;
     wait_for_heartbeats(&node, 1).await;
+    node.allow_errors_of_damage();
     place.nats().wipe(0).unwrap();
     place.nats().restart_all().unwrap();
     node.expect_exit(1).await;
-    let node = place.start().await;
+    let node = place.start_damaged().await;
     place
         .expect(
             "log repair --discard",

@@ -149,6 +149,7 @@ fn append_newer_record(cluster: &Cluster) {
 async fn a_gateway_that_joined_just_before_a_newer_record_exits_and_asks_for_an_upgrade() {
     let cluster = Cluster::start();
     let a = cluster.node("a").await;
+    a.allow_error("format version");
     a.reliable("ann").await;
     append_newer_record(&cluster);
     let log = a.expect_exit(2).await;
@@ -174,6 +175,7 @@ async fn a_gateway_that_can_not_read_the_log_does_not_start() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server"]
 async fn a_new_gateway_starts_from_checkpoints_when_the_log_was_trimmed() {
+    let _capture = LogCapture::start();
     let cluster = Cluster::start();
     let a = cluster.node("a").await;
     let mut ann = a.reliable("ann").await;
@@ -288,6 +290,7 @@ async fn a_configured_reconnection_secret_replaces_the_one_in_nats() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs nats-server"]
 async fn a_start_that_came_too_late_is_retried() {
+    let _capture = LogCapture::start();
     let cluster = Cluster::with("node_name = 'a'");
     // The engine folds the hub's log, then waits for its first heartbeat. Meanwhile another gateway takes its
     // name and releases it.
@@ -323,6 +326,7 @@ async fn creating_a_token_needs_no_nats_password() {
 #[tokio::test]
 #[ignore = "needs nats-server"]
 async fn recoveries_for_nonexistent_hubs_do_not_exhaust_the_handshake_limit() {
+    let _capture = LogCapture::start();
     let cluster = Cluster::start();
     let engine = engine_in_this_process(&cluster, CheckpointConfig::default()).await;
     tokio::spawn(engine.clone().run_cluster_task(0, || HealthStatus::Ready));

@@ -28,11 +28,10 @@ impl FakeClockGateway {
         let binary = path("oncewire");
         let script = format!(
             "#!/bin/sh\nexport LD_PRELOAD={} FAKETIME_TIMESTAMP_FILE={} FAKETIME_NO_CACHE=1 \
-             FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1\nexec {} \"$@\" 2>> {}\n",
+             FAKETIME_DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1\nexec {} \"$@\"\n",
             library.display(),
             path("clock").display(),
-            BINARY,
-            path("log").display()
+            BINARY
         );
         fs::write(&binary, script).unwrap();
         fs::set_permissions(&binary, fs::Permissions::from_mode(0o755)).unwrap();
@@ -63,7 +62,7 @@ impl FakeClockGateway {
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.directory.path().join("log")).unwrap()
+        self.gateway.log().text()
     }
 
     async fn reliable(&self, token: Token) -> Socket {

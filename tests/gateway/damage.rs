@@ -152,7 +152,7 @@ pub(super) fn flip_a_bit(site: &Site, frame: &Frame) {
 
 pub(super) async fn run(site: &Site, arguments: &[&str], code: i32) -> CommandOutput {
     let output = site.run(arguments).await.unwrap();
-    assert_eq!(output.code, code, "{}", site.log());
+    assert_eq!(output.code, code, "{}", site.log().text());
     output
 }
 
@@ -160,13 +160,13 @@ pub(super) async fn start_healthy(site: &mut Site) -> SocketAddr {
     let address = site.start().await.unwrap();
     let (status, body) = site.health().await.unwrap();
     let is_served = status == 200 && !body.contains("damagedHubs");
-    assert!(is_served, "{status} {body}\n{}", site.log());
+    assert!(is_served, "{status} {body}\n{}", site.log().text());
     address
 }
 
 async fn expect_backup(site: &Site, code: i32) -> Site {
     let (output, copy) = site.back_up().await.unwrap();
-    assert_eq!(output.code, code, "{}", site.log());
+    assert_eq!(output.code, code, "{}", site.log().text());
     copy
 }
 
@@ -218,7 +218,7 @@ async fn a_flipped_bit_in_a_message_that_nobody_needs_closes_nothing() {
     assert_eq!(queue.drain().await, Vec::from_iter(0..1_201));
     let counter = "oncewire_storage_damage_total";
     wait_until(async || unrepaired.metric(counter).await.unwrap() > 0.0).await;
-    let log = unrepaired.log();
+    let log = unrepaired.log().text();
     let is_warning = |line: &str| line.contains("WARN") && line.contains("damaged");
     assert!(log.lines().any(is_warning), "{log}");
 
@@ -334,6 +334,7 @@ async fn a_journal_entry_that_does_not_continue_its_segment_is_no_silent_loss() 
     // The loss may be recovered or reported.
     let mut expected = Vec::from_iter(0..jobs);
     if site.run(&["verify"]).await.unwrap().code != 0 {
+        site.log().allow_error("a hub can't be started");
         site.start().await.unwrap();
         let (status, health) = site.health().await.unwrap();
         assert!(
@@ -363,7 +364,7 @@ async fn a_flipped_bit_in_the_last_frame_of_the_journal_gets_a_warning_with_its_
     flip_a_bit(&site, &frame);
 
     site.start().await.unwrap();
-    let log = site.log();
+    let log = site.log().text();
     let is_warning = |line: &&str| line.contains("WARN") && line.contains("cut off");
     let warning = log
         .lines()

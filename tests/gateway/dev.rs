@@ -7,9 +7,8 @@ use std::time::Duration;
 
 use rustix::process::{Pid, test_kill_process};
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::net::TcpStream;
-use tokio::process::{Child, ChildStdout, Command};
+use tokio::process::Command;
 
 use crate::support::*;
 
@@ -18,35 +17,37 @@ const DEVELOPMENT_KEY: &str = "oncewire-development-key-for-loopback-only";
 
 /// A running `dev`. Dropping it kills the supervisor, and the gateway exits with it.
 struct Dev {
-    supervisor: Child,
-    lines: Lines<BufReader<ChildStdout>>,
+    supervisor: GatewayChild,
     address: SocketAddr,
 }
 
 impl Dev {
     /// Starts `dev` on a free port with its data in `directory`.
     async fn start(directory: &Path) -> Self {
-        let mut supervisor = dev(directory).spawn().unwrap();
-        let mut lines = BufReader::new(supervisor.stdout.take().unwrap()).lines();
-        let page = with_timeout(lines.next_line()).await.unwrap().unwrap();
+        Self::start_with(&mut dev(directory), "http").await
+    }
+
+    /// Runs a command of `dev` whose demo page has this scheme.
+    async fn start_with(command: &mut Command, scheme: &str) -> Self {
+        let supervisor = spawn_gateway(command.as_std_mut());
+        let page = supervisor.line().await.unwrap().unwrap();
         let address = page
-            .strip_prefix("demo page: http://")
+            .strip_prefix(&format!("demo page: {scheme}://"))
             .unwrap()
             .trim_end_matches('/');
         let address = address.parse().unwrap();
         let mut dev = Self {
             supervisor,
-            lines,
             address,
         };
         dev.line_starting_with("kill -9 ").await;
-        Self { address, ..dev }
+        dev
     }
 
     /// Returns the next line that starts with `beginning`.
     async fn line_starting_with(&mut self, beginning: &str) -> String {
         loop {
-            let line = with_timeout(self.lines.next_line()).await.unwrap().unwrap();
+            let line = self.supervisor.line().await.unwrap().unwrap();
             if line.starts_with(beginning) {
                 return line;
             }
@@ -61,7 +62,7 @@ impl Dev {
 
     /// Returns the gateway's process id.
     fn child_pid(&self) -> u32 {
-        let children = children_of(self.supervisor.id().unwrap());
+        let children = children_of(self.supervisor.id());
         assert_eq!(children.len(), 1);
         children[0]
     }
@@ -80,23 +81,9 @@ impl Dev {
 
     /// Waits for the supervisor to exit. Returns its status, its remaining output and its log.
     async fn end(&mut self) -> (ExitStatus, String, String) {
-        let status = with_timeout(self.supervisor.wait()).await.unwrap();
-        let mut stdout = String::new();
-        let mut stderr = String::new();
-        // The pipes close when the last process that holds them exits.
-        with_timeout(self.lines.get_mut().read_to_string(&mut stdout))
-            .await
-            .unwrap();
-        with_timeout(
-            self.supervisor
-                .stderr
-                .as_mut()
-                .unwrap()
-                .read_to_string(&mut stderr),
-        )
-        .await
-        .unwrap();
-        (status, stdout, stderr)
+        let status = self.supervisor.wait().await.unwrap();
+        let stdout = self.supervisor.remaining_output().await.unwrap();
+        (status, stdout, self.supervisor.log().text())
     }
 }
 
@@ -191,7 +178,7 @@ async fn a_killed_gateway_restarts_on_the_same_port_and_sessions_continue() {
             .await;
         subscriber.expect_quiet().await;
     }
-    signal("TERM", dev.supervisor.id().unwrap());
+    signal("TERM", dev.supervisor.id());
     let (status, stdout, stderr) = dev.end().await;
     assert_eq!((status.code(), stdout.trim()), (Some(0), ""), "{stderr}");
 }
@@ -237,7 +224,7 @@ async fn the_demo_page_kills_the_gateway_and_it_restarts() {
         .await
         .expect_quiet()
         .await;
-    signal("TERM", dev.supervisor.id().unwrap());
+    signal("TERM", dev.supervisor.id());
     let (_, _, stderr) = dev.end().await;
     assert!(stderr.contains("fault=\"restart\""), "{stderr}");
 }
@@ -249,11 +236,10 @@ async fn a_signal_to_the_supervisor_stops_both_processes_cleanly() {
         let mut dev = Dev::start(directory.path()).await;
         let process = dev.child_pid();
         let socket = dev.reliable(Token::user("s")).await;
-        signal(name, dev.supervisor.id().unwrap());
+        signal(name, dev.supervisor.id());
         socket.expect_close(1001).await;
         let (status, stdout, stderr) = dev.end().await;
         assert_eq!((status.code(), stdout.trim()), (Some(0), ""), "{stderr}");
-        assert!(!stderr.contains("ERROR"), "{stderr}");
         wait_for_exit(process).await;
     }
 }
@@ -273,7 +259,8 @@ async fn no_process_outlives_a_supervisor_that_is_killed() {
     let mut dev = Dev::start(directory.path()).await;
     let process = dev.child_pid();
     let socket = dev.reliable(Token::user("s")).await;
-    signal("KILL", dev.supervisor.id().unwrap());
+    dev.supervisor.log().allow_error("the supervisor is gone");
+    signal("KILL", dev.supervisor.id());
     socket.expect_cut().await;
     wait_for_exit(process).await;
     let (_, _, stderr) = dev.end().await;
@@ -284,23 +271,9 @@ async fn no_process_outlives_a_supervisor_that_is_killed() {
 #[tokio::test]
 async fn a_killed_gateway_serves_https_again_on_the_same_port_with_the_same_certificate() {
     let directory = tempfile::tempdir().unwrap();
-    let mut supervisor = dev(directory.path());
-    let mut supervisor = supervisor
-        .args(["--tls-self-signed", "--tls-listen", "127.0.0.1:0"])
-        .spawn()
-        .unwrap();
-    let mut lines = BufReader::new(supervisor.stdout.take().unwrap()).lines();
-    let page = with_timeout(lines.next_line()).await.unwrap().unwrap();
-    let address = page
-        .strip_prefix("demo page: https://")
-        .unwrap()
-        .trim_end_matches('/');
-    let mut dev = Dev {
-        supervisor,
-        lines,
-        address: address.parse().unwrap(),
-    };
-    dev.line_starting_with("kill -9 ").await;
+    let mut command = dev(directory.path());
+    command.args(["--tls-self-signed", "--tls-listen", "127.0.0.1:0"]);
+    let mut dev = Dev::start_with(&mut command, "https").await;
     let certificate =
         std::fs::read_to_string(directory.path().join("self-signed-certificate.pem")).unwrap();
     let status = HttpRequest::new(dev.address, "GET", "/demo/status")
@@ -343,7 +316,7 @@ async fn invalid_frames_and_unknown_parameters_are_logged_without_their_values()
         ann.send(request).await;
         ann.expect_close(1007).await;
     }
-    signal("TERM", dev.supervisor.id().unwrap());
+    signal("TERM", dev.supervisor.id());
 
     let (_, _, log) = dev.end().await;
     let count = |text: &str| log.lines().filter(|line| line.contains(text)).count();
@@ -374,7 +347,7 @@ async fn refused_requests_are_logged_escaped_throttled_and_without_payloads() {
         .await;
     eve.request_refused(leave("c", 1), "Forbidden").await;
     drop((ann, eve));
-    signal("TERM", dev.supervisor.id().unwrap());
+    signal("TERM", dev.supervisor.id());
 
     let (_, _, log) = dev.end().await;
     let count = |text: &str| log.lines().filter(|line| line.contains(text)).count();

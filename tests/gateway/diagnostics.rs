@@ -1,5 +1,6 @@
 //! Logs and metrics of a real gateway process for session ends, refusals, floods and event handler failures.
 
+use std::io::PipeReader;
 use std::net::SocketAddr;
 
 use oncewire_proxy::{Action, Proxy};
@@ -666,17 +667,22 @@ async fn requests_with_a_wrong_access_key_log_one_warning_per_endpoint_and_get_t
     );
 }
 
+/// Reads a gateway's standard error to its end, appends it to `log`, and returns it.
+async fn read_into_log(pipe: PipeReader, log: &GatewayLog) -> String {
+    let reading = tokio::task::spawn_blocking(|| std::io::read_to_string(pipe));
+    let text = with_timeout(reading).await.unwrap().unwrap();
+    log.append(&text).unwrap();
+    text
+}
+
 #[tokio::test]
 async fn a_log_that_nobody_reads_holds_nobody_up_and_says_how_much_is_missing() {
     const MESSAGES: usize = 40_000;
     let directory = TempDir::new().unwrap();
     let file = directory.path().join("oncewire.toml");
     std::fs::write(&file, "metrics = true\n").unwrap();
-    let mut process = GatewayProcess::start(
-        None,
-        &["--config", file.to_str().unwrap(), "--log", "trace"],
-    )
-    .await;
+    let arguments = ["--config", file.to_str().unwrap(), "--log", "trace"];
+    let (mut process, pipe) = GatewayProcess::start_with_log_pipe(&arguments).await;
     let mut socket = process.reliable("u").await.unwrap();
     for _ in 0..MESSAGES / 100 {
         // Each ack is logged, and none gets a response.
@@ -693,24 +699,20 @@ async fn a_log_that_nobody_reads_holds_nobody_up_and_says_how_much_is_missing() 
         .lines()
         .find_map(|line| line.strip_prefix("oncewire_log_lines_dropped_total "));
     assert!(dropped.unwrap().parse::<u64>().unwrap() > 0, "{text}");
-    let mut stderr = process.child.stderr.take().unwrap();
     process.signal("TERM");
     // Once the log is read again, it reports the dropped lines.
-    let mut read = String::new();
-    with_timeout(stderr.read_to_string(&mut read))
-        .await
-        .unwrap();
+    let read = read_into_log(pipe, process.log()).await;
     assert!(
         read.contains("log lines were dropped"),
         "{} bytes",
         read.len()
     );
-    assert!(with_timeout(process.child.wait()).await.unwrap().success());
+    assert!(process.child.wait().await.unwrap().success());
 }
 
 #[tokio::test]
 async fn a_process_whose_log_nobody_reads_ends_all_the_same() {
-    let mut process = GatewayProcess::start(None, &["--log", "trace"]).await;
+    let (mut process, pipe) = GatewayProcess::start_with_log_pipe(&["--log", "trace"]).await;
     let mut socket = process.reliable("u").await.unwrap();
     for _ in 0..50 {
         socket
@@ -718,11 +720,10 @@ async fn a_process_whose_log_nobody_reads_ends_all_the_same() {
             .await;
     }
     socket.request_ok(join("g", 1)).await;
-    let stderr = process.child.stderr.take().unwrap();
     process.signal("TERM");
     socket.expect_close(1001).await;
-    assert!(with_timeout(process.child.wait()).await.unwrap().success());
-    drop(stderr);
+    assert!(process.child.wait().await.unwrap().success());
+    read_into_log(pipe, process.log()).await;
 }
 
 #[tokio::test]
@@ -754,19 +755,11 @@ async fn sighup_reloads_the_files_and_disconnects_nobody() {
 
 #[tokio::test]
 async fn a_second_sigterm_ends_it_at_once() {
-    let process = GatewayProcess::start(None, &[]).await;
+    let mut process = GatewayProcess::start(None, &[]).await;
     let mut silent = process.reliable("a").await.unwrap();
     process.signal("TERM");
     silent.expect_close_frame_unanswered(1001).await;
     process.signal_again("TERM").await;
-    let output = with_timeout(process.child.wait_with_output())
-        .await
-        .unwrap();
-    assert_eq!(
-        output.status.code(),
-        Some(1),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    assert_eq!(process.child.wait().await.unwrap().code(), Some(1));
     drop(silent);
 }

@@ -24,8 +24,8 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::support::{
-    ACCESS_KEY, BINARY, Connector, GatewayProcess, HUB, JSON, RELIABLE, Socket, Store, Token, join,
-    message, patient, publish, signed_at, wait_until, with_timeout,
+    ACCESS_KEY, BINARY, Connector, GatewayProcess, HUB, JSON, LogCapture, RELIABLE, Socket, Store,
+    Token, join, message, patient, publish, signed_at, wait_until, with_timeout,
 };
 
 /// Values of `ONCEWIRE_TEST_ERASURE_MS`.
@@ -88,7 +88,7 @@ impl Site {
     /// Kills the gateways, and starts new ones.
     async fn restart(&mut self, pass_times: &str) {
         for mut gateway in self.gateways.drain(..) {
-            gateway.child.kill().await.unwrap();
+            gateway.child.kill().unwrap();
         }
         let config = format!("--config={}", self.path("oncewire.toml").display());
         let variables = [("ONCEWIRE_TEST_ERASURE_MS", pass_times)];
@@ -570,6 +570,7 @@ async fn a_retained_record_is_erased_once_its_retention_is_over() {
 
 #[tokio::test]
 async fn a_closed_hub_is_opened_only_if_it_has_something_to_erase() {
+    let _capture = LogCapture::start();
     let directory = tempfile::tempdir().unwrap();
     let store = EmbeddedStore::open(directory.path(), |_| Durability::Sync).unwrap();
     let config: Config = toml::from_str(HISTORY).unwrap();

@@ -281,7 +281,7 @@ async fn workers_drain_several_hubs_after_a_restart_on_a_disk_that_others_have_f
     let mut queues = Queues::create(gateway.address, &["one", "two"], 3, 50_000).await;
     // The newest jobs are not in pages yet.
     queues.fill(1).await;
-    gateway.child.kill().await.unwrap();
+    gateway.child.kill().unwrap();
     volume.exhaust();
 
     let gateway = volume.start_gateway().await;
@@ -314,7 +314,7 @@ async fn a_hub_is_repaired_on_a_disk_that_others_have_filled() {
     let pages = volume.path("data/hubs/one/pages");
     let first_page = || std::fs::read_dir(&pages).ok()?.next();
     wait_until(async || first_page().is_some()).await;
-    gateway.child.kill().await.unwrap();
+    gateway.child.kill().unwrap();
     std::fs::write(first_page().unwrap().unwrap().path(), "damaged").unwrap();
     volume.exhaust();
 

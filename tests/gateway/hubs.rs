@@ -318,13 +318,13 @@ async fn a_hub_that_hubs_max_refuses_to_the_rest_api_is_logged_once() {
     let config = directory.path().join("oncewire.toml");
     std::fs::write(&config, "hubs_max = 1").unwrap();
     let argument = format!("--config={}", config.display());
-    let (child, address) = serve(&directory.path().join("data"), &[&argument]).await;
+    let (process, address) = serve(&directory.path().join("data"), &[&argument]).await;
     for (hub, status) in [("first", 204), ("excess", 503), ("excess", 503)] {
         let path = format!("/api/hubs/{hub}/users/ann/:revokeTokens");
         let response = signed_at(address, "POST", &path).send().await;
         assert_eq!(response.status, status);
     }
-    let log = log_output(child).await;
+    let log = log_output(process).await;
     let is_warning = |line: &&str| line.contains("hubs_max") && line.contains("excess");
     assert_eq!(log.lines().filter(is_warning).count(), 1, "{log}");
 }

@@ -22,10 +22,10 @@ struct KilledGatewayData {
 impl KilledGatewayData {
     async fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let (mut child, address) = serve(directory.path(), &[]).await;
+        let (mut process, address) = serve(directory.path(), &[]).await;
         let (bystander, _publisher) = publish_two(address, OTHER).await;
         let (subscriber, _publisher) = publish_two(address, HUB).await;
-        child.kill().await.unwrap();
+        process.child.kill().unwrap();
         Self {
             directory,
             subscriber,
@@ -108,21 +108,21 @@ async fn a_flipped_bit_in_the_last_commit_stops_that_hub_until_it_is_repaired() 
     std::fs::write(killed.segment(), bytes).unwrap();
     for _ in 0..2 {
         assert!(!killed.log_command(&["verify"]));
-        let (child, address, health) = serve_damaged(killed.path(), &[]).await;
+        let (process, address, health) = serve_damaged(killed.path(), &[]).await;
         resume(address, HUB, &killed.subscriber)
             .await
             .drain_until_close(1008)
             .await;
         expect_both_messages(address, OTHER, &killed.bystander).await;
         assert_eq!(health, (200, json!([HUB])));
-        let log = log_output(child).await;
+        let log = log_output(process).await;
         assert!(
             log.contains("history is lost") && log.contains("oncewire log repair"),
             "{log}"
         );
     }
     assert!(killed.log_command(&["repair", "--hub", HUB]) && killed.log_command(&["verify"]));
-    let (_child, address) = serve(killed.path(), &[]).await;
+    let (_process, address) = serve(killed.path(), &[]).await;
     resume(address, HUB, &killed.subscriber)
         .await
         .drain_until_close(1008)
@@ -140,7 +140,7 @@ async fn garbage_after_the_newest_segment_is_ignored() {
     .concat();
     std::fs::write(killed.segment(), bytes).unwrap();
     assert!(killed.log_command(&["verify"]));
-    let (_child, address) = serve(killed.path(), &[]).await;
+    let (_process, address) = serve(killed.path(), &[]).await;
     expect_both_messages(address, HUB, &killed.subscriber).await;
 }
 
@@ -178,7 +178,7 @@ async fn a_log_without_its_beginning_is_not_replayed_from_the_middle() {
 
     std::fs::remove_file(killed.segment()).unwrap();
     assert!(!killed.log_command(&["verify"]));
-    let (_child, _, health) = serve_damaged(killed.path(), &[]).await;
+    let (_process, _, health) = serve_damaged(killed.path(), &[]).await;
     assert_eq!(health, (200, json!([HUB])));
 }
 
@@ -193,12 +193,12 @@ async fn a_deleted_or_changed_secret_is_reported() {
             std::fs::write(path, [1; 32])
         }
         .unwrap();
-        let (child, address) = serve(killed.path(), &[]).await;
+        let (process, address) = serve(killed.path(), &[]).await;
         resume(address, HUB, &killed.subscriber)
             .await
             .drain_until_close(1008)
             .await;
-        let log = log_output(child).await;
+        let log = log_output(process).await;
         assert!(
             log.contains("the reconnection secret does not match"),
             "{log}"

@@ -93,6 +93,7 @@ async fn a_crashed_hub_whose_subscriptions_are_unreadable_stays_out_of_service_u
     let mut frames = snapshot.frames(&meta).into_iter();
     let definitions = frames.rfind(|frame| snapshot.has_text(frame, "jobs"));
     flip_a_bit(&site, &definitions.unwrap());
+    site.log().allow_error("a hub can't be started");
     for _ in 0..2 {
         site.start().await.unwrap();
         let (status, health) = site.health().await.unwrap();

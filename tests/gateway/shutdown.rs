@@ -7,6 +7,9 @@ use tokio::net::TcpStream;
 
 use crate::support::*;
 
+/// What a gateway logs if it gives up waiting for its connections.
+const SHUTDOWN_TIMEOUT_WARNING: &str = "did not disconnect before the shutdown timeout";
+
 #[tokio::test]
 async fn sockets_are_closed_with_1001_and_nobody_is_accepted_any_more() {
     let gateway = Gateway::start().await;
@@ -115,7 +118,12 @@ async fn a_client_that_does_not_answer_delays_shutdown_by_seconds_only() {
 #[tokio::test]
 async fn a_connection_without_a_request_does_not_delay_shutdown() {
     let gateway = Gateway::start().await;
+    let log = gateway.log().clone();
     let idle = TcpStream::connect(gateway.address()).await.unwrap();
+    // Serving a later connection proves that the earlier one was accepted.
+    let health = HttpRequest::new(gateway.address(), "GET", "/api/health");
+    health.send().await;
     gateway.shut_down().await;
+    assert!(!log.text().contains(SHUTDOWN_TIMEOUT_WARNING));
     drop(idle);
 }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::Command;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
@@ -11,8 +11,6 @@ use oncewire::store::{Log, MemoryStore, Store, StoreError, StoreErrorCause};
 use oncewire_protocol::log::FailureCertainty;
 use oncewire_protocol::wire::HubName;
 use serde_json::{Value, json};
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
 use tokio::sync::watch;
 
 use crate::support::*;
@@ -84,6 +82,7 @@ async fn start_with_stored_hubs() -> (Gateway, watch::Sender<bool>) {
         config.metrics = true;
     })
     .await;
+    gateway.log().allow_error("hub=damaged");
     (gateway, let_it)
 }
 
@@ -202,50 +201,45 @@ fn damage(data: &Path, hub: &str) {
 }
 
 /// Starts `oncewire serve` on a data directory and reads its first line.
-pub async fn serve(data: &Path, arguments: &[&str]) -> (Child, SocketAddr) {
-    let mut child = Command::new(BINARY)
+pub async fn serve(data: &Path, arguments: &[&str]) -> (GatewayProcess, SocketAddr) {
+    let mut command = Command::new(BINARY);
+    command
         .args(["serve", "--listen", "127.0.0.1:0", "--data-dir"])
         .arg(data)
         .args(arguments)
         .env("ONCEWIRE_PRINT_CONNECTION_STRING", "true")
         .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
         // A hub starts despite damage to records that a checkpoint covers.
-        .env("ONCEWIRE_TEST_NO_LAST_CHECKPOINT", "1")
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .kill_on_drop(true)
-        .spawn()
-        .unwrap();
-    let mut stdout = BufReader::new(child.stdout.take().unwrap());
-    let mut greeting = String::new();
-    with_timeout(stdout.read_line(&mut greeting)).await.unwrap();
-    child.stdout = Some(stdout.into_inner());
-    let endpoint = greeting.split("Endpoint=http://").nth(1).unwrap();
-    (child, endpoint.split(';').next().unwrap().parse().unwrap())
+        .env("ONCEWIRE_TEST_NO_LAST_CHECKPOINT", "1");
+    let process = GatewayProcess::read_greeting(spawn_gateway(&mut command)).await;
+    let address = process.address;
+    (process, address)
 }
 
 /// Like `serve`. Also returns the status of the admin listener's health check, and the damaged hubs that it names.
-pub async fn serve_damaged(data: &Path, arguments: &[&str]) -> (Child, SocketAddr, (u16, Value)) {
+pub async fn serve_damaged(
+    data: &Path,
+    arguments: &[&str],
+) -> (GatewayProcess, SocketAddr, (u16, Value)) {
     let admin = oncewire_harness::nats::free_address().unwrap();
     let admin_argument = format!("--admin-listen={admin}");
-    let (child, address) = serve(data, &[arguments, &[&admin_argument]].concat()).await;
+    let (process, address) = serve(data, &[arguments, &[&admin_argument]].concat()).await;
+    process.log().allow_error("a hub can't be started");
     let health = HttpRequest::new(admin, "GET", "/api/health").send().await;
     let damaged_hubs = health.json()["damagedHubs"].take();
-    (child, address, (health.status, damaged_hubs))
+    (process, address, (health.status, damaged_hubs))
 }
 
-pub async fn log_output(child: Child) -> String {
-    oncewire_soak::send_signal("TERM", child.id().unwrap()).unwrap();
-    let output = with_timeout(child.wait_with_output()).await.unwrap();
-    assert!(output.status.success());
-    String::from_utf8(output.stderr).unwrap()
+pub async fn log_output(process: GatewayProcess) -> String {
+    let (_, log) = process.stop().await;
+    log
 }
 
 #[tokio::test]
 async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_served() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
-    let (child, address) = serve(&data, &[]).await;
+    let (process, address) = serve(&data, &[]).await;
     let open = async |address, hub: &str| {
         let connector = Connector::new(address)
             .hub(hub)
@@ -262,10 +256,10 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
     };
     let lost = open(address, "lost").await;
     let start_with_stored_hubs = open(address, HUB).await;
-    log_output(child).await;
+    log_output(process).await;
     damage(&data, "lost");
 
-    let (child, address, health) = serve_damaged(&data, &[]).await;
+    let (process, address, health) = serve_damaged(&data, &[]).await;
     assert_eq!(health, (200, json!(["lost"])));
     for _ in 0..3 {
         let recovery = Connector::new(address)
@@ -281,7 +275,7 @@ async fn a_hub_that_is_damaged_on_the_disk_is_named_once_and_the_others_are_serv
         .await
         .unwrap();
     socket.request_ok(publish("g", 21, "on")).await;
-    let log = log_output(child).await;
+    let log = log_output(process).await;
     let errors: Vec<_> = log.lines().filter(|line| line.contains("ERROR")).collect();
     assert!(errors.len() == 1 && errors[0].contains("lost"), "{log}");
 }

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use futures_util::future::try_join;
 use serde_json::json;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::process::ChildStderr;
 use tokio::task::JoinSet;
 
 use crate::support::*;
@@ -51,18 +50,6 @@ async fn request_on(stream: &mut TcpStream, request: &str) -> String {
 
 fn health(more: &str) -> String {
     format!("HEAD /api/health HTTP/1.1\r\nHost: h\r\n{more}\r\n")
-}
-
-/// Reads the log until a line contains `what`.
-async fn wait_for_log(log: &mut BufReader<ChildStderr>, what: &str) {
-    let mut line = String::new();
-    while !line.contains(what) {
-        line.clear();
-        assert!(
-            with_timeout(log.read_line(&mut line)).await.unwrap() > 0,
-            "the log has ended without: {what}"
-        );
-    }
 }
 
 /// Returns the name of the hub's newest segment. Counting segments would be unreliable, because older ones
@@ -119,8 +106,7 @@ async fn connections_without_a_token_take_no_descriptor_from_the_log() {
         .request_ok(join("g", 1))
         .await;
     drop(crowd);
-    let (_, stderr) = served.stop().await;
-    assert!(!stderr.contains("ERROR"), "{stderr}");
+    served.stop().await;
 }
 
 #[tokio::test]
@@ -183,8 +169,7 @@ async fn the_last_descriptors_are_reserved_for_recoveries() {
         .request_ok(join("g", 1))
         .await;
     drop((inside, waiting));
-    let (_, stderr) = served.stop().await;
-    assert!(!stderr.contains("ERROR"), "{stderr}");
+    served.stop().await;
 }
 
 #[tokio::test]
@@ -432,10 +417,9 @@ async fn unread_responses_time_out() {
         "--config",
         file.path().to_str().unwrap(),
         "--log",
-        "oncewire::edge=debug",
+        "info,oncewire::edge=debug",
     ];
-    let mut served = GatewayProcess::start(None, &arguments).await;
-    let mut log = BufReader::new(served.child.stderr.take().unwrap());
+    let served = GatewayProcess::start(None, &arguments).await;
     let page = HttpRequest::new(served.address, "GET", "/")
         .header("host", "localhost")
         .send()
@@ -463,7 +447,13 @@ async fn unread_responses_time_out() {
         .write_all(request.repeat(REQUESTS).as_bytes())
         .await
         .unwrap();
-    wait_for_log(&mut log, "timed out writing the response").await;
+    wait_until(async || {
+        served
+            .log()
+            .text()
+            .contains("timed out writing the response")
+    })
+    .await;
     let mut rest = Vec::new();
     let _ = with_timeout(never.read_to_end(&mut rest)).await;
     assert!(
@@ -471,7 +461,6 @@ async fn unread_responses_time_out() {
         "{} bytes had been kept for it",
         rest.len()
     );
-    served.child.stderr = Some(log.into_inner());
     served.stop().await;
 }
 

@@ -18,7 +18,7 @@ async fn an_expired_session_s_undelivered_messages_are_logged_and_listed() {
     );
     std::fs::write(&config, settings).unwrap();
     let argument = format!("--config={}", config.display());
-    let (child, address) = serve(&directory.path().join("data"), &[&argument]).await;
+    let (process, address) = serve(&directory.path().join("data"), &[&argument]).await;
     let open = async |token: Token| Connector::new(address).session(RELIABLE, &token).await;
     let away = open(Token::user("away").group("g")).await;
     let mut leaves = open(Token::user("leaves").group("g")).await;
@@ -43,7 +43,7 @@ async fn an_expired_session_s_undelivered_messages_are_logged_and_listed() {
         let count = if row["user"] == "publisher" { 0 } else { 3 };
         assert_eq!(row["undelivered"], count, "{row}");
     }
-    let log = log_output(child).await;
+    let log = log_output(process).await;
     let lines = Vec::from_iter(log.lines().filter(|line| line.contains("undelivered")));
     assert_eq!(lines.len(), 1, "{log}");
     let line = lines[0].replace('"', "").replace(':', "=");

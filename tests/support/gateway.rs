@@ -12,11 +12,12 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::{
-    ACCESS_KEY, CertificateFiles, Connector, HUB, Identity, JSON, PATIENT_SETTINGS, RELIABLE,
-    RawFrame, SECONDARY_KEY, Socket, TlsClient, Token, with_timeout,
+    ACCESS_KEY, CertificateFiles, Connector, GatewayLog, HUB, Identity, JSON, LogCapture,
+    PATIENT_SETTINGS, RELIABLE, RawFrame, SECONDARY_KEY, Socket, TlsClient, Token, with_timeout,
 };
 
-/// A running gateway. Dropping it stops it without notifying clients.
+/// A running gateway. Dropping it stops it without notifying clients, and fails the test if the gateway has
+/// panicked, or has logged an ERROR that the test has not allowed.
 pub struct Gateway {
     address: SocketAddr,
     tls_address: Option<SocketAddr>,
@@ -24,6 +25,7 @@ pub struct Gateway {
     readiness: Readiness,
     stop: oneshot::Sender<()>,
     server_task: JoinHandle<()>,
+    capture: LogCapture,
 }
 
 impl Gateway {
@@ -49,6 +51,7 @@ impl Gateway {
 
     /// Starts a gateway on `store`.
     pub async fn with_store(store: Arc<dyn Store>, change: impl FnOnce(&mut Config)) -> Self {
+        let capture = LogCapture::start();
         let mut config = Config {
             listen: Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 0))),
             tls_listen: SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
@@ -91,6 +94,7 @@ impl Gateway {
             readiness,
             stop,
             server_task,
+            capture,
         }
     }
 
@@ -107,6 +111,11 @@ impl Gateway {
     /// Returns the gateway's engine.
     pub fn engine(&self) -> &Engine {
         &self.engine
+    }
+
+    /// Returns the log, which all gateways in the test's own process share.
+    pub fn log(&self) -> &GatewayLog {
+        self.capture.log()
     }
 
     /// Returns the gateway's readiness state.
@@ -203,7 +212,10 @@ impl Gateway {
     /// Starts a graceful shutdown. The future completes when the gateway has stopped.
     pub fn start_shutdown(self) -> impl Future<Output = ()> {
         let _ = self.stop.send(());
-        async move { with_timeout(self.server_task).await.unwrap() }
+        async move {
+            with_timeout(self.server_task).await.unwrap();
+            drop(self.capture);
+        }
     }
 }
 

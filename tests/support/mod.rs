@@ -1,5 +1,6 @@
 //! Helpers shared by all tests.
 
+mod capture;
 mod collector;
 mod connector;
 mod gateway;
@@ -11,13 +12,15 @@ mod site;
 mod socket;
 mod tls;
 
+pub use capture::LogCapture;
 pub use collector::Collector;
 pub use connector::{Connector, Refused};
 pub use gateway::{Gateway, limit_sockets};
 pub use http::{HttpRequest, HttpResponse, signed_at};
+pub use oncewire_harness::gateway::{GatewayChild, GatewayLog};
 pub use oncewire_harness::token::{ACCESS_KEY, Algorithm, Token, now_unix_seconds};
 pub use pausable_store::{Failure, PausableStore};
-pub use process::GatewayProcess;
+pub use process::{GatewayProcess, spawn_gateway};
 pub(crate) use site::for_each_store;
 pub use site::{Site, Store};
 pub use socket::{Event, Identity, RawFrame, Socket};

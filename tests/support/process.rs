@@ -1,14 +1,14 @@
 //! Runs the gateway binary as a child process.
 
+use std::io::PipeReader;
 use std::net::SocketAddr;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use tempfile::NamedTempFile;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, Command};
 
 use super::{
-    ACCESS_KEY, BINARY, Connector, RELIABLE, SECONDARY_KEY, Socket, Token, patient, with_timeout,
+    ACCESS_KEY, BINARY, Connector, GatewayChild, GatewayLog, RELIABLE, SECONDARY_KEY, Socket,
+    Token, patient,
 };
 
 /// The configuration file of a gateway whose arguments name none.
@@ -17,7 +17,7 @@ const PATIENT_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/p
 /// A running `oncewire serve`.
 pub struct GatewayProcess {
     /// The process.
-    pub child: Child,
+    pub child: GatewayChild,
     /// The address that it listens on.
     pub address: SocketAddr,
     /// The first line of its standard output.
@@ -96,24 +96,21 @@ impl GatewayProcess {
         Self::start_limited(&exports, store, arguments).await
     }
 
+    /// Starts it with the in-memory store, and returns its standard error for the test to read, or not to read.
+    pub async fn start_with_log_pipe(arguments: &[&str]) -> (Self, PipeReader) {
+        let command = serve_command("", "memory", arguments);
+        let (child, pipe) = GatewayChild::spawn_with_log_pipe(command).unwrap();
+        (Self::read_greeting(child).await, pipe)
+    }
+
     async fn start_limited(limit: &str, store: &str, arguments: &[&str]) -> Self {
-        let mut child = Command::new("sh")
-            .args(["-c", &format!("{limit}exec \"$0\" \"$@\""), BINARY, "serve"])
-            .args(["--listen", "127.0.0.1:0", "--store", store])
-            .args(arguments)
-            .env("ONCEWIRE_CONFIG", PATIENT_FILE)
-            .env("ONCEWIRE_PRINT_CONNECTION_STRING", "true")
-            .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
-            .env("ONCEWIRE_SECONDARY_KEY", SECONDARY_KEY)
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .unwrap();
-        let mut stdout = BufReader::new(child.stdout.take().unwrap());
-        let mut greeting = String::new();
-        with_timeout(stdout.read_line(&mut greeting)).await.unwrap();
-        child.stdout = Some(stdout.into_inner());
+        let mut command = serve_command(limit, store, arguments);
+        Self::read_greeting(spawn_gateway(&mut command)).await
+    }
+
+    /// Waits for the connection string of a gateway that was told to print it.
+    pub async fn read_greeting(child: GatewayChild) -> Self {
+        let greeting = child.line().await.unwrap().expect("the gateway starts");
         let endpoint = greeting.split("Endpoint=http://").nth(1).unwrap();
         let address = endpoint.split(';').next().unwrap().parse().unwrap();
         Self {
@@ -121,6 +118,11 @@ impl GatewayProcess {
             address,
             greeting,
         }
+    }
+
+    /// Returns its standard error.
+    pub fn log(&self) -> &GatewayLog {
+        self.child.log()
     }
 
     /// Starts a gateway with `settings`. The caller must keep the returned configuration file.
@@ -160,8 +162,7 @@ impl GatewayProcess {
     }
 
     fn status_mib(&self, name: &str) -> usize {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.child.id().unwrap())).unwrap();
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
         let line = status
             .lines()
             .find_map(|line| line.strip_prefix(name))
@@ -175,7 +176,7 @@ impl GatewayProcess {
 
     /// Sends a signal to the process.
     pub fn signal(&self, name: &str) {
-        oncewire_soak::send_signal(name, self.child.id().unwrap()).unwrap();
+        oncewire_soak::send_signal(name, self.child.id()).unwrap();
     }
 
     /// Sends a second stop signal, late enough not to count as a repeat of one that has just been handled.
@@ -186,13 +187,30 @@ impl GatewayProcess {
 
     /// Stops the gateway with SIGTERM. Returns its standard output after the greeting, and its standard
     /// error.
-    pub async fn stop(self) -> (String, String) {
-        self.signal("TERM");
-        let output = with_timeout(self.child.wait_with_output()).await.unwrap();
-        assert!(output.status.success(), "{:?}", output.status);
-        (
-            String::from_utf8(output.stdout).unwrap(),
-            String::from_utf8(output.stderr).unwrap(),
-        )
+    pub async fn stop(mut self) -> (String, String) {
+        self.child.stop().await.unwrap();
+        let stdout = self.child.remaining_output().await.unwrap();
+        (stdout, self.log().text())
     }
+}
+
+/// Spawns an `oncewire` command with a log of its own, and reads the lines of its standard output.
+pub fn spawn_gateway(command: &mut Command) -> GatewayChild {
+    command.stdout(Stdio::piped());
+    GatewayChild::spawn(command, GatewayLog::temporary().unwrap()).unwrap()
+}
+
+/// Returns a command that runs `oncewire serve` in a shell, after the shell code in `limit`.
+fn serve_command(limit: &str, store: &str, arguments: &[&str]) -> Command {
+    let mut command = Command::new("sh");
+    command
+        .args(["-c", &format!("{limit}exec \"$0\" \"$@\""), BINARY, "serve"])
+        .args(["--listen", "127.0.0.1:0", "--store", store])
+        .args(arguments)
+        .env("ONCEWIRE_CONFIG", PATIENT_FILE)
+        .env("ONCEWIRE_PRINT_CONNECTION_STRING", "true")
+        .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
+        .env("ONCEWIRE_SECONDARY_KEY", SECONDARY_KEY)
+        .stdout(Stdio::piped());
+    command
 }

@@ -163,7 +163,7 @@ async fn a_copy_that_stops_after_any_file_is_refused(place: Place) {
                 copy.expect("serve", 1, &said).await;
                 continue;
             }
-            let node = copy.start().await;
+            let node = copy.start_damaged().await;
             for hub in HUBS {
                 let directory = backup.path("data/hubs").join(hub);
                 let is_incomplete = missing.iter().any(|file| file.starts_with(&directory));
@@ -204,7 +204,7 @@ async fn a_missing_hub_is_named_and_the_other_can_be_restored(target: Place) {
     target.expect_hub(&["one", "two"], &[]).await;
 
     // Neither a start nor a repair forgets the hub.
-    copy.start().await.kill().await;
+    copy.start_damaged().await.kill().await;
     copy.expect("log repair", 1, &[MAIL_IS_MISSING]).await;
     copy.expect("log verify", 1, &[MAIL_IS_MISSING]).await;
     copy.expect("log remove --hub mail", 0, &[]).await;
@@ -289,7 +289,7 @@ async fn a_hub_that_the_target_lacked_stays_out_after_a_signal_until_the_restore
     assert!(code == 1 && said.contains(CHAT_RETURNS), "{said}");
     let said = [CHAT_RETURNS, "hub mail: unfinished", "--cancel"];
     target.expect(&replace, 1, &said).await;
-    let node = target.start().await;
+    let node = target.start_damaged().await;
     assert_eq!(send_job(&node, "mail", "nowhere").await, 503);
     node.kill().await;
 
@@ -345,7 +345,7 @@ async fn a_second_run_finishes_the_unfinished_hubs_and_leaves_the_others(target:
             break;
         }
     }
-    let node = target.start().await;
+    let node = target.start_damaged().await;
     assert_eq!(send_job(&node, "mail", "new").await, 202);
     node.kill().await;
 
@@ -403,7 +403,7 @@ async fn a_hub_that_a_backup_has_left_out_is_missing_from_it(place: Place) {
     target
         .expect(&partial.restore_line(""), 1, &[MAIL_IS_MISSING])
         .await;
-    let node = partial.start().await;
+    let node = partial.start_damaged().await;
     assert_eq!(send_job(&node, "mail", "nowhere").await, 503);
     node.kill().await;
     partial.expect("log remove --hub mail", 0, &[]).await;
@@ -442,7 +442,7 @@ async fn a_snapshot_whose_repair_lacks_room_does_not_continue_its_epoch() {
     let mut repair = place.command("log repair --restored");
     repair.env("ONCEWIRE_TEST_VOLUME_BYTES", volume_bytes.to_string());
     expect_output(&mut repair, 1, &["hub chat: can't be repaired"]).await;
-    let node = place.start().await;
+    let node = place.start_damaged().await;
     node.recover(&session).await.expect_close(1008).await;
 }
 

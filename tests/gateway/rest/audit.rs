@@ -161,6 +161,7 @@ async fn messages_that_expire_or_reach_an_unreliable_client_are_accounted_for() 
 
 /// Stores a hub whose checkpoint says that two messages were owed to an ended session, but never delivered.
 async fn store_unbalanced_hub(store: Arc<EmbeddedStore>) {
+    let _capture = LogCapture::start();
     let name = HubName::new(HUB).unwrap();
     let options = EngineOptions {
         checkpoint_config: CheckpointConfig {

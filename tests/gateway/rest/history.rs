@@ -238,6 +238,7 @@ async fn pages_have_every_retained_message_once_while_the_log_is_trimmed(store: 
 
 #[tokio::test]
 async fn checkpoints_trim_a_log_on_disk_up_to_its_log_start_and_no_further() {
+    let _capture = LogCapture::start();
     let directory = tempfile::tempdir().unwrap();
     let name = HubName::new(HUB).unwrap();
     let store = Arc::new(EmbeddedStore::open(directory.path(), |_| Durability::Os).unwrap());

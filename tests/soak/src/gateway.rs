@@ -1,22 +1,17 @@
 //! A gateway process that can be killed and restarted with the same address and data.
 
-use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use oncewire_harness::gateway::{GatewayChild, GatewayLog};
 use oncewire_harness::nats::Port;
 use oncewire_harness::token::ACCESS_KEY;
-use tokio::io::{AsyncBufReadExt as _, BufReader};
-use tokio::process::{Child, Command};
-use tokio::time::timeout;
 
 use crate::features::QUEUE_HUB;
 
-/// The timeout for a start or a stop. It is generous, because the machine may be busy.
-const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// The environment variable that names a hub whose log the gateway trims every few records. A release build
 /// ignores it, so long runs use the profile `sim`.
 pub(crate) const TRIMMED_HUB_VARIABLE: &str = "ONCEWIRE_TEST_TRIMMED_HUB";
@@ -37,8 +32,8 @@ pub struct GatewayCommand {
 pub struct Gateway {
     command: GatewayCommand,
     port: Port,
-    child: Option<Child>,
-    log: Option<PathBuf>,
+    child: Option<GatewayChild>,
+    log: GatewayLog,
     trimmed_hub: Option<&'static str>,
     /// The size that no file of later processes may exceed, in bytes.
     pub(crate) file_bytes_max: Option<usize>,
@@ -52,14 +47,14 @@ impl Gateway {
     /// # Errors
     /// Fails if it can't be started, exits, or does not become ready in time.
     pub async fn start(command: GatewayCommand) -> Result<Self> {
-        Self::start_with(command, None, Some(QUEUE_HUB)).await
+        Self::start_with(command, GatewayLog::temporary()?, Some(QUEUE_HUB)).await
     }
 
     /// Like [`Gateway::start`], but appends the standard error of every start to `log`, and trims
     /// `trimmed_hub` every few records.
     pub(crate) async fn start_with(
         command: GatewayCommand,
-        log: Option<PathBuf>,
+        log: GatewayLog,
         trimmed_hub: Option<&'static str>,
     ) -> Result<Self> {
         let mut gateway = Self::new(command, log, trimmed_hub)?;
@@ -70,7 +65,7 @@ impl Gateway {
     /// Like [`Gateway::start_with`], but leaves the start to [`Gateway::restart`].
     pub(crate) fn new(
         command: GatewayCommand,
-        log: Option<PathBuf>,
+        log: GatewayLog,
         trimmed_hub: Option<&'static str>,
     ) -> Result<Self> {
         Ok(Self {
@@ -94,9 +89,15 @@ impl Gateway {
         self.port.address
     }
 
+    /// Returns the log of all its processes, at the level of warnings.
+    pub fn log(&self) -> &GatewayLog {
+        &self.log
+    }
+
     /// The process's id, while there is one.
     pub fn process_id(&self) -> Option<u32> {
-        self.child.as_ref().and_then(Child::id)
+        let child = self.child.as_ref()?;
+        (!child.has_ended()).then_some(child.id())
     }
 
     /// Starts the process, and waits until it is ready.
@@ -104,18 +105,11 @@ impl Gateway {
     /// # Errors
     /// Fails if it can't be started, exits, or does not become ready in time.
     pub async fn restart(&mut self) -> Result<()> {
-        let mut stdout = self.spawn()?;
-        let mut line = String::new();
-        timeout(START_TIMEOUT, stdout.read_line(&mut line))
-            .await
-            .context("the gateway does not get ready")??;
-        if !line.contains("connection string:") {
+        let line = self.spawn()?.line().await;
+        let line = line.context("the gateway does not get ready")?;
+        if !line.is_some_and(|line| line.contains("connection string:")) {
             let status = self.exit_code().await?;
             bail!("the gateway ended with code {status:?} instead of getting ready");
-        }
-        // Keep the pipe open, because the gateway may treat a closed standard output as an error.
-        if let Some(child) = &mut self.child {
-            child.stdout = Some(stdout.into_inner());
         }
         Ok(())
     }
@@ -125,7 +119,7 @@ impl Gateway {
     /// # Errors
     /// When it can't be started, or ends by itself.
     pub async fn restart_and_kill_within(&mut self, delay: Duration) -> Result<()> {
-        let _stdout = self.spawn()?;
+        self.spawn()?;
         tokio::time::sleep(delay).await;
         self.kill().await
     }
@@ -141,7 +135,7 @@ impl Gateway {
         if let Some(status) = child.try_wait()? {
             bail!("the gateway ended by itself ({status})");
         }
-        child.kill().await.context("cannot kill the gateway")
+        child.kill().context("cannot kill the gateway")
     }
 
     /// Sends SIGTERM, and waits until the process exits.
@@ -152,13 +146,7 @@ impl Gateway {
         let Some(mut child) = self.child.take() else {
             bail!("the gateway is not running")
         };
-        let id = child.id().context("the gateway has ended by itself")?;
-        send_signal("TERM", id)?;
-        let status = timeout(START_TIMEOUT, child.wait())
-            .await
-            .context("the gateway does not end")??;
-        ensure!(status.success(), "the gateway ended with {status}");
-        Ok(())
+        Ok(child.stop().await?)
     }
 
     /// Waits for a process that ends by itself. Returns `None` if a signal ended it.
@@ -166,17 +154,10 @@ impl Gateway {
         let Some(child) = &mut self.child else {
             bail!("the gateway is not running")
         };
-        Ok(timeout(START_TIMEOUT, child.wait())
-            .await
-            .context("the gateway does not end")??
-            .code())
+        Ok(child.wait().await?.code())
     }
 
-    fn spawn(&mut self) -> Result<BufReader<tokio::process::ChildStdout>> {
-        let stderr = match &self.log {
-            Some(log) => File::options().create(true).append(true).open(log)?.into(),
-            None => Stdio::inherit(),
-        };
+    fn spawn(&mut self) -> Result<&GatewayChild> {
         let mut command = Command::new(&self.command.binary);
         if let Some(bytes) = self.file_bytes_max {
             // The limit is in blocks of 512 bytes.
@@ -187,7 +168,7 @@ impl Gateway {
         if self.skips_last_checkpoint {
             command.env(NO_LAST_CHECKPOINT_VARIABLE, "1");
         }
-        let mut child = command
+        command
             .args([
                 "serve",
                 "--log",
@@ -200,14 +181,10 @@ impl Gateway {
             .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
             .envs(self.trimmed_hub.map(|hub| (TRIMMED_HUB_VARIABLE, hub)))
             .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(stderr)
-            .kill_on_drop(true)
-            .spawn()
+            .stdout(Stdio::piped());
+        let child = GatewayChild::spawn(&mut command, self.log.clone())
             .with_context(|| format!("cannot start {}", self.command.binary.display()))?;
-        let stdout = child.stdout.take().context("no standard output")?;
-        self.child = Some(child);
-        Ok(BufReader::new(stdout))
+        Ok(self.child.insert(child))
     }
 }
 
@@ -230,13 +207,21 @@ impl GatewayCommand {
     }
 }
 
+/// Allows the errors with which a gateway reports damage to what it has stored.
+pub fn allow_errors_of_damage(log: &GatewayLog) {
+    log.allow_error("a hub can't be started");
+    log.allow_error("a hub is out of service");
+    log.allow_error("a hub's log cannot be read any more");
+    log.allow_error("every hub may have lost history");
+}
+
 /// Sends the signal with this name, such as `TERM`, to a process.
 ///
 /// # Errors
 /// Fails if there is no such signal or process.
 pub fn send_signal(name: &str, pid: u32) -> Result<()> {
     // The shell's built-in, because a minimal system has no `kill` program.
-    let status = std::process::Command::new("sh")
+    let status = Command::new("sh")
         .args(["-c", &format!("kill -s {name} {pid}")])
         .status()?;
     ensure!(status.success(), "cannot send {name} to process {pid}");

@@ -41,7 +41,7 @@ use fast_load::FAST_HUB;
 pub use fast_load::FastLoad;
 use features::FeatureRun;
 pub use features::{FeatureCounts, FeatureLoad};
-pub use gateway::{Gateway, GatewayCommand, send_signal};
+pub use gateway::{Gateway, GatewayCommand, allow_errors_of_damage, send_signal};
 use ledger::{Ledger, Termination};
 pub use ledger::{RedeliveryCounts, RedeliveryStats};
 use peer::{Peer, PeerConfig};
@@ -161,10 +161,13 @@ impl fmt::Display for Report {
 ///
 /// # Errors
 /// Fails if a client fails, for example by losing its session, if the feature load finds a violation, if the
-/// delivery audit does not balance, or if the gateway does not start or stop properly.
+/// delivery audit does not balance, or if the gateway panics, logs an ERROR, or does not start or stop properly.
 /// Other violations are in the report's verdict.
 pub async fn run(gateway: &mut Gateway, round: &Round) -> Result<Report> {
-    LocalSet::new().run_until(run_local(gateway, round)).await
+    let report = LocalSet::new().run_until(run_local(gateway, round)).await;
+    // A fault in the log comes first, because it may be the cause of a client's failure.
+    gateway.log().check()?;
+    report
 }
 
 async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {

@@ -138,6 +138,7 @@ async fn subscribe(hub: HubHandle) {
 
 #[tokio::test]
 async fn a_hub_with_a_subscription_is_not_closed_also_after_a_restart() {
+    let _capture = LogCapture::start();
     let directory = tempfile::tempdir().unwrap();
     let start = async |boot| {
         let config = Config {

@@ -22,6 +22,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
+use crate::hang_timeout;
+
 /// The timeout for waiting on a condition. It is generous, because the machine may be loaded.
 const WAIT_MAX: Duration = Duration::from_secs(180);
 /// The time to wait for a reply before the request is retried.
@@ -205,14 +207,17 @@ impl Nats {
             .arg(self.path(index, "conf"))
             .arg("-sd")
             .arg(self.data_directory(index));
-        let process =
-            Process::start(command.stdout(Stdio::null()).stderr(log)).map_err(|error| {
-                let advice = "run `tests/run --only nats`, or set ONCEWIRE_NATS_SERVER";
-                io::Error::other(format!(
-                    "{} can't be started ({error}): {advice}",
-                    program.display()
-                ))
-            })?;
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log);
+        let process = Process::start(&mut command).map_err(|error| {
+            let advice = "run `tests/run --only nats`, or set ONCEWIRE_NATS_SERVER";
+            io::Error::other(format!(
+                "{} can't be started ({error}): {advice}",
+                program.display()
+            ))
+        })?;
         self.servers[index].process = Some(process);
         Ok(())
     }
@@ -440,7 +445,7 @@ impl Process {
     /// # Errors
     /// The program can't be started.
     pub fn start(command: &mut Command) -> io::Result<Self> {
-        let mut server = command.stdin(Stdio::null()).spawn()?;
+        let mut server = command.spawn()?;
         let mut guard = Command::new("sh");
         guard
             .args(["-c", &format!("read line; kill -9 {}", server.id())])
@@ -485,7 +490,7 @@ fn eventually<T>(mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let started_at = Instant::now();
     loop {
         match attempt() {
-            Err(_) if started_at.elapsed() < WAIT_MAX => {
+            Err(_) if started_at.elapsed() < hang_timeout(WAIT_MAX) => {
                 std::thread::sleep(Duration::from_millis(25))
             }
             outcome => return outcome,

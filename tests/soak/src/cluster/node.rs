@@ -1,18 +1,18 @@
 //! Supervises one gateway of a cluster: restarts it when it exits, and polls its health.
 
-use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use oncewire_harness::nats::{Port, Process};
+use oncewire_harness::gateway::{GatewayChild, GatewayLog};
+use oncewire_harness::nats::Port;
 use oncewire_harness::token::ACCESS_KEY;
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
@@ -26,6 +26,12 @@ use crate::gateway::{GatewayCommand, TRIMMED_HUB_VARIABLE};
 const GONE_EXIT_CODE: i32 = 3;
 /// Part of the error of a gateway whose position in the log was trimmed while it was away.
 const BEHIND_TRIM_MESSAGE: &str = "the log begins at offset";
+/// Parts of the errors that a gateway may log while it can't reach NATS, or after it was away.
+const ERRORS_OF_FAULTS: [&str; 3] = [
+    BEHIND_TRIM_MESSAGE,
+    "the start will be retried",
+    "NATS did not store the list in gateway_sets",
+];
 /// The delay before a gateway that exited is restarted. Its clients move to another one meanwhile.
 const RESTART_PAUSE: Duration = Duration::from_millis(1_500);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(400);
@@ -40,7 +46,7 @@ pub struct Node {
     /// Its link to NATS.
     pub link: Link,
     command: GatewayCommand,
-    log: PathBuf,
+    log: GatewayLog,
     state: Mutex<State>,
     _port: Port,
 }
@@ -67,7 +73,7 @@ struct State {
 
 /// One start of the gateway.
 struct Instance {
-    process: Process,
+    process: GatewayChild,
     is_ready: bool,
     was_ready: bool,
     is_stopping: bool,
@@ -77,7 +83,7 @@ impl Node {
     /// A gateway that logs into a file in `directory`. [`Node::supervise`] starts it.
     ///
     /// # Errors
-    /// No port is free.
+    /// No port is free, or the file can't be created.
     pub fn new(
         name: String,
         command: GatewayCommand,
@@ -86,7 +92,10 @@ impl Node {
     ) -> Result<Self> {
         let port = Port::free()?;
         let address = (link.gateway_host(), port.address.port()).into();
-        let log = directory.join(format!("{name}.log"));
+        let log = GatewayLog::at(&directory.join(format!("{name}.log")))?;
+        for text in ERRORS_OF_FAULTS {
+            log.allow_error(text);
+        }
         Ok(Self {
             name,
             address,
@@ -115,7 +124,7 @@ impl Node {
                         "  {} is ready at {}, process {}",
                         self.name,
                         self.address,
-                        instance.process.child().id()
+                        instance.process.id()
                     ));
                 }
                 instance.is_ready = is_ready;
@@ -139,6 +148,11 @@ impl Node {
         self.state.lock().exits.unexpected.is_some()
     }
 
+    /// Returns the log of all its starts.
+    pub fn log(&self) -> &GatewayLog {
+        &self.log
+    }
+
     /// Returns its exits since the last call.
     pub fn take_exits(&self) -> Exits {
         std::mem::take(&mut self.state.lock().exits)
@@ -157,7 +171,7 @@ impl Node {
     pub fn signal(&self, signal: Signal) -> Result<()> {
         if let Some(instance) = &mut self.state.lock().instance {
             instance.is_stopping |= signal == Signal::TERM;
-            kill_process(Pid::from_child(instance.process.child()), signal)?;
+            instance.process.signal(signal)?;
         }
         Ok(())
     }
@@ -176,7 +190,7 @@ impl Node {
     fn poll_process(&self) -> Result<()> {
         let state = &mut *self.state.lock();
         if let Some(instance) = &mut state.instance {
-            if let Some(status) = instance.process.child().try_wait()? {
+            if let Some(status) = instance.process.try_wait()? {
                 self.record_exit(instance, status, &mut state.exits);
                 (state.instance, state.down_until) = (None, Some(Instant::now() + RESTART_PAUSE));
             }
@@ -209,15 +223,15 @@ impl Node {
     }
 
     fn log_tail(&self) -> String {
-        fs::read_to_string(&self.log)
-            .unwrap_or_default()
+        self.log
+            .text()
             .lines()
             .last()
             .unwrap_or_default()
             .to_owned()
     }
 
-    fn start(&self) -> Result<Process> {
+    fn start(&self) -> Result<GatewayChild> {
         let mut command = self.link.command(&self.command.binary);
         command.args(["serve", "--store", "nats", "--node-name", &self.name]);
         command.args([
@@ -231,10 +245,8 @@ impl Node {
             .env("ONCEWIRE_ACCESS_KEY", ACCESS_KEY)
             .env(TRIMMED_HUB_VARIABLE, QUEUE_HUB)
             .process_group(0);
-        command
-            .stdout(Stdio::null())
-            .stderr(File::options().create(true).append(true).open(&self.log)?);
-        Process::start(&mut command)
+        command.stdin(Stdio::null()).stdout(Stdio::null());
+        GatewayChild::spawn(&mut command, self.log.clone())
             .with_context(|| format!("cannot start {}", self.command.binary.display()))
     }
 

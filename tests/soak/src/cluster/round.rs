@@ -335,7 +335,11 @@ impl RoundRunner<'_> {
             stats.sessions_lost += u64::from(error.is::<SessionLost>());
             failures.push(format!("{error:#}"));
         }
-        for ends in self.cluster.nodes.iter().map(|node| node.take_exits()) {
+        for node in &self.cluster.nodes {
+            if let Err(faults) = node.log().check() {
+                failures.push(format!("{}: {faults}", node.name));
+            }
+            let ends = node.take_exits();
             stats.declared_gone += ends.declared_gone;
             stats.behind_trim += ends.behind_trim;
             stats.failed_starts += ends.failed_starts;

@@ -24,6 +24,7 @@ use super::scenario::{Scenario, locate};
 use super::site::{CommandOutput, Site, TIMEOUT};
 use super::snapshot::{Snapshot, mark_file};
 use super::{Case, HubFile, Injury, Moment, Outcome, Report, Target};
+use crate::gateway::allow_errors_of_damage;
 use crate::rest::Request;
 
 const REPAIR_KILLS: u32 = 2;
@@ -35,6 +36,7 @@ const CERTIFICATE: &str = "self-signed-certificate.pem";
 pub async fn run(scenario: &Scenario, case: Case, seed: u64) -> Result<Report> {
     let mut site = scenario.site.copy()?;
     site.allow_last_checkpoint();
+    allow_errors_of_damage(site.log());
     let seed = xxh3_64_with_seed(case.to_string().as_bytes(), seed);
     let mut run = CaseRun {
         case,
@@ -45,7 +47,11 @@ pub async fn run(scenario: &Scenario, case: Case, seed: u64) -> Result<Report> {
         killed_repairs: 0,
     };
     let result = timeout(TIMEOUT, run.all_steps()).await;
-    let (outcome, detail) = match result.unwrap_or_else(|_| bail!("it hangs")) {
+    let mut result = result.unwrap_or_else(|_| bail!("it hangs"));
+    if let Err(faults) = run.site.log().check() {
+        result = Err(faults.into());
+    }
+    let (outcome, detail) = match result {
         Ok(passed) => passed,
         Err(error) => (Outcome::Failed, format!("{error:#}")),
     };
@@ -53,7 +59,7 @@ pub async fn run(scenario: &Scenario, case: Case, seed: u64) -> Result<Report> {
         case,
         outcome,
         detail,
-        log: run.site.log(),
+        log: run.site.log().text(),
         killed_repairs: run.killed_repairs,
     })
 }
@@ -122,7 +128,6 @@ impl CaseRun {
         self.site.stop().await?;
         expect_code(&self.site.run(&["verify"]).await?, 0).context("the last verify")?;
         expect_code(&self.site.back_up().await?.0, 0).context("the backup")?;
-        ensure!(!self.site.log().contains("panicked"), "a process panicked");
         Ok((outcome, detail))
     }
 
@@ -369,7 +374,7 @@ fn has_cut_tail(site: &Site) -> bool {
 
 /// Returns true if the gateway or a command has written a line with all these texts.
 fn is_reported(site: &Site, texts: &[&str]) -> bool {
-    let log = site.log();
+    let log = site.log().text();
     let mut lines = log.lines().filter(|line| !line.starts_with('#'));
     lines.any(|line| texts.iter().all(|text| line.contains(text)))
 }

@@ -50,7 +50,7 @@ impl Scenario {
         let hubs = filled.unwrap_or_else(|_| {
             bail!("it takes too long. Is this a release build, without test hooks?")
         });
-        let hubs = hubs.with_context(|| site.log())?;
+        let hubs = hubs.with_context(|| site.log().text())?;
         Self::new(site, hubs)
     }
 

@@ -1,7 +1,6 @@
 //! A temporary data directory, with its gateway, its `log` commands and its power supply.
 
-use std::fs::{self, File};
-use std::io::Write as _;
+use std::fs;
 use std::net::SocketAddr;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -10,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, ensure};
 use memchr::memmem;
+use oncewire_harness::gateway::GatewayLog;
 use oncewire_harness::nats::Port;
 use tempfile::TempDir;
 use tokio::process::Command;
@@ -33,6 +33,7 @@ const WATCH_PAUSE: Duration = Duration::from_millis(3);
 pub struct Site {
     /// Declared first, so that the process ends before its files are deleted.
     gateway: Option<Gateway>,
+    log: GatewayLog,
     binary: PathBuf,
     admin_port: Port,
     directory: TempDir,
@@ -65,11 +66,13 @@ impl Site {
     pub fn new(binary: &Path, configuration: &str) -> Result<Self> {
         // `/tmp` may be in memory, where a sync is so quick that hubs never share one through the journal.
         let parent = std::env::var_os("TMPDIR").unwrap_or_else(|| "/var/tmp".into());
+        let directory = TempDir::with_prefix_in("oncewire-damage-", parent)?;
         let site = Self {
             gateway: None,
+            log: GatewayLog::at(&directory.path().join("log"))?,
             binary: binary.to_owned(),
             admin_port: Port::free()?,
-            directory: TempDir::with_prefix_in("oncewire-damage-", parent)?,
+            directory,
             at_start: None,
             skips_last_checkpoint: true,
         };
@@ -106,8 +109,8 @@ impl Site {
     }
 
     /// Returns all that the gateways have logged at the level of warnings, and that the commands have printed.
-    pub fn log(&self) -> String {
-        fs::read_to_string(self.path("log")).unwrap_or_default()
+    pub fn log(&self) -> &GatewayLog {
+        &self.log
     }
 
     /// Starts the gateway, and waits until its hubs have loaded.
@@ -242,9 +245,7 @@ impl Site {
 
     /// Adds a line to the log. It starts with `$` for a command, and otherwise with `#`.
     pub fn note(&self, line: &str) -> Result<()> {
-        let path = self.path("log");
-        let mut log = File::options().create(true).append(true).open(path)?;
-        Ok(writeln!(log, "{line}")?)
+        Ok(self.log.append(&format!("{line}\n"))?)
     }
 
     async fn launch(
@@ -257,7 +258,7 @@ impl Site {
         let configuration = format!("--config={}", self.path("oncewire.toml").display());
         let admin_listen = format!("--admin-listen={}", self.admin_port.address);
         command.arguments.extend([configuration, admin_listen]);
-        let gateway = Gateway::new(command, Some(self.path("log")), checkpointed_hub)?;
+        let gateway = Gateway::new(command, self.log.clone(), checkpointed_hub)?;
         let gateway = self.gateway.insert(gateway);
         gateway.file_bytes_max = file_bytes_max;
         gateway.skips_last_checkpoint = self.skips_last_checkpoint;

@@ -27,6 +27,7 @@ use std::{fmt, fs};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use oncewire_checker::{Event, History, check};
+use oncewire_harness::gateway::GatewayLog;
 use oncewire_harness::nats::Nats;
 use oncewire_harness::recorder::quiesced;
 use oncewire_harness::token::Token;
@@ -36,7 +37,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tempfile::TempDir;
 use tokio::time::{sleep, timeout};
 
-use crate::gateway::{Gateway, GatewayCommand};
+use crate::gateway::{Gateway, GatewayCommand, allow_errors_of_damage};
 use client::{Client, GROUP, Interrupted};
 pub use damage::Damage;
 pub(crate) use damage::{copy_directory, files};
@@ -172,7 +173,7 @@ pub async fn run(
                 summary.failed += 1;
                 report(&format!(
                     "{case}: FAILED: {error:#}\nthe gateway's log:\n{}",
-                    scenario.log()
+                    scenario.gateway.log().text()
                 ));
             }
         }
@@ -265,8 +266,8 @@ impl Scenario {
         command
             .arguments
             .push(format!("--config={}", configuration.display()));
-        let log = directory.path().join("log");
-        let gateway = Gateway::start_with(command, Some(log), trimmed_hub).await?;
+        let log = GatewayLog::at(&directory.path().join("log"))?;
+        let gateway = Gateway::start_with(command, log, trimmed_hub).await?;
         let mut hubs = Vec::new();
         let mut events = Vec::new();
         for name in HUBS {
@@ -393,14 +394,15 @@ impl Scenario {
 
     /// Restarts the stopped processes, runs the case, and validates the result.
     async fn run_case(&mut self, file: &Path, random: &mut SmallRng) -> Result<Outcome> {
-        fs::write(self.directory.path().join("log"), "")?;
+        self.gateway.log().clear()?;
+        allow_errors_of_damage(self.gateway.log());
         self.restart_nats(random)?;
         let outcome = self.continue_history(file).await;
         if self.gateway.process_id().is_some() {
             self.gateway.kill().await?;
         }
         let outcome = outcome?;
-        ensure!(!self.log().contains("panicked"), "the gateway panicked");
+        self.gateway.log().check()?;
         // A single gateway has the only copy, so its clients must not be left retrying.
         ensure!(
             outcome != Outcome::Unavailable || self.nats.is_some(),
@@ -499,7 +501,7 @@ impl Scenario {
 
     /// Returns the gateway's last error of this case, or else its last warning.
     fn last_problem(&self) -> Option<String> {
-        let log = self.log();
+        let log = self.gateway.log().text();
         // Any restart of a NATS server causes that warning, so it says nothing about the damage.
         let lines = log.lines().filter(|line| !line.contains("reconnecting"));
         let find = |sign: &str| {
@@ -512,10 +514,6 @@ impl Scenario {
             .into_iter()
             .find_map(find)
             .or_else(|| find("oncewire: "))
-    }
-
-    fn log(&self) -> String {
-        fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
     }
 }
 
