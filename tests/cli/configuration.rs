@@ -198,7 +198,7 @@ impl ReloadFixture {
     /// Sends a `GET` with these header lines and returns the response head.
     fn get(&self, path: &str, headers: &str) -> String {
         let mut stream = TcpStream::connect(self.address).unwrap();
-        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(test_timeout())).unwrap();
         write!(
             stream,
             "GET {path} HTTP/1.1\r\nHost: {}\r\n{headers}\r\n\r\n",

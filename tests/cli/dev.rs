@@ -64,7 +64,7 @@ fn with_a_file_the_hubs_have_its_rules_and_follow_its_changes() {
     dev.kill();
     let with_presence = format!("{history}\nhubs.chat.presence = [{{ groups = 'lobby' }}]");
     std::fs::write(dev.directory.path().join("oncewire.toml"), with_presence).unwrap();
-    let deadline = Instant::now() + TEST_TIMEOUT;
+    let deadline = Instant::now() + test_timeout();
     while run(&dev, watch).0 != 0 {
         assert!(Instant::now() < deadline, "the file was not reloaded");
         std::thread::sleep(Duration::from_millis(200));

@@ -39,7 +39,7 @@ fn start_handler(status: &'static str) -> SocketAddr {
 /// Returns the gateway's response to a client handshake.
 fn handshake(gateway: SocketAddr) -> String {
     let mut stream = TcpStream::connect(gateway).unwrap();
-    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(test_timeout())).unwrap();
     write!(
         stream,
         "GET /client/hubs/chat HTTP/1.1\r\nHost: {gateway}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\

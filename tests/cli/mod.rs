@@ -26,7 +26,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use oncewire::auth::{AccessKeys, ClientAudience, ClientClaims, TokenError};
 
-use crate::support::{BINARY, GatewayChild, GatewayLog, TEST_TIMEOUT};
+use crate::support::{BINARY, GatewayChild, GatewayLog, test_timeout};
 
 const KEY: &str = "cli-test-key-0123456789abcdef-0123456789";
 
@@ -117,7 +117,7 @@ impl RunningProcess {
                 return complete.to_owned();
             }
             assert!(
-                started_at.elapsed() < TEST_TIMEOUT,
+                started_at.elapsed() < test_timeout(),
                 "nothing more is logged"
             );
             std::thread::sleep(Duration::from_millis(10));
@@ -175,7 +175,7 @@ fn health(address: SocketAddr, method: &str) -> String {
 
 fn http_request(address: SocketAddr, method: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+    stream.set_read_timeout(Some(test_timeout())).unwrap();
     write!(
         stream,
         "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"
@@ -488,7 +488,7 @@ fn the_key_is_printed_neither_into_a_pipe_nor_into_a_file_unless_it_is_asked_for
     let running = RunningProcess::start_with_stdout(&mut command, stdout);
     let said = || std::fs::read_to_string(&file).unwrap();
     let begun = std::time::Instant::now();
-    while !said().ends_with('\n') && begun.elapsed() < TEST_TIMEOUT {
+    while !said().ends_with('\n') && begun.elapsed() < test_timeout() {
         std::thread::sleep(Duration::from_millis(20));
     }
     drop(running);

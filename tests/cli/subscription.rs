@@ -32,7 +32,7 @@ impl Dev {
         let started_at = std::time::Instant::now();
         while self.show(name)[counter] != expected {
             assert!(
-                started_at.elapsed() < TEST_TIMEOUT,
+                started_at.elapsed() < test_timeout(),
                 "{counter} is not {expected}: {}",
                 self.show(name)
             );

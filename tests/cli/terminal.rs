@@ -48,7 +48,7 @@ impl Terminal {
 
     fn wait_for(&mut self, text: &str) {
         while !self.screen.contains(text) {
-            let piece = self.pieces.recv_timeout(TEST_TIMEOUT);
+            let piece = self.pieces.recv_timeout(test_timeout());
             self.screen += &piece.unwrap_or_else(|_| panic!("no {text:?} in {:?}", self.screen));
         }
     }

@@ -48,7 +48,7 @@ pub const PROTOBUF: &str = "protobuf.webpubsub.azure.v1";
 pub const PROTOBUF_RELIABLE: &str = "protobuf.reliable.webpubsub.azure.v1";
 
 /// Turns a hang into a failure. No passing test waits this long, even on a busy machine.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(300);
+const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -59,12 +59,17 @@ const PATIENT_SETTINGS: &str = include_str!("patient.toml");
 /// Long enough for an unwanted message to arrive on most machines. A correct gateway passes at any speed.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
 
+/// Returns the time after which a wait counts as a hang.
+pub fn test_timeout() -> Duration {
+    oncewire_harness::hang_timeout(TEST_TIMEOUT)
+}
+
 /// Awaits `future`, and panics if it exceeds the test timeout.
 #[track_caller]
 pub fn with_timeout<T>(future: impl Future<Output = T>) -> impl Future<Output = T> {
     let caller = std::panic::Location::caller();
     async move {
-        match tokio::time::timeout(TEST_TIMEOUT, future).await {
+        match tokio::time::timeout(test_timeout(), future).await {
             Ok(value) => value,
             Err(_) => panic!("nothing happened for a long time: {caller}"),
         }

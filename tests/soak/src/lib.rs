@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use oncewire_checker::{History, Verdict, ViolationKind, check};
+use oncewire_harness::hang_timeout;
 use oncewire_harness::recorder::quiesced;
 use oncewire_harness::token::Token;
 use oncewire_proxy::{Action, Proxy, RandomFaults};
@@ -254,7 +255,7 @@ async fn run_local(gateway: &mut Gateway, round: &Round) -> Result<Report> {
     let cuts = proxy.report().faults;
     proxy.inject_all(Action::CutRst);
     stage.send_replace(Stage::Heal);
-    tokio::time::timeout(HEAL_TIMEOUT, async {
+    tokio::time::timeout(hang_timeout(HEAL_TIMEOUT), async {
         while let Some(ended) = clients.join_next().await {
             ended??;
         }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use oncewire_harness::hang_timeout;
 use oncewire_harness::token::Token;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -251,7 +252,7 @@ pub async fn subscription_counts(
 /// Fails if the gateway does not answer, or if the sums do not balance.
 pub async fn check_audit(address: SocketAddr, hub: &str) -> Result<Value> {
     let response = timeout(
-        AUDIT_TIMEOUT,
+        hang_timeout(AUDIT_TIMEOUT),
         Request::new("GET", hub, "audit").send(address),
     )
     .await;

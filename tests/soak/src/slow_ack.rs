@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use oncewire_checker::{History, Verdict, ViolationKind, check};
+use oncewire_harness::hang_timeout;
 use oncewire_harness::recorder::quiesced;
 use oncewire_protocol::client::ClientSettings;
 use oncewire_proxy::{Action, Proxy};
@@ -183,7 +184,7 @@ impl SlowAckScenario {
                 self.cut(&proxy, run.stage.clone()),
             )
         };
-        let wait = Duration::from_secs(self.seconds.into()) * 2 + HEAL_TIMEOUT;
+        let wait = Duration::from_secs(self.seconds.into()) * 2 + hang_timeout(HEAL_TIMEOUT);
         let ended = tokio::time::timeout(wait, all)
             .await
             .context("timed out waiting for the clients to finish");

@@ -3,12 +3,12 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Result, bail};
+use oncewire_harness::hang_timeout;
 
 /// The interval between two checks of a condition.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A wait fails after this many polls, about three minutes. Counting polls instead of time tolerates a paused
-/// machine.
-const POLLS_MAX: u32 = 1_800;
+/// Only a hang reaches this.
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Prints a line with the time of day in UTC, as the gateways' logs have it.
 #[expect(
@@ -32,9 +32,11 @@ pub fn log_progress(text: &str) {
 /// Waits until a condition holds.
 ///
 /// # Errors
-/// Fails after [`POLLS_MAX`] polls.
+/// Fails after [`TIMEOUT`].
 pub async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) -> Result<()> {
-    for _ in 0..POLLS_MAX {
+    // Counting polls instead of time tolerates a paused machine.
+    let polls_max = hang_timeout(TIMEOUT).as_millis() / POLL_INTERVAL.as_millis();
+    for _ in 0..polls_max {
         if condition() {
             return Ok(());
         }

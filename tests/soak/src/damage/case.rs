@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use oncewire_harness::hang_timeout;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::time::timeout;
@@ -46,7 +47,7 @@ pub async fn run(scenario: &Scenario, case: Case, seed: u64) -> Result<Report> {
         random: SmallRng::seed_from_u64(seed),
         killed_repairs: 0,
     };
-    let result = timeout(TIMEOUT, run.all_steps()).await;
+    let result = timeout(hang_timeout(TIMEOUT), run.all_steps()).await;
     let mut result = result.unwrap_or_else(|_| bail!("it hangs"));
     if let Err(faults) = run.site.log().check() {
         result = Err(faults.into());

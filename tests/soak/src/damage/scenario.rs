@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
+use oncewire_harness::hang_timeout;
 use tokio::time::{sleep, timeout};
 
 use super::hub::Hub;
@@ -46,7 +47,7 @@ impl Scenario {
     /// Fills a data directory over several starts, and stops the gateway with SIGTERM.
     pub async fn stopped(binary: &Path) -> Result<Self> {
         let mut site = Site::new(binary, &configuration())?;
-        let filled = timeout(TIMEOUT, fill(&mut site)).await;
+        let filled = timeout(hang_timeout(TIMEOUT), fill(&mut site)).await;
         let hubs = filled.unwrap_or_else(|_| {
             bail!("it takes too long. Is this a release build, without test hooks?")
         });

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result, ensure};
 use memchr::memmem;
 use oncewire_harness::gateway::GatewayLog;
+use oncewire_harness::hang_timeout;
 use oncewire_harness::nats::Port;
 use tempfile::TempDir;
 use tokio::process::Command;
@@ -203,7 +204,7 @@ impl Site {
 
     /// Runs `oncewire log` with these arguments on the data directory.
     pub async fn run(&self, arguments: &[&str]) -> Result<CommandOutput> {
-        let output = timeout(TIMEOUT, self.command(arguments)?.output()).await;
+        let output = timeout(hang_timeout(TIMEOUT), self.command(arguments)?.output()).await;
         let output = output.with_context(|| format!("log {arguments:?} hangs"))??;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
         self.note(&format!("{text}# {}", output.status))?;
@@ -270,7 +271,7 @@ impl Site {
             }
             anyhow::Ok(())
         };
-        let loaded = timeout(TIMEOUT, loaded).await;
+        let loaded = timeout(hang_timeout(TIMEOUT), loaded).await;
         loaded.context("the hubs do not load")??;
         self.at_start = Some(self.snapshot()?);
         Ok(address)

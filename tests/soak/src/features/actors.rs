@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use oncewire_harness::hang_timeout;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -118,7 +119,7 @@ impl<'a> Actor<'a> {
     /// Takes steps until the stage is `Heal`, and at least one.
     pub async fn run(mut self) -> Result<()> {
         while self.next == 0 || *self.run.stage.borrow() == Stage::Faulty {
-            let step = timeout(STEP_TIMEOUT, self.step())
+            let step = timeout(hang_timeout(STEP_TIMEOUT), self.step())
                 .await
                 .context("stuck")
                 .and_then(|step| step);

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
+use oncewire_harness::hang_timeout;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -139,7 +140,7 @@ impl Feed<'_> {
                     Reader::Pages => self.read_pages(&mark, random.random_range(5..50)).await,
                 }
             };
-            let checked = timeout(STEP_TIMEOUT, check)
+            let checked = timeout(hang_timeout(STEP_TIMEOUT), check)
                 .await
                 .context("stuck")
                 .and_then(|checked| checked);

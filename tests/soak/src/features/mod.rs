@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
+use oncewire_harness::hang_timeout;
 use rand::Rng as _;
 use rand::rngs::SmallRng;
 use serde_json::json;
@@ -157,7 +158,11 @@ impl FeatureLoad {
                 .into_iter()
                 .filter(|role| role.needs_guard() == (hub == GUARDED_HUB));
             try_join_all(roles.map(|role| actor(role).run())).await?;
-            timeout(STEP_TIMEOUT, actor(Role::Publisher).publish_end()).await?
+            timeout(
+                hang_timeout(STEP_TIMEOUT),
+                actor(Role::Publisher).publish_end(),
+            )
+            .await?
         };
         let observe = async {
             loop {

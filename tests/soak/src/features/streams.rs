@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use oncewire_harness::hang_timeout;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -39,7 +40,7 @@ pub async fn run(run: &FeatureRun, group: &str) -> Result<FeatureCounts> {
             );
             Ok(received)
         };
-        let received = timeout(STEP_TIMEOUT, step)
+        let received = timeout(hang_timeout(STEP_TIMEOUT), step)
             .await
             .context("stuck")
             .and_then(|step| step);

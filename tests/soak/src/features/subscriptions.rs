@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use futures_util::future::try_join_all;
+use oncewire_harness::hang_timeout;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -230,7 +231,7 @@ impl Queue<'_> {
             sleep(self.run.pause(&mut random) / 2).await;
         }
         if self.is_lagging.get() {
-            timeout(STEP_TIMEOUT, self.wait_for_page())
+            timeout(hang_timeout(STEP_TIMEOUT), self.wait_for_page())
                 .await
                 .context("no gateway has read a page")??;
             self.is_lagging.set(false);
@@ -290,7 +291,7 @@ impl Queue<'_> {
                 sleep(RETRY_PAUSE).await;
             }
         };
-        timeout(STEP_TIMEOUT, drained)
+        timeout(hang_timeout(STEP_TIMEOUT), drained)
             .await
             .context("the backlog is stuck")?
     }
