@@ -22,9 +22,9 @@ const SIGNS = /clientUrl\(|client_url\(|client_?access_?(token|uri)\w*\(/i;
 const FETCH = /(?:getUrl.*)?\bfetch\((?:[^()]|\((?:[^()]|\([^()]*\))*\))*\)/g;
 const ASKS = /getUrl|api\/url|"url"|negotiate/;
 
-/** A request in a Python client's `get_url`. */
+/** A request in a Python client's `get_url`. The lookahead spares most positions the slow lookbehind. */
 const PYTHON_REQUEST =
-  /(?<=def get_url\(\).*\n(?: .*\n)*? .*)\b(?:httpx|requests)\.\w+\(/g;
+  /\b(?=httpx|requests)(?<=def get_url\(\).*\n(?: .*\n)*? .*)(?:httpx|requests)\.\w+\(/g;
 
 function* filesIn(folder) {
   const entries = readdirSync(repositoryFile(folder), { withFileTypes: true });
