@@ -26,7 +26,6 @@ struct Shared {
     state: Mutex<State>,
 }
 
-#[derive(Default)]
 struct State {
     allowed_errors: Vec<String>,
     checked_bytes: u64,
@@ -47,7 +46,7 @@ impl GatewayLog {
     /// The file can't be created.
     pub fn temporary() -> io::Result<Self> {
         let file = tempfile::Builder::new().append(true).tempfile()?;
-        Ok(Self::new(file.into_file(), true))
+        Self::new(file.into_file(), true)
     }
 
     /// Creates a log that appends to the file at `path`. Its end is printed on drop only if the test fails.
@@ -57,15 +56,20 @@ impl GatewayLog {
     pub fn at(path: &Path) -> io::Result<Self> {
         let mut options = File::options();
         options.create(true).read(true).append(true);
-        Ok(Self::new(options.open(path)?, false))
+        Self::new(options.open(path)?, false)
     }
 
-    fn new(file: File, is_temporary: bool) -> Self {
-        Self(Arc::new(Shared {
+    fn new(file: File, is_temporary: bool) -> io::Result<Self> {
+        let state = State {
+            allowed_errors: Vec::new(),
+            // The lines of an earlier run are not the faults of this one.
+            checked_bytes: file.metadata()?.len(),
+        };
+        Ok(Self(Arc::new(Shared {
             file,
             is_temporary,
-            state: Mutex::default(),
-        }))
+            state: Mutex::new(state),
+        })))
     }
 
     /// Allows the ERROR lines that contain `text`, also those logged since the last check. A panic can't be allowed.
@@ -236,6 +240,13 @@ mod tests {
         let LogFaults(faults) = log.check().unwrap_err();
         let expected = ["ERROR two", "thread 'one' panicked at a.rs:1:1: three"];
         assert_eq!(faults, expected);
+    }
+
+    #[test]
+    fn the_faults_of_an_earlier_run_in_the_same_file_do_not_count() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "ERROR earlier\n").unwrap();
+        GatewayLog::at(file.path()).unwrap().check().unwrap();
     }
 
     #[test]

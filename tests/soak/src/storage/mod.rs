@@ -401,8 +401,8 @@ impl Scenario {
         if self.gateway.process_id().is_some() {
             self.gateway.kill().await?;
         }
-        let outcome = outcome?;
         self.gateway.log().check()?;
+        let outcome = outcome?;
         // A single gateway has the only copy, so its clients must not be left retrying.
         ensure!(
             outcome != Outcome::Unavailable || self.nats.is_some(),
