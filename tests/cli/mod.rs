@@ -54,7 +54,10 @@ fn run_to_completion(command: &mut Command) -> (i32, String, String) {
         stderr,
     } = command.output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
-    (status.code().unwrap(), text(stdout), text(stderr))
+    let stderr = text(stderr);
+    // A caught panic does not show in the exit code.
+    assert!(!stderr.contains("panicked at"), "{stderr}");
+    (status.code().unwrap(), text(stdout), stderr)
 }
 
 /// Makes a command trust no certificate authority, so that it can't use an HTTPS handler.

@@ -277,6 +277,7 @@ pub async fn expect_output(command: &mut Command, code: i32, expected_texts: &[&
     let output = with_timeout(command.output()).await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert_eq!(output.status.code(), Some(code), "{text}");
+    assert!(!text.contains("panicked at"), "{text}");
     for part in expected_texts {
         assert!(text.contains(part), "no {part:?} in:\n{text}");
     }

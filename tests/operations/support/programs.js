@@ -78,6 +78,7 @@ export async function run(name, args, { env, input, check = true } = {}) {
   });
   child.stdin.end(input);
   const { code, signal } = await ended;
+  assert.doesNotMatch(output.stderr, /panicked at/);
   if (check)
     assert.equal(
       code ?? signal,
