@@ -191,7 +191,8 @@ async fn a_full_disk_heals_by_itself_also_after_a_restart() {
     }
     publisher = Connector::new(address).resume(&publisher.identity()).await;
     let healed = publish_until(&mut publisher, refused, true);
-    tokio::time::timeout(std::time::Duration::from_secs(120), healed)
+    let timeout = oncewire_harness::hang_timeout(std::time::Duration::from_secs(120));
+    tokio::time::timeout(timeout, healed)
         .await
         .expect("the log is trimmed");
 }
