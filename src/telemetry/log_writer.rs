@@ -6,8 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
+use tracing::{Level, Metadata};
+use tracing_subscriber::fmt::MakeWriter;
 
-use super::log_throttle;
+use super::{FLUSH_TIMEOUT, log_throttle};
 
 /// The size limit of the buffer of log lines, in bytes. The lines that the writer thread has taken from the
 /// buffer and is writing can use as much memory again.
@@ -122,10 +124,36 @@ impl LossyWriter {
     }
 }
 
-/// Each call to `write` must pass exactly one line.
-impl io::Write for LossyWriter {
+impl<'a> MakeWriter<'a> for LossyWriter {
+    type Writer = LineWriter<'a>;
+
+    fn make_writer(&'a self) -> LineWriter<'a> {
+        LineWriter {
+            log: self,
+            waits: false,
+        }
+    }
+
+    fn make_writer_for(&'a self, event: &Metadata<'_>) -> LineWriter<'a> {
+        // Tests look for errors in the log of a debug build, which they may kill right after its response.
+        let waits = cfg!(debug_assertions) && *event.level() == Level::ERROR;
+        LineWriter { log: self, waits }
+    }
+}
+
+/// Adds one event to the buffer. Each call to `write` must pass exactly one line.
+pub(super) struct LineWriter<'a> {
+    log: &'a LossyWriter,
+    /// True if `write` waits up to `FLUSH_TIMEOUT` for the line to be written.
+    waits: bool,
+}
+
+impl io::Write for LineWriter<'_> {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.push(line);
+        self.log.push(line);
+        if self.waits {
+            self.log.flush(FLUSH_TIMEOUT);
+        }
         Ok(line.len())
     }
 
@@ -165,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_stalled_reader_does_not_block_logging_and_dropped_lines_are_counted() {
-        let mut log = LossyWriter::default();
+        let log = LossyWriter::default();
         let (write_started_tx, write_started_rx) = channel();
         let (release_tx, release_rx) = channel();
         let output = Arc::<Mutex<Vec<u8>>>::default();
@@ -174,17 +202,17 @@ mod tests {
             release_rx,
             output: Arc::clone(&output),
         };
-        log.write_all(b"first\n").unwrap();
+        log.make_writer().write_all(b"first\n").unwrap();
         let writer = log.clone();
         std::thread::spawn(move || writer.run(stderr));
         write_started_rx.recv().unwrap();
         let line = [&[b'x'; 1023][..], b"\n"].concat();
         for _ in 0..LOG_BYTES_MAX / line.len() {
-            log.write_all(&line).unwrap();
+            log.make_writer().write_all(&line).unwrap();
         }
         assert_eq!(log.dropped_lines(), 0, "the buffer is exactly full");
-        log.write_all(b"\n").unwrap();
-        log.write_all(&line).unwrap();
+        log.make_writer().write_all(b"\n").unwrap();
+        log.make_writer().write_all(&line).unwrap();
         assert_eq!(log.dropped_lines(), 2);
         assert!(!log.flush(Duration::ZERO));
         release_tx.send(()).unwrap();
@@ -192,15 +220,32 @@ mod tests {
         release_tx.send(()).unwrap();
         assert!(log.flush(Duration::from_secs(60)));
         assert_eq!(output.lock().len(), b"first\n".len() + LOG_BYTES_MAX);
-        log.write_all(b"again\n").unwrap();
+        log.make_writer().write_all(b"again\n").unwrap();
         write_started_rx.recv().unwrap();
         release_tx.send(()).unwrap();
         assert!(log.flush(Duration::from_secs(60)));
         assert!(output.lock().ends_with(b"again\n"));
         // Simulate a reader that has exited.
         drop(release_tx);
-        log.write_all(b"to nobody\n").unwrap();
+        log.make_writer().write_all(b"to nobody\n").unwrap();
         assert!(log.flush(Duration::from_secs(60)));
         assert_eq!(log.dropped_lines(), 3);
+    }
+
+    #[cfg(debug_assertions)]
+    #[test]
+    fn a_debug_build_waits_for_an_error_to_be_written() {
+        let log = LossyWriter::default();
+        let writer = log.clone();
+        std::thread::spawn(move || {
+            std::thread::sleep(FLUSH_TIMEOUT / 10);
+            writer.run(io::sink());
+        });
+        let subscriber = tracing_subscriber::fmt().with_writer(log.clone()).finish();
+        let started_at = Instant::now();
+        tracing::subscriber::with_default(subscriber, || tracing::error!("broken"));
+        let is_written = log.flush(Duration::ZERO);
+        // On a stalled machine, the wait may have timed out.
+        assert!(is_written || started_at.elapsed() >= FLUSH_TIMEOUT);
     }
 }

@@ -1,6 +1,7 @@
 //! Logging and metrics: structured events on standard error, the audit log, and counters.
 //!
-//! Logging never blocks on standard error, and repeated warnings can be throttled with `LogThrottle`.
+//! Logging never blocks on standard error, except that a debug build waits up to a second for an ERROR to be
+//! written. Repeated warnings can be throttled with `LogThrottle`.
 //!
 //! ERROR means that something is broken and needs an operator, and WARN that it will need one. INFO covers
 //! the process lifecycle, DEBUG individual connections, and TRACE individual messages. No level may include
@@ -87,9 +88,8 @@ pub fn init(format: LogFormat, filter: &str) -> Result<(), TelemetryError> {
     let (filter, handle) = reload::Layer::new(LogFilter::parse(filter)?.0);
     let filter = filter.and(library_level_caps());
     let log = LossyWriter::default();
-    let layer_log = log.clone();
     let thread_log = log.clone();
-    let layer = fmt::layer().with_writer(move || layer_log.clone());
+    let layer = fmt::layer().with_writer(log.clone());
     let layer: Box<dyn Layer<Registry> + Send + Sync> = match format {
         LogFormat::Text => layer
             .with_ansi(console::colors_enabled_stderr())
