@@ -120,7 +120,7 @@ fn values_from_schema(schema: &Value) -> Vec<Value> {
     }
 }
 
-fn assert_arrives(header: &str, key: &str, value: &Value) {
+fn assert_is_loaded(header: &str, key: &str, value: &Value) {
     let pointer = pointer_to(header, key);
     let config = match load(&with_needed_keys(header, key), key, value) {
         Ok(config) => config,
@@ -151,7 +151,7 @@ fn every_key_can_be_set() {
             tables.push(format!("{pointer}/"));
             continue;
         }
-        assert_arrives(header, key, &other_value(key, schema));
+        assert_is_loaded(header, key, &other_value(key, schema));
         pointers.push(pointer);
     }
     for table in tables {
@@ -329,7 +329,7 @@ fn numbers_out_of_range_are_refused_by_key() {
             panic!("{key} needs a range");
         };
         for good in [minimum, maximum] {
-            assert_arrives(header, key, &json!(good));
+            assert_is_loaded(header, key, &json!(good));
         }
         for bad in [minimum - 1, maximum + 1] {
             let Err(error) = load(&with_needed_keys(header, key), key, &json!(bad)) else {

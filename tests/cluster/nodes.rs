@@ -180,8 +180,8 @@ impl Node {
         .await;
     }
 
-    /// Waits until the health check reports damage, and the metrics name exactly these hubs as damaged. The gateway
-    /// may log the damage as errors.
+    /// Waits until the health check reports damage, and the metrics name exactly these hubs as damaged. Also
+    /// calls [`Node::allow_errors_of_damage`].
     pub async fn wait_for_damage(&self, hubs: &[&str]) {
         self.allow_errors_of_damage();
         self.wait_for_line("/api/health", r#"{"status":"damaged"}"#)

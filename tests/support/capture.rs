@@ -14,7 +14,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-/// The runtimes whose lines are being captured, each with its log.
+/// One entry for each [`LogCapture`]. Entries with the same runtime share a log.
 static CAPTURES: Mutex<Vec<(runtime::Id, GatewayLog)>> = Mutex::new(Vec::new());
 
 /// Captures the lines of the current runtime until it is dropped. It then fails the test as a [`GatewayLog`] does.

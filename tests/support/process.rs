@@ -96,7 +96,7 @@ impl GatewayProcess {
         Self::start_limited(&exports, store, arguments).await
     }
 
-    /// Starts it with the in-memory store, and returns its standard error for the test to read, or not to read.
+    /// Starts it with the in-memory store, and returns the pipe of its standard error, which fills up unless it is read.
     pub async fn start_with_log_pipe(arguments: &[&str]) -> (Self, PipeReader) {
         let command = serve_command("", "memory", arguments);
         let (child, pipe) = GatewayChild::spawn_with_log_pipe(command).unwrap();

@@ -24,9 +24,9 @@ export class GatewayLog {
   #testName;
   /** The panics and ERRORs. A test may empty `lines`. */
   #suspects = [];
-  #declared = [];
+  #allowedErrors = [];
 
-  /** It is printed if `t` or one of its subtests fails. If `t` has no name, as `{ after }`, every test counts. */
+  /** The log is printed if `t` or one of its subtests fails. If `t` has no `fullName`, it is printed when any test fails. */
   constructor(t, name = "the gateway") {
     this.#name = name;
     this.#testName = t.fullName;
@@ -44,7 +44,7 @@ export class GatewayLog {
 
   /** Allows the ERRORs that match, earlier ones too. It does not demand one, and never allows a panic. */
   allowError(pattern) {
-    this.#declared.push(pattern);
+    this.#allowedErrors.push(new RegExp(pattern));
   }
 
   /** Throws a `GatewayFault` if there has been a panic or an undeclared ERROR. */
@@ -79,7 +79,7 @@ export class GatewayLog {
   #faults() {
     return this.#suspects.filter((line) => {
       if (PANIC.test(line)) return true;
-      return !this.#declared.some((pattern) => pattern.test(line));
+      return !this.#allowedErrors.some((pattern) => pattern.test(line));
     });
   }
 }
@@ -91,7 +91,7 @@ function printLogsIfFailed(t) {
   }
 }
 
-// The `after` hook of a gateway's owner would not do: it can't see that a subtest, or a test that shares the gateway, has
-// failed. In other programs, such as the conformance kit, any hook would start Node's test reporter.
+// One hook for all tests, because a test's own `after` hook can't see that a subtest, or another test that shares its
+// gateway, has failed. Only test files get it: elsewhere, as in the conformance kit, it would start Node's reporter.
 const isTestFile = process.argv[1]?.endsWith(".test.js");
 if (isTestFile) afterEach(printLogsIfFailed);

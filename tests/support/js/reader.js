@@ -50,7 +50,7 @@ export async function dev(reader, more = "") {
 
 export class Reader {
   /** The calls of `runPrinted` whose cleanup has not run yet. */
-  #runCount = 0;
+  #pendingCleanups = 0;
 
   /** Starts in an empty directory, which is removed after test `t`. */
   static async start(t) {
@@ -128,7 +128,7 @@ export class Reader {
     const ended = new Promise((resolve) =>
       child.on("close", (code) => resolve(code)),
     );
-    this.#runCount++;
+    this.#pendingCleanups++;
     this.test.after(() => this.#cleanUp(child, ended));
     const printed = (pattern) =>
       until(`${pattern} in\n${text}`, () => {
@@ -158,8 +158,8 @@ export class Reader {
     }
     await Promise.race([ended, sleep(LAST_OUTPUT_MS, null, { ref: false })]);
     // Node skips the hooks after one that fails, and their commands would be left running.
-    this.#runCount--;
-    if (this.#runCount === 0) this.log.end();
+    this.#pendingCleanups--;
+    if (this.#pendingCleanups === 0) this.log.end();
   }
 }
 

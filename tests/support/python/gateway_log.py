@@ -15,7 +15,7 @@ PRINTED_LINES_MAX = 200
 class GatewayLog:
     def __init__(self):
         self._lines = []
-        self._declared = []
+        self._allowed_errors = []
 
     def add(self, text):
         """Takes one or more whole lines."""
@@ -23,7 +23,7 @@ class GatewayLog:
 
     def allow_error(self, pattern):
         """Allows the ERRORs that match, earlier ones too. It does not demand one, and never allows a panic."""
-        self._declared.append(pattern)
+        self._allowed_errors.append(pattern)
 
     def check(self):
         """Fails if there has been a panic or an undeclared ERROR."""
@@ -42,7 +42,7 @@ class GatewayLog:
             return True
         if not ERROR.search(line):
             return False
-        return not any(re.search(pattern, line) for pattern in self._declared)
+        return not any(re.search(pattern, line) for pattern in self._allowed_errors)
 
 
 @contextlib.contextmanager

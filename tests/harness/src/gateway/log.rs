@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// The most lines that are printed of a log's end.
+/// How many lines at the end of a log are printed.
 const PRINTED_LINES_MAX: usize = 500;
 /// The most faults that a check quotes.
 const QUOTED_FAULTS_MAX: usize = 10;
@@ -34,7 +34,7 @@ struct State {
 /// The panics in a log, and its errors that were not allowed.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the gateway has panicked or logged an ERROR. A test that provokes an ERROR declares it with `allow_error`.\n{}",
+    "the gateway has panicked or logged an ERROR. If the test provokes the ERROR, allow it with `allow_error`.\n{}",
     .0.join("\n")
 )]
 pub struct LogFaults(Vec<String>);

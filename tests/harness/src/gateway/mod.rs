@@ -26,7 +26,7 @@ const SUPERVISOR_GONE: &str = "the supervisor is gone";
 
 /// An `oncewire` process whose standard error goes to a [`GatewayLog`].
 ///
-/// It is killed on drop, and when this process dies. Each wait fails with `TimedOut` after five minutes.
+/// It is killed on drop, and when this process dies. Each wait fails with `TimedOut` after the [`hang_timeout`].
 pub struct GatewayChild {
     /// Declared before the log, so that the process has ended when the log is checked.
     process: Process,
@@ -64,7 +64,7 @@ impl GatewayChild {
         if let Some(stdout) = process.child().stdout.take() {
             std::thread::spawn(move || {
                 for line in BufReader::new(stdout).lines().map_while(Result::ok) {
-                    // This fails only once the process has been killed.
+                    // This fails only after the `GatewayChild` was dropped.
                     let _ = sender.send(line);
                 }
             });
@@ -220,7 +220,7 @@ impl GatewayChild {
 
 impl Drop for GatewayChild {
     fn drop(&mut self) {
-        // The process may be a supervisor, and is about to be killed.
+        // The process is about to be killed. If it is the supervisor of `oncewire dev`, its gateway logs this ERROR.
         if matches!(self.try_wait(), Ok(None)) {
             self.log.allow_error(SUPERVISOR_GONE);
         }
