@@ -48,20 +48,20 @@ jobs:
       - uses: ./.github/actions/tools
       # --only installs no system package, and skips a step that lacks one.
       - run: tests/run --all --prepare
-      - run: tests/run --only packages,operations,orders,ai-chat,firefox,outbox,generators,autobahn
+      - run: tests/run --only packages,operations,orders,ai-chat,firefox,outbox,docs-go,generators,autobahn
       - uses: actions/upload-artifact@v7
         if: failure()
         with:
           name: test-logs-slow-steps
           path: target/test-logs/*.log
 
-  rustdoc:
+  clippy-and-rustdoc:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v6
       - run: rustup toolchain install "$RUST_VERSION" --profile default && rustup default "$RUST_VERSION"
-      - run: tests/run --only rustdoc
+      - run: tests/run --only clippy,rustdoc
 
   advisories:
     runs-on: ubuntu-24.04
