@@ -9,6 +9,7 @@
 mod command;
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -39,6 +40,10 @@ const FEATURES: [&str; 10] = [
 /// The file with the id of the latest session. The client does not name a session that it resumes.
 const SESSION_FILE: &str = "connection-id";
 const START_RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// True once `connect` has returned. The first session is reported only then. Its event comes before the store has it,
+/// and before there is a client that a `stop` could suspend.
+static HAS_STARTED: AtomicBool = AtomicBool::new(false);
 
 /// The groups that the client could not join again. If one comes back, that is a gap.
 static LOST_GROUPS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
@@ -114,11 +119,10 @@ impl Adapter {
             }
             tokio::time::sleep(START_RETRY_PAUSE).await;
         };
-        if client.is_resumed() {
-            let connection_id = std::fs::read_to_string(SESSION_FILE)?;
-            write(&json!({"event": "session", "connectionId": connection_id}));
-        }
         self.client.set(client.clone())?;
+        HAS_STARTED.store(true, Ordering::Relaxed);
+        let connection_id = std::fs::read_to_string(SESSION_FILE)?;
+        write(&json!({"event": "session", "connectionId": connection_id}));
         loop {
             let message = client.next_message().await?;
             let lost = message.group().and_then(|name| lost_groups().take(name));
@@ -220,7 +224,9 @@ fn on_event(event: Event) {
             if let Err(error) = std::fs::write(SESSION_FILE, connection_id.as_str()) {
                 eprintln!("can't write {SESSION_FILE}: {error}");
             }
-            write(&json!({"event": "session", "connectionId": connection_id.as_str()}));
+            if HAS_STARTED.load(Ordering::Relaxed) {
+                write(&json!({"event": "session", "connectionId": connection_id.as_str()}));
+            }
         }
         Event::Rejoined {
             group,
