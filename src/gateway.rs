@@ -345,10 +345,12 @@ impl Gateway {
             .take()
             .map(|reloader| spawn(Watcher::new(reloader, None).run(refusals)));
 
+        let health = self.health();
         let mut routes = HttpRoutes {
             probes: admin::public_router(self.health()),
             api: rest::router(apis.rest),
             demo: Router::new(),
+            is_unhealthy: Some(Arc::new(move || health.fails())),
         };
         if self.config.metrics && admin_task.is_none() {
             routes.api = routes.api.merge(apis.metrics);

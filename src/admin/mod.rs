@@ -107,6 +107,13 @@ impl Health {
         self.check().status
     }
 
+    /// Returns true if the health check responds with 503.
+    pub fn fails(&self) -> bool {
+        // A start refuses a crowd of clients, and `check` looks at every hub.
+        let is_ready = *self.readiness.0.borrow() == Stage::Ready;
+        !is_ready || self.check().code != StatusCode::OK
+    }
+
     fn check(&self) -> HealthReport {
         let engine = &self.engine;
         let stage = *self.readiness.0.borrow();

@@ -182,6 +182,39 @@ async fn a_damaged_hub_stops_neither_the_start_nor_the_traffic_of_the_others() {
     );
 }
 
+#[tokio::test]
+async fn a_503_closes_its_connection_only_while_the_health_check_fails() {
+    let (gateway, let_it) = start_with_stored_hubs().await;
+    let address = gateway.address();
+    let rest = signed_at(address, "HEAD", "/api/hubs/damaged/users/u").keep_alive();
+    let token = Token::user("u").sign(&format!("http://{address}/client/hubs/damaged"));
+    let upgrade = HttpRequest::new(address, "GET", "/client/hubs/damaged")
+        .header("authorization", &format!("Bearer {token}"))
+        .header("connection", "upgrade")
+        .header("upgrade", "websocket")
+        .header("sec-websocket-version", "13")
+        .header("sec-websocket-key", "dGhlIHNhbXBsZSBub25jZQ==")
+        .keep_alive();
+    let liveness = HttpRequest::new(address, "GET", "/livez").keep_alive();
+
+    for request in [&rest, &upgrade] {
+        let response = request.send().await;
+        assert_eq!(response.status, 503);
+        assert_eq!(response.header("connection"), "close");
+    }
+    let response = liveness.send().await;
+    assert_eq!(response.status, 200);
+    assert!(!response.has_header("connection"));
+
+    let_it.send_replace(true);
+    with_timeout(gateway.readiness().wait_until_ready()).await;
+    for request in [&rest, &upgrade] {
+        let response = request.send().await;
+        assert_eq!(response.status, 503);
+        assert!(!response.has_header("connection"));
+    }
+}
+
 /// Overwrites the contents of a hub's segments.
 fn damage(data: &Path, hub: &str) {
     let folder = data.join("hubs").join(hub);

@@ -19,6 +19,7 @@ pub struct HttpRequest {
     headers: Vec<(String, String)>,
     body: String,
     tls: Option<TlsClient>,
+    keeps_alive: bool,
 }
 
 /// An HTTP response.
@@ -50,6 +51,7 @@ impl HttpRequest {
             headers,
             body: String::new(),
             tls: None,
+            keeps_alive: false,
         }
     }
 
@@ -79,6 +81,13 @@ impl HttpRequest {
             tls: Some(tls.clone()),
             ..self
         }
+    }
+
+    /// Leaves out `Connection: close`, so that the gateway decides whether the connection stays open. The response
+    /// then has no body.
+    pub fn keep_alive(mut self) -> Self {
+        self.keeps_alive = true;
+        self
     }
 
     /// Sends the request on a new connection.
@@ -129,14 +138,17 @@ impl HttpRequest {
             .await
             .unwrap();
         with_timeout(stream.flush()).await.unwrap();
+        if self.keeps_alive {
+            return HttpResponse::read_head(&mut stream).await;
+        }
         HttpResponse::read(&mut stream).await
     }
 
     fn head(&self) -> String {
-        let mut head = format!(
-            "{} {} HTTP/1.1\r\nconnection: close\r\n",
-            self.method, self.path
-        );
+        let mut head = format!("{} {} HTTP/1.1\r\n", self.method, self.path);
+        if !self.keeps_alive {
+            head.push_str("connection: close\r\n");
+        }
         for (name, value) in &self.headers {
             head.push_str(&format!("{name}: {value}\r\n"));
         }
@@ -180,6 +192,20 @@ impl HttpResponse {
             .await
             .unwrap();
         Self::parse(&response)
+    }
+
+    /// If the head announces the end of the connection, also waits for that.
+    async fn read_head(stream: &mut (impl AsyncRead + Unpin)) -> Self {
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(with_timeout(stream.read_u8()).await.unwrap());
+        }
+        let response = Self::parse(&head);
+        if response.has_header("connection") {
+            let mut body = Vec::new();
+            with_timeout(stream.read_to_end(&mut body)).await.unwrap();
+        }
+        response
     }
 
     fn parse(bytes: &[u8]) -> Self {

@@ -11,8 +11,9 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::handler::Handler as _;
-use axum::http::{HeaderValue, Method, Uri, request};
-use axum::middleware::{Next, from_fn_with_state, map_response};
+use axum::http::header::CONNECTION;
+use axum::http::{HeaderValue, Method, StatusCode, Uri, request};
+use axum::middleware::{Next, from_fn_with_state, map_response, map_response_with_state};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::Semaphore;
 use tower::{Layer as _, ServiceBuilder, ServiceExt as _};
@@ -43,14 +44,23 @@ pub struct HttpRoutes {
     pub api: Router,
     /// The demo page and its endpoints.
     pub demo: Router,
+    /// Returns true while the health check among the `probes` fails. `None` if there is no such check.
+    pub is_unhealthy: Option<HealthCheck>,
 }
+
+type HealthCheck = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Builds the router for the client endpoint and `http_routes`. Every route is served both at the root and
 /// under the path of each public URL (an entry of the `public_urls` setting), because a proxy may or may
 /// not strip that prefix.
 pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     let config = &shared.edge.config;
-    let HttpRoutes { probes, api, demo } = http_routes;
+    let HttpRoutes {
+        probes,
+        api,
+        demo,
+        is_unhealthy,
+    } = http_routes;
     let timeout = config.request_timeout();
     let counters = shared.edge.engine.counters();
     // The REST API limits its requests itself, once it knows which hub pays for them.
@@ -87,6 +97,21 @@ pub(super) fn router(shared: &Arc<Shared>, http_routes: HttpRoutes) -> Router {
     routes
         .fallback(fallback::not_found.layer(refuse_unsupported))
         .layer(map_response(fallback::add_error_body))
+        .layer(map_response_with_state(is_unhealthy, close_if_unhealthy))
+}
+
+/// Closes the connection of a 503 while the health check fails. A load balancer for TCP sends only new connections to
+/// another gateway, and a client with a pool would retry on this one for ever.
+async fn close_if_unhealthy(
+    State(is_unhealthy): State<Option<HealthCheck>>,
+    mut response: Response,
+) -> Response {
+    let is_unavailable = response.status() == StatusCode::SERVICE_UNAVAILABLE;
+    if is_unavailable && is_unhealthy.is_some_and(|is_unhealthy| is_unhealthy()) {
+        let close = HeaderValue::from_static("close");
+        response.headers_mut().insert(CONNECTION, close);
+    }
+    response
 }
 
 /// CORS middleware that lets pages from `allowed_origins` call the HTTP routes. Does nothing if that setting
@@ -148,7 +173,7 @@ fn with_prefixes(routes: Router, public_urls: &[Url]) -> Router {
 #[cfg(test)]
 mod tests {
     use axum::body::Body;
-    use axum::http::{Request, StatusCode};
+    use axum::http::Request;
     use axum::routing::get;
     use tower::ServiceExt;
 
