@@ -214,7 +214,7 @@ impl Engine {
             }
             was_overfull = is_overfull;
             for name in self.hub_counts().into_iter().map(|counts| counts.hub) {
-                if let Ok(Some(hub)) = self.try_get_hub(&name)
+                if let Ok(Some(hub)) = self.peek_hub(&name)
                     && let Ok(Ok(audit)) = timeout(CHECK_INTERVAL, hub.audit_local_fold()).await
                     && !audit.is_balanced()
                     && warnings.try_record(&name)

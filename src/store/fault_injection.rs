@@ -1,7 +1,7 @@
 //! A store wrapper that fails selected appends and operations on pages, for tests against a real gateway.
 //! Release builds leave it out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -143,6 +143,10 @@ impl Store for FaultyStore {
 
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>>> {
         self.inner.hubs()
+    }
+
+    fn closed_hubs(&self) -> BoxFuture<'_, Result<HashSet<HubName>>> {
+        self.inner.closed_hubs()
     }
 
     fn close(&self) -> BoxFuture<'_, Result<()>> {

@@ -43,6 +43,7 @@ pub use nats::{
     StoredHub,
 };
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -98,6 +99,13 @@ pub trait Store: Send + Sync + 'static {
     /// other gateways.
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>, StoreError>> {
         ready(Ok(Vec::new())).boxed()
+    }
+
+    /// Lists the hubs that seem not to have been opened since [`Store::close_hub`]. Writes and syncs nothing.
+    ///
+    /// The result is only a hint. It lacks a hub that can't be read, and after a crash it may have one that was open.
+    fn closed_hubs(&self) -> BoxFuture<'_, Result<HashSet<HubName>, StoreError>> {
+        ready(Ok(HashSet::new())).boxed()
     }
 
     /// Returns how close the store is to being full. The engine calls this about once a second, so a store

@@ -151,7 +151,7 @@ pub(super) async fn audits(
             if !query.matches_hub(&name) || !query.matches_search(name.as_str()) {
                 continue;
             }
-            let Ok(Some(hub)) = lists.engine.try_get_hub(&name) else {
+            let Ok(Some(hub)) = lists.engine.peek_hub(&name) else {
                 continue;
             };
             let audit = hub.audit_local_fold().await.ok()?;
@@ -249,7 +249,7 @@ impl Lists {
         for counts in self.engine.hub_counts() {
             if counts.sessions > 0
                 && query.matches_hub(&counts.hub)
-                && let Ok(Some(hub)) = self.engine.try_get_hub(&counts.hub)
+                && let Ok(Some(hub)) = self.engine.peek_hub(&counts.hub)
             {
                 hubs.push((counts.hub, hub));
             }

@@ -58,7 +58,7 @@ impl SessionCounts {
         for counts in engine.hub_counts() {
             // A hub that has stopped in the meantime has no sessions to count.
             if counts.sessions > 0
-                && let Ok(Some(hub)) = engine.try_get_hub(&counts.hub)
+                && let Ok(Some(hub)) = engine.peek_hub(&counts.hub)
                 && let Ok(of_hub) = hub.session_totals().await
             {
                 totals += of_hub;

@@ -20,6 +20,8 @@ use crate::store::StoreError;
 
 /// The interval between sweeps for hubs to close or remove.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
+/// The interval at which `close_without_sweep` asks a hub whether it is idle.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum number of hubs that one sweep closes or removes. The rest wait for the next sweep.
 pub const HUBS_PER_SWEEP_MAX: usize = 256;
 
@@ -134,6 +136,31 @@ impl Engine {
         }
         join_all(closes).await;
         join_all(removals).await;
+    }
+
+    /// Closes a hub that a sweep would close, as soon as its background work is done. If that takes until the next sweep,
+    /// the hub is left to it.
+    pub(super) async fn close_without_sweep(&self, name: &HubName) {
+        let started_at = Instant::now();
+        while started_at.elapsed() < SWEEP_INTERVAL && !self.is_shutting_down() {
+            let Some((handle, last_used_at)) = self.unused_stored_hub(name) else {
+                return;
+            };
+            self.close_if_idle(name.clone(), handle, last_used_at).await;
+            tokio::time::sleep(IDLE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns a live hub and the time of its last use, if it has been unused for long enough to be closed, and may be.
+    fn unused_stored_hub(&self, name: &HubName) -> Option<(HubHandle, Instant)> {
+        let hubs = self.0.hubs.lock();
+        let entry = hubs.entries.get(name)?;
+        let handle = entry.live_handle()?;
+        let must_run = !handle.0.is_persistent || handle.has_subscriptions();
+        if must_run || entry.last_used_at.elapsed() < self.0.hub_retention.close_after {
+            return None;
+        }
+        Some((handle.clone(), entry.last_used_at))
     }
 
     /// Returns the idle time after which a hub is removed. It is at least the hub's idempotency window.

@@ -116,10 +116,13 @@ impl Engine {
 
     /// Looks up a hub for a resume.
     ///
-    /// * On a single gateway it never waits. It fails if the hub is being started, closed or removed.
+    /// * A single gateway waits only for a deferred hub. It fails if the hub is being started, closed or removed.
     /// * In a cluster it waits for such a hub. An unknown hub is looked up in the store, and the call fails
     ///   if too many such lookups are in progress.
     async fn find_for_resume(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+        if self.is_deferred(name) {
+            return self.hub_with_sessions(name).await;
+        }
         let Some(node) = &self.0.node else {
             return self.try_get_hub(name);
         };
@@ -133,11 +136,17 @@ impl Engine {
         self.hub_with_sessions(name).await
     }
 
+    fn is_deferred(&self, name: &HubName) -> bool {
+        let hubs = self.0.hubs.lock();
+        let entry = hubs.entries.get(name);
+        entry.is_some_and(|entry| matches!(entry.phase, Phase::Deferred))
+    }
+
     /// Returns a running hub, without waiting. Returns `None` if it is closed or unknown to this gateway.
     ///
     /// # Errors
-    /// Fails if the hub has failed, or is being started, closed or removed. If its start failed with a
-    /// temporary error, the call also begins another attempt in the background.
+    /// Fails if the hub is deferred, has failed, or is being started, closed or removed. If it is deferred, or its
+    /// start failed with a temporary error, the call also begins a start in the background.
     pub fn try_get_hub(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         match self.lookup(name, LookupMode::SkipClosed)? {
             LookupResult::Live(handle) => Ok(Some(handle)),
@@ -236,8 +245,10 @@ impl Engine {
             }
             Phase::Busy(transition) => Ok(LookupResult::Busy(transition.clone())),
             Phase::Closed if mode == LookupMode::SkipClosed => Ok(LookupResult::Empty),
-            Phase::Closed | Phase::Failed if hubs.is_shutting_down => Err(HubUnavailable::Starting),
-            Phase::Closed | Phase::Failed => {
+            Phase::Deferred | Phase::Closed | Phase::Failed => {
+                if hubs.is_shutting_down {
+                    return Err(HubUnavailable::Starting);
+                }
                 if let Some(error) = entry.permanent_failure() {
                     return Err(error);
                 }

@@ -5,6 +5,7 @@
 //! state         event                           state after being busy
 //! unregistered  a session starts                live; if the start fails, usually unregistered, else failed
 //! live          it is idle and has no sessions  closed, or live if it turns out to be in use
+//! deferred      it is needed, or has its turn   live, or failed if the start fails
 //! closed        a session or command needs it   live, or failed if the start fails
 //! closed        it has something to erase       live, or failed if the start fails
 //! closed        it has long been unused         unregistered, with its log deleted
@@ -27,6 +28,9 @@
 //! A closed hub has no sessions: a resume is definitely refused, and queries treat the hub as nonexistent. If the hub has
 //! tombstones, a resume with a genuine token starts it first.
 //!
+//! A hub that was closed when the gateway last stopped is deferred: the gateway is ready without it (`start.rs`). Nothing is
+//! known about such a hub until it has started, so every lookup starts it.
+//!
 //! The number of open hubs is limited (`open_hubs.rs`). At the limit, a hub is evicted so that another can
 //! open (`capacity.rs`).
 //!
@@ -47,6 +51,8 @@ pub use capacity::TOO_MANY_HUBS_RETRY_SECONDS;
 pub use close::{HUBS_PER_SWEEP_MAX, HubRetention};
 pub use open_hubs::descriptor_limit;
 pub use restore::restore;
+#[cfg(test)]
+pub(super) use start::DEFERRED_STARTS_MAX;
 pub use start::StartingHubs;
 
 use std::collections::HashMap;
@@ -137,14 +143,14 @@ impl HubRegistry {
         }
     }
 
-    /// Returns true if using the hub would start it: it is unknown, closed, or has failed with a temporary
+    /// Returns true if using the hub would start it: it is unknown, deferred or closed, or has failed with a temporary
     /// error.
     fn needs_opening(&self, name: &HubName) -> bool {
         let Some(entry) = self.entries.get(name) else {
             return true;
         };
         match entry.phase {
-            Phase::Closed | Phase::Failed => entry.permanent_failure().is_none(),
+            Phase::Deferred | Phase::Closed | Phase::Failed => entry.permanent_failure().is_none(),
             Phase::Busy(_) | Phase::Live(_) => false,
         }
     }
@@ -195,6 +201,8 @@ enum Phase {
     Busy(Transition),
     /// The hub is in service.
     Live(HubHandle),
+    /// The hub is in the store, where it seems to be closed, and this process has yet to start it.
+    Deferred,
     /// The hub's log is closed, and it has no sessions.
     Closed,
     /// The hub could not be started, or has failed. The next use retries the start unless the error is
@@ -279,8 +287,11 @@ impl Engine {
         names
     }
 
-    /// Returns a hub if it is live, without starting it or counting it as used. Fails if it is busy.
-    pub(super) fn peek_hub(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
+    /// Returns a hub if it is live, without starting it or counting it as used.
+    ///
+    /// # Errors
+    /// Fails if the hub is being started, closed or removed.
+    pub fn peek_hub(&self, name: &HubName) -> Result<Option<HubHandle>, HubUnavailable> {
         let hubs = self.0.hubs.lock();
         let Some(entry) = hubs.entries.get(name) else {
             return Ok(None);
@@ -288,7 +299,7 @@ impl Engine {
         match &entry.phase {
             Phase::Busy(_) => Err(HubUnavailable::Starting),
             Phase::Live(handle) => Ok(Some(handle.clone())),
-            Phase::Closed | Phase::Failed => Ok(None),
+            Phase::Deferred | Phase::Closed | Phase::Failed => Ok(None),
         }
     }
 
@@ -336,14 +347,14 @@ impl Engine {
         oldest
     }
 
-    /// Returns the statistics of all live and closed hubs, sorted by name. A closed hub has no sessions.
+    /// Returns the statistics of all live, deferred and closed hubs, sorted by name. Only live ones have sessions.
     pub fn hub_counts(&self) -> Vec<HubCounts> {
         let mut hubs = Vec::new();
         let closed_counts = LiveCounts::default();
         for (name, entry) in &self.0.hubs.lock().entries {
             let counts = match &entry.phase {
                 Phase::Live(handle) => &handle.0.counts,
-                Phase::Closed => &closed_counts,
+                Phase::Deferred | Phase::Closed => &closed_counts,
                 Phase::Busy(_) | Phase::Failed => continue,
             };
             hubs.push(counts.snapshot(name.clone(), &entry.totals));

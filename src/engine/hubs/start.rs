@@ -1,9 +1,14 @@
 //! Starts hubs in the background, and records the outcome in the registry, the engine's table of all known
-//! hubs. Each hub that is already in the store has had one attempt to start before the gateway is ready.
+//! hubs.
+//!
+//! Each stored hub that was open has had one attempt to start before the gateway is ready. Those that were closed are
+//! deferred. They start too, because only a start finds what the sweep and the erasure need to know. But they go last and a
+//! few at a time, and each is closed again at once, so that a restart holds no more hubs open than running did.
 
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use futures_util::stream::{self, StreamExt};
 use oncewire_protocol::log::Time;
 use oncewire_protocol::wire::HubName;
 use tokio::sync::oneshot;
@@ -18,15 +23,17 @@ const DAMAGED_HUB_ADVICE: &str = "`oncewire log repair --dry-run` shows what a r
 const REOPENED_HUBS_MAX: usize = 8;
 /// The delay before retrying a stored hub whose start failed with a transient error.
 const START_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The most deferred hubs that start at the same time, besides those that are asked for.
+pub const DEFERRED_STARTS_MAX: usize = 4;
 
-/// The stored hubs that are being started.
-pub struct StartingHubs(Vec<oneshot::Receiver<()>>);
+/// The stored hubs that are being started, except for the deferred ones.
+pub struct StartingHubs(oneshot::Receiver<()>);
 
 impl StartingHubs {
     /// Waits until each hub is running or its first attempt to start has failed.
     pub async fn wait(self) {
-        // Each task signals by dropping its sender, so the results don't matter.
-        join_all(self.0).await;
+        // The task signals by dropping its sender, so the result doesn't matter.
+        let _ = self.0.await;
     }
 }
 
@@ -37,15 +44,38 @@ impl Engine {
     /// # Errors
     /// Fails if the store can't list its hubs.
     pub async fn start_stored_hubs(&self) -> Result<StartingHubs, StoreError> {
+        let closed = self.0.store.closed_hubs().await?;
         let mut starts = Vec::new();
+        let mut deferred = Vec::new();
         for hub in self.0.store.hubs().await? {
-            starts.extend(self.start_stored_hub(hub));
+            if !closed.contains(&hub) {
+                starts.extend(self.start_stored_hub(hub));
+            } else if self.register_stored_hub(&hub) {
+                deferred.push(hub);
+            }
         }
-        Ok(StartingHubs(starts))
+        let engine = self.clone();
+        let (started_tx, started_rx) = oneshot::channel();
+        tokio::spawn(async move {
+            join_all(starts).await;
+            drop(started_tx);
+            stream::iter(deferred)
+                .for_each_concurrent(DEFERRED_STARTS_MAX, |hub| engine.visit_deferred_hub(hub))
+                .await;
+        });
+        Ok(StartingHubs(started_rx))
     }
 
-    /// Starts a stored hub in the background, retrying after transient errors. Returns a receiver that
-    /// completes after the first attempt, or `None` if the hub is already known.
+    /// Starts a deferred hub, unless a lookup has done so, and closes it again unless it is in use.
+    async fn visit_deferred_hub(&self, hub: HubName) {
+        if self.is_shutting_down() {
+            return;
+        }
+        let _ = self.start_with_retries(hub.clone()).await;
+        self.close_without_sweep(&hub).await;
+    }
+
+    /// Registers a stored hub, and starts it like `start_with_retries`. Returns `None` if the hub is already known.
     pub(in crate::engine) fn start_stored_hub(
         &self,
         hub: HubName,
@@ -53,6 +83,14 @@ impl Engine {
         if !self.register_stored_hub(&hub) {
             return None;
         }
+        // From now on the hub is busy. A hub with sessions must never be listed as one without.
+        drop(self.try_get_hub(&hub));
+        Some(self.start_with_retries(hub))
+    }
+
+    /// Starts a registered hub in the background, retrying after transient errors. Returns a receiver that
+    /// completes after the first attempt.
+    fn start_with_retries(&self, hub: HubName) -> oneshot::Receiver<()> {
         let engine = self.clone();
         let (started_tx, started_rx) = oneshot::channel();
         tokio::spawn(async move {
@@ -65,26 +103,20 @@ impl Engine {
                 outcome = engine.hub_with_sessions(&hub).await.map(drop);
             }
         });
-        Some(started_rx)
+        started_rx
     }
 
-    /// Registers a hub that is already in the store, and starts it in the background. During shutdown it is
-    /// marked as failed instead. Returns false if the hub was already known.
+    /// Registers a hub that is already in the store, as a deferred one. Returns false if the hub was already known.
     fn register_stored_hub(&self, name: &HubName) -> bool {
         let mut hubs = self.0.hubs.lock();
         if hubs.entries.contains_key(name) {
             return false;
         }
-        let is_shutting_down = hubs.is_shutting_down;
-        let entry = hubs
-            .entries
-            .entry(name.clone())
-            .or_insert_with(|| HubEntry::new(self.0.boot, false));
-        if is_shutting_down {
-            entry.phase = Phase::Failed;
-        } else {
-            drop(self.spawn_start(name, entry, false));
-        }
+        let entry = HubEntry {
+            phase: Phase::Deferred,
+            ..HubEntry::new(self.0.boot, false)
+        };
+        hubs.entries.insert(name.clone(), entry);
         true
     }
 
@@ -114,7 +146,7 @@ impl Engine {
             .filter(|(_, entry)| match entry.phase {
                 Phase::Closed => entry.reopened_at.is_none_or(|at| at < entry.last_used_at),
                 Phase::Failed => entry.is_waiting_for_space(),
-                Phase::Busy(_) | Phase::Live(_) => false,
+                Phase::Deferred | Phase::Busy(_) | Phase::Live(_) => false,
             });
         for (name, entry) in candidates.take(REOPENED_HUBS_MAX) {
             entry.reopened_at = Some(Instant::now());

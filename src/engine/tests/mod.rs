@@ -25,6 +25,7 @@ use super::*;
 use crate::store::{Interceptor, Log, MemoryStore, StoreErrorCause, Tail, intercept};
 
 mod backlog;
+mod closed_hubs;
 mod commands;
 mod handler_calls;
 mod hubs;

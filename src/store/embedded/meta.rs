@@ -77,6 +77,11 @@ impl State {
         }
     }
 
+    /// Returns true if the hub had no sessions when its log was last closed, and no writes have been announced since.
+    pub fn is_closed_as_empty(&self) -> bool {
+        self.empty_since.is_some() && self.unsynced.is_none()
+    }
+
     /// Makes this the state of a copy of a log, whose first start begins a new epoch. `end` is the offset after
     /// the copy's last record, or `None` if it has no segment.
     pub fn set_backup(&mut self, end: Option<Offset>) {

@@ -81,7 +81,7 @@ pub use repair::RepairedHub;
 pub use restore::DiskRestore;
 pub use space::{RepairSpace, disk_usage};
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -104,7 +104,7 @@ use log::EmbeddedLog;
 use log::appender::SegmentLimits;
 use log::committer::Workers;
 use log::files::{FileOptions, discard_hub};
-use meta::WriteCache;
+use meta::{StoredMeta, WriteCache};
 use space::SpaceTracker;
 
 /// A store that keeps the hubs' logs in a local data directory.
@@ -440,6 +440,20 @@ impl Store for EmbeddedStore {
     fn hubs(&self) -> BoxFuture<'_, Result<Vec<HubName>>> {
         let directory = Arc::clone(&self.directory);
         self.run_blocking(move || directory.hubs())
+    }
+
+    fn closed_hubs(&self) -> BoxFuture<'_, Result<HashSet<HubName>>> {
+        let directory = Arc::clone(&self.directory);
+        self.run_blocking(move || {
+            let mut closed = HashSet::new();
+            for hub in directory.hubs()? {
+                let meta = StoredMeta::read(&**directory.disk(), &directory.hub_path(&hub));
+                if meta.is_ok_and(|meta| meta.state.is_closed_as_empty()) {
+                    closed.insert(hub);
+                }
+            }
+            Ok(closed)
+        })
     }
 
     fn check_space(&self) -> BoxFuture<'_, StoragePressure> {
