@@ -189,9 +189,11 @@ impl RetryOrder {
     /// Returns true if this publish may be appended: no retry is expected, or it is the retry that is next in
     /// order, which is then no longer expected. A refused publish keeps its place in the order, or is added
     /// at the end if it is new and fewer than `RETRIES_MAX` retries are expected.
-    pub fn admit(&mut self, now: Time, attempt: Attempt) -> bool {
+    ///
+    /// A strict order's timeout is compared with `arrived_at`, because a rate limit may delay a publish for longer.
+    pub fn admit(&mut self, arrived_at: Time, attempt: Attempt) -> bool {
         if self.strict_socket.is_some() {
-            self.expire_strict(now, &attempt);
+            self.expire_strict(arrived_at, &attempt);
         }
         let Some(first) = self.expected_retries.front() else {
             return true;
@@ -218,15 +220,15 @@ impl RetryOrder {
         false
     }
 
-    /// Forgets a strict order if its timeout has passed. The time that `attempt` may have needed to arrive does
-    /// not count, unless it is a retry, for which the deadline allows already.
-    fn expire_strict(&mut self, now: Time, attempt: &Attempt) {
+    /// Forgets a strict order if its timeout had passed when `attempt` arrived. The time that it may have needed to
+    /// arrive does not count, unless it is a retry, for which the deadline allows already.
+    fn expire_strict(&mut self, arrived_at: Time, attempt: &Attempt) {
         let mut expected = self.expected_retries.iter();
         let is_retry = expected.any(|earlier| attempt.is_retry_of(earlier));
         if !is_retry && self.expected_retries.len() < RETRIES_MAX {
             self.deadline = self.deadline.plus_ms(slow_transfer_ms(attempt.bytes));
         }
-        if self.is_overdue(now) {
+        if self.is_overdue(arrived_at) {
             self.expected_retries.clear();
         }
     }

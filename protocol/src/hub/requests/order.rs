@@ -17,7 +17,12 @@ pub fn forget_if_finished(batch: &mut Batch) {
 
 /// Refuses a publish that has been overtaken, or would overtake an expected retry.
 #[inline]
-pub fn check(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result<(), Refusal> {
+pub fn check(
+    batch: &mut Batch,
+    ack: Option<AckKey>,
+    body: &Body,
+    arrived_at: Time,
+) -> Result<(), Refusal> {
     if let Some(refusals) = &batch.session.features.refusals
         && let Some(ack) = ack
     {
@@ -29,7 +34,7 @@ pub fn check(batch: &mut Batch, ack: Option<AckKey>, body: &Body) -> Result<(), 
     if batch.session.local.retry_order.is_some()
         && let Some(attempt) = attempt(batch.session, ack, body)
         && let Some(order) = &mut batch.session.local.retry_order
-        && !order.admit(batch.now, attempt)
+        && !order.admit(arrived_at, attempt)
     {
         return Err(Refusal::OutOfOrder(order.refusal()));
     }

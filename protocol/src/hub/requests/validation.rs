@@ -156,7 +156,7 @@ fn validate(batch: &mut Batch, request: &Upstream, arrived_at: Time) -> Result<S
         }
     };
 
-    order::check(batch, ack, &body)?;
+    order::check(batch, ack, &body, arrived_at)?;
     check_features(batch, ack, &body)?;
     // This comes last, because it counts the messages of a record that passes.
     check_backlogs(batch, ack, &body)?;

@@ -3,12 +3,12 @@
 use super::harness::*;
 use super::workers::{put, settle, settling, status, subscribe, worker_session, world_with};
 use crate::hub::{
-    Action, BacklogFull, BacklogLimit, CommandError, HubConfig, STRICT_RETRY_WAIT_MS,
+    Action, BacklogFull, BacklogLimit, CommandError, HubConfig, Input, STRICT_RETRY_WAIT_MS,
 };
 use crate::log::{
     FailureCertainty, MessageState, Permission, PurgeTarget, ReserveClass, SubscriptionSettings,
 };
-use crate::session::{Account, HubId};
+use crate::session::{Account, HubId, RateLimits};
 use crate::wire::{
     HubName, Outcome, StreamAction, StreamId, StreamOptions, SubscriptionName, Upstream,
 };
@@ -251,6 +251,24 @@ fn with_strict_order_nothing_overtakes_a_refused_publish() {
         acks(&mut world, &ann, [publish(6, "other", "d")]),
         ["ack 6"]
     );
+}
+
+#[test]
+fn with_strict_order_a_publish_that_waits_for_a_rate_limit_does_not_overtake() {
+    let (mut world, ann) = with_strict_order();
+    acks(&mut world, &ann, [publish(1, "in", "a")]);
+    world.handle(Input::SetRateLimits(Box::new(RateLimits {
+        messages_per_second: 1,
+        bytes_per_second: 0,
+        burst_seconds: 1,
+    })));
+    let requests = [
+        transaction(2, &[("in", "b"), ("other", "b")], None),
+        publish(3, "other", "c"),
+    ];
+    assert_eq!(acks(&mut world, &ann, requests), ["ack 2 TooManyRequests"]);
+    world.wait_ms(2 * STRICT_RETRY_WAIT_MS);
+    assert_eq!(acks(&mut world, &ann, []), ["ack 3 TooManyRequests"]);
 }
 
 #[test]
