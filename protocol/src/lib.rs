@@ -34,7 +34,8 @@
 //! * A session has its roles from an access token. A renewal is a resume that replaces this token. A session is
 //!   suspended while it needs one: after a revocation (R16), or if its token has expired and it may not outlive that.
 //! * A session is extended if its URL had `oncewire_client`. Its client retries each refused publish in order, and keeps its
-//!   ack ids. Such a session has no retry guard, outlives an invalid request, and is told its groups on each socket.
+//!   ack ids. Such a session has no retry guard, outlives an invalid request, and is told its groups on each socket. Its
+//!   requests wait for a rate limit as long as they must.
 //! * A tombstone is what remains of an extended session that has ended: the newest ack ids that it executed.
 //! * A sequence id numbers a message within the session that receives it. The client confirms receipt with
 //!   a sequence ack. Until then the message stays in the session's outbox.

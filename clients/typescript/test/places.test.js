@@ -275,7 +275,7 @@ test("a live message of a group that has yet to continue holds up no other messa
   assert.deepEqual(scene.rejoined, [{ group, complete: true }]);
 });
 
-test("100 groups of a token continue under a rate limit that has ended a session, and before a later publish", async (t) => {
+test("100 groups of a token continue under a rate limit in one session, and before a later publish", async (t) => {
   const groups = numbers(100).map((number) => `g${number}`);
   const claims = { groups, roles: [SEND] };
   const { client, ...scene } = await signIn(t, claims, { hubName: "limited" });
@@ -283,11 +283,9 @@ test("100 groups of a token continue under a rate limit that has ended a session
   await scene.endSession();
   await until("the loss", () => sessionLost.length > 0);
   const published = client.publish("other", { json: 1 });
-  await until("the limit's loss", () => sessionLost.length > 1);
-  scene.rejoined.length = 0;
   const lost = new Promise((resolve) => client.on("sessionLost", resolve));
   await within("the publish", Promise.race([published, lost]));
-  assert.deepEqual([sessionLost.length, scene.rejoined.length], [2, 100]);
+  assert.deepEqual([sessionLost.length, scene.rejoined.length], [1, 100]);
 });
 
 test("a handle without the role to join continues a token's group before its first message", async (t) => {

@@ -209,7 +209,7 @@ pub fn process_ownership_changes(ctx: &mut LiveContext) {
                 session.set_phase(Phase::Live);
             }
             session.on_detach(ctx.now);
-            end::drop_queued_requests(session);
+            end::drop_queued_requests(session, ctx.now, ctx.user_rates);
             // Stop waiting for an event handler call in flight, so its response will be ignored. If the
             // client resends the event with the same ack id, the new call has the same event id.
             if let Some(bytes) = session.requests.drop_call() {

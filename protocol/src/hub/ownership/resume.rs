@@ -394,6 +394,6 @@ pub fn detach_if_superseded(ctx: &mut LiveContext, validated: &ValidatedRecord) 
 /// Disconnects the session's socket and drops its queued requests. The session itself continues.
 fn drop_socket(ctx: &mut LiveContext, key: SessionKey) {
     ctx.sessions[key].outbox.lock().drop_socket();
-    end::drop_queued_requests(&mut ctx.sessions[key]);
+    end::drop_queued_requests(&mut ctx.sessions[key], ctx.now, ctx.user_rates);
     ctx.handoffs.mark_changed(key);
 }

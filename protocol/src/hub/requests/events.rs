@@ -105,7 +105,7 @@ fn on_event_failed(ctx: &mut LiveContext, key: SessionKey, close: Close) {
         respond_to_resolved(ctx, key);
     } else if ctx.config.closes_on_event_failure {
         // Drop the queued requests first, or `respond_to_resolved` would start them.
-        end::drop_queued_requests(&mut ctx.sessions[key]);
+        end::drop_queued_requests(&mut ctx.sessions[key], ctx.now, ctx.user_rates);
         // Queue the ack now, because none can be sent after the close.
         respond_to_resolved(ctx, key);
         end::close_for_refusal(ctx, key, CloseRequest::AfterFlush(close));

@@ -283,7 +283,7 @@ fn report_refusal(
 /// client then sends all unanswered requests again, so that the later ones can't overtake the one that was ignored.
 fn drop_renewed_socket(ctx: &mut LiveContext, key: SessionKey) {
     let session = &mut ctx.sessions[key];
-    end::drop_queued_requests(session);
+    end::drop_queued_requests(session, ctx.now, ctx.user_rates);
     let mut outbox = session.outbox.lock();
     if let Some(socket) = outbox.attached_socket()
         && outbox.accepts_requests(socket)

@@ -9,8 +9,8 @@ use crate::hub::base::timer::Timer;
 use crate::hub::output::{Output, SessionEnded};
 use crate::hub::state::context::{EndCause, EndedSession, LiveContext, RecordOptions};
 use crate::hub::state::session::{Phase, Session};
-use crate::log::{Body, EndReason, EventId, Offset, SessionRecord};
-use crate::session::CloseRequest;
+use crate::log::{Body, EndReason, EventId, Offset, SessionRecord, Time};
+use crate::session::{CloseRequest, UserRates};
 use crate::wire::{Close, Downstream};
 
 /// Proposes a session's end. From now on the session accepts no sockets or requests, and its queued requests
@@ -34,7 +34,7 @@ pub fn end_session(
         return;
     }
     session.set_phase(Phase::Ending(reason));
-    drop_queued_requests(session);
+    drop_queued_requests(session, ctx.now, ctx.user_rates);
     let is_shared = ctx.state.is_shared();
     // The client may have resumed on another gateway without this one knowing yet. Whether such a resume
     // cancels the end depends on the reason for the end:
@@ -176,12 +176,13 @@ pub fn on_end_cancelled(ctx: &mut LiveContext, key: SessionKey) {
 pub fn on_session_ended(ctx: &mut LiveContext, ended: EndedSession) {
     let EndedSession {
         key,
-        session,
+        mut session,
         cause,
         notifier,
         ..
     } = ended;
     ctx.shared.close_reasons.remove(&key);
+    session.take_throttled(ctx.now, ctx.user_rates);
     let mut outbox = session.outbox.lock();
     let (reason, should_report) = match cause {
         EndCause::Decided { reason, .. } => (Some(reason), ctx.role.is_live_as(notifier)),
@@ -238,7 +239,7 @@ pub fn close_for_refusal(ctx: &mut LiveContext, key: SessionKey, close: CloseReq
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
     };
-    drop_queued_requests(session);
+    drop_queued_requests(session, ctx.now, ctx.user_rates);
     ctx.wakers.extend(session.outbox.lock().close(close));
     if session.phase == Phase::Live {
         session.set_phase(Phase::Finishing(EndReason::ProtocolViolation));
@@ -254,10 +255,10 @@ pub fn close_for_rollback(ctx: &mut LiveContext, key: SessionKey) {
 
 /// Drops the session's requests that are still waiting to be appended (R7), including those delayed by a rate
 /// limit. They get no response.
-pub fn drop_queued_requests(session: &mut Session) {
+pub fn drop_queued_requests(session: &mut Session, now: Time, users: &mut UserRates) {
+    let throttled = session.take_throttled(now, users);
     let mut outbox = session.outbox.lock();
-    let throttled = std::iter::from_fn(|| session.local.throttle.as_mut()?.pop());
-    for request in throttled.chain(session.requests.take_queued()) {
+    for request in throttled.into_iter().chain(session.requests.take_queued()) {
         outbox.resolve_requests(1, request.bytes);
     }
 }

@@ -1,6 +1,7 @@
 //! Rate limiting. Requests over the rate limits are delayed before they are validated or appended (R4).
 //!
-//! They wait in their session's delay queue. A session whose delay queue grows too long is ended.
+//! They wait in their session's delay queue. A session whose delay queue grows too long is ended. So is one whose
+//! request would wait too long, unless the session is extended and not closed.
 
 use super::end;
 use crate::hub::base::ids::SessionKey;
@@ -8,9 +9,9 @@ use crate::hub::base::refusals::{RequestSummary, error_of};
 use crate::hub::base::timer::Timer;
 use crate::hub::features::routes;
 use crate::hub::state::context::LiveContext;
-use crate::hub::state::session::{LocalState, Session};
-use crate::session::{Arrival, CloseRequest, Request, Throttle, ThrottleStatus};
-use crate::wire::Close;
+use crate::hub::state::session::{LocalState, Phase, Session};
+use crate::session::{Arrival, CloseRequest, RATE_WAIT_MS_MAX, Request, Throttle, ThrottleStatus};
+use crate::wire::{Close, Upstream};
 
 /// Queues a session's requests for execution, in order. Those over the rate limits go to the delay queue.
 /// `arrival` says when and on which socket the requests arrived.
@@ -53,6 +54,7 @@ pub fn admit_throttled(ctx: &mut LiveContext, key: SessionKey) -> ThrottleStatus
         requests,
         features,
         ownership,
+        phase,
         ..
     }) = ctx.sessions.get_mut(key)
     else {
@@ -65,6 +67,11 @@ pub fn admit_throttled(ctx: &mut LiveContext, key: SessionKey) -> ThrottleStatus
     } else {
         None
     };
+    let wait_ms_max = if features.is_extended() && *phase == Phase::Live {
+        u64::MAX
+    } else {
+        RATE_WAIT_MS_MAX
+    };
     let is_retry = features.recognise_retries(next_arrival, &ctx.state.rules);
     let retention_ms = u64::from(ctx.config.session_retention_seconds) * 1_000;
     let rates = (ctx.rate_limits, &mut *ctx.user_rates, retention_ms);
@@ -72,6 +79,7 @@ pub fn admit_throttled(ctx: &mut LiveContext, key: SessionKey) -> ThrottleStatus
         ctx.now,
         rates,
         ctx.config.requests,
+        wait_ms_max,
         (ack_window, is_retry),
         requests,
     );
@@ -104,12 +112,7 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
         return !requests.is_empty() || status == ThrottleStatus::Empty;
     }
     let too_fast = Throttle::error();
-    while let Some(request) = session
-        .local
-        .throttle
-        .as_mut()
-        .and_then(|throttle| throttle.pop())
-    {
+    for request in session.take_throttled(ctx.now, ctx.user_rates) {
         let mut outbox = session.outbox.lock();
         outbox.resolve_requests(1, request.bytes);
         let response = Throttle::refusal(&request, &session.ack_window);
@@ -132,11 +135,12 @@ pub fn serve_throttled(ctx: &mut LiveContext, key: SessionKey) -> bool {
     true
 }
 
-/// Drops delayed requests after the socket is lost, from the first one with an ack id onwards.
+/// Drops delayed requests after the socket is lost, from the first one that the client will resend.
 ///
 /// Azure's client libraries resend requests that have an ack id, and some use a new ack id for that. If the
-/// original were kept too, the request could be executed twice. Requests without an ack id are never resent,
-/// so they are kept, unless they follow a dropped request and would overtake its retry.
+/// original were kept too, the request could be executed twice. An extended session's client also resends
+/// invocations and the requests of streams, whose copies would pile up during a long wait. Other requests are never
+/// resent, so they are kept, unless they follow a dropped request and would overtake its retry.
 pub fn drop_resendable(ctx: &mut LiveContext, key: SessionKey) {
     let Session {
         local: LocalState {
@@ -144,12 +148,17 @@ pub fn drop_resendable(ctx: &mut LiveContext, key: SessionKey) {
             ..
         },
         outbox,
+        features,
         ..
     } = &mut ctx.sessions[key]
     else {
         return;
     };
-    for request in throttle.take_from_first_ack_id() {
+    let is_resent = |request: &Upstream| {
+        let is_answered = matches!(request, Upstream::Invoke { .. } | Upstream::Stream { .. });
+        request.ack_id().is_some() || (is_answered && features.is_extended())
+    };
+    for request in throttle.take_from(ctx.now, ctx.user_rates, is_resent) {
         outbox.lock().resolve_requests(1, request.bytes);
     }
     if throttle.delayed_count() > 0 {

@@ -20,7 +20,7 @@ pub fn suspend(ctx: &mut LiveContext, key: SessionKey, refusal: TokenRefusal) {
     let Some(session) = ctx.sessions.get_mut(key) else {
         return;
     };
-    end::drop_queued_requests(session);
+    end::drop_queued_requests(session, ctx.now, ctx.user_rates);
     let close = refusal.to_close();
     let writer = session.outbox.lock().refuse_token(close, ctx.now);
     ctx.wakers.extend(writer);

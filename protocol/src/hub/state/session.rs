@@ -14,8 +14,9 @@ use crate::log::{
 };
 use crate::session::{
     AckWindow, AttachId, FoldCost, Memberships, MemoryBudget, Outbox, OutboxLimits, Permissions,
-    Principal, RateLimits, ReconnectLoopDetector, RequestLimits, RequestQueue, SessionCharge,
-    SessionEvents, SharedMessage, SharedOutbox, Throttle, membership_bytes,
+    Principal, RateLimits, ReconnectLoopDetector, Request, RequestLimits, RequestQueue,
+    SessionCharge, SessionEvents, SharedMessage, SharedOutbox, Throttle, UserRates,
+    membership_bytes,
 };
 use crate::wire::{ConnectionId, GroupName, UserId};
 
@@ -397,6 +398,14 @@ impl Session {
             .throttle
             .as_ref()
             .map_or(0, |throttle| throttle.delayed_count())
+    }
+
+    /// Removes and returns the requests delayed by a rate limit. They return their tokens.
+    pub fn take_throttled(&mut self, now: Time, users: &mut UserRates) -> Vec<Request> {
+        match &mut self.local.throttle {
+            Some(throttle) => throttle.take_all(now, users),
+            None => Vec::new(),
+        }
     }
 
     /// Returns the arrival time of the oldest request that is delayed, queued or in flight, not counting

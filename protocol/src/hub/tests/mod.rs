@@ -33,6 +33,7 @@ mod producers;
 mod prompt_leave;
 mod random_log;
 mod rate_limit;
+mod rate_waits;
 mod raw;
 mod requests;
 mod reservations;

@@ -19,7 +19,7 @@ use crate::wire::{RequestKind, Upstream, UserId};
 /// soonest are dropped.
 const USERS_BYTES_MAX: usize = 16 << 20;
 /// The approximate memory of one user's buckets in bytes, excluding the user id.
-const USER_BYTES: usize = 216;
+const USER_BYTES: usize = 224;
 /// The maximum number of users with refilled buckets that are removed from `UserRates` per request, which
 /// bounds the work (R15). A request adds at most one user, so the removal keeps up.
 const SWEPT_PER_REQUEST: usize = 2;
@@ -119,6 +119,24 @@ impl Allowance {
         self.bucket.take(now, amount, rate);
         now.max(ready_at)
     }
+
+    /// Returns `amount` tokens that were taken at the rate `per_second`, unless the bucket has started afresh since.
+    fn refund(&mut self, now: Time, amount: u64, per_second: u64) {
+        if per_second == 0 || per_second != self.per_second {
+            return;
+        }
+        let rate = Rate {
+            per_second,
+            burst: 0,
+        };
+        let refunded_ns = self
+            .bucket
+            .full_at_ns
+            .saturating_sub(rate.duration_ns(amount));
+        // The time for which a bucket has been full becomes savings, so a refund must not add to it.
+        let now_ns = now.0.saturating_mul(NS_PER_MS);
+        self.bucket.full_at_ns = self.bucket.full_at_ns.min(refunded_ns.max(now_ns));
+    }
 }
 
 /// The three buckets of a session or of a user.
@@ -127,10 +145,12 @@ pub(super) struct Buckets {
     messages: Allowance,
     bytes: Allowance,
     joins: Allowance,
+    /// In a user's buckets, the number of calls of [`SessionRates::charge`] that have taken tokens.
+    charge_count: u64,
 }
 
 /// The tokens that a request takes from each bucket.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Cost {
     pub messages: u64,
     pub bytes: u64,
@@ -182,6 +202,15 @@ impl Buckets {
             .max(joins)
     }
 
+    /// Returns the tokens that a request has taken under `rates`.
+    pub(super) fn refund(&mut self, now: Time, cost: Cost, rates: &RateLimits) {
+        self.messages
+            .refund(now, cost.messages, rates.messages_per_second);
+        self.joins
+            .refund(now, cost.joins, rates.messages_per_second);
+        self.bytes.refund(now, cost.bytes, rates.bytes_per_second);
+    }
+
     /// Discards the saved allowance of all three buckets.
     fn forfeit_savings(&mut self) {
         for bucket in [&mut self.messages, &mut self.bytes, &mut self.joins] {
@@ -208,6 +237,20 @@ pub struct UserRates {
 }
 
 impl UserRates {
+    /// Returns a number that changes whenever a request of `user` gets a new place among the user's requests.
+    pub(super) fn charge_count(&self, user: Option<&UserId>) -> u64 {
+        let buckets = user.and_then(|user| self.buckets.get(user));
+        buckets.map_or(0, |buckets| buckets.charge_count)
+    }
+
+    /// Returns the tokens that a request of `user` has taken under `rates`.
+    pub(super) fn refund(&mut self, user: &UserId, now: Time, cost: Cost, rates: &RateLimits) {
+        if let Some(mut buckets) = self.buckets.get(user).copied() {
+            buckets.refund(now, cost, rates);
+            self.store(Time(0), user, buckets);
+        }
+    }
+
     /// Stores a user's buckets. Then removes up to `SWEPT_PER_REQUEST` users whose buckets have been full
     /// since `full_by` or earlier. Above `USERS_BYTES_MAX`, it also removes the users whose buckets will be
     /// full soonest, until the rest fit.
@@ -258,11 +301,7 @@ impl SessionRates<'_> {
         cost: Cost,
         deadline: Time,
     ) -> Option<Time> {
-        let policy = BurstPolicy {
-            burst_seconds: self.limits.burst_seconds,
-            saved_ms_max: self.retention_ms,
-            outage_ms: self.outage_ms,
-        };
+        let policy = self.policy();
         let mut updated = *session_buckets;
         let mut ready_at = updated.take(now, cost, self.limits, policy);
         if ready_at > deadline {
@@ -281,17 +320,42 @@ impl SessionRates<'_> {
             if ready_at > deadline {
                 return None;
             }
-            // Keep a user's full buckets for one retention period. A bucket that is created for a resumed
-            // session starts with savings for the whole outage. So if the buckets were dropped sooner, each
-            // resuming session of the user could claim those savings again.
-            users.store(
-                Time(now.0.saturating_sub(self.retention_ms)),
-                user,
-                user_buckets,
-            );
+            user_buckets.charge_count += 1;
+            self.store(users, now, user, user_buckets);
         }
         *session_buckets = updated;
         Some(ready_at)
+    }
+
+    /// Takes refunded tokens again, for a request that keeps its place.
+    pub(super) fn charge_again(
+        &self,
+        session_buckets: &mut Buckets,
+        users: &mut UserRates,
+        now: Time,
+        cost: Cost,
+    ) {
+        session_buckets.take(now, cost, self.limits, self.policy());
+        if let Some(user) = self.user {
+            let mut user_buckets = users.buckets.get(user).copied().unwrap_or_default();
+            user_buckets.take(now, cost, self.limits, self.policy());
+            self.store(users, now, user, user_buckets);
+        }
+    }
+
+    fn policy(&self) -> BurstPolicy {
+        BurstPolicy {
+            burst_seconds: self.limits.burst_seconds,
+            saved_ms_max: self.retention_ms,
+            outage_ms: self.outage_ms,
+        }
+    }
+
+    fn store(&self, users: &mut UserRates, now: Time, user: &UserId, buckets: Buckets) {
+        // Keep a user's full buckets for one retention period. A bucket that is created for a resumed
+        // session starts with savings for the whole outage. So if the buckets were dropped sooner, each
+        // resuming session of the user could claim those savings again.
+        users.store(Time(now.0.saturating_sub(self.retention_ms)), user, buckets);
     }
 }
 

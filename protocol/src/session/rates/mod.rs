@@ -11,6 +11,7 @@
 
 mod allowance;
 mod bucket;
+mod reservation;
 
 pub use allowance::{RateLimits, UserRates};
 pub use bucket::{Bucket, Rate};
@@ -22,10 +23,12 @@ use super::requests::reused_ack_id_error;
 use super::{AckIdStatus, AckWindow, Arrival, Request, RequestLimits, RequestQueue};
 use crate::log::{Fingerprint, Time};
 use crate::wire::{AckError, Downstream, ErrorName, Upstream, UserId};
-use allowance::{Buckets, Cost, SessionRates};
+use allowance::{Cost, SessionRates};
+use reservation::Tokens;
 
 /// The longest time that a rate limit may delay a request, in milliseconds. It is well below the 30 seconds
-/// after which the official Python client resends the request under a new ack id.
+/// after which the official Python client resends the request under a new ack id. An extended session's client never does
+/// that, so the limit applies to such a session only once it is closed.
 pub const RATE_WAIT_MS_MAX: u64 = 10_000;
 
 /// The period after a resume in which requests may spend the tokens that the session left unused while its
@@ -38,13 +41,10 @@ const CATCH_UP_MS: u64 = 10_000;
 #[derive(Debug)]
 pub struct Throttle {
     user: Option<UserId>,
-    buckets: Buckets,
+    tokens: Tokens,
     /// The delayed requests, oldest first.
     delayed: VecDeque<(Arrival, Request)>,
     delayed_bytes: usize,
-    /// The time at which the first delayed request may proceed. Set once that request has been charged to the
-    /// buckets.
-    ready_at: Option<Time>,
     /// True if too many requests or bytes were delayed at the last check (see `is_overfull`).
     ///
     /// The session must then end, but it can do so only once it has no requests in flight. Passing on more
@@ -73,10 +73,9 @@ struct Outage {
 pub enum ThrottleStatus {
     /// No requests remain.
     Empty,
-    /// Requests remain, and the first may proceed at this time.
+    /// Requests remain, and `admit` must be called again at this time.
     Until(Time),
-    /// Too many requests or bytes remain, or a request would have to wait longer than `RATE_WAIT_MS_MAX`. The
-    /// session must end.
+    /// Too many requests or bytes remain, or a request would have to wait too long. The session must end.
     TooLong,
 }
 
@@ -85,10 +84,9 @@ impl Throttle {
     pub fn new(user: Option<UserId>) -> Self {
         Self {
             user,
-            buckets: Buckets::default(),
+            tokens: Tokens::default(),
             delayed: VecDeque::new(),
             delayed_bytes: 0,
-            ready_at: None,
             was_overfull: false,
             free_duplicates: 0,
             outage: None,
@@ -119,15 +117,20 @@ impl Throttle {
         self.delayed.front().map(|(arrival, _)| *arrival)
     }
 
-    /// Removes the delayed requests for which `keep` returns false.
-    pub fn retain(&mut self, mut keep: impl FnMut(&Request) -> bool) {
+    /// Removes the delayed requests for which `keep` returns false. They return their tokens.
+    pub fn retain(
+        &mut self,
+        now: Time,
+        users: &mut UserRates,
+        mut keep: impl FnMut(&Request) -> bool,
+    ) {
         let mut is_first = true;
         self.delayed.retain(|(_, request)| {
             let is_kept = keep(request);
             if !is_kept {
                 self.delayed_bytes -= request.bytes;
                 if is_first {
-                    self.ready_at = None;
+                    self.tokens.give_back(self.user.as_ref(), users, now);
                 }
             }
             is_first = false;
@@ -144,6 +147,7 @@ impl Throttle {
     /// * `limits` are the hub's rate limits, and `users` holds the buckets of the hub's users.
     /// * `retention_ms` is the longest time offline for which a session saves its unused tokens.
     /// * `request_limits` are the socket's limits on pending requests. At most half of each may be delayed.
+    /// * `wait_ms_max` is the longest time that a request may wait.
     /// * `window` is the session's ack window.
     /// * `is_retry` returns true for a request that the retry guard will recognise as a retry, and so won't
     ///   execute. It is called for the requests in order, until one has to be charged.
@@ -155,6 +159,7 @@ impl Throttle {
         now: Time,
         (limits, users, retention_ms): (&RateLimits, &mut UserRates, u64),
         request_limits: RequestLimits,
+        wait_ms_max: u64,
         (window, mut is_retry): (&AckWindow, impl FnMut(&Upstream, Arrival) -> bool),
         requests: &mut RequestQueue,
     ) -> ThrottleStatus {
@@ -167,6 +172,8 @@ impl Throttle {
                 && (is_retry(&request.message, arrival)
                     || ack_id_status(request, window) == AckIdStatus::Duplicate);
             if is_free {
+                // It may have been charged while its original was still in flight.
+                self.tokens.give_back(self.user.as_ref(), users, now);
                 self.free_duplicates += 1;
             } else {
                 if self.was_overfull && self.is_overfull(request_limits) {
@@ -178,22 +185,20 @@ impl Throttle {
                     retention_ms,
                     outage_ms: self.outage_ms(now, arrival.time),
                 };
-                let deadline = arrival.time.plus_ms(RATE_WAIT_MS_MAX).max(now);
-                if self.ready_at.is_none() {
-                    let cost = Cost::of(request);
-                    self.ready_at = rates.charge(&mut self.buckets, users, now, cost, deadline);
-                }
-                let Some(ready_at) = self.ready_at else {
+                let deadline = arrival.time.plus_ms(wait_ms_max).max(now);
+                let cost = Cost::of(request);
+                let Some(reserved) = self.tokens.reserve(&rates, users, now, cost, deadline) else {
                     return ThrottleStatus::TooLong;
                 };
-                if ready_at > now {
+                if reserved.ready_at > now {
                     self.was_overfull = self.is_overfull(request_limits);
                     return if self.was_overfull {
                         ThrottleStatus::TooLong
                     } else {
-                        ThrottleStatus::Until(ready_at)
+                        ThrottleStatus::Until(reserved.ready_at.min(reserved.review_at))
                     };
                 }
+                self.tokens.spend();
                 self.free_duplicates = self.free_duplicates.saturating_sub(1);
             }
             if let Some(request) = self.pop() {
@@ -221,7 +226,7 @@ impl Throttle {
         // Skip the charge if it would delay the client by more than half of the longest wait. A burst of
         // rewinds could otherwise add up to a wait that ends the session.
         rates.charge(
-            &mut self.buckets,
+            &mut self.tokens.buckets,
             users,
             now,
             Cost {
@@ -233,10 +238,9 @@ impl Throttle {
     }
 
     /// Removes and returns the first delayed request.
-    pub fn pop(&mut self) -> Option<Request> {
+    fn pop(&mut self) -> Option<Request> {
         let (_, request) = self.delayed.pop_front()?;
         self.delayed_bytes -= request.bytes;
-        self.ready_at = None;
         if self.delayed.is_empty() {
             self.was_overfull = false;
         }
@@ -244,12 +248,22 @@ impl Throttle {
         Some(request)
     }
 
-    /// Removes and returns the first request that has an ack id, and all requests after it.
-    pub fn take_from_first_ack_id(&mut self) -> Vec<Request> {
+    /// Removes and returns all delayed requests. They return their tokens.
+    pub fn take_all(&mut self, now: Time, users: &mut UserRates) -> Vec<Request> {
+        self.take_from(now, users, |_| true)
+    }
+
+    /// Removes and returns the first request that `matches`, and all requests after it. They return their tokens.
+    pub fn take_from(
+        &mut self,
+        now: Time,
+        users: &mut UserRates,
+        matches: impl Fn(&Upstream) -> bool,
+    ) -> Vec<Request> {
         let keep_count = self
             .delayed
             .iter()
-            .take_while(|(_, request)| request.message.ack_id().is_none())
+            .take_while(|(_, request)| !matches(&request.message))
             .count();
         let removed: Vec<_> = self
             .delayed
@@ -258,7 +272,7 @@ impl Throttle {
             .collect();
         self.delayed_bytes -= removed.iter().map(|request| request.bytes).sum::<usize>();
         if keep_count == 0 {
-            self.ready_at = None;
+            self.tokens.give_back(self.user.as_ref(), users, now);
             self.was_overfull = false;
             shrink_if_empty(&mut self.delayed);
         }

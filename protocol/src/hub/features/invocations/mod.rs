@@ -358,7 +358,7 @@ pub fn apply_cancels(ctx: &mut LiveContext, key: SessionKey, requests: &mut Vec<
         .requests
         .retain(|request| keep(request, None));
     if let Some(throttle) = &mut ctx.sessions[key].local.throttle {
-        throttle.retain(|request| keep(request, None));
+        throttle.retain(ctx.now, ctx.user_rates, |request| keep(request, None));
     }
     let mut positions = 0..;
     requests.retain(|request| keep(request, positions.next()));
