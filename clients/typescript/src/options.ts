@@ -73,7 +73,7 @@ export interface ClientOptions {
   /**
    * How late a response may be before the client pings, and how long it then
    * waits before it replaces the socket, in milliseconds. It also pings after 3
-   * times this much silence, and redials if an ack takes 6 times as long.
+   * times this much silence, and redials if acks stop for 6 times as long.
    * It waits longer while a large message may be under way. Default: 5000.
    */
   responseTimeoutMs?: number;

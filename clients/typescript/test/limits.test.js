@@ -309,6 +309,19 @@ test("nothing is sent or acknowledged before it is stored", async (t) => {
   assert.doesNotMatch(JSON.stringify(client.events), /secret/);
 });
 
+test("a gateway that is slow to acknowledge, as under a rate limit, is not left", async (t) => {
+  const { client, peer, publish } = await setUp(t, { responseTimeoutMs: 200 });
+  for (const number of numbers(10)) void publish(`${number}`);
+  // The client pings once in each timeout, so the last ack takes ten of them.
+  const pings = () => peer.frames.filter(({ type }) => type === "ping").length;
+  for (const ackId of numbers(10)) {
+    await until("the next ping", () => pings() >= ackId);
+    peer.ack(ackId);
+  }
+  const reasons = client.events.disconnected.map(({ reason }) => reason);
+  assert.doesNotMatch(reasons.join(), /did not acknowledge/);
+});
+
 test("a gateway that answers pings but no publish is left, unless it waits for an event handler", async (t) => {
   const { client, peer, publish } = await setUp(t, { responseTimeoutMs: 200 });
   const hasLeft = () =>

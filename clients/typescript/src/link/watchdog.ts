@@ -57,8 +57,8 @@ export class Watchdog {
   readonly #sendPing: () => void;
   #receivedBytes = 0;
   #bufferedBytes = 0;
-  /** The ticks since a byte has moved, since a frame, and since a ping. */
-  readonly #since = { byte: 0, frame: 0, ping: Infinity };
+  /** The ticks since a byte has moved, and since a frame, an ack and a ping. */
+  readonly #since = { byte: 0, frame: 0, ack: 0, ping: Infinity };
   /** What has arrived since the last tick. */
   #hasFrame = false;
   #hasMessage = false;
@@ -101,6 +101,7 @@ export class Watchdog {
   onFrame({ type }: Downstream): void {
     this.#hasFrame = true;
     this.#hasMessage ||= type === "message";
+    if (type === "ack" || type === "streamAck") this.#since.ack = 0;
     if (type === "pong" && this.isWaiting) this.#unansweredPings--;
     this.#endPatienceIfCaughtUp();
   }
@@ -119,6 +120,7 @@ export class Watchdog {
     const since = this.#since;
     since.byte = hasMoved || this.#hasFrame ? 0 : since.byte + 1;
     since.frame = this.#hasFrame ? 0 : since.frame + 1;
+    since.ack++;
     since.ping++;
     this.#waitTicks++;
     this.#receivedBytes = receivedBytes;
@@ -130,7 +132,8 @@ export class Watchdog {
       this.#patience.ticks = Math.min(2 * since.byte, PATIENCE_TICKS_MAX);
       return "the gateway did not answer a ping";
     }
-    if (age.prompt > ACK_TICKS) {
+    // A gateway that limits the rate is slow, but not stuck.
+    if (age.prompt > ACK_TICKS && since.ack > ACK_TICKS) {
       return "the gateway did not acknowledge a request";
     }
     const isLate =

@@ -54,8 +54,8 @@ const INPUT_ACK_ID_BASE = 2 ** 52;
 const RESTART_ID_GAP = 1_000_000;
 
 /**
- * The rejoins in flight, once a session was lost with more. A rate limit or a full
- * outbox would otherwise end each further session in the same way.
+ * The rejoins in flight, once a session was lost with more. A full outbox, or
+ * too many requests behind a rate limit, would end each further session too.
  */
 const SLOW_REJOINS_MAX = 8;
 
