@@ -11,6 +11,9 @@ import { page } from "../support/js/pages.js";
 import { callRest, serviceOf } from "../support/js/service.js";
 import { until } from "../support/js/waiting.js";
 
+/** Their numbers stay unused, so that the other rules keep theirs. */
+const DELETED_RULES = ["2.10"];
+
 const SPECIFICATION = page("docs/reference/client-specification.md");
 const WORDS_MAX = 3500;
 const FIRST_LEVEL_WORDS_MAX = 800;
@@ -175,7 +178,9 @@ test("each rule has the next number of its level, an anchor, and at most two sen
   const counts = new Map();
   for (const [, level, number, text] of SPECIFICATION.prose.matchAll(RULE)) {
     const rule = `rule ${level}.${number}`;
-    counts.set(level, (counts.get(level) ?? 0) + 1);
+    let next = (counts.get(level) ?? 0) + 1;
+    if (DELETED_RULES.includes(`${level}.${next}`)) next++;
+    counts.set(level, next);
     assert.equal(Number(number), counts.get(level), rule);
     assert.ok(text.startsWith(`<a id="rule-${level}-${number}"></a>`), rule);
     assert.ok(text.match(/\.( |$)/g).length <= SENTENCES_MAX, rule);

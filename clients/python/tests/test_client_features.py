@@ -112,24 +112,6 @@ def test_a_rate_limit_keeps_the_order(device):
     assert (read(reader, 26), reader.gaps) == (list(range(26)), 0)
 
 
-def test_a_session_that_a_rate_limit_has_ended_slows_the_next_one():
-    outbox = Outbox(Store(None), 1000, itertools.count(1).__next__)
-    frame = encode_publish(Message("room.a", 1))
-    for _ in range(100):
-        outbox.add(frame)
-    for allowed in (100, 25, 6, 1, 1):
-        assert len(outbox.due(1000)) == allowed
-        outbox.on_ack(min(outbox.in_flight), "TooManyRequests", "")
-        outbox.on_socket_end(is_for_bad_frame=False)
-        outbox.on_session_lost({"knownFrom": 1})
-        outbox.on_new_session()
-    while outbox.due(1000):
-        outbox.on_ack(min(outbox.in_flight), None, "")
-    for _ in range(100):
-        outbox.add(frame)
-    assert len(outbox.due(1000)) == 100
-
-
 @pytest.mark.parametrize("gateway", [{"outbox_messages_max": 600}], indirect=True)
 def test_100_groups_that_have_missed_more_than_the_outbox_keep_their_session(
     device, relay, admin
@@ -160,15 +142,13 @@ def test_100_groups_that_have_missed_more_than_the_outbox_keep_their_session(
 @pytest.mark.parametrize(
     "gateway", [{"messages_per_second": 5, "compression": False}], indirect=True
 )
-def test_100_groups_are_joined_under_a_rate_limit_that_has_ended_a_session(
-    device, relay
-):
+def test_100_groups_are_joined_under_a_rate_limit_in_one_session(device, relay):
     names = [f"room.{number}" for number in range(100)]
     device.claims["groups"] = names
     client = device.connect()
     client.publish("other", 1)
     events = [frame.get("event") for frame in relay.frames]
-    assert events.count("ended") <= 1
+    assert events.count("connected") == 1 and "ended" not in events
     requests = [frame["group"] for frame in relay.frames if "group" in frame]
     assert requests[-101:] == [*sorted(names), "other"]
 

@@ -24,7 +24,6 @@ FEATURES = [
     "strictGaps",
     "skipsStreams",
     "badRoutes",
-    "slowdown",
 ]
 POLL_SECONDS = 0.05
 REJOIN_SECONDS = 0.5

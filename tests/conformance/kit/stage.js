@@ -16,7 +16,7 @@ export const ROLES = {
   send: "webpubsub.sendToGroup",
 };
 /** The `outstandingMax` of each scenario. */
-export const OUTSTANDING_MAX = 100;
+const OUTSTANDING_MAX = 100;
 /** So long that a client does not give its socket up while a scenario loses frames. */
 const RESPONSE_TIMEOUT_MS = 10_000;
 /** When something has not happened for this long, a scenario goes on without it. That never fails a correct client. */

@@ -39,7 +39,7 @@ function execute(command) {
   if (command.do === "stop") void stop();
 }
 
-report("hello", { features: ["protobuf", "leave", "slowdown"] });
+report("hello", { features: ["protobuf", "leave"] });
 readline
   .createInterface({ input: process.stdin })
   .on("close", stop)

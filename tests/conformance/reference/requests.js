@@ -22,10 +22,8 @@ export class Requests {
    */
   #queue = [];
   #ackId = 0;
-  #inFlightMax = IN_FLIGHT_MAX;
   /** The ack id of the session's last publish that has succeeded. */
   #lastSuccess = 0;
-  #lastError;
   #retries = 0;
   /** `"draining"` or `"pausing"`, after a temporary error. */
   #retryState;
@@ -82,7 +80,6 @@ export class Requests {
     if (!request) return;
     const name = ack.error?.name;
     request.isInFlight = false;
-    this.#lastError = name;
     const givesUp = breaks("1.9") && !isPublish(request);
     if (isTemporary(name) && !request.isSentOnce && !givesUp) {
       if (breaks("1.9")) request.ackId = undefined;
@@ -122,10 +119,6 @@ export class Requests {
       request.ackId = undefined;
       request.isInFlight = false;
     }
-    if (this.#lastError === "TooManyRequests" && !breaks("2.10")) {
-      this.#inFlightMax = Math.ceil(this.#inFlightMax / 4);
-    }
-    this.#lastError = undefined;
     this.#ackId = 0;
     this.#lastSuccess = 0;
   }
@@ -170,7 +163,7 @@ export class Requests {
     let count = 0;
     let bytes = 0;
     for (const request of [...this.#queue]) {
-      const isFull = count >= this.#inFlightMax || bytes >= BYTES_IN_FLIGHT_MAX;
+      const isFull = count >= IN_FLIGHT_MAX || bytes >= BYTES_IN_FLIGHT_MAX;
       if (isFull && !breaks("1.10")) return;
       const longest = { ...request.frame, ackId: LARGEST_ACK_ID };
       request.bytes ??= codec.encode(longest, "up").length;

@@ -2,14 +2,9 @@
 import assert from "node:assert/strict";
 
 import { GAP } from "../kit/client.js";
-import { OUTSTANDING_MAX, ROLES } from "../kit/stage.js";
+import { ROLES } from "../kit/stage.js";
 import { forget } from "../world/scenes.js";
-import {
-  expectJoinsFirst,
-  numbered,
-  publishCountOf,
-  refusalOf,
-} from "./shared.js";
+import { expectJoinsFirst } from "./shared.js";
 
 const CLIENT_ID_LENGTH_MIN = 16;
 
@@ -227,31 +222,6 @@ const TOMBSTONES = [
       await stage.expectRead(plain, [], [GAP]);
     },
   })),
-  {
-    rule: "2.10",
-    title: "after a rate limit, fewer requests are in flight",
-    needs: (features) => features.includes("slowdown"),
-    async run(stage) {
-      const texts = numbered(2 * OUTSTANDING_MAX);
-      await stage.start();
-      stage.lose("sendToGroup");
-      await stage.publishUnanswered(stage.plain, ...texts);
-      const [first] = stage.copiesOf(texts[0]);
-      stage.socket.inject(refusalOf(first, "TooManyRequests"));
-      await Promise.all([
-        stage.endSessionWith(1008),
-        stage.untilNewSession({ loses: stage.tap.loses }),
-      ]);
-      const count = () => publishCountOf(stage.socket);
-      await stage.until("a sendToGroup in the new session", count);
-      await stage.untilQuiet(count);
-      const limit = OUTSTANDING_MAX / 4;
-      assert.ok(
-        count() <= limit,
-        `${count()} publishes are in flight, but at most ${limit} may be`,
-      );
-    },
-  },
 ];
 
 async function forgetTombstone(stage) {

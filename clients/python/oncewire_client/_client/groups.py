@@ -18,8 +18,8 @@ from .wire import BAD_FRAME, TEMPORARY_ERRORS, Frame, error_of, was_executed
 
 # The most joins and leaves that are in flight at a time.
 JOINS_MAX = 100
-# The joins in flight, once a socket has ended with more. A rate limit or a full outbox
-# would otherwise end each further session in the same way.
+# The joins in flight, once a socket has ended with more. A full outbox would otherwise
+# end each further session in the same way.
 SLOW_JOINS_MAX = 8
 
 

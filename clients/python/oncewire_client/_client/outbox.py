@@ -33,9 +33,6 @@ from .wire import (
 
 WINDOW_MAX = 100
 WINDOW_BYTES_MAX = 2 * 1024 * 1024
-# The gateway ends a session that is far ahead of a rate limit. The next session has this
-# many times fewer messages in flight, until the queue is empty.
-SLOWDOWN = 4
 ACK_ID_MAX = 2**52
 # The SQL that reads a frame. Damage can turn the column into NULL, a number or text.
 FRAME_AS_BYTES = "CAST(ifnull(frame, '') AS BLOB)"
@@ -76,7 +73,6 @@ class Outbox:
         """Each waiting `flush`, and the id of the last message that it waits for."""
         self._is_window_checked = False
         self._retries = 0
-        self._in_flight_max = WINDOW_MAX
         self._retry_at: float | None = None
 
     @property
@@ -155,12 +151,8 @@ class Outbox:
             self._retry_at = None
         self._check_inherited_window()
         self._fill_window(frame_bytes_max)
-        if not self.window:
-            self._in_flight_max = WINDOW_MAX
         frames = []
         for ack_id, publish in self.window.items():
-            if len(self.in_flight) >= self._in_flight_max:
-                break
             if ack_id not in self.in_flight:
                 self.in_flight.add(ack_id)
                 publish.copies += 1
@@ -200,9 +192,6 @@ class Outbox:
 
     def on_session_lost(self, tombstone: Frame | None) -> None:
         """Leaves only those messages in the window that the next session can send."""
-        if self._retries:
-            self._in_flight_max = max(1, self._in_flight_max // SLOWDOWN)
-            self._retry_at = None
         for ack_id in list(self.window):
             if was_executed(ack_id, tombstone):
                 self._succeed(self.window.pop(ack_id), is_new=True)
