@@ -112,6 +112,17 @@ def test_a_rate_limit_keeps_the_order(device):
     assert (read(reader, 26), reader.gaps) == (list(range(26)), 0)
 
 
+def test_no_more_bytes_are_in_flight_than_may_wait_for_a_rate_limit():
+    for length, allowed in [(690_000, 3), (1_000_000, 2), (3_000_000, 1)]:
+        outbox = Outbox(Store(None), 1000, itertools.count(1).__next__)
+        for _ in range(5):
+            outbox.add(encode_publish(Message("room.a", "x" * length)))
+        assert len(outbox.due(2**22)) == allowed
+        assert outbox.due(2**22) == []
+        outbox.on_ack(1, None, "")
+        assert len(outbox.due(2**22)) == 1
+
+
 @pytest.mark.parametrize("gateway", [{"outbox_messages_max": 600}], indirect=True)
 def test_100_groups_that_have_missed_more_than_the_outbox_keep_their_session(
     device, relay, admin

@@ -34,6 +34,7 @@ from .wire import (
 WINDOW_MAX = 100
 WINDOW_BYTES_MAX = 2 * 1024 * 1024
 ACK_ID_MAX = 2**52
+ACK_ID_BYTES_MAX = len(with_ack_id(b"}", ACK_ID_MAX))
 # The SQL that reads a frame. Damage can turn the column into NULL, a number or text.
 FRAME_AS_BYTES = "CAST(ifnull(frame, '') AS BLOB)"
 
@@ -152,7 +153,12 @@ class Outbox:
         self._check_inherited_window()
         self._fill_window(frame_bytes_max)
         frames = []
+        size = 0
         for ack_id, publish in self.window.items():
+            # The window's last message may exceed what can wait for a rate limit.
+            size += len(publish.frame) + ACK_ID_BYTES_MAX
+            if self.in_flight and size > WINDOW_BYTES_MAX:
+                break
             if ack_id not in self.in_flight:
                 self.in_flight.add(ack_id)
                 publish.copies += 1
