@@ -3,6 +3,7 @@
 pub mod accept;
 pub mod capacity;
 pub mod compression;
+pub mod crowds;
 pub mod exactly_once;
 pub mod fanout;
 pub mod floods;

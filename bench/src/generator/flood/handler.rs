@@ -106,7 +106,7 @@ impl Handler {
 }
 
 /// Returns a header's value, or an empty text.
-fn header<'a>(head: &'a str, name: &str) -> &'a str {
+pub fn header<'a>(head: &'a str, name: &str) -> &'a str {
     let mut headers = head.lines().filter_map(|line| line.split_once(':'));
     let found = headers.find(|(key, _)| key.eq_ignore_ascii_case(name));
     found.map_or("", |(_, value)| value.trim())
@@ -133,7 +133,10 @@ fn read_request(socket: &mut TcpStream, received: &mut Vec<u8>) -> Result<Option
 }
 
 /// Returns the lengths of a request's head and body, or `None` if the head is incomplete.
-fn parse_request(bytes: &[u8]) -> Result<Option<(usize, usize)>> {
+///
+/// # Errors
+/// Fails if the head is invalid.
+pub fn parse_request(bytes: &[u8]) -> Result<Option<(usize, usize)>> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
     let httparse::Status::Complete(head_bytes) = request.parse(bytes)? else {
