@@ -77,6 +77,7 @@ impl ValidationRequest {
                 let throttles = &request.context.validation_throttles;
                 let started_at = Instant::now();
                 let outcome = request.validate().await;
+                let is_unanswered = matches!(outcome, Err(ValidationError::Failed(ExchangeError::TimedOut(_))));
                 // Azure Functions refuses an unknown origin with a bare 400, so each failure names it.
                 let origin = request.origin();
                 let outcome =
@@ -94,7 +95,11 @@ impl ValidationRequest {
                         tracing::debug!(%hub, %handler, %refusal, elapsed_ms, "{VALIDATION_FAILED}")
                     }
                 }
-                outcome.ok().map(|(_, origin)| origin)
+                match outcome {
+                    Ok((_, origin)) => Verdict::Allowed(origin),
+                    Err(_) if is_unanswered => Verdict::Unanswered,
+                    Err(_) => Verdict::Refused,
+                }
             }
             .boxed()
         })
@@ -178,10 +183,19 @@ fn is_port(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// One validation. It yields the origin for the handler's events, or `None` if the handler allows none.
-type Validation = BoxFuture<'static, Option<HeaderValue>>;
+/// One validation.
+type Validation = BoxFuture<'static, Verdict>;
 
-/// Caches a handler's validation result, and admits events only if the latest validation succeeded.
+enum Verdict {
+    /// The handler allows events with this origin.
+    Allowed(HeaderValue),
+    Refused,
+    /// The request has timed out. That takes no earlier permission away, because the request may only have waited behind
+    /// the events of a busy handler.
+    Unanswered,
+}
+
+/// Caches a handler's validation result, and admits events only while the handler allows them.
 pub(super) struct Validator {
     validate: Box<dyn Fn() -> Validation + Send + Sync>,
     state: Arc<Mutex<State>>,
@@ -255,9 +269,9 @@ impl Validator {
         let validation = (self.validate)();
         let state = Arc::clone(&self.state);
         tokio::spawn(async move {
-            let origin = validation.await;
+            let verdict = validation.await;
             let mut state = state.lock();
-            state.record_outcome(origin);
+            state.record_outcome(verdict);
             result_tx.send_replace(state.last_outcome.clone());
         });
         result_rx
@@ -265,9 +279,14 @@ impl Validator {
 }
 
 impl State {
-    fn record_outcome(&mut self, origin: Option<HeaderValue>) {
+    fn record_outcome(&mut self, verdict: Verdict) {
         let now = Instant::now();
         self.in_flight = None;
+        let origin = match (verdict, self.last_outcome.take()) {
+            (Verdict::Allowed(origin), _)
+            | (Verdict::Unanswered, Some(Outcome::Allowed { origin, .. })) => Some(origin),
+            _ => None,
+        };
         if let Some(origin) = origin {
             self.backoff_seconds = 0;
             self.last_outcome = Some(Outcome::Allowed { since: now, origin });
@@ -307,7 +326,11 @@ mod tests {
                 async move {
                     tokio::time::sleep(Duration::from_secs(1)).await;
                     let origin = HeaderValue::from_static("gateway.example.net");
-                    decision.load(Ordering::SeqCst).then_some(origin)
+                    if decision.load(Ordering::SeqCst) {
+                        Verdict::Allowed(origin)
+                    } else {
+                        Verdict::Refused
+                    }
                 }
                 .boxed()
             });

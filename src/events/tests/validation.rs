@@ -1,5 +1,7 @@
 //! The webhook validation handshake, against a real server.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use futures_util::future::join_all;
 
 use super::*;
@@ -135,4 +137,22 @@ async fn a_handler_that_fails_validation_gets_no_event() {
         Err(EventError::Failed)
     );
     assert_eq!(application.events().len(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handler_that_is_too_busy_to_answer_a_revalidation_still_gets_events() {
+    let is_validated = AtomicBool::new(false);
+    let application = FakeApplication::serve(move |request| {
+        if request.method == OPTIONS && is_validated.swap(true, Ordering::SeqCst) {
+            return std::future::pending().boxed();
+        }
+        std::future::ready(allow_any_origin().into_response()).boxed()
+    })
+    .await;
+    let handlers = application.handlers("");
+    for _ in 0..100 {
+        handlers.connect(connect_request("c")).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(900)).await;
+    }
+    assert_eq!(application.requests_with_method(&OPTIONS).len(), 2);
 }
